@@ -1,67 +1,85 @@
-"""Read the grants, users and revocations, while a page is open.
+"""Poll the grants, users and certificate revocations while a browser is connected.
 
-Owns: how many of them a page is told, and how often they are read. The cluster answers with all of
-them for an admin, and with those of its own name for anybody else.
+An admin certificate receives all access rules. Any other certificate receives only its own.
 """
 
 import asyncio
-from typing import Any
 
 from dkv.client import AsyncClient, Invalid, RequestError
+from dkv.client.results import Grant, Revocation, User
 from dkv.dashboard.model import ClusterModel
-from dkv.formatting.json_values import JsonObject, to_json_value
+from dkv.dashboard.payloads import AccessTables, GrantRow, RevocationRow, UserRow
+from dkv.formatting.json_values import to_json_value
 
-ROWS_SHOWN = 200  # of each table
-_ROUND_S = 1.0
-_ROW_S = 0.001  # each row delays the next round, because the answer always has all rows
+MAX_ROWS_PER_TABLE = 200
+_POLL_INTERVAL_S = 1.0
+# The response is not paginated, so large rule sets are polled less often.
+_DELAY_PER_ROW_S = 0.001
 
 
 async def poll_access(model: ClusterModel, kv: AsyncClient) -> None:
+    """Keep `model.access` up to date until cancelled."""
     while True:
-        model.access = told = await read_access(kv) if model.pages else {}
-        rows = sum(told.get(f"{kind}_count", 0) for kind in ("grant", "user", "revoked"))
-        await asyncio.sleep(_ROUND_S + rows * _ROW_S)
+        model.access = await read_access(kv) if model.open_streams else {}
+        row_count = (
+            model.access.get("grant_count", 0)
+            + model.access.get("user_count", 0)
+            + model.access.get("revoked_count", 0)
+        )
+        await asyncio.sleep(_POLL_INTERVAL_S + row_count * _DELAY_PER_ROW_S)
 
 
-async def read_access(kv: AsyncClient) -> JsonObject:
-    """Return what pages are told: the grants and users by name, and the newest revocations."""
+async def read_access(kv: AsyncClient) -> AccessTables:
+    """Read the grants and users, sorted by name, and the revocations, newest first."""
     try:
-        facts = await kv.execute("access")
-    except Invalid:  # a cluster below feature level 3 has no grants
+        access = await kv.access(consistency="linearizable")
+    except Invalid:  # The cluster does not support access control yet.
         return {}
     except RequestError as error:
         return {"why": str(error)}
-    names = sorted(facts["names"])
-    rows = [(name, grant) for name, grants in names for grant in sorted(grants) or [None]]
-    revoked = sorted(facts["revoked"], key=lambda row: -row[5])
+    grant_rows: list[GrantRow] = []
+    for principal, grants in sorted(access.names.items()):
+        if grants:
+            grant_rows.extend(_build_grant_row(principal, grant) for grant in sorted(grants))
+        else:
+            grant_rows.append({"name": principal})
+    revocations = sorted(access.revoked, key=lambda revocation: -revocation.wall)
     return {
-        "required": facts["required"],
-        "grants": [{"name": n} | (_grant(*g) if g else {}) for n, g in rows[:ROWS_SHOWN]],
-        "grant_count": len(rows),
-        "users": [_user(*row) for row in facts["users"][:ROWS_SHOWN]],
-        "user_count": len(facts["users"]),
-        "revoked": [_revocation(*row) for row in revoked[:ROWS_SHOWN]],
-        "revoked_count": len(revoked),
+        "required": access.required,
+        "grants": grant_rows[:MAX_ROWS_PER_TABLE],
+        "grant_count": len(grant_rows),
+        "users": [_build_user_row(user) for user in access.users[:MAX_ROWS_PER_TABLE]],
+        "user_count": len(access.users),
+        "revoked": [_build_revocation_row(entry) for entry in revocations[:MAX_ROWS_PER_TABLE]],
+        "revoked_count": len(revocations),
     }
 
 
-def _grant(prefix: bytes, write: bool, author: str, wall: int, *_more: Any) -> JsonObject:
-    return {"prefix": to_json_value(prefix), "write": write, "author": author, "wall": wall}
-
-
-def _user(
-    name: str, role: str, password: str, _serial: int, author: str, wall: int, *_more: Any
-) -> JsonObject:
+def _build_grant_row(principal: str, grant: Grant) -> GrantRow:
     return {
-        "name": name,
-        "role": role,
-        "has_password": bool(password),
-        "author": author,
-        "wall": wall,
+        "name": principal,
+        "prefix": to_json_value(grant.prefix),
+        "write": grant.write,
+        "author": grant.author,
+        "wall": grant.wall,
     }
 
 
-def _revocation(
-    name: str, serial: int, _until: int, key: bytes | None, author: str, wall: int, *_more: Any
-) -> JsonObject:
-    return {"name": name, "serial": serial, "has_key": bool(key), "author": author, "wall": wall}
+def _build_user_row(user: User) -> UserRow:
+    return {
+        "name": user.name,
+        "role": user.role,
+        "has_password": bool(user.password),
+        "author": user.author,
+        "wall": user.wall,
+    }
+
+
+def _build_revocation_row(revocation: Revocation) -> RevocationRow:
+    return {
+        "name": revocation.name,
+        "serial": revocation.serial,
+        "has_key": bool(revocation.key),
+        "author": revocation.author,
+        "wall": revocation.wall,
+    }

@@ -1,13 +1,11 @@
-"""Access to the dashboard: the secret, the host names that browsers may use, and the token that a
-write needs.
+"""Authenticate the dashboard's HTTP requests.
 
-The danger is the browser, because any page that a user has open can make it send requests. So:
+Any website that a user visits can make the browser send requests to the dashboard. Therefore:
 
-- the dashboard sets no cookie, because a browser sends that to every port of the host. The page
-  keeps the secret in its own storage and puts it into a header;
-- a request for an unknown host name is refused, because another site's name may be made to resolve
-  to this address (DNS rebinding);
-- a write needs a token that only the dashboard's own page can read.
+- The dashboard sets no cookie, because browsers send cookies to every port of a host. The frontend
+  keeps the login secret in local storage and sends it in a header.
+- Requests for unknown host names are rejected, which prevents DNS rebinding.
+- A write needs a CSRF token that only the dashboard's own frontend can read.
 
 Nothing here depends on the URL that the browser sees, so a proxy may change scheme, port and path.
 """
@@ -21,8 +19,8 @@ from urllib.parse import unquote
 from aiohttp import web
 
 
-class NotServed(Exception):
-    """A request is refused. The message is a sentence for the user."""
+class HttpError(Exception):
+    """A request failed with an HTTP status. The message is shown to the user."""
 
     def __init__(self, message: str, status: HTTPStatus = HTTPStatus.BAD_REQUEST) -> None:
         super().__init__(message)
@@ -30,44 +28,51 @@ class NotServed(Exception):
 
 
 class Auth:
-    """`secret`: if empty, a random one is made. `names`: host names that browsers may use, besides
-    localhost and IP addresses. `token` must come with each write."""
+    """Checks the host name and credentials of requests.
 
-    def __init__(self, secret: str, names: Iterable[str]) -> None:
+    Args:
+        secret: The login secret. If empty, a random secret is generated.
+        allowed_hosts: Host names that browsers may use, besides localhost and IP addresses.
+    """
+
+    def __init__(self, secret: str, allowed_hosts: Iterable[str]) -> None:
         self.secret = secret or token_urlsafe(24)
-        self.token = token_urlsafe(24)
-        self._names = {"localhost", *(name.lower() for name in names)}
+        self.csrf_token = token_urlsafe(24)
+        self._allowed_hosts = {"localhost", *(name.lower() for name in allowed_hosts)}
 
     def check_host(self, request: web.BaseRequest) -> None:
-        """Raise `NotServed` unless browsers may use the request's host name."""
-        host = request.headers.get("Host", "localhost")  # every browser sends one
-        if not self._knows(host):
+        """Raise `HttpError` unless the request's host name is allowed."""
+        host = request.headers.get("Host", "localhost")  # Browsers always send this header.
+        if not self._is_allowed_host(host):
             message = (
                 f"this dashboard does not accept the host name {host}: open it by its IP "
                 "address or localhost, or start it with --host and that name"
             )
-            raise NotServed(message, HTTPStatus.MISDIRECTED_REQUEST)
+            raise HttpError(message, HTTPStatus.MISDIRECTED_REQUEST)
 
-    def check_secret(self, request: web.BaseRequest) -> None:
-        """Raise `NotServed` unless the request has the secret, percent-encoded as in the link, and
-        the token if it is a write."""
-        shown = request.headers.get("X-Dkv-Secret", "")
-        if not self.is_secret(unquote(shown)):
-            raise NotServed("open the link that the dashboard has printed", HTTPStatus.UNAUTHORIZED)
-        if request.method != "GET" and not _same(request.headers.get("X-Dkv-Token"), self.token):
+    def check_credentials(self, request: web.BaseRequest) -> None:
+        """Raise `HttpError` unless the request has the secret and, for a write, the CSRF token."""
+        candidate = request.headers.get("X-Dkv-Secret", "")
+        if not self.matches_secret(unquote(candidate)):
+            raise HttpError("open the link that the dashboard has printed", HTTPStatus.UNAUTHORIZED)
+        if request.method != "GET" and not _constant_time_equals(
+            request.headers.get("X-Dkv-Token"), self.csrf_token
+        ):
             message = "this request did not come from the dashboard's current page: reload the page"
-            raise NotServed(message, HTTPStatus.FORBIDDEN)
+            raise HttpError(message, HTTPStatus.FORBIDDEN)
 
-    def is_secret(self, shown: str) -> bool:
-        return _same(shown, self.secret)
+    def matches_secret(self, candidate: str) -> bool:
+        """Return whether `candidate` is the login secret."""
+        return _constant_time_equals(candidate, self.secret)
 
-    def _knows(self, host: str) -> bool:
+    def _is_allowed_host(self, host: str) -> bool:
         name = host.lower()
-        if not name.endswith("]"):  # an IPv6 address without a port
-            name, _, port = name.rpartition(":") if ":" in name else (name, "", "")
+        has_port = ":" in name and not name.endswith("]")  # "[::1]" has colons but no port.
+        if has_port:
+            name, _, port = name.rpartition(":")
             if port and not (port.isascii() and port.isdecimal()):
                 return False
-        if name in self._names:
+        if name in self._allowed_hosts:
             return True
         try:
             ipaddress.ip_address(name.strip("[]"))
@@ -76,6 +81,8 @@ class Auth:
         return True
 
 
-def _same(shown: str | None, right: str) -> bool:
-    """Compare in constant time. Bytes that are not UTF-8 arrive as surrogates."""
-    return compare_digest(*(text.encode(errors="surrogatepass") for text in (shown or "", right)))
+def _constant_time_equals(candidate: str | None, expected: str) -> bool:
+    # Header bytes that are not valid UTF-8 arrive as surrogates.
+    return compare_digest(
+        (candidate or "").encode(errors="surrogatepass"), expected.encode(errors="surrogatepass")
+    )

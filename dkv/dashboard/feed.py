@@ -1,82 +1,111 @@
-"""The stream of one page: each message has what changed since the message before.
+"""Compute the incremental updates for one browser's event stream.
 
-Owns: a page's position in everything that grows, and the limit of a message. There is no queue of
-messages. A slow page gets fewer messages, each with the newest rows and the number of rows that
-were left out.
+Updates are computed on demand and never queued. A slow browser therefore receives fewer updates,
+each with the newest log rows and the number of rows that were skipped.
 """
 
-from typing import Any
-
 from dkv.dashboard.model import ClusterModel
+from dkv.dashboard.payloads import (
+    AccessTables,
+    LeaseTables,
+    LogProgress,
+    NodeSummary,
+    TreeListing,
+    Update,
+)
 from dkv.dashboard.recent_log import EntryFilter
 from dkv.dashboard.tree import Tree
 
-ROWS_MAX = 1_000  # per message
+MAX_ROWS_PER_UPDATE = 1_000
 
 
 class Feed:
-    """A page's position in the model. The page shows either rows of the log or a tree of keys:
-    `wanted` says which. The first message also has the `token` for writes."""
+    """Tracks which parts of the model one browser has already received.
 
-    def __init__(self, model: ClusterModel, wanted: EntryFilter | Tree, token: str) -> None:
+    Args:
+        model: The model that all feeds share.
+        subscription: What the browser displays: filtered log rows, or a part of the key tree.
+        csrf_token: Sent with the first update. Empty if writes are disabled.
+    """
+
+    def __init__(
+        self, model: ClusterModel, subscription: EntryFilter | Tree, csrf_token: str
+    ) -> None:
         self._model = model
-        self._wanted = wanted
-        self._token = token
-        self._begun = self._is_log_read = False
-        self._leases: dict[str, Any] = {}
-        self._access: dict[str, Any] = {}
-        self._listing: dict[str, Any] = {}
-        self._arrival = self._version = self._terms = self._sampled = 0
-        self._facts: list[dict[str, Any]] = []
-        self._marks: dict[str, tuple[int, int]] = {}
+        self._subscription = subscription
+        self._csrf_token = csrf_token
+        self._is_first_update = True
+        # The remaining attributes describe the model as of the previous update.
+        self._model_version = 0
+        self._history_version = 0
+        self._log_version = 0
+        self._total_samples = 0
+        self._is_log_loaded = False
+        self._leases: LeaseTables = {}
+        self._access: AccessTables = {}
+        self._listing: TreeListing = {}
+        self._nodes: list[NodeSummary] = []
+        self._log_progress: dict[str, LogProgress] = {}
 
-    def next(self, now_ms: int) -> dict[str, Any]:
-        """The next message; empty if nothing has changed. The first one has everything."""
-        news = self._news_of_nodes() | self._news_of_samples()
-        if isinstance(self._wanted, EntryFilter):
-            news |= self._news_of_log(self._wanted)
-        elif self._listing != self._wanted.listing:
-            news["tree"] = self._listing = self._wanted.listing
+    def next_update(self, now_ms: int) -> Update:
+        """Return the changes since the previous call, if any. The first update is complete."""
+        update: Update = {}
+        self._add_nodes(update)
+        self._add_samples(update)
+        if isinstance(self._subscription, EntryFilter):
+            self._add_log(update, self._subscription)
+        elif self._listing != self._subscription.listing:
+            self._listing = self._subscription.listing
+            update["tree"] = self._listing
         if self._leases != self._model.leases:
-            news["leases"] = self._leases = self._model.leases
+            self._leases = self._model.leases
+            update["leases"] = self._leases
         if self._access != self._model.access:
-            news["access"] = self._access = self._model.access
-        if not self._begun:
-            self._begun = True
-            news |= {"whole": True, "token": self._token}
-            news.pop("skipped", None)  # these rows are older than the page
-        return news | {"now": now_ms} if news else {}
+            self._access = self._model.access
+            update["access"] = self._access
+        if self._is_first_update:
+            self._is_first_update = False
+            update["whole"] = True
+            update["token"] = self._csrf_token
+            update.pop("skipped", None)  # Rows that predate the stream do not count as skipped.
+        if update:
+            update["now"] = now_ms
+        return update
 
-    def _news_of_nodes(self) -> dict[str, Any]:
+    def _add_nodes(self, update: Update) -> None:
         model = self._model
-        news = {}
-        if self._version != model.version:
-            self._version = model.version
-            facts = [node.facts for node in model.named]
-            if facts != self._facts:
-                news["nodes"] = self._facts = facts
-        if self._terms != model.terms.version:
-            self._terms = model.terms.version
-            news["terms"] = model.terms.stretches
-        return news
+        if self._model_version != model.version:
+            self._model_version = model.version
+            nodes = [node.summarize() for node in model.sorted_nodes]
+            if nodes != self._nodes:
+                self._nodes = nodes
+                update["nodes"] = nodes
+        if self._history_version != model.leader_history.version:
+            self._history_version = model.leader_history.version
+            update["terms"] = model.leader_history.periods
 
-    def _news_of_log(self, wanted: EntryFilter) -> dict[str, Any]:
+    def _add_log(self, update: Update, entry_filter: EntryFilter) -> None:
+        if self._model.is_log_loaded and not self._is_log_loaded:
+            self._is_log_loaded = True
+            update["log_read"] = True
+        log_progress = self._model.log_progress
+        if log_progress != self._log_progress:
+            self._log_progress = log_progress
+            update["marks"] = log_progress
         recent_log = self._model.recent_log
-        after = self._arrival
-        news: dict[str, Any] = {}
-        if self._model.is_log_read and not self._is_log_read:
-            news["log_read"] = self._is_log_read = True
-        marks = self._model.marks
-        if marks != self._marks:
-            news["marks"] = self._marks = marks
-        if after == recent_log.arrivals:
-            return news
-        self._arrival = recent_log.arrivals
-        rows, left_out = recent_log.newest(after, wanted, ROWS_MAX)
-        parts = {"rows": rows, "cleared": recent_log.cleared > after, "skipped": left_out}
-        return news | {name: part for name, part in parts.items() if part}
+        rows, skipped_count = recent_log.rows_since(
+            self._log_version, entry_filter, MAX_ROWS_PER_UPDATE
+        )
+        if rows:
+            update["rows"] = rows
+        if recent_log.cleared_at_version > self._log_version:
+            update["cleared"] = True
+        if skipped_count:
+            update["skipped"] = skipped_count
+        self._log_version = recent_log.version
 
-    def _news_of_samples(self) -> dict[str, Any]:
-        new = self._model.sampled - self._sampled
-        self._sampled = self._model.sampled
-        return {"samples": list(self._model.samples)[-new:]} if new else {}
+    def _add_samples(self, update: Update) -> None:
+        new_count = self._model.total_samples - self._total_samples
+        self._total_samples = self._model.total_samples
+        if new_count:
+            update["samples"] = list(self._model.samples)[-new_count:]

@@ -1,109 +1,147 @@
-"""Read the leases, and who holds which lock, while a page is open.
+"""Poll the leases and locks while a browser is connected.
 
-Owns: how much is read per second, which does not grow with the number of leases. The cluster has no
-list of locks: they are recognised by their keys, NAME/LEASE. Each round looks at the first page of
-leases and one further page, and reads the queues of some locks. No values are read.
+The cluster has no list of locks. As in etcd, each contender for a lock creates a key NAME/LEASE_ID,
+so locks are discovered from the keys attached to leases.
+
+The work per poll is bounded, regardless of the number of leases: a poll reads the first page of
+leases, one of the later pages, and the contenders of a few locks. Values are never read.
 """
 
 import asyncio
-from typing import Any
+from collections.abc import Sequence
+from typing import NamedTuple
 
 from dkv.client import AsyncClient, Denied, Item, Page, RequestError
 from dkv.client.lock_contenders import parse_lock_name, sort_contenders
+from dkv.client.results import parse_record
 from dkv.dashboard.model import ClusterModel
-from dkv.formatting.json_values import JsonObject, to_json_value
+from dkv.dashboard.payloads import Contender, LeaseRow, LeaseTables, LockRow
+from dkv.formatting.json_values import to_json_value
 from dkv.formatting.text import format_lease_id
 
-LEASES_SHOWN = 100
-LOCKS_SHOWN = 50
-WAITERS_SHOWN = 5
-QUEUE_KEYS_MAX = 1_000  # read per lock; a round reads no further lock after so many keys
-_LOCKS_PER_ROUND = 20
-_ROUND_S = 1.0
+MAX_LEASES_SHOWN = 100
+MAX_LOCKS_SHOWN = 50
+MAX_WAITERS_SHOWN = 5
+# The most keys read for one lock. A poll also stops once it has read this many keys in total.
+MAX_CONTENDER_KEYS = 1_000
+_LOCKS_PER_POLL = 20
+_POLL_INTERVAL_S = 1.0
+
+
+class LeaseRecord(NamedTuple):
+    """A lease in the response to a `leases` request. `keys` may be truncated."""
+
+    id: int
+    ttl_ms: int
+    remaining_ms: int
+    owner: str
+    key_count: int
+    keys: Sequence[bytes]
 
 
 class LeasePoller:
+    """Scans the leases incrementally, and refreshes the known locks round-robin."""
+
     def __init__(self, kv: AsyncClient) -> None:
         self._kv = kv
-        self._has_pages = False  # the leases do not fit into one page
-        self._token = b""  # of the next further page
-        # By name, the one that is read next first. None: it was not read yet.
-        self._locks: dict[bytes, JsonObject | None] = {}
+        self._has_multiple_pages = False
+        self._next_page_token = b""
+        # The locks by name, in refresh order. The value is None until the lock has been read.
+        self._locks: dict[bytes, LockRow | None] = {}
 
     async def run(self, model: ClusterModel) -> None:
+        """Keep `model.leases` up to date until cancelled."""
         while True:
-            model.leases = await self.read() if model.pages else self._forget("")
-            await asyncio.sleep(_ROUND_S)
+            if model.open_streams:
+                model.leases = await self.poll_once()
+            else:
+                self._invalidate()
+                model.leases = {}
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
-    async def read(self) -> JsonObject:
-        """Do one round, and return what pages are told."""
+    async def poll_once(self) -> LeaseTables:
+        """Advance the scan, and return the tables to display."""
         try:
-            rows = await self._read_leases()
-            is_full = len(self._locks) >= LOCKS_SHOWN
-            await self._read_locks()
+            leases = await self._scan_leases()
+            is_at_lock_limit = len(self._locks) >= MAX_LOCKS_SHOWN
+            await self._refresh_locks()
         except RequestError as error:
-            return self._forget(str(error))
-        first = sorted(rows, key=lambda row: (not row[5], row[5]))[:LEASES_SHOWN]
+            self._invalidate()
+            return {"why": str(error)}
+        leases.sort(key=lambda lease: (not lease.keys, lease.keys))
         return {
-            "rows": [_lease(*row) for row in first],
+            "rows": [_build_lease_row(lease) for lease in leases[:MAX_LEASES_SHOWN]],
             "locks": [lock for _name, lock in sorted(self._locks.items()) if lock],
-            "more_leases": len(rows) > len(first) or self._has_pages,
-            "more_locks": is_full or self._has_pages,
+            "more_leases": len(leases) > MAX_LEASES_SHOWN or self._has_multiple_pages,
+            "more_locks": is_at_lock_limit or self._has_multiple_pages,
         }
 
-    def _forget(self, why: str) -> JsonObject:
-        """Forget the holders, so that no page shows an earlier one as the present one. Forget the
-        token too, because it may be of an earlier cluster."""
+    def _invalidate(self) -> None:
+        # Keep only the lock names, so that a former holder is not displayed as the current holder.
         self._locks = dict.fromkeys(self._locks)
-        self._token = b""
-        return {"why": why} if why else {}
+        # The token is invalid if the cluster has been recreated.
+        self._next_page_token = b""
 
-    async def _read_leases(self) -> Any:
-        """Note the names of locks. Returns the first page."""
-        rows, token, *_more = await self._kv.execute("leases")
-        further = ()
-        self._has_pages = bool(token)
+    async def _scan_leases(self) -> list[LeaseRecord]:
+        """Discover lock names in up to two pages of leases, and return the first page."""
+        first_page, token = await self._read_page(b"")
+        later_page: list[LeaseRecord] = []
+        self._has_multiple_pages = bool(token)
         if token:
-            further, self._token, *_more = await self._kv.execute(
-                "leases", token=self._token or token
+            later_page, self._next_page_token = await self._read_page(
+                self._next_page_token or token
             )
-        for row in (*rows, *further):
-            for key in row[5]:
-                if len(self._locks) < LOCKS_SHOWN and (name := parse_lock_name(key, row[0])):
+        for lease in first_page + later_page:
+            for key in lease.keys:
+                if len(self._locks) < MAX_LOCKS_SHOWN and (name := parse_lock_name(key, lease.id)):
                     self._locks.setdefault(name, None)
-        return rows
+        return first_page
 
-    async def _read_locks(self) -> None:
-        room = QUEUE_KEYS_MAX
-        for name in [*self._locks][:_LOCKS_PER_ROUND]:
+    async def _read_page(self, token: bytes) -> tuple[list[LeaseRecord], bytes]:
+        rows, next_token, *_ = await self._kv.execute("leases", token=token)
+        return [parse_record(LeaseRecord, row) for row in rows], next_token
+
+    async def _refresh_locks(self) -> None:
+        key_budget = MAX_CONTENDER_KEYS
+        for name in list(self._locks)[:_LOCKS_PER_POLL]:
             del self._locks[name]
             try:
                 page = await self._kv.page(
-                    name + b"/", limit=QUEUE_KEYS_MAX, keys_only=True, full=True
+                    name + b"/", limit=MAX_CONTENDER_KEYS, keys_only=True, full=True
                 )
-            except Denied:  # the certificate may read its own key, but not the whole queue
+            except Denied:  # The certificate may read its own key, but not the other contenders'.
                 continue
-            if lock := _lock(name, page):
+            if lock := _build_lock_row(name, page):
                 self._locks[name] = lock
-            room -= page.count
-            if room <= 0:
+            key_budget -= page.count
+            if key_budget <= 0:
                 return
 
 
-def _lock(name: bytes, page: Page) -> JsonObject | None:
-    """None if the lock is free. Its `queue` is empty if the holder may be beyond this page."""
-    queue = sort_contenders(name, page.items)
-    first = [] if page.token else queue[: 1 + WAITERS_SHOWN]
-    lock = {"name": to_json_value(name), "queue": [*map(_contender, first)], "count": len(queue)}
-    return lock if queue else None
+def _build_lock_row(name: bytes, page: Page) -> LockRow | None:
+    """Describe a lock from a page of its keys. Return None if the lock is free."""
+    contenders = sort_contenders(name, page.items)
+    if not contenders:
+        return None
+    # If there are more pages, the holder may be on any of them, so the order is unknown.
+    queue = [] if page.token else contenders[: 1 + MAX_WAITERS_SHOWN]
+    return {
+        "name": to_json_value(name),
+        "queue": [_build_contender(item) for item in queue],
+        "count": len(contenders),
+    }
 
 
-def _contender(item: Item) -> JsonObject:
+def _build_contender(item: Item) -> Contender:
     return {"key": to_json_value(item.key), "author": item.author, "token": item.created}
 
 
-def _lease(
-    lease: int, ttl_ms: int, left_ms: int, owner: str, count: int, keys: Any, *_more: Any
-) -> JsonObject:
-    facts = {"ttl_ms": ttl_ms, "left_ms": left_ms, "owner": owner, "count": count}
-    return {"lease": format_lease_id(lease), **facts, "keys": to_json_value(keys[:1])}
+def _build_lease_row(lease: LeaseRecord) -> LeaseRow:
+    return {
+        "lease": format_lease_id(lease.id),
+        "ttl_ms": lease.ttl_ms,
+        "left_ms": lease.remaining_ms,
+        "owner": lease.owner,
+        "count": lease.key_count,
+        "keys": to_json_value(lease.keys[:1]),
+    }

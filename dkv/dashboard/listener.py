@@ -1,8 +1,8 @@
-"""The dashboard's port, and what strangers may hold there.
+"""The dashboard's HTTP listener, with resource limits for unauthenticated connections.
 
-A connection carries one request, and is a stranger's until that request has shown the secret.
-Strangers have limits of number, bytes and time. If there are too many, the oldest leaves, so those
-who stay connected keep nobody out.
+A connection carries one request, and is unauthenticated until that request presents the login
+secret. Unauthenticated connections are limited in number, bytes received and lifetime. When there
+are too many, the oldest is closed, so idle connections cannot lock out new clients.
 """
 
 import asyncio
@@ -13,127 +13,156 @@ from typing import Any, cast
 from aiohttp import web
 from aiohttp.http import HttpProcessingError, RawRequestMessage
 
-STRANGERS_MAX = 256
-STRANGER_BYTES_MAX = 16 * 1024  # the longest URL of a page, and other programs' cookies
-STRANGER_S = 10.0
-# A request takes a few turns of the event loop. A flood must need more to push it out.
-_ACCEPTS_PER_TURN = 16
-_KERNEL_QUEUE = 4_096  # not socket.SOMAXCONN, which is 128 in some builds of Python
+MAX_UNAUTHENTICATED_CONNECTIONS = 256
+# Enough for the frontend's longest URL, plus the cookies of other applications on the host.
+MAX_UNAUTHENTICATED_BYTES = 16 * 1024
+AUTH_TIMEOUT_S = 10.0
+# Authenticating a request takes a few event loop iterations. Connections are accepted slowly enough
+# that a flood cannot evict the request in that time.
+_ACCEPTS_PER_ITERATION = 16
+_LISTEN_BACKLOG = 4_096  # socket.SOMAXCONN is only 128 in some builds of Python.
 _READ_BYTES = 4 * 1024
-_GRACE_S = 1.0  # for answers that are under way at the end
+_SHUTDOWN_TIMEOUT_S = 1.0
 
-# aiohttp logs each malformed request with a traceback. Strangers must not fill the log.
+
+def _should_log(record: logging.LogRecord) -> bool:
+    """Drop aiohttp's tracebacks for malformed requests, with which anyone could flood the log."""
+    if not record.exc_info:
+        return True
+    _type, error, _traceback = record.exc_info
+    return not isinstance(error, HttpProcessingError)
+
+
 _logger = logging.getLogger(__name__)
-_logger.addFilter(lambda line: not isinstance((line.exc_info or (0, 0))[1], HttpProcessingError))
+_logger.addFilter(_should_log)
 
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
 
 class Listener:
-    """Lets `handler` answer the requests at one address. A stranger may stay for `stranger_s`."""
+    """An HTTP server.
 
-    def __init__(self, handler: Handler, stranger_s: float = STRANGER_S) -> None:
+    Args:
+        handler: Handles every request. It calls `mark_authenticated` after checking the secret.
+        auth_timeout_s: Seconds after which an unauthenticated connection is closed.
+    """
+
+    def __init__(self, handler: Handler, auth_timeout_s: float = AUTH_TIMEOUT_S) -> None:
         self._http = web.Server(
             handler,
-            request_factory=_request,
-            handler_cancellation=True,  # a request ends with its connection, and so with its limits
+            request_factory=_create_request,
+            # A handler that outlived its connection would escape the connection limits.
+            handler_cancellation=True,
             access_log=None,
             logger=_logger,
             auto_decompress=False,
         )
-        self._stranger_s = stranger_s
-        self._strangers: dict[_Connection, asyncio.TimerHandle] = {}  # the oldest first
+        self._auth_timeout_s = auth_timeout_s
+        # Each connection's authentication timer, oldest connection first.
+        self._unauthenticated: dict[_Connection, asyncio.TimerHandle] = {}
 
     async def open(self, host: str | None, port: int) -> int:
-        """Listen, and return the port. Without a host, on every interface. Raises OSError."""
+        """Listen on `host`, or on all interfaces if it is None, and return the bound port.
+
+        Raises:
+            OSError: The address cannot be bound.
+        """
         self._server = await asyncio.get_running_loop().create_server(
-            lambda: _Connection(self._http(), self._strangers, self._stranger_s),
+            lambda: _Connection(self._http(), self._unauthenticated, self._auth_timeout_s),
             host,
             port,
-            backlog=_ACCEPTS_PER_TURN,
+            backlog=_ACCEPTS_PER_ITERATION,
         )
-        for listening in self._server.sockets:
-            with listening.dup() as same:  # asyncio has made the kernel's queue just as short
-                same.listen(_KERNEL_QUEUE)
+        # asyncio uses `backlog` both as its accept batch size and as the kernel's listen backlog.
+        # Only the batch should be small.
+        for server_socket in self._server.sockets:
+            with server_socket.dup() as duplicate:
+                duplicate.listen(_LISTEN_BACKLOG)
         return int(self._server.sockets[0].getsockname()[1])
 
     async def close(self) -> None:
+        """Stop listening, and wait briefly for responses that are in flight."""
         self._server.close()
-        for stranger in [*self._strangers]:
-            stranger.end()
+        for connection in [*self._unauthenticated]:
+            connection.abort()
         self._http.pre_shutdown()
-        await self._http.shutdown(_GRACE_S)
+        await self._http.shutdown(_SHUTDOWN_TIMEOUT_S)
 
 
-def _request(message: RawRequestMessage, *rest: Any) -> web.BaseRequest:
-    """Make a request without the host in its URL. Only `Host` counts, and aiohttp would fail on a
-    name that it cannot decode."""
+def _create_request(message: RawRequestMessage, *args: Any) -> web.BaseRequest:
+    """Create a request, dropping the host from an absolute URL.
+
+    Only the `Host` header is used, and aiohttp would fail on a host name that it cannot decode.
+    """
     if message.url.absolute:
         message = message._replace(url=message.url.relative())
-    payload, protocol, writer, task = rest
+    payload, protocol, writer, task = args
     return web.BaseRequest(message, payload, protocol, writer, task, asyncio.get_running_loop())
 
 
-def admit(request: web.BaseRequest) -> None:
-    """Lift the limits of strangers from the connection of a request that has shown the secret."""
+def mark_authenticated(request: web.BaseRequest) -> None:
+    """Exempt the request's connection from the limits for unauthenticated connections."""
     if request.transport is not None:
-        cast(_Connection, request.transport.get_protocol()).admit()
+        cast(_Connection, request.transport.get_protocol()).mark_authenticated()
 
 
 class _Connection(asyncio.BufferedProtocol):
-    """Stands between a socket and aiohttp's protocol, which has no limits for strangers."""
+    """Wraps aiohttp's protocol to enforce the limits until the connection is authenticated."""
 
     def __init__(
         self,
         http: asyncio.Protocol,
-        strangers: "dict[_Connection, asyncio.TimerHandle]",
-        stranger_s: float,
+        unauthenticated: "dict[_Connection, asyncio.TimerHandle]",
+        auth_timeout_s: float,
     ) -> None:
         self._http = http
-        self._strangers = strangers
-        self._stranger_s = stranger_s
+        self._unauthenticated = unauthenticated
+        self._auth_timeout_s = auth_timeout_s
         self._buffer = bytearray(_READ_BYTES)
-        self._received = 0
+        self._bytes_received = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        if len(self._strangers) >= STRANGERS_MAX:
-            next(iter(self._strangers)).end()
-        self._strangers[self] = asyncio.get_running_loop().call_later(self._stranger_s, self.end)
+        if len(self._unauthenticated) >= MAX_UNAUTHENTICATED_CONNECTIONS:
+            oldest_connection = next(iter(self._unauthenticated))
+            oldest_connection.abort()
+        self._unauthenticated[self] = asyncio.get_running_loop().call_later(
+            self._auth_timeout_s, self.abort
+        )
         self._http.connection_made(transport)
 
-    def admit(self) -> None:
-        self._leave_strangers()
+    def mark_authenticated(self) -> None:
+        self._stop_tracking()
         self._transport.resume_reading()
 
-    def end(self) -> None:
-        self._leave_strangers()
+    def abort(self) -> None:
+        self._stop_tracking()
         self._transport.abort()
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._leave_strangers()
+        self._stop_tracking()
         self._http.connection_lost(error)
 
-    def _leave_strangers(self) -> None:
-        if timer := self._strangers.pop(self, None):
+    def _stop_tracking(self) -> None:
+        if timer := self._unauthenticated.pop(self, None):
             timer.cancel()
 
     def get_buffer(self, _hint: int) -> bytearray:
         return self._buffer
 
     def buffer_updated(self, count: int) -> None:
-        """At its limit a stranger first waits, because what it has sent may hold the secret. If
-        aiohttp then reads on, the request did not."""
+        # Reaching the byte limit only pauses reading, because the handler may yet find the secret
+        # in the data received. If aiohttp resumes reading without authentication, abort.
         if self._is_at_limit():
-            self.end()
+            self.abort()
             return
-        self._received += count
+        self._bytes_received += count
         self._http.data_received(bytes(self._buffer[:count]))
         if self._is_at_limit():
             self._transport.pause_reading()
 
     def _is_at_limit(self) -> bool:
-        return self in self._strangers and self._received >= STRANGER_BYTES_MAX
+        return self in self._unauthenticated and self._bytes_received >= MAX_UNAUTHENTICATED_BYTES
 
     def pause_writing(self) -> None:
         self._http.pause_writing()

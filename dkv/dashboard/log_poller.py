@@ -1,163 +1,181 @@
-"""Follow the log of one node by long polls, and put what it reports into the recent log.
+"""Long-poll one node's applied log entries, and add them to the model.
 
-Owns: where the next request begins, and what an item of an answer means.
+Only one node, the model's `log_source`, is polled for the commands in the entries. The other nodes
+report only when they persisted, committed and applied each entry.
 
-A node shows an entry once it has applied it. Only one node, the model's `log_source`, is asked for
-the commands in the entries: the leader, if there is one. The others are asked for times only.
-
-Renewals of leases get no rows, nor does the NOOP that a leader writes each second while leases
-exist: they would push all writes off the page.
+Lease renewals are hidden, and so is the no-op entry that the leader appends every second while
+leases exist. Both would crowd out the writes.
 """
 
 import asyncio
-from typing import Any
 
-from dkv.client import AsyncClient, Denied, RequestError
+from dkv.client import AsyncClient, Denied, RequestError, TailPage
+from dkv.client.results import parse_record
 from dkv.dashboard.model import ClusterModel, NodeView
-from dkv.dashboard.recent_log import CommandView, EntryView, Sight
+from dkv.dashboard.recent_log import CommandView, EntryTiming, EntryView
 from dkv.errors import Code
 from dkv.host.clock import now_ms
+from dkv.kv.reads.tail import CommandSummary, EntrySummary
 
-_WAIT_MS = 1_500  # how long a node waits for a new entry; less than the client's timeout
-_PACE_S = 0.05  # between two requests, so that a busy node sends many entries in each answer
-_AGAIN_S = 1.0  # after a node did not answer
-_DENIED_ROUNDS = 300  # of `_AGAIN_S`, after a node has refused its log
-_HISTORY = 500  # entries from before the start
-_FAR = 4_096  # entries by which the dashboard may lag before it leaves some out
+_LONG_POLL_MS = 1_500  # Must be less than the client's timeout.
+_POLL_INTERVAL_S = 0.05  # Lets a busy node batch many entries into each response.
+_RETRY_DELAY_S = 1.0
+_DENIED_RETRY_DELAY_S = 300
+_BACKFILL_ENTRIES = 500  # How many existing entries are loaded at startup.
+_MAX_LAG_ENTRIES = 4_096  # A poller that falls further behind skips ahead.
 
-# What the page calls entries that are no client's commands.
-_KINDS = {
+# Display labels for the types of entries that the cluster appends itself.
+_ENTRY_LABELS = {
     "noop": "new leader",
-    "tick": "time",
-    "genesis": "founded",
-    "formed": "formed",
-    "opened": "opened",
-    "agreed": "sums agree",
-    "members": "members",
+    "tick": "time",  # Advances the cluster time, which expires leases and sessions.
+    "genesis": "founded",  # The first entry of a new cluster.
+    "agreed": "sums agree",  # The replicas' state hashes match.
 }
-_OPS = {"open_session": "session", "close_session": "session end", "keep_alive": "session"}
+_OPERATION_LABELS = {
+    "open_session": "session",
+    "close_session": "session end",
+    "keep_alive": "session",
+}
 
 
 class LogPoller:
-    """Polls one node's log until it is cancelled."""
+    """Follows the log of one node."""
 
     def __init__(self, model: ClusterModel, node: NodeView) -> None:
         self._model = model
         self._node = node
-        self._after = 0
+        # The log index after which the next request starts. While the cursor is 0, a request only
+        # discovers where the log ends.
+        self._cursor = 0
         self._was_source = False
-        self._cluster = b""  # the id of the cluster in whose log `_after` is
+        self._cluster_id = b""  # The cluster to whose log the cursor refers.
 
     async def run(self, kv: AsyncClient) -> None:
+        """Poll until cancelled. The client must be connected to this poller's node only."""
         while True:
             try:
-                pause_s = await self.ask(kv)
+                delay_s = await self.poll_once(kv)
             except RequestError as error:
                 if error.code is Code.DENIED:
-                    self._model.log_denied(self._node)
-                    self._after = 0
+                    self._model.mark_log_denied(self._node)
+                    self._cursor = 0
                     await self._wait_after_denial()
                 elif isinstance(error, Denied):
-                    self._model.denied(self._node, str(error), now_ms())
+                    self._model.mark_certificate_rejected(self._node, str(error), now_ms())
                 else:
-                    self._model.silent(self._node, str(error), now_ms())
-                pause_s = _AGAIN_S
-            await asyncio.sleep(pause_s)
+                    self._model.mark_down(self._node, str(error), now_ms())
+                delay_s = _RETRY_DELAY_S
+            await asyncio.sleep(delay_s)
 
     async def _wait_after_denial(self) -> None:
-        """A role seldom changes, and the node logs each refusal. But a revoked certificate may be
-        replaced at any time."""
-        for _ in range(_DENIED_ROUNDS):
-            if self._node.denied:
-                return
-            await asyncio.sleep(_AGAIN_S)
+        """Back off, because a certificate's role rarely changes and the node logs every denial."""
+        for _ in range(_DENIED_RETRY_DELAY_S):
+            if self._node.certificate_error:
+                return  # A revoked certificate may be replaced at any time.
+            await asyncio.sleep(1)
 
-    async def ask(self, kv: AsyncClient) -> float:
-        """Send one request and store its answer. Returns the seconds until the next request. Raises
-        `RequestError`."""
+    async def poll_once(self, kv: AsyncClient) -> float:
+        """Send one request and store the response.
+
+        Returns:
+            The seconds to wait before the next request.
+
+        Raises:
+            RequestError: The request failed.
+        """
         is_source = self._model.log_source is self._node
         if is_source:
-            self._join()
+            self._rewind_to_stored_log()
         self._was_source = is_source
-        wait_ms = _WAIT_MS if self._after else 0
-        page = await kv.tail(after=self._after, wait_ms=wait_ms, brief=not is_source)
-        facts = ("role", "term", "leader", "last", "saved", "commit", "applied")
-        told = {fact: page[fact] for fact in facts}
-        self._model.answered(self._node, now_ms(), is_log_denied=False, **told)
-        if self._is_new_cluster(page.get("cluster", b"")):
-            self._after = 0
+        wait_ms = _LONG_POLL_MS if self._cursor else 0
+        page = await kv.tail(after=self._cursor, wait_ms=wait_ms, brief=not is_source)
+        self._node.update_from_tail(page)
+        self._model.mark_up(self._node, now_ms())
+        if self._detect_cluster_change(page.get("cluster", b"")):
+            self._cursor = 0
             return 0.0
-        for item in page["items"] if self._after else ():  # older entries must come first
-            self._add_item(item, page, is_source)
-        if is_source and self._after and page["after"] >= page["applied"]:
-            self._model.is_log_read = True
-        return self._go_on(page)
+        # Entries are stored in log order, so nothing may be stored before the backfill.
+        if self._cursor:
+            for entry in page["items"]:
+                self._store_entry(entry, page, is_source)
+            if is_source and page["after"] >= page["applied"]:
+                self._model.is_log_loaded = True
+        return self._advance_cursor(page)
 
-    # -- where to go on --------------------------------------------------------------------------
-    def _is_new_cluster(self, cluster: bytes) -> bool:
-        """Note the id in an answer; it is empty if the node does not know it yet. Returns whether
-        the node was in another cluster before."""
-        if cluster in (b"", self._cluster):
+    def _detect_cluster_change(self, cluster_id: bytes) -> bool:
+        """Record the node's cluster id, if known, and return whether it replaces another id."""
+        if cluster_id in (b"", self._cluster_id):
             return False
-        before = self._cluster
-        self._cluster = cluster
-        self._model.identified(cluster)
-        return bool(before)
+        previous_id = self._cluster_id
+        self._cluster_id = cluster_id
+        self._model.set_cluster_id(cluster_id)
+        return bool(previous_id)
 
-    def _join(self) -> None:
-        """Begin after the last known entry, because another node was the source until now. If that
-        is too far back, keep the own position. If there is none, begin as at the start."""
-        last = self._model.recent_log.last
-        if not last and not self._was_source:
-            self._after = 0
-        if last and 0 < self._after - last <= _FAR:
-            self._after = last
+    def _rewind_to_stored_log(self) -> None:
+        """Continue where the previous log source stopped, unless that is too far back."""
+        last_index = self._model.recent_log.last_index
+        if not last_index and not self._was_source:
+            self._cursor = 0
+        if last_index and 0 < self._cursor - last_index <= _MAX_LAG_ENTRIES:
+            self._cursor = last_index
 
-    def _go_on(self, page: dict[str, Any]) -> float:
-        """Set where the next request begins. Returns the seconds until then."""
-        behind = page["applied"] - page["after"]
-        if not self._after or behind > _FAR:
-            self._after = max(page["applied"] - _HISTORY, 1)
+    def _advance_cursor(self, page: TailPage) -> float:
+        """Position the cursor, and return the seconds to wait before the next request."""
+        lag = page["applied"] - page["after"]
+        if not self._cursor or lag > _MAX_LAG_ENTRIES:
+            self._cursor = max(page["applied"] - _BACKFILL_ENTRIES, 1)
             return 0.0
-        self._after = page["after"]
-        return 0.0 if behind > 0 else _PACE_S
+        self._cursor = page["after"]
+        return 0.0 if lag > 0 else _POLL_INTERVAL_S
 
-    # -- what an item means ----------------------------------------------------------------------
-    def _add_item(self, item: dict[str, Any], page: dict[str, Any], is_source: bool) -> None:
+    def _store_entry(self, entry: EntrySummary, page: TailPage, is_source: bool) -> None:
         recent_log = self._model.recent_log
-        index = item["index"]
-        term = item["term"]
-        times = (_ms(item[f"{what}_us"]) for what in ("saved", "committed", "applied"))
-        sight = Sight(item["received"], *times)
+        index = entry["index"]
+        term = entry["term"]
+        timing = EntryTiming(
+            received_at_ms=entry["received"],
+            persisted_ms=_to_ms(entry["saved_us"]),
+            committed_ms=_to_ms(entry["committed_us"]),
+            applied_ms=_to_ms(entry["applied_us"]),
+        )
         if is_source:
-            is_shown = item["kind"] != "noop" or recent_log.begins_term(index, term)
-            commands = _commands(item) if is_shown else []
-            # The time from proposal to application at the leader is how long its clients waited.
-            latency = sight.applied if (page["role"], page["term"]) == ("leader", term) else None
-            is_new = recent_log.add(EntryView(index, term, item["proposed"], commands, latency))
-            if is_new and latency is not None:
-                self._model.took(latency, sum(c.key is not None for c in commands))
-        recent_log.see(index, term, self._node.name, sight)
+            is_visible = entry["kind"] != "noop" or recent_log.starts_new_term(index, term)
+            commands = _describe_entry(entry) if is_visible else []
+            # Only on the leader that proposed the entry does the time to apply it measure how
+            # long the clients waited.
+            is_proposer = page["role"] == "leader" and page["term"] == term
+            latency_ms = timing.applied_ms if is_proposer else None
+            is_new = recent_log.add(EntryView(index, term, entry["proposed"], commands, latency_ms))
+            if is_new and latency_ms is not None:
+                write_count = sum(command.key is not None for command in commands)
+                self._model.record_latency(latency_ms, write_count)
+        recent_log.record_timing(index, term, self._node.name, timing)
 
 
-def _ms(microseconds: int | None) -> float | None:
+def _to_ms(microseconds: int | None) -> float | None:
     return None if microseconds is None else round(microseconds / 1_000, 2)
 
 
-def _commands(item: dict[str, Any]) -> list[CommandView]:
-    kind = item["kind"]
+def _describe_entry(entry: EntrySummary) -> list[CommandView]:
+    kind = entry["kind"]
     if kind != "commands":
-        return [CommandView(_KINDS.get(kind, kind), None, "", 0, None, "")]
-    return [_command(*command) for command in item["commands"] if command[0] != "renew"]
+        return [CommandView(_ENTRY_LABELS.get(kind, kind))]
+    commands = [parse_record(CommandSummary, fields) for fields in entry["commands"]]
+    return [_describe_command(command) for command in commands if command.op != "renew"]
 
 
-def _command(
-    op: str, key: bytes, author: str, revision: int, size: int, _session: int, code: str | None
-) -> CommandView:
-    refused = "" if code in (None, "ok") else str(code)
-    if op.startswith("access_"):  # it takes no revision, and `key` has its arguments in words
-        detail = op.removeprefix("access_").encode() + b" " + key
-        return CommandView("access", None, author, 0, None, refused, detail)
-    name = _OPS.get(op, op.replace("_", " ") or "?")
-    shown_size = size if op == "put" or size else None
-    return CommandView(name, key or None, author, revision or 0, shown_size, refused)
+def _describe_command(command: CommandSummary) -> CommandView:
+    error_code = "" if command.code in (None, "ok") else command.code
+    if command.op.startswith("access_"):
+        # An access control change has no revision, and its `key` describes the arguments.
+        detail = command.op.removeprefix("access_").encode() + b" " + command.key
+        return CommandView("access", author=command.author, error_code=error_code, detail=detail)
+    has_value = command.op == "put" or command.value_bytes
+    return CommandView(
+        op=_OPERATION_LABELS.get(command.op, command.op.replace("_", " ") or "?"),
+        key=command.key or None,
+        author=command.author,
+        revision=command.revision or 0,
+        value_bytes=command.value_bytes if has_value else None,
+        error_code=error_code,
+    )

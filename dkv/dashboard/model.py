@@ -1,183 +1,247 @@
-"""What the dashboard knows about the cluster, from the reports of all nodes.
+"""The dashboard's in-memory model of the cluster.
 
-Owns: the facts about each node, one sample per second for the plots, the recent log and the past
-leaders. The model only counts its pages: each remembers its own position (`feed`), so that a slow
-page cannot hold up the model or another page.
-
-Everything here is bounded: the nodes by the members, the entries by the recent log, the samples by
-their count.
+The pollers write to the model, and each browser's `Feed` reads from it at its own pace. A slow
+browser therefore delays neither the pollers nor other browsers. Every collection here is bounded.
 """
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from statistics import quantiles
-from typing import Any
 
+from dkv.client import NodeStatus, TailPage
+from dkv.dashboard.payloads import AccessTables, LeaseTables, LogProgress, NodeSummary, PlotSample
 from dkv.dashboard.recent_log import RecentLog
-from dkv.dashboard.terms import Terms
+from dkv.dashboard.terms import LeaderHistory
 from dkv.messages.address import ACTOR_NAMES
+from dkv.monitoring.health_rules import self_reported_problem
+from dkv.monitoring.rates import Rates
 
-SAMPLES_MAX = 300
-_LATENCIES_MAX = 20_000
+MAX_SAMPLES = 300
+_MAX_LATENCIES_PER_SAMPLE = 20_000
 
 
 @dataclass(slots=True)
 class NodeView:
-    """One node, by its client address. `behind`, and the `role` of a learner, come from the leader;
-    the rest comes from the node itself."""
+    """The last known state of one node.
+
+    Attributes:
+        address: The node's client address.
+        name: The member name, or the address while the name is unknown.
+        is_up: Whether the node responds to requests.
+        problem: Why the node is unreachable, or a problem that the node reports itself.
+        problem_seen_by_leader: A problem that the leader reports about the node.
+        certificate_error: Why the node rejects the dashboard's certificate, if it does.
+        is_log_denied: Whether the certificate lacks permission to read the log.
+        lag_entries: How far the node is behind the leader, or None if unknown.
+        commands_per_s: The rate at which the node applies commands.
+        actor_utilization: The busy fraction of each of the node's actors, as in `ACTOR_NAMES`.
+    """
 
     address: str
     name: str
-    up: bool = False
-    why: str = ""  # why it does not answer, or the problem that it reports itself
-    seen: str = ""  # the problem that the leader reports
-    denied: str = ""  # why it refuses this certificate altogether
-    is_log_denied: bool = False  # it does not show its log to this certificate
+    is_up: bool = False
+    problem: str = ""
+    problem_seen_by_leader: str = ""
+    certificate_error: str = ""
+    is_log_denied: bool = False
     role: str = ""
     term: int = 0
     leader: str = ""
-    last: int = 0
-    saved: int = 0
-    commit: int = 0
-    applied: int = 0
-    behind: int | None = None
-    rate: float = 0.0  # commands applied per second
-    actors: list[float] = field(default_factory=lambda: [0.0] * len(ACTOR_NAMES))  # how busy
+    last_index: int = 0
+    persisted_index: int = 0
+    commit_index: int = 0
+    applied_index: int = 0
+    lag_entries: int | None = None
+    commands_per_s: float = 0.0
+    actor_utilization: list[float] = field(default_factory=lambda: [0.0] * len(ACTOR_NAMES))
     log_bytes: int | None = None
     state_bytes: int | None = None
-    leases: int = 0
+    lease_count: int = 0
 
     @property
-    def facts(self) -> dict[str, Any]:
-        """What a page is told about the node."""
+    def unapplied_entries(self) -> int:
+        """The number of committed entries that the node has yet to apply."""
+        return max(self.commit_index - self.applied_index, 0)
+
+    def update_from_status(self, status: NodeStatus, rates: Rates) -> None:
+        """Store a status response and the load since the previous response."""
+        consensus = status["consensus"]
+        state_machine = status["machine"]
+        self.name = status["node"]["name"]
+        self.problem = self_reported_problem(status)
+        self.role = consensus["role"]
+        self.term = consensus["term"]
+        self.leader = consensus["leader"]
+        self.last_index = consensus["last"]
+        self.persisted_index = consensus["saved"]
+        self.commit_index = consensus["commit"]
+        self.applied_index = state_machine["applied"]
+        self.log_bytes = status["log"]["log_bytes"]
+        self.state_bytes = state_machine["state_bytes"]
+        self.lease_count = state_machine.get("leases", 0)
+        self.actor_utilization = [actor["busy"] or 0.0 for actor in rates["actors"].values()]
+        self.commands_per_s = rates["commands_per_s"] or 0.0
+
+    def update_from_tail(self, page: TailPage) -> None:
+        """Store the Raft state that accompanies a page of log entries."""
+        self.is_log_denied = False
+        self.role = page["role"]
+        self.term = page["term"]
+        self.leader = page["leader"]
+        self.last_index = page["last"]
+        self.persisted_index = page["saved"]
+        self.commit_index = page["commit"]
+        self.applied_index = page["applied"]
+
+    def summarize(self) -> NodeSummary:
+        """Return the JSON representation for the frontend."""
         return {
             "name": self.name,
             "address": self.address,
-            "up": self.up,
-            "denied": self.denied,
+            "up": self.is_up,
+            "denied": self.certificate_error,
             "is_log_denied": self.is_log_denied,
             "role": self.role,
             "term": self.term,
-            "applied": self.applied,
-            "behind": self.behind,
+            "applied": self.applied_index,
+            "behind": self.lag_entries,
             "log_bytes": self.log_bytes,
             "state_bytes": self.state_bytes,
-            "leases": self.leases,
-            "actors": [round(busy, 3) for busy in self.actors],
-            "why": (self.seen or self.why) if self.up else self.why,
-            "uncommitted": max(self.last - self.commit, 0),
-            "unapplied": max(self.commit - self.applied, 0),
+            "leases": self.lease_count,
+            "actors": [round(fraction, 3) for fraction in self.actor_utilization],
+            "why": (self.problem_seen_by_leader or self.problem) if self.is_up else self.problem,
+            "uncommitted": max(self.last_index - self.commit_index, 0),
+            "unapplied": self.unapplied_entries,
         }
 
 
 class ClusterModel:
-    """The nodes, the recent log, past leaders and samples. `version` grows with each change."""
+    """The state that all connected browsers share.
+
+    Attributes:
+        nodes: The nodes by client address.
+        version: Incremented whenever a node changes.
+        open_streams: The number of event streams, one per browser tab.
+        is_log_loaded: Whether `recent_log` has caught up with the cluster at least once.
+        samples: The latest plot samples, oldest first.
+        total_samples: The number of samples ever taken.
+    """
 
     def __init__(self) -> None:
         self.nodes: dict[str, NodeView] = {}
         self.recent_log = RecentLog()
-        self.terms = Terms()
+        self.leader_history = LeaderHistory()
         self.version = 0
-        self._cluster = b""  # the id of the cluster whose entries `recent_log` has
-        self.pages = 0  # that are open
-        self.leases: dict[str, Any] = {}  # see `LeasePoller`
-        self.access: dict[str, Any] = {}  # see `read_access`
-        self.is_log_read = False  # up to its end, at least once
-        self.samples: deque[list[Any]] = deque(maxlen=SAMPLES_MAX)
-        self.sampled = 0  # how many there ever were
-        self._latencies: deque[float] = deque(maxlen=_LATENCIES_MAX)
+        self.open_streams = 0
+        self.leases: LeaseTables = {}
+        self.access: AccessTables = {}
+        self.is_log_loaded = False
+        self.samples: deque[PlotSample] = deque(maxlen=MAX_SAMPLES)
+        self.total_samples = 0
+        self._cluster_id = b""
+        self._latencies_ms: deque[float] = deque(maxlen=_MAX_LATENCIES_PER_SAMPLE)
 
     @property
-    def named(self) -> list[NodeView]:
-        return sorted(self.nodes.values(), key=lambda n: (n.name, n.address))
+    def sorted_nodes(self) -> list[NodeView]:
+        """The nodes, sorted by name."""
+        return sorted(self.nodes.values(), key=lambda node: (node.name, node.address))
 
     @property
     def log_source(self) -> NodeView | None:
-        """The node that is asked for the content of the log: the leader, or else any node that
-        answers."""
-        up = [n for n in self.named if n.up]
-        leaders = [n for n in up if n.role == "leader"]
-        return max(leaders, key=lambda n: n.term, default=up[0] if up else None)
+        """The node from which commands are read: the newest leader, or else any live node."""
+        live_nodes = [node for node in self.sorted_nodes if node.is_up]
+        if not live_nodes:
+            return None
+        leaders = [node for node in live_nodes if node.role == "leader"]
+        return max(leaders, key=lambda node: node.term, default=live_nodes[0])
 
     @property
-    def marks(self) -> dict[str, tuple[int, int]]:
-        """The last entry that each node has saved, and the last that it has applied."""
-        return {node.name: (node.saved, node.applied) for node in self.nodes.values()}
+    def log_progress(self) -> dict[str, LogProgress]:
+        """Each node's persisted and applied index, by node name."""
+        return {
+            node.name: LogProgress(node.persisted_index, node.applied_index)
+            for node in self.nodes.values()
+        }
 
-    # -- what nodes report -----------------------------------------------------------------------
-    def silent(self, node: NodeView, why: str, now_ms: int) -> None:
-        """The node did not answer."""
-        node.up = False
-        node.why = why
-        node.denied = ""
-        node.rate = 0.0
-        self._changed(now_ms)
+    def mark_up(self, node: NodeView, now_ms: int) -> None:
+        """Record that a node responded. Call this after storing the response in `node`."""
+        node.is_up = True
+        node.certificate_error = ""
+        self._on_node_changed(now_ms)
 
-    def denied(self, node: NodeView, why: str, now_ms: int) -> None:
-        """The node refuses this certificate, for example because it is revoked."""
-        self.silent(node, "", now_ms)
-        node.denied = why
+    def mark_down(self, node: NodeView, reason: str, now_ms: int) -> None:
+        """Record that a node did not respond."""
+        node.is_up = False
+        node.problem = reason
+        node.certificate_error = ""
+        node.commands_per_s = 0.0
+        self._on_node_changed(now_ms)
 
-    def log_denied(self, node: NodeView) -> None:
-        """The node does not show its log to this certificate. Pages must not get from the dashboard
-        what the cluster refuses now, so the entries that were read earlier are forgotten."""
+    def mark_certificate_rejected(self, node: NodeView, reason: str, now_ms: int) -> None:
+        """Record that a node rejects the dashboard's certificate, for example as revoked."""
+        self.mark_down(node, "", now_ms)
+        node.certificate_error = reason
+
+    def mark_log_denied(self, node: NodeView) -> None:
+        """Record that a node denies access to its log."""
         if not node.is_log_denied:
             node.is_log_denied = True
+            # The dashboard must not keep serving data that its certificate may no longer read.
             self.recent_log.clear()
             self.version += 1
 
-    def answered(self, node: NodeView, now_ms: int, **facts: Any) -> None:
-        """The node answered: set these fields of its `NodeView`."""
-        for name, value in facts.items():
-            setattr(node, name, value)
-        node.up = True
-        node.denied = ""
-        self._changed(now_ms)
-
-    def identified(self, cluster: bytes) -> None:
-        """A node has told its cluster's id for the first time, or another one than before."""
-        if self._cluster not in (b"", cluster):
+    def set_cluster_id(self, cluster_id: bytes) -> None:
+        """Record the cluster id, and discard the log entries of a previous cluster."""
+        if self._cluster_id not in (b"", cluster_id):
             self.recent_log.clear()
-        self._cluster = cluster
+        self._cluster_id = cluster_id
 
-    def surveyed(self, lags: dict[str, int | None], problems: dict[str, str]) -> None:
-        """The leader reported, by member name, how many entries each lacks (None: not known), and
-        its problem (empty: none)."""
+    def record_leader_report(self, lags: dict[str, int | None], problems: dict[str, str]) -> None:
+        """Store the leader's view of the members.
+
+        Args:
+            lags: The replication lag in entries by member name, or None if unknown.
+            problems: The problem by member name. Empty for a healthy member.
+        """
         for node in self.nodes.values():
-            node.seen = problems.get(node.name, "")
+            node.problem_seen_by_leader = problems.get(node.name, "")
             lag = lags.get(node.name)
-            node.behind = None if lag is None else lag + max(node.commit - node.applied, 0)
+            node.lag_entries = None if lag is None else lag + node.unapplied_entries
         self.version += 1
 
-    def took(self, latency: float, commands: int) -> None:
-        """An entry with so many commands took `latency` milliseconds."""
-        self._latencies.extend([latency] * commands)
+    def record_latency(self, latency_ms: float, command_count: int) -> None:
+        """Record an entry's latency, weighted by the number of commands in the entry."""
+        self._latencies_ms.extend([latency_ms] * command_count)
 
-    def forget(self, address: str) -> None:
+    def remove_node(self, address: str) -> None:
+        """Remove a node that is no longer polled."""
         del self.nodes[address]
         self.version += 1
 
-    def _changed(self, now_ms: int) -> None:
+    def take_sample(self, now_s: int) -> None:
+        """Append a plot sample. Call this once per second."""
+        # The highest rate of any node would mislead, because that node may be catching up.
+        source = self.log_source
+        lags = [node.lag_entries for node in self.nodes.values() if node.lag_entries is not None]
+        sample = PlotSample(
+            time_s=now_s,
+            commands_per_s=None if source is None else round(source.commands_per_s),
+            p50_ms=_percentile(self._latencies_ms, 50),
+            p99_ms=_percentile(self._latencies_ms, 99),
+            max_lag_entries=max(lags, default=None),
+        )
+        self._latencies_ms.clear()
+        self.samples.append(sample)
+        self.total_samples += 1
+
+    def _on_node_changed(self, now_ms: int) -> None:
         self.version += 1
-        self.terms.update(((n.term, n.leader) for n in self.nodes.values() if n.up), now_ms)
-
-    # -- time ------------------------------------------------------------------------------------
-    def sample(self, now_s: int) -> None:
-        """Called once a second. Adds [second, commands per second, median latency, p99 latency
-        (both in ms), largest lag in entries]."""
-        log_source = self.log_source  # not the busiest node, which may only be catching up
-        rate = None if log_source is None else round(log_source.rate)
-        lag = max((n.behind for n in self.nodes.values() if n.behind is not None), default=None)
-        median, tail = _middle_and_tail(self._latencies)
-        self._latencies.clear()
-        self.samples.append([now_s, rate, median, tail, lag])
-        self.sampled += 1
+        reports = [(node.term, node.leader) for node in self.nodes.values() if node.is_up]
+        self.leader_history.update(reports, now_ms)
 
 
-def _middle_and_tail(latencies: Iterable[float]) -> tuple[float | None, float | None]:
-    found = sorted(latencies)
-    if len(found) < 2:
-        return (found[0], found[0]) if found else (None, None)
-    cuts = quantiles(found, n=100, method="inclusive")
-    return round(cuts[49], 2), round(cuts[98], 2)
+def _percentile(values: Sequence[float], percent: int) -> float | None:
+    if len(values) < 2:
+        return values[0] if values else None
+    return round(quantiles(values, n=100, method="inclusive")[percent - 1], 2)

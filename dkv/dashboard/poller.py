@@ -1,8 +1,7 @@
-"""Poll every node: its status once a second, and its log as it grows.
+"""Run the pollers that keep the dashboard's model up to date.
 
-Owns: what a status and the leader's survey of the members change in the model. Each node has a
-connection of its own, with at most one request of each kind under way. Pages read only the model,
-so the number of pages does not change the load on the nodes.
+Each node has its own connection, with at most one status request and one log request in flight.
+Browsers read the results from the model, so more browsers do not cause more polling.
 """
 
 import asyncio
@@ -15,91 +14,81 @@ from dkv.dashboard.lease_poller import LeasePoller
 from dkv.dashboard.log_poller import LogPoller
 from dkv.dashboard.model import ClusterModel, NodeView
 from dkv.host.clock import now_ms
-from dkv.monitoring.health_rules import problem_seen_by_leader, self_reported_problem
+from dkv.monitoring.health_rules import problem_seen_by_leader
 from dkv.monitoring.member_list import MemberReport
 from dkv.monitoring.node_set import NodeSet
 from dkv.monitoring.rates import Sample, compute_rates
 
-_STATUS_S = 1.0
-_TIMEOUT_S = 2.0
+_STATUS_INTERVAL_S = 1.0
+_REQUEST_TIMEOUT_S = 2.0
 
 
-async def poll(model: ClusterModel, cluster: AsyncClient, options: dict[str, Any]) -> None:
-    """Poll the endpoints in `options` and, without --pin, all members, until this is cancelled. It
-    begins also if no node answers. If it raises, that is a bug."""
-    node_set = NodeSet(options, dict.fromkeys(options["endpoints"], ""), _TIMEOUT_S)
+async def poll_cluster(
+    model: ClusterModel, client: AsyncClient, client_options: dict[str, Any]
+) -> None:
+    """Poll the cluster until cancelled. Unreachable nodes are recorded and raise no exception.
+
+    Args:
+        model: Receives the results.
+        client: The client for requests that any node can serve.
+        client_options: Keyword arguments for the per-node clients. With `pin`, only the configured
+            endpoints are polled, and otherwise all members.
+    """
+    node_set = NodeSet(
+        client_options, dict.fromkeys(client_options["endpoints"], ""), _REQUEST_TIMEOUT_S
+    )
 
     async def poll_node(address: str, kv: AsyncClient) -> None:
-        node = model.nodes[address] = NodeView(address, node_set.names[address] or address)
+        node = NodeView(address, node_set.names[address] or address)
+        model.nodes[address] = node
         try:
             await asyncio.gather(
                 _poll_status(model, node_set, node, kv), LogPoller(model, node).run(kv)
             )
         finally:
-            model.forget(address)
+            model.remove_node(address)
 
-    def refreshed() -> None:
+    def on_members_refreshed() -> None:
         for address, node in model.nodes.items():
-            if node.name == address:  # an endpoint that has never answered
+            if node.name == address:  # The node has never responded, so it has no name yet.
                 node.name = node_set.names.get(address) or address
         members = node_set.member_reports.items()
-        model.surveyed(
-            lags={name: _lag(member) for name, member in members},
+        model.record_leader_report(
+            lags={name: _replication_lag(member) for name, member in members},
             problems={name: problem_seen_by_leader(member) for name, member in members},
         )
 
     async with node_set, asyncio.TaskGroup() as tasks:
-        tasks.create_task(node_set.follow(poll_node, refreshed))
-        tasks.create_task(LeasePoller(cluster).run(model))
-        tasks.create_task(poll_access(model, cluster))
+        tasks.create_task(node_set.follow(poll_node, on_members_refreshed))
+        tasks.create_task(LeasePoller(client).run(model))
+        tasks.create_task(poll_access(model, client))
         while True:
-            model.sample(int(time.time()))
-            await asyncio.sleep(_STATUS_S)
+            model.take_sample(int(time.time()))
+            await asyncio.sleep(_STATUS_INTERVAL_S)
 
 
 async def _poll_status(
     model: ClusterModel, node_set: NodeSet, node: NodeView, kv: AsyncClient
 ) -> None:
-    before = None
+    previous_sample = None
     while True:
         try:
             status = await kv.status(0)
         except Denied as error:
-            model.denied(node, str(error), now_ms())
+            model.mark_certificate_rejected(node, str(error), now_ms())
         except RequestError as error:
-            model.silent(node, str(error), now_ms())
+            model.mark_down(node, str(error), now_ms())
         else:
-            now = Sample(time.monotonic(), status)
-            load = compute_rates(before, now)
-            before = now
-            consensus = status["consensus"]
-            machine = status["machine"]
-            model.answered(
-                node,
-                now_ms(),
-                name=status["node"]["name"],
-                why=self_reported_problem(status),
-                role=consensus["role"],
-                term=consensus["term"],
-                leader=consensus["leader"],
-                last=consensus["last"],
-                saved=consensus["saved"],
-                commit=consensus["commit"],
-                applied=machine["applied"],
-                log_bytes=status["log"]["log_bytes"],
-                state_bytes=machine["state_bytes"],
-                leases=machine.get("leases", 0),
-                actors=[work["busy"] or 0.0 for work in load["actors"].values()],
-                rate=load["commands_per_s"] or 0.0,
-            )
+            sample = Sample(time.monotonic(), status)
+            node.update_from_status(status, compute_rates(previous_sample, sample))
+            previous_sample = sample
+            model.mark_up(node, now_ms())
             node_set.prefer(node.address, node.name)
-        await asyncio.sleep(_STATUS_S)
+        await asyncio.sleep(_STATUS_INTERVAL_S)
 
 
-def _lag(member: MemberReport) -> int | None:
-    """A member's lag in entries, as the leader reports it; None if the leader has not heard from
-    the member yet, which a `match` of 0 shows."""
+def _replication_lag(member: MemberReport) -> int | None:
+    """Return a member's lag in entries, or None if the leader does not know its match index."""
     if member["role"] == "leader":
         return 0
-    lag: int | None = member["lag_entries"]
-    return lag if member["match"] else None
+    return member["lag_entries"] if member["match"] else None

@@ -1,198 +1,250 @@
-"""The newest applied entries, in order, with what each node has reported about them.
+"""A bounded cache of the most recently applied log entries, with each node's timings.
 
-Owns: how much is kept. Readers are not known here: each remembers the last arrival that it has
-read.
-
-A row is a command as a page shows it: [index, term, position, op, key, author, revision, size,
-wall, latency, refused, detail]. It is made once, and shared by all pages.
+An entry holds a batch of commands, and each command becomes one row of the dashboard's log table.
+The rows are built once and shared by all browsers.
 """
 
 from collections import deque
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from dkv.dashboard.payloads import LogRow
 from dkv.formatting.json_values import to_json_value
 
-COMMANDS_MAX = 50_000
-BYTES_MAX = 32 * 1024 * 1024  # of keys and authors
-_EARLY_MAX = 4_096
-_CHANGE_KEYS = ("revoke", "delete range", "copy")  # even if they name none
+MAX_COMMANDS = 50_000
+MAX_BYTES = 32 * 1024 * 1024  # The total size of the keys and author names.
+_MAX_PENDING_TIMINGS = 4_096
+# These operations change keys even if their command has no key.
+_MULTI_KEY_OPERATIONS = ("revoke", "delete range", "copy")
 
 
 class CommandView(NamedTuple):
-    """One command. `key` None: an entry that is no client's command. `size`: bytes of the value;
-    None: it has no value. `revision` 0: not known. `refused`: the error code if the command
-    was refused; empty: it was applied. `detail`: what a change of access says."""
+    """A client command, or an entry that the cluster appended itself.
+
+    Attributes:
+        op: The operation's display label.
+        key: The key, if the command has one.
+        author: The principal that sent the command.
+        revision: The resulting revision, or 0 if unknown.
+        value_bytes: The size of the value, if the command has one.
+        error_code: Why the command was rejected. Empty if it succeeded.
+        detail: The description of an access control change.
+    """
 
     op: str
-    key: bytes | None
-    author: str
-    revision: int
-    size: int | None
-    refused: str
+    key: bytes | None = None
+    author: str = ""
+    revision: int = 0
+    value_bytes: int | None = None
+    error_code: str = ""
     detail: bytes | None = None
 
 
-class Sight(NamedTuple):
-    """An entry at one node: when it arrived there (Unix ms by that node's clock), and how many ms
-    later it was saved, committed and applied. None: not known."""
+class EntryTiming(NamedTuple):
+    """When one node processed an entry. Unknown values are None.
 
-    received: int | None = None
-    saved: float | None = None
-    committed: float | None = None
-    applied: float | None = None
+    Attributes:
+        received_at_ms: The Unix time of receipt, by the node's clock.
+        persisted_ms: The time from receipt until the entry was on disk.
+        committed_ms: The time from receipt until the entry was committed.
+        applied_ms: The time from receipt until the entry was applied.
+    """
+
+    received_at_ms: int | None = None
+    persisted_ms: float | None = None
+    committed_ms: float | None = None
+    applied_ms: float | None = None
 
 
 class EntryView:
-    """A log entry with its rows. `latency` is in ms; None: not known."""
+    """A cached log entry.
 
-    __slots__ = ("arrival", "index", "keys", "rows", "sights", "size", "term", "wall")
+    Attributes:
+        rows: One row per command.
+        keys: The raw key of each row, for filtering.
+        timings: The timings by node name.
+        added_at_version: The `RecentLog.version` that added the entry.
+        size_bytes: What the entry counts towards `MAX_BYTES`.
+    """
+
+    __slots__ = ("added_at_version", "index", "keys", "rows", "size_bytes", "term", "timings")
 
     def __init__(
         self,
         index: int,
         term: int,
-        wall: int,
+        proposed_at_ms: int,
         commands: list[CommandView],
-        latency: float | None = None,
+        latency_ms: float | None = None,
     ) -> None:
         self.index = index
         self.term = term
-        self.wall = wall
-        self.keys = [c.key for c in commands]
-        self.rows: list[list[Any]] = [
-            [
-                index,
-                term,
-                i,
-                c.op,
-                to_json_value(c.key),
-                c.author,
-                c.revision,
-                c.size,
-                wall,
-                latency,
-                c.refused,
-                to_json_value(c.detail),
-            ]
-            for i, c in enumerate(commands)
+        self.keys = [command.key for command in commands]
+        self.rows = [
+            LogRow(
+                log_index=index,
+                term=term,
+                position=position,
+                op=command.op,
+                key=to_json_value(command.key),
+                author=command.author,
+                revision=command.revision,
+                value_bytes=command.value_bytes,
+                proposed_at_ms=proposed_at_ms,
+                latency_ms=latency_ms,
+                error_code=command.error_code,
+                detail=to_json_value(command.detail),
+            )
+            for position, command in enumerate(commands)
         ]
-        self.sights: dict[str, Sight] = {}  # by the node's name
-        self.arrival = 0
-        self.size = sum(len(c.key or c.detail or b"") + len(c.author) for c in commands)  # bytes
+        self.timings: dict[str, EntryTiming] = {}
+        self.added_at_version = 0
+        self.size_bytes = sum(
+            len(command.key or command.detail or b"") + len(command.author) for command in commands
+        )
 
 
 class EntryFilter(NamedTuple):
-    """Which rows a page wants: those with this `prefix` of the key and exactly this `author`. An
-    empty field matches all. `only_keys`: only commands that change keys."""
+    """Selects log rows. The defaults match every row.
+
+    Attributes:
+        prefix: The required key prefix.
+        author: The required author, matched exactly.
+        only_key_changes: Whether to omit commands that do not change keys.
+    """
 
     prefix: bytes = b""
     author: str = ""
-    only_keys: bool = False
+    only_key_changes: bool = False
 
-    def rows(self, entry: EntryView) -> list[list[Any]]:
-        if not any(self):
+    def select_rows(self, entry: EntryView) -> list[LogRow]:
+        """Return the entry's matching rows."""
+        if not (self.prefix or self.author or self.only_key_changes):
             return entry.rows
         return [
-            row
-            for key, row in zip(entry.keys, entry.rows, strict=True)
-            if (not self.prefix or (key is not None and key.startswith(self.prefix)))
-            and (not self.author or row[5] == self.author)
-            and (not self.only_keys or key is not None or row[3] in _CHANGE_KEYS)
+            row for key, row in zip(entry.keys, entry.rows, strict=True) if self._matches(key, row)
         ]
+
+    def _matches(self, key: bytes | None, row: LogRow) -> bool:
+        if self.author and row.author != self.author:
+            return False
+        if key is not None:
+            return key.startswith(self.prefix)
+        if self.prefix:
+            return False
+        return not self.only_key_changes or row.op in _MULTI_KEY_OPERATIONS
+
+
+class NewRows(NamedTuple):
+    """Rows in log order, and the number of older rows that exceeded the limit."""
+
+    rows: list[LogRow]
+    skipped_count: int
 
 
 class RecentLog:
-    """The newest entries, up to `COMMANDS_MAX` commands and `BYTES_MAX` bytes."""
+    """The newest entries, up to `MAX_COMMANDS` commands and `MAX_BYTES` bytes.
+
+    Attributes:
+        version: Incremented by every added entry and by `clear`. Readers use it as a cursor.
+        cleared_at_version: The version after the last call of `clear`.
+    """
 
     def __init__(self) -> None:
+        self.version = 0
+        self.cleared_at_version = 0
         self._entries: deque[EntryView] = deque()
         self._by_index: dict[int, EntryView] = {}
-        self._commands = self._bytes = 0
-        self.arrivals = 0  # counts entries and clearings together
-        self._early: dict[tuple[int, int], dict[str, Sight]] = {}  # reported before the entry
-        self.cleared = 0  # the arrival at which all entries were last forgotten
+        self._command_count = 0
+        self._size_bytes = 0
+        # Timings that arrived before their entry, by (index, term) and node name.
+        self._pending_timings: dict[tuple[int, int], dict[str, EntryTiming]] = {}
 
     def __len__(self) -> int:
         return len(self._entries)
 
     @property
-    def last(self) -> int:
-        """The index of the newest entry; 0 if there is none."""
+    def last_index(self) -> int:
+        """The index of the newest entry, or 0 if the cache is empty."""
         return self._entries[-1].index if self._entries else 0
 
-    # -- what nodes report -----------------------------------------------------------------------
     def find(self, index: int, term: int) -> EntryView | None:
+        """Return the entry with this index and term, if it is cached."""
         entry = self._by_index.get(index)
         return entry if entry is not None and entry.term == term else None
 
-    def begins_term(self, index: int, term: int) -> bool:
-        """Whether an entry that is not added yet is known to be the first of its term."""
-        return bool(self._entries) and index <= self.last + 1 and term > self._entries[-1].term
+    def starts_new_term(self, index: int, term: int) -> bool:
+        """Return whether an entry about to be added is known to be the first of its term."""
+        if not self._entries:
+            return False
+        return index <= self.last_index + 1 and term > self._entries[-1].term
 
     def add(self, entry: EntryView) -> bool:
-        """Add an entry, unless the newest one is as new. Returns whether it was added."""
-        if entry.index <= self.last:
+        """Add an entry if it is newer than all cached entries, and return whether it was."""
+        if entry.index <= self.last_index:
             return False
-        if self._entries and not self._entries[-1].rows:  # it only marked the end of the log
-            self._forget(self._entries.pop())
-        self.arrivals += 1
-        entry.arrival = self.arrivals
+        # An entry without rows is needed only while it marks the end of the log.
+        if self._entries and not self._entries[-1].rows:
+            self._discard(self._entries.pop())
+        self.version += 1
+        entry.added_at_version = self.version
         self._entries.append(entry)
         self._by_index[entry.index] = entry
-        entry.sights |= self._early.pop((entry.index, entry.term), {})
-        self._commands += len(entry.rows)
-        self._bytes += entry.size
-        while self._commands > COMMANDS_MAX or self._bytes > BYTES_MAX:
-            self._forget(self._entries.popleft())
+        entry.timings |= self._pending_timings.pop((entry.index, entry.term), {})
+        self._command_count += len(entry.rows)
+        self._size_bytes += entry.size_bytes
+        while self._command_count > MAX_COMMANDS or self._size_bytes > MAX_BYTES:
+            self._discard(self._entries.popleft())
         return True
 
     def clear(self) -> None:
-        """Forget all entries, because they are of an earlier cluster, or no longer allowed."""
+        """Discard all entries and timings."""
         while self._entries:
-            self._forget(self._entries.pop())
-        self._early.clear()
-        self.cleared = self.arrivals = self.arrivals + 1
+            self._discard(self._entries.pop())
+        self._pending_timings.clear()
+        self.version += 1
+        self.cleared_at_version = self.version
 
-    def _forget(self, entry: EntryView) -> None:
+    def _discard(self, entry: EntryView) -> None:
         del self._by_index[entry.index]
-        self._commands -= len(entry.rows)
-        self._bytes -= entry.size
+        self._command_count -= len(entry.rows)
+        self._size_bytes -= entry.size_bytes
 
-    def see(self, index: int, term: int, node: str, sight: Sight) -> None:
-        """Store one node's times for an entry. The entry itself may be added later."""
+    def record_timing(self, index: int, term: int, node_name: str, timing: EntryTiming) -> None:
+        """Store one node's timing for an entry. The entry itself may be added later."""
         entry = self.find(index, term)
         if entry is not None:
-            entry.sights[node] = sight
+            entry.timings[node_name] = timing
             return
-        if len(self._early) >= _EARLY_MAX:
-            del self._early[next(iter(self._early))]
-        self._early.setdefault((index, term), {})[node] = sight
+        if len(self._pending_timings) >= _MAX_PENDING_TIMINGS:
+            del self._pending_timings[next(iter(self._pending_timings))]
+        self._pending_timings.setdefault((index, term), {})[node_name] = timing
 
-    # -- what pages ask --------------------------------------------------------------------------
-    def newest(self, after: int, wanted: EntryFilter, limit: int) -> tuple[list[list[Any]], int]:
-        """The last `limit` rows of the entries that arrived after `after`, the oldest first, and
-        the number of rows that were left out."""
-        found: deque[list[Any]] = deque()
-        left_out = 0
+    def rows_since(self, version: int, entry_filter: EntryFilter, limit: int) -> NewRows:
+        """Return the newest `limit` matching rows that were added after `version`."""
+        result: deque[LogRow] = deque()
+        skipped_count = 0
         for entry in reversed(self._entries):
-            if entry.arrival <= after:
+            if entry.added_at_version <= version:
                 break
-            rows = wanted.rows(entry)
-            room = limit - len(found)
-            found.extendleft(reversed(rows[-room:] if room else ()))
-            left_out += max(len(rows) - room, 0)
-        return list(found), left_out
+            rows = entry_filter.select_rows(entry)
+            capacity = limit - len(result)
+            if capacity:
+                result.extendleft(reversed(rows[-capacity:]))
+            skipped_count += max(len(rows) - capacity, 0)
+        return NewRows(list(result), skipped_count)
 
-    def before(self, index: int, position: int, wanted: EntryFilter, limit: int) -> list[list[Any]]:
-        """The last `limit` rows before the row at (`index`, `position`), the oldest first."""
-        found: deque[list[Any]] = deque()
+    def rows_before(
+        self, index: int, position: int, entry_filter: EntryFilter, limit: int
+    ) -> list[LogRow]:
+        """Return the last `limit` matching rows before command `position` of entry `index`."""
+        result: deque[LogRow] = deque()
         for entry in reversed(self._entries):
             if entry.index > index:
                 continue
-            rows = wanted.rows(entry)
+            rows = entry_filter.select_rows(entry)
             if entry.index == index:
-                rows = [row for row in rows if row[2] < position]
-            found.extendleft(reversed(rows))
-            if len(found) >= limit:
+                rows = [row for row in rows if row.position < position]
+            result.extendleft(reversed(rows))
+            if len(result) >= limit:
                 break
-        return list(found)[-limit:]
+        return list(result)[-limit:]

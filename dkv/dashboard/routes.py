@@ -1,28 +1,27 @@
-"""The dashboard's URLs: the page's files, its stream, and requests for single keys and entries.
+"""The dashboard's HTTP handlers: static files, login, the event stream and the JSON API.
 
-Owns: what each URL answers, which URLs need the secret, the security headers, how many pages may be
-open, and how long a page may be stuck. Every URL that a browser is told is relative, so that the
-dashboard works below a path of a proxy.
+All URLs sent to the browser are relative, so a reverse proxy may serve the dashboard under any
+path. An error response is a JSON object with the message in its field "words".
 """
 
 import asyncio
 import json
 from base64 import b64decode, b64encode
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any
 from urllib.parse import parse_qsl, quote
 
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from dkv.client import AsyncClient, Item
-from dkv.client.results import Event, parse_event
-from dkv.dashboard.auth import Auth, NotServed
+from dkv.client.results import Event, parse_event, parse_record
+from dkv.dashboard.auth import Auth, HttpError
 from dkv.dashboard.feed import Feed
-from dkv.dashboard.listener import Handler, admit
+from dkv.dashboard.lease_poller import LeaseRecord
+from dkv.dashboard.listener import Handler, mark_authenticated
 from dkv.dashboard.model import ClusterModel
 from dkv.dashboard.recent_log import EntryFilter
 from dkv.dashboard.tree import Tree
@@ -37,41 +36,45 @@ from dkv.errors import (
     Unavailable,
     Uncertain,
 )
+from dkv.formatting.json_values import JsonObject
 from dkv.formatting.text import format_lease_id
 from dkv.host.clock import now_ms
 from dkv.kv.revision_gaps import gaps_from_pairs
 from dkv.limits import INT_MAX
 
-PAGES_MAX = 32
-_BODY_BYTES_MAX = 10 * 1024 * 1024  # values are in base64; the nodes' default limit is 1.5 MiB
-_FORM_BYTES_MAX = 4 * 1024
-_OLDER_MAX = 1_000
-_VERSIONS = 20  # of a key, per request
-_DIGITS_MAX = 19
-_UPDATE_S = 0.1  # how often a page is sent what has changed
-_STUCK_S = 30.0  # a page that reads nothing for so long is disconnected; it reconnects by itself
-_FILES = Path(__file__).with_name("page")
-_KINDS = {
+MAX_STREAMS = 32
+_MAX_BODY_BYTES = 10 * 1024 * 1024  # Values are base64-encoded, and up to 1.5 MiB by default.
+_MAX_FORM_BYTES = 4 * 1024
+_MAX_LOG_ROWS_PER_REQUEST = 1_000
+_HISTORY_PAGE_SIZE = 20
+_MAX_INT_DIGITS = 19
+_UPDATE_INTERVAL_S = 0.1
+_SEND_TIMEOUT_S = 30.0  # A browser that stops reading is disconnected, and reconnects later.
+_STATIC_DIRECTORY = Path(__file__).with_name("page")
+_CONTENT_TYPES = {
     ".css": "text/css",
     ".html": "text/html",
     ".js": "text/javascript",
     ".svg": "image/svg+xml",
 }
-_POLICY = (
+_CONTENT_SECURITY_POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
     "connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
 )
-_HEADERS = {
-    "Content-Security-Policy": _POLICY,
+_SECURITY_HEADERS = {
+    "Content-Security-Policy": _CONTENT_SECURITY_POLICY,
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
     "Cross-Origin-Opener-Policy": "same-origin",
     "Cross-Origin-Resource-Policy": "same-origin",
     "Cache-Control": "no-store",
 }
-# The second header keeps nginx from collecting the stream's messages.
-_STREAM_HEADERS = _HEADERS | {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
-_STATUS_OF: tuple[tuple[type[DkvError], HTTPStatus], ...] = (
+# X-Accel-Buffering stops nginx from buffering the events.
+_STREAM_HEADERS = _SECURITY_HEADERS | {
+    "Content-Type": "text/event-stream",
+    "X-Accel-Buffering": "no",
+}
+_ERROR_STATUSES: tuple[tuple[type[DkvError], HTTPStatus], ...] = (
     (ConditionFailed, HTTPStatus.CONFLICT),
     (Denied, HTTPStatus.FORBIDDEN),
     (Unavailable, HTTPStatus.SERVICE_UNAVAILABLE),
@@ -80,306 +83,359 @@ _STATUS_OF: tuple[tuple[type[DkvError], HTTPStatus], ...] = (
     (Uncertain, HTTPStatus.GATEWAY_TIMEOUT),
 )
 
-_Facts = Callable[[web.BaseRequest], Awaitable[dict[str, Any]]]
+_JsonHandler = Callable[[web.BaseRequest], Awaitable[JsonObject]]
 
 
 class Routes:
-    """The handlers of all URLs. `writes`: whether pages may change keys."""
+    """Authenticates requests and dispatches them to their handlers."""
 
-    def __init__(self, model: ClusterModel, cluster: AsyncClient, auth: Auth, writes: bool) -> None:
+    def __init__(
+        self, model: ClusterModel, kv: AsyncClient, auth: Auth, allow_writes: bool
+    ) -> None:
         self._model = model
-        self._cluster = cluster
+        self._kv = kv
         self._auth = auth
-        self._writes = writes
-        self._closing = False
-        # These tell nothing about the cluster, and need no secret.
-        self._open: dict[tuple[str, str], Handler] = {
-            ("GET", "/healthz"): self._health,
-            ("GET", "/"): self._index,
-            ("GET", "/enter"): self._form,
-            ("POST", "/enter"): self._enter,
+        self._allow_writes = allow_writes
+        self._is_closing = False
+        # The public routes reveal nothing about the cluster.
+        self._public_routes: dict[tuple[str, str], Handler] = {
+            ("GET", "/healthz"): self._get_health,
+            ("GET", "/"): self._get_index,
+            ("GET", "/enter"): self._get_login_form,
+            ("POST", "/enter"): self._check_login,
         }
-        for path in _FILES.iterdir():
-            if path.suffix in _KINDS.keys() - {".html"}:
-                self._open["GET", f"/page/{path.name}"] = self._file
-        self._guarded: dict[tuple[str, str], Handler] = {
-            ("GET", "/api/stream"): self._stream,
-            ("GET", "/api/log"): _asked(self._log),
-            ("GET", "/api/entry"): _asked(self._entry),
-            ("GET", "/api/key"): _asked(self._key),
-            ("GET", "/api/history"): _asked(self._history),
+        for path in _STATIC_DIRECTORY.iterdir():
+            if path.suffix in _CONTENT_TYPES.keys() - {".html"}:
+                self._public_routes["GET", f"/page/{path.name}"] = self._get_static_file
+        self._protected_routes: dict[tuple[str, str], Handler] = {
+            ("GET", "/api/stream"): self._stream_updates,
+            ("GET", "/api/log"): _json_route(self._get_log),
+            ("GET", "/api/entry"): _json_route(self._get_entry),
+            ("GET", "/api/key"): _json_route(self._get_key),
+            ("GET", "/api/history"): _json_route(self._get_history),
         }
-        if writes:
-            self._guarded["POST", "/api/put"] = _asked(self._put)
-            self._guarded["POST", "/api/delete"] = _asked(self._delete)
-            self._guarded["POST", "/api/revert"] = _asked(self._revert)
+        if allow_writes:
+            self._protected_routes["POST", "/api/put"] = _json_route(self._put_key)
+            self._protected_routes["POST", "/api/delete"] = _json_route(self._delete_key)
+            self._protected_routes["POST", "/api/revert"] = _json_route(self._revert_key)
 
-    async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Answer any request, and end its connection: a proxy might use that for a stranger."""
+    async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Handle any HTTP request."""
         try:
-            response = await self._handler_of(request)(request)
-        except NotServed as error:
+            response = await self._authorize_and_route(request)(request)
+        except HttpError as error:
             response = web.json_response({"words": str(error)}, status=error.status)
-        if not response.prepared:  # a stream has sent its headers
-            response.headers.update(_HEADERS)
+        if not response.prepared:  # An event stream has already sent its headers.
+            response.headers.update(_SECURITY_HEADERS)
+        # A proxy could otherwise reuse an authenticated connection for an unauthenticated client.
         response.force_close()
         return response
 
-    def _handler_of(self, request: web.BaseRequest) -> Handler:
+    def _authorize_and_route(self, request: web.BaseRequest) -> Handler:
         self._auth.check_host(request)
         method = "GET" if request.method == "HEAD" else request.method
-        if handler := self._open.get((method, request.path)):
+        if handler := self._public_routes.get((method, request.path)):
             return handler
-        self._auth.check_secret(request)
-        admit(request)
-        if handler := self._guarded.get((request.method, request.path)):
+        self._auth.check_credentials(request)
+        mark_authenticated(request)
+        if handler := self._protected_routes.get((request.method, request.path)):
             return handler
-        raise NotServed("there is no such page", HTTPStatus.NOT_FOUND)
+        raise HttpError("there is no such page", HTTPStatus.NOT_FOUND)
 
     def close(self) -> None:
-        """Make open streams end, within `_UPDATE_S`."""
-        self._closing = True
+        """Make the open event streams finish after their current update."""
+        self._is_closing = True
 
-    # -- files -----------------------------------------------------------------------------------
-    async def _health(self, _request: web.BaseRequest) -> web.StreamResponse:
+    # Static files and login
+
+    async def _get_health(self, _request: web.BaseRequest) -> web.StreamResponse:
         return web.Response(text="ok\n")
 
-    async def _index(self, request: web.BaseRequest) -> web.StreamResponse:
-        """The page. The link hands it the secret in the fragment, which a browser never sends."""
+    async def _get_index(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Serve the frontend, or redirect a login link.
+
+        The redirect moves the secret to the URL fragment, which browsers never send to a server.
+        """
         if "secret" not in request.query:
-            return _sent("index.html")
-        shown = request.query["secret"]
-        return _go_to(f"./#secret={quote(shown)}" if self._auth.is_secret(shown) else "enter#wrong")
+            return _file_response("index.html")
+        secret = request.query["secret"]
+        return _redirect(
+            f"./#secret={quote(secret)}" if self._auth.matches_secret(secret) else "enter#wrong"
+        )
 
-    async def _form(self, _request: web.BaseRequest) -> web.StreamResponse:
-        return _sent("enter.html")
+    async def _get_login_form(self, _request: web.BaseRequest) -> web.StreamResponse:
+        return _file_response("enter.html")
 
-    async def _enter(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Judge what the form has stored. This grants nothing, so any origin may ask."""
-        form = dict(parse_qsl((await _read(request, _FORM_BYTES_MAX)).decode(errors="replace")))
-        return _go_to("./" if self._auth.is_secret(form.get("secret", "")) else "enter#wrong")
+    async def _check_login(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Check the submitted secret. This creates no session, so it needs no CSRF protection."""
+        body = await _read_body(request, _MAX_FORM_BYTES)
+        form = dict(parse_qsl(body.decode(errors="replace")))
+        return _redirect(
+            "./" if self._auth.matches_secret(form.get("secret", "")) else "enter#wrong"
+        )
 
-    async def _file(self, request: web.BaseRequest) -> web.StreamResponse:
-        return _sent(request.path.removeprefix("/page/"))
+    async def _get_static_file(self, request: web.BaseRequest) -> web.StreamResponse:
+        return _file_response(request.path.removeprefix("/page/"))
 
-    # -- the stream ------------------------------------------------------------------------------
-    async def _stream(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Send what changes as server-sent events. While a page has not read the last message, no
-        new one is made for it."""
-        wanted = self._tree(request) if "tree" in request.query else _filter(request)
-        feed = Feed(self._model, wanted, self._auth.token if self._writes else "")
-        if self._model.pages >= PAGES_MAX:
-            message = f"{PAGES_MAX} pages are open, which is the limit: close one"
-            raise NotServed(message, HTTPStatus.SERVICE_UNAVAILABLE)
+    # Event stream
+
+    async def _stream_updates(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Stream updates as server-sent events, no faster than the browser reads them."""
+        subscription = (
+            self._create_tree(request) if "tree" in request.query else _parse_filter(request)
+        )
+        feed = Feed(self._model, subscription, self._auth.csrf_token if self._allow_writes else "")
+        if self._model.open_streams >= MAX_STREAMS:
+            message = f"{MAX_STREAMS} pages are open, which is the limit: close one"
+            raise HttpError(message, HTTPStatus.SERVICE_UNAVAILABLE)
         response = web.StreamResponse(headers=_STREAM_HEADERS)
-        self._model.pages += 1
+        self._model.open_streams += 1
         try:
             async with asyncio.TaskGroup() as tasks:
-                following = tasks.create_task(wanted.follow()) if isinstance(wanted, Tree) else None
-                await self._send(feed, request, response)
-                if following:
-                    following.cancel()
+                tree_task = None
+                if isinstance(subscription, Tree):
+                    tree_task = tasks.create_task(subscription.follow())
+                await self._send_updates(feed, request, response)
+                if tree_task:
+                    tree_task.cancel()
         finally:
-            self._model.pages -= 1
+            self._model.open_streams -= 1
         return response
 
-    async def _send(
+    async def _send_updates(
         self, feed: Feed, request: web.BaseRequest, response: web.StreamResponse
     ) -> None:
-        with suppress(ConnectionError, TimeoutError):  # the page is gone, or stuck
+        with suppress(ConnectionError, TimeoutError):  # The browser disconnected or stalled.
             await response.prepare(request)
-            while not self._closing:
-                news = feed.next(now_ms())
-                if news:
-                    text = json.dumps(news, ensure_ascii=False, separators=(",", ":"))
-                    async with asyncio.timeout(_STUCK_S):
+            while not self._is_closing:
+                update = feed.next_update(now_ms())
+                if update:
+                    text = json.dumps(update, ensure_ascii=False, separators=(",", ":"))
+                    async with asyncio.timeout(_SEND_TIMEOUT_S):
                         await response.write(f"data: {text}\n\n".encode())
-                await asyncio.sleep(_UPDATE_S)
+                await asyncio.sleep(_UPDATE_INTERVAL_S)
 
-    def _tree(self, request: web.BaseRequest) -> Tree:
-        prefix, start = (_bytes(request.query.get(name, "")) for name in ("tree", "start"))
-        return Tree(self._cluster, prefix, start)
+    def _create_tree(self, request: web.BaseRequest) -> Tree:
+        prefix = _decode_base64(request.query["tree"])
+        start = _decode_base64(request.query.get("start", ""))
+        return Tree(self._kv, prefix, start)
 
-    # -- on demand -------------------------------------------------------------------------------
-    async def _log(self, request: web.BaseRequest) -> dict[str, Any]:
-        """The rows before a given one, the oldest first."""
-        index = _number(request, "before")
-        position = _number(request, "position")
-        limit = min(_number(request, "limit"), _OLDER_MAX)
-        rows = self._model.recent_log.before(index, position, _filter(request), limit)
-        end = "The dashboard has kept no older entries."
-        return {"rows": rows, "end": "" if rows else end}
+    # Reads
 
-    async def _entry(self, request: web.BaseRequest) -> dict[str, Any]:
-        """When each node received, saved, committed and applied an entry."""
-        entry = self._model.recent_log.find(_number(request, "index"), _number(request, "term"))
-        sights = entry.sights if entry is not None else {}
-        return {"nodes": [(name, *sight) for name, sight in sorted(sights.items())]}
+    async def _get_log(self, request: web.BaseRequest) -> JsonObject:
+        """Return the log rows that precede a given row, oldest first."""
+        index = _parse_int(request, "before")
+        position = _parse_int(request, "position")
+        limit = min(_parse_int(request, "limit"), _MAX_LOG_ROWS_PER_REQUEST)
+        rows = self._model.recent_log.rows_before(index, position, _parse_filter(request), limit)
+        end_message = "The dashboard has kept no older entries."
+        return {"rows": rows, "end": "" if rows else end_message}
 
-    async def _key(self, request: web.BaseRequest) -> dict[str, Any]:
-        revision = _number(request, "revision") if "revision" in request.query else None
-        item = await self._item(_bytes(request.query.get("key")), revision)
+    async def _get_entry(self, request: web.BaseRequest) -> JsonObject:
+        """Return when each node received, persisted, committed and applied an entry."""
+        entry = self._model.recent_log.find(
+            _parse_int(request, "index"), _parse_int(request, "term")
+        )
+        timings = entry.timings if entry is not None else {}
+        return {"nodes": [(name, *timing) for name, timing in sorted(timings.items())]}
+
+    async def _get_key(self, request: web.BaseRequest) -> JsonObject:
+        revision = _parse_int(request, "revision") if "revision" in request.query else None
+        item = await self._read_version(_decode_base64(request.query.get("key")), revision)
         if item is None:
             return {"found": False}
         return {
             "found": True,
             "value": b64encode(item.value or b"").decode(),
             "revision": item.key_revision,
-            "lease": await self._lease(item.lease) if item.lease else None,
-            **{f: getattr(item, f) for f in ("created", "version", "author", "wall")},
+            "lease": await self._describe_lease(item.lease) if item.lease else None,
+            "created": item.created,
+            "version": item.version,
+            "author": item.author,
+            "wall": item.wall,
         }
 
-    async def _item(self, key: bytes, revision: int | None) -> Item | None:
-        """A key as of a revision. The oldest version in its history may be from before the
-        compacted revision, or in a revision gap; the nodes give it only as of a later one."""
+    async def _read_version(self, key: bytes, revision: int | None) -> Item | None:
+        """Read the version of a key that was current at `revision`.
+
+        A key's oldest retained version may have been written at a revision that is no longer
+        readable: before the compacted revision, or in a range that the cluster's revisions skip
+        (see `dkv.kv.revision_gaps`). That version is read at the next readable revision instead.
+        """
         try:
-            return await self._cluster.get(key, revision=revision)
+            return await self._kv.get(key, revision=revision)
         except Compacted:
-            machine = (await self._cluster.status())["machine"]
-            gaps = gaps_from_pairs(machine.get("revision_gaps", ()))
-            first = gaps.next_valid(max(revision or 0, machine["compacted"]))
-            oldest = await self._cluster.get(key, revision=first)
-            if oldest is None or oldest.key_revision != revision:
+            state_machine = (await self._kv.status())["machine"]
+            gaps = gaps_from_pairs(state_machine.get("revision_gaps", ()))
+            readable_revision = gaps.next_valid(max(revision or 0, state_machine["compacted"]))
+            item = await self._kv.get(key, revision=readable_revision)
+            if item is None or item.key_revision != revision:
                 raise
-            return oldest
+            return item
 
-    async def _lease(self, lease: int) -> dict[str, Any]:
-        """A lease's id; and its owner and TTL, unless it has ended or may not be seen."""
-        facts = {"id": format_lease_id(lease)}
+    async def _describe_lease(self, lease_id: int) -> JsonObject:
+        """Return a lease's id, plus its owner and TTL if the lease exists and may be read."""
+        description: JsonObject = {"id": format_lease_id(lease_id)}
         with suppress(Denied):
-            rows, *_more = await self._cluster.execute("leases", lease)
-            for _id, ttl_ms, _left_ms, owner, *_keys in rows:
-                return facts | {"ttl_ms": ttl_ms, "owner": owner}
-        return facts
+            rows, *_ = await self._kv.execute("leases", lease_id)
+            if rows:
+                lease = parse_record(LeaseRecord, rows[0])
+                description |= {"ttl_ms": lease.ttl_ms, "owner": lease.owner}
+        return description
 
-    async def _history(self, request: web.BaseRequest) -> dict[str, Any]:
-        """Some versions of a key, the newest first, without their values."""
-        key = _bytes(request.query.get("key"))
-        token = _bytes(request.query.get("token", ""))
-        rows, token, *_more = await self._cluster.execute("history", key, _VERSIONS, token)
+    async def _get_history(self, request: web.BaseRequest) -> JsonObject:
+        """Return one page of a key's versions, newest first and without values."""
+        key = _decode_base64(request.query.get("key"))
+        token = _decode_base64(request.query.get("token", ""))
+        rows, token, *_ = await self._kv.execute("history", key, _HISTORY_PAGE_SIZE, token)
         return {
-            "versions": [_version(parse_event(row)) for row in rows],
+            "versions": [_describe_version(parse_event(row)) for row in rows],
             "token": b64encode(token).decode(),
         }
 
-    # -- writes ----------------------------------------------------------------------------------
-    async def _put(self, request: web.BaseRequest) -> dict[str, Any]:
-        """Change a value. The key keeps its lease: it may be that of a lock or a service."""
-        body = await _body(request)
-        key = _bytes(body.get("key"))
-        value = _bytes(body.get("value"))
-        expected = _expected(body)
-        done = await self._cluster.put(key, value, expected=expected, keep_lease=expected != 0)
-        return {"revision": done.key_revision}
+    # Writes. Each is conditional on the key's `expected` revision, where 0 means "does not exist".
 
-    async def _delete(self, request: web.BaseRequest) -> dict[str, Any]:
-        body = await _body(request)
-        done = await self._cluster.delete(_bytes(body.get("key")), expected=_expected(body))
-        return {"deleted": done.count}
+    async def _put_key(self, request: web.BaseRequest) -> JsonObject:
+        """Write a value. The key keeps its lease, on which a lock or a service may depend."""
+        body = await _read_json(request)
+        key = _decode_base64(body.get("key"))
+        value = _decode_base64(body.get("value"))
+        expected = _parse_expected_revision(body)
+        result = await self._kv.put(key, value, expected=expected, keep_lease=expected != 0)
+        return {"revision": result.key_revision}
 
-    async def _revert(self, request: web.BaseRequest) -> dict[str, Any]:
-        """Put an earlier value again. The key keeps its lease. A deleted key gets the lease that
-        it had then, so that it cannot outlive the program that it stands for."""
-        body = await _body(request)
-        key = _bytes(body.get("key"))
-        expected = _expected(body)
+    async def _delete_key(self, request: web.BaseRequest) -> JsonObject:
+        body = await _read_json(request)
+        result = await self._kv.delete(
+            _decode_base64(body.get("key")), expected=_parse_expected_revision(body)
+        )
+        return {"deleted": result.count}
+
+    async def _revert_key(self, request: web.BaseRequest) -> JsonObject:
+        """Restore an earlier value.
+
+        An existing key keeps its current lease. A deleted key regains the lease of the restored
+        version, so that the key cannot outlive the process that owned it.
+        """
+        body = await _read_json(request)
+        key = _decode_base64(body.get("key"))
+        expected = _parse_expected_revision(body)
         revision = body.get("revision")
         if type(revision) is not int or not 0 < revision <= INT_MAX:
-            raise NotServed("`revision` must be that of the version to put again")
-        old = await self._item(key, revision)
-        if old is None or old.value is None:
-            raise NotServed(f"the key did not exist at revision {revision}: choose another version")
-        lease = None if expected else old.lease
+            raise HttpError("`revision` must be that of the version to put again")
+        old_item = await self._read_version(key, revision)
+        if old_item is None or old_item.value is None:
+            raise HttpError(f"the key did not exist at revision {revision}: choose another version")
+        lease = None if expected else old_item.lease
         try:
-            done = await self._cluster.put(
-                key, old.value, expected=expected, lease=lease, keep_lease=expected != 0
+            result = await self._kv.put(
+                key, old_item.value, expected=expected, lease=lease, keep_lease=expected != 0
             )
         except Rejected as error:
             if not lease or error.code not in (Code.DENIED, Code.NO_SUCH_LEASE):
                 raise
             message = f"that version had the lease {format_lease_id(lease)}, and nothing was done"
-            raise NotServed(f"{message}: {error}", _status_of(error)) from None
-        return {"revision": done.key_revision}
+            raise HttpError(f"{message}: {error}", _http_status(error)) from None
+        return {"revision": result.key_revision}
 
 
-def _version(event: Event) -> dict[str, Any]:
-    size = None if event.value is None else len(event.value)
-    facts = {name: getattr(event, name) for name in ("revision", "author", "wall")}
-    return facts | {"size": size, "lease": format_lease_id(event.lease)}
+def _describe_version(event: Event) -> JsonObject:
+    return {
+        "revision": event.revision,
+        "author": event.author,
+        "wall": event.wall,
+        "size": None if event.value is None else len(event.value),
+        "lease": format_lease_id(event.lease),
+    }
 
 
-def _asked(answer: _Facts) -> Handler:
-    """An answer in JSON; what goes wrong is a sentence with a status."""
+def _json_route(json_handler: _JsonHandler) -> Handler:
+    """Wrap a handler to serialize its result, and to convert dkv errors to `HttpError`."""
 
     async def handler(request: web.BaseRequest) -> web.StreamResponse:
         try:
-            return web.json_response(await answer(request))
+            return web.json_response(await json_handler(request))
         except ConditionFailed:
             message = (
                 "somebody has changed this key meanwhile, so nothing was done: look at it again"
             )
-            raise NotServed(message, HTTPStatus.CONFLICT) from None
+            raise HttpError(message, HTTPStatus.CONFLICT) from None
         except DkvError as error:
-            raise NotServed(str(error), _status_of(error)) from None
+            raise HttpError(str(error), _http_status(error)) from None
 
     return handler
 
 
-def _status_of(error: DkvError) -> HTTPStatus:
-    found: Iterable[HTTPStatus] = (status for kind, status in _STATUS_OF if isinstance(error, kind))
-    return next(iter(found), HTTPStatus.BAD_GATEWAY)
+def _http_status(error: DkvError) -> HTTPStatus:
+    for error_type, status in _ERROR_STATUSES:
+        if isinstance(error, error_type):
+            return status
+    return HTTPStatus.BAD_GATEWAY
 
 
-def _sent(name: str) -> web.Response:
-    path = _FILES / name
-    return web.Response(body=path.read_bytes(), content_type=_KINDS[path.suffix], charset="utf-8")
+def _file_response(name: str) -> web.Response:
+    path = _STATIC_DIRECTORY / name
+    return web.Response(
+        body=path.read_bytes(), content_type=_CONTENT_TYPES[path.suffix], charset="utf-8"
+    )
 
 
-def _go_to(url: str) -> web.Response:
+def _redirect(url: str) -> web.Response:
     return web.Response(status=HTTPStatus.SEE_OTHER, headers={"Location": url})
 
 
-# -- what was asked ------------------------------------------------------------------------------
-def _filter(request: web.BaseRequest) -> EntryFilter:
+def _parse_filter(request: web.BaseRequest) -> EntryFilter:
     query = request.query
-    return EntryFilter(_bytes(query.get("prefix", "")), query.get("author", ""), "all" not in query)
+    return EntryFilter(
+        prefix=_decode_base64(query.get("prefix", "")),
+        author=query.get("author", ""),
+        only_key_changes="all" not in query,
+    )
 
 
-def _number(request: web.BaseRequest, name: str) -> int:
+def _parse_int(request: web.BaseRequest, name: str) -> int:
     text = request.query.get(name, "")
-    if text.isascii() and text.isdecimal() and len(text) <= _DIGITS_MAX and int(text) <= INT_MAX:
+    if (
+        text.isascii()
+        and text.isdecimal()
+        and len(text) <= _MAX_INT_DIGITS
+        and int(text) <= INT_MAX
+    ):
         return int(text)
-    raise NotServed(f"`{name}` must be a number")
+    raise HttpError(f"`{name}` must be a number")
 
 
-def _bytes(text: Any) -> bytes:
-    """Read base64. In URLs it has `-` and `_`, so that the longest key fits into a request line."""
+def _decode_base64(text: object) -> bytes:
+    """Decode standard or URL-safe base64.
+
+    URLs use the URL-safe alphabet, because a percent-encoded key might not fit the request line.
+    """
     with suppress(ValueError):
         if isinstance(text, str):
             return b64decode(text, b"-_", validate=True)
-    raise NotServed("keys and values must be in base64")
+    raise HttpError("keys and values must be in base64")
 
 
-def _expected(body: dict[str, Any]) -> int:
+def _parse_expected_revision(body: JsonObject) -> int:
     expected = body.get("expected")
     if type(expected) is not int or not 0 <= expected <= INT_MAX:
-        raise NotServed("`expected` must be the revision that the page showed (0: no such key)")
+        raise HttpError("`expected` must be the revision that the page showed (0: no such key)")
     return expected
 
 
-async def _body(request: web.BaseRequest) -> dict[str, Any]:
+async def _read_json(request: web.BaseRequest) -> JsonObject:
     with suppress(ValueError, RecursionError):
-        body = json.loads(await _read(request, _BODY_BYTES_MAX))
+        body = json.loads(await _read_body(request, _MAX_BODY_BYTES))
         if isinstance(body, dict):
             return body
-    raise NotServed("the body must be a JSON object")
+    raise HttpError("the body must be a JSON object")
 
 
-async def _read(request: web.BaseRequest, bytes_max: int) -> bytes:
+async def _read_body(request: web.BaseRequest, max_bytes: int) -> bytes:
     try:
-        return await request.clone(client_max_size=bytes_max).read()
+        return await request.clone(client_max_size=max_bytes).read()
     except web.HTTPRequestEntityTooLarge:
-        message = f"the body may have {bytes_max:,} bytes"
-        raise NotServed(message, HTTPStatus.REQUEST_ENTITY_TOO_LARGE) from None
+        message = f"the body may have {max_bytes:,} bytes"
+        raise HttpError(message, HTTPStatus.REQUEST_ENTITY_TOO_LARGE) from None
     except (ConnectionError, HttpProcessingError, web.RequestPayloadError):
-        raise NotServed("the body is incomplete or malformed: send it again") from None
+        raise HttpError("the body is incomplete or malformed: send it again") from None

@@ -1,7 +1,4 @@
-"""Run the dashboard: the pollers, the model and the web server, in one event loop.
-
-Owns: the order in which they start and stop, and the link that is printed.
-"""
+"""Start and stop the dashboard's pollers and web server, which share one event loop."""
 
 import asyncio
 import ipaddress
@@ -16,55 +13,71 @@ from dkv.client import AsyncClient
 from dkv.dashboard.auth import Auth
 from dkv.dashboard.listener import Listener
 from dkv.dashboard.model import ClusterModel
-from dkv.dashboard.poller import poll
+from dkv.dashboard.poller import poll_cluster
 from dkv.dashboard.routes import Routes
 from dkv.errors import Misconfigured
 from dkv.host.resolver import look_up_with_timeout
 from dkv.ids import Address
 
 
-class Orders(NamedTuple):
-    """The command's options. `names`: host names that browsers may use. `secret`: if empty, a
-    random one is made. `writes`: whether pages may change keys. `link_file`: where the link goes
-    instead of standard output."""
+class DashboardOptions(NamedTuple):
+    """The options of `dkvctl dashboard`.
+
+    Attributes:
+        listen: The HTTP address. An empty host means all interfaces.
+        secret: The login secret. If empty, a random secret is generated.
+        allowed_hosts: Additional host names that browsers may use.
+        allow_writes: Whether users may change keys.
+        link_file: The file that receives the login link, instead of standard output.
+    """
 
     listen: Address
     secret: str
-    names: tuple[str, ...]
-    writes: bool
+    allowed_hosts: tuple[str, ...]
+    allow_writes: bool
     link_file: Path | None = None
 
     def __repr__(self) -> str:
-        return f"<Orders for {self.listen}>"  # without the secret
+        # Omit the secret, so that it cannot leak into a log.
+        return f"<DashboardOptions for {self.listen}>"
 
 
-async def serve(options: dict[str, Any], orders: Orders, on_ready: Callable[[str], None]) -> None:
-    """Run until Ctrl-C or SIGTERM. `options` are those of a client. `on_ready` receives the
-    login link once the server is listening."""
-    auth = Auth(orders.secret, (orders.listen.host, *orders.names))
-    ended = asyncio.Event()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, ended.set)
-    async with AsyncClient(**options) as cluster:
+async def serve(
+    client_options: dict[str, Any], options: DashboardOptions, on_ready: Callable[[str], None]
+) -> None:
+    """Run the dashboard until SIGINT or SIGTERM.
+
+    Args:
+        client_options: Keyword arguments for `AsyncClient`.
+        options: The web server's options.
+        on_ready: Called with the login link once the server is listening.
+
+    Raises:
+        Misconfigured: The server cannot listen on the address.
+    """
+    auth = Auth(options.secret, (options.listen.host, *options.allowed_hosts))
+    stop_event = asyncio.Event()
+    for signal_number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(signal_number, stop_event.set)
+    async with AsyncClient(**client_options) as client:
         model = ClusterModel()
-        routes = Routes(model, cluster, auth, orders.writes)
-        listener = Listener(routes.answer)
-        await _listen(listener, orders.listen)
+        routes = Routes(model, client, auth, options.allow_writes)
+        listener = Listener(routes.handle)
+        await _listen(listener, options.listen)
         try:
-            on_ready(login_link(orders.listen, auth))
-            await _run_until(ended, poll(model, cluster, options))
+            on_ready(login_link(options.listen, auth))
+            await _run_until(stop_event, poll_cluster(model, client, client_options))
         finally:
             routes.close()
             await listener.close()
 
 
 async def _listen(listener: Listener, address: Address) -> None:
-    """Listen for browsers. Without a host, on every interface, by IPv4 and IPv6."""
+    # A host of None listens on all interfaces, with both IPv4 and IPv6.
     host = None if address.host in ("", "::") else address.host
     if host and not address.is_ip:
-        look_up_with_timeout(
-            address
-        )  # here, because a silent name server would block the event loop
+        # Fail early if the DNS server is unresponsive, because asyncio's lookup has no timeout.
+        look_up_with_timeout(address)
     try:
         await listener.open(host, address.port)
     except OSError as error:
@@ -72,26 +85,25 @@ async def _listen(listener: Listener, address: Address) -> None:
         raise Misconfigured(f"{message}: choose another, as in --listen 127.0.0.1:8081") from None
 
 
-async def _run_until(ended: asyncio.Event, polling: Coroutine[Any, Any, None]) -> None:
-    """Poll the nodes until `ended` is set. If `polling` raises, that is a bug, and it is raised
-    here."""
-    watch = asyncio.create_task(polling)
-    end = asyncio.create_task(ended.wait())
-    await asyncio.wait((watch, end), return_when=asyncio.FIRST_COMPLETED)
-    for task in (watch, end):
+async def _run_until(stop_event: asyncio.Event, polling: Coroutine[Any, Any, None]) -> None:
+    """Run `polling` until `stop_event` is set, and propagate its exceptions."""
+    polling_task = asyncio.create_task(polling)
+    stop_task = asyncio.create_task(stop_event.wait())
+    await asyncio.wait((polling_task, stop_task), return_when=asyncio.FIRST_COMPLETED)
+    for task in (polling_task, stop_task):
         task.cancel()
     with suppress(asyncio.CancelledError):
-        await watch
+        await polling_task
 
 
 def login_link(address: Address, auth: Auth) -> str:
     """Return the URL, including the secret, for a dashboard that listens on `address`."""
-    if _is_everywhere(address.host):
+    if _is_wildcard_host(address.host):
         address = address._replace(host="localhost")
     return f"http://{address}/?secret={quote(auth.secret)}"
 
 
-def _is_everywhere(host: str) -> bool:
+def _is_wildcard_host(host: str) -> bool:
     if not host:
         return True
     with suppress(ValueError):

@@ -1,42 +1,48 @@
-"""The past leaders since the dashboard's start, as stretches of one term and one leader each.
-
-Owns: how the reports of several nodes are combined.
-"""
+"""The timeline of Raft leaders since the dashboard started."""
 
 from collections import deque
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Sequence
 
-STRETCHES_MAX = 200
+from dkv.dashboard.payloads import LeaderPeriod
+
+MAX_PERIODS = 200
 
 
-class Terms:
-    """The newest `STRETCHES_MAX` stretches. `version` grows with each new one."""
+class LeaderHistory:
+    """The latest periods in which the term and the leader stayed the same.
+
+    Attributes:
+        version: Incremented whenever a period starts.
+    """
 
     def __init__(self) -> None:
-        self._stretches: deque[dict[str, Any]] = deque(maxlen=STRETCHES_MAX)
+        self._periods: deque[LeaderPeriod] = deque(maxlen=MAX_PERIODS)
         self.version = 0
 
-    def update(self, reports: Iterable[tuple[int, str]], now_ms: int) -> None:
-        """Take the (term, leader) of every node that answers. The newest term counts, with the
-        leader that any node names in it: a term has at most one leader, and some nodes learn of it
-        later. A candidate is in a term that has no leader yet."""
-        reports = list(reports)
-        term = max((t for t, _leader in reports), default=0)
-        leader = next((name for t, name in reports if t == term and name), "")
-        last = self._stretches[-1] if self._stretches else None
-        if last is not None:
-            if (term or last["term"], leader) == (last["term"], last["leader"]):
+    def update(self, reports: Sequence[tuple[int, str]], now_ms: int) -> None:
+        """Start a new period if the term or the leader has changed.
+
+        The highest reported term wins. A term has at most one leader, so one node's report of that
+        leader is enough, even if other nodes do not know the leader yet.
+
+        Args:
+            reports: The term and leader according to each reachable node. An unknown leader is "".
+            now_ms: The current Unix time.
+        """
+        term = max((node_term for node_term, _leader in reports), default=0)
+        leader = next((name for node_term, name in reports if node_term == term and name), "")
+        if self._periods:
+            current_period = self._periods[-1]
+            term = term or current_period["term"]
+            if term == current_period["term"] and leader == current_period["leader"]:
                 return
-            last["until"] = now_ms
+            current_period["until"] = now_ms
         elif not term:
-            return  # nobody has answered yet
-        self._stretches.append(
-            {"term": term or last["term"] if last else term, "leader": leader}
-            | {"since": now_ms, "until": None}
-        )
+            return  # No node has reported a term yet.
+        self._periods.append({"term": term, "leader": leader, "since": now_ms, "until": None})
         self.version += 1
 
     @property
-    def stretches(self) -> list[dict[str, Any]]:
-        return list(self._stretches)
+    def periods(self) -> list[LeaderPeriod]:
+        """The periods, oldest first."""
+        return list(self._periods)

@@ -1,47 +1,46 @@
-// The tables of grants, revocations and users.
-// What a certificate that is not an admin's may see is said here, too.
+// The Access view: grants, revocations and users. Also shows the banner for non-admin certificates.
 
 import { $ } from './elements.js'
-import { isLimited, isRefused, store } from './store.js'
-import { fill } from './tables.js'
-import { count, dayAndTime, shown } from './words.js'
+import { isCertificateRejected, isNonAdmin, store } from './store.js'
+import { updateTable } from './tables.js'
+import { escapeBytes, formatDateTime, formatNumber } from './words.js'
 
-export function drawAccess () {
-  const { grants = [], revoked = [], required, why, grant_count: allGrants, revoked_count: allRevoked } = store.access
-  const { users = [], user_count: allUsers } = store.access
-  fill($('users'), users.map(userCells), 2)
-  fill($('grants'), grants.map(grantCells), 3)
-  fill($('revoked'), revoked.map(revokedCells), 2)
-  const unknown = why || (store.access.grants ? '' : 'Not known now.')
+export function renderAccess () {
+  const { grants = [], revoked = [], required, why: errorMessage, grant_count: grantCount, revoked_count: revokedCount } = store.access
+  const { users = [], user_count: userCount } = store.access
+  updateTable($('users'), users.map(userCells), 2)
+  updateTable($('grants'), grants.map(grantCells), 3)
+  updateTable($('revoked'), revoked.map(revokedCells), 2)
+  const unavailableMessage = errorMessage || (store.access.grants ? '' : 'Not known now.')
   const rule = required
     ? 'Grants are required: any other name may do nothing, unless it is an admin.'
     : 'Grants are not required: any other name has what its role gives.'
-  $('grants-words').textContent = unknown || (isLimited()
+  $('grants-status').textContent = unavailableMessage || (isNonAdmin()
     ? `Only those of this certificate's name. Grants are ${required ? '' : 'not '}required.`
-    : `${rule} ${part(grants, allGrants)}`.trim())
-  $('revoked-words').textContent = unknown || part(revoked, allRevoked) || (isLimited()
+    : `${rule} ${truncationNote(grants, grantCount)}`.trim())
+  $('revoked-status').textContent = unavailableMessage || truncationNote(revoked, revokedCount) || (isNonAdmin()
     ? "Only those of this certificate's name."
-    : `${count(revoked.length)} in all`)
-  $('users-words').textContent = unknown || part(users, allUsers) || (isLimited()
+    : `${formatNumber(revoked.length)} in all`)
+  $('users-status').textContent = unavailableMessage || truncationNote(users, userCount) || (isNonAdmin()
     ? "Only that of this certificate's name."
-    : `${count(users.length)} in all`)
-  $('limited').hidden = !isLimited() || isRefused()
+    : `${formatNumber(users.length)} in all`)
+  $('limited').hidden = !isNonAdmin() || isCertificateRejected()
 }
 
-const part = (rows, all) => (
-  rows.length < all ? `${count(rows.length)} of ${count(all)}; dkvctl access list shows all` : ''
+const truncationNote = (rows, total) => (
+  rows.length < total ? `${formatNumber(rows.length)} of ${formatNumber(total)}; dkvctl access list shows all` : ''
 )
 
-function grantCells ({ name, prefix, write, author, wall }) {
+function grantCells ({ name, prefix, write, author, wall: changedAt }) {
   if (prefix === undefined) return [[name], ['nothing'], [], []]
-  return [[name], [write ? 'write' : 'read'], [`${shown(prefix)}*`], [`${author}, ${dayAndTime(wall)}`]]
+  return [[name], [write ? 'write' : 'read'], [`${escapeBytes(prefix)}*`], [`${author}, ${formatDateTime(changedAt)}`]]
 }
 
-function userCells ({ name, role, has_password: hasPassword, author, wall }) {
-  return [[name], [hasPassword ? `${role}, with a password` : role], [`${author}, ${dayAndTime(wall)}`]]
+function userCells ({ name, role, has_password: hasPassword, author, wall: changedAt }) {
+  return [[name], [hasPassword ? `${role}, with a password` : role], [`${author}, ${formatDateTime(changedAt)}`]]
 }
 
-function revokedCells ({ name, serial, has_key: hasKey, author, wall }) {
-  const what = [serial && `certificates made until ${dayAndTime(serial)}`, hasKey && 'a key']
-  return [[name], [what.filter(Boolean).join(', and ') || '–'], [`${author}, ${dayAndTime(wall)}`]]
+function revokedCells ({ name, serial, has_key: hasKey, author, wall: changedAt }) {
+  const descriptions = [serial && `certificates made until ${formatDateTime(serial)}`, hasKey && 'a key']
+  return [[name], [descriptions.filter(Boolean).join(', and ') || '–'], [`${author}, ${formatDateTime(changedAt)}`]]
 }

@@ -1,30 +1,32 @@
-// The difference between two texts, by lines.
+// A line-based diff of two texts.
 
-const CELLS_MAX = 4_000_000 // of the table; beyond, all from the first change to the last is replaced
-const CONTEXT = 3 // equal lines around a change
+// If the LCS table would be larger, everything between the first and last change counts as replaced.
+const MAX_LCS_CELLS = 4_000_000
+const CONTEXT_LINES = 3
 
-// Returns [sign, line] for each line: '-' removed, '+' added, ' ' equal, '…' equal ones left out.
-export function difference (before, after) {
+// Return [sign, line] pairs. The sign is '-' (removed), '+' (added), ' ' (unchanged) or '…' (elided).
+export function diffLines (before, after) {
   const [a, b] = [before, after].map(text => (text ? text.split('\n') : []))
-  const shorter = Math.min(a.length, b.length)
+  const minLength = Math.min(a.length, b.length)
   let head = 0
   let tail = 0
-  while (head < shorter && a[head] === b[head]) head++
-  while (head + tail < shorter && a.at(-1 - tail) === b.at(-1 - tail)) tail++
-  return shortened([
-    ...signed(' ', a.slice(0, head)),
-    ...changes(a.slice(head, a.length - tail), b.slice(head, b.length - tail)),
-    ...signed(' ', a.slice(a.length - tail))
+  while (head < minLength && a[head] === b[head]) head++
+  while (head + tail < minLength && a.at(-1 - tail) === b.at(-1 - tail)) tail++
+  return elideUnchanged([
+    ...withSign(' ', a.slice(0, head)),
+    ...diffByLcs(a.slice(head, a.length - tail), b.slice(head, b.length - tail)),
+    ...withSign(' ', a.slice(a.length - tail))
   ])
 }
 
-const signed = (sign, lines) => lines.map(line => [sign, line])
+const withSign = (sign, lines) => lines.map(line => [sign, line])
 
-// By the longest common subsequence: common[i][j] is its length for a[i…] and b[j…].
-function changes (a, b) {
-  const found = []
-  let [i, j] = [0, 0]
-  if (a.length && b.length && a.length * b.length <= CELLS_MAX) {
+// Diff by longest common subsequence (LCS). common[i][j] is the LCS length of a.slice(i) and b.slice(j).
+function diffByLcs (a, b) {
+  const edits = []
+  let i = 0
+  let j = 0
+  if (a.length && b.length && a.length * b.length <= MAX_LCS_CELLS) {
     const common = Array.from({ length: a.length + 1 }, () => new Uint16Array(b.length + 1))
     for (let y = a.length - 1; y >= 0; y--) {
       for (let x = b.length - 1; x >= 0; x--) {
@@ -33,20 +35,20 @@ function changes (a, b) {
     }
     while (i < a.length && j < b.length) {
       const sign = a[i] === b[j] ? ' ' : common[i + 1][j] >= common[i][j + 1] ? '-' : '+'
-      found.push([sign, sign === '+' ? b[j] : a[i]])
+      edits.push([sign, sign === '+' ? b[j] : a[i]])
       if (sign !== '+') i++
       if (sign !== '-') j++
     }
   }
-  return [...found, ...signed('-', a.slice(i)), ...signed('+', b.slice(j))]
+  return [...edits, ...withSign('-', a.slice(i)), ...withSign('+', b.slice(j))]
 }
 
-function shortened (lines) {
-  const kept = []
-  lines.forEach((line, at) => {
-    const isNear = lines.slice(Math.max(0, at - CONTEXT), at + CONTEXT + 1).some(([sign]) => sign !== ' ')
-    if (isNear) kept.push(line)
-    else if (kept.at(-1)?.[0] !== '…') kept.push(['…', ''])
+function elideUnchanged (lines) {
+  const result = []
+  lines.forEach((line, index) => {
+    const isNearChange = lines.slice(Math.max(0, index - CONTEXT_LINES), index + CONTEXT_LINES + 1).some(([sign]) => sign !== ' ')
+    if (isNearChange) result.push(line)
+    else if (result.at(-1)?.[0] !== '…') result.push(['…', ''])
   })
-  return kept
+  return result
 }

@@ -1,36 +1,46 @@
-// The small elements that the views share. Whatever they are given becomes text, never markup.
+// DOM helpers. Strings are always inserted as text, never parsed as HTML.
 
 export const $ = id => document.getElementById(id)
 
-// `kind` is a tag with its classes, as in `p.muted`.
-export function make (kind, children = [], properties = {}) {
-  const [tag, ...classes] = kind.split('.')
-  const made = Object.assign(document.createElement(tag), properties)
-  if (classes.length) made.className = classes.join(' ')
-  made.append(...[children].flat())
-  return made
+// `selector` is a tag name with optional classes, such as `p.muted`.
+export function createElement (selector, children = [], properties = {}) {
+  const [tag, ...classes] = selector.split('.')
+  const element = Object.assign(document.createElement(tag), properties)
+  if (classes.length) element.className = classes.join(' ')
+  element.append(...[children].flat())
+  return element
 }
 
-export const link = (children, href) => make('a', children, { href })
-export const button = (words, onclick, style = '') => make(`button${style}`, words, { type: 'button', onclick })
-export const facts = pairs => make('dl.facts', pairs.map(([name, value]) => make('div', [make('dt', name), make('dd', value)])))
-export const headRow = names => make('tr', names.map(name => make('th', name, { scope: 'col' })))
-export const row = ([first, ...rest]) => make('tr', [make('th', first, { scope: 'row' }), ...rest.map(cell => make('td', cell))])
+export const link = (children, href) => createElement('a', children, { href })
+export const button = (text, onclick, style = '') => createElement(`button${style}`, text, { type: 'button', onclick })
 
-// Keeps a selection, and keeps a screen reader from saying the same again.
-export function say (element, words) {
-  if (element.textContent !== words) element.textContent = words
+export function detailsList (pairs) {
+  const items = pairs.map(([name, value]) => (
+    createElement('div', [createElement('dt', name), createElement('dd', value)])
+  ))
+  return createElement('dl.details', items)
 }
 
-// Make `children` those of `parent`. A child that equals the one in its place is not replaced, and
-// a link that is drawn again keeps the keyboard.
-export function redraw (parent, children) {
-  const focused = parent.contains(document.activeElement) && document.activeElement.href
-  children.forEach((child, at) => {
-    const old = parent.children[at]
-    if (!old) parent.append(child)
-    else if (!old.isEqualNode(child)) old.replaceWith(child)
+export const headerRow = names => createElement('tr', names.map(name => createElement('th', name, { scope: 'col' })))
+
+export function row ([heading, ...cells]) {
+  const headingCell = createElement('th', heading, { scope: 'row' })
+  return createElement('tr', [headingCell, ...cells.map(cell => createElement('td', cell))])
+}
+
+// Rewriting unchanged text would clear the user's selection and make screen readers repeat the text.
+export function setText (element, text) {
+  if (element.textContent !== text) element.textContent = text
+}
+
+// Like `parent.replaceChildren`, but keep unchanged children, and restore the focus to a replaced link.
+export function updateChildren (parent, children) {
+  const focusedHref = parent.contains(document.activeElement) && document.activeElement.href
+  children.forEach((child, index) => {
+    const oldChild = parent.children[index]
+    if (!oldChild) parent.append(child)
+    else if (!oldChild.isEqualNode(child)) oldChild.replaceWith(child)
   })
   while (parent.children.length > children.length) parent.lastChild.remove()
-  if (focused) [...parent.querySelectorAll('a')].find(each => each.href === focused)?.focus({ preventScroll: true })
+  if (focusedHref) [...parent.querySelectorAll('a')].find(anchor => anchor.href === focusedHref)?.focus({ preventScroll: true })
 }

@@ -1,8 +1,8 @@
-// The form keeps what was typed for the page. The dashboard then says whether it is the secret.
+// The login form stores the secret in the browser. The server then checks the secret and redirects.
 
-import { keepSecret } from './requests.js'
+import { saveSecret } from './requests.js'
 
-document.forms[0].addEventListener('submit', event => keepSecret(event.target.secret.value))
+document.forms[0].addEventListener('submit', event => saveSecret(event.target.secret.value))
 
-// The redirect after the form keeps this fragment, so the view that was asked for opens.
+// Browsers keep the fragment across the redirect, so the requested view opens after the login.
 if (location.hash !== '#wrong') document.forms[0].action += location.hash

@@ -1,44 +1,45 @@
-// The dialog for a row of the log: what the command was, and when each node had its entry.
+// The dialog for a log row: the command's details, and when each node processed the log entry.
 
-import { $, facts, headRow, link, make, redraw, row } from './elements.js'
-import { ask } from './requests.js'
-import { urlOfKey } from './route.js'
-import { bytes, count, keyOf, ms, shown, timeOfDay } from './words.js'
+import { $, createElement, detailsList, headerRow, link, row, updateChildren } from './elements.js'
+import { fetchJson } from './requests.js'
+import { keyUrl } from './route.js'
+import { escapeBytes, formatLatency, formatNumber, formatSize, formatTime, keyFromJson } from './words.js'
 
-const AGAIN_MS = 1_000
+const POLL_INTERVAL_MS = 1_000
 const dialog = $('entry')
-let open = null // the command that is shown
+let currentCommand = null
 
 $('entry-close').addEventListener('click', () => dialog.close())
 dialog.addEventListener('click', event => event.target === dialog && dialog.close())
 addEventListener('hashchange', () => dialog.close())
 
 export function showEntry (command) {
-  const { index, op, refused, key, detail, author, revision, size, term, wall } = open = { ...command }
-  $('entry-title').textContent = `Entry ${count(index)}`
-  $('entry-facts').replaceChildren(facts([
-    ['What', refused ? `${op}, refused: ${refused.replaceAll('_', ' ')}` : op],
-    ...(key === null ? [] : [['Key', link(make('code', shown(key)), urlOfKey(keyOf(key)))]]),
-    ...(detail ? [['Change', shown(detail)]] : []),
-    ['Author', author || '–'], ['Revision', revision ? count(revision) : '–'], ['Size', bytes(size)],
-    ['Term', count(term)], ['Proposed', timeOfDay(wall)], ['Latency', ms(command.ms)]
+  currentCommand = { ...command }
+  const { index, op, errorCode, key, detail, author, revision, size, term, proposedAt } = command
+  $('entry-title').textContent = `Entry ${formatNumber(index)}`
+  $('entry-details').replaceChildren(detailsList([
+    ['What', errorCode ? `${op}, refused: ${errorCode.replaceAll('_', ' ')}` : op],
+    ...(key === null ? [] : [['Key', link(createElement('code', escapeBytes(key)), keyUrl(keyFromJson(key)))]]),
+    ...(detail ? [['Change', escapeBytes(detail)]] : []),
+    ['Author', author || '–'], ['Revision', revision ? formatNumber(revision) : '–'], ['Size', formatSize(size)],
+    ['Term', formatNumber(term)], ['Proposed', formatTime(proposedAt)], ['Latency', formatLatency(command.latencyMs)]
   ]))
   $('entry-nodes').replaceChildren()
   dialog.showModal()
   dialog.querySelector('a')?.focus()
-  showNodes(open)
+  pollTimings(currentCommand)
 }
 
-// Asks again while the dialog is open, because a slow node reports the entry later.
-async function showNodes (command) {
-  if (command !== open || !dialog.open) return
-  const answer = await ask(`api/entry?index=${command.index}&term=${command.term}`).catch(() => null)
-  if (!answer) return
-  setTimeout(showNodes, AGAIN_MS, command)
-  if (command !== open || !answer.nodes.length) return
-  const rows = answer.nodes.map(([name, received, ...times]) => (
-    row([name, timeOfDay(received), ...times.map(time => (time === null ? '–' : `+${ms(time)}`))])
+// Poll while the dialog is open, because a slow node reports the entry later.
+async function pollTimings (command) {
+  if (command !== currentCommand || !dialog.open) return
+  const response = await fetchJson(`api/entry?index=${command.index}&term=${command.term}`).catch(() => null)
+  if (!response) return
+  setTimeout(pollTimings, POLL_INTERVAL_MS, command)
+  if (command !== currentCommand || !response.nodes.length) return
+  const rows = response.nodes.map(([name, receivedAt, ...times]) => (
+    row([name, formatTime(receivedAt), ...times.map(time => (time === null ? '–' : `+${formatLatency(time)}`))])
   ))
-  const heads = headRow(['Node', 'came at', 'saved', 'committed', 'applied'])
-  redraw($('entry-nodes'), [make('h3', 'On each node'), make('table', [heads, ...rows])])
+  const header = headerRow(['Node', 'came at', 'saved', 'committed', 'applied'])
+  updateChildren($('entry-nodes'), [createElement('h3', 'On each node'), createElement('table', [header, ...rows])])
 }

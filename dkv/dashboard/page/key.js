@@ -1,184 +1,218 @@
-// The open key: a version of it with its facts and value, the difference from another version, and
-// its history. It is read again whenever the tree shows that it has changed.
+// The panel for the selected key: its metadata, its value or a diff, and its history.
+// The key is reloaded whenever the key tree reports a new revision.
+//
+// In the route, `revision` selects the version to display, and `against` the base version of a diff.
 
-import { difference } from './difference.js'
-import { $, button, facts, headRow, link, make, redraw, row, say } from './elements.js'
-import { ask } from './requests.js'
-import { place, revisionOf, urlAt } from './tree.js'
-import { pieces, readable } from './values.js'
-import { ago, base64, bytes, bytesOf, count, dayAndTime, named } from './words.js'
-import { offerWrites, startOver } from './writes.js'
+import { diffLines } from './difference.js'
+import { $, button, createElement, detailsList, headerRow, link, row, setText, updateChildren } from './elements.js'
+import { fetchJson } from './requests.js'
+import { findRevision, treeRoute, treeUrl } from './tree.js'
+import { formatValue, highlightJson } from './values.js'
+import { bytesFromJson, formatDateTime, formatDuration, formatKey, formatNumber, formatSize, toBase64Url } from './words.js'
+import { resetWriteControls, updateWriteControls } from './writes.js'
 
-const LETTERS_AT_FIRST = 50_000 // of a value; browsers are slow to lay out more
-const LINES_AT_FIRST = 1_000 // of a difference
-const AGAIN_MS = 1_000 // after a read that got no answer
-const narrow = matchMedia('(max-width: 46rem)')
+// Browsers are slow to lay out long texts, so the rest is shown only on request.
+const INITIAL_CHARACTER_LIMIT = 50_000
+const INITIAL_DIFF_LINE_LIMIT = 1_000
+const RETRY_DELAY_MS = 1_000
+const narrowScreen = matchMedia('(max-width: 46rem)')
 
-let open = { key: null } // what is known of the open key
-let isReading = false
+let selection = { key: null } // The selected key and its loaded data. Replaced when the selection changes.
+let isLoading = false
 
-export async function drawKey () {
-  const at = place()
-  if (at.key !== open.key) begin(at)
-  const wanted = [at.revision, at.against, revisionOf(at.key) ?? open.revision].join()
-  if (!at.key || isReading || wanted === open.drawn) return
-  const mine = open
-  isReading = true
+export async function renderKey () {
+  const route = treeRoute()
+  if (route.key !== selection.key) selectKey(route)
+  const signature = [route.revision, route.against, findRevision(route.key) ?? selection.revision].join()
+  if (!route.key || isLoading || signature === selection.signature) return
+  const loadingSelection = selection
+  isLoading = true
   try {
-    const read = await readAll(at)
-    if (mine === open) show(at, read)
+    const data = await fetchKeyData(route)
+    if (loadingSelection === selection) renderPanel(route, data)
   } catch (error) {
-    if (mine === open) fail(error)
-    if (!(error.status < 500)) setTimeout(readAgain, AGAIN_MS)
+    if (loadingSelection === selection) showError(error)
+    if (!(error.status < 500)) setTimeout(reload, RETRY_DELAY_MS)
   }
-  Object.assign(mine, { drawn: wanted, revision: revisionOf(at.key) ?? mine.revision })
-  isReading = false
-  drawKey() // the route or the key may have changed meanwhile
+  Object.assign(loadingSelection, { signature: signature, revision: findRevision(route.key) ?? loadingSelection.revision })
+  isLoading = false
+  renderKey() // The route or the key may have changed during the request.
 }
 
-// Read the key again, because the connection or the certificate's rights have come or gone.
-export function forgetKey () {
-  open.drawn = null
+// Make the next render reload the key, for example after a reconnect or a permission change.
+export function invalidateKey () {
+  selection.signature = null
 }
 
-function readAgain () {
-  forgetKey()
-  drawKey()
+function reload () {
+  invalidateKey()
+  renderKey()
 }
 
-function begin ({ key }) {
-  open = { key, versions: [], token: '' }
+function selectKey ({ key }) {
+  selection = { key, versions: [], token: '' }
   $('keys-view').classList.toggle('has-key', Boolean(key))
   $('key').hidden = !key
   $('no-key').hidden = Boolean(key)
-  $('key-name').textContent = named(key)
-  for (const id of ['key-facts', 'key-value', 'key-versions', 'key-older', 'key-trouble']) $(id).replaceChildren()
-  $('key-shown').hidden = $('key-history').hidden = true
-  startOver(key)
-  if (key && narrow.matches) $('key-name').focus() // the tree is hidden now
+  $('key-name').textContent = formatKey(key)
+  for (const id of ['key-details', 'key-value', 'key-versions', 'key-older', 'key-error']) $(id).replaceChildren()
+  $('key-content').hidden = true
+  $('key-history').hidden = true
+  resetWriteControls(key)
+  if (key && narrowScreen.matches) $('key-name').focus() // On a narrow screen, the panel replaces the tree.
 }
 
-function fail (error) {
-  say($('key-trouble'), error.message)
-  $('key-shown').hidden = $('key-history').hidden = true
-  $('key-facts').replaceChildren()
+function showError (error) {
+  setText($('key-error'), error.message)
+  $('key-content').hidden = true
+  $('key-history').hidden = true
+  $('key-details').replaceChildren()
 }
 
-// -- reading -------------------------------------------------------------------------------------
-const query = (key, more) => new URLSearchParams({ key: base64(key), ...more })
-const history = (key, token) => ask(`api/history?${query(key, { token })}`)
+// Loading
 
-// A version, or null if the key was absent. Without a revision, the present one.
-async function version (key, revision) {
-  const told = await ask(`api/key?${query(key, revision ? { revision } : {})}`)
-  return told.found ? { ...told, value: bytesOf({ base64: told.value }) } : null
+const buildQuery = (key, parameters) => new URLSearchParams({ key: toBase64Url(key), ...parameters })
+const fetchHistory = (key, token) => fetchJson(`api/history?${buildQuery(key, { token })}`)
+
+// Return the key as of `revision` (default: the latest), or null if the key did not exist.
+async function fetchVersion (key, revision) {
+  const response = await fetchJson(`api/key?${buildQuery(key, revision ? { revision } : {})}`)
+  return response.found ? { ...response, value: bytesFromJson({ base64: response.value }) } : null
 }
 
-// An old version may have been compacted. Then the rest is shown all the same.
-async function readAll ({ key, revision, against }) {
-  let trouble = ''
-  const old = wanted => wanted ? version(key, wanted).catch(error => { trouble = error.message }) : undefined
-  const [now, past, chosen, other] = await Promise.all([version(key), history(key, ''), old(revision), old(against)])
-  return { now, past, shown: chosen === undefined ? now : chosen, other, trouble }
+// An old version may have been compacted. That error is returned, so the rest can still be shown.
+async function fetchKeyData ({ key, revision, against }) {
+  let errorMessage = ''
+  function fetchOldVersion (oldRevision) {
+    if (!oldRevision) return undefined
+    return fetchVersion(key, oldRevision).catch(error => { errorMessage = error.message })
+  }
+  const [latestVersion, historyPage, requestedVersion, baseVersion] = await Promise.all([
+    fetchVersion(key), fetchHistory(key, ''), fetchOldVersion(revision), fetchOldVersion(against)
+  ])
+  const displayedVersion = requestedVersion === undefined ? latestVersion : requestedVersion
+  return { latestVersion, historyPage, displayedVersion, baseVersion, errorMessage }
 }
 
-// -- drawing -------------------------------------------------------------------------------------
-function show (at, { now, past, shown, other, trouble }) {
-  const isOld = shown?.revision !== now?.revision
-  if (open.versions[0]?.revision !== past.versions[0]?.revision) Object.assign(open, past)
-  say($('key-trouble'), trouble)
-  $('key-back').href = urlAt({ ...at, key: '', revision: '', against: '' })
-  const state = isOld
-    ? [make('p.note', ['This is an earlier version. ', link('Show the present one', urlAt({ ...at, revision: '', against: '' }))])]
-    : now ? [] : [make('p.note', open.versions.length ? 'This key was deleted.' : 'There is no such key.')]
-  redraw($('key-facts'), [...state, ...(shown ? [factsOf(shown)] : [])])
-  $('key-shown').hidden = !shown
-  const drawn = [shown?.revision, other?.revision, other === null].join()
-  if (shown && drawn !== open.value) (other === undefined ? drawValue : drawDifference)(shown, other)
-  open.value = drawn
-  open.shown = shown
-  drawHistory()
-  offerWrites(now, isOld ? shown : null)
+// Rendering
+
+function renderPanel (route, { latestVersion, historyPage, displayedVersion, baseVersion, errorMessage }) {
+  const isOld = displayedVersion?.revision !== latestVersion?.revision
+  if (selection.versions[0]?.revision !== historyPage.versions[0]?.revision) Object.assign(selection, historyPage)
+  setText($('key-error'), errorMessage)
+  $('key-back').href = treeUrl({ ...route, key: '', revision: '', against: '' })
+  const latestUrl = treeUrl({ ...route, revision: '', against: '' })
+  const notes = isOld
+    ? [createElement('p.note', ['This is an earlier version. ', link('Show the present one', latestUrl)])]
+    : latestVersion ? [] : [createElement('p.note', selection.versions.length ? 'This key was deleted.' : 'There is no such key.')]
+  updateChildren($('key-details'), [...notes, ...(displayedVersion ? [versionDetails(displayedVersion)] : [])])
+  $('key-content').hidden = !displayedVersion
+  const valueSignature = [displayedVersion?.revision, baseVersion?.revision, baseVersion === null].join()
+  if (displayedVersion && valueSignature !== selection.valueSignature) {
+    if (baseVersion === undefined) renderValue(displayedVersion)
+    else renderDiff(displayedVersion, baseVersion)
+  }
+  selection.valueSignature = valueSignature
+  selection.displayedVersion = displayedVersion
+  renderHistory()
+  updateWriteControls(latestVersion, isOld ? displayedVersion : null)
 }
 
-function factsOf ({ revision, version, created, author, wall, value, lease }) {
-  return facts([
-    ['Revision', count(revision)], ['Version', `${count(version)}, since revision ${count(created)}`],
-    ['Size', bytes(value.length)], ['Author', author || '–'], ['Written', dayAndTime(wall)],
-    ['Lease', lease ? [make('code', lease.id), lease.owner ? ` of ${lease.owner}, for ${ago(lease.ttl_ms)}` : ''] : 'none']
+function versionDetails ({ revision, version, created, author, wall: writtenAt, value, lease }) {
+  const leaseNote = lease?.owner ? ` of ${lease.owner}, for ${formatDuration(lease.ttl_ms)}` : ''
+  return detailsList([
+    ['Revision', formatNumber(revision)], ['Version', `${formatNumber(version)}, since revision ${formatNumber(created)}`],
+    ['Size', formatSize(value.length)], ['Author', author || '–'], ['Written', formatDateTime(writtenAt)],
+    ['Lease', lease ? [createElement('code', lease.id), leaseNote] : 'none']
   ])
 }
 
-const asText = value => readable(value, narrow.matches ? 8 : 16)
-const box = (kind, children) => make(`pre.${kind}`, children, { tabIndex: 0 })
+const asText = value => formatValue(value, narrowScreen.matches ? 8 : 16)
+const codeBox = (kind, children) => createElement(`pre.${kind}`, children, { tabIndex: 0 })
 
-function drawValue (shown, _other, limit = LETTERS_AT_FIRST) {
-  const { kind, text } = asText(shown.value)
-  const part = text.slice(0, limit)
-  const parts = kind === 'JSON' && part.length <= LETTERS_AT_FIRST
-    ? [...pieces(part)].map(([style, words]) => (style ? make(`span.${style}`, words) : words))
-    : part
-  $('key-title').replaceChildren('Value ', make('span.tag', kind))
+function renderValue (displayedVersion, limit = INITIAL_CHARACTER_LIMIT) {
+  const { kind, text } = asText(displayedVersion.value)
+  const visibleText = text.slice(0, limit)
+  const parts = kind === 'JSON' && visibleText.length <= INITIAL_CHARACTER_LIMIT
+    ? [...highlightJson(visibleText)].map(([style, token]) => (style ? createElement(`span.${style}`, token) : token))
+    : visibleText
+  $('key-title').replaceChildren('Value ', createElement('span.tag', kind))
   $('key-value').replaceChildren(
-    text ? box(kind, parts) : make('p.muted', 'The value is empty.'),
-    part === text ? '' : button(`Show all ${bytes(shown.value.length)}`, () => drawValue(shown, null, Infinity))
+    text ? codeBox(kind, parts) : createElement('p.muted', 'The value is empty.'),
+    visibleText === text
+      ? ''
+      : button(`Show all ${formatSize(displayedVersion.value.length)}`, () => renderValue(displayedVersion, Infinity))
   )
 }
 
-function drawDifference (shown, other, limit = LINES_AT_FIRST) {
-  const [before, after] = other?.revision > shown.revision ? [shown, other] : [other, shown]
-  const lines = difference(before ? asText(before.value).text : '', asText(after.value).text)
+function renderDiff (displayedVersion, baseVersion, limit = INITIAL_DIFF_LINE_LIMIT) {
+  const isBaseNewer = baseVersion?.revision > displayedVersion.revision
+  const before = isBaseNewer ? displayedVersion : baseVersion
+  const after = isBaseNewer ? baseVersion : displayedVersion
+  const lines = diffLines(before ? asText(before.value).text : '', asText(after.value).text)
   const tags = { '-': 'del', '+': 'ins', ' ': 'span', '…': 'span.muted' }
-  const drawn = box('difference', [])
-  for (const [sign, line] of lines.slice(0, limit)) drawn.append(make(tags[sign], `${sign} ${line}\n`))
+  const diffBox = codeBox('difference', [])
+  for (const [sign, line] of lines.slice(0, limit)) diffBox.append(createElement(tags[sign], `${sign} ${line}\n`))
   const isSame = before?.value.length === after.value.length && before.value.every((b, i) => b === after.value[i])
-  const words = isSame ? 'The values are the same.' : before ? 'The values differ only in white space.' : 'The value is empty.'
-  $('key-title').textContent = `Changes from ${before ? `revision ${count(before.revision)}` : 'nothing'} to ${count(after.revision)}`
+  const message = isSame ? 'The values are the same.' : before ? 'The values differ only in white space.' : 'The value is empty.'
+  const beforeLabel = before ? `revision ${formatNumber(before.revision)}` : 'nothing'
+  $('key-title').textContent = `Changes from ${beforeLabel} to ${formatNumber(after.revision)}`
   $('key-value').replaceChildren(
-    lines.some(([sign]) => sign === '-' || sign === '+') ? drawn : make('p.muted', words),
-    lines.length > limit ? button(`Show all ${count(lines.length)} lines`, () => drawDifference(shown, other, Infinity)) : ''
+    lines.some(([sign]) => sign === '-' || sign === '+') ? diffBox : createElement('p.muted', message),
+    lines.length > limit
+      ? button(`Show all ${formatNumber(lines.length)} lines`, () => renderDiff(displayedVersion, baseVersion, Infinity))
+      : ''
   )
 }
 
-function drawHistory () {
-  const at = place()
-  const { versions, token, shown } = open
+function renderHistory () {
+  const route = treeRoute()
+  const { versions, token, displayedVersion } = selection
   $('key-history').hidden = !versions.length
-  redraw($('key-versions'), [
-    headRow(['Revision', 'What', 'Author', 'When', make('span.unseen', 'Changes')]),
-    ...versions.map((each, i) => versionRow(each, versions[i + 1], at))
+  updateChildren($('key-versions'), [
+    headerRow(['Revision', 'What', 'Author', 'When', createElement('span.visually-hidden', 'Changes')]),
+    ...versions.map((item, i) => versionRow(item, versions[i + 1], route))
   ])
-  redraw($('key-older'), [token ? button('Show older versions', readOlder) : make('p.muted', 'Nothing older is kept.')])
-  const others = versions.filter(each => each.size !== null && each.revision !== shown?.revision).map(each => String(each.revision))
-  if (at.against && !others.includes(at.against)) others.push(at.against)
-  redraw($('key-against'), [new Option('nothing', ''), ...others.map(each => new Option(`revision ${count(Number(each))}`, each))])
-  $('key-against').value = at.against
-  $('key-against').parentElement.hidden = !others.length
+  updateChildren($('key-older'), [
+    token ? button('Show older versions', loadOlderVersions) : createElement('p.muted', 'Nothing older is kept.')
+  ])
+  const otherRevisions = versions
+    .filter(item => item.size !== null && item.revision !== displayedVersion?.revision)
+    .map(item => String(item.revision))
+  if (route.against && !otherRevisions.includes(route.against)) otherRevisions.push(route.against)
+  const options = otherRevisions.map(revision => new Option(`revision ${formatNumber(Number(revision))}`, revision))
+  updateChildren($('key-against'), [new Option('nothing', ''), ...options])
+  $('key-against').value = route.against
+  $('key-against').parentElement.hidden = !otherRevisions.length
 }
 
-function versionRow ({ revision, wall, author, size, lease }, before, at) {
-  const who = [author || '–', dayAndTime(wall)]
-  if (size === null) return row([count(revision), lease ? `lease ${author ? 'revoked' : 'expired'}` : 'delete', ...who, ''])
-  const made = row([
-    link(count(revision), urlAt({ ...at, revision, against: '' })), `put ${bytes(size)}`, ...who,
-    before ? link('Changes', urlAt({ ...at, revision, against: before.revision })) : ''
+function versionRow ({ revision, wall: writtenAt, author, size, lease }, before, route) {
+  const authorAndTime = [author || '–', formatDateTime(writtenAt)]
+  if (size === null) {
+    const cause = lease ? `lease ${author ? 'revoked' : 'expired'}` : 'delete'
+    return row([formatNumber(revision), cause, ...authorAndTime, ''])
+  }
+  const element = row([
+    link(formatNumber(revision), treeUrl({ ...route, revision, against: '' })), `put ${formatSize(size)}`, ...authorAndTime,
+    before ? link('Changes', treeUrl({ ...route, revision, against: before.revision })) : ''
   ])
-  if (revision === open.shown?.revision) made.ariaCurrent = 'true'
-  return made
+  if (revision === selection.displayedVersion?.revision) element.ariaCurrent = 'true'
+  return element
 }
 
-async function readOlder () {
-  const { key, token } = open
+async function loadOlderVersions () {
+  const { key, token } = selection
   try {
-    const page = await history(key, token)
-    if (open.key !== key || open.token !== token) return
-    Object.assign(open, { versions: [...open.versions, ...page.versions], token: page.token })
-    drawHistory()
-    if (!page.token) [...$('key-versions').querySelectorAll('a')].at(-1)?.focus() // the button is gone
+    const page = await fetchHistory(key, token)
+    if (selection.key !== key || selection.token !== token) return
+    Object.assign(selection, { versions: [...selection.versions, ...page.versions], token: page.token })
+    renderHistory()
+    // The focused button disappears after the last page.
+    if (!page.token) [...$('key-versions').querySelectorAll('a')].at(-1)?.focus()
   } catch (error) {
-    say($('key-trouble'), error.message)
+    setText($('key-error'), error.message)
   }
 }
 
-$('key-against').addEventListener('change', ({ target }) => location.assign(urlAt({ ...place(), against: target.value })))
-$('key-versions').addEventListener('click', ({ target }) => target.href && $('key-facts').scrollIntoView({ block: 'nearest' }))
+$('key-against').addEventListener('change', ({ target }) => location.assign(treeUrl({ ...treeRoute(), against: target.value })))
+$('key-versions').addEventListener('click', ({ target }) => target.href && $('key-details').scrollIntoView({ block: 'nearest' }))

@@ -1,41 +1,41 @@
-// The tables of locks and leases.
+// The Leases view: the tables of locks and leases.
 
 import { $ } from './elements.js'
-import { isLimited, store } from './store.js'
-import { fill } from './tables.js'
-import { ago, count, shown } from './words.js'
+import { isNonAdmin, store } from './store.js'
+import { updateTable } from './tables.js'
+import { escapeBytes, formatDuration, formatNumber } from './words.js'
 
-export function drawLeases () {
-  const { rows = [], locks = [], why, more_leases: moreLeases, more_locks: moreLocks } = store.leases
-  fill($('locks'), locks.map(lockCells))
-  fill($('leases'), rows.map(leaseCells))
+export function renderLeases () {
+  const { rows = [], locks = [], why: errorMessage, more_leases: moreLeases, more_locks: moreLocks } = store.leases
+  updateTable($('locks'), locks.map(lockCells))
+  updateTable($('leases'), rows.map(leaseCells))
   const total = Math.max(rows.length, store.nodes.find(n => n.up && n.role === 'leader')?.leases ?? 0)
-  const unknown = store.leases.rows ? '' : 'Not known now.'
-  $('locks-words').textContent = unknown || (isLimited()
+  const unavailableMessage = store.leases.rows ? '' : 'Not known now.'
+  $('locks-status').textContent = unavailableMessage || (isNonAdmin()
     ? "Only those that this certificate's name holds or waits for."
     : moreLocks
-      ? `${count(locks.length)} found; there may be more`
-      : `${count(locks.length)} held`)
-  $('leases-words').textContent = why || unknown || (moreLeases
-    ? `${count(rows.length)} of ${count(total)}; dkvctl lease list shows all`
-    : `${count(rows.length)} ${isLimited() ? 'that this certificate may see' : 'in all'}`)
+      ? `${formatNumber(locks.length)} found; there may be more`
+      : `${formatNumber(locks.length)} held`)
+  $('leases-status').textContent = errorMessage || unavailableMessage || (moreLeases
+    ? `${formatNumber(rows.length)} of ${formatNumber(total)}; dkvctl lease list shows all`
+    : `${formatNumber(rows.length)} ${isNonAdmin() ? 'that this certificate may see' : 'in all'}`)
 }
 
-function lockCells ({ name, queue: [holder, ...waiters], count: all }) {
-  if (!holder) return [[shown(name)], ['not known'], ['–'], ['too many keys to read']]
-  const waiting = waiters.flatMap(w => [', ', [w.author, w.key]]).slice(1)
+function lockCells ({ name, queue: [holder, ...waiters], count: contenderCount }) {
+  if (!holder) return [[escapeBytes(name)], ['not known'], ['–'], ['too many keys to read']]
+  const waiterLinks = waiters.flatMap(w => [', ', [w.author, w.key]]).slice(1)
   return [
-    [[shown(name), holder.key]], [holder.author], [count(holder.token)],
-    waiters.length ? [...waiting, more(all - 1 - waiters.length)] : ['–']
+    [[escapeBytes(name), holder.key]], [holder.author], [formatNumber(holder.token)],
+    waiters.length ? [...waiterLinks, moreSuffix(contenderCount - 1 - waiters.length)] : ['–']
   ]
 }
 
 function leaseCells (row) {
-  const keys = row.keys.map(key => [shown(key), key])
+  const keys = row.keys.map(key => [escapeBytes(key), key])
   return [
-    [row.lease], [row.owner], [`${ago(row.left_ms)} of ${ago(row.ttl_ms)}`],
-    keys.length ? [...keys, more(row.count - keys.length)] : [row.count ? `${count(row.count)}, not shown` : '–']
+    [row.lease], [row.owner], [`${formatDuration(row.left_ms)} of ${formatDuration(row.ttl_ms)}`],
+    keys.length ? [...keys, moreSuffix(row.count - keys.length)] : [row.count ? `${formatNumber(row.count)}, not shown` : '–']
   ]
 }
 
-const more = n => (n ? ` and ${count(n)} more` : '')
+const moreSuffix = n => (n ? ` and ${formatNumber(n)} more` : '')

@@ -1,189 +1,197 @@
-// Connects the parts of the page. Messages of the stream are stored at once, and drawn once per frame.
+// The entry point. Updates from the server are stored immediately and rendered once per frame.
 
-import { drawAccess } from './access.js'
-import { $, say } from './elements.js'
+import { renderAccess } from './access.js'
+import { $, setText } from './elements.js'
 import { showEntry } from './entry.js'
-import { drawKey, forgetKey } from './key.js'
-import { drawLeases } from './leases.js'
+import { invalidateKey, renderKey } from './key.js'
+import { renderLeases } from './leases.js'
 import { LogView } from './log.js'
-import { drawNodes } from './nodes.js'
-import { makePlots } from './plots.js'
-import { messages, secret } from './requests.js'
-import { here, replace } from './route.js'
-import { isLimited, isRefused, store, take } from './store.js'
-import { drawTerms } from './terms.js'
-import { drawTree, place } from './tree.js'
-import { base64, named, plural, unnamed } from './words.js'
+import { renderNodes } from './nodes.js'
+import { createPlots } from './plots.js'
+import { getSecret, streamEvents } from './requests.js'
+import { currentRoute, replaceRoute } from './route.js'
+import { applyUpdate, isCertificateRejected, isNonAdmin, store } from './store.js'
+import { renderTimeline } from './terms.js'
+import { renderTree, treeRoute } from './tree.js'
+import { formatKey, parseKey, pluralize, toBase64Url } from './words.js'
 
 const RETRY_MS = 1_000
 
-// -- colours -------------------------------------------------------------------------------------
-const system = matchMedia('(prefers-color-scheme: dark)')
-const isDark = () => (document.documentElement.dataset.theme ?? (system.matches ? 'dark' : 'light')) === 'dark'
+// Theme
 
-function nameTheme () {
+const prefersDark = matchMedia('(prefers-color-scheme: dark)')
+const isDark = () => (document.documentElement.dataset.theme ?? (prefersDark.matches ? 'dark' : 'light')) === 'dark'
+
+function updateThemeButton () {
   $('theme').textContent = isDark() ? 'Light' : 'Dark'
 }
 
 $('theme').addEventListener('click', () => {
   document.documentElement.dataset.theme = isDark() ? 'light' : 'dark'
-  nameTheme()
+  updateThemeButton()
   try {
     localStorage.setItem('dkv-theme', document.documentElement.dataset.theme)
   } catch {
-    // without storage the choice lasts until the page is closed
+    // Without local storage, the theme lasts until the page is closed.
   }
 })
-system.addEventListener('change', nameTheme)
-nameTheme()
+prefersDark.addEventListener('change', updateThemeButton)
+updateThemeButton()
 
-// -- parts ---------------------------------------------------------------------------------------
-function filter () {
-  const { prefix, author, all } = here()
-  return { prefix: base64(prefix), author, ...(all && { all }) }
+// Components
+
+function logFilter () {
+  const { prefix, author, all } = currentRoute()
+  return { prefix: toBase64Url(prefix), author, ...(all && { all }) }
 }
 
 const log = new LogView({
   table: document.querySelector('.table'),
   rows: $('rows'),
-  window: $('window'),
+  container: $('row-container'),
   button: $('pause'),
-  words: $('log-words'),
+  status: $('log-status'),
   names: $('legend-nodes')
-}, { filter, open: showEntry })
-const drawPlots = makePlots({ rate: $('plot-rate'), latency: $('plot-latency'), lag: $('plot-lag') })
-const terms = { list: $('terms'), words: $('terms-words'), from: $('terms-from') }
+}, { filter: logFilter, onOpen: showEntry })
+const renderPlots = createPlots({ rate: $('plot-rate'), latency: $('plot-latency'), lag: $('plot-lag') })
+const timeline = { list: $('terms'), status: $('terms-status'), from: $('terms-from') }
 
-// -- the cluster in a sentence -------------------------------------------------------------------
-let lost = ''
+// Health summary
 
-function health () {
+let connectionError = ''
+
+// Return [message, isUnhealthy].
+function describeHealth () {
   const { nodes } = store
-  const silent = nodes.filter(n => !n.up).map(n => n.name)
+  const downNames = nodes.filter(n => !n.up).map(n => n.name)
   const leader = store.terms.at(-1)?.leader
-  const denied = nodes.find(n => n.denied)
-  if (lost) return [lost, true]
-  if (denied) return [`${denied.name} refuses this dashboard: ${denied.denied}`, true]
+  const rejectingNode = nodes.find(n => n.denied)
+  if (connectionError) return [connectionError, true]
+  if (rejectingNode) return [`${rejectingNode.name} refuses this dashboard: ${rejectingNode.denied}`, true]
   if (!nodes.length) return ['Looking for the cluster…', false]
-  if (silent.length === nodes.length) return ['No node answers.', true]
-  const gone = silent.length ? ` ${silent.join(', ')} ${silent.length === 1 ? 'does' : 'do'} not answer.` : ''
+  if (downNames.length === nodes.length) return ['No node answers.', true]
+  const downNote = downNames.length ? ` ${downNames.join(', ')} ${downNames.length === 1 ? 'does' : 'do'} not answer.` : ''
   if (!leader) {
-    return [`Nobody leads: writes wait until a majority of the members agree.${gone}`, true]
+    return [`Nobody leads: writes wait until a majority of the members agree.${downNote}`, true]
   }
-  const ill = nodes.find(n => n.up && n.why)
-  if (gone) return [`${leader} leads.${gone}`, true]
-  if (ill) return [`${leader} leads. ${ill.name} ${ill.why}`, true]
-  return [`${leader} leads. ${nodes.length > 1 ? 'All ' : ''}${plural(nodes.length, 'node is', 'nodes are')} well.`, false]
+  const unhealthyNode = nodes.find(n => n.up && n.why)
+  if (downNote) return [`${leader} leads.${downNote}`, true]
+  if (unhealthyNode) return [`${leader} leads. ${unhealthyNode.name} ${unhealthyNode.why}`, true]
+  return [`${leader} leads. ${nodes.length > 1 ? 'All ' : ''}${pluralize(nodes.length, 'node is', 'nodes are')} well.`, false]
 }
 
-function drawHealth () {
-  const [words, wrong] = health()
-  say($('health-words'), words)
-  $('health').classList.toggle('wrong', wrong)
+function renderHealth () {
+  const [message, isUnhealthy] = describeHealth()
+  setText($('health-status'), message)
+  $('health').classList.toggle('has-error', isUnhealthy)
 }
 
-// -- once a frame --------------------------------------------------------------------------------
+// Rendering
+
 const dirty = { nodes: true, terms: true, samples: true, leases: true, access: true, tree: true }
-let due = false
+let isRenderScheduled = false
 
-function drawSoon () {
-  if (due) return
-  due = true
+function scheduleRender () {
+  if (isRenderScheduled) return
+  isRenderScheduled = true
   requestAnimationFrame(() => {
-    due = false
-    drawHealth()
-    if (dirty.nodes) drawNodes($('nodes'))
-    if (dirty.nodes || dirty.terms) drawTerms(terms)
-    if (dirty.nodes || dirty.leases) drawLeases()
-    if (dirty.nodes || dirty.access) drawAccess()
-    if (dirty.nodes) document.body.classList.toggle('limited', isLimited())
-    // A dashboard that is refused does not know who leads.
-    if (dirty.nodes) terms.list.parentElement.hidden = isRefused() && !store.nodes.some(n => n.up)
-    if (dirty.samples) drawPlots()
-    if (dirty.tree && here().view === 'keys' && query() === stream.query) {
-      drawTree()
-      drawKey()
+    isRenderScheduled = false
+    renderHealth()
+    if (dirty.nodes) renderNodes($('nodes'))
+    if (dirty.nodes || dirty.terms) renderTimeline(timeline)
+    if (dirty.nodes || dirty.leases) renderLeases()
+    if (dirty.nodes || dirty.access) renderAccess()
+    if (dirty.nodes) document.body.classList.toggle('limited', isNonAdmin())
+    // The leader is unknown if no node accepts the dashboard's certificate.
+    if (dirty.nodes) timeline.list.parentElement.hidden = isCertificateRejected() && !store.nodes.some(n => n.up)
+    if (dirty.samples) renderPlots()
+    if (dirty.tree && currentRoute().view === 'keys' && streamQuery() === stream.query) {
+      renderTree()
+      renderKey()
     }
     for (const part of Object.keys(dirty)) dirty[part] = false
-    log.draw()
+    log.render()
   })
 }
 
-// -- the stream ----------------------------------------------------------------------------------
+// Event stream
+
 let stream = null
-let wasLetIn = false
-const enter = () => location.replace(`enter${location.hash}`)
+let wasAuthenticated = false
+const redirectToLogin = () => location.replace(`enter${location.hash}`)
 
 async function connect () {
   stream?.abort()
-  const mine = stream = Object.assign(new AbortController(), { query: query() })
-  let words = 'This page has lost its connection to the dashboard, and tries to connect again.'
+  const newStream = Object.assign(new AbortController(), { query: streamQuery() })
+  stream = newStream
+  let message = 'This page has lost its connection to the dashboard, and tries to connect again.'
   try {
-    for await (const update of messages(`api/stream?${mine.query}`, mine.signal)) {
-      if (stream !== mine) break
-      show(update)
+    for await (const update of streamEvents(`api/stream?${newStream.query}`, newStream.signal)) {
+      if (stream !== newStream) break
+      handleUpdate(update)
     }
   } catch (error) {
-    if (error.status === 401 && !wasLetIn) return enter()
-    if (error.status === 401) words = 'The dashboard was restarted: open the new link that it has printed.'
-    else if (error.status) words += ` ${error.message}`
-    mine.abort()
+    if (error.status === 401 && !wasAuthenticated) return redirectToLogin()
+    if (error.status === 401) message = 'The dashboard was restarted: open the new link that it has printed.'
+    else if (error.status) message += ` ${error.message}`
+    newStream.abort()
   }
-  if (stream !== mine) return
-  lose(words)
-  setTimeout(() => stream === mine && connect(), RETRY_MS)
+  if (stream !== newStream) return
+  setConnectionError(message)
+  setTimeout(() => stream === newStream && connect(), RETRY_MS)
 }
 
-function show (update) {
-  wasLetIn = true
-  if (lost || (update.tree && update.tree.why !== store.tree.why)) forgetKey()
-  lose('')
-  take(update)
+function handleUpdate (update) {
+  wasAuthenticated = true
+  if (connectionError || (update.tree && update.tree.why !== store.tree.why)) invalidateKey()
+  setConnectionError('')
+  applyUpdate(update)
   document.body.classList.toggle('writable', Boolean(store.token))
   for (const part of Object.keys(dirty)) dirty[part] ||= part in update
-  drawSoon()
+  scheduleRender()
 }
 
-function lose (words) {
-  lost = words
-  $('trouble').hidden = !words
-  say($('trouble'), words)
-  drawSoon()
+function setConnectionError (message) {
+  connectionError = message
+  $('error').hidden = !message
+  setText($('error'), message)
+  scheduleRender()
 }
 
-// -- views ---------------------------------------------------------------------------------------
-function query () {
-  if (here().view !== 'keys') return String(new URLSearchParams(filter()))
-  const { prefix, from } = place()
-  return String(new URLSearchParams({ tree: base64(prefix), start: base64(from) }))
+// Navigation
+
+function streamQuery () {
+  if (currentRoute().view !== 'keys') return String(new URLSearchParams(logFilter()))
+  const { prefix, from } = treeRoute()
+  return String(new URLSearchParams({ tree: toBase64Url(prefix), start: toBase64Url(from) }))
 }
 
 function showView () {
-  const { view, prefix, author, all, key } = here()
+  const { view, prefix, author, all, key } = currentRoute()
   for (const tab of $('views').children) {
     const isShown = tab.hash === `#${view}`
     tab.ariaCurrent = isShown ? 'page' : null
     $(`${tab.hash.slice(1)}-view`).hidden = !isShown
-    if (isShown) document.title = [named(key), tab.textContent, 'dkv'].filter(Boolean).join(' · ')
+    if (isShown) document.title = [formatKey(key), tab.textContent, 'dkv'].filter(Boolean).join(' · ')
   }
   const fields = $('filter').elements
-  if (document.activeElement !== fields.prefix) fields.prefix.value = named(prefix)
+  if (document.activeElement !== fields.prefix) fields.prefix.value = formatKey(prefix)
   if (document.activeElement !== fields.author) fields.author.value = author
   fields.all.checked = Boolean(all)
-  if (query() !== stream?.query) {
+  if (streamQuery() !== stream?.query) {
     store.tree = {}
     connect()
     log.resume()
   }
   dirty.tree = true
-  drawSoon()
+  scheduleRender()
 }
 
 $('filter').addEventListener('input', () => {
   const { prefix, author, all } = $('filter').elements
-  replace({ view: 'cluster', prefix: unnamed(prefix.value), author: author.value.trim(), all: all.checked && 1 })
+  replaceRoute({ view: 'cluster', prefix: parseKey(prefix.value), author: author.value.trim(), all: all.checked && 1 })
 })
 $('filter').addEventListener('submit', event => event.preventDefault())
 addEventListener('hashchange', showView)
-if (secret()) showView()
-else enter()
+if (getSecret()) showView()
+else redirectToLogin()

@@ -1,22 +1,25 @@
-// A card for each node: a ring of its four actors, and its own figures.
+// A card for each node, with its statistics and a ring that shows how busy its four actors are.
 
+import { setText } from './elements.js'
 import { store } from './store.js'
-import { bytes, count } from './words.js'
+import { formatNumber, formatSize } from './words.js'
 
 const SVG = 'http://www.w3.org/2000/svg'
-const ACTORS = ['gateway', 'consensus', 'log', 'machine'] // in the order in which a write passes them, clockwise
+const ACTORS = ['gateway', 'consensus', 'log', 'machine'] // Clockwise, in the order that a write takes.
 const RADIUS = 44
-const [X, Y] = [150, 80]
-const GAP = 9 // degrees free at each end of an arc
-const PLACES = [ // where the text of each actor is: its name, then how busy it is
-  { at: -90, x: 150, name: 8, share: 23, anchor: 'middle' },
-  { at: 0, x: 208, name: 75, share: 92, anchor: 'start' },
-  { at: 90, x: 150, name: 142, share: 157, anchor: 'middle' },
-  { at: 180, x: 92, name: 75, share: 92, anchor: 'end' }
+const CENTER_X = 150
+const CENTER_Y = 80
+const ARC_GAP_DEGREES = 9
+// The angle of each actor's arc, and the position of its two labels.
+const ACTOR_LAYOUTS = [
+  { angle: -90, x: 150, nameY: 8, percentY: 23, anchor: 'middle' },
+  { angle: 0, x: 208, nameY: 75, percentY: 92, anchor: 'start' },
+  { angle: 90, x: 150, nameY: 142, percentY: 157, anchor: 'middle' },
+  { angle: 180, x: 92, nameY: 75, percentY: 92, anchor: 'end' }
 ]
 const cards = new Map()
 
-export function drawNodes (root) {
+export function renderNodes (root) {
   const names = new Set(store.nodes.map(n => n.name))
   for (const [name, card] of cards) {
     if (!names.has(name)) {
@@ -26,15 +29,16 @@ export function drawNodes (root) {
   }
   for (const node of store.nodes) {
     if (!cards.has(node.name)) {
-      cards.set(node.name, makeCard())
+      cards.set(node.name, createCard())
       root.append(cards.get(node.name).element)
     }
-    fill(cards.get(node.name), node)
+    updateCard(cards.get(node.name), node)
   }
 }
 
-// -- making --------------------------------------------------------------------------------------
-function draw (parent, name, attributes) {
+// Creating a card
+
+function appendSvg (parent, name, attributes) {
   const element = document.createElementNS(SVG, name)
   for (const [key, value] of Object.entries(attributes)) element.setAttribute(key, value)
   parent.append(element)
@@ -43,89 +47,87 @@ function draw (parent, name, attributes) {
 
 function point (degrees, radius) {
   const angle = degrees * Math.PI / 180
-  return `${(X + radius * Math.cos(angle)).toFixed(2)} ${(Y + radius * Math.sin(angle)).toFixed(2)}`
+  return `${(CENTER_X + radius * Math.cos(angle)).toFixed(2)} ${(CENTER_Y + radius * Math.sin(angle)).toFixed(2)}`
 }
 
 function arc (from, to) {
   return `M${point(from, RADIUS)}A${RADIUS} ${RADIUS} 0 0 1 ${point(to, RADIUS)}`
 }
 
-function makeCard () {
+function createCard () {
   const element = document.createElement('article')
   const title = document.createElement('h3')
-  title.className = 'unseen'
-  const inside = document.createElement('div')
-  element.append(title, inside)
-  const svg = draw(inside, 'svg', { viewBox: '22 -4 256 166', role: 'img' })
-  const actors = PLACES.map(place => drawActor(svg, place))
-  const name = draw(svg, 'text', { x: X, y: Y + 1, class: 'name', 'text-anchor': 'middle' })
-  const role = draw(svg, 'text', { x: X, y: Y + 17, class: 'role', 'text-anchor': 'middle' })
-  const facts = document.createElement('dl')
-  const why = document.createElement('p')
-  why.className = 'why'
-  inside.append(facts, why)
+  title.className = 'visually-hidden'
+  const content = document.createElement('div')
+  element.append(title, content)
+  const svg = appendSvg(content, 'svg', { viewBox: '22 -4 256 166', role: 'img' })
+  const actors = ACTOR_LAYOUTS.map(layout => createActor(svg, layout))
+  const name = appendSvg(svg, 'text', { x: CENTER_X, y: CENTER_Y + 1, class: 'name', 'text-anchor': 'middle' })
+  const role = appendSvg(svg, 'text', { x: CENTER_X, y: CENTER_Y + 17, class: 'role', 'text-anchor': 'middle' })
+  const statistics = document.createElement('dl')
+  const problem = document.createElement('p')
+  problem.className = 'problem'
+  content.append(statistics, problem)
   const values = {}
-  for (const fact of ['Term', 'Applied', 'Unapplied', 'Uncommitted', 'Behind', 'Log', 'State']) {
+  for (const label of ['Term', 'Applied', 'Unapplied', 'Uncommitted', 'Behind', 'Log', 'State']) {
     const [row, term, value] = ['div', 'dt', 'dd'].map(n => document.createElement(n))
-    term.textContent = fact
+    term.textContent = label
     row.append(term, value)
-    facts.append(row)
-    values[fact] = value
+    statistics.append(row)
+    values[label] = value
   }
-  return { element, title, svg, actors, name, role, facts, why, values }
+  return { element, title, svg, actors, name, role, statistics, problem, values }
 }
 
-function drawActor (svg, place) {
-  const [from, to] = [place.at - 45 + GAP, place.at + 45 - GAP]
-  draw(svg, 'path', { d: arc(from, to), class: 'arc' })
-  const busy = draw(svg, 'path', {
+function createActor (svg, layout) {
+  const from = layout.angle - 45 + ARC_GAP_DEGREES
+  const to = layout.angle + 45 - ARC_GAP_DEGREES
+  appendSvg(svg, 'path', { d: arc(from, to), class: 'arc' })
+  const busy = appendSvg(svg, 'path', {
     d: arc(from, to), class: 'arc busy', pathLength: 100, 'stroke-dasharray': '0 200'
   })
   // An arrow to the next arc shows the direction of a write.
-  const turn = place.at + 45
-  draw(svg, 'path', {
-    d: `M${point(turn - 3, RADIUS - 3.5)}L${point(turn + 4, RADIUS)}L${point(turn - 3, RADIUS + 3.5)}Z`,
+  const arrowAngle = layout.angle + 45
+  appendSvg(svg, 'path', {
+    d: `M${point(arrowAngle - 3, RADIUS - 3.5)}L${point(arrowAngle + 4, RADIUS)}L${point(arrowAngle - 3, RADIUS + 3.5)}Z`,
     class: 'arrow'
   })
-  const words = { x: place.x, 'text-anchor': place.anchor }
-  const name = draw(svg, 'text', { ...words, y: place.name, class: 'actor' })
-  const share = draw(svg, 'text', { ...words, y: place.share, class: 'busy-words' })
-  return { busy, name, share }
+  const textAttributes = { x: layout.x, 'text-anchor': layout.anchor }
+  const name = appendSvg(svg, 'text', { ...textAttributes, y: layout.nameY, class: 'actor' })
+  const percent = appendSvg(svg, 'text', { ...textAttributes, y: layout.percentY, class: 'utilization' })
+  return { busy, name, percent }
 }
 
-// -- filling -------------------------------------------------------------------------------------
-function say (element, words) {
-  if (element.textContent !== words) element.textContent = words
-}
+// Updating a card
 
-const ROLES = { leader: 'leads', candidate: 'campaigns', follower: 'follows', learner: 'learns' }
+const ROLE_LABELS = { leader: 'leads', candidate: 'campaigns', follower: 'follows', learner: 'learns' }
 
-function fill (card, node) {
-  const role = node.up ? ROLES[node.role] ?? node.role : node.denied ? 'refuses' : 'does not answer'
-  card.element.className = `card node${node.role === 'leader' && node.up ? ' leads' : ''}${node.up ? '' : ' silent'}`
-  say(card.title, `${node.name} ${role}`)
-  say(card.name, node.name)
-  say(card.role, node.up || node.denied ? role : 'silent')
-  const told = ACTORS.map((name, i) => fillActor(card.actors[i], name, node.up ? node.actors[i] : null))
-  card.svg.setAttribute('aria-label', `${node.name} ${role}. ${told.join('; ')}`)
-  card.facts.hidden = !node.up
-  card.why.hidden = !(node.denied || node.why)
-  say(card.why, node.denied || node.why)
+function updateCard (card, node) {
+  const role = node.up ? ROLE_LABELS[node.role] ?? node.role : node.denied ? 'refuses' : 'does not answer'
+  card.element.className = `card node${node.role === 'leader' && node.up ? ' leader' : ''}${node.up ? '' : ' down'}`
+  setText(card.title, `${node.name} ${role}`)
+  setText(card.name, node.name)
+  setText(card.role, node.up || node.denied ? role : 'silent')
+  const actorLabels = ACTORS.map((name, i) => updateActor(card.actors[i], name, node.up ? node.actors[i] : null))
+  card.svg.setAttribute('aria-label', `${node.name} ${role}. ${actorLabels.join('; ')}`)
+  card.statistics.hidden = !node.up
+  card.problem.hidden = !(node.denied || node.why)
+  setText(card.problem, node.denied || node.why)
   if (!node.up) return
-  say(card.values.Term, count(node.term))
-  say(card.values.Applied, count(node.applied))
-  say(card.values.Unapplied, count(node.unapplied))
-  say(card.values.Uncommitted, count(node.uncommitted))
-  say(card.values.Behind, count(node.behind))
-  say(card.values.Log, bytes(node.log_bytes))
-  say(card.values.State, bytes(node.state_bytes))
+  setText(card.values.Term, formatNumber(node.term))
+  setText(card.values.Applied, formatNumber(node.applied))
+  setText(card.values.Unapplied, formatNumber(node.unapplied))
+  setText(card.values.Uncommitted, formatNumber(node.uncommitted))
+  setText(card.values.Behind, formatNumber(node.behind))
+  setText(card.values.Log, formatSize(node.log_bytes))
+  setText(card.values.State, formatSize(node.state_bytes))
 }
 
-function fillActor (parts, name, told) {
-  const busy = told ?? 0
+function updateActor (parts, name, utilization) {
+  const busy = utilization ?? 0
   parts.busy.setAttribute('stroke-dasharray', `${Math.min(100, busy * 100).toFixed(1)} 200`)
-  const share = busy > 0 && busy < 0.01 ? '<1 %' : `${Math.round(busy * 100)} %`
-  say(parts.name, name)
-  say(parts.share, told === null ? '–' : share)
-  return `${name}: busy ${parts.share.textContent}`
+  const percent = busy > 0 && busy < 0.01 ? '<1 %' : `${Math.round(busy * 100)} %`
+  setText(parts.name, name)
+  setText(parts.percent, utilization === null ? '–' : percent)
+  return `${name}: busy ${parts.percent.textContent}`
 }

@@ -1,14 +1,14 @@
 // The plots of the last five minutes: throughput, latency and lag.
 
 import { store } from './store.js'
-import { count, ms, plural } from './words.js'
+import { formatLatency, formatNumber, pluralize } from './words.js'
 
 const SVG = 'http://www.w3.org/2000/svg'
 const SPAN_S = 300
 
 class Plot {
-  constructor (figure, title, unit, lines) {
-    this.unit = unit
+  constructor (figure, title, formatValue, lines) {
+    this.formatValue = formatValue
     const caption = document.createElement('figcaption')
     const name = document.createElement('h2')
     name.textContent = title
@@ -22,16 +22,16 @@ class Plot {
     this.svg.setAttribute('preserveAspectRatio', 'none')
     this.svg.setAttribute('role', 'img')
     for (const y of [0, 50, 100]) this.add('line', { x1: 0, x2: 300, y1: y, y2: y, class: 'grid' })
-    this.lines = lines.map(([column, style]) => ({ column, path: this.add('path', { class: style }), style }))
-    this.top = document.createElement('span')
-    this.top.className = 'top-label'
-    area.append(this.svg, this.top)
+    this.lines = lines.map(([series, style]) => ({ series, path: this.add('path', { class: style }), style }))
+    this.topLabel = document.createElement('span')
+    this.topLabel.className = 'top-label'
+    area.append(this.svg, this.topLabel)
     const axis = document.createElement('p')
     axis.className = 'axis'
     axis.ariaHidden = 'true'
-    axis.append(...['5 min ago', 'now'].map(words => {
+    axis.append(...['5 min ago', 'now'].map(text => {
       const span = document.createElement('span')
-      span.textContent = words
+      span.textContent = text
       return span
     }))
     figure.append(caption, area, axis)
@@ -45,67 +45,67 @@ class Plot {
     return element
   }
 
-  draw (words) {
+  render (readingParts) {
     const { samples } = store
-    const now = samples.at(-1)?.[0] ?? 0
-    const columns = this.lines.map(l => l.column)
-    const most = round(Math.max(1, ...samples.flatMap(s => columns.map(c => s[c] ?? 0))))
-    for (const { column, path, style } of this.lines) {
-      path.setAttribute('d', trace(samples, column, now, most, style === 'fill'))
+    const now = samples.at(-1)?.time ?? 0
+    const allSeries = this.lines.map(l => l.series)
+    const axisMax = roundUpAxis(Math.max(1, ...samples.flatMap(s => allSeries.map(c => s[c] ?? 0))))
+    for (const { series, path, style } of this.lines) {
+      path.setAttribute('d', buildPath(samples, series, now, axisMax, style === 'fill'))
     }
-    this.top.textContent = this.unit(most)
-    this.reading.replaceChildren(...words)
+    this.topLabel.textContent = this.formatValue(axisMax)
+    this.reading.replaceChildren(...readingParts)
     this.svg.setAttribute('aria-label', `${this.title}: ${this.reading.textContent}`)
   }
 }
 
 // The smallest of 1, 2, 5, 10, 20, … that is at least n.
-function round (n) {
+function roundUpAxis (n) {
   const step = 10 ** Math.floor(Math.log10(n))
   return [1, 2, 5, 10].map(m => m * step).find(m => m >= n)
 }
 
-// The path of one column. The line breaks where samples have no value; a filled one reaches down to 0.
-function trace (samples, column, now, most, filled) {
+// Return the SVG path of one series. Missing values leave gaps, and a filled path extends down to 0.
+function buildPath (samples, series, now, axisMax, filled) {
   let path = ''
-  let open = null
+  let previousX = null
   for (const sample of samples) {
-    const value = sample[column]
-    if (value === null || sample[0] < now - SPAN_S) {
-      if (filled && open !== null) path += `L${open} 100Z`
-      open = null
+    const value = sample[series]
+    if (value === null || sample.time < now - SPAN_S) {
+      if (filled && previousX !== null) path += `L${previousX} 100Z`
+      previousX = null
       continue
     }
-    const x = (300 - (now - sample[0])).toFixed(1)
-    const y = (100 - 100 * value / most).toFixed(1)
-    if (open === null && filled) path += `M${x} 100L${x} ${y}`
-    else path += `${open === null ? 'M' : 'L'}${x} ${y}`
-    open = x
+    const x = (300 - (now - sample.time)).toFixed(1)
+    const y = (100 - 100 * value / axisMax).toFixed(1)
+    if (previousX === null && filled) path += `M${x} 100L${x} ${y}`
+    else path += `${previousX === null ? 'M' : 'L'}${x} ${y}`
+    previousX = x
   }
-  return filled && open !== null ? `${path}L${open} 100Z` : path
+  return filled && previousX !== null ? `${path}L${previousX} 100Z` : path
 }
 
-function small (words) {
+function small (text) {
   const element = document.createElement('small')
-  element.textContent = words
+  element.textContent = text
   return element
 }
 
-export function makePlots (figures) {
-  const rate = new Plot(figures.rate, 'Throughput', n => count(n), [[1, 'fill'], [1, 'a']])
-  const latency = new Plot(figures.latency, 'Latency', n => ms(n), [[3, 'b'], [2, 'a']])
-  const lag = new Plot(figures.lag, 'Lag', n => count(n), [[4, 'fill'], [4, 'a']])
-  return function drawPlots () {
-    const [, puts, middle, tail, behind] = store.samples.at(-1) ?? []
-    rate.draw([count(puts), small(' commands/s')])
-    latency.draw([ms(middle), small(` median, ${ms(tail)} p99`)])
-    lag.draw([count(behind), small(` ${behind === 1 ? 'entry' : 'entries'}${furthest()}`)])
+export function createPlots (figures) {
+  const ratePlot = new Plot(figures.rate, 'Throughput', formatNumber, [['rate', 'fill'], ['rate', 'solid']])
+  const latencyPlot = new Plot(figures.latency, 'Latency', formatLatency, [['p99', 'dashed'], ['p50', 'solid']])
+  const lagPlot = new Plot(figures.lag, 'Lag', formatNumber, [['lag', 'fill'], ['lag', 'solid']])
+  return function renderPlots () {
+    const { rate, p50, p99, lag } = store.samples.at(-1) ?? {}
+    ratePlot.render([formatNumber(rate), small(' commands/s')])
+    latencyPlot.render([formatLatency(p50), small(` median, ${formatLatency(p99)} p99`)])
+    lagPlot.render([formatNumber(lag), small(` ${lag === 1 ? 'entry' : 'entries'}${lagDetail()}`)])
   }
 }
 
-function furthest () {
-  const behind = store.nodes.filter(n => n.up && n.behind > 0).sort((a, b) => b.behind - a.behind)
-  const silent = store.nodes.filter(n => !n.up).length
-  if (behind.length) return `, ${behind[0].name}`
-  return silent ? `, ${plural(silent, 'node', 'nodes')} silent` : ''
+function lagDetail () {
+  const laggingNodes = store.nodes.filter(n => n.up && n.behind > 0).sort((a, b) => b.behind - a.behind)
+  const downCount = store.nodes.filter(n => !n.up).length
+  if (laggingNodes.length) return `, ${laggingNodes[0].name}`
+  return downCount ? `, ${pluralize(downCount, 'node', 'nodes')} silent` : ''
 }

@@ -1,58 +1,62 @@
-// Requests to the dashboard, and the secret that each of them shows.
+// Authenticated requests to the dashboard server.
 //
-// The secret is in the browser's storage, which belongs to one scheme, host and port, and which the
-// browser never sends. Its name there has the path, because a proxy may serve several dashboards.
+// The login secret is kept in local storage. Unlike a cookie, local storage is private to one origin
+// and is never sent automatically. The storage key includes the path, because a proxy may serve
+// several dashboards from one origin.
 
-const NAME = `dkv-secret ${new URL('.', location).pathname}`
+const STORAGE_KEY = `dkv-secret ${new URL('.', location).pathname}`
 
-// The secret of the link. It is stored only when the dashboard has accepted it, so that a link of
-// somebody else cannot replace the right one.
-let linked = new URLSearchParams(location.hash.slice(1)).get('secret')
-if (linked !== null) history.replaceState(null, '', './')
+// A secret from the URL is stored only after the server has accepted it. Otherwise a malicious link
+// could overwrite the correct secret.
+let secretFromUrl = new URLSearchParams(location.hash.slice(1)).get('secret')
+if (secretFromUrl !== null) history.replaceState(null, '', './')
 
-export function keepSecret (secret) {
+export function saveSecret (secret) {
   try {
-    localStorage.setItem(NAME, secret)
-    linked = null
+    localStorage.setItem(STORAGE_KEY, secret)
+    secretFromUrl = null
   } catch {
-    // without storage only the link works, until the page is closed
+    // Without local storage, only the login link works, and only until the page is closed.
   }
 }
 
-export function secret () {
+export function getSecret () {
   try {
-    return linked || localStorage.getItem(NAME)
+    return secretFromUrl || localStorage.getItem(STORAGE_KEY)
   } catch {
     return null
   }
 }
 
-const sentence = words => words.replace(/^[a-z]+ /, first => first[0].toUpperCase() + first.slice(1)).replace(/\.?$/, '.')
-
-// Throws an error with a sentence for the user, and with the `status` if there was an answer.
-async function request (url, options = {}) {
-  const headers = { ...options.headers, 'X-Dkv-Secret': encodeURIComponent(secret() ?? '') }
-  const answer = await fetch(url, { ...options, headers, redirect: 'error' }).catch(() => {
-    throw new Error('The dashboard does not answer.')
-  })
-  if (!answer.ok) {
-    const { words } = await answer.json().catch(() => ({})) // a proxy's own errors are HTML
-    const error = new Error(words ? sentence(words) : `The dashboard does not answer (status ${answer.status}).`)
-    throw Object.assign(error, { status: answer.status })
-  }
-  if (linked) keepSecret(linked)
-  return answer
+function formatErrorMessage (message) {
+  const capitalized = message.replace(/^[a-z]+ /, word => word[0].toUpperCase() + word.slice(1))
+  return capitalized.replace(/\.?$/, '.')
 }
 
-export const ask = async (url, options) => (await request(url, options)).json()
+// On failure, throw an error with a message for the user and the HTTP `status`, if there is one.
+async function request (url, options = {}) {
+  const headers = { ...options.headers, 'X-Dkv-Secret': encodeURIComponent(getSecret() ?? '') }
+  const response = await fetch(url, { ...options, headers, redirect: 'error' }).catch(() => {
+    throw new Error('The dashboard does not answer.')
+  })
+  if (!response.ok) {
+    const { words: message } = await response.json().catch(() => ({})) // A proxy's error pages are not JSON.
+    const error = new Error(message ? formatErrorMessage(message) : `The dashboard does not answer (status ${response.status}).`)
+    throw Object.assign(error, { status: response.status })
+  }
+  if (secretFromUrl) saveSecret(secretFromUrl)
+  return response
+}
 
-// The messages of a stream of server-sent events. EventSource cannot send a header.
-export async function * messages (url, signal) {
+export const fetchJson = async (url, options) => (await request(url, options)).json()
+
+// Yield server-sent events. The built-in EventSource cannot send the authentication header.
+export async function * streamEvents (url, signal) {
   const reader = (await request(url, { signal })).body.pipeThrough(new TextDecoderStream()).getReader()
-  let rest = ''
-  for (let part = await reader.read(); !part.done; part = await reader.read()) {
-    const events = (rest + part.value).split('\n\n')
-    rest = events.pop()
+  let buffer = ''
+  for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
+    const events = (buffer + chunk.value).split('\n\n')
+    buffer = events.pop()
     for (const event of events) yield JSON.parse(event.slice('data: '.length))
   }
 }

@@ -1,29 +1,29 @@
-// The URL of a view: `#keys?key=config/db&revision=7`. It is in the fragment, which a browser never
-// sends, so no proxy logs it.
+// Client-side routes, such as `#keys?key=config/db&revision=7`. Browsers never send the URL fragment,
+// so routes do not appear in proxy logs.
 
-import { named, unnamed } from './words.js'
+import { formatKey, parseKey } from './words.js'
 
 const VIEWS = ['cluster', 'keys', 'leases', 'access']
-const BYTES = ['prefix', 'from', 'key'] // these have names of keys, with the escapes of `named`
+const KEY_PARAMETERS = ['prefix', 'from', 'key'] // In the URL, these are escaped with `formatKey`.
 
-// The view and its parameters. A parameter that the URL lacks is empty.
-export function here () {
+// Return the view and its parameters. A missing parameter is an empty string.
+export function currentRoute () {
   const [, view, query] = location.hash.match(/^#?([^?]*)\??(.*)/s)
-  const given = new URLSearchParams(query)
+  const searchParams = new URLSearchParams(query)
   const route = { view: VIEWS.includes(view) ? view : VIEWS[0] }
-  for (const name of ['author', 'all', 'revision', 'against']) route[name] = given.get(name) ?? ''
-  for (const name of BYTES) route[name] = unnamed(given.get(name) ?? '')
+  for (const name of ['author', 'all', 'revision', 'against']) route[name] = searchParams.get(name) ?? ''
+  for (const name of KEY_PARAMETERS) route[name] = parseKey(searchParams.get(name) ?? '')
   return route
 }
 
-export function urlOf ({ view, ...parameters }) {
+export function routeUrl ({ view, ...parameters }) {
   const query = Object.entries(parameters).filter(([, value]) => value).map(([name, value]) => (
-    `${name}=${encodeURIComponent(BYTES.includes(name) ? named(value) : value).replaceAll('%2F', '/')}`
+    `${name}=${encodeURIComponent(KEY_PARAMETERS.includes(name) ? formatKey(value) : value).replaceAll('%2F', '/')}`
   ))
   return `#${view}${query.length ? '?' : ''}${query.join('&')}`
 }
 
-export const urlOfKey = key => urlOf({ view: 'keys', key })
+export const keyUrl = key => routeUrl({ view: 'keys', key })
 
-// Go to a route without a new step for the browser's Back button.
-export const replace = route => location.replace(urlOf(route))
+// Navigate without adding an entry to the browser history.
+export const replaceRoute = route => location.replace(routeUrl(route))

@@ -1,29 +1,28 @@
-// Fills the body of a table. Only cells that have changed are drawn again, so that the keyboard keeps
-// its place and a selection stays.
+// Update a table body in place. Unchanged cells are kept, which preserves focus and text selection.
 
 import { link } from './elements.js'
-import { urlOfKey } from './route.js'
-import { keyOf } from './words.js'
+import { keyUrl } from './route.js'
+import { keyFromJson } from './words.js'
 
-// A row is a list of cells. A cell is a list of texts and of [text, key], which opens that key. The
-// first `naming` cells identify a row.
-export function fill (body, rows, naming = 1) {
-  const wanted = rows.map(cells => JSON.stringify(cells.slice(0, naming)))
-  for (const row of [...body.rows]) if (!wanted.includes(row.named)) row.remove()
-  rows.forEach((cells, at) => {
-    const row = body.rows[at]?.named === wanted[at] ? body.rows[at] : body.insertRow(at)
-    row.named = wanted[at]
-    cells.forEach((parts, i) => fillCell(row.cells[i] ?? row.insertCell(), parts))
+// A row is an array of cells. A cell is an array of strings and [label, key] pairs, which become links
+// to keys. The first `idColumns` cells identify a row.
+export function updateTable (body, rows, idColumns = 1) {
+  const rowIds = rows.map(cells => JSON.stringify(cells.slice(0, idColumns)))
+  for (const row of [...body.rows]) if (!rowIds.includes(row.rowId)) row.remove()
+  rows.forEach((cells, index) => {
+    const row = body.rows[index]?.rowId === rowIds[index] ? body.rows[index] : body.insertRow(index)
+    row.rowId = rowIds[index]
+    cells.forEach((parts, i) => updateCell(row.cells[i] ?? row.insertCell(), parts))
   })
   while (body.rows.length > rows.length) body.deleteRow(-1)
 }
 
-function fillCell (cell, parts) {
-  const drawn = JSON.stringify(parts)
-  if (cell.drawn === drawn) return
-  cell.drawn = drawn
+function updateCell (cell, parts) {
+  const contentJson = JSON.stringify(parts)
+  if (cell.contentJson === contentJson) return
+  cell.contentJson = contentJson
   cell.replaceChildren(...parts.map(part => (
-    typeof part === 'string' ? part : link(part[0], urlOfKey(keyOf(part[1])))
+    typeof part === 'string' ? part : link(part[0], keyUrl(keyFromJson(part[1])))
   )))
   cell.title = cell.textContent
 }

@@ -1,47 +1,47 @@
-// The bar of past leaders: a stretch for each term, and for each time without a leader.
+// The leader timeline, with a segment for each leader's term and for each period without a leader.
 
 import { store } from './store.js'
-import { ago, plural } from './words.js'
+import { formatDuration, pluralize } from './words.js'
 
-const WINDOW_MS = 10 * 60_000
-const WINDOW_MS_MIN = 30_000
-const SHORT = 0.06 // a stretch narrower than this share of the line has no room for words
+const MAX_WINDOW_MS = 10 * 60_000
+const MIN_WINDOW_MS = 30_000
+const MIN_LABEL_FRACTION = 0.06 // A segment narrower than this fraction of the timeline has no label.
 
-export function drawTerms ({ list, words, from }) {
-  const now = Date.now() + store.ahead
+export function renderTimeline ({ list, status, from }) {
+  const now = Date.now() + store.clockOffsetMs
   const first = store.terms[0]?.since ?? now
-  const span = Math.min(WINDOW_MS, Math.max(WINDOW_MS_MIN, now - first))
-  const begin = now - span
-  const seen = store.terms.filter(t => (t.until ?? now) > begin)
-  while (list.children.length > seen.length) list.lastChild.remove()
-  while (list.children.length < seen.length) list.append(document.createElement('li'))
-  seen.forEach((stretch, i) => {
-    const last = (stretch.until ?? now) - Math.max(stretch.since, begin)
-    fill(list.children[i], stretch, last, span)
+  const span = Math.min(MAX_WINDOW_MS, Math.max(MIN_WINDOW_MS, now - first))
+  const windowStart = now - span
+  const visiblePeriods = store.terms.filter(t => (t.until ?? now) > windowStart)
+  while (list.children.length > visiblePeriods.length) list.lastChild.remove()
+  while (list.children.length < visiblePeriods.length) list.append(document.createElement('li'))
+  visiblePeriods.forEach((period, i) => {
+    const duration = (period.until ?? now) - Math.max(period.since, windowStart)
+    updateSegment(list.children[i], period, duration, span)
   })
-  from.textContent = `${ago(span)} ago`
-  words.textContent = summary(now, begin)
+  from.textContent = `${formatDuration(span)} ago`
+  status.textContent = summarize(now, windowStart)
 }
 
-function fill (item, stretch, lasted, span) {
-  const words = stretch.leader ? `${stretch.leader} · term ${stretch.term}` : 'nobody'
-  const style = String(Math.max(lasted, 1))
-  if (item.style.flexGrow !== style) item.style.flexGrow = style
-  item.className = `${stretch.leader ? '' : 'none'} ${lasted / span < SHORT ? 'short' : ''}`
-  const told = `${words}, ${ago(lasted)}`
-  if (item.title === told) return
-  item.title = told
-  item.textContent = words
+function updateSegment (item, period, duration, span) {
+  const label = period.leader ? `${period.leader} · term ${period.term}` : 'nobody'
+  const flexGrow = String(Math.max(duration, 1))
+  if (item.style.flexGrow !== flexGrow) item.style.flexGrow = flexGrow
+  item.className = `${period.leader ? '' : 'none'} ${duration / span < MIN_LABEL_FRACTION ? 'short' : ''}`
+  const tooltip = `${label}, ${formatDuration(duration)}`
+  if (item.title === tooltip) return
+  item.title = tooltip
+  item.textContent = label
 }
 
-function summary (now, begin) {
+function summarize (now, windowStart) {
   const current = store.terms.at(-1)
   if (!current) return 'Nothing is known yet'
-  const lasting = ago(now - current.since)
-  const elections = store.terms.filter((t, i) => i > 0 && t.leader && t.since > begin).length
-  const changes = elections ? `${plural(elections, 'election', 'elections')} seen` : 'no election seen'
-  const leads = current.leader
-    ? `${current.leader} has led term ${current.term} for ${lasting}`
-    : `nobody has led for ${lasting}`
-  return `${leads}; ${changes}`
+  const duration = formatDuration(now - current.since)
+  const elections = store.terms.filter((t, i) => i > 0 && t.leader && t.since > windowStart).length
+  const changes = elections ? `${pluralize(elections, 'election', 'elections')} seen` : 'no election seen'
+  const leadership = current.leader
+    ? `${current.leader} has led term ${current.term} for ${duration}`
+    : `nobody has led for ${duration}`
+  return `${leadership}; ${changes}`
 }

@@ -1,7 +1,7 @@
-// Set the colours that the user chose last, before anything is drawn, so that the page does not flash.
+// Apply the saved theme before the first paint, so that the page does not flash.
 try {
-  const chosen = localStorage.getItem('dkv-theme')
-  if (chosen === 'light' || chosen === 'dark') document.documentElement.dataset.theme = chosen
+  const theme = localStorage.getItem('dkv-theme')
+  if (theme === 'light' || theme === 'dark') document.documentElement.dataset.theme = theme
 } catch {
-  // without storage the page uses the system's colours
+  // Without local storage, the page follows the system's theme.
 }

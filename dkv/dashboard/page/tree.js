@@ -1,113 +1,122 @@
-// The tree of keys: the folders down to the open one, and a page of what is in it.
+// The key tree: the path to the current folder, and one page of its keys and subfolders.
 //
-// The open key is always within the page. So the stream that keeps the page up to date also tells
-// when that key has changed.
+// The page always covers the selected key, so updates of the tree also reveal changes to that key.
 
-import { $, link, make, redraw, say } from './elements.js'
-import { here, replace, urlOf } from './route.js'
+import { $, createElement, link, setText, updateChildren } from './elements.js'
+import { currentRoute, replaceRoute, routeUrl } from './route.js'
 import { store } from './store.js'
-import { count, named, plural, unnamed } from './words.js'
+import { formatKey, formatNumber, parseKey, pluralize } from './words.js'
 
-const ANCESTORS_MAX = 6 // shown above the open folder; a key may have 4,096
-const earlier = new Map() // the URL of a page → that of the page before; nodes list only forwards
-let wantsFocus = false // the next rows get the keyboard
+const MAX_ANCESTORS_SHOWN = 6 // A key may be nested thousands of levels deep.
+const previousPageUrls = new Map() // By page URL. The cluster can only list keys forwards.
+let wantsFocus = false // Whether to move the focus into the next page that is rendered.
 
-export const folderOf = name => name.slice(0, name.lastIndexOf('/') + 1)
+export const parentFolder = name => name.slice(0, name.lastIndexOf('/') + 1)
 
-// The route, with a `prefix` and a `from` that fit its key. `from` is what follows the prefix.
-export function place () {
-  const { prefix: given, from, key, revision, against } = here()
-  const prefix = given || folderOf(key)
-  const fits = !key || (key.startsWith(prefix) && folderOf(key) === folderOf(prefix))
-  const where = fits ? { prefix, from } : { prefix: folderOf(key), from: '' }
-  if (key && key < where.prefix + where.from) where.from = ''
-  return { view: 'keys', ...where, key, revision, against }
+// Return the current route, adjusted so that its page can contain the selected key.
+// The page starts at the key `prefix + from`.
+export function treeRoute () {
+  const { prefix: requestedPrefix, from, key, revision, against } = currentRoute()
+  const prefix = requestedPrefix || parentFolder(key)
+  const isKeyInFolder = !key || (key.startsWith(prefix) && parentFolder(key) === parentFolder(prefix))
+  const page = isKeyInFolder ? { prefix, from } : { prefix: parentFolder(key), from: '' }
+  if (key && key < page.prefix + page.from) page.from = ''
+  return { view: 'keys', ...page, key, revision, against }
 }
 
-// The URL of a place, without the prefix if the key implies it.
-export const urlAt = at => urlOf({ ...at, prefix: at.key && at.prefix === folderOf(at.key) ? '' : at.prefix })
-const urlOfFolder = prefix => urlOf({ view: 'keys', prefix })
+// Omit the prefix from the URL if the key implies it.
+export function treeUrl (route) {
+  const isPrefixImplied = route.key && route.prefix === parentFolder(route.key)
+  return routeUrl({ ...route, prefix: isPrefixImplied ? '' : route.prefix })
+}
 
-// The revision of the open key as the stream knows it: 0 if it is absent, undefined if not known.
-export function revisionOf (key) {
+const folderUrl = prefix => routeUrl({ view: 'keys', prefix })
+
+// Return a key's revision according to the tree: 0 if the key does not exist, undefined if unknown.
+export function findRevision (key) {
   const { rows, next } = store.tree
   if (!rows || (next && key >= atob(next))) return undefined
   return rows.find(([name, revision]) => revision && atob(name) === key)?.[1] ?? 0
 }
 
-export function drawTree () {
-  const at = place()
-  const { rows, next, why } = store.tree
-  if (document.activeElement !== $('tree-prefix')) $('tree-prefix').value = named(at.prefix)
-  $('tree').ariaBusy = String(!rows && !why)
-  if (!rows && !why) return // the old rows stay until the new ones come
-  if (next && at.key >= atob(next)) return location.replace(urlAt({ ...at, from: at.key.slice(at.prefix.length) }))
-  const path = pathTo(folderOf(at.prefix))
-  const isNewPage = $('tree').shows !== urlAt({ ...at, key: '', revision: '', against: '' })
-  $('tree').shows = urlAt({ ...at, key: '', revision: '', against: '' })
-  redraw($('tree-path'), path)
-  redraw($('tree-rows'), (rows ?? []).map(each => item(each, at)))
+export function renderTree () {
+  const route = treeRoute()
+  const { rows, next, why: errorMessage } = store.tree
+  if (document.activeElement !== $('tree-prefix')) $('tree-prefix').value = formatKey(route.prefix)
+  $('tree').ariaBusy = String(!rows && !errorMessage)
+  if (!rows && !errorMessage) return // Keep the old rows while the new page loads.
+  if (next && route.key >= atob(next)) return location.replace(treeUrl({ ...route, from: route.key.slice(route.prefix.length) }))
+  const path = ancestorItems(parentFolder(route.prefix))
+  const isNewPage = $('tree').pageUrl !== treeUrl({ ...route, key: '', revision: '', against: '' })
+  $('tree').pageUrl = treeUrl({ ...route, key: '', revision: '', against: '' })
+  updateChildren($('tree-path'), path)
+  updateChildren($('tree-rows'), (rows ?? []).map(row => treeItem(row, route)))
   $('tree-rows').style.setProperty('--depth', path.length)
-  drawPages(at)
-  say($('tree-words'), why ?? sentence(at))
-  $('tree-words').className = why ? 'wrong' : 'muted'
+  renderPagination(route)
+  setText($('tree-status'), errorMessage ?? statusMessage(route))
+  $('tree-status').className = errorMessage ? 'has-error' : 'muted'
   const first = $('tree-rows').querySelector('[aria-current]') ?? $('tree-rows').querySelector('a')
   if (isNewPage) first?.scrollIntoView({ block: 'nearest', container: 'nearest' })
   if (isNewPage && wantsFocus) (first ?? links().at(-1)).focus({ preventScroll: true })
   if (isNewPage) wantsFocus = false
 }
 
-function pathTo (folder) {
+function ancestorItems (folder) {
   const names = folder.match(/[^/]*\//g) ?? []
-  const from = Math.max(0, names.length - ANCESTORS_MAX)
+  const from = Math.max(0, names.length - MAX_ANCESTORS_SHOWN)
   const steps = names.slice(from).map((name, i) => (
-    [(from && !i ? '…/' : '') + named(name), names.slice(0, from + i + 1).join('')]
+    [(from && !i ? '…/' : '') + formatKey(name), names.slice(0, from + i + 1).join('')]
   ))
-  return [['All keys', ''], ...steps].map(([words, prefix]) => {
-    const made = link(make('span.name', words), urlOfFolder(prefix))
-    return make('li.open', Object.assign(made, { tabIndex: prefix ? -1 : 0 }))
+  return [['All keys', ''], ...steps].map(([text, prefix]) => {
+    const anchor = link(createElement('span.name', text), folderUrl(prefix))
+    return createElement('li.open', Object.assign(anchor, { tabIndex: prefix ? -1 : 0 }))
   })
 }
 
-function item ([told, revision, isLeased], at) {
-  const whole = atob(told)
-  const name = named(whole.slice(folderOf(at.prefix).length))
-  const label = name ? make('span.name', name) : make('span.name.muted', "(the folder's own key)")
-  const made = revision
-    ? link([label, isLeased ? make('span.tag', 'lease') : '', make('span.revision', [make('span.unseen', 'revision '), count(revision)])],
-      urlAt({ ...at, key: whole, revision: '', against: '' }))
-    : link(label, urlOfFolder(whole))
-  Object.assign(made, { tabIndex: -1, title: named(whole) })
-  if (revision && whole === at.key) made.ariaCurrent = 'true'
-  return make(revision ? 'li.leaf' : 'li.folder', made)
+function treeItem ([encodedName, revision, isLeased], route) {
+  const fullName = atob(encodedName)
+  const name = formatKey(fullName.slice(parentFolder(route.prefix).length))
+  const label = name ? createElement('span.name', name) : createElement('span.name.muted', "(the folder's own key)")
+  const anchor = revision
+    ? link([label, isLeased ? createElement('span.tag', 'lease') : '', revisionLabel(revision)],
+      treeUrl({ ...route, key: fullName, revision: '', against: '' }))
+    : link(label, folderUrl(fullName))
+  Object.assign(anchor, { tabIndex: -1, title: formatKey(fullName) })
+  if (revision && fullName === route.key) anchor.ariaCurrent = 'true'
+  return createElement(revision ? 'li.leaf' : 'li.folder', anchor)
 }
 
-function drawPages ({ prefix, from }) {
-  const urlFrom = start => urlOf({ view: 'keys', prefix, from: start })
+function revisionLabel (revision) {
+  return createElement('span.revision', [createElement('span.visually-hidden', 'revision '), formatNumber(revision)])
+}
+
+function renderPagination ({ prefix, from }) {
+  const urlFrom = start => routeUrl({ view: 'keys', prefix, from: start })
   const next = store.tree.next && urlFrom(atob(store.tree.next).slice(prefix.length))
-  const pages = [['First', from && urlFrom('')], ['Previous', earlier.get(urlFrom(from))], ['Next', next]]
-  redraw($('tree-pages'), pages.filter(([, url]) => url).map(([words, url]) => make('a.button', words, { href: url })))
+  const pages = [['First', from && urlFrom('')], ['Previous', previousPageUrls.get(urlFrom(from))], ['Next', next]]
+  updateChildren($('tree-pages'), pages.filter(([, url]) => url).map(([text, url]) => createElement('a.button', text, { href: url })))
 }
 
-function sentence ({ prefix, from }) {
+function statusMessage ({ prefix, from }) {
   const { rows, next, partial } = store.tree
-  const hidden = partial ? ' Only keys within the grants of this certificate are shown.' : ''
-  if (!rows.length) return (from ? 'No keys follow.' : prefix ? 'No key begins with this.' : 'There are no keys.') + hidden
+  const grantsNote = partial ? ' Only keys within the grants of this certificate are shown.' : ''
+  if (!rows.length) return (from ? 'No keys follow.' : prefix ? 'No key begins with this.' : 'There are no keys.') + grantsNote
   const keys = rows.filter(([, revision]) => revision).length
-  const parts = [keys < rows.length && plural(rows.length - keys, 'folder', 'folders'), keys && plural(keys, 'key', 'keys')]
-  return `${parts.filter(Boolean).join(' and ')}${next || from ? ' on this page' : ''}.${hidden}`
+  const parts = [keys < rows.length && pluralize(rows.length - keys, 'folder', 'folders'), keys && pluralize(keys, 'key', 'keys')]
+  return `${parts.filter(Boolean).join(' and ')}${next || from ? ' on this page' : ''}.${grantsNote}`
 }
 
-// -- keyboard and mouse --------------------------------------------------------------------------
+// Keyboard and mouse
+
 const links = () => [...$('tree').querySelectorAll('a')]
 
 $('tree').addEventListener('keydown', event => {
   if (event.altKey || event.ctrlKey || event.metaKey) return
-  const all = links()
-  const at = all.indexOf(document.activeElement)
-  const to = { ArrowDown: at + 1, ArrowUp: at - 1, Home: 0, End: all.length - 1 }[event.key]
-  if (to !== undefined) all[to]?.focus()
-  else if (event.key === 'ArrowRight') all[at]?.click()
+  const anchors = links()
+  const index = anchors.indexOf(document.activeElement)
+  const targetIndex = { ArrowDown: index + 1, ArrowUp: index - 1, Home: 0, End: anchors.length - 1 }[event.key]
+  if (targetIndex !== undefined) anchors[targetIndex]?.focus()
+  else if (event.key === 'ArrowRight') anchors[index]?.click()
   else if (event.key === 'ArrowLeft') $('tree-path').lastChild?.previousSibling?.firstChild.click()
   else return
   event.preventDefault()
@@ -115,14 +124,14 @@ $('tree').addEventListener('keydown', event => {
 $('tree').addEventListener('click', event => { wantsFocus = !event.target.closest('.leaf') })
 
 $('tree-pages').addEventListener('click', ({ target }) => {
-  const { prefix, from } = place()
-  if (target.textContent === 'Next') earlier.set(target.hash, urlOf({ view: 'keys', prefix, from }))
+  const { prefix, from } = treeRoute()
+  if (target.textContent === 'Next') previousPageUrls.set(target.hash, routeUrl({ view: 'keys', prefix, from }))
   wantsFocus = true
 })
 
 $('tree-prefix').addEventListener('input', ({ target }) => {
   wantsFocus = false
-  replace({ view: 'keys', prefix: unnamed(target.value) })
+  replaceRoute({ view: 'keys', prefix: parseKey(target.value) })
 })
 $('tree-search').addEventListener('submit', event => {
   event.preventDefault()

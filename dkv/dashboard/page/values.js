@@ -1,21 +1,21 @@
-// A value as text for reading and for editing: JSON indented, text as it is, anything else in hex.
+// Convert values to text for display and editing. JSON is indented, and binary data is shown in hex.
 
-import { hex, textOf } from './words.js'
+import { decodeUtf8, hex } from './words.js'
 
-const DEPTH_MAX = 32 // of the indentation, which would otherwise grow with the square of the size
-// A string may lack its end, because a long value is cut off.
+const MAX_INDENT_DEPTH = 32 // Without a cap, deeply nested JSON would produce quadratic output.
+// A string's closing quote is optional, because long values are truncated.
 const JSON_TOKENS = /"[^"\\]*(?:\\.[^"\\]*)*"?|[{[]\s*[}\]]|[{}[\],:]|[^\s{}[\],:"]+/g
 
 function plainText (value) {
-  const text = textOf(value)
+  const text = decodeUtf8(value)
   return text === null || /[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]/.test(text) ? null : text
 }
 
-// Returns { kind, text }. `width`: bytes in a line of hex.
-export function readable (value, width = 16) {
+// Return { kind, text }. `width` is the number of bytes per line of a hex dump.
+export function formatValue (value, width = 16) {
   const text = plainText(value)
-  if (text === null) return { kind: 'binary', text: dump(value, width) }
-  return isJson(text) ? { kind: 'JSON', text: indented(text) } : { kind: 'text', text }
+  if (text === null) return { kind: 'binary', text: hexDump(value, width) }
+  return isJson(text) ? { kind: 'JSON', text: indentJson(text) } : { kind: 'text', text }
 }
 
 function isJson (text) {
@@ -26,10 +26,10 @@ function isJson (text) {
   }
 }
 
-// Only white space changes. JSON.stringify would round large numbers and drop repeated names.
-function indented (json) {
+// Change only whitespace. JSON.stringify would round large numbers and drop duplicate keys.
+function indentJson (json) {
   let depth = 0
-  const newLine = () => `\n${'  '.repeat(Math.min(depth, DEPTH_MAX))}`
+  const newLine = () => `\n${'  '.repeat(Math.min(depth, MAX_INDENT_DEPTH))}`
   return json.match(JSON_TOKENS).map(token => {
     if (token === '{' || token === '[') depth++
     if (token === '}' || token === ']') depth--
@@ -39,8 +39,8 @@ function indented (json) {
   }).join('')
 }
 
-// Indented JSON in pieces of [style, text], for colours.
-export function * pieces (json) {
+// Yield [CSS class, text] pairs for syntax highlighting.
+export function * highlightJson (json) {
   let end = 0
   for (const { 0: token, index } of json.matchAll(JSON_TOKENS)) {
     if (/^[{}[\],:]/.test(token)) continue
@@ -51,25 +51,25 @@ export function * pieces (json) {
   yield ['', json.slice(end)]
 }
 
-function lines (value, width, line) {
+function formatLines (value, width, formatLine) {
   return Array.from({ length: Math.ceil(value.length / width) }, (_, i) => (
-    line([...value.subarray(i * width, (i + 1) * width)], i * width)
+    formatLine([...value.subarray(i * width, (i + 1) * width)], i * width)
   )).join('\n')
 }
 
-const dump = (value, width) => lines(value, width, (part, at) => {
-  const plain = part.map(b => (b >= 0x20 && b < 0x7f ? String.fromCharCode(b) : '·')).join('')
-  return `${at.toString(16).padStart(6, '0')}  ${part.map(hex).join(' ').padEnd(3 * width)} ${plain}`
+const hexDump = (value, width) => formatLines(value, width, (chunk, offset) => {
+  const ascii = chunk.map(b => (b >= 0x20 && b < 0x7f ? String.fromCharCode(b) : '·')).join('')
+  return `${offset.toString(16).padStart(6, '0')}  ${chunk.map(hex).join(' ').padEnd(3 * width)} ${ascii}`
 })
 
-// Returns { isHex, text, read }. `read` makes bytes of the edited text, or throws a sentence.
-// A text field turns every line end into \n. So \r\n is restored, and a mixture is edited in hex.
-export function editable (value) {
+// Return { isHex, text, parse }. `parse` converts the edited text to bytes, or throws if it is invalid.
+// A textarea normalizes line endings to \n, so `parse` restores \r\n. Mixed endings are edited in hex.
+export function prepareForEditing (value) {
   const text = plainText(value)
   const lineEnd = text?.includes('\r') ? '\r\n' : '\n'
-  const read = edited => new TextEncoder().encode(edited.replaceAll('\n', lineEnd))
-  if (text !== null && text.replace(/\r\n?|\n/g, lineEnd) === text) return { isHex: false, text, read }
-  return { isHex: true, text: lines(value, 16, part => part.map(hex).join(' ')), read: fromHex }
+  const parse = input => new TextEncoder().encode(input.replaceAll('\n', lineEnd))
+  if (text !== null && text.replace(/\r\n?|\n/g, lineEnd) === text) return { isHex: false, text, parse }
+  return { isHex: true, text: formatLines(value, 16, chunk => chunk.map(hex).join(' ')), parse: fromHex }
 }
 
 function fromHex (text) {

@@ -1,14 +1,14 @@
-// Numbers, times, sizes and bytes as text.
+// Format numbers, times, sizes and keys.
 
-const grouped = new Intl.NumberFormat('en')
-const clock = new Intl.DateTimeFormat('en-GB', {
+const numberFormat = new Intl.NumberFormat('en')
+const timeFormat = new Intl.DateTimeFormat('en-GB', {
   hour: '2-digit', minute: '2-digit', second: '2-digit', fractionalSecondDigits: 3
 })
-const day = new Intl.DateTimeFormat('en-GB', { dateStyle: 'medium', timeStyle: 'medium' })
+const dateTimeFormat = new Intl.DateTimeFormat('en-GB', { dateStyle: 'medium', timeStyle: 'medium' })
 
-export const count = n => (n === null || n === undefined ? '–' : grouped.format(n))
+export const formatNumber = n => (n === null || n === undefined ? '–' : numberFormat.format(n))
 
-export function bytes (n) {
+export function formatSize (n) {
   if (n === null || n === undefined) return '–'
   for (const [unit, size] of [['GB', 1e9], ['MB', 1e6], ['kB', 1e3]]) {
     if (n >= size) return `${(n / size).toFixed(n >= 100 * size ? 0 : 1)} ${unit}`
@@ -16,51 +16,51 @@ export function bytes (n) {
   return `${n} B`
 }
 
-export function ms (n) {
+export function formatLatency (n) {
   if (n === null || n === undefined) return '–'
   if (n >= 10_000) return `${(n / 1000).toFixed(0)} s`
   if (n >= 1000) return `${(n / 1000).toFixed(1)} s`
   return `${n < 10 ? n.toFixed(1) : n.toFixed(0)} ms`
 }
 
-export function ago (milliseconds) {
+export function formatDuration (milliseconds) {
   const seconds = Math.max(0, Math.round(milliseconds / 1000))
   if (seconds < 60) return `${seconds} s`
   const minutes = Math.floor(seconds / 60)
   return minutes < 90 ? `${minutes} min` : `${Math.round(minutes / 60)} h`
 }
 
-export const timeOfDay = wall => (wall ? clock.format(wall) : '–')
-export const dayAndTime = wall => (wall ? day.format(wall) : '–')
-export const plural = (n, one, many) => `${count(n)} ${n === 1 ? one : many}`
+export const formatTime = unixMs => (unixMs ? timeFormat.format(unixMs) : '–')
+export const formatDateTime = unixMs => (unixMs ? dateTimeFormat.format(unixMs) : '–')
+export const pluralize = (n, singularForm, pluralForm) => `${formatNumber(n)} ${n === 1 ? singularForm : pluralForm}`
 
-// -- keys and values: text where they are UTF-8, else {base64} ----------------------------------
-export function bytesOf (said) {
-  if (typeof said === 'string') return new TextEncoder().encode(said)
-  return Uint8Array.from(atob(said.base64), c => c.charCodeAt(0))
+// In JSON, the server sends bytes as a string if they are valid UTF-8, and otherwise as { base64 }.
+export function bytesFromJson (jsonBytes) {
+  if (typeof jsonBytes === 'string') return new TextEncoder().encode(jsonBytes)
+  return Uint8Array.from(atob(jsonBytes.base64), c => c.charCodeAt(0))
 }
 
-// Escapes unprintable characters, because any client may have written a key.
-export function shown (said) {
-  if (typeof said === 'string') return said.replace(/[\p{C}\p{Zl}\p{Zp}\\]/gu, escaped)
-  return [...bytesOf(said)].map(b => {
+// Escape unprintable characters, because keys are untrusted input.
+export function escapeBytes (jsonBytes) {
+  if (typeof jsonBytes === 'string') return jsonBytes.replace(/[\p{C}\p{Zl}\p{Zp}\\]/gu, escapeCharacter)
+  return [...bytesFromJson(jsonBytes)].map(b => {
     const char = String.fromCharCode(b)
-    return /[ -~]/.test(char) && char !== '\\' ? char : b < 0x80 ? escaped(char) : `\\x${hex(b)}`
+    return /[ -~]/.test(char) && char !== '\\' ? char : b < 0x80 ? escapeCharacter(char) : `\\x${hex(b)}`
   }).join('')
 }
 
 export const hex = b => b.toString(16).padStart(2, '0')
 
-function escaped (char) {
+function escapeCharacter (char) {
   if (char === '\\') return '\\\\'
   if (char === '\n') return '\\n'
   if (char === '\t') return '\\t'
-  const point = char.codePointAt(0)
-  return point < 0x80 ? `\\x${hex(point)}` : `\\u{${point.toString(16)}}`
+  const codePoint = char.codePointAt(0)
+  return codePoint < 0x80 ? `\\x${hex(codePoint)}` : `\\u{${codePoint.toString(16)}}`
 }
 
-// The text of bytes, or null if they are not UTF-8.
-export function textOf (array) {
+// Return null if the bytes are not valid UTF-8.
+export function decodeUtf8 (array) {
   try {
     return new TextDecoder('utf-8', { fatal: true, ignoreBOM: true }).decode(array)
   } catch {
@@ -68,20 +68,21 @@ export function textOf (array) {
   }
 }
 
-// -- the page holds a key as a string with a character for each byte, which sorts as the key does --
-export const binary = array => Array.from(array, b => String.fromCharCode(b)).join('')
-export const keyOf = said => binary(bytesOf(said))
-export const base64 = key => btoa(key).replaceAll('+', '-').replaceAll('/', '_')
+// The frontend represents a key as a binary string (one character per byte), which sorts like the key.
+export const toBinaryString = array => Array.from(array, b => String.fromCharCode(b)).join('')
+export const keyFromJson = jsonBytes => toBinaryString(bytesFromJson(jsonBytes))
+export const toBase64Url = key => btoa(key).replaceAll('+', '-').replaceAll('/', '_')
 
-export function named (key) {
-  const said = { base64: btoa(key) }
-  return shown(textOf(bytesOf(said)) ?? said)
+export function formatKey (key) {
+  const jsonBytes = { base64: btoa(key) }
+  return escapeBytes(decodeUtf8(bytesFromJson(jsonBytes)) ?? jsonBytes)
 }
 
-// The key of a text that a user has typed, with the escapes that `named` makes.
-export function unnamed (text) {
-  return keyOf(text).replace(/\\(?:x([0-9a-fA-F]{2})|u\{((?:10|[0-9a-fA-F])?[0-9a-fA-F]{1,4})\}|([nt\\]))/g, (_all, byte, point, letter) => {
+// The inverse of `formatKey`: convert user input with backslash escapes to a key.
+export function parseKey (text) {
+  const escapeSequence = /\\(?:x([0-9a-fA-F]{2})|u\{((?:10|[0-9a-fA-F])?[0-9a-fA-F]{1,4})\}|([nt\\]))/g
+  return keyFromJson(text).replace(escapeSequence, (_match, byte, codePoint, char) => {
     if (byte) return String.fromCharCode(parseInt(byte, 16))
-    return point ? keyOf(String.fromCodePoint(parseInt(point, 16))) : { n: '\n', t: '\t', '\\': '\\' }[letter]
+    return codePoint ? keyFromJson(String.fromCodePoint(parseInt(codePoint, 16))) : { n: '\n', t: '\t', '\\': '\\' }[char]
   })
 }

@@ -1,121 +1,124 @@
-// Creating, editing, deleting and reverting the open key, if the dashboard allows writes.
+// The forms that create, edit, delete and revert the selected key.
 //
-// Each write names the revision that the page showed when the user began it. So it is refused if
-// the key has changed since, even though the page shows the newer value by then.
+// Each write is conditional on the revision that was displayed when the form opened. A concurrent
+// change therefore makes the write fail, even if the page already shows the newer value.
 
-import { $, button, make, say } from './elements.js'
-import { ask } from './requests.js'
-import { urlOfKey } from './route.js'
+import { $, button, createElement, setText } from './elements.js'
+import { fetchJson } from './requests.js'
+import { keyUrl } from './route.js'
 import { store } from './store.js'
-import { place, urlAt } from './tree.js'
-import { editable } from './values.js'
-import { base64, binary, count, named, unnamed } from './words.js'
+import { treeRoute, treeUrl } from './tree.js'
+import { prepareForEditing } from './values.js'
+import { formatKey, formatNumber, parseKey, toBase64Url, toBinaryString } from './words.js'
 
 let key = ''
-let present = null // the key's present version; null: it is absent
-let earlier = null // the earlier version that is shown, if any
-let expected = null // the revision on which the open form is based; null: no form is open
-let toCreate = null // a key whose form opens as soon as it is read
+let latestVersion = null // Null if the key does not exist.
+let olderVersion = null // The older version on display, if any.
+let expectedRevision = null // Null while no form is open.
+let keyToCreate = null // The editor opens as soon as this key is known not to exist.
 
-export function startOver (opened) {
-  key = opened
-  close()
-  tell('')
+export function resetWriteControls (selectedKey) {
+  key = selectedKey
+  closeForm()
+  showOutcome('')
   for (const id of ['edit', 'delete', 'revert']) $(id).hidden = true
 }
 
-export function offerWrites (now, old) {
-  [present, earlier] = [now, old]
-  $('edit').textContent = now ? 'Edit' : 'Create'
-  $('edit').hidden = Boolean(old)
-  $('delete').hidden = !now || Boolean(old)
-  $('revert').hidden = !old
-  const isOvertaken = expected !== null && expected !== (now?.revision ?? 0)
-  $('key').classList.toggle('overtaken', isOvertaken)
-  if (toCreate === key && !now) edit()
-  toCreate = null
+export function updateWriteControls (latest, older) {
+  latestVersion = latest
+  olderVersion = older
+  $('edit').textContent = latest ? 'Edit' : 'Create'
+  $('edit').hidden = Boolean(older)
+  $('delete').hidden = !latest || Boolean(older)
+  $('revert').hidden = !older
+  const hasConflict = expectedRevision !== null && expectedRevision !== (latest?.revision ?? 0)
+  $('key').classList.toggle('conflict', hasConflict)
+  if (keyToCreate === key && !latest) openEditor()
+  keyToCreate = null
 }
 
-function edit () {
-  const { isHex, text, read } = editable(present?.value ?? new Uint8Array())
-  const area = make('textarea', [], { value: text, rows: 12, spellcheck: false, autocapitalize: 'off' })
-  const label = make('label', [isHex ? 'New value, in hexadecimal' : 'New value', area])
-  open('editing', label, 'Save', () => ['put', { value: btoa(binary(read(area.value))) }])
+function openEditor () {
+  const { isHex, text, parse } = prepareForEditing(latestVersion?.value ?? new Uint8Array())
+  const area = createElement('textarea', [], { value: text, rows: 12, spellcheck: false, autocapitalize: 'off' })
+  const label = createElement('label', [isHex ? 'New value, in hexadecimal' : 'New value', area])
+  openForm('editing', label, 'Save', () => ['put', { value: btoa(toBinaryString(parse(area.value))) }])
   area.focus()
 }
 
-$('edit').addEventListener('click', edit)
+$('edit').addEventListener('click', openEditor)
 $('delete').addEventListener('click', () => {
-  const question = `Delete this key, as it is at revision ${count(present.revision)}?`
-  open('deleting', make('p', question), 'Delete it', () => ['delete', {}])
+  const question = `Delete this key, as it is at revision ${formatNumber(latestVersion.revision)}?`
+  openForm('deleting', createElement('p', question), 'Delete it', () => ['delete', {}])
 })
 $('revert').addEventListener('click', () => {
-  const { revision } = earlier
-  open('reverting', make('p', `Put the value of revision ${count(revision)} again?`), 'Revert', () => ['revert', { revision }])
+  const { revision } = olderVersion
+  const question = `Put the value of revision ${formatNumber(revision)} again?`
+  openForm('reverting', createElement('p', question), 'Revert', () => ['revert', { revision }])
 })
 
-// `request` returns what to ask for, and its arguments.
-function open (kind, content, action, request) {
-  expected = present?.revision ?? 0
-  const submit = make(kind === 'deleting' ? 'button.danger' : 'button.first', action)
+// `buildRequest` returns the API endpoint and the fields of the request body.
+function openForm (kind, content, action, buildRequest) {
+  expectedRevision = latestVersion?.revision ?? 0
+  const submit = createElement(kind === 'deleting' ? 'button.danger' : 'button.primary', action)
   const cancel = button('Cancel', () => finish(''))
-  const form = make(`form.${kind}`, [content, make('div.buttons', [submit, cancel])])
+  const form = createElement(`form.${kind}`, [content, createElement('div.buttons', [submit, cancel])])
   form.addEventListener('keydown', event => event.key === 'Enter' && (event.ctrlKey || event.metaKey) && submit.click())
   form.addEventListener('submit', async event => {
     event.preventDefault()
     if (form.ariaBusy === 'true') return
     form.ariaBusy = 'true'
-    const written = key
+    const submittedKey = key
     try {
-      const words = await write(...request())
-      if (key !== written) return
-      if (!form.isConnected) return tell(words) // to cancel the form does not stop its write
-      finish(words)
-      if (place().key === key) location.assign(urlAt({ ...place(), revision: '', against: '' }))
+      const message = await write(...buildRequest())
+      if (key !== submittedKey) return
+      if (!form.isConnected) return showOutcome(message) // Cancelling the form does not cancel the write.
+      finish(message)
+      if (treeRoute().key === key) location.assign(treeUrl({ ...treeRoute(), revision: '', against: '' }))
     } catch (error) {
-      if (key === written) tell(error.message, 'trouble')
+      if (key === submittedKey) showOutcome(error.message, 'error')
     }
     form.ariaBusy = 'false'
   })
-  tell('')
+  showOutcome('')
   $('key-form').replaceChildren(form)
   submit.focus()
 }
 
-async function write (what, fields) {
-  const { revision } = await ask(`api/${what}`, {
+async function write (endpoint, fields) {
+  const { revision } = await fetchJson(`api/${endpoint}`, {
     method: 'POST',
     headers: { 'Content-Type': 'application/json', 'X-Dkv-Token': store.token },
-    body: JSON.stringify({ key: base64(key), expected, ...fields })
+    body: JSON.stringify({ key: toBase64Url(key), expected: expectedRevision, ...fields })
   }).catch(error => {
-    if (error.status < 500 || error.status === 503) throw error // it was refused
+    if (error.status < 500 || error.status === 503) throw error // The write definitely had no effect.
     throw new Error(`${error.message} It is not known whether the key was changed: look at its history. To try again is safe.`)
   })
-  return revision ? `Saved as revision ${count(revision)}.` : 'Deleted.'
+  return revision ? `Saved as revision ${formatNumber(revision)}.` : 'Deleted.'
 }
 
-function close () {
-  expected = null
+function closeForm () {
+  expectedRevision = null
   $('key-form').replaceChildren()
-  $('key').classList.remove('overtaken')
+  $('key').classList.remove('conflict')
 }
 
-function finish (words) {
-  close()
-  tell(words)
+function finish (message) {
+  closeForm()
+  showOutcome(message)
   $('key-name').focus()
 }
 
-function tell (words, style = 'note') {
-  say($('key-outcome'), words)
+function showOutcome (message, style = 'note') {
+  setText($('key-outcome'), message)
   $('key-outcome').className = style
 }
 
-// -- a new key -----------------------------------------------------------------------------------
-$('new-name').addEventListener('focus', ({ target }) => { target.value ||= named(place().prefix) })
+// Creating a key
+
+$('new-name').addEventListener('focus', ({ target }) => { target.value ||= formatKey(treeRoute().prefix) })
 $('new-key').addEventListener('submit', event => {
   event.preventDefault()
-  toCreate = unnamed($('new-name').value)
+  keyToCreate = parseKey($('new-name').value)
   $('new-name').value = ''
-  location.assign(urlOfKey(toCreate))
+  location.assign(keyUrl(keyToCreate))
 })

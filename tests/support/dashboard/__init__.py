@@ -1,1 +1,1 @@
-"""A dashboard and a browser, for tests, pictures and measurements."""
+"""Helpers that run the dashboard and open it in a browser."""

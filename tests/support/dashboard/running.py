@@ -1,40 +1,60 @@
-"""`dkvctl dashboard` as a process: its port, its link and its end."""
+"""Run `dkvctl dashboard` as a subprocess."""
 
 import os
 import subprocess
 import sys
-import time
 from types import TracebackType
 
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.ports import free_ports
+from tests.support.waiting import wait_until
 
 WAIT_TIMEOUT_S = 60.0
 
 
 class Dashboard:
-    """The dashboard of a running cluster. It connects as the client `who`."""
+    """A dashboard process for a running cluster.
+
+    Args:
+        cluster: The cluster to display.
+        *options: Additional command-line options.
+        principal: The name of the client certificate to use.
+        port: The HTTP port. Default: a free port.
+        secret: The login secret. Default: a random secret.
+
+    Attributes:
+        link: The login link that the process printed.
+    """
 
     def __init__(
-        self, cluster: Cluster, *options: str, who: str = "admin", port: int = 0, secret: str = ""
+        self,
+        cluster: Cluster,
+        *options: str,
+        principal: str = "admin",
+        port: int = 0,
+        secret: str = "",
     ) -> None:
         self.port = port or free_ports(1)[0]
-        credentials = [f"--{name}={path}" for name, path in cluster.client_options(who).items()]
-        named = [f"--endpoint={address}" for address in cluster.endpoints()]
-        own = ["dashboard", f"--listen=127.0.0.1:{self.port}", *options]
+        credentials = [
+            f"--{name}={path}" for name, path in cluster.client_options(principal).items()
+        ]
+        endpoints = [f"--endpoint={address}" for address in cluster.endpoints()]
+        subcommand = ["dashboard", f"--listen=127.0.0.1:{self.port}", *options]
         environment = {k: v for k, v in os.environ.items() if not k.startswith("DKV")}
         if secret:
             environment["DKVCTL_DASHBOARD_SECRET"] = secret
-        self.lines_file = cluster.directory / f"dashboard-{self.port}.out"
-        with self.lines_file.open("ab") as lines:
+        self.output_path = cluster.directory / f"dashboard-{self.port}.out"
+        with self.output_path.open("ab") as output:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "dkv_cli.ctl.main", *named, *credentials, *own],
+                [sys.executable, "-m", "dkv_cli.ctl.main", *endpoints, *credentials, *subcommand],
                 stdin=subprocess.DEVNULL,
-                stdout=lines,
-                stderr=lines,
+                stdout=output,
+                stderr=output,
                 env=environment,
             )
-        self.link = self._printed_link()
+        self.link = wait_until(
+            self._find_link, "the dashboard's login link", timeout_s=WAIT_TIMEOUT_S
+        )
 
     def __enter__(self) -> "Dashboard":
         return self
@@ -48,18 +68,12 @@ class Dashboard:
         self.kill()
 
     @property
-    def lines(self) -> str:
-        return self.lines_file.read_text()
+    def output(self) -> str:
+        return self.output_path.read_text()
 
-    def _printed_link(self) -> str:
-        give_up = time.monotonic() + WAIT_TIMEOUT_S
-        while time.monotonic() < give_up:
-            for line in self.lines.splitlines():
-                if line.startswith("http://"):
-                    return line
-            assert self.process.poll() is None, self.lines
-            time.sleep(0.02)
-        raise AssertionError(f"no link within {WAIT_TIMEOUT_S:.0f} s: {self.lines}")
+    def _find_link(self) -> str | None:
+        assert self.process.poll() is None, self.output
+        return next((line for line in self.output.splitlines() if line.startswith("http://")), None)
 
     def kill(self) -> None:
         self.process.kill()

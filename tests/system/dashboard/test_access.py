@@ -1,5 +1,4 @@
-"""The ways into the dashboard, in a real browser: its link and its form, each directly and below a
-path of nginx with TLS."""
+"""Logging in to the dashboard in a real browser, both directly and through an nginx TLS proxy."""
 
 import shutil
 from collections.abc import Iterator
@@ -10,60 +9,51 @@ from urllib.parse import quote, urlsplit
 import pytest
 
 pytest.importorskip("aiohttp", reason="aiohttp is not installed")
+pytest.importorskip("playwright", reason="playwright is not installed")
 
-from tests.support.dashboard.browser import Browser, Page, chromium
-from tests.support.dashboard.nginx import nginx, proxy
+from playwright.sync_api import Browser, Page, expect
+
+from tests.support.dashboard.browser import (
+    assert_no_console_errors,
+    expect_healthy,
+    log_in,
+    new_page,
+    show_view,
+)
+from tests.support.dashboard.nginx import find_nginx, run_proxy
 from tests.support.dashboard.running import Dashboard
 from tests.support.processes.cluster import Cluster
 
-pytestmark = pytest.mark.skipif(chromium() is None, reason="chromium is not installed")
-
 SECRET = "sésame + 100% & #more"
-IS_IN = "document.getElementById('health-words').textContent.includes('well')"
-IS_FORM = "document.readyState === 'complete' && document.querySelector('[name=secret]')"
-IS_WRONG = f"{IS_FORM} && document.getElementById('wrong').checkVisibility()"
 
 
-class Neighbour(ThreadingHTTPServer):
-    """Another program of the dashboard's host. It notes all that it is sent."""
+class RecordingServer(ThreadingHTTPServer):
+    """An unrelated web application on the dashboard's host, which records its requests."""
 
     def __init__(self) -> None:
-        heard = self.heard = list[str]()
+        requests: list[str] = []
+        self.requests = requests
 
         class Handler(BaseHTTPRequestHandler):
             def do_GET(self) -> None:
-                heard.append(f"{self.requestline}\n{self.headers}")
+                requests.append(f"{self.requestline}\n{self.headers}")
                 self.send_response_only(200)
                 self.end_headers()
-                self.wfile.write(b"<html>next door")
+                self.wfile.write(b"<html>other application")
 
         super().__init__(("127.0.0.1", 0), Handler)
 
 
 @pytest.fixture(scope="module")
-def browser() -> Iterator[Browser]:
-    with Browser() as started:
-        yield started
+def dashboard(cluster: Cluster) -> Iterator[Dashboard]:
+    with Dashboard(cluster, "--allow-writes", secret=SECRET) as dashboard:
+        yield dashboard
+        assert "Traceback" not in dashboard.output
 
 
 @pytest.fixture(scope="module")
-def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("dashboard") / "cluster", 1) as started:
-        started.start()
-        started.wait_serving()
-        yield started
-
-
-@pytest.fixture(scope="module")
-def dashboard(served: Cluster) -> Iterator[Dashboard]:
-    with Dashboard(served, "--allow-writes", secret=SECRET) as started:
-        yield started
-        assert "Traceback" not in started.lines
-
-
-@pytest.fixture(scope="module")
-def neighbour() -> Iterator[Neighbour]:
-    with Neighbour() as server:
+def other_app() -> Iterator[RecordingServer]:
+    with RecordingServer() as server:
         Thread(target=server.serve_forever).start()
         yield server
         server.shutdown()
@@ -74,97 +64,96 @@ def url(
     request: pytest.FixtureRequest,
     tmp_path_factory: pytest.TempPathFactory,
     dashboard: Dashboard,
-    neighbour: Neighbour,
+    other_app: RecordingServer,
 ) -> Iterator[str]:
-    """Where the browser finds the dashboard."""
+    """The dashboard's base URL."""
     if request.param == "directly":
         yield f"http://127.0.0.1:{dashboard.port}/"
         return
-    for name, path in (("nginx", nginx()), ("openssl", shutil.which("openssl"))):
+    for name, path in (("nginx", find_nginx()), ("openssl", shutil.which("openssl"))):
         if path is None:
             pytest.skip(f"{name} is not installed")
     directory = tmp_path_factory.mktemp("nginx")
-    with proxy(directory, dashboard.port, neighbour.server_port) as root:
+    with run_proxy(directory, dashboard.port, other_app.server_port) as root:
         yield f"{root}/dkv/"
     assert "secret" not in (directory / "access.log").read_text()
 
 
 @pytest.fixture
 def page(browser: Browser) -> Iterator[Page]:
-    opened = browser.open("about:blank")
-    yield opened
-    browser.close(opened)
+    with new_page(browser) as page:
+        yield page
 
 
-def submit(page: Page, secret: str) -> None:
-    page.wait(IS_FORM)
-    page.type("[name=secret]", secret)
-    page.click("button")
+def submit_secret(page: Page, secret: str) -> None:
+    page.wait_for_url(lambda url: "/enter" in url)
+    page.locator("[name=secret]").fill(secret)
+    page.get_by_role("button").click()
 
 
-def test_the_form_refuses_a_wrong_secret_and_lets_the_right_one_in(page: Page, url: str) -> None:
-    page.go(url.removesuffix("/"))
-    page.wait(f"{IS_FORM} && !({IS_WRONG})")
-    submit(page, "wrong")
-    page.wait(IS_WRONG)
-    submit(page, SECRET)
-    page.wait(IS_IN)
-    assert page.run("location.href") == url
-    page.reload()
-    page.wait(IS_IN)
-    assert page.complaints == []
+def test_form_rejects_wrong_secret_and_accepts_correct_secret(page: Page, url: str) -> None:
+    with assert_no_console_errors(page):
+        page.goto(url.removesuffix("/"), wait_until="commit")
+        expect(page.locator("[name=secret]")).to_be_visible()
+        expect(page.locator("#wrong")).to_be_hidden()
+        submit_secret(page, "wrong")
+        expect(page.locator("#wrong")).to_be_visible()
+        submit_secret(page, SECRET)
+        expect_healthy(page)
+        expect(page).to_have_url(url)
+        page.reload()
+        expect_healthy(page)
 
 
-def test_the_url_of_a_view_survives_the_form(page: Page, url: str) -> None:
-    page.go(f"{url}#keys?prefix=a/")
-    submit(page, SECRET)
-    page.wait(IS_IN)
-    assert page.run("location.href") == f"{url}#keys?prefix=a/"
+def test_form_redirects_to_requested_view(page: Page, url: str) -> None:
+    page.goto(f"{url}#keys?prefix=a/", wait_until="commit")
+    submit_secret(page, SECRET)
+    expect_healthy(page)
+    expect(page).to_have_url(f"{url}#keys?prefix=a/")
 
 
-def test_the_link_opens_a_live_page_whose_save_keeps_the_leader_of_an_election(
-    page: Page, url: str, dashboard: Dashboard, served: Cluster
+def test_link_login_allows_live_updates_and_large_edits(
+    page: Page, url: str, dashboard: Dashboard, cluster: Cluster
 ) -> None:
-    page.go(f"{url.removesuffix('/')}?{urlsplit(dashboard.link).query}")
-    page.wait(IS_IN)
-    assert page.run("location.href") == url
-    page.reload()
-    page.wait(IS_IN)
-    with served.client() as kv:
+    with assert_no_console_errors(page), cluster.client() as kv:
+        log_in(page, f"{url.removesuffix('/')}?{urlsplit(dashboard.link).query}")
+        expect(page).to_have_url(url)
+        page.reload()
+        expect_healthy(page)
         election = kv.election(f"web{len(url)}", ttl=600)
         with election.lead("the address"):
             before = election.leader()
-            key = repr(before.key.decode())
-            page.wait(f"document.getElementById('window').textContent.includes({key})")
-            page.visit(f"#keys?key={before.key.decode()}")
-            page.wait_for_text("#key-value", "the address")
-            page.click("#edit")
-            page.run("document.querySelector('textarea').value = '\"'.repeat(900_000); 0")
-            page.click("#key-form button")  # more than nginx takes by default
-            page.wait_for_text("#key-value", '"""')
+            expect(page.locator("#row-container")).to_contain_text(before.key.decode())
+            show_view(page, f"#keys?key={before.key.decode()}")
+            expect(page.locator("#key-value")).to_contain_text("the address")
+            page.locator("#edit").click()
+            # In base64, this value exceeds nginx's default body size limit.
+            value = '"' * 900_000
+            page.locator("textarea").evaluate("(field, text) => { field.value = text }", value)
+            page.locator("#key-form button").first.click()
+            expect(page.locator("#key-value")).to_contain_text('"""')
             after = election.leader()
-            assert (after.value, after.lease) == (b'"' * 900_000, before.lease)
-    assert page.complaints == []
+            assert (after.value, after.lease) == (value.encode(), before.lease)
 
 
-def test_neighbours_get_nothing_and_their_links_lock_nobody_out(
-    page: Page, url: str, neighbour: Neighbour
+def test_other_apps_on_host_cannot_read_or_overwrite_secret(
+    page: Page, url: str, other_app: RecordingServer
 ) -> None:
-    page.go(f"{url}?secret={quote(SECRET)}")
-    page.wait(IS_IN)
-    own = urlsplit(url)
-    places = [f"http://{own.hostname}:{neighbour.server_port}{own.path}api/stream"]
-    if own.path != "/":
-        places.append(f"https://{own.netloc}/other/")
-    for place in places:
-        page.run(f"location.href = {place!r}")
-        page.wait("document.body.textContent === 'next door'")
-        page.go(f"{url}#secret=planted")
-        page.wait(IS_FORM)
-        page.go(f"{url}?secret=planted")
-        page.wait(IS_WRONG)
-        page.go(url)
-        page.wait(IS_IN)
-    assert len(neighbour.heard) >= len(places)
-    for words in ("cookie", "secret", "more"):
-        assert words not in "".join(neighbour.heard).lower()
+    log_in(page, f"{url}?secret={quote(SECRET)}")
+    parts = urlsplit(url)
+    other_urls = [f"http://{parts.hostname}:{other_app.server_port}{parts.path}api/stream"]
+    if parts.path != "/":
+        other_urls.append(f"https://{parts.netloc}/other/")
+    for other_url in other_urls:
+        # Navigate from within the page, so that a leak through the Referer header would show.
+        page.evaluate("url => { location.href = url }", other_url)
+        expect(page.locator("body")).to_have_text("other application")
+        page.goto(f"{url}#secret=planted", wait_until="commit")
+        expect(page.locator("[name=secret]")).to_be_visible()
+        page.goto(f"{url}?secret=planted")
+        expect(page.locator("#wrong")).to_be_visible()
+        page.goto(url)
+        expect_healthy(page)
+    assert len(other_app.requests) >= len(other_urls)
+    for leak in ("cookie", "secret", SECRET[-4:]):
+        assert leak not in "".join(other_app.requests).lower()

@@ -1,454 +1,442 @@
-"""The dashboard as a person sees it: in a real browser, with three real nodes."""
+"""The dashboard's Cluster, Leases and Access views, in a real browser with three nodes."""
 
 import json
+import re
 import signal
 import statistics
-import subprocess
-import sys
 import time
 from base64 import b64encode
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 pytest.importorskip("aiohttp", reason="aiohttp is not installed")
+pytest.importorskip("playwright", reason="playwright is not installed")
+pytest.importorskip("axe_core_python", reason="axe-core-python is not installed")
 
-from tests.support.dashboard.accessibility import obstacles
-from tests.support.dashboard.browser import Browser, Page, chromium
+from playwright.sync_api import Browser, Locator, Page, expect
+
+from tests.support.dashboard.accessibility import find_violations
+from tests.support.dashboard.browser import (
+    assert_no_console_errors,
+    expect_healthy,
+    log_in,
+    new_page,
+    show_view,
+)
 from tests.support.dashboard.running import Dashboard
 from tests.support.processes.cluster import Cluster, issue
 from tests.support.sizes import IS_LONG
+from tests.support.waiting import wait_until
 
-ROWS = "[...document.querySelectorAll('#window .row:not([hidden])')]"
-pytestmark = pytest.mark.skipif(chromium() is None, reason="chromium is not installed")
-
-
-@pytest.fixture(scope="module")
-def browser() -> Iterator[Browser]:
-    with Browser() as started:
-        yield started
+LOG_ROWS = "#row-container .row:not([hidden])"
 
 
 @pytest.fixture(scope="module")
-def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("dashboard") / "cluster") as started:
-        started.start()
-        started.wait_serving()
-        yield started
+def node_count() -> int:
+    return 3
 
 
 @pytest.fixture(scope="module")
-def dashboard(served: Cluster) -> Iterator[Dashboard]:
-    with Dashboard(served) as started:
-        yield started
+def dashboard(cluster: Cluster) -> Iterator[Dashboard]:
+    with Dashboard(cluster) as dashboard:
+        yield dashboard
 
 
 @pytest.fixture
 def page(browser: Browser, dashboard: Dashboard) -> Iterator[Page]:
-    opened = browser.open(dashboard.link)
-    opened.wait("document.getElementById('health-words').textContent.includes('are well')")
-    yield opened
-    assert opened.complaints == []
-    browser.close(opened)
+    with new_page(browser) as page, assert_no_console_errors(page):
+        log_in(page, dashboard.link)
+        yield page
 
 
-def put(cluster: Cluster, key: str | bytes, value: str | bytes = "v", who: str = "admin") -> None:
-    with cluster.client(principal=who) as kv:
+def put(cluster: Cluster, key: str | bytes, value: str = "v", principal: str = "admin") -> None:
+    with cluster.client(principal=principal) as kv:
         kv.put(key, value)
 
 
-def row_of(key: str) -> str:
-    """A JavaScript expression for the row that shows this key."""
-    return f"{ROWS}.find(r => r.querySelector('.key').textContent === {key!r})"
+def log_row(page: Page, text: str) -> Locator:
+    """Locate a log row that has a cell with exactly this text."""
+    return page.locator(LOG_ROWS).filter(has=page.get_by_text(text, exact=True)).first
 
 
-# -- the log -------------------------------------------------------------------------------------
+# The log
+
+
 @pytest.mark.scalable
-def test_an_entry_appears_soon_and_then_as_applied_on_every_node(
-    page: Page, served: Cluster
-) -> None:
-    page.run(f"""(() => {{
-        window.seen = {{}}
-        const look = () => {{
-          for (const row of {ROWS}) seen[row.querySelector('.key').textContent] ??= Date.now()
-          requestAnimationFrame(look)
-        }}
-        look()
-    }})()""")
-    waits_ms = []
-    with served.client() as kv:
-        for i in range(7):
-            began_ms = time.time() * 1_000
-            kv.put(f"soon/{i}", "v")
-            waits_ms.append(page.wait(f"seen['soon/{i}']") - began_ms)
-    print("seen after (ms)", sorted(round(w) for w in waits_ms))
-    assert not IS_LONG or statistics.median(waits_ms) < 500  # that needs an idle machine
-    row = row_of("soon/6")
-    page.wait(f"{row}.querySelectorAll('.mark.applied').length === 3")
-    page.wait(f"{row}.querySelector('.ms').textContent.endsWith('ms')")
-    page.wait(f"{row}.querySelector('.revision').textContent !== ''")
-    assert page.run(f"{row}.querySelector('.author').textContent") == "admin"
-    assert page.run(f"{row}.querySelector('.size').textContent") == "1 B"
-
-
-def test_filters_select_by_key_prefix_and_by_author(page: Page, served: Cluster) -> None:
-    put(served, "red/1")
-    put(served, "blue/1")
-    put(served, "red/2", who="writer")
-    page.wait(row_of("red/2"))
-    page.type("#filter [name=prefix]", "red/")
-    page.wait(f"{ROWS}.length > 1 && !({row_of('blue/1')})")
-    page.type("#filter [name=author]", "writer")
-    page.wait(f"{ROWS}.length === 1 && {row_of('red/2')}")
-    put(served, "red/3", who="writer")
-    page.wait(row_of("red/3"))
-    page.type("#filter [name=author]", "nobody")
-    page.wait("document.getElementById('log-words').textContent === 'No command matches yet.'")
-
-
-def test_a_paused_page_does_not_move_and_counts_newer_entries(page: Page, served: Cluster) -> None:
-    put(served, "still/1")
-    page.wait(row_of("still/1"))
-    page.click("#pause")
-    put(served, "still/2")
-    page.wait("/[0-9] newer/.test(document.getElementById('log-words').textContent)")
-    assert page.run(f"!({row_of('still/2')})")
-    page.click("#pause")
-    page.wait(row_of("still/2"))
-
-
-def test_scrolling_down_pauses_and_loads_older_entries(page: Page, served: Cluster) -> None:
-    with served.client() as kv, kv.pipeline() as many:
-        for i in range(2_500):
-            many.put(f"many/{i}", "v")
-    put(served, "many/last")  # the puts of a pipeline may be applied in any order
-    page.wait(row_of("many/last"))
-    page.reload()
-    page.wait(row_of("many/last"))
-    page.run("document.getElementById('rows').scrollTop = 1e7")
-    page.wait("document.getElementById('pause').textContent === 'Resume'")
-    is_at_end = "document.getElementById('log-words').textContent.includes('no older entries')"
-    page.wait(f"(document.getElementById('rows').scrollTop += 1e6, {is_at_end})")
-    # The rows of earlier tests are below it.
-    page.wait(f"(document.getElementById('rows').scrollTop -= 100, {row_of('many/3')})")
-    assert page.run(f"{ROWS}.length") < 80
-
-
-def test_the_log_shows_changes_of_keys_and_the_rest_by_a_switch(
-    page: Page, served: Cluster
-) -> None:
-    session = f"{ROWS}.some(row => row.querySelector('.op').textContent === 'session end')"
-    put(served, "switched/1")
-    put(served, "switched/2")
-    page.wait(row_of("switched/2"))
-    assert not page.run(session)
-    page.click("#filter [name=all]")
-    page.wait(session)
-    page.reload()
-    page.wait(f"{session} && document.querySelector('#filter [name=all]').checked")
-
-
-# -- an entry ------------------------------------------------------------------------------------
-def test_a_row_leads_to_its_key_which_is_read_only_without_allow_writes(
-    page: Page, served: Cluster
-) -> None:
-    put(served, b"<img src=x onerror=alert(1)>\xff", "the value")
-    row = row_of("<img src=x onerror=alert(1)>\\xff")
-    page.wait(f"!{row}.click()")
-    page.wait("document.querySelectorAll('#entry-nodes tr').length === 4")
-    page.click("#entry a")
-    page.wait_for_text("#key-value", "the value")
-    assert (
-        page.run("[...document.querySelectorAll('#key button')].some(b => b.checkVisibility())")
-        is False
+def test_write_appears_and_is_marked_applied_on_every_node(page: Page, cluster: Cluster) -> None:
+    page.evaluate(
+        """selector => {
+          window.firstSeenMs = {}
+          const recordKeys = () => {
+            for (const cell of document.querySelectorAll(selector)) {
+              firstSeenMs[cell.textContent] ??= Date.now()
+            }
+            requestAnimationFrame(recordKeys)
+          }
+          recordKeys()
+        }""",
+        f"{LOG_ROWS} .key",
     )
-    assert not page.run("document.getElementById('entry').open")
+
+    def measure_delay_ms(key: str) -> float:
+        start_ms = time.time() * 1_000
+        kv.put(key, "v")
+        return wait_until(lambda: page.evaluate("key => firstSeenMs[key]", key), key) - start_ms
+
+    with cluster.client() as kv:
+        delays_ms = [measure_delay_ms(f"soon/{i}") for i in range(7)]
+    print("display delays (ms):", sorted(round(delay) for delay in delays_ms))
+    if IS_LONG:  # Only the long suite may assume an idle machine.
+        assert statistics.median(delays_ms) < 500
+    row = log_row(page, "soon/6")
+    expect(row.locator(".mark.applied")).to_have_count(3)
+    expect(row.locator(".ms")).to_contain_text("ms")
+    expect(row.locator(".revision")).not_to_be_empty()
+    expect(row.locator(".author")).to_have_text("admin")
+    expect(row.locator(".size")).to_have_text("1 B")
 
 
-def test_an_open_entry_shows_a_node_that_gets_it_later(page: Page, served: Cluster) -> None:
-    leader = served.leader()
-    late = next(each for name, each in served.processes.items() if name != leader)
-    late.send_signal(signal.SIGSTOP)
+def test_log_filters_by_key_prefix_and_author(page: Page, cluster: Cluster) -> None:
+    keys = page.locator(f"{LOG_ROWS} .key")
+    put(cluster, "red/1")
+    put(cluster, "blue/1")
+    put(cluster, "red/2", principal="writer")
+    expect(log_row(page, "red/2")).to_be_visible()
+    page.locator("#filter [name=prefix]").fill("red/")
+    expect(keys).to_have_text(["red/2", "red/1"])
+    page.locator("#filter [name=author]").fill("writer")
+    expect(keys).to_have_text(["red/2"])
+    put(cluster, "red/3", principal="writer")
+    expect(keys).to_have_text(["red/3", "red/2"])
+    page.locator("#filter [name=author]").fill("writer2")
+    expect(page.locator("#log-status")).to_have_text("No command matches yet.")
+
+
+def test_paused_log_counts_new_entries_without_showing_them(page: Page, cluster: Cluster) -> None:
+    put(cluster, "paused/1")
+    expect(log_row(page, "paused/1")).to_be_visible()
+    page.locator("#pause").click()
+    put(cluster, "paused/2")
+    expect(page.locator("#log-status")).to_contain_text(re.compile(r"\d newer"))
+    expect(log_row(page, "paused/2")).to_be_hidden()
+    page.locator("#pause").click()
+    expect(log_row(page, "paused/2")).to_be_visible()
+
+
+def test_scrolling_down_pauses_and_loads_older_entries(page: Page, cluster: Cluster) -> None:
+    def scroll_until_visible(target: Locator, step_px: int) -> None:
+        def scroll() -> bool:
+            page.locator("#rows").evaluate(
+                """(rows, step) => {
+                  rows.scrollTop += step
+                  return new Promise(requestAnimationFrame)
+                }""",
+                step_px,
+            )
+            return target.is_visible()
+
+        wait_until(scroll, f"{target} to appear", timeout_s=60)
+
+    with cluster.client() as kv, kv.pipeline() as pipeline:
+        for i in range(2_500):
+            pipeline.put(f"many/{i}", "v")
+    put(cluster, "many/last")  # The puts of a pipeline may be applied in any order.
+    expect(log_row(page, "many/last")).to_be_visible()
+    page.reload()
+    expect(log_row(page, "many/last")).to_be_visible()
+    scroll_until_visible(page.get_by_text("no older entries"), 1_000_000)
+    expect(page.locator("#pause")).to_have_text("Resume")
+    # Scroll back up past the rows that earlier tests wrote.
+    scroll_until_visible(log_row(page, "many/3"), -300)
+    assert page.locator(LOG_ROWS).count() < 80
+
+
+def test_all_commands_switch_reveals_commands_without_keys(page: Page, cluster: Cluster) -> None:
+    switch = page.get_by_label("All commands")
+    session_row = log_row(page, "session end")
+    put(cluster, "switched/1")
+    put(cluster, "switched/2")
+    expect(log_row(page, "switched/2")).to_be_visible()
+    expect(session_row).to_be_hidden()
+    switch.check()
+    expect(session_row).to_be_visible()
+    page.reload()
+    expect(session_row).to_be_visible()
+    expect(switch).to_be_checked()
+
+
+def test_entry_dialog_links_to_key_that_is_read_only_by_default(
+    page: Page, cluster: Cluster
+) -> None:
+    put(cluster, b"<img src=x onerror=alert(1)>\xff", "the value")
+    log_row(page, "<img src=x onerror=alert(1)>\\xff").click()
+    expect(page.locator("#entry-nodes [scope=row]")).to_have_count(3)
+    page.locator("#entry a").click()
+    expect(page.locator("#key-value")).to_contain_text("the value")
+    expect(page.locator("#key button:visible")).to_have_count(0)
+    expect(page.locator("#entry")).to_be_hidden()
+
+
+def test_entry_dialog_adds_timing_of_slow_follower(page: Page, cluster: Cluster) -> None:
+    leader = cluster.leader()
+    follower = next(process for name, process in cluster.processes.items() if name != leader)
+    follower.send_signal(signal.SIGSTOP)
     try:
-        put(served, "comes/late")
-        page.wait(row_of("comes/late"))
-        page.run(f"{row_of('comes/late')}.click()")
-        page.wait("document.querySelector('#entry-nodes table')")
+        put(cluster, "delayed")
+        log_row(page, "delayed").click()
+        expect(page.locator("#entry-nodes table")).to_be_visible()
     finally:
-        late.send_signal(signal.SIGCONT)
-    page.wait("document.querySelectorAll('#entry-nodes tr').length === 4")
+        follower.send_signal(signal.SIGCONT)
+    expect(page.locator("#entry-nodes [scope=row]")).to_have_count(3)
 
 
-# -- leases --------------------------------------------------------------------------------------
-def test_a_lock_is_shown_with_its_holder_and_its_waiter(page: Page, served: Cluster) -> None:
+# Leases and access control
+
+
+def test_lock_is_shown_with_holder_and_waiter(page: Page, cluster: Cluster) -> None:
     name = "<i>" + "long" * 100
-    cells = "[...document.querySelectorAll('#locks td')].map(cell => cell.textContent).join('|')"
+    cells = page.locator("#locks td")
+    show_view(page, "#leases")
     with (
-        served.client() as kv,
-        served.client(principal="writer") as other,
-        other.lease(600) as lease,
+        cluster.client() as kv,
+        cluster.client(principal="writer") as waiter,
+        waiter.lease(600) as lease,
     ):
         with kv.election(name, ttl=600).lead("the address") as token:
-            waiter = other.put(f"{name}/{lease.id:x}", "", lease=lease).key_revision
-            page.wait(f"{cells} === '{name}|admin|{token:,}|writer'")
-            page.wait(
-                f"document.getElementById('leases').textContent.includes('{lease.id:x}writer')"
-            )
-            assert "the address" not in page.text("body")
-            page.click("#locks a")
-            page.wait_for_text("#key-value", "the address")
-        page.wait(f"{cells} === '{name}|writer|{waiter:,}|\u2013'")
-    page.wait("document.getElementById('leases-words').textContent === '0 in all'")
+            waiter_token = waiter.put(f"{name}/{lease.id:x}", "", lease=lease).key_revision
+            expect(cells).to_have_text([name, "admin", f"{token:,}", "writer"])
+            expect(page.locator("#leases")).to_contain_text(f"{lease.id:x}writer")
+            assert "the address" not in page.content()
+            page.locator("#locks a").first.click()
+            expect(page.locator("#key-value")).to_contain_text("the address")
+        expect(cells).to_have_text([name, "writer", f"{waiter_token:,}", "\N{EN DASH}"])
+    expect(page.locator("#leases-status")).to_have_text("0 in all")
 
 
-# -- grants and revocations ----------------------------------------------------------------------
-def cells_of(table: str) -> str:
-    """A JavaScript expression for the text of a table: a line per row, with | between cells."""
-    rows = f"[...document.getElementById('{table}').rows]"
-    return f"{rows}.map(row => [...row.cells].map(cell => cell.textContent).join('|')).join('\\n')"
-
-
-def test_grants_and_revocations_are_shown_live_and_never_executed(
-    page: Page, served: Cluster
-) -> None:
-    hostile = "<img src=x onerror=alert(1)>\u202e\n"
-    long = "k" * 1_000
-    shown = "<img src=x onerror=alert(1)>\\u{202e}\\n*"
-    words = "document.getElementById('grants-words').textContent"
-    page.visit("#cluster?all=1")
-    with served.client() as kv:
-        kv.access_grant("app", read=[hostile], write=[long, b"\xff"])
-        kv.access_revoke("thief", serial=1_700_000_000_000, until=2**40, key=b"k" * 32)
-        for line in (f"app|read|{shown}|admin, ", "app|write|\\xff*|admin, "):
-            page.wait(f"{cells_of('grants')}.includes({line!r})")
-        page.wait(f"/thief.certificates .* 2023.*, and a key.admin, /.test({cells_of('revoked')})")
-        page.wait(f"{words}.startsWith('Grants are not required')")
-        page.wait(row_of(f"grant app read {shown}"))
-        page.run(f"{row_of('revoke thief')}.click()")
-        assert "Changerevoke thief" in page.text("#entry-facts")
-        assert page.run("document.querySelector('#entry a')") is None
-        page.press("Escape")
-        assert page.run("document.querySelector('main img')") is None
+def test_grants_and_revocations_update_live_and_are_escaped(page: Page, cluster: Cluster) -> None:
+    malicious_prefix = "<img src=x onerror=alert(1)>\u202e\n"
+    escaped_prefix = "<img src=x onerror=alert(1)>\\u{202e}\\n*"
+    grant_cells = page.locator("#grants td")
+    status = page.locator("#grants-status")
+    show_view(page, "#cluster?all=1")
+    with cluster.client() as kv:
+        kv.access_grant("app", read=[malicious_prefix], write=["k" * 1_000, b"\xff"])
+        kv.access_revoke("attacker", serial=1_700_000_000_000, until=2**40, key=b"k" * 32)
+        expect(grant_cells).to_contain_text(["app", "read", escaped_prefix, "admin, "])
+        expect(page.locator("#grants tr", has_text="\\xff*").locator("td")).to_contain_text(
+            ["app", "write", "\\xff*", "admin, "]
+        )
+        expect(page.locator("#revoked td")).to_contain_text(
+            ["attacker", re.compile("certificates .* 2023.*, and a key"), "admin, "]
+        )
+        expect(status).to_contain_text("Grants are not required")
+        expect(log_row(page, f"grant app read {escaped_prefix}")).to_be_visible()
+        log_row(page, "revoke attacker").click()
+        expect(page.locator("#entry dt:text-is('Change') + dd")).to_have_text("revoke attacker")
+        expect(page.locator("#entry a")).to_have_count(0)
+        page.keyboard.press("Escape")
+        expect(page.locator("main img")).to_have_count(0)
         kv.access_remove("app")
         kv.access_require(True)
         try:
-            page.wait(f"{cells_of('grants')}.includes('app|nothing')")
-            page.wait(f"{words}.startsWith('Grants are required')")
+            expect(grant_cells).to_contain_text(["app", "nothing"])
+            expect(status).to_contain_text("Grants are required")
         finally:
             kv.access_require(False)
 
 
-def test_a_restricted_dashboard_says_so_and_gives_a_visitor_no_more_than_its_grants(
-    browser: Browser, served: Cluster
+def read_store(page: Page) -> dict:
+    """Return all data that the frontend has received through the event stream."""
+    return page.evaluate("import('./page/store.js').then(module => module.store)")
+
+
+def fetch_status(page: Page, url: str, **body: object) -> int:
+    """Send an authenticated request from the page, and return the HTTP status."""
+    options = {"headers": {"X-Dkv-Token": read_store(page)["token"]}}
+    if body:
+        options |= {"method": "POST", "body": json.dumps(body)}
+    return page.evaluate(
+        """async ([url, options]) => {
+          const { fetchJson } = await import('./page/requests.js')
+          return fetchJson(url, options).then(() => 200, error => error.status)
+        }""",
+        [url, options],
+    )
+
+
+def test_restricted_dashboard_exposes_only_what_its_grants_allow(
+    browser: Browser, cluster: Cluster
 ) -> None:
-    issue(served.authority, served.directory / "certs", "team", "writer")
-    with served.client() as kv, Dashboard(served, "--allow-writes", who="team") as dashboard:
+    issue(cluster.authority, cluster.directory / "certs", "team", "writer")
+    with (
+        cluster.client() as kv,
+        Dashboard(cluster, "--allow-writes", principal="team") as dashboard,
+        new_page(browser) as page,
+    ):
         kv.access_grant("team", read=["team/"])
         kv.access_grant("rival", write=["hidden/"])
         kv.put("team/k", "ours")
-        with kv.lock("hidden/lock", ttl=600):
+        with kv.lock("hidden/lock", ttl=600), assert_no_console_errors(page):
             kv.put("hidden/k", "theirs")
-            page = browser.open(dashboard.link)
-            page.wait("document.getElementById('limited').checkVisibility()")
-            page.wait("document.getElementById('health-words').textContent.includes('are well')")
-            page.wait(f"/^team.read.team\\/\\*.admin, .*$/.test({cells_of('grants')})")
-            page.wait(
-                "import('./page/store.js').then(m => (window.store = m.store)) && store.leases.rows"
+            log_in(page, dashboard.link)
+            expect(page.locator("#limited")).to_be_visible()
+            expect(page.locator("#grants td")).to_have_text(
+                ["team", "read", "team/*", re.compile("^admin, ")]
             )
-            known = page.run("JSON.stringify(store)")
-        assert ("hidden" in known, "rival" in known) == (False, False)
-        assert page.text("#log-words") == "Only an admin may read the log."
-        assert obstacles(page) == []
-        assert page.complaints == []
+            wait_until(lambda: "rows" in read_store(page)["leases"], "the leases to load")
+            store_json = json.dumps(read_store(page))
+            assert "hidden" not in store_json
+            assert "rival" not in store_json
+            expect(page.locator("#log-status")).to_have_text("Only an admin may read the log.")
+            assert find_violations(page) == []
 
-        def status_of(url: str, **body: object) -> object:
-            post = f"method: 'POST', body: {json.dumps(body)!r}, " if body else ""
-            options = f"{{ {post}headers: {{ 'X-Dkv-Token': store.token }} }}"
-            asked = f"import('./page/requests.js').then(m => m.ask({url!r}, {options}))"
-            return page.run(f"{asked}.then(() => 200, error => error.status)")
-
-        ours, theirs = (b64encode(key).decode() for key in (b"team/k", b"hidden/k"))
-        for what in ("key", "history"):
-            assert [status_of(f"api/{what}?key={key}") for key in (ours, theirs)] == [200, 403]
-        assert status_of("api/put", key=ours, value="", expected=0) == 403
-        assert status_of("api/delete", key=theirs, expected=1) == 403
-        browser.close(page)
+        readable_key = b64encode(b"team/k").decode()
+        hidden_key = b64encode(b"hidden/k").decode()
+        for path in ("api/key", "api/history"):
+            assert fetch_status(page, f"{path}?key={readable_key}") == 200
+            assert fetch_status(page, f"{path}?key={hidden_key}") == 403
+        assert fetch_status(page, "api/put", key=readable_key, value="", expected=0) == 403
+        assert fetch_status(page, "api/delete", key=hidden_key, expected=1) == 403
 
 
-def test_a_readers_dashboard_shows_leases_without_their_keys(
-    browser: Browser, served: Cluster
+def test_reader_dashboard_shows_leases_without_keys(browser: Browser, cluster: Cluster) -> None:
+    with (
+        cluster.client() as kv,
+        kv.lock("not/shown"),
+        Dashboard(cluster, principal="reader") as dashboard,
+        new_page(browser) as page,
+        assert_no_console_errors(page),
+    ):
+        page.goto(dashboard.link)
+        expect(page.locator("#limited")).to_be_visible()
+        expect(page.locator("#leases td")).to_contain_text(["1, not shown"])
+        expect(page.locator("#locks-status")).to_contain_text("Only those")
+
+
+def test_revoked_dashboard_reports_revocation_and_discards_data(
+    browser: Browser, cluster: Cluster
 ) -> None:
-    with served.client() as kv, kv.lock("not/shown"), Dashboard(served, who="reader") as dashboard:
-        page = browser.open(dashboard.link)
-        page.wait("document.getElementById('limited').checkVisibility()")
-        page.wait(f"{cells_of('leases')}.includes('|1, not shown')")
-        assert page.text("#locks-words").startswith("Only those")
-        assert page.complaints == []
-        browser.close(page)
-
-
-def test_a_revoked_dashboard_says_so_and_forgets_what_it_has_read(
-    browser: Browser, served: Cluster
-) -> None:
-    made = issue(served.authority, served.directory / "certs", "stolen", "admin")
-    with served.client() as kv, Dashboard(served, who="stolen") as dashboard:
+    certificate = issue(cluster.authority, cluster.directory / "certs", "stolen", "admin")
+    with (
+        cluster.client() as kv,
+        Dashboard(cluster, principal="stolen") as dashboard,
+        new_page(browser) as page,
+    ):
         kv.put("read/before", "v")
         kv.access_grant("known", read=["read/"])
-        page = browser.open(dashboard.link)
-        page.wait(f"{row_of('read/before')} && {cells_of('grants')}.includes('known')")
-        kv.access_revoke("stolen", serial=made.serial, until=made.not_after)
-        for _visit in range(2):
-            page.wait("/refuses .* revoked/.test(document.getElementById('health').textContent)")
-            page.wait(f"{ROWS}.length === 0 && {cells_of('grants')} === ''")
-            page.wait(
-                "[...document.querySelectorAll('.role')].every(e => e.textContent === 'refuses')"
-            )
-            page.wait("!document.getElementById('terms').checkVisibility()")
-            assert not page.run("document.getElementById('limited').checkVisibility()")
+        page.goto(dashboard.link)
+        expect(log_row(page, "read/before")).to_be_visible()
+        expect(page.locator("#grants")).to_contain_text("known")
+        kv.access_revoke("stolen", serial=certificate.serial, until=certificate.not_after)
+        for _ in range(2):  # Before and after a reload.
+            expect(page.locator("#health")).to_contain_text(re.compile("refuses .* revoked"))
+            expect(page.locator(LOG_ROWS)).to_have_count(0)
+            expect(page.locator("#grants tr")).to_have_count(0)
+            expect(page.locator(".role")).to_have_text(["refuses"] * 3)
+            expect(page.locator("#terms")).to_be_hidden()
+            expect(page.locator("#limited")).to_be_hidden()
             page.reload()
-        browser.close(page)
 
 
-# -- appearance ------------------------------------------------------------------------------------
+# Layout and keyboard use
+
+
 @pytest.mark.parametrize("width", [360, 768, 1200])
-def test_the_page_never_scrolls_sideways(
-    browser: Browser, dashboard: Dashboard, served: Cluster, width: int
+def test_page_has_no_horizontal_overflow(
+    browser: Browser, dashboard: Dashboard, cluster: Cluster, width: int
 ) -> None:
-    """The browser of a phone widens the window step by step if the page demands more width."""
-    put(served, "long/" + "k" * 2_000)
-    page = browser.open(dashboard.link, width, 780)
-    page.wait(f"{ROWS}.length > 3 && document.querySelectorAll('.node').length === 3")
-    page.wait("document.querySelector('#plot-lag path.a').getAttribute('d').split('L').length > 3")
-    assert page.run("innerWidth") == width
-    assert page.run("document.documentElement.scrollWidth") <= width
-    rows = "document.getElementById('rows')"
-    assert page.run(f"{rows}.scrollWidth <= {rows}.clientWidth")
-    browser.close(page)
+    for _ in range(4):
+        put(cluster, "long/" + "k" * 2_000)
+    with new_page(browser, width, 780) as page:
+        page.goto(dashboard.link)
+        expect(page.locator(LOG_ROWS).nth(3)).to_be_visible()
+        expect(page.locator(".node")).to_have_count(3)
+        three_line_segments = re.compile("L.*L.*L")
+        expect(page.locator("#plot-lag path.solid")).to_have_attribute("d", three_line_segments)
+        # A mobile browser widens the viewport if the content overflows.
+        assert page.evaluate("innerWidth") == width
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
+        assert page.locator("#rows").evaluate("rows => rows.scrollWidth <= rows.clientWidth")
 
 
-def test_the_keyboard_reaches_everything_in_order(page: Page, served: Cluster) -> None:
-    put(served, "reached")
-    page.wait(row_of("reached"))
-    reached = []
-    for _ in range(10):
-        page.press("Tab")
-        reached.append(
-            page.run("(e => e.id || e.name || e.hash || e.className)(document.activeElement)")
-        )
-        assert page.run(
-            "(s => s.outlineStyle !== 'none' && s.outlineWidth !== '0px')"
-            "(getComputedStyle(document.activeElement))"
-        ), reached
-    assert " ".join(reached[:9]) == "#cluster #keys #leases #access theme prefix author all pause"
-    assert reached[9].startswith("row")
-    page.press("Tab", shift=True)
-    page.press("Tab")
-    page.press("ArrowDown")
-    assert page.text("#pause") == "Resume"
-    page.press("Enter")
-    page.wait("document.getElementById('entry').open")
+def test_tab_key_focuses_every_control_in_order(page: Page, cluster: Cluster) -> None:
+    put(cluster, "focusable")
+    expect(log_row(page, "focusable")).to_be_visible()
+    links = [f"[href='#{view}']" for view in ("cluster", "keys", "leases", "access")]
+    filters = ["[name=prefix]", "[name=author]", "[name=all]"]
+    for selector in (*links, "#theme", *filters, "#pause", LOG_ROWS):
+        page.keyboard.press("Tab")
+        control = page.locator(selector).first
+        expect(control).to_be_focused()
+        expect(control).not_to_have_css("outline-style", "none")
+        expect(control).not_to_have_css("outline-width", "0px")
+    for key in ("Shift+Tab", "Tab", "ArrowDown"):
+        page.keyboard.press(key)
+    expect(page.locator("#pause")).to_have_text("Resume")
+    page.keyboard.press("Enter")
+    expect(page.locator("#entry")).to_be_visible()
 
 
-def test_the_chosen_theme_stays_after_a_reload(page: Page) -> None:
-    before = page.run("getComputedStyle(document.body).backgroundColor")
-    page.click("#theme")
-    after = page.run("getComputedStyle(document.body).backgroundColor")
+def test_selected_theme_survives_reload(page: Page) -> None:
+    background = "getComputedStyle(document.body).backgroundColor"
+    before = page.evaluate(background)
+    page.locator("#theme").click()
+    after = page.evaluate(background)
+    assert after != before
     page.reload()
-    assert page.run("getComputedStyle(document.body).backgroundColor") == after != before
-    page.click("#theme")
+    assert page.evaluate(background) == after
 
 
-# -- faults ----------------------------------------------------------------------------------------
-def test_a_dead_leader_and_the_next_election_are_shown(page: Page, served: Cluster) -> None:
-    leader = served.leader()
-    words = "document.getElementById('health-words').textContent"
-    page.wait(f"{words}.startsWith({leader!r})")
-    served.kill(leader)
-    page.wait(f"{words}.includes('{leader} does not answer') && !{words}.startsWith({leader!r})")
-    page.wait("/1 election seen/.test(document.getElementById('terms-words').textContent)")
-    page.wait("document.querySelectorAll('#terms li').length >= 2")
-    page.wait("document.querySelector('.node.silent .why').textContent.includes('nothing answers')")
-    put(served, "after/the/election")
-    page.wait(f"{row_of('after/the/election')}.querySelectorAll('.mark.applied').length === 2")
-    served.start(leader)
-    page.wait(f"{words}.includes('are well')")
-    page.wait(f"{row_of('after/the/election')}.querySelectorAll('.mark.applied').length === 3")
+# Failures
 
 
-def test_without_a_majority_the_page_says_that_there_is_no_leader(
-    page: Page, served: Cluster
-) -> None:
-    words = "document.getElementById('health-words').textContent"
-    gone = [n for n in served.names if n != served.leader()]
-    for name in gone:
-        served.kill(name)
-    page.wait(f"{words}.startsWith('Nobody leads')")
-    page.wait(f"{words}.includes('{gone[0]}, {gone[1]} do not answer')")
-    served.start(*gone)
-    page.wait(f"{words}.includes('are well')")
+def test_leader_failover_is_shown(page: Page, cluster: Cluster) -> None:
+    leader = cluster.leader()
+    health = page.locator("#health-status")
+    expect(health).to_contain_text(f"{leader} leads")
+    cluster.kill(leader)
+    expect(health).to_contain_text(f"{leader} does not answer")
+    expect(health).not_to_contain_text(f"{leader} leads")
+    expect(page.locator("#terms-status")).to_contain_text("1 election seen")
+    expect(page.locator("#terms li").nth(1)).to_be_attached()
+    expect(page.locator(".node.down .problem")).to_contain_text(["nothing answers"])
+    put(cluster, "after/the/election")
+    applied_marks = log_row(page, "after/the/election").locator(".mark.applied")
+    expect(applied_marks).to_have_count(2)
+    cluster.start(leader)
+    expect_healthy(page)
+    expect(applied_marks).to_have_count(3)
 
 
-def test_a_page_says_that_its_dashboard_is_gone_and_reconnects(
-    browser: Browser, served: Cluster
-) -> None:
+def test_quorum_loss_is_shown(page: Page, cluster: Cluster) -> None:
+    health = page.locator("#health-status")
+    leader = cluster.leader()
+    followers = [name for name in cluster.names if name != leader]
+    for name in followers:
+        cluster.kill(name)
+    expect(health).to_contain_text("Nobody leads")
+    expect(health).to_contain_text(f"{', '.join(followers)} do not answer")
+    cluster.start(*followers)
+    expect_healthy(page)
+
+
+def test_page_reconnects_after_dashboard_restart(browser: Browser, cluster: Cluster) -> None:
     secret = "the same after a restart"
-    with Dashboard(served, secret=secret) as dashboard:
-        page = browser.open(dashboard.link)
-        page.wait("document.getElementById('health-words').textContent.includes('are well')")
-    page.wait("/lost its connection/.test(document.getElementById('trouble').textContent)")
-    with Dashboard(served, secret=secret, port=dashboard.port):
-        page.wait("document.getElementById('trouble').hidden")
-        page.wait("document.getElementById('health-words').textContent.includes('are well')")
-    with Dashboard(served, port=dashboard.port):
-        page.wait("/open the new link/.test(document.getElementById('trouble').textContent)")
-    browser.close(page)
+    with new_page(browser) as page:
+        error = page.locator("#error")
+        with Dashboard(cluster, secret=secret) as dashboard:
+            log_in(page, dashboard.link)
+        expect(error).to_contain_text("lost its connection")
+        with Dashboard(cluster, secret=secret, port=dashboard.port):
+            expect(error).to_be_hidden()
+            expect_healthy(page)
+        with Dashboard(cluster, port=dashboard.port):
+            expect(error).to_contain_text("open the new link")
 
 
-# -- the command ---------------------------------------------------------------------------------
-def test_the_dashboard_stops_normally_while_a_page_is_open(
-    browser: Browser, served: Cluster
-) -> None:
-    with Dashboard(served) as dashboard:
-        page = browser.open(dashboard.link)
-        page.wait("document.getElementById('health-words').textContent.includes('are well')")
+def test_dashboard_exits_cleanly_with_browser_connected(browser: Browser, cluster: Cluster) -> None:
+    with Dashboard(cluster) as dashboard, new_page(browser) as page:
+        log_in(page, dashboard.link)
         assert dashboard.stop() == 0
-        assert "Traceback" not in dashboard.lines
-        browser.close(page)
-
-
-def run_ctl(*arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "dkv_cli.ctl.main", *arguments],
-        capture_output=True,
-        text=True,
-        timeout=30,
-    )
-
-
-def test_a_port_in_use_is_reported_in_a_sentence(dashboard: Dashboard, served: Cluster) -> None:
-    credentials = [f"--{name}={path}" for name, path in served.client_options().items()]
-    listen = f"--listen=127.0.0.1:{dashboard.port}"
-    done = run_ctl("--endpoint", served.endpoints()[0], *credentials, "dashboard", listen)
-    assert done.returncode == 2
-    assert "choose another" in done.stderr
-
-
-def test_without_aiohttp_the_command_says_what_to_install(tmp_path: Path) -> None:
-    (tmp_path / "aiohttp.py").write_text("raise ModuleNotFoundError(name='aiohttp')\n")
-    done = subprocess.run(
-        [
-            sys.executable,
-            "-m",
-            "dkv_cli.ctl.main",
-            "--insecure",
-            "--endpoint=127.0.0.1:1",
-            "dashboard",
-        ],
-        capture_output=True,
-        text=True,
-        timeout=30,
-        env={"PYTHONPATH": str(tmp_path), "PATH": ""},
-    )
-    assert done.returncode == 2
-    assert "pip install '.[dashboard]'" in done.stderr
+        assert "Traceback" not in dashboard.output

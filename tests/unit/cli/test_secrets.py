@@ -17,7 +17,7 @@ from dkv.client import Client
 from dkv.client.bundle import load_bundle
 from dkv.client.credentials import CredentialFiles
 from dkv.client.target import VARIABLES, find_target
-from dkv.dashboard.server import Orders
+from dkv.dashboard.server import DashboardOptions
 from dkv.etcd.dispatcher import CallMetadata
 from dkv.etcd.settings import PortSettings
 from dkv.ids import Address
@@ -239,7 +239,7 @@ def test_no_repr_reveals_a_key(certs: Path, monkeypatch: pytest.MonkeyPatch) -> 
     [
         KeyPair(b"public", PASSWORD.encode()),
         PortSettings("n1", "a:1", Address("a", 2), ("", PASSWORD, ""), token_key=PASSWORD),
-        Orders(Address("a", 1), PASSWORD, (), writes=False),
+        DashboardOptions(Address("a", 1), PASSWORD, (), allow_writes=False),
         CallMetadata(None, PASSWORD, "a:1", None, needs_leader=False),
     ],
 )

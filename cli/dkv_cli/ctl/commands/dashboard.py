@@ -1,7 +1,6 @@
-"""The command `dkvctl dashboard`: its options, and the start of the web server.
+"""The `dkvctl dashboard` command.
 
-Modules that need aiohttp are imported only when the command runs, because dkv can be installed
-without it.
+aiohttp is an optional dependency, so the server is imported only when the command runs.
 """
 
 import asyncio
@@ -24,23 +23,23 @@ from dkv_cli.output import print_note
 from dkv_cli.parameter_types import FILE, IDENTIFIER
 
 if TYPE_CHECKING:
-    from dkv.dashboard.server import Orders
+    from dkv.dashboard.server import DashboardOptions
 
-_LISTEN = "127.0.0.1:8080"
-_SECRET_LETTERS_MIN = 16
+_DEFAULT_LISTEN_ADDRESS = "127.0.0.1:8080"
+_MIN_SECRET_LENGTH = 16
 
 
 @click.command(cls=CtlCommand)
 @click.option(
     "--listen",
-    default=_LISTEN,
+    default=_DEFAULT_LISTEN_ADDRESS,
     show_default=True,
     metavar="HOST:PORT",
     help="The address at which browsers reach the dashboard.",
 )
 @click.option(
     "--host",
-    "names",
+    "allowed_hosts",
     type=IDENTIFIER,
     multiple=True,
     metavar="NAME",
@@ -58,7 +57,7 @@ _SECRET_LETTERS_MIN = 16
 def dashboard(
     global_options: GlobalOptions,
     listen: str,
-    names: tuple[str, ...],
+    allowed_hosts: tuple[str, ...],
     allow_writes: bool,
     link_file: Path | None,
 ) -> None:
@@ -70,36 +69,39 @@ def dashboard(
     """
     address = parse_address(listen, "--listen", needs_host=False)
     secret = read_utf8_variable("DKVCTL_DASHBOARD_SECRET") or ""
-    if secret and len(secret) < _SECRET_LETTERS_MIN:
-        message = f"DKVCTL_DASHBOARD_SECRET must have at least {_SECRET_LETTERS_MIN} characters"
+    if secret and len(secret) < _MIN_SECRET_LENGTH:
+        message = f"DKVCTL_DASHBOARD_SECRET must have at least {_MIN_SECRET_LENGTH} characters"
         raise click.UsageError(message)
-    options = global_options.client_options()
+    client_options = global_options.client_options()
     try:
-        from dkv.dashboard.server import Orders, serve
+        from dkv.dashboard.server import DashboardOptions, serve
     except ModuleNotFoundError as error:
         if error.name != "aiohttp":
             raise
         message = missing_extra("the dashboard", "dashboard")
         raise CommandError(message, Exit.USAGE) from None
-    orders = Orders(address, secret, names, allow_writes, link_file)
-    asyncio.run(serve(options, orders, on_ready=partial(_announce, orders)))
+    options = DashboardOptions(address, secret, allowed_hosts, allow_writes, link_file)
+    asyncio.run(serve(client_options, options, on_ready=partial(_announce, options)))
 
 
-def _announce(orders: "Orders", link: str) -> None:
-    if orders.link_file is None:
+def _announce(options: "DashboardOptions", link: str) -> None:
+    """Print the login link or write it to the link file, and warn about an exposed port."""
+    if options.link_file is None:
         click.echo(link)
     else:
-        # Replacing an old file would keep its mode and owner. `open_output` reports one that stays.
+        # Delete an existing file, whose mode and owner would otherwise be preserved. If the file
+        # cannot be replaced, `open_output` reports the error.
         with suppress(OSError):
-            if stat.S_ISREG(orders.link_file.lstat().st_mode):
-                orders.link_file.unlink()
-        with open_output(orders.link_file) as stream:
+            if stat.S_ISREG(options.link_file.lstat().st_mode):
+                options.link_file.unlink()
+        with open_output(options.link_file) as stream:
             stream.write(f"{link}\n".encode())
-        print_note(f"The link is in {orders.link_file}.")
+        print_note(f"The link is in {options.link_file}.")
     print_note(
-        "Ctrl-C ends the dashboard." + (" Its pages may change keys." if orders.writes else "")
+        "Ctrl-C ends the dashboard."
+        + (" Its pages may change keys." if options.allow_writes else "")
     )
-    if not _is_loopback(orders.listen.host):
+    if not _is_loopback(options.listen.host):
         print_note(
             "warning: other machines can reach this dashboard, and HTTP is not encrypted: whoever "
             "can read the network can read the secret, keys and values. See docs/dashboard.md."

@@ -1,4 +1,4 @@
-"""The dashboard's web server in the test's own event loop, with a cluster in memory."""
+"""Run the dashboard's web server in the test's event loop, against an in-memory cluster."""
 
 import asyncio
 import io
@@ -10,50 +10,55 @@ from aiohttp import ClientResponse, ClientSession
 
 from dkv.client import AsyncClient
 from dkv.dashboard.auth import Auth
-from dkv.dashboard.listener import STRANGER_S, Listener
+from dkv.dashboard.listener import AUTH_TIMEOUT_S, Listener
 from dkv.dashboard.model import ClusterModel, NodeView
 from dkv.dashboard.routes import Routes
 from dkv.testing import MemoryCluster
 
 SECRET = "a sécret of 100% + #tests"
-LINKED = quote(SECRET)
+QUOTED_SECRET = quote(SECRET)
 
 
 class Dashboard:
-    """The server on a port of its own, a `browser` that has its secret, and a `stranger`. The key
-    `k` has the value `v` and the revision 1."""
+    """A web server whose cluster starts with the key "k" set to "v" at revision 1.
 
-    def __init__(self, kv: AsyncClient, writes: bool, stranger_s: float) -> None:
+    Attributes:
+        session: An HTTP client that sends the login secret.
+        anonymous_session: An HTTP client without the secret.
+    """
+
+    def __init__(self, kv: AsyncClient, allow_writes: bool, auth_timeout_s: float) -> None:
         self.model = ClusterModel()
         self.kv = kv
         self.model.nodes["n1"] = NodeView("n1", "n1")
         self.auth = Auth(SECRET, ["Dashboard.example"])
-        self._routes = Routes(self.model, kv, self.auth, writes)
-        self._listener = Listener(self._routes.answer, stranger_s)
+        self._routes = Routes(self.model, kv, self.auth, allow_writes)
+        self._listener = Listener(self._routes.handle, auth_timeout_s)
         self._writers: list[asyncio.StreamWriter] = []
 
     async def __aenter__(self) -> "Dashboard":
         await self.kv.put("k", "v")
         self.port = await self._listener.open("127.0.0.1", 0)
         self.url = f"http://127.0.0.1:{self.port}"
-        self.stranger = ClientSession()
-        self.browser = ClientSession(headers={"X-Dkv-Secret": LINKED})
+        self.anonymous_session = ClientSession()
+        self.session = ClientSession(headers={"X-Dkv-Secret": QUOTED_SECRET})
         return self
 
     async def __aexit__(self, *_: object) -> None:
         self._routes.close()
-        self.hang_up()
-        await self.get("/healthz")  # asyncio leaks a socket that it is accepting at the end
-        await self.browser.close()
-        await self.stranger.close()
+        self.close_raw_connections()
+        # Drain the accept queue, because asyncio leaks sockets that it accepts while closing.
+        await self.get("/healthz")
+        await self.session.close()
+        await self.anonymous_session.close()
         await self._listener.close()
 
     async def get(self, path: str, **headers: str) -> ClientResponse:
-        return await self.browser.get(self.url + path, headers=headers, allow_redirects=False)
+        return await self.session.get(self.url + path, headers=headers, allow_redirects=False)
 
     async def post(self, path: str, body: object, **headers: str) -> ClientResponse:
         data = io.BytesIO(json.dumps(body).encode())
-        return await self.browser.post(self.url + path, data=data, headers=headers)
+        return await self.session.post(self.url + path, data=data, headers=headers)
 
     async def send(self, data: bytes) -> asyncio.StreamReader:
         """Send these bytes over a new connection, which stays open."""
@@ -62,9 +67,9 @@ class Dashboard:
         writer.write(data)
         return reader
 
-    def hang_up(self) -> None:
-        """End the connections of `send`."""
-        for writer in self._writers:  # newer Pythons warn if one is freed before it has ended
+    def close_raw_connections(self) -> None:
+        """Close the connections of `send`, which would otherwise cause a ResourceWarning."""
+        for writer in self._writers:
             writer.transport.abort()
         self._writers.clear()
 
@@ -73,13 +78,18 @@ class Dashboard:
         return item.value if item else None
 
 
-def with_dashboard(
+def run_with_dashboard(
     test: Callable[[Dashboard], Awaitable[None]],
-    writes: bool = True,
-    stranger_s: float = STRANGER_S,
+    allow_writes: bool = True,
+    auth_timeout_s: float = AUTH_TIMEOUT_S,
 ) -> None:
+    """Start a server, and run an async test function against it."""
+
     async def run(cluster: MemoryCluster) -> None:
-        async with cluster.async_client() as kv, Dashboard(kv, writes, stranger_s) as dashboard:
+        async with (
+            cluster.async_client() as kv,
+            Dashboard(kv, allow_writes, auth_timeout_s) as dashboard,
+        ):
             await asyncio.wait_for(test(dashboard), 60)
 
     with MemoryCluster() as cluster:

@@ -1,4 +1,4 @@
-"""The dashboard's web server: what it answers, and which requests it refuses."""
+"""The dashboard's HTTP API: authentication, security headers, reads, writes and streaming."""
 
 import json
 from base64 import b64encode
@@ -10,16 +10,19 @@ pytest.importorskip("aiohttp", reason="aiohttp is not installed")
 
 from aiohttp import ClientResponse
 
+from dkv.dashboard.payloads import LogRow
 from dkv.dashboard.recent_log import CommandView, EntryView
-from dkv.dashboard.routes import PAGES_MAX
-from tests.unit.dkv.dashboard.served import LINKED, SECRET, Dashboard, with_dashboard
+from dkv.dashboard.routes import MAX_STREAMS
+from tests.unit.dkv.dashboard.served import QUOTED_SECRET, SECRET, Dashboard, run_with_dashboard
 
 
-def told(key: bytes) -> str:
+def to_base64(key: bytes) -> str:
     return b64encode(key).decode()
 
 
-# -- who may ask: host names and the secret -------------------------------------------------------
+# Authentication
+
+
 @pytest.mark.parametrize(
     ("host", "status"),
     [
@@ -36,14 +39,14 @@ def told(key: bytes) -> str:
         ("", 421),
     ],
 )
-def test_an_unknown_host_name_is_refused(host: str, status: int) -> None:
+def test_unknown_host_name_is_rejected(host: str, status: int) -> None:
     async def test(dashboard: Dashboard) -> None:
-        answer = await dashboard.get("/", Host=host)
-        assert answer.status == status
+        response = await dashboard.get("/", Host=host)
+        assert response.status == status
         if status == 421:
-            assert "--host" in (await answer.json())["words"]
+            assert "--host" in (await response.json())["words"]
 
-    with_dashboard(test)
+    run_with_dashboard(test)
 
 
 @pytest.mark.parametrize(
@@ -57,127 +60,138 @@ def test_an_unknown_host_name_is_refused(host: str, status: int) -> None:
         "/x",
     ],
 )
-def test_nothing_is_sent_without_the_secret(path: str) -> None:
+def test_api_requires_secret(path: str) -> None:
     async def test(dashboard: Dashboard) -> None:
-        for headers in ({}, {"X-Dkv-Secret": "wrong"}, {"Cookie": f"dkv-1={LINKED}"}):
-            answer = await dashboard.stranger.get(dashboard.url + path, headers=headers)
-            assert answer.status == 401
-            assert "open the link" in (await answer.json())["words"]
+        for headers in ({}, {"X-Dkv-Secret": "wrong"}, {"Cookie": f"dkv-1={QUOTED_SECRET}"}):
+            response = await dashboard.anonymous_session.get(dashboard.url + path, headers=headers)
+            assert response.status == 401
+            assert "open the link" in (await response.json())["words"]
 
-    with_dashboard(test)
+    run_with_dashboard(test)
 
 
-def test_the_link_and_the_form_lead_on_by_relative_urls_and_set_no_cookie() -> None:
+def test_login_uses_relative_redirects_and_no_cookie() -> None:
     async def test(dashboard: Dashboard) -> None:
-        ask = dashboard.stranger.request
+        request = dashboard.anonymous_session.request
         url = dashboard.url
-        how = {"allow_redirects": False, "headers": {"Origin": "null"}}  # as a browser's form
-        for answer, location in (
-            (await ask("GET", url, params={"secret": SECRET}, **how), f"./#secret={LINKED}"),
-            (await ask("GET", url, params={"secret": "wrong"}, **how), "enter#wrong"),
-            (await ask("POST", f"{url}/enter", data={"secret": SECRET}, **how), "./"),
-            (await ask("POST", f"{url}/enter", data={"secret": "wrong"}, **how), "enter#wrong"),
+        # With the no-referrer policy, a browser submits forms with the origin "null".
+        options = {"allow_redirects": False, "headers": {"Origin": "null"}}
+        for response, location in (
+            (
+                await request("GET", url, params={"secret": SECRET}, **options),
+                f"./#secret={QUOTED_SECRET}",
+            ),
+            (await request("GET", url, params={"secret": "wrong"}, **options), "enter#wrong"),
+            (await request("POST", f"{url}/enter", data={"secret": SECRET}, **options), "./"),
+            (
+                await request("POST", f"{url}/enter", data={"secret": "wrong"}, **options),
+                "enter#wrong",
+            ),
         ):
-            assert (answer.status, answer.headers["Location"]) == (303, location)
-            assert "Set-Cookie" not in answer.headers
+            assert (response.status, response.headers["Location"]) == (303, location)
+            assert "Set-Cookie" not in response.headers
         for path in ("/", "/enter"):
-            assert '="/' not in await (await ask("GET", url + path)).text()
+            assert '="/' not in await (await request("GET", url + path)).text()
 
-    with_dashboard(test)
+    run_with_dashboard(test)
 
 
 @pytest.mark.parametrize(
     "path", ["/", "/page/main.js", "/api/key?key=aw==", "/none", "/api/stream"]
 )
-def test_every_answer_forbids_other_sites_to_embed_or_script_the_page(path: str) -> None:
+def test_every_response_has_security_headers(path: str) -> None:
     async def test(dashboard: Dashboard) -> None:
-        answer = await dashboard.get(path)
-        policy = answer.headers["Content-Security-Policy"]
+        response = await dashboard.get(path)
+        policy = response.headers["Content-Security-Policy"]
         assert "default-src 'none'" in policy
         assert "frame-ancestors 'none'" in policy
         assert "unsafe" not in policy
-        assert answer.headers["X-Content-Type-Options"] == "nosniff"
-        assert answer.headers["Referrer-Policy"] == "no-referrer"
-        answer.close()
+        assert response.headers["X-Content-Type-Options"] == "nosniff"
+        assert response.headers["Referrer-Policy"] == "no-referrer"
+        response.close()
 
-    with_dashboard(test)
+    run_with_dashboard(test)
 
 
-def test_health_needs_no_secret() -> None:
+def test_health_check_needs_no_secret() -> None:
     async def test(dashboard: Dashboard) -> None:
-        assert (await dashboard.stranger.get(dashboard.url + "/healthz")).status == 200
+        assert (await dashboard.anonymous_session.get(dashboard.url + "/healthz")).status == 200
 
-    with_dashboard(test)
+    run_with_dashboard(test)
 
 
 @pytest.mark.parametrize(
     "path",
     [
-        "/page/..%2Fdoor.py",
+        "/page/..%2Fauth.py",
         "/page/%2e%2e/auth.py",
         "/page/auth.py",
         "/page/",
         "/page/" + "a" * 300 + ".js",
     ],
 )
-def test_only_the_pages_own_files_are_sent(path: str) -> None:
+def test_only_static_files_are_served(path: str) -> None:
     async def test(dashboard: Dashboard) -> None:
-        answer = await dashboard.browser.get(dashboard.url + path)
-        assert answer.status == 404
+        response = await dashboard.session.get(dashboard.url + path)
+        assert response.status == 404
 
-    with_dashboard(test)
+    run_with_dashboard(test)
 
 
-# -- writes --------------------------------------------------------------------------------------
-def test_without_allow_writes_there_is_no_path_for_writes() -> None:
+# Writes
+
+
+def test_write_routes_are_absent_without_allow_writes() -> None:
     async def test(dashboard: Dashboard) -> None:
-        token = {"X-Dkv-Token": dashboard.auth.token}
+        token = {"X-Dkv-Token": dashboard.auth.csrf_token}
         for path in ("/api/put", "/api/delete", "/api/revert"):
-            answer = await dashboard.post(
-                path, {"key": told(b"k"), "value": told(b"w"), "expected": 1}, **token
+            response = await dashboard.post(
+                path, {"key": to_base64(b"k"), "value": to_base64(b"w"), "expected": 1}, **token
             )
-            assert answer.status == 404
+            assert response.status == 404
         assert await dashboard.value() == b"v"
 
-    with_dashboard(test, writes=False)
+    run_with_dashboard(test, allow_writes=False)
 
 
-def test_a_write_needs_the_token() -> None:
+def test_write_requires_csrf_token() -> None:
     async def test(dashboard: Dashboard) -> None:
-        body = {"key": told(b"k"), "value": told(b"w"), "expected": 1}
-        token = dashboard.auth.token
+        body = {"key": to_base64(b"k"), "value": to_base64(b"w"), "expected": 1}
+        token = dashboard.auth.csrf_token
         for headers in ({}, {"X-Dkv-Token": "wrong"}):
             assert (await dashboard.post("/api/put", body, **headers)).status == 403
         assert await dashboard.value() == b"v"
-        own = {"X-Dkv-Token": token}
-        assert await (await dashboard.post("/api/put", body, **own)).json() == {"revision": 2}
+        valid_headers = {"X-Dkv-Token": token}
+        assert await (await dashboard.post("/api/put", body, **valid_headers)).json() == {
+            "revision": 2
+        }
         assert await dashboard.value() == b"w"
 
-    with_dashboard(test)
+    run_with_dashboard(test)
 
 
-def test_a_changed_key_keeps_its_lease_and_a_new_key_has_none() -> None:
+def test_put_keeps_existing_lease_and_creates_key_without_lease() -> None:
     async def test(dashboard: Dashboard) -> None:
         kv = dashboard.kv
-        token = {"X-Dkv-Token": dashboard.auth.token}
+        token = {"X-Dkv-Token": dashboard.auth.csrf_token}
         revision = (await kv.put("leased", "v", ttl=60)).key_revision
         lease = (await kv.get("leased")).lease
-        for key, expected, kept in ((b"leased", revision, lease), (b"new", 0, 0)):
-            body = {"key": told(key), "value": told(b"w"), "expected": expected}
+        for key, expected, expected_lease in ((b"leased", revision, lease), (b"new", 0, 0)):
+            body = {"key": to_base64(key), "value": to_base64(b"w"), "expected": expected}
             assert (await dashboard.post("/api/put", body, **token)).status == 200
             item = await kv.get(key)
-            assert (item.value, item.lease or 0) == (b"w", kept)
+            assert (item.value, item.lease or 0) == (b"w", expected_lease)
 
-    with_dashboard(test)
+    run_with_dashboard(test)
 
 
-def test_a_revert_keeps_the_lease_and_a_deleted_key_comes_back_only_with_its_own() -> None:
+def test_revert_keeps_current_lease_or_restores_lease_of_deleted_key() -> None:
     async def test(dashboard: Dashboard) -> None:
         kv = dashboard.kv
-        token = {"X-Dkv-Token": dashboard.auth.token}
+        token = {"X-Dkv-Token": dashboard.auth.csrf_token}
 
         async def revert(revision: object, expected: int) -> Any:
-            body = {"key": told(b"k"), "revision": revision, "expected": expected}
+            body = {"key": to_base64(b"k"), "revision": revision, "expected": expected}
             return await (await dashboard.post("/api/revert", body, **token)).json()
 
         lease = await kv.grant(600)
@@ -193,54 +207,58 @@ def test_a_revert_keeps_the_lease_and_a_deleted_key_comes_back_only_with_its_own
         assert f"had the lease {lease:x}" in (await revert(2, expected=0))["words"]
         assert await dashboard.value() is None
 
-    with_dashboard(test)
+    run_with_dashboard(test)
 
 
-def test_the_oldest_version_in_a_compacted_history_is_shown_and_reverted() -> None:
+def test_oldest_version_can_be_read_and_restored_after_compaction() -> None:
     async def test(dashboard: Dashboard) -> None:
         kv = dashboard.kv
-        token = {"X-Dkv-Token": dashboard.auth.token}
+        token = {"X-Dkv-Token": dashboard.auth.csrf_token}
         await kv.put("k", "kept")
         await kv.put("another", "v")
         await kv.compact()
         await kv.put("k", "a mistake")
         history = await (await dashboard.get("/api/history?key=aw==")).json()
-        assert [each["revision"] for each in history["versions"]] == [4, 2]
-        gone, kept = [
+        assert [version["revision"] for version in history["versions"]] == [4, 2]
+        compacted_version, retained_version = [
             await (await dashboard.get(f"/api/key?key=aw==&revision={n}")).json() for n in (1, 2)
         ]
-        assert "history begins at revision 3" in gone["words"]
-        assert kept["value"] == told(b"kept")
-        body = {"key": told(b"k"), "revision": 2, "expected": 4}
+        assert "history begins at revision 3" in compacted_version["words"]
+        assert retained_version["value"] == to_base64(b"kept")
+        body = {"key": to_base64(b"k"), "revision": 2, "expected": 4}
         assert (await dashboard.post("/api/revert", body, **token)).status == 200
         assert await dashboard.value() == b"kept"
 
-    with_dashboard(test)
+    run_with_dashboard(test)
 
 
-def test_a_value_may_have_the_default_limit() -> None:
+def test_body_limit_allows_default_maximum_value_size() -> None:
     async def test(dashboard: Dashboard) -> None:
-        token = {"X-Dkv-Token": dashboard.auth.token}
+        token = {"X-Dkv-Token": dashboard.auth.csrf_token}
         for mib, status in ((1.5, 200), (8, 413)):
-            body = {"key": told(b"k"), "value": told(bytes(int(mib * 2**20))), "expected": 1}
+            body = {
+                "key": to_base64(b"k"),
+                "value": to_base64(bytes(int(mib * 2**20))),
+                "expected": 1,
+            }
             assert (await dashboard.post("/api/put", body, **token)).status == status
         assert await dashboard.value() == bytes(3 * 2**19)
 
-    with_dashboard(test)
+    run_with_dashboard(test)
 
 
-def test_a_write_based_on_an_old_revision_changes_nothing() -> None:
+def test_write_with_wrong_revision_changes_nothing() -> None:
     async def test(dashboard: Dashboard) -> None:
-        token = {"X-Dkv-Token": dashboard.auth.token}
+        token = {"X-Dkv-Token": dashboard.auth.csrf_token}
         for path in ("/api/put", "/api/delete", "/api/revert"):
-            body = {"key": told(b"k"), "value": told(b"w"), "expected": 6, "revision": 1}
-            answer = await dashboard.post(path, body, **token)
-            assert answer.status == 409
-            assert "nothing was done" in (await answer.json())["words"]
-        body = {"key": told(b"k"), "expected": 1}
+            body = {"key": to_base64(b"k"), "value": to_base64(b"w"), "expected": 6, "revision": 1}
+            response = await dashboard.post(path, body, **token)
+            assert response.status == 409
+            assert "nothing was done" in (await response.json())["words"]
+        body = {"key": to_base64(b"k"), "expected": 1}
         assert await (await dashboard.post("/api/delete", body, **token)).json() == {"deleted": 1}
 
-    with_dashboard(test)
+    run_with_dashboard(test)
 
 
 @pytest.mark.parametrize(
@@ -252,25 +270,29 @@ def test_a_write_based_on_an_old_revision_changes_nothing() -> None:
         {},
         {"key": 5},
         {"key": "?"},
-        {"key": told(b"k")},
-        {"key": told(b"k"), "value": 5, "expected": 7},
-        {"key": told(b"k"), "value": "\ud800", "expected": 1},
-        {"key": told(b"k"), "value": told(b"w")},
-        {"key": told(b"k"), "value": told(b"w"), "expected": -1},
-        {"key": told(b"k"), "value": told(b"w"), "expected": True},
-        {"key": told(b"k"), "value": told(b"w"), "expected": 1 << 70},
+        {"key": to_base64(b"k")},
+        {"key": to_base64(b"k"), "value": 5, "expected": 7},
+        {"key": to_base64(b"k"), "value": "\ud800", "expected": 1},
+        {"key": to_base64(b"k"), "value": to_base64(b"w")},
+        {"key": to_base64(b"k"), "value": to_base64(b"w"), "expected": -1},
+        {"key": to_base64(b"k"), "value": to_base64(b"w"), "expected": True},
+        {"key": to_base64(b"k"), "value": to_base64(b"w"), "expected": 1 << 70},
     ],
 )
-def test_a_malformed_write_is_refused_with_a_sentence(body: object) -> None:
+def test_malformed_write_is_rejected_with_message(body: object) -> None:
     async def test(dashboard: Dashboard) -> None:
-        answer = await dashboard.post("/api/put", body, **{"X-Dkv-Token": dashboard.auth.token})
-        assert answer.status == 400
-        assert (await answer.json())["words"]
+        response = await dashboard.post(
+            "/api/put", body, **{"X-Dkv-Token": dashboard.auth.csrf_token}
+        )
+        assert response.status == 400
+        assert (await response.json())["words"]
 
-    with_dashboard(test)
+    run_with_dashboard(test)
 
 
-# -- on demand -----------------------------------------------------------------------------------
+# Reads and the event stream. "aw==" is the key "k" in base64.
+
+
 @pytest.mark.parametrize(
     "path",
     [
@@ -288,81 +310,82 @@ def test_a_malformed_write_is_refused_with_a_sentence(body: object) -> None:
         "/api/stream?tree=a",
     ],
 )
-def test_a_malformed_query_is_refused_with_a_sentence(path: str) -> None:
+def test_malformed_query_is_rejected_with_message(path: str) -> None:
     async def test(dashboard: Dashboard) -> None:
-        answer = await dashboard.get(path)
-        assert answer.status == 400
-        assert (await answer.json())["words"]
+        response = await dashboard.get(path)
+        assert response.status == 400
+        assert (await response.json())["words"]
 
-    with_dashboard(test)
+    run_with_dashboard(test)
 
 
-def test_a_value_is_sent_on_request() -> None:
+def test_key_route_returns_value_and_metadata() -> None:
     async def test(dashboard: Dashboard) -> None:
         await dashboard.kv.put("k", bytes(100_000))
-        found = await (await dashboard.get("/api/key?key=aw==")).json()
-        assert found["value"] == told(bytes(100_000))
-        assert (found["revision"], found["version"]) == (2, 2)
+        item = await (await dashboard.get("/api/key?key=aw==")).json()
+        assert item["value"] == to_base64(bytes(100_000))
+        assert (item["revision"], item["version"]) == (2, 2)
         assert await (await dashboard.get("/api/key?key=eA==")).json() == {"found": False}
-        answer = await dashboard.get("/api/key?key=aw==&revision=99")
-        assert answer.status >= 400
-        assert "revision" in (await answer.json())["words"]
+        response = await dashboard.get("/api/key?key=aw==&revision=99")
+        assert response.status >= 400
+        assert "revision" in (await response.json())["words"]
 
-    with_dashboard(test)
+    run_with_dashboard(test)
 
 
-async def next_news(stream: ClientResponse) -> dict[str, Any]:
+async def read_update(stream: ClientResponse) -> dict[str, Any]:
     line = b""
     while not line.startswith(b"data: "):
         line = await stream.content.readline()
-    news: dict[str, Any] = json.loads(line[6:])
-    return news
+    return json.loads(line.removeprefix(b"data: "))
 
 
-def add(dashboard: Dashboard, index: int) -> None:
-    command = CommandView("put", b"a" if index % 2 else b"\xff", "web", 0, 5, "")
+def add_log_entry(dashboard: Dashboard, index: int) -> None:
+    command = CommandView("put", b"a" if index % 2 else b"\xff", author="web", value_bytes=5)
     dashboard.model.recent_log.add(EntryView(index, 1, 1_000, [command]))
 
 
-def test_a_stream_sends_new_rows_that_pass_its_filter() -> None:
+def test_stream_sends_new_rows_that_match_filter() -> None:
     async def test(dashboard: Dashboard) -> None:
-        add(dashboard, 1)
-        add(dashboard, 2)
-        stream = await dashboard.get(f"/api/stream?prefix={told(b'a')}")
-        assert [row[0] for row in (await next_news(stream))["rows"]] == [1]
-        add(dashboard, 3)
-        assert [row[0] for row in (await next_news(stream))["rows"]] == [3]
+        add_log_entry(dashboard, 1)
+        add_log_entry(dashboard, 2)
+        stream = await dashboard.get(f"/api/stream?prefix={to_base64(b'a')}")
+        assert [LogRow(*row).log_index for row in (await read_update(stream))["rows"]] == [1]
+        add_log_entry(dashboard, 3)
+        assert [LogRow(*row).log_index for row in (await read_update(stream))["rows"]] == [3]
         stream.close()
-        whole = await (await dashboard.get("/api/log?before=3&position=0&limit=9")).json()
-        assert [row[4] for row in whole["rows"]] == ["a", {"base64": "/w=="}]
+        unfiltered_log = await (await dashboard.get("/api/log?before=3&position=0&limit=9")).json()
+        assert [LogRow(*row).key for row in unfiltered_log["rows"]] == ["a", {"base64": "/w=="}]
 
-    with_dashboard(test)
+    run_with_dashboard(test)
 
 
-def test_the_token_is_sent_only_if_writes_are_allowed() -> None:
-    async def readable(dashboard: Dashboard) -> None:
+def test_csrf_token_is_withheld_without_allow_writes() -> None:
+    async def test(dashboard: Dashboard) -> None:
         stream = await dashboard.get("/api/stream")
-        assert (await next_news(stream))["token"] == ""
+        assert (await read_update(stream))["token"] == ""
         stream.close()
 
-    with_dashboard(readable, writes=False)
+    run_with_dashboard(test, allow_writes=False)
 
 
-def test_open_pages_are_limited_and_a_closed_page_makes_room() -> None:
+def test_streams_are_limited_and_closing_frees_a_slot() -> None:
     async def test(dashboard: Dashboard) -> None:
-        streams = [await dashboard.get("/api/stream") for _ in range(PAGES_MAX)]
+        streams = [await dashboard.get("/api/stream") for _ in range(MAX_STREAMS)]
         for stream in streams:
-            await next_news(stream)
-        refused = await dashboard.get("/api/stream")
-        assert refused.status == 503
-        assert "close one" in (await refused.json())["words"]
+            await read_update(stream)
+        rejection = await dashboard.get("/api/stream")
+        assert rejection.status == 503
+        assert "close one" in (await rejection.json())["words"]
         streams.pop().close()
         index = 0
-        while (again := await dashboard.get("/api/stream")).status == 503:
+        while (new_stream := await dashboard.get("/api/stream")).status == 503:
             index += 1
-            add(dashboard, index)  # the server notices a closed page when it writes to it
-        streams.append(again)
+            add_log_entry(
+                dashboard, index
+            )  # The server notices a closed stream when it writes to it.
+        streams.append(new_stream)
         for stream in streams:
             stream.close()
 
-    with_dashboard(test)
+    run_with_dashboard(test)

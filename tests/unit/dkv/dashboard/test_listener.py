@@ -1,4 +1,4 @@
-"""What strangers can hold at the dashboard's port, and what any bytes can cause there."""
+"""The dashboard limits unauthenticated connections and tolerates malformed requests."""
 
 import asyncio
 import socket
@@ -9,114 +9,127 @@ import pytest
 
 pytest.importorskip("aiohttp", reason="aiohttp is not installed")
 
-from dkv.dashboard.listener import STRANGER_BYTES_MAX, STRANGERS_MAX
-from tests.unit.dkv.dashboard.served import LINKED, Dashboard, with_dashboard
+from dkv.dashboard.listener import MAX_UNAUTHENTICATED_BYTES, MAX_UNAUTHENTICATED_CONNECTIONS
+from tests.unit.dkv.dashboard.served import QUOTED_SECRET, Dashboard, run_with_dashboard
 
-FOR_EVER_S = 3_600.0
-HOST = b"Host: localhost\r\n"
-SHOWN = HOST + b"X-Dkv-Secret: %b\r\n" % LINKED.encode()
-FORM = b"POST /enter HTTP/1.1\r\n" + HOST
-UNFINISHED = (b"", b"GET / HT", FORM, FORM + b"Content-Length: 99\r\n\r\nsecret=")
+ONE_HOUR_S = 3_600.0
+HOST_HEADER = b"Host: localhost\r\n"
+AUTH_HEADERS = HOST_HEADER + b"X-Dkv-Secret: %b\r\n" % QUOTED_SECRET.encode()
+LOGIN_REQUEST = b"POST /enter HTTP/1.1\r\n" + HOST_HEADER
+INCOMPLETE_REQUESTS = (
+    b"",
+    b"GET / HT",
+    LOGIN_REQUEST,
+    LOGIN_REQUEST + b"Content-Length: 99\r\n\r\nsecret=",
+)
 
 
-async def until_ended(connection: asyncio.StreamReader) -> bytes:
+async def read_until_closed(connection: asyncio.StreamReader) -> bytes:
     with suppress(ConnectionError):
         return await connection.read()
     return b""
 
 
-async def open_page(dashboard: Dashboard) -> asyncio.StreamReader:
-    page = await dashboard.send(b"GET /api/stream HTTP/1.1\r\n" + SHOWN + b"\r\n")
-    await page.readuntil(b"data: ")
-    return page
+async def open_stream(dashboard: Dashboard) -> asyncio.StreamReader:
+    stream = await dashboard.send(b"GET /api/stream HTTP/1.1\r\n" + AUTH_HEADERS + b"\r\n")
+    await stream.readuntil(b"data: ")
+    return stream
 
 
-async def assert_live(dashboard: Dashboard, page: asyncio.StreamReader) -> None:
-    dashboard.model.sample(0)
-    await page.readuntil(b'"samples"')
+async def assert_live(dashboard: Dashboard, stream: asyncio.StreamReader) -> None:
+    dashboard.model.take_sample(0)
+    await stream.readuntil(b'"samples"')
 
 
-def test_a_stranger_is_ended_after_its_time_and_a_page_is_not() -> None:
+def test_only_unauthenticated_connections_time_out() -> None:
     async def test(dashboard: Dashboard) -> None:
-        page = await open_page(dashboard)
-        for stranger in [await dashboard.send(data) for data in UNFINISHED]:
-            assert await until_ended(stranger) == b""
-        await assert_live(dashboard, page)
+        stream = await open_stream(dashboard)
+        for connection in [await dashboard.send(data) for data in INCOMPLETE_REQUESTS]:
+            assert await read_until_closed(connection) == b""
+        await assert_live(dashboard, stream)
 
-    with_dashboard(test, stranger_s=1.0)
+    run_with_dashboard(test, auth_timeout_s=1.0)
 
 
-def test_the_oldest_strangers_leave_for_new_connections() -> None:
+def test_oldest_unauthenticated_connections_are_evicted() -> None:
     async def test(dashboard: Dashboard) -> None:
-        page = await open_page(dashboard)
-        strangers = [await dashboard.send(UNFINISHED[i % 4]) for i in range(STRANGERS_MAX + 8)]
-        for stranger in strangers[:8]:
-            assert await until_ended(stranger) == b""
+        stream = await open_stream(dashboard)
+        connections = [
+            await dashboard.send(INCOMPLETE_REQUESTS[i % 4])
+            for i in range(MAX_UNAUTHENTICATED_CONNECTIONS + 8)
+        ]
+        for connection in connections[:8]:
+            assert await read_until_closed(connection) == b""
         assert (await dashboard.get("/api/key?key=aw==")).status == 200
-        assert not any(stranger.at_eof() for stranger in strangers[9:])
-        await assert_live(dashboard, page)
+        assert not any(connection.at_eof() for connection in connections[9:])
+        await assert_live(dashboard, stream)
 
-    with_dashboard(test, stranger_s=FOR_EVER_S)
+    run_with_dashboard(test, auth_timeout_s=ONE_HOUR_S)
 
 
-def test_nothing_waits_for_a_stranger_who_has_left() -> None:
-    """Else strangers could hold any memory, in connections that count no more."""
+def test_handlers_are_cancelled_on_disconnect() -> None:
+    """Otherwise handlers would hold memory that no longer counts towards the connection limit."""
 
     async def test(dashboard: Dashboard) -> None:
-        async def waiting() -> int:
+        async def count_handler_tasks() -> int:
             await (await dashboard.get("/api/key?key=aw==")).read()
             return sum("RequestHandler" in repr(task.get_coro()) for task in asyncio.all_tasks())
 
         for _ in range(20):
-            stranger = await dashboard.send(b"GET / HTTP/1.0\r\nContent-Length: 9\r\n\r\n")
-            await stranger.readline()
-            dashboard.hang_up()
-        assert await waiting() < 10
+            connection = await dashboard.send(b"GET / HTTP/1.0\r\nContent-Length: 9\r\n\r\n")
+            await connection.readline()
+            dashboard.close_raw_connections()
+        assert await count_handler_tasks() < 10
 
-    with_dashboard(test, stranger_s=FOR_EVER_S)
+    run_with_dashboard(test, auth_timeout_s=ONE_HOUR_S)
 
 
-def test_a_flood_does_not_push_out_a_request_before_it_is_answered() -> None:
+def test_connection_flood_does_not_evict_valid_request() -> None:
     async def test(dashboard: Dashboard) -> None:
-        with ExitStack() as stack:  # nothing here awaits, so all wait in the kernel's queue
+        # The server cannot run until the first await, so all connections queue up in the backlog.
+        with ExitStack() as stack:
             user, *_flood = (
                 stack.enter_context(socket.create_connection(("127.0.0.1", dashboard.port), 5))
-                for _ in range(STRANGERS_MAX + 50)
+                for _ in range(MAX_UNAUTHENTICATED_CONNECTIONS + 50)
             )
-            user.sendall(b"GET /api/key?key=aw== HTTP/1.1\r\n" + SHOWN + b"\r\n")
+            user.sendall(b"GET /api/key?key=aw== HTTP/1.1\r\n" + AUTH_HEADERS + b"\r\n")
             assert b" 200 " in await asyncio.to_thread(user.recv, 99)
 
-    with_dashboard(test, stranger_s=FOR_EVER_S)
+    run_with_dashboard(test, auth_timeout_s=ONE_HOUR_S)
 
 
-def test_a_stranger_is_not_read_beyond_its_bytes() -> None:
+def test_unauthenticated_request_size_is_limited() -> None:
     async def test(dashboard: Dashboard) -> None:
         header = b"Long: " + b"a" * 4_000 + b"\r\n"
-        for size, status in ((STRANGER_BYTES_MAX, b"200"), (2 * STRANGER_BYTES_MAX, b"")):
-            head = b"GET /healthz HTTP/1.1\r\n" + HOST + header * (size // len(header))
-            assert (await until_ended(await dashboard.send(head + b"\r\n")))[9:12] == status
+        for size, status in (
+            (MAX_UNAUTHENTICATED_BYTES, b"200"),
+            (2 * MAX_UNAUTHENTICATED_BYTES, b""),
+        ):
+            head = b"GET /healthz HTTP/1.1\r\n" + HOST_HEADER + header * (size // len(header))
+            assert (await read_until_closed(await dashboard.send(head + b"\r\n")))[9:12] == status
 
-    with_dashboard(test, stranger_s=1.0)
+    run_with_dashboard(test, auth_timeout_s=1.0)
 
 
-def test_a_large_form_is_refused_before_its_end() -> None:
+def test_oversized_login_form_is_rejected_early() -> None:
     async def test(dashboard: Dashboard) -> None:
-        head = FORM + b"Content-Length: 8000001\r\n\r\n"
-        stranger = await dashboard.send(head + b"a" * 10_000)
-        assert b" 413 " in await stranger.readline()
+        head = LOGIN_REQUEST + b"Content-Length: 8000001\r\n\r\n"
+        connection = await dashboard.send(head + b"a" * 10_000)
+        assert b" 413 " in await connection.readline()
 
-    with_dashboard(test, stranger_s=FOR_EVER_S)
+    run_with_dashboard(test, auth_timeout_s=ONE_HOUR_S)
 
 
-def test_the_secret_admits_only_its_own_request() -> None:
+def test_authenticated_connection_serves_only_one_request() -> None:
     async def test(dashboard: Dashboard) -> None:
-        request = b"GET /api/key?key=aw== HTTP/1.1\r\n" + SHOWN + b"\r\n"
-        assert (await until_ended(await dashboard.send(request * 2))).count(b" 200 ") == 1
+        request = b"GET /api/key?key=aw== HTTP/1.1\r\n" + AUTH_HEADERS + b"\r\n"
+        assert (await read_until_closed(await dashboard.send(request * 2))).count(b" 200 ") == 1
 
-    with_dashboard(test, stranger_s=FOR_EVER_S)
+    run_with_dashboard(test, auth_timeout_s=ONE_HOUR_S)
 
 
-ODD = (
+# Each of these values replaces the "@" in every template below.
+FUZZ_VALUES = (
     b"",
     b"\xff",
     b"%ff%00",
@@ -154,7 +167,7 @@ HEADERS = (
 BODIES = (b"secret=@", b"[" * 5_000, b'{"key": "@", "value": "@", "expected": 0}')
 
 
-def odd_requests(shown: bytes) -> Iterator[bytes]:
+def generate_fuzzed_requests(auth_headers: bytes) -> Iterator[bytes]:
     def post(path: bytes, headers: bytes, body: bytes) -> bytes:
         return b"POST %b HTTP/1.0\r\n%bContent-Length: %d\r\n\r\n%b" % (
             path,
@@ -163,25 +176,27 @@ def odd_requests(shown: bytes) -> Iterator[bytes]:
             body,
         )
 
-    for odd in ODD:
+    for value in FUZZ_VALUES:
         for target in TARGETS:
-            yield b"GET %b HTTP/1.1\r\n%b\r\n" % (target.replace(b"@", odd), shown)
+            yield b"GET %b HTTP/1.1\r\n%b\r\n" % (target.replace(b"@", value), auth_headers)
         for path in (b"/enter", b"/api/put"):
             for body in BODIES:
-                yield post(path, shown, body.replace(b"@", odd))
+                yield post(path, auth_headers, body.replace(b"@", value))
             for header in HEADERS:
-                line = header.replace(b"@", odd) + b"\r\n"
+                line = header.replace(b"@", value) + b"\r\n"
                 yield post(path, line, b"{}")
-                yield post(path, line + shown, b"{}")
+                yield post(path, line + auth_headers, b"{}")
 
 
-def test_no_request_is_an_internal_error_or_fills_the_log(caplog: pytest.LogCaptureFixture) -> None:
+def test_fuzzed_requests_cause_no_internal_error_or_log_output(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async def test(dashboard: Dashboard) -> None:
-        shown = SHOWN + b"X-Dkv-Token: %b\r\n" % dashboard.auth.token.encode()
-        for request in odd_requests(shown):
+        auth_headers = AUTH_HEADERS + b"X-Dkv-Token: %b\r\n" % dashboard.auth.csrf_token.encode()
+        for request in generate_fuzzed_requests(auth_headers):
             status = (await (await dashboard.send(request)).readline())[9:12]
             assert status not in (b"", b"500"), request[:200]
             assert caplog.text == "", request[:200]
-            dashboard.hang_up()
+            dashboard.close_raw_connections()
 
-    with_dashboard(test)
+    run_with_dashboard(test)

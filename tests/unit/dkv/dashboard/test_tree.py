@@ -1,4 +1,4 @@
-"""The tree of keys: its rows, its pages, its cost, and how it follows changes."""
+"""The dashboard's key tree: its rows, pagination, scan cost and live updates."""
 
 import asyncio
 from base64 import b64decode
@@ -9,46 +9,48 @@ from typing import Any
 import pytest
 
 from dkv.client import AsyncClient
-from dkv.dashboard.tree import ROWS_MAX, Tree
+from dkv.dashboard.payloads import FolderRow
+from dkv.dashboard.tree import MAX_ROWS_PER_PAGE, Tree
 from dkv.testing import MemoryCluster
+from tests.support.waiting import async_wait_until
 
 
 @pytest.fixture
 def cluster() -> Iterator[MemoryCluster]:
-    with MemoryCluster() as started:
-        yield started
+    with MemoryCluster() as cluster:
+        yield cluster
 
 
-def fill(cluster: MemoryCluster, keys: Any) -> None:
+def put_keys(cluster: MemoryCluster, keys: Any) -> None:
     with cluster.client(timeout=60).pipeline() as batch:
         for key in keys:
             batch.put(key, "v")
 
 
-def names(tree: Tree) -> list[bytes]:
-    return [b64decode(row[0]) for row in tree.listing["rows"]]
+def row_names(tree: Tree) -> list[bytes]:
+    return [b64decode(row.name) for row in tree.listing["rows"]]
 
 
-async def all_rows(kv: AsyncClient, prefix: bytes) -> list[tuple[bytes, bool]]:
-    """The name of each row of all pages, and whether it is a folder."""
-    found = []
+async def read_all_rows(kv: AsyncClient, prefix: bytes) -> list[tuple[bytes, bool]]:
+    """Read all pages, and return each row's name and whether it is a folder."""
+    rows = []
     start = prefix
     while True:
         tree = Tree(kv, prefix, start.removeprefix(prefix))
-        await tree.read()
-        found += [(b64decode(name), not more) for name, *more in tree.listing["rows"]]
+        await tree.refresh()
+        rows += [(b64decode(row.name), isinstance(row, FolderRow)) for row in tree.listing["rows"]]
         if tree.listing["next"] is None:
-            return found
-        assert len(names(tree)) == ROWS_MAX
+            return rows
+        assert len(row_names(tree)) == MAX_ROWS_PER_PAGE
         start = b64decode(tree.listing["next"])
 
 
-def test_the_pages_have_each_key_and_folder_once_and_in_order(cluster: MemoryCluster) -> None:
-    dice = Random(1)
-    keys = {bytes(dice.choices(b"\0./0a\xff", k=dice.randint(1, 6))) for _ in range(2_000)}
+def test_pages_list_each_key_and_folder_once_in_order(cluster: MemoryCluster) -> None:
+    rng = Random(1)
+    keys = {bytes(rng.choices(b"\0./0a\xff", k=rng.randint(1, 6))) for _ in range(2_000)}
     keys |= {b"a" * 4_094 + bytes((i, end)) for i in range(48, 90) for end in b"/\xff"}
     keys |= {b"0" * 4_095 + bytes((i,)) for i in range(48, 90)}
-    fill(cluster, keys)
+    put_keys(cluster, keys)
 
     async def test() -> None:
         async with cluster.async_client(timeout=60) as kv:
@@ -57,15 +59,15 @@ def test_the_pages_have_each_key_and_folder_once_and_in_order(cluster: MemoryClu
                     key[len(prefix) :].partition(b"/") for key in keys if key.startswith(prefix)
                 )
                 expected = {(prefix + name + slash, bool(slash)) for name, slash, _rest in parts}
-                assert await all_rows(kv, prefix) == sorted(expected)
+                assert await read_all_rows(kv, prefix) == sorted(expected)
 
     asyncio.run(test())
 
 
-def test_the_keys_in_a_folder_are_skipped(cluster: MemoryCluster) -> None:
-    fill(cluster, (f"{directory}/{i}" for directory in "abc" for i in range(500)))
+def test_scan_skips_keys_inside_folders(cluster: MemoryCluster) -> None:
+    put_keys(cluster, (f"{directory}/{i}" for directory in "abc" for i in range(500)))
 
-    class Counting:
+    class CountingClient:
         def __init__(self, kv: AsyncClient) -> None:
             self.kv = kv
             self.keys = 0
@@ -77,15 +79,15 @@ def test_the_keys_in_a_folder_are_skipped(cluster: MemoryCluster) -> None:
 
     async def test() -> None:
         async with cluster.async_client(timeout=60) as kv:
-            counting: Any = Counting(kv)
-            assert await all_rows(counting, b"") == [(b"a/", True), (b"b/", True), (b"c/", True)]
-            assert counting.keys < 100
+            client: Any = CountingClient(kv)
+            assert await read_all_rows(client, b"") == [(b"a/", True), (b"b/", True), (b"c/", True)]
+            assert client.keys < 100
 
     asyncio.run(test())
 
 
-def test_a_restricted_name_sees_the_folders_that_lead_to_its_grants(cluster: MemoryCluster) -> None:
-    fill(
+def test_restricted_principal_sees_folders_leading_to_its_grants(cluster: MemoryCluster) -> None:
+    put_keys(
         cluster, ("apps/db/k", "apps/web/k", "apps/web/x/k", "apps/z", "conf", "config", "secret/k")
     )
 
@@ -99,32 +101,33 @@ def test_a_restricted_name_sees_the_folders_that_lead_to_its_grants(cluster: Mem
                 (b"secret/", [], True),
             ):
                 tree = Tree(kv, prefix, b"")
-                await tree.read()
-                assert (names(tree), tree.listing["partial"]) == (expected, is_partial)
+                await tree.refresh()
+                assert (row_names(tree), tree.listing["partial"]) == (expected, is_partial)
 
     asyncio.run(test())
 
 
-@pytest.mark.parametrize("rights", [{}, {"name": "web", "read": ["a/", "b"]}])
-def test_a_tree_follows_puts_and_deletes(cluster: MemoryCluster, rights: dict[str, Any]) -> None:
-    async def shows(tree: Tree, *expected: bytes) -> None:
-        async with asyncio.timeout(20):  # less than the time after which it reads without a change
-            while "rows" not in tree.listing or names(tree) != [*expected]:
-                await asyncio.sleep(0.01)
+@pytest.mark.parametrize("permissions", [{}, {"name": "web", "read": ["a/", "b"]}])
+def test_tree_follows_puts_and_deletes(cluster: MemoryCluster, permissions: dict[str, Any]) -> None:
+    async def wait_for_rows(tree: Tree, *expected: bytes) -> None:
+        # This times out before the periodic refresh, so only the watch can satisfy it.
+        await async_wait_until(
+            lambda: "rows" in tree.listing and row_names(tree) == list(expected), f"rows {expected}"
+        )
 
     async def test() -> None:
-        async with cluster.async_client() as admin, cluster.async_client(**rights) as kv:
+        async with cluster.async_client() as admin, cluster.async_client(**permissions) as kv:
             tree = Tree(kv, b"", b"")
             async with asyncio.TaskGroup() as tasks:
-                following = tasks.create_task(tree.follow())
-                await shows(tree)
+                refresh_task = tasks.create_task(tree.follow())
+                await wait_for_rows(tree)
                 await admin.put("b", "v")
-                await shows(tree, b"b")
+                await wait_for_rows(tree, b"b")
                 await admin.put("a/deep/k", "v")
-                await shows(tree, b"a/", b"b")
+                await wait_for_rows(tree, b"a/", b"b")
                 await admin.delete("a/deep/k")
                 await admin.compact()
-                await shows(tree, b"b")
-                following.cancel()
+                await wait_for_rows(tree, b"b")
+                refresh_task.cancel()
 
     asyncio.run(test())

@@ -1,0 +1,200 @@
+"""The JSON payloads of the dashboard's event stream, which `page/store.js` consumes.
+
+A `TypedDict` is serialized as an object. A `NamedTuple` is serialized as an array, so its field
+order matters. Three field names recur:
+
+- `author`: the principal that made a change.
+- `wall`: the wall-clock time of that change, in Unix milliseconds.
+- `why`: an error message. If a table cannot be read, this is its only field.
+"""
+
+from typing import NamedTuple, NotRequired, TypedDict
+
+# Bytes as a string if they are valid UTF-8, and otherwise as {"base64": ...}.
+JsonBytes = str | dict[str, str]
+
+
+class NodeSummary(TypedDict):
+    """The state of one node."""
+
+    name: str
+    address: str
+    up: bool
+    denied: str  # Why the node rejects the dashboard's certificate, if it does.
+    is_log_denied: bool
+    role: str
+    term: int
+    applied: int  # The applied index.
+    behind: int | None  # The lag behind the leader, in entries.
+    log_bytes: int | None
+    state_bytes: int | None
+    leases: int
+    actors: list[float]  # The fraction of time that each of the node's four actors was busy.
+    why: str
+    uncommitted: int  # The number of entries after the commit index.
+    unapplied: int  # The number of committed entries after the applied index.
+
+
+class LogProgress(NamedTuple):
+    """How much of the log a node has persisted and applied."""
+
+    persisted_index: int
+    applied_index: int
+
+
+class LeaderPeriod(TypedDict):
+    """An interval, in Unix milliseconds, in which the term and the leader did not change."""
+
+    term: int
+    leader: str  # Empty if there was no leader.
+    since: int
+    until: int | None  # None for the current period.
+
+
+class PlotSample(NamedTuple):
+    """The throughput, write latency and lag during one second. Unknown values are None."""
+
+    time_s: int
+    commands_per_s: int | None
+    p50_ms: float | None
+    p99_ms: float | None
+    max_lag_entries: int | None
+
+
+class LogRow(NamedTuple):
+    """A `recent_log.CommandView`, together with the metadata of its log entry."""
+
+    log_index: int
+    term: int
+    position: int  # The command's position within the entry.
+    op: str
+    key: JsonBytes | None
+    author: str
+    revision: int
+    value_bytes: int | None
+    proposed_at_ms: int
+    latency_ms: float | None
+    error_code: str
+    detail: JsonBytes | None
+
+
+class KeyRow(NamedTuple):
+    """A key in the key tree. `name` is the full key in base64."""
+
+    name: str
+    revision: int
+    has_lease: bool
+
+
+class FolderRow(NamedTuple):
+    """A common prefix in the key tree. `name` is the full prefix in base64."""
+
+    name: str
+
+
+class TreeListing(TypedDict, total=False):
+    """One page of the key tree."""
+
+    rows: list[KeyRow | FolderRow]
+    next: str | None  # The name of the next page's first row.
+    partial: bool  # Whether the certificate's grants may hide keys.
+    why: str
+
+
+class LeaseRow(TypedDict):
+    """A lease."""
+
+    lease: str | None  # The id in hexadecimal.
+    ttl_ms: int
+    left_ms: int  # The time until the lease expires.
+    owner: str
+    count: int  # The number of attached keys.
+    keys: list[JsonBytes]  # At most the first key.
+
+
+class Contender(TypedDict):
+    """A client that holds a lock or waits for it."""
+
+    key: JsonBytes
+    author: str | None
+    token: int | None  # The fencing token, which is the key's create revision.
+
+
+class LockRow(TypedDict):
+    """A lock or an election."""
+
+    name: JsonBytes
+    queue: list[Contender]  # The holder and the first waiters. Empty if the holder is unknown.
+    count: int  # The number of contenders.
+
+
+class LeaseTables(TypedDict, total=False):
+    """The leases and locks. A `more_*` flag means that the list may be incomplete."""
+
+    rows: list[LeaseRow]
+    locks: list[LockRow]
+    more_leases: bool
+    more_locks: bool
+    why: str
+
+
+class GrantRow(TypedDict):
+    """A principal's permission for a key prefix. A principal without grants has only `name`."""
+
+    name: str
+    prefix: NotRequired[JsonBytes]
+    write: NotRequired[bool]
+    author: NotRequired[str]
+    wall: NotRequired[int]
+
+
+class UserRow(TypedDict):
+    """A user of the etcd-compatible port, without the password hash."""
+
+    name: str
+    role: str
+    has_password: bool
+    author: str
+    wall: int
+
+
+class RevocationRow(TypedDict):
+    """The revocation of a principal's certificates up to a serial number."""
+
+    name: str
+    serial: int
+    has_key: bool  # Whether a public key is revoked as well.
+    author: str
+    wall: int
+
+
+class AccessTables(TypedDict, total=False):
+    """The access control rules. The lists may be truncated, whereas the counts are totals."""
+
+    required: bool  # Whether principals without grants are denied everything.
+    grants: list[GrantRow]
+    grant_count: int
+    users: list[UserRow]
+    user_count: int
+    revoked: list[RevocationRow]
+    revoked_count: int
+    why: str
+
+
+class Update(TypedDict, total=False):
+    """One event of the stream. Unchanged fields are omitted."""
+
+    now: int  # The server's clock, in Unix milliseconds.
+    whole: bool  # Marks the first update of a stream, which replaces the browser's state.
+    token: str  # The CSRF token. Empty if writes are disabled.
+    nodes: list[NodeSummary]
+    terms: list[LeaderPeriod]
+    samples: list[PlotSample]  # Samples to append.
+    rows: list[LogRow]  # Log rows to append.
+    skipped: int  # The number of log rows that did not fit into the update.
+    cleared: bool  # The browser must discard its earlier log rows.
+    log_read: bool  # The server has finished loading the log.
+    marks: dict[str, LogProgress]  # By node name. Drawn as replication marks in each log row.
+    tree: TreeListing
+    leases: LeaseTables
+    access: AccessTables
