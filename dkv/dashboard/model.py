@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from statistics import quantiles
 
 from dkv.client import NodeStatus, TailPage
+from dkv.dashboard.leader_history import LeaderHistory
 from dkv.dashboard.payloads import AccessTables, LeaseTables, LogProgress, NodeSummary, PlotSample
 from dkv.dashboard.recent_log import RecentLog
-from dkv.dashboard.terms import LeaderHistory
 from dkv.messages.address import ACTOR_NAMES
 from dkv.monitoring.health_rules import self_reported_problem
 from dkv.monitoring.rates import Rates

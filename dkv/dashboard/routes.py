@@ -164,7 +164,7 @@ class Routes:
         )
 
     async def _get_login_form(self, _request: web.BaseRequest) -> web.StreamResponse:
-        return _file_response("enter.html")
+        return _file_response("login.html")
 
     async def _check_login(self, request: web.BaseRequest) -> web.StreamResponse:
         """Check the submitted secret. This creates no session, so it needs no CSRF protection."""

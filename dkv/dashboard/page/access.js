@@ -3,7 +3,7 @@
 import { $ } from './elements.js'
 import { isCertificateRejected, isNonAdmin, store } from './store.js'
 import { updateTable } from './tables.js'
-import { escapeBytes, formatDateTime, formatNumber } from './words.js'
+import { escapeBytes, formatDateTime, formatNumber } from './format.js'
 
 export function renderAccess () {
   const { grants = [], revoked = [], required, why: errorMessage, grant_count: grantCount, revoked_count: revokedCount } = store.access

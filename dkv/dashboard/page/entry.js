@@ -3,7 +3,7 @@
 import { $, createElement, detailsList, headerRow, link, row, updateChildren } from './elements.js'
 import { fetchJson } from './requests.js'
 import { keyUrl } from './route.js'
-import { escapeBytes, formatLatency, formatNumber, formatSize, formatTime, keyFromJson } from './words.js'
+import { escapeBytes, formatLatency, formatNumber, formatSize, formatTime, keyFromJson } from './format.js'
 
 const POLL_INTERVAL_MS = 1_000
 const dialog = $('entry')

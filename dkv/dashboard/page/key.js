@@ -3,12 +3,12 @@
 //
 // In the route, `revision` selects the version to display, and `against` the base version of a diff.
 
-import { diffLines } from './difference.js'
+import { diffLines } from './diff.js'
 import { $, button, createElement, detailsList, headerRow, link, row, setText, updateChildren } from './elements.js'
 import { fetchJson } from './requests.js'
 import { findRevision, treeRoute, treeUrl } from './tree.js'
 import { formatValue, highlightJson } from './values.js'
-import { bytesFromJson, formatDateTime, formatDuration, formatKey, formatNumber, formatSize, toBase64Url } from './words.js'
+import { bytesFromJson, formatDateTime, formatDuration, formatKey, formatNumber, formatSize, toBase64Url } from './format.js'
 import { resetWriteControls, updateWriteControls } from './writes.js'
 
 // Browsers are slow to lay out long texts, so the rest is shown only on request.

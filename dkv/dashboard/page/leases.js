@@ -3,7 +3,7 @@
 import { $ } from './elements.js'
 import { isNonAdmin, store } from './store.js'
 import { updateTable } from './tables.js'
-import { escapeBytes, formatDuration, formatNumber } from './words.js'
+import { escapeBytes, formatDuration, formatNumber } from './format.js'
 
 export function renderLeases () {
   const { rows = [], locks = [], why: errorMessage, more_leases: moreLeases, more_locks: moreLocks } = store.leases

@@ -4,7 +4,7 @@
 import { setText } from './elements.js'
 import { fetchJson } from './requests.js'
 import { countRecentlySkipped, countRowsAfter, isCertificateRejected, isNonAdmin, MAX_ROWS, parseLogRow, store } from './store.js'
-import { escapeBytes, formatLatency, formatNumber, formatSize, pluralize } from './words.js'
+import { escapeBytes, formatLatency, formatNumber, formatSize, pluralize } from './format.js'
 
 const MAX_PAUSED_ROWS = 20_000
 const FETCH_BATCH_SIZE = 500

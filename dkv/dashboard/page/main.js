@@ -11,9 +11,9 @@ import { createPlots } from './plots.js'
 import { getSecret, streamEvents } from './requests.js'
 import { currentRoute, replaceRoute } from './route.js'
 import { applyUpdate, isCertificateRejected, isNonAdmin, store } from './store.js'
-import { renderTimeline } from './terms.js'
+import { renderTimeline } from './timeline.js'
 import { renderTree, treeRoute } from './tree.js'
-import { formatKey, parseKey, pluralize, toBase64Url } from './words.js'
+import { formatKey, parseKey, pluralize, toBase64Url } from './format.js'
 
 const RETRY_MS = 1_000
 

@@ -2,7 +2,7 @@
 
 import { setText } from './elements.js'
 import { store } from './store.js'
-import { formatNumber, formatSize } from './words.js'
+import { formatNumber, formatSize } from './format.js'
 
 const SVG = 'http://www.w3.org/2000/svg'
 const ACTORS = ['gateway', 'consensus', 'log', 'machine'] // Clockwise, in the order that a write takes.

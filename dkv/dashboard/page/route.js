@@ -1,7 +1,7 @@
 // Client-side routes, such as `#keys?key=config/db&revision=7`. Browsers never send the URL fragment,
 // so routes do not appear in proxy logs.
 
-import { formatKey, parseKey } from './words.js'
+import { formatKey, parseKey } from './format.js'
 
 const VIEWS = ['cluster', 'keys', 'leases', 'access']
 const KEY_PARAMETERS = ['prefix', 'from', 'key'] // In the URL, these are escaped with `formatKey`.

@@ -2,7 +2,7 @@
 
 import { link } from './elements.js'
 import { keyUrl } from './route.js'
-import { keyFromJson } from './words.js'
+import { keyFromJson } from './format.js'
 
 // A row is an array of cells. A cell is an array of strings and [label, key] pairs, which become links
 // to keys. The first `idColumns` cells identify a row.

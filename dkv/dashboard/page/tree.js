@@ -5,7 +5,7 @@
 import { $, createElement, link, setText, updateChildren } from './elements.js'
 import { currentRoute, replaceRoute, routeUrl } from './route.js'
 import { store } from './store.js'
-import { formatKey, formatNumber, parseKey, pluralize } from './words.js'
+import { formatKey, formatNumber, parseKey, pluralize } from './format.js'
 
 const MAX_ANCESTORS_SHOWN = 6 // A key may be nested thousands of levels deep.
 const previousPageUrls = new Map() // By page URL. The cluster can only list keys forwards.

@@ -1,6 +1,6 @@
 // Convert values to text for display and editing. JSON is indented, and binary data is shown in hex.
 
-import { decodeUtf8, hex } from './words.js'
+import { decodeUtf8, hex } from './format.js'
 
 const MAX_INDENT_DEPTH = 32 // Without a cap, deeply nested JSON would produce quadratic output.
 // A string's closing quote is optional, because long values are truncated.

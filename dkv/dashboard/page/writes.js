@@ -9,7 +9,7 @@ import { keyUrl } from './route.js'
 import { store } from './store.js'
 import { treeRoute, treeUrl } from './tree.js'
 import { prepareForEditing } from './values.js'
-import { formatKey, formatNumber, parseKey, toBase64Url, toBinaryString } from './words.js'
+import { formatKey, formatNumber, parseKey, toBase64Url, toBinaryString } from './format.js'
 
 let key = ''
 let latestVersion = null // Null if the key does not exist.

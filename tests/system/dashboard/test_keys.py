@@ -24,7 +24,7 @@ from tests.support.dashboard.browser import (
     new_page,
     show_view,
 )
-from tests.support.dashboard.running import Dashboard
+from tests.support.dashboard.process import Dashboard
 from tests.support.processes.cluster import Cluster, issue
 from tests.support.sizes import IS_LONG
 

@@ -8,7 +8,7 @@ from urllib.request import Request, urlopen
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.support.dashboard.running import Dashboard
+from tests.support.dashboard.process import Dashboard
 from tests.support.etcd.secured import SecuredEtcdCluster
 from tests.support.processes.ports import free_ports
 

@@ -10,7 +10,7 @@ import pytest
 pytest.importorskip("aiohttp", reason="aiohttp is not installed")
 
 from dkv.dashboard.listener import MAX_UNAUTHENTICATED_BYTES, MAX_UNAUTHENTICATED_CONNECTIONS
-from tests.unit.dkv.dashboard.served import QUOTED_SECRET, Dashboard, run_with_dashboard
+from tests.unit.dkv.dashboard.harness import QUOTED_SECRET, Dashboard, run_with_dashboard
 
 ONE_HOUR_S = 3_600.0
 HOST_HEADER = b"Host: localhost\r\n"

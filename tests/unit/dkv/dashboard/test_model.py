@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from dkv.dashboard.feed import MAX_ROWS_PER_UPDATE, Feed
+from dkv.dashboard.leader_history import LeaderHistory
 from dkv.dashboard.log_poller import LogPoller
 from dkv.dashboard.model import MAX_SAMPLES, ClusterModel, NodeView
 from dkv.dashboard.payloads import LogRow, PlotSample
@@ -19,7 +20,6 @@ from dkv.dashboard.recent_log import (
     EntryView,
     RecentLog,
 )
-from dkv.dashboard.terms import LeaderHistory
 from dkv.kv.reads.tail import CommandSummary
 
 NO_FILTER = EntryFilter()

@@ -20,7 +20,7 @@ from playwright.sync_api import Browser, Page
 
 from dkv.client import RequestError
 from tests.support.dashboard.browser import launch_browser, log_in, new_page, show_view
-from tests.support.dashboard.running import Dashboard
+from tests.support.dashboard.process import Dashboard
 from tests.support.processes.cluster import Cluster
 
 

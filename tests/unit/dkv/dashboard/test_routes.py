@@ -13,7 +13,7 @@ from aiohttp import ClientResponse
 from dkv.dashboard.payloads import LogRow
 from dkv.dashboard.recent_log import CommandView, EntryView
 from dkv.dashboard.routes import MAX_STREAMS
-from tests.unit.dkv.dashboard.served import QUOTED_SECRET, SECRET, Dashboard, run_with_dashboard
+from tests.unit.dkv.dashboard.harness import QUOTED_SECRET, SECRET, Dashboard, run_with_dashboard
 
 
 def to_base64(key: bytes) -> str:

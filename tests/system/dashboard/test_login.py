@@ -21,7 +21,7 @@ from tests.support.dashboard.browser import (
     show_view,
 )
 from tests.support.dashboard.nginx import find_nginx, run_proxy
-from tests.support.dashboard.running import Dashboard
+from tests.support.dashboard.process import Dashboard
 from tests.support.processes.cluster import Cluster
 
 SECRET = "sésame + 100% & #more"
