@@ -138,17 +138,20 @@ def test_scrolling_down_pauses_and_loads_older_entries(page: Page, cluster: Clus
 
         wait_until(scroll, f"{target} to appear", timeout_s=60)
 
+    # The puts of a pipeline may be applied in any order, so write the two ends separately.
+    put(cluster, "many/first")
     with cluster.client() as kv, kv.pipeline() as pipeline:
         for i in range(2_500):
             pipeline.put(f"many/{i}", "v")
-    put(cluster, "many/last")  # The puts of a pipeline may be applied in any order.
+    put(cluster, "many/last")
     expect(log_row(page, "many/last")).to_be_visible()
     page.reload()
     expect(log_row(page, "many/last")).to_be_visible()
     scroll_until_visible(page.get_by_text("no older entries"), 1_000_000)
     expect(page.locator("#pause")).to_have_text("Resume")
+    assert int(page.locator("#log .table").get_attribute("aria-rowcount")) > 2_502
     # Scroll back up past the rows that earlier tests wrote.
-    scroll_until_visible(log_row(page, "many/3"), -300)
+    scroll_until_visible(log_row(page, "many/first"), -100)
     assert page.locator(LOG_ROWS).count() < 80
 
 

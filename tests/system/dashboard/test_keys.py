@@ -62,7 +62,7 @@ def expect_value(page: Page, value: str) -> None:
 
 
 def click_link(page: Page, container: str, text: str) -> None:
-    page.locator(container).get_by_text(text, exact=True).first.click()
+    page.locator(f"{container} a").get_by_text(text, exact=True).first.click()
 
 
 def open_form(page: Page, action: str) -> None:
