@@ -152,7 +152,7 @@ export class LogView {
     if (!this.rowHeight) return this.measure()
     const total = this.list.length
     const totalHeight = `${total * this.rowHeight}px`
-    if (this.container.style.rowHeight !== totalHeight) this.container.style.rowHeight = totalHeight
+    if (this.container.style.height !== totalHeight) this.container.style.height = totalHeight
     this.table.ariaRowCount = String(total + 1)
     const first = Math.max(0, Math.floor(this.rows.scrollTop / this.rowHeight) - OVERSCAN_ROWS)
     if (!this.pausedRows) this.focusedIndex = 0
