@@ -6,9 +6,9 @@ Nothing is removed. To take something away (docs/stability.md says when), delete
 import tempfile
 from pathlib import Path
 
-from tests.golden.lists import LISTS
-from tests.golden.recorded import add
-from tests.golden.records import record_fields
+from tests.golden.public_api import LISTS
+from tests.golden.golden_files import add
+from tests.golden.json_fields import record_fields
 
 
 def main() -> None:

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.golden.lists import LISTS
-from tests.golden.recorded import promises, read
-from tests.golden.records import record_fields
+from tests.golden.public_api import LISTS
+from tests.golden.golden_files import promises, read
+from tests.golden.json_fields import record_fields
 
 BROKEN = "this was promised (docs/stability.md), and is missing or has another meaning"
 NEW = "this lasts from now on. If its name is good, type `python -m tests.golden`"

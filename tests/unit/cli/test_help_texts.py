@@ -8,7 +8,7 @@ import pytest
 
 from dkv_cli.ctl.main import cli
 from dkv_cli.node.main import dkv
-from tests.golden.lists import commands
+from tests.golden.public_api import commands
 
 # Another option may be named, but not by its place: readers search a help text, and order changes.
 BY_PLACE = r"\b(above|below|the (next|previous|following))\b"
