@@ -1,21 +1,23 @@
-"""`python -m tests.golden`: record what is new, so that it lasts from now on.
+"""Adds new parts of the public API to the golden files. Run it as `python -m tests.golden`.
 
-Nothing is removed. To take something away (docs/stability.md says when), delete its line by hand.
+Nothing is ever removed. Where docs/stability.md allows a removal, delete the line by hand.
 """
 
 import tempfile
 from pathlib import Path
 
-from tests.golden.public_api import LISTS
-from tests.golden.golden_files import add
-from tests.golden.json_fields import record_fields
+from tests.golden.golden_files import extend_golden
+from tests.golden.json_fields import describe_json_fields
+from tests.golden.public_api import GENERATORS
 
 
 def main() -> None:
-    for name, lines in LISTS.items():
-        print(f"{name}: {add(name, lines())} new")
+    for name, describe in GENERATORS.items():
+        print(f"{name}: {extend_golden(name, describe())} new")
     with tempfile.TemporaryDirectory() as directory:
-        print(f"json_fields: {add('json_fields', record_fields(Path(directory)))} new")
+        print(
+            f"json_fields: {extend_golden('json_fields', describe_json_fields(Path(directory)))} new"
+        )
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Runs the recorded inputs in the *.jsonl files of this directory through today's code.
+"""Replays the inputs recorded in this directory's *.jsonl files against the current code.
 
 Replicas of different releases share a cluster, so they must agree on every byte. Each line of a
 file has an input and the `expected` output. Bytes are stored as hex, long ones compressed.
@@ -117,11 +117,11 @@ def validate_operations(records: list[Record]) -> Iterator[Any]:
         yield [old] if old == new else [old, new]
 
 
-def _verdict(checker: Validator, op: Any) -> str:
+def _verdict(validator: Validator, op: Any) -> str:
     try:
-        checker.parse(op)
+        validator.parse(op)
         if op[0] in ("txn", "read"):
-            read_txn(op[1], checker)
+            read_txn(op[1], validator)
     except InvalidRequestError as error:
         return f"{int(error.code)}: {error.message}"
     return "ok"
@@ -136,7 +136,7 @@ RUNNERS: dict[str, Callable[[list[Record]], Iterator[Any]]] = {
 
 
 def record_outputs() -> None:
-    """Replace the expected outputs in all files by today's."""
+    """Overwrite the expected outputs in all files with those of the current code."""
     for name, run in RUNNERS.items():
         records = load(name)
         lines = [

@@ -1,4 +1,4 @@
-"""The recorded lists: a text file each, with one promise per line."""
+"""Reads and extends the golden *.txt files, in which each line describes part of the public API."""
 
 import re
 from collections.abc import Iterable
@@ -10,19 +10,19 @@ _DIAGNOSTIC = re.compile(
 )
 
 
-def promises(lines: Iterable[str]) -> set[str]:
-    """The lines that are not about diagnostics, which may change (docs/stability.md)."""
+def filter_stable(lines: Iterable[str]) -> set[str]:
+    """Drop the lines about diagnostics, which may change in any release (docs/stability.md)."""
     return {line for line in lines if not _DIAGNOSTIC.match(line)}
 
 
-def read(name: str) -> set[str]:
+def read_golden(name: str) -> set[str]:
     return set((DIRECTORY / f"{name}.txt").read_text().splitlines())
 
 
-def add(name: str, lines: Iterable[str]) -> int:
-    """Add new lines to a list, and remove none. Returns how many were new."""
+def extend_golden(name: str, lines: Iterable[str]) -> int:
+    """Add lines to a golden file without removing any, and return how many were new."""
     file = DIRECTORY / f"{name}.txt"
-    before = read(name) if file.exists() else set()
-    after = before | promises(lines)
+    before = read_golden(name) if file.exists() else set()
+    after = before | filter_stable(lines)
     file.write_text("".join(f"{line}\n" for line in sorted(after)))
     return len(after - before)

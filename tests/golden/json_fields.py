@@ -1,6 +1,6 @@
 """Runs each command with `-o json` on a small cluster, and lists the fields with their types.
 
-A field that is null has no type. So a small load runs meanwhile, which gives every rate a value.
+A null field has no type, so a light write load runs in the background to give every rate a value.
 """
 
 import json
@@ -18,8 +18,9 @@ from typing import Any
 from dkv.client import Do
 from tests.support.processes.cluster import Cluster
 
-TYPES = {str: "string", bytes: "binary", bool: "boolean", int: "number", float: "number"}
-COMMANDS = {  # and their arguments
+TYPE_NAMES = {str: "string", bytes: "binary", bool: "boolean", int: "number", float: "number"}
+# Maps each command, as it is named in the golden file, to the arguments to run it with.
+COMMANDS = {
     "put": "a/b 1 --lease 1",
     "get": "a/b",
     "edit": "a/b",
@@ -66,36 +67,48 @@ COMMANDS = {  # and their arguments
     "context list": "",
     "context show": "",
 }
-# Maps whose keys are names that the cluster, its operator or its clients have chosen.
-BY_NAME = ("certificate_ends", "errors", "histogram", "members", "nodes", "unreachable", "versions")
+# These objects are keyed by data, such as node names, so their keys are recorded as "*".
+DYNAMIC_OBJECTS = (
+    "certificate_ends",
+    "errors",
+    "histogram",
+    "members",
+    "nodes",
+    "unreachable",
+    "versions",
+)
 
 
-def record_fields(directory: Path) -> Iterator[str]:
-    """Yield each field that a command or an operation returns: `status [].term number`."""
+def describe_json_fields(directory: Path) -> Iterator[str]:
+    """Yield every field of the commands' and operations' results, like `status [].term number`."""
     with Cluster(directory, size=3) as cluster:
         cluster.start()
         cluster.wait_serving()
         cluster.leader()
         (directory / "DIR").mkdir()
         (directory / "DIR" / "key").write_text("value")
-        environment = _environment(cluster)
-        _ctl(directory, environment, "context save trial")
+        environment = _build_environment(cluster)
+        _run_dkvctl(directory, environment, "context save trial")
         _write_history(cluster)
-        with _load(cluster):
+        with _background_writes(cluster):
             for command, arguments in COMMANDS.items():
-                found = json.loads(_ctl(directory, environment, f"{command} {arguments} -o json"))
-                yield from fields(found, f"{command} ")
-            yield from _endless(directory, environment)
+                output = json.loads(
+                    _run_dkvctl(directory, environment, f"{command} {arguments} -o json")
+                )
+                yield from describe_fields(output, f"{command} ")
+            yield from _describe_streaming_commands(directory, environment)
             for name in cluster.names:
-                yield from _results(cluster, name)
+                yield from _describe_operations(cluster, name)
         cluster.stop()
         for name in cluster.names:
             inspect = [sys.executable, "-m", "dkv_cli.node.main", "inspect", name, "-o", "json"]
-            yield from fields(json.loads(_run(directory, environment, inspect)), "dkv inspect ")
+            yield from describe_fields(
+                json.loads(_run(directory, environment, inspect)), "dkv inspect "
+            )
 
 
 def _write_history(cluster: Cluster) -> None:
-    """Grant the leases 1 to 3, and write the revisions 1 to 3."""
+    """Grant leases 1 to 3 and write revisions 1 to 3, which `COMMANDS` refers to."""
     with cluster.client(timeout=20) as kv:
         kv.txn(
             then=[*(Do.grant(lease, 3_600) for lease in (1, 2, 3)), Do.put("led/1", "n1", lease=1)]
@@ -104,35 +117,35 @@ def _write_history(cluster: Cluster) -> None:
             kv.txn(then=[Do.put("old/leased", value, lease=1), Do.put("old/plain", value)])
 
 
-def _results(cluster: Cluster, node: str) -> Iterator[str]:
+def _describe_operations(cluster: Cluster, node: str) -> Iterator[str]:
     """Yield the fields of those operations whose results are maps."""
     with cluster.client(node) as kv:
         for name in ("member_list", "members"):
-            yield from fields(kv.execute(name), f"operation {name} ")
+            yield from describe_fields(kv.execute(name), f"operation {name} ")
 
 
-def fields(value: Any, path: str) -> Iterator[str]:
-    """Yield each field that has a value. Counters are left out, because they may change."""
+def describe_fields(value: Any, path: str) -> Iterator[str]:
+    """Yield the path and type of each non-null field, except counters, which are not stable."""
     if isinstance(value, dict):
-        by_name = path.endswith(tuple(f".{name}" for name in BY_NAME))
-        for name, below in value.items():
+        is_dynamic = path.endswith(tuple(f".{name}" for name in DYNAMIC_OBJECTS))
+        for name, child in value.items():
             if name != "counters":
-                yield from fields(below, f"{path}.{'*' if by_name else name}")
+                yield from describe_fields(child, f"{path}.{'*' if is_dynamic else name}")
     elif isinstance(value, list | tuple):
-        for each in value:
-            yield from fields(each, f"{path}[]")
+        for element in value:
+            yield from describe_fields(element, f"{path}[]")
     elif value is not None:
-        yield f"{path} {TYPES[type(value)]}"
+        yield f"{path} {TYPE_NAMES[type(value)]}"
 
 
 @contextmanager
-def _load(cluster: Cluster) -> Iterator[None]:
-    """Put keys at every node as long as the block lasts."""
-    ended = Event()
+def _background_writes(cluster: Cluster) -> Iterator[None]:
+    """Keep writing through every node for the duration of the block."""
+    stop = Event()
 
     def put(name: str) -> None:
         with cluster.client(name) as kv:
-            while not ended.wait(0.02):
+            while not stop.wait(0.02):
                 kv.put("load/key", "value")
 
     threads = [Thread(target=put, args=(name,)) for name in cluster.names]
@@ -141,38 +154,41 @@ def _load(cluster: Cluster) -> Iterator[None]:
     try:
         yield
     finally:
-        ended.set()
+        stop.set()
         for thread in threads:
             thread.join()
 
 
-# -- programs ------------------------------------------------------------------------------------
-def _environment(cluster: Cluster) -> dict[str, str]:
-    given = {
+def _build_environment(cluster: Cluster) -> dict[str, str]:
+    settings = {
         "endpoint": " ".join(cluster.endpoints()),
         **cluster.client_options(),
         "timeout": "20s",
     }
-    kept = {k: v for k, v in os.environ.items() if not k.startswith("DKV")}
+    environment = {k: v for k, v in os.environ.items() if not k.startswith("DKV")}
     source = str(Path(__file__).parents[2])
-    kept |= {"XDG_CONFIG_HOME": str(cluster.directory), "PYTHONPATH": source, "VISUAL": "true"}
-    return kept | {f"DKVCTL_{name.upper()}": str(value) for name, value in given.items()}
+    environment |= {
+        "XDG_CONFIG_HOME": str(cluster.directory),
+        "PYTHONPATH": source,
+        "VISUAL": "true",
+    }
+    return environment | {f"DKVCTL_{name.upper()}": str(value) for name, value in settings.items()}
 
 
-def _ctl(directory: Path, environment: dict[str, str], command: str) -> str:
+def _run_dkvctl(directory: Path, environment: dict[str, str], command: str) -> str:
     return _run(
         directory, environment, [sys.executable, "-m", "dkv_cli.ctl.main", *shlex.split(command)]
     )
 
 
 def _run(directory: Path, environment: dict[str, str], command: list[str]) -> str:
-    done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True)
-    assert done.returncode == 0, f"{command}: {done.stderr}"
-    return done.stdout
+    result = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True)
+    assert result.returncode == 0, f"{command}: {result.stderr}"
+    return result.stdout
 
 
-def _endless(directory: Path, environment: dict[str, str]) -> Iterator[str]:
-    """Yield the fields in the first lines of commands that do not end by themselves."""
+def _describe_streaming_commands(directory: Path, environment: dict[str, str]) -> Iterator[str]:
+    """Yield the fields in the first output lines of commands that run until interrupted."""
     for name, argument, count in (("tail", "--from=1", 40), ("lock", "x", 1), ("elect", "y", 1)):
         command = [sys.executable, "-m", "dkv_cli.ctl.main", name, argument, "-o", "jsonl"]
         with subprocess.Popen(
@@ -183,4 +199,4 @@ def _endless(directory: Path, environment: dict[str, str]) -> Iterator[str]:
             process.kill()
         for line in lines:
             if line.get("event") in (None, "leader"):
-                yield from fields(line, f"{name} ")
+                yield from describe_fields(line, f"{name} ")

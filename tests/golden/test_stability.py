@@ -1,30 +1,32 @@
-"""What was promised is still there, with the same meaning (docs/stability.md)."""
+"""The public API matches the golden files, as docs/stability.md guarantees."""
 
 from pathlib import Path
 
 import pytest
 
-from tests.golden.public_api import LISTS
-from tests.golden.golden_files import promises, read
-from tests.golden.json_fields import record_fields
+from tests.golden.golden_files import filter_stable, read_golden
+from tests.golden.json_fields import describe_json_fields
+from tests.golden.public_api import GENERATORS
 
-BROKEN = "this was promised (docs/stability.md), and is missing or has another meaning"
-NEW = "this lasts from now on. If its name is good, type `python -m tests.golden`"
-
-
-def compare(name: str, found: set[str]) -> None:
-    recorded = read(name)
-    missing = sorted(recorded - found)
-    new = sorted(found - recorded)
-    assert not missing, "\n".join((f"{name}: {BROKEN}:", *missing))
-    assert not new, "\n".join((f"{name}: {NEW}:", *new))
+REMOVAL_MESSAGE = "these parts of the stable API (docs/stability.md) were removed or changed"
+ADDITION_MESSAGE = (
+    "these additions will become stable API. Review them, then run `python -m tests.golden`"
+)
 
 
-@pytest.mark.parametrize("name", LISTS)
-def test_names_keep_their_meaning(name: str) -> None:
-    compare(name, promises(LISTS[name]()))
+def assert_matches_golden(name: str, actual: set[str]) -> None:
+    expected = read_golden(name)
+    missing = sorted(expected - actual)
+    new = sorted(actual - expected)
+    assert not missing, "\n".join((f"{name}: {REMOVAL_MESSAGE}:", *missing))
+    assert not new, "\n".join((f"{name}: {ADDITION_MESSAGE}:", *new))
+
+
+@pytest.mark.parametrize("name", GENERATORS)
+def test_public_api_matches_golden_file(name: str) -> None:
+    assert_matches_golden(name, filter_stable(GENERATORS[name]()))
 
 
 @pytest.mark.slow
 def test_json_output_keeps_its_fields(tmp_path: Path) -> None:
-    compare("json_fields", promises(record_fields(tmp_path)))
+    assert_matches_golden("json_fields", filter_stable(describe_json_fields(tmp_path)))

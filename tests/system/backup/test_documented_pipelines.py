@@ -31,7 +31,7 @@ def run_shell(command: str, directory: Path, **variables: str) -> int:
 
 
 @pytest.mark.parametrize(("page", "command"), SAVE_COMMANDS, ids=[p for p, _ in SAVE_COMMANDS])
-def test_an_interrupted_save_fails_and_keeps_the_previous_backup(
+def test_interrupted_save_fails_and_keeps_the_previous_backup(
     page: str, command: str, tmp_path: Path
 ) -> None:
     interrupted = "echo partial; exit 1"
@@ -48,7 +48,7 @@ def test_an_interrupted_save_fails_and_keeps_the_previous_backup(
 
 
 @pytest.mark.skipif(not shutil.which("gpg"), reason="install gnupg")
-def test_the_gpg_pipeline_saves_a_backup_that_survives_an_outage(
+def test_gpg_pipeline_saves_a_backup_that_survives_an_outage(
     single_node: Cluster, tmp_path: Path
 ) -> None:
     [save] = [command for _page, command in SAVE_COMMANDS if "gpg" in command]

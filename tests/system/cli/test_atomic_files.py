@@ -146,7 +146,7 @@ def test_broken_pipe_is_not_an_error(shell: Shell) -> None:
 # Standard streams
 
 
-def test_a_dash_means_a_standard_stream_wherever_a_file_is_expected(
+def test_dash_means_a_standard_stream_wherever_a_file_is_expected(
     shell: Shell, insecure_node: Cluster
 ) -> None:
     """When data goes to standard output, status messages go to standard error."""
@@ -168,7 +168,7 @@ def test_a_dash_means_a_standard_stream_wherever_a_file_is_expected(
     assert _list_files(shell) == ["n1.dkv"]
 
 
-def test_a_certificate_can_be_read_from_a_pipe(shell: Shell) -> None:
+def test_certificate_can_be_read_from_a_pipe(shell: Shell) -> None:
     assert shell.run("dkvctl", "certs", "init").returncode == 0
     assert shell.run("dkvctl", "certs", "node", "n1").returncode == 0
     text = (shell.directory / "certs" / "n1.cert").read_bytes()
@@ -189,9 +189,7 @@ def test_descriptor_of_a_closed_standard_stream_is_not_reused(shell: Shell) -> N
 # Truncated files
 
 
-def test_an_export_is_imported_completely_or_not_at_all(
-    shell: Shell, insecure_node: Cluster
-) -> None:
+def test_export_is_imported_completely_or_not_at_all(shell: Shell, insecure_node: Cluster) -> None:
     with insecure_node.client() as kv:
         for key in ("a", "b", "c"):
             kv.put(f"small/{key}", key)
@@ -237,7 +235,7 @@ def test_import_accepts_list_output_and_rejects_an_empty_directory(shell: Shell)
     assert (result.returncode, b"there is no file in it" in result.stderr) == (Exit.USAGE, True)
 
 
-def test_a_restore_that_fails_leaves_no_directory(shell: Shell) -> None:
+def test_restore_that_fails_leaves_no_directory(shell: Shell) -> None:
     backup = shell.ctl("snapshot", "save", "-").stdout
     restore = ("restore", "-", "--name=n1", "--initial-cluster=n1=127.0.0.1:9", "--insecure")
     assert shell.run("dkv", *restore, input_data=backup[:-9]).returncode == ExitCode.MISCONFIGURED

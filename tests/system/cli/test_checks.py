@@ -29,7 +29,7 @@ def test_linearizability_check_passes_and_removes_its_keys(
         assert kv.count(b"dkvctl-check/") == 0
 
 
-def test_an_interrupted_check_cleans_up(node: Cluster, tmp_path: Path) -> None:
+def test_interrupted_check_cleans_up(node: Cluster, tmp_path: Path) -> None:
     process = Ctl(node, tmp_path).start("check", "linearizable", "--seconds=600")
     with process, node.client() as kv:
         wait_until(lambda: kv.count(b"dkvctl-check/"), "the check writes its first key")

@@ -80,7 +80,7 @@ def test_signals_reach_the_command_unless_they_are_ignored(start: Start, kv: Cli
     assert "left processes behind" in holder.finish(128 + SIGTERM, SIGTERM)
 
 
-def test_a_command_has_the_terminal_and_gets_ctrl_c_once(start: Start) -> None:
+def test_command_has_the_terminal_and_gets_ctrl_c_once(start: Start) -> None:
     keyboard, terminal = os.openpty()
     command = signal_printer('print(open("/dev/tty").readline().strip())')
     holder = start(
@@ -152,7 +152,7 @@ def test_no_descendant_survives(start: Start, kv: Client, victim: str) -> None:
     holder.finish(Exit.UNKNOWN if victim in ("lease", "guard") else -SIGKILL)
 
 
-def test_the_command_dies_if_dkvctl_and_its_guard_are_killed_together(start: Start) -> None:
+def test_command_dies_if_dkvctl_and_its_guard_are_killed_together(start: Start) -> None:
     holder = start(LOCK, "echo $PPID; exec sleep 200")
     pid = int(holder.read_line())
     holder.process.send_signal(SIGSTOP)
@@ -174,20 +174,18 @@ def test_command_is_killed_if_dkvctl_is_paused_past_the_ttl(start: Start, tmp_pa
 
 
 @pytest.mark.long  # The command runs for longer than the default TTL.
-def test_a_command_outlasts_the_ttl(start: Start) -> None:
+def test_command_outlasts_the_ttl(start: Start) -> None:
     assert start("lock job", "sleep 12; echo done").finish(Exit.DONE) == "done\n"
 
 
-def test_a_program_that_cannot_start_frees_the_lock(
-    start: Start, kv: Client, tmp_path: Path
-) -> None:
+def test_program_that_cannot_start_frees_the_lock(start: Start, kv: Client, tmp_path: Path) -> None:
     (tmp_path / "script").write_text("#!/no/such/shell\n")
     (tmp_path / "script").chmod(0o700)
     assert "first line" in start(f"{LOCK} -- ./script").finish(Exit.NOT_STARTED)
     assert [*kv.leases()] == []
 
 
-def test_an_observer_sees_each_leader(start: Start, kv: Client) -> None:
+def test_observer_sees_each_leader(start: Start, kv: Client) -> None:
     observer = start("elect web --observe -o jsonl --limit 4")
     assert json.loads(observer.read_line())["value"] is None
     first = start("elect web n1 --ttl 10m")

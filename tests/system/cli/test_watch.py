@@ -40,7 +40,7 @@ def test_signal_interrupts_a_watch_blocked_on_a_full_pipe(
         watch.finish(Exit.INTERRUPTED, signum)
 
 
-def test_a_command_runs_for_each_event_even_if_it_fails(start: Start, kv: Client) -> None:
+def test_command_runs_for_each_event_even_if_it_fails(start: Start, kv: Client) -> None:
     kv.put(b"k\0", b"large" * 100_000)
     kv.put("k $(x)", "v")
     kv.delete("k $(x)")

@@ -3,7 +3,7 @@
 from tests.support.processes.programs import Programs
 
 
-def test_an_async_client_can_move_from_one_event_loop_to_the_next(programs: Programs) -> None:
+def test_async_client_can_move_from_one_event_loop_to_the_next(programs: Programs) -> None:
     """The client is created outside any loop, then used in successive loops and in a thread."""
     output = programs.run("""
 kv = async_client()
@@ -34,7 +34,7 @@ asyncio.run(main())
     assert output == ["n1", "1", "n1", loop_closed, f"{loop_in_use}: make one for fd loop", "2"]
 
 
-def test_a_client_cannot_be_pickled(programs: Programs) -> None:
+def test_client_cannot_be_pickled(programs: Programs) -> None:
     output = programs.run("""
 import copy, pickle
 

@@ -4,7 +4,7 @@ from tests.support.processes.programs import Programs
 from tests.system.client.forking import FORK_HELPER
 
 
-def test_a_child_can_use_the_client_that_it_inherits(programs: Programs) -> None:
+def test_child_can_use_the_client_that_it_inherits(programs: Programs) -> None:
     """The child has its own session, and the parent is not disturbed.
 
     This holds even if the child only closes the client.
@@ -31,7 +31,7 @@ kv.close()
     assert output == ["child", "Rejected: the client is closed: make a new one", "n1 parent"]
 
 
-def test_a_fork_is_safe_while_other_threads_use_the_client(programs: Programs) -> None:
+def test_fork_is_safe_while_other_threads_use_the_client(programs: Programs) -> None:
     output = programs.run(
         FORK_HELPER
         + """
@@ -98,7 +98,7 @@ kv.close()
     assert output == ["n1 n1 n1 n1 n1 n1", "6"]
 
 
-def test_a_child_can_use_an_async_client_in_its_own_event_loop(programs: Programs) -> None:
+def test_child_can_use_an_async_client_in_its_own_event_loop(programs: Programs) -> None:
     """Parent and child share the descriptors of the parent's event loop.
 
     The child must not touch them.

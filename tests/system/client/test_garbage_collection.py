@@ -34,7 +34,7 @@ asyncio.run(use_many())
     assert output == ["True"] * 3
 
 
-def test_the_garbage_collector_frees_dropped_clients(programs: Programs) -> None:
+def test_garbage_collector_frees_dropped_clients(programs: Programs) -> None:
     """This works even if a client is part of a reference cycle or has calls in flight."""
     output = programs.run("""
 def cycle():
@@ -71,7 +71,7 @@ print(resource_counts() == before)
     assert output == ["True"]
 
 
-def test_a_dropped_client_causes_a_resource_warning(programs: Programs) -> None:
+def test_dropped_client_causes_a_resource_warning(programs: Programs) -> None:
     output = programs.run(
         """
 import warnings

@@ -85,7 +85,7 @@ def test_blocking_calls_yield_to_greenlets_and_hide_the_event_loop(
     ]
 
 
-def test_a_lease_is_renewed_while_no_greenlet_yields(programs: Programs) -> None:
+def test_lease_is_renewed_while_no_greenlet_yields(programs: Programs) -> None:
     """Signal handlers run in gevent's hub, which cannot yield either."""
     output = programs.run(
         """

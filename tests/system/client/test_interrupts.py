@@ -9,7 +9,7 @@ SECONDS = 30 if IS_LONG else 2
 STEP = 1 if IS_LONG else 3  # The short run tries only every third interruption point.
 
 
-def test_a_call_after_ctrl_c_works(programs: Programs) -> None:
+def test_call_after_ctrl_c_works(programs: Programs) -> None:
     output = programs.run("""
 kv = client()
 async_kv = async_client()
@@ -215,7 +215,7 @@ for method in "get", "close":
     assert output == ["get True 1", "close True 1"]
 
 
-def test_a_signal_handler_can_use_the_client_that_it_interrupts(programs: Programs) -> None:
+def test_signal_handler_can_use_the_client_that_it_interrupts(programs: Programs) -> None:
     """For example, a service may deregister itself on SIGTERM."""
     output = programs.run("""
 kv = client()
@@ -241,7 +241,7 @@ print(thread_count)
     assert output == ["None", "Rejected: the client is closed: make a new one", "1"]
 
 
-def test_an_abandoned_call_is_not_sent_later(programs: Programs) -> None:
+def test_abandoned_call_is_not_sent_later(programs: Programs) -> None:
     """The node is paused, so the calls are still waiting for a session when they are abandoned."""
     output = programs.run("""
 def interrupt(*_):

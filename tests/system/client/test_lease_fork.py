@@ -70,7 +70,7 @@ print(lock.acquire(timeout=50) > token)
     assert output == ["True"]
 
 
-def test_a_fork_is_safe_while_other_threads_take_locks(programs: Programs) -> None:
+def test_fork_is_safe_while_other_threads_take_locks(programs: Programs) -> None:
     output = programs.run(
         FORK_HELPER
         + """

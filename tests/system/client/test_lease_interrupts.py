@@ -78,7 +78,7 @@ asyncio.run(resume())
     assert output == ["interrupted", "True"]
 
 
-def test_a_signal_handler_can_release_and_close(programs: Programs) -> None:
+def test_signal_handler_can_release_and_close(programs: Programs) -> None:
     output = programs.run(
         SIGNAL_HELPERS
         + """

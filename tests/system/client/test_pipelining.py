@@ -77,7 +77,7 @@ def test_pipeline_returns_results_in_call_order(node: Cluster, pipelining: bool)
         assert isinstance(large_put, Written)
 
 
-def test_a_pipeline_accepts_more_writes_than_a_session_window(node: Cluster) -> None:
+def test_pipeline_accepts_more_writes_than_a_session_window(node: Cluster) -> None:
     """The window is the number of writes that one session may have in flight."""
     with node.client(timeout=60.0) as kv:
         with kv.pipeline() as pipeline:
@@ -91,7 +91,7 @@ def test_a_pipeline_accepts_more_writes_than_a_session_window(node: Cluster) -> 
         assert kv.count(b"k") == 6_000
 
 
-def test_a_recorded_history_of_pipelined_calls_is_linearizable(cluster: Cluster) -> None:
+def test_recorded_history_of_pipelined_calls_is_linearizable(cluster: Cluster) -> None:
     async def record() -> Iterable[Operation]:
         async with cluster.async_client() as first, cluster.async_client(pipeline=False) as second:
             recorders = [AsyncRecorder(client, i) for client in (first, second) for i in range(8)]

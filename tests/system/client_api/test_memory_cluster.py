@@ -12,7 +12,7 @@ from dkv.testing import MemoryCluster
 from tests.support.waiting import WAIT_TIMEOUT_S
 
 
-def test_a_key_expires_exactly_after_its_ttl(memory: MemoryCluster) -> None:
+def test_key_expires_exactly_after_its_ttl(memory: MemoryCluster) -> None:
     kv = memory.client()
     kv.put("k", "v", ttl=30)
     watch = kv.watch("k")
@@ -44,7 +44,7 @@ def test_only_a_disconnected_holder_loses_its_lock(memory: MemoryCluster) -> Non
     assert lost_locks.empty()
 
 
-def test_a_holder_notices_that_its_key_was_deleted(memory: MemoryCluster) -> None:
+def test_holder_notices_that_its_key_was_deleted(memory: MemoryCluster) -> None:
     async def main() -> None:
         async with memory.async_client() as kv:
             lock = kv.lock("l", ttl=3_600)
@@ -140,7 +140,7 @@ def test_revoking_a_principal_denies_only_its_existing_clients(memory: MemoryClu
     assert lease.lost.is_set()
 
 
-def test_a_client_whose_certificate_is_revoked_in_advance_is_denied(memory: MemoryCluster) -> None:
+def test_client_whose_certificate_is_revoked_in_advance_is_denied(memory: MemoryCluster) -> None:
     memory.client().access_revoke("web", serial=2**50, until=2**50)
     with pytest.raises(Denied, match="revoked"):
         memory.client(name="web").get("k")

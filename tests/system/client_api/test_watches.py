@@ -182,7 +182,7 @@ def test_watch_does_not_wait_for_a_poll_on_a_stopped_event_loop(memory: MemoryCl
     first_loop.close()
 
 
-def test_the_longest_key_can_be_watched(kv: Client) -> None:
+def test_longest_key_can_be_watched(kv: Client) -> None:
     key = b"k" * 4_096
     kv.put(key, "1")
     with kv.watch(key, initial=True) as watch:

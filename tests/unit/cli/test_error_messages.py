@@ -12,20 +12,20 @@ from dkv_cli.exit_codes import to_command_error
 
 @pytest.mark.parametrize("code", RULES)
 @pytest.mark.parametrize(
-    "words", ["no answer came", "The leader has changed; try again.", "Which one?"]
+    "detail", ["no answer came", "The leader has changed; try again.", "Which one?"]
 )
-def test_every_refusal_ends_in_whole_sentences(code: Code, words: str) -> None:
-    """Both in the client's words and in the node's."""
+def test_request_errors_are_punctuated_correctly(code: Code, detail: str) -> None:
+    """Details from the client are lowercase fragments, while those from a node are punctuated."""
     for applied in get_args(Applied):
-        said = to_command_error(request_error(code, words, applied)).message
-        assert not re.search(r"[.,;:?!]{2}|came [A-Z]", said)
-        assert all(re.match(r"[A-Za-z`]", part) for part in re.split(r"(?<=[.?!]) ", said))
+        message = to_command_error(request_error(code, detail, applied)).message
+        assert not re.search(r"[.,;:?!]{2}|came [A-Z]", message)
+        assert all(re.match(r"[A-Za-z`]", part) for part in re.split(r"(?<=[.?!]) ", message))
 
 
-def test_the_advice_of_each_error_code_is_a_sentence() -> None:
+def test_default_messages_end_with_a_period() -> None:
     assert [code for code, rule in RULES.items() if not rule.message.endswith(".")] == []
 
 
-def test_parts_are_joined_as_sentences() -> None:
+def test_join_sentences_adds_missing_periods() -> None:
     assert join_sentences("it is so", "Do this") == "it is so. Do this"
     assert join_sentences("It is so. ", "Why?", "Do this.") == "It is so. Why? Do this."

@@ -1,4 +1,4 @@
-"""Every `--help` text of `dkv` and `dkvctl` can be understood where it stands."""
+"""Every `--help` text of `dkv` and `dkvctl` is self-contained."""
 
 import re
 from collections import Counter
@@ -6,34 +6,30 @@ from collections import Counter
 import click
 import pytest
 
-from dkv_cli.ctl.main import cli
-from dkv_cli.node.main import dkv
-from tests.golden.public_api import commands
+from tests.support.cli_commands import COMMANDS
 
-# Another option may be named, but not by its place: readers search a help text, and order changes.
-BY_PLACE = r"\b(above|below|the (next|previous|following))\b"
-ABOUT_ANOTHER = r"(As|It|Its|See|The same|Their|They)\b"  # the subject was in another text
-WORDS_MIN = 3
-
-
-COMMANDS = dict((*commands("dkv", dkv), *commands("dkvctl", cli)))
+# Help must refer to other options by name, because readers search it and the order may change.
+POSITIONAL_REFERENCE = r"\b(above|below|the (next|previous|following))\b"
+# A text that starts with one of these words depends on the help of another option.
+DANGLING_REFERENCE = r"(As|It|Its|See|The same|Their|They)\b"
+MIN_WORDS = 3
 
 
-def _options(command: click.Command) -> dict[str, str]:
-    """The help of each option that is shown, without its default."""
-    found = [p for p in command.params if isinstance(p, click.Option) and not p.hidden]
-    return {p.opts[-1]: (p.help or "").partition("  [default")[0] for p in found}
+def _get_option_help(command: click.Command) -> dict[str, str]:
+    """Return the help text of each visible option, without its default value."""
+    options = [p for p in command.params if isinstance(p, click.Option) and not p.hidden]
+    return {p.opts[-1]: (p.help or "").partition("  [default")[0] for p in options}
 
 
-def _flaws(text: str) -> list[str]:
-    """What is wrong with the help of an option."""
+def _find_problems(text: str) -> list[str]:
+    """Return the style rules that an option's help text violates."""
     rules = {
-        "it says too little": len(text.split()) < WORDS_MIN,
-        "it is not a sentence": not re.fullmatch(r"[A-Za-z].*\.", text, re.DOTALL),
-        "it refers to another place": re.search(BY_PLACE, text) is not None,
-        "its subject is in another text": re.match(ABOUT_ANOTHER, text) is not None,
+        "too short": len(text.split()) < MIN_WORDS,
+        "not a sentence": not re.fullmatch(r"[A-Za-z].*\.", text, re.DOTALL),
+        "refers to an option by position": re.search(POSITIONAL_REFERENCE, text) is not None,
+        "depends on another help text": re.match(DANGLING_REFERENCE, text) is not None,
     }
-    return [words for words, is_broken in rules.items() if is_broken]
+    return [problem for problem, is_broken in rules.items() if is_broken]
 
 
 def test_all_commands_are_found() -> None:
@@ -42,17 +38,19 @@ def test_all_commands_are_found() -> None:
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_every_option_says_what_it_does(name: str) -> None:
-    options = _options(COMMANDS[name])
-    assert {option: flaws for option, text in options.items() if (flaws := _flaws(text))} == {}
+def test_every_option_has_self_contained_help(name: str) -> None:
+    options = _get_option_help(COMMANDS[name])
+    assert {
+        option: problems for option, text in options.items() if (problems := _find_problems(text))
+    } == {}
     assert [text for text, count in Counter(options.values()).items() if count > 1] == []
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_every_command_says_what_it_does(name: str) -> None:
+def test_every_command_has_self_contained_help(name: str) -> None:
     text = COMMANDS[name].help or ""
-    assert len(text.split()) >= WORDS_MIN
-    assert re.search(BY_PLACE, text) is None
+    assert len(text.split()) >= MIN_WORDS
+    assert re.search(POSITIONAL_REFERENCE, text) is None
 
 
 @pytest.mark.parametrize(
@@ -66,5 +64,5 @@ def test_every_command_says_what_it_does(name: str) -> None:
         "How many there are",
     ],
 )
-def test_a_text_that_cannot_stand_alone_is_found(text: str) -> None:
-    assert _flaws(text)
+def test_bad_help_text_is_detected(text: str) -> None:
+    assert _find_problems(text)

@@ -10,18 +10,18 @@ from dkv.formatting.json_values import bytes_from_json, dump_json, to_json_value
 from dkv.formatting.text import escape
 from dkv_cli.output import Table
 
-ANYTHING = st.one_of(st.binary(), st.text().map(str.encode))
+BYTE_STRINGS = st.one_of(st.binary(), st.text().map(str.encode))
 
 
-@given(ANYTHING)
-def test_every_shown_value_is_printable(value: bytes) -> None:
+@given(BYTE_STRINGS)
+def test_escaped_values_are_printable(value: bytes) -> None:
     assert escape(value).isprintable()
     assert escape(value, keep="\n").replace("\n", "").isprintable()
 
 
-@given(ANYTHING, ANYTHING)
-def test_different_bytes_are_shown_differently(one: bytes, other: bytes) -> None:
-    assert (escape(one) == escape(other)) == (one == other)
+@given(BYTE_STRINGS, BYTE_STRINGS)
+def test_distinct_values_are_escaped_differently(first: bytes, second: bytes) -> None:
+    assert (escape(first) == escape(second)) == (first == second)
 
 
 @pytest.mark.parametrize(
@@ -41,34 +41,34 @@ def test_unprintable_characters_are_escaped(value: bytes, text: str) -> None:
     assert escape(value) == text
 
 
-@given(ANYTHING)
-def test_json_brings_every_value_back(value: bytes) -> None:
+@given(BYTE_STRINGS)
+def test_bytes_round_trip_through_json(value: bytes) -> None:
     assert bytes_from_json(json.loads(dump_json(value))) == value
 
 
-@given(ANYTHING)
+@given(BYTE_STRINGS)
 def test_json_output_is_printable(value: bytes) -> None:
     assert dump_json({"key": value}).isprintable()
 
 
 @pytest.mark.parametrize("value", [5, None, [], {"base64": "!!"}, {"base64": 1}, {"other": "x"}])
-def test_other_json_is_no_value(value: object) -> None:
+def test_invalid_json_encoding_of_bytes_is_rejected(value: object) -> None:
     with pytest.raises(ValueError, match=r".+"):
         bytes_from_json(value)
 
 
-def test_bytes_that_are_not_text_are_base64_wherever_they_are() -> None:
+def test_nested_binary_values_are_base64_encoded() -> None:
     assert to_json_value({"a": [b"\xff", b"x"]}) == {"a": [{"base64": "/w=="}, "x"]}
 
 
-def test_a_table_is_aligned_and_has_one_head(capsys: pytest.CaptureFixture[str]) -> None:
+def test_table_is_aligned_and_has_one_header(capsys: pytest.CaptureFixture[str]) -> None:
     table = Table(("key", "key_revision"))
-    table.add([{"key": "漢漢漢".encode(), "key_revision": 1}])  # each is two columns wide
+    table.add([{"key": "漢漢漢".encode(), "key_revision": 1}])  # These are double-width characters.
     table.add([{"key": b"a", "key_revision": None}, {"key": b"b", "key_revision": True}])
     lines = capsys.readouterr().out.splitlines()
     assert lines == ["KEY     KEY REVISION", "漢漢漢  1", "a", "b       yes"]
 
 
-def test_nothing_is_cut_in_a_pipe(capsys: pytest.CaptureFixture[str]) -> None:
+def test_piped_output_is_not_truncated(capsys: pytest.CaptureFixture[str]) -> None:
     Table(("key", "value")).add([{"key": b"k", "value": b"v" * 500}])
     assert "v" * 500 in capsys.readouterr().out

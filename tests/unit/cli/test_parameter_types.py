@@ -1,4 +1,4 @@
-"""Typed values: one strict parser for each kind, and which of two sources wins."""
+"""Parsing of option values, and precedence between mutually exclusive options."""
 
 from pathlib import Path
 from typing import Any
@@ -16,16 +16,18 @@ from dkv_cli.exclusive_options import resolve_exclusive_options
 from dkv_cli.parameter_types import DIRECTORY, DURATION, FILE, IDENTIFIER, SIZE, Duration, Size
 
 
-def _refused(kind: click.ParamType[Any], text: str) -> str:
-    with pytest.raises(click.BadParameter) as caught:
+def _get_error(kind: click.ParamType[Any], text: str) -> str:
+    with pytest.raises(click.BadParameter) as exc_info:
         kind.convert(text, None, None)
-    return caught.value.message
+    return exc_info.value.message
 
 
-# -- text ----------------------------------------------------------------------------------------
+# Text
+
+
 @pytest.mark.parametrize("kind", [IDENTIFIER, FILE, DIRECTORY])
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "message"),
     [
         ("n1\r", "character 3 is a carriage return (from a file with Windows line ends?)"),
         ("n\n1", "character 2 is a line feed"),
@@ -36,21 +38,21 @@ def _refused(kind: click.ParamType[Any], text: str) -> str:
         ("", "it is empty"),
     ],
 )
-def test_invisible_characters_are_named_and_refused(
-    kind: click.ParamType[Any], text: str, words: str
+def test_invisible_characters_are_identified_and_rejected(
+    kind: click.ParamType[Any], text: str, message: str
 ) -> None:
-    assert words in _refused(kind, text)
-    assert _refused(kind, text).isprintable()
+    assert message in _get_error(kind, text)
+    assert _get_error(kind, text).isprintable()
 
 
 @pytest.mark.parametrize("text", ["~/n1", "~anna/n1", "$HOME/n1", "${HOME}/n1"])
-def test_a_path_that_a_shell_should_have_expanded_is_refused(text: str) -> None:
-    assert f"did not expand {text[0]}" in _refused(DIRECTORY, text)
+def test_unexpanded_shell_syntax_in_a_path_is_rejected(text: str) -> None:
+    assert f"did not expand {text[0]}" in _get_error(DIRECTORY, text)
     assert DIRECTORY.convert(f"./{text}", None, None) == Path(text)
 
 
 @pytest.mark.parametrize("text", ["n1", "/var/lib/n 1", "жа", "a\u200cb", "\udcff", "a$b~", "-"])
-def test_other_paths_are_taken_unchanged(text: str) -> None:
+def test_valid_paths_are_accepted_unchanged(text: str) -> None:
     assert FILE.convert(text, None, None) == Path(text)
 
 
@@ -60,40 +62,44 @@ def test_printed_text_has_one_line_and_no_terminal_controls(text: str) -> None:
     assert describe_control_character(text).isprintable()
 
 
-# -- numbers with units --------------------------------------------------------------------------
+# Numbers with units
+
+
 @pytest.mark.parametrize(
     ("text", "seconds"), [("500ms", 0.5), ("1.5", 1.5), ("90s", 90), ("10m", 600), ("7d", 604_800)]
 )
-def test_a_duration_has_a_unit_or_is_in_seconds(text: str, seconds: float) -> None:
+def test_duration_has_a_unit_or_is_in_seconds(text: str, seconds: float) -> None:
     assert DURATION.convert(text, None, None) == seconds
 
 
 @pytest.mark.parametrize("text", ["nan", "inf", "1e3", "-1", "1_000", "٣", "10 m", "5\r", "5M"])
-def test_other_durations_are_refused(text: str) -> None:
-    assert "is not a time" in _refused(DURATION, text)
+def test_invalid_durations_are_rejected(text: str) -> None:
+    assert "is not a time" in _get_error(DURATION, text)
 
 
-def test_a_duration_has_bounds() -> None:
-    assert "not between 0.1 and 60 seconds" in _refused(Duration(0.1, 60), "61s")
-    assert "not between 0.1 and 60 seconds" in _refused(Duration(0.1, 60), "0")
+def test_duration_has_bounds() -> None:
+    assert "not between 0.1 and 60 seconds" in _get_error(Duration(0.1, 60), "61s")
+    assert "not between 0.1 and 60 seconds" in _get_error(Duration(0.1, 60), "0")
 
 
 @pytest.mark.parametrize(
     ("text", "size"), [("0", 0), ("4096", 4096), ("64KiB", 65_536), ("2GiB", 2**31)]
 )
-def test_a_size_is_in_bytes_or_in_powers_of_1024(text: str, size: int) -> None:
+def test_size_is_in_bytes_or_in_powers_of_1024(text: str, size: int) -> None:
     assert SIZE.convert(text, None, None) == size
 
 
 @pytest.mark.parametrize("text", ["10GB", "10G", "1.5GiB", "-1", "1_000", "10 MiB", "GiB"])
-def test_other_sizes_are_refused(text: str) -> None:
-    assert "is not a size" in _refused(SIZE, text)
-    assert "more than 1024 bytes" in _refused(Size(1024), "1MiB")
+def test_invalid_sizes_are_rejected(text: str) -> None:
+    assert "is not a size" in _get_error(SIZE, text)
+    assert "more than 1024 bytes" in _get_error(Size(1024), "1MiB")
 
 
-# -- which source wins ----------------------------------------------------------------------------
+# Precedence
+
+
 @pytest.mark.parametrize(
-    ("insecure", "cert", "kept"),
+    ("insecure", "cert", "winner"),
     [
         (Source.COMMANDLINE, Source.ENVIRONMENT, "insecure"),
         (Source.ENVIRONMENT, Source.COMMANDLINE, "cert"),
@@ -103,22 +109,22 @@ def test_other_sizes_are_refused(text: str) -> None:
         (Source.ENVIRONMENT, Source.ENVIRONMENT, None),
     ],
 )
-def test_an_option_wins_over_a_variable_and_a_variable_over_a_file(
-    insecure: Source, cert: Source, kept: str | None
+def test_precedence_is_option_then_variable_then_file(
+    insecure: Source, cert: Source, winner: str | None
 ) -> None:
     values: dict[str, Any] = {"insecure": True, "cert": "a", "key": "b"}
     sources = {"insecure": insecure, "cert": cert, "key": Source.DEFAULT_MAP}
-    if kept is None:
+    if winner is None:
         with pytest.raises(Misconfigured, match="--insecure excludes --cert, --key"):
             resolve_exclusive_options(values, sources.get, ("insecure",), ("cert", "key"))
         return
     resolve_exclusive_options(values, sources.get, ("insecure",), ("cert", "key"))
     assert (values["insecure"], values["cert"]) == (
-        (True, None) if kept == "insecure" else (None, "a")
+        (True, None) if winner == "insecure" else (None, "a")
     )
 
 
-def test_an_option_that_is_not_set_contradicts_nothing() -> None:
+def test_unset_option_causes_no_conflict() -> None:
     values: dict[str, Any] = {"insecure": False, "cert": "a"}
     resolve_exclusive_options(
         values, {"insecure": Source.ENVIRONMENT}.get, ("insecure",), ("cert",)
@@ -126,13 +132,13 @@ def test_an_option_that_is_not_set_contradicts_nothing() -> None:
     assert values == {"insecure": False, "cert": "a"}
 
 
-def test_a_malformed_secret_in_a_variable_is_refused_and_not_printed(
+def test_malformed_secret_in_a_variable_is_rejected_without_echoing_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A blank at its end is allowed, because it may be part of the secret."""
+    """A trailing space is allowed, because it may be part of the secret."""
     monkeypatch.setenv("DKVCTL_PASSPHRASE", "sesame ")
     assert read_variable("DKVCTL_PASSPHRASE") == "sesame "
     monkeypatch.setenv("DKVCTL_PASSPHRASE", "sesame\r")
-    with pytest.raises(Misconfigured, match="character 7 is a carriage return") as caught:
+    with pytest.raises(Misconfigured, match="character 7 is a carriage return") as exc_info:
         read_variable("DKVCTL_PASSPHRASE")
-    assert "sesame" not in str(caught.value)
+    assert "sesame" not in str(exc_info.value)

@@ -1,4 +1,4 @@
-"""A secret that is given in the wrong place appears in no output, error, log line or file."""
+"""A secret passed to the wrong parameter never leaks into output, errors, logs or files."""
 
 import base64
 import inspect
@@ -28,22 +28,22 @@ from dkv_actors.net.sockets import KeyPair
 from dkv_actors.process.crash_dump import write_crash_dump
 from dkv_actors.process.logger import configure_logging, log_event
 from dkv_cli.ctl.main import cli as dkvctl
-from dkv_cli.entry_point import LazyCommand
 from dkv_cli.exit_codes import Exit
 from dkv_cli.node.main import dkv
+from tests.support.cli_commands import walk_commands
 
 PASSWORD = "swordfish"
-# These would run for long with valid arguments, so each gets a mistake that it notices last.
-STOPPERS = {
+# These commands would start a server, so each gets an invalid option that is validated last.
+FAILING_OPTIONS = {
     "dkv": ["--name=n1", "--insecure", "--listen-etcd=:2379", "--etcd-cert=/nowhere"],
     "dkv local": ["--dir=/proc/nowhere", "--context=?"],
 }
 
 
 class Secret(NamedTuple):
-    """What a user gives, and the part of it that must not be repeated."""
+    """The text that a user passes, and the part of it that must not be echoed."""
 
-    given: str
+    text: str
     sensitive: str
 
     def is_in(self, text: str) -> bool:
@@ -62,32 +62,32 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(scope="module")
 def certs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("secrets") / "certs"
-    for words in (
+    for args in (
         "cluster n1 --etcd --host=a",
         f"client app --endpoint=a:1 --bundle={directory}/app",
     ):
-        result = CliRunner().invoke(dkvctl, ["certs", *words.split(), f"--dir={directory}"])
+        result = CliRunner().invoke(dkvctl, ["certs", *args.split(), f"--dir={directory}"])
         assert result.exit_code == 0, result.output
     return directory
 
 
-def body_of(key_file: Path) -> str:
+def read_key_body(key_file: Path) -> str:
     return key_file.read_text().split("-----")[2].strip()
 
 
-def mangled(text: str, body: str) -> list[Secret]:
+def mangle(text: str, body: str) -> list[Secret]:
     """Return a key file or bundle as shells, YAML and CI systems may pass it on."""
     raw = text.encode()
-    start = text.index(body) // 9 * 9  # aligned for two rounds of base64
+    start = text.index(body) // 9 * 9  # Multiples of 9 stay aligned through two rounds of base64.
     key = raw[start : start + len(body)]
-    once = base64.b64encode
+    encode = base64.b64encode
     return [
         *(Secret(text.replace("\n", end), body) for end in ("\n", " ", "", "\\n", "\r\n")),
         Secret(body, body),
         Secret(text[: text.index(body) + len(body)], body),
-        Secret(once(raw).decode(), once(key).decode()),
-        Secret(base64.encodebytes(raw).decode(), once(key).decode()),
-        Secret(once(once(raw)).decode(), once(once(key)).decode()),
+        Secret(encode(raw).decode(), encode(key).decode()),
+        Secret(base64.encodebytes(raw).decode(), encode(key).decode()),
+        Secret(encode(encode(raw)).decode(), encode(encode(key)).decode()),
         Secret(raw.hex(), key.hex()),
     ]
 
@@ -95,47 +95,41 @@ def mangled(text: str, body: str) -> list[Secret]:
 @pytest.fixture(scope="module")
 def secrets(certs: Path) -> list[Secret]:
     return [
-        *mangled((certs / "app").read_text(), body_of(certs / "app.key")),
+        *mangle((certs / "app").read_text(), read_key_body(certs / "app.key")),
         Secret(f"https://root:{PASSWORD},x@host:2379", PASSWORD),
         Secret(f"root:{PASSWORD}@host:2379", PASSWORD),
     ]
 
 
-def output_of(program: click.Command, words: list[str], env: dict[str, str] | None = None) -> str:
-    result = CliRunner().invoke(program, words, env=env)
+def capture_output(
+    program: click.Command, args: list[str], env: dict[str, str] | None = None
+) -> str:
+    result = CliRunner().invoke(program, args, env=env)
     if result.exception is None or isinstance(result.exception, SystemExit):
         return result.output
     return result.output + str(result.exception)
 
 
-def commands(command: click.Command, path: list[str]) -> Iterator[tuple[list[str], click.Command]]:
-    yield path, command
-    for name, child in getattr(command, "commands", {}).items():
-        yield from commands(
-            child.load() if isinstance(child, LazyCommand) else child, [*path, name]
-        )
-
-
 class Invocation(NamedTuple):
-    place: str
-    words: list[str]
+    label: str
+    args: list[str]
     env: dict[str, str]
 
 
-def invocations(program: click.Command, name: str, text: str) -> Iterator[Invocation]:
+def generate_invocations(program: click.Command, name: str, text: str) -> Iterator[Invocation]:
     """Yield a command line with `text` for each option, argument and variable of each command."""
-    for path, command in commands(program, []):
-        title = " ".join([name, *path])
-        start = [*path, *STOPPERS.get(title, [])]
+    for title, command in walk_commands(name, program):
+        path = title.split()[1:]
+        start = [*path, *FAILING_OPTIONS.get(title, [])]
         start += [
             f"{p.opts[0]}=1" for p in command.params if isinstance(p, click.Option) and p.required
         ]
         arguments = ["1" for p in command.params if isinstance(p, click.Argument)]
         if title == "dkvctl":
             arguments = ["context", "save", "saved"]
-        for place in range(len(arguments) + 1):
-            words = [*start, "--", *arguments[:place], text, *arguments[place + 1 :]]
-            yield Invocation(f"{title}, argument {place}", words, {})
+        for index in range(len(arguments) + 1):
+            args = [*start, "--", *arguments[:index], text, *arguments[index + 1 :]]
+            yield Invocation(f"{title}, argument {index}", args, {})
         for param in command.params:
             is_inherited = path and str(param.name).startswith("shared_")
             if not isinstance(param, click.Option) or is_inherited:
@@ -154,9 +148,9 @@ def test_no_parameter_of_any_command_reveals_a_secret(
 ) -> None:
     leaks = set()
     for secret in secrets:
-        for place, words, env in invocations(program, name, secret.given):
-            if secret.is_in(output_of(program, words, env)):
-                leaks.add(f"{place}: {secret.given[:12]}")
+        for label, args, env in generate_invocations(program, name, secret.text):
+            if secret.is_in(capture_output(program, args, env)):
+                leaks.add(f"{label}: {secret.text[:12]}")
     assert not leaks, "\n".join(sorted(leaks))
     assert not secrets[0].is_in(" ".join(map(str, Path().rglob("*"))))
 
@@ -175,26 +169,26 @@ def test_no_parameter_of_any_command_reveals_a_secret(
         "snapshot verify s3://id:{}@bucket/backup",
     ],
 )
-def test_a_password_on_the_command_line_is_not_repeated(line: str) -> None:
-    words = [
+def test_password_on_the_command_line_is_not_echoed(line: str) -> None:
+    args = [
         "--insecure",
         "--endpoint=127.0.0.1:1",
         "--timeout=1ms",
         *line.format(PASSWORD).split(),
     ]
-    output = output_of(dkvctl, words)
+    output = capture_output(dkvctl, args)
     assert "Error" in output
     assert PASSWORD not in output
 
 
-def test_a_context_never_saves_a_key(secrets: list[Secret]) -> None:
+def test_context_never_saves_a_key(secrets: list[Secret]) -> None:
     for secret in secrets[:-2]:
-        env = {"DKVCTL_BUNDLE": secret.given, "DKVCTL_ENDPOINT": "a:1"}
-        assert "Error" in output_of(dkvctl, ["context", "save", "ci"], env)
+        env = {"DKVCTL_BUNDLE": secret.text, "DKVCTL_ENDPOINT": "a:1"}
+        assert "Error" in capture_output(dkvctl, ["context", "save", "ci"], env)
     assert not list(Path().rglob("*.json"))
 
 
-def traceback_of(**options: object) -> str:
+def capture_traceback(**options: object) -> str:
     try:
         with Client(**options) as client:
             return repr(client)
@@ -211,16 +205,16 @@ def test_no_argument_or_variable_of_the_client_reveals_a_secret(
             options = {
                 "endpoints": "a:1",
                 **({} if name == "bundle" else files),
-                name: secret.given,
+                name: secret.text,
             }
-            assert not secret.is_in(traceback_of(**options)), name
+            assert not secret.is_in(capture_traceback(**options)), name
         for variable in VARIABLES.values():
             with monkeypatch.context() as environment:
                 environment.setenv("DKVCTL_ENDPOINT", "a:1")
                 if variable != "DKVCTL_BUNDLE":
                     environment.setenv("DKVCTL_CERTS", str(certs))
-                environment.setenv(variable, secret.given)
-                assert not secret.is_in(traceback_of()), variable
+                environment.setenv(variable, secret.text)
+                assert not secret.is_in(capture_traceback()), variable
 
 
 def test_no_repr_reveals_a_key(certs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -228,10 +222,14 @@ def test_no_repr_reveals_a_key(certs: Path, monkeypatch: pytest.MonkeyPatch) -> 
     target = find_target()
     bundle = load_bundle(target.bundle)
     identity = bundle.identity(0)
-    loaded = CredentialFiles(None, None, None, bundle=target.bundle).load(0)
-    shown = repr((target, bundle, identity, loaded))
-    for key in (body_of(certs / "app.key"), repr(identity.pair.secret), repr(loaded.keys.secret)):
-        assert key not in shown
+    credentials = CredentialFiles(None, None, None, bundle=target.bundle).load(0)
+    text = repr((target, bundle, identity, credentials))
+    for key in (
+        read_key_body(certs / "app.key"),
+        repr(identity.pair.secret),
+        repr(credentials.keys.secret),
+    ):
+        assert key not in text
 
 
 @pytest.mark.parametrize(
@@ -254,16 +252,16 @@ def test_no_repr_in_a_server_reveals_a_secret(holder: object) -> None:
         ("DKVCTL_DASHBOARD_SECRET", "dashboard"),
     ],
 )
-def test_a_secret_that_is_not_utf8_is_a_usage_error(variable: str, line: str) -> None:
-    words = ["--insecure", "--endpoint=127.0.0.1:1", "--timeout=1ms", *line.split()]
-    result = CliRunner().invoke(dkvctl, words, env={variable: f"{PASSWORD * 2}\udcff"})
+def test_secret_that_is_not_utf8_is_a_usage_error(variable: str, line: str) -> None:
+    args = ["--insecure", "--endpoint=127.0.0.1:1", "--timeout=1ms", *line.split()]
+    result = CliRunner().invoke(dkvctl, args, env={variable: f"{PASSWORD * 2}\udcff"})
     assert f"{variable} cannot be used: it must be UTF-8" in result.output
     assert result.exit_code == Exit.USAGE
     assert PASSWORD not in result.output
 
 
 def test_redaction_is_not_quadratic() -> None:
-    """A crash dump redacts values that clients chose. A search from each BEGIN takes minutes."""
+    """Crash dumps redact client data. Rescanning from every BEGIN would take minutes here."""
     message = "SECRET KEY" + "-----BEGIN" * 200_000
     assert redact(message) == message
 
@@ -272,20 +270,20 @@ def test_every_kind_of_key_is_removed_from_log_lines(
     certs: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for key_file in certs.rglob("*.key"):
-        for secret in mangled(key_file.read_text(), body_of(key_file)):
+        for secret in mangle(key_file.read_text(), read_key_body(key_file)):
             configure_logging("n1", "info")
-            log_event("error", "ended", f"{secret.given!r} does not exist")
+            log_event("error", "ended", f"{secret.text!r} does not exist")
             line = capsys.readouterr().err
             assert not secret.is_in(line), key_file.name
             assert line.endswith(" does not exist\n")
 
 
-def test_a_crash_dump_has_no_key_and_no_password_hash(secrets: list[Secret]) -> None:
-    hashed = Secret("$argon2id$v=19$m=8,t=1,p=1$c2FsdHNhbHQ$aGFzaGhhc2g", "aGFzaGhhc2g")
-    for number, secret in enumerate([hashed, *secrets]):
-        batch = [Entry(1, 1, EntryKind.NOOP, 0, 0, pack(("put", secret.given)), b"harmless")]
+def test_crash_dump_has_no_key_and_no_password_hash(secrets: list[Secret]) -> None:
+    password_hash = Secret("$argon2id$v=19$m=8,t=1,p=1$c2FsdHNhbHQ$aGFzaGhhc2g", "aGFzaGhhc2g")
+    for number, secret in enumerate([password_hash, *secrets]):
+        batch = [Entry(1, 1, EntryKind.NOOP, 0, 0, pack(("put", secret.text)), b"harmless")]
         dump = write_crash_dump(
-            Path(), "n1", f"log{number}", batch, ValueError(secret.given)
+            Path(), "n1", f"log{number}", batch, ValueError(secret.text)
         ).read_text()
         assert not secret.is_in(dump)
         assert "harmless" in dump
@@ -294,5 +292,5 @@ def test_a_crash_dump_has_no_key_and_no_password_hash(secrets: list[Secret]) -> 
 @pytest.mark.parametrize(
     "message", ["/var/lib/SomeApplication/secret/key", "user:bob@example.com", "https://n1:2379/v3"]
 )
-def test_ordinary_messages_stay_as_they_are(message: str) -> None:
+def test_ordinary_messages_are_not_redacted(message: str) -> None:
     assert redact(message) == message

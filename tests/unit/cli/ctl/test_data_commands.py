@@ -1,4 +1,4 @@
-"""What the commands for transactions, leases and history print, and their exit codes."""
+"""Output and exit codes of the `dkvctl` commands for keys, transactions, leases and history."""
 
 import json
 import shlex
@@ -17,18 +17,20 @@ from dkv_cli.exit_codes import Exit
 
 
 class Ctl:
+    """Runs `dkvctl` in this process against an in-memory cluster, and checks its exit code."""
+
     def __init__(self, cluster: MemoryCluster) -> None:
         self.cluster = cluster
         self.kv = cluster.client(timeout=30)
 
-    def run(self, line: str, code: int = 0, given: bytes = b"") -> Result:
-        words = shlex.split(f"--endpoint {self.cluster.endpoint} --insecure --timeout 30 {line}")
-        result = CliRunner().invoke(cli, words, input=given, catch_exceptions=False)
+    def run(self, line: str, code: int = 0, stdin: bytes = b"") -> Result:
+        args = shlex.split(f"--endpoint {self.cluster.endpoint} --insecure --timeout 30 {line}")
+        result = CliRunner().invoke(cli, args, input=stdin, catch_exceptions=False)
         assert result.exit_code == code, result.output
         return result
 
-    def lines(self, line: str, code: int = 0, given: bytes = b"") -> list[str]:
-        return self.run(line, code, given).stdout.splitlines()
+    def lines(self, line: str, code: int = 0, stdin: bytes = b"") -> list[str]:
+        return self.run(line, code, stdin).stdout.splitlines()
 
     def json(self, line: str) -> Any:
         return json.loads(self.run(f"-o json {line}").stdout)
@@ -57,7 +59,7 @@ def test_copy_and_move(ctl: Ctl) -> None:
     ctl.run("move a/ c/", Exit.NOT_FOUND)
 
 
-def test_an_import_replaces_a_value_unless_it_is_told_not_to(ctl: Ctl, tmp_path: Path) -> None:
+def test_import_overwrites_values_unless_if_absent_is_set(ctl: Ctl, tmp_path: Path) -> None:
     ctl.kv.put("other", "old")
     ctl.kv.put("same", "v")
     before = ctl.keys()
@@ -65,16 +67,18 @@ def test_an_import_replaces_a_value_unless_it_is_told_not_to(ctl: Ctl, tmp_path:
         (tmp_path / name).write_text("v")
     assert ctl.lines(f"import {tmp_path} --dry-run") == ["would put 3"]
     for option, keys in (("--dry-run", before), ("", before | {b"new": b"v"})):
-        said = ctl.run(f"import {tmp_path} --if-absent {option}", Exit.UNMET)
-        assert said.stdout.endswith("put 2, skipped 1\n")
-        assert "skipped other: the key exists with another value" in said.stderr
+        result = ctl.run(f"import {tmp_path} --if-absent {option}", Exit.UNMET)
+        assert result.stdout.endswith("put 2, skipped 1\n")
+        assert "skipped other: the key exists with another value" in result.stderr
         assert ctl.keys() == keys
     assert ctl.lines(f"import {tmp_path}") == ["put 3"]
     assert set(ctl.keys().values()) == {b"v"}
 
 
-# -- list ----------------------------------------------------------------------------------------
-def test_a_tree_has_a_row_for_each_key_and_each_branch(ctl: Ctl) -> None:
+# List
+
+
+def test_tree_has_a_row_for_each_key_and_each_branch(ctl: Ctl) -> None:
     for key in ("/x", "a", "a-b", "a/", "a//\x1b", "a/b/c", "a/b/d", "b/b/c"):
         ctl.kv.put(key, "v")
     assert ctl.lines("list --tree") == [
@@ -99,7 +103,7 @@ def test_a_tree_has_a_row_for_each_key_and_each_branch(ctl: Ctl) -> None:
     assert rest[1:] == ["a/", "  b/", "    d  7"]
 
 
-def test_a_branch_goes_on_in_the_next_page(ctl: Ctl) -> None:
+def test_tree_branch_continues_across_pages(ctl: Ctl) -> None:
     with ctl.kv.pipeline() as batch:
         for number in range(DEFAULT_LIST_LIMIT + 1):
             batch.put(f"a/{number}", "")
@@ -107,7 +111,7 @@ def test_a_branch_goes_on_in_the_next_page(ctl: Ctl) -> None:
     assert (rows.count("a/"), len(rows)) == (1, DEFAULT_LIST_LIMIT + 3)
 
 
-def test_a_list_as_of_a_revision(ctl: Ctl) -> None:
+def test_list_at_a_past_revision(ctl: Ctl) -> None:
     for line in ("put a 1", "put a 2", "put b 3"):
         ctl.run(line)
     assert ctl.lines("list --revision 1 -o raw") == ["a\t1"]
@@ -115,7 +119,7 @@ def test_a_list_as_of_a_revision(ctl: Ctl) -> None:
     ctl.run("list --revision 4", Exit.UNMET)
 
 
-def test_a_token_continues_only_the_list_of_its_revision(ctl: Ctl) -> None:
+def test_page_token_is_tied_to_its_revision(ctl: Ctl) -> None:
     for line in ("put a 1", "put b 1", "put b 2"):
         ctl.run(line)
     token = ctl.run("list --revision 2 --limit 1").stderr.split()[-1]
@@ -123,17 +127,19 @@ def test_a_token_continues_only_the_list_of_its_revision(ctl: Ctl) -> None:
     assert "of revision 2" in ctl.run(f"list --revision 3 --token={token}", Exit.USAGE).stderr
 
 
-# -- txn -----------------------------------------------------------------------------------------
-def test_the_exit_code_of_a_txn_tells_its_branch(ctl: Ctl) -> None:
+# Txn
+
+
+def test_txn_exit_code_reflects_the_branch_taken(ctl: Ctl) -> None:
     line = "txn --if 'absent(lead)' --then 'put lead n1' --then 'get x' --else 'list l'"
     assert ctl.lines(line) == ["then, revision 1", "put lead  done", "get x  (no such key)"]
     assert ctl.lines(line, Exit.UNMET) == ["else, revision 1", "list l  1 key", "  lead  n1"]
-    refused = ctl.run("txn --then 'put a 1' --then 'add lead'", Exit.USAGE)
-    assert "nothing was changed, because `add lead` was refused" in refused.stderr
+    result = ctl.run("txn --then 'put a 1' --then 'add lead'", Exit.USAGE)
+    assert "nothing was changed, because `add lead` was refused" in result.stderr
     assert ctl.keys() == {b"lead": b"n1"}
 
 
-def test_a_txn_reads_the_paragraphs_of_etcdctl(ctl: Ctl) -> None:
+def test_txn_accepts_the_etcdctl_input_format(ctl: Ctl) -> None:
     text = b'mod("k") > "0"\n\nput k "over written"\ndel j\n\nput "k" "new"\nput j 1\n\n'
     ctl.run("txn", Exit.UNMET, text)
     ctl.run("txn", Exit.DONE, text.replace(b"\n", b"\r\n"))
@@ -142,8 +148,10 @@ def test_a_txn_reads_the_paragraphs_of_etcdctl(ctl: Ctl) -> None:
     assert ctl.keys() == {b"k": b"over written", b"\xff": b"always"}
 
 
-# -- leases --------------------------------------------------------------------------------------
-def test_a_lease_from_grant_to_revoke(ctl: Ctl) -> None:
+# Leases
+
+
+def test_lease_lifecycle(ctl: Ctl) -> None:
     (lease,) = ctl.lines("lease grant 30 -o raw")
     for key in "abcde":
         ctl.run(f"put {key} 1 --lease {lease}")
@@ -152,19 +160,19 @@ def test_a_lease_from_grant_to_revoke(ctl: Ctl) -> None:
     ctl.cluster.advance(20)
     assert ctl.lines("lease list")[1] == f"{lease}  30 s  10 s  insecure  a b c d and 1 more"
     assert ctl.lines(f"lease keep-alive {lease} --once") == [f"{lease}  ttl 30 s"]
-    head = f"{lease}  ttl 30 s, 30 s left, granted by insecure, 5 keys"
-    assert ctl.lines(f"lease show {lease}") == [head, *"abcde"]
+    header = f"{lease}  ttl 30 s, 30 s left, granted by insecure, 5 keys"
+    assert ctl.lines(f"lease show {lease}") == [header, *"abcde"]
     assert ctl.json(f"lease revoke {lease}") == {"lease": lease, "deleted": 5}
     assert ctl.lines("history a")[1].endswith(f"delete  (lease {lease} revoked)")
     for line in ("lease show", "lease revoke", "lease keep-alive", "put k v --lease"):
         ctl.run(f"{line} {lease}", Exit.NOT_FOUND)
 
 
-def test_only_a_put_takes_a_key_from_its_lease_and_says_so(ctl: Ctl, tmp_path: Path) -> None:
+def test_only_put_detaches_a_key_from_its_lease_and_warns(ctl: Ctl, tmp_path: Path) -> None:
     for line in ("put to/b old", "put to/b 1 --ttl 1m", "put from/a 2", "put from/c 2"):
         assert not ctl.run(line).stderr
     lease = ctl.kv.get("to/b").lease
-    ctl.run("copy from/ to/")  # it passes `to/b` by
+    ctl.run("copy from/ to/")  # This does not touch to/b, because from/b does not exist yet.
     ctl.run("put from/b 2")
     for line in ("copy from/ to/", "move from/ to/", "revert to/b 1", "revert to/b 1 --dry-run"):
         assert f"lease {lease:x}" in ctl.run(line, Exit.UNMET).stderr
@@ -172,8 +180,8 @@ def test_only_a_put_takes_a_key_from_its_lease_and_says_so(ctl: Ctl, tmp_path: P
         ctl.kv.revert("to/b", 1)
     for name in "abd":
         (tmp_path / name).write_text("3")
-    skipped = ctl.run(f"import {tmp_path} --prefix to/", Exit.UNMET).stderr
-    assert "skipped to/b: the key has a lease" in skipped
+    import_errors = ctl.run(f"import {tmp_path} --prefix to/", Exit.UNMET).stderr
+    assert "skipped to/b: the key has a lease" in import_errors
     assert [item.value for item in ctl.kv.list("to/")] == [b"3", b"1", b"2", b"3"]
     ctl.run("add to/b")
     ctl.kv.update("to/b", lambda _value: "4")
@@ -181,19 +189,19 @@ def test_only_a_put_takes_a_key_from_its_lease_and_says_so(ctl: Ctl, tmp_path: P
     ctl.run("move from/ to/")
     item = ctl.kv.get("to/b")
     assert (item.value, item.lease) == (b"5", lease)
-    told = ctl.run(f"put to/b 6 --if-revision {item.key_revision}").stderr
-    assert f"to/b has lost its lease {lease:x}" in told
+    warning = ctl.run(f"put to/b 6 --if-revision {item.key_revision}").stderr
+    assert f"to/b has lost its lease {lease:x}" in warning
     assert not ctl.run("put to/b 7").stderr
     ctl.kv.put(f"job/{lease:x}", "", lease=lease)
     assert "has lost the lock" in ctl.run(f"put job/{lease:x} 1").stderr
 
 
-def test_a_key_of_the_greatest_length_is_copied(ctl: Ctl) -> None:
+def test_key_of_maximum_length_is_copied(ctl: Ctl) -> None:
     ctl.kv.put("a/".ljust(ClusterLimits().key_bytes_max, "k"), "")
     assert ctl.kv.copy("a/", "b/") == 1
 
 
-def test_an_export_leaves_out_keys_with_a_lease(ctl: Ctl, tmp_path: Path) -> None:
+def test_export_skips_leased_keys(ctl: Ctl, tmp_path: Path) -> None:
     ctl.run("put lock 1 --ttl 1m")
     ctl.run("put plain 2")
     export = ctl.run(f"export {tmp_path}/file")
@@ -208,12 +216,14 @@ def test_inspect_counts_the_leases_of_a_backup(ctl: Ctl, tmp_path: Path) -> None
     assert ["leases", "1"] in map(str.split, ctl.lines(f"snapshot inspect {tmp_path}/file"))
 
 
-# -- watch and history ---------------------------------------------------------------------------
-def test_a_watch_escapes_bytes_and_tells_why_a_key_went(ctl: Ctl) -> None:
+# Watch and history
+
+
+def test_watch_escapes_bytes_and_shows_why_a_key_was_deleted(ctl: Ctl) -> None:
     ctl.kv.put(b"-\xff", b"\x1b[2J\n", ttl=5)
     ctl.cluster.advance(6)
     line = "watch --prefix --revision 1 --limit 2"
-    _head, put, delete = ctl.lines(f"{line} -- -")
+    _header, put, delete = ctl.lines(f"{line} -- -")
     assert put.split() == ["1", "put", r"-\xff", r"\x1b[2J\n"]
     assert delete.endswith(" expired)")
     assert (
@@ -236,7 +246,7 @@ def test_compacted_history_is_an_unmet_condition(ctl: Ctl) -> None:
     ctl.run("history other", Exit.NOT_FOUND)
 
 
-def test_a_prefix_is_reverted_as_the_dry_run_says_and_back(ctl: Ctl) -> None:
+def test_prefix_revert_matches_its_dry_run_and_can_be_undone(ctl: Ctl) -> None:
     for line in (
         "put c/a 1",
         "put c/b 1",
@@ -258,7 +268,7 @@ def test_a_prefix_is_reverted_as_the_dry_run_says_and_back(ctl: Ctl) -> None:
     assert ctl.keys() == before
 
 
-def test_a_key_is_reverted_unless_its_lease_has_ended(ctl: Ctl) -> None:
+def test_key_is_reverted_unless_its_lease_has_expired(ctl: Ctl) -> None:
     for line in ("put k a", "put k b --ttl 5", "put k c"):
         ctl.run(line)
     assert ctl.lines("revert k 1") == ["k  revision 4, as at 1"]
@@ -269,22 +279,23 @@ def test_a_key_is_reverted_unless_its_lease_has_ended(ctl: Ctl) -> None:
     assert ctl.lines("revert k2 1") == ["k2  revision 6, absent as at 1"]
 
 
-def test_a_missing_program_is_reported_before_any_waiting(ctl: Ctl) -> None:
+def test_missing_program_is_reported_before_any_waiting(ctl: Ctl) -> None:
     for line in ("lock k", "elect k", "watch k"):
         ctl.run(f"{line} -- no-such-program", Exit.NO_PROGRAM)
         ctl.run(f"{line} -- /etc/passwd", Exit.NOT_STARTED)
 
 
-def test_a_backup_that_inspect_refuses_is_not_saved(ctl: Ctl, tmp_path: Path) -> None:
+def test_backup_that_fails_verification_is_not_saved(ctl: Ctl, tmp_path: Path) -> None:
     file = tmp_path / "backup"
     state = ctl.cluster._node.state
     ctl.kv.put("a", bytes(600_000))
     ctl.kv.put("b", "1")
-    saved = ctl.json(f"snapshot save {file}")
-    good = file.read_bytes()
-    assert saved["hash"] == ctl.json(f"snapshot inspect {file}")["hash"]
-    assert saved["bytes"] == len(good)
-    state.key_index[b"b"] = state.key_index[b"a"]  # so the next version names a wrong predecessor
+    summary = ctl.json(f"snapshot save {file}")
+    valid_backup = file.read_bytes()
+    assert summary["hash"] == ctl.json(f"snapshot inspect {file}")["hash"]
+    assert summary["bytes"] == len(valid_backup)
+    # Corrupt the index, so that the next version of b links to the wrong predecessor.
+    state.key_index[b"b"] = state.key_index[b"a"]
     ctl.kv.put("b", "2")
     assert "no backup was saved" in ctl.run(f"snapshot save {file} --force", Exit.USAGE).stderr
-    assert [path.read_bytes() for path in tmp_path.iterdir()] == [good]
+    assert [path.read_bytes() for path in tmp_path.iterdir()] == [valid_backup]

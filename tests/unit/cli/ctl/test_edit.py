@@ -1,4 +1,4 @@
-"""`dkvctl edit` with real editors: lines of the shell, for which the file is "$0"."""
+"""`dkvctl edit`, with shell scripts as editors. Each script gets the file to edit as "$0"."""
 
 import os
 import shlex
@@ -15,24 +15,24 @@ from dkv.testing import MemoryCluster
 from dkv_cli.exit_codes import Exit
 
 DKVCTL = [sys.executable, "-m", "dkv_cli.ctl.main"]
-TYPE = 'echo mine > "$0"'
+SAVE_SCRIPT = 'echo mine > "$0"'
 
 
-class Said(NamedTuple):
+class EditResult(NamedTuple):
     code: int
-    out: str
-    err: str
+    stdout: str
+    stderr: str
 
 
-class Desk:
-    """A cluster, and a user whose temporary files are in `directory`."""
+class EditHarness:
+    """Runs `dkvctl edit` against a cluster, with its temporary files in `directory`."""
 
     def __init__(self, cluster: MemoryCluster, directory: Path) -> None:
         self.cluster = cluster
         self.kv = cluster.client(timeout=60)
         self.directory = directory
 
-    def edit(self, script: str, *words: str, **more: str) -> Said:
+    def edit(self, script: str, *args: str, **extra_env: str) -> EditResult:
         env = {
             "PATH": os.environ["PATH"],
             "TMPDIR": str(self.directory),
@@ -42,37 +42,40 @@ class Desk:
             "DKVCTL_INSECURE": "1",
             "DKVCTL_TIMEOUT": "60",
         }
-        line = [*DKVCTL, "edit", *(words or ["k"])]
-        done = subprocess.run(line, env=env | more, input="", capture_output=True, text=True)
-        return Said(done.returncode, done.stdout, done.stderr)
+        command = [*DKVCTL, "edit", *(args or ["k"])]
+        process = subprocess.run(
+            command, env=env | extra_env, input="", capture_output=True, text=True
+        )
+        return EditResult(process.returncode, process.stdout, process.stderr)
 
     def value(self) -> bytes | None:
         item = self.kv.get("k")
         return item and item.value
 
-    def kept(self, said: Said) -> bytes:
-        """The text in the file that the error names, which must be private."""
-        file = Path(said.err.partition("Your text is in ")[2].strip())
-        assert file.parent.parent == self.directory, said.err
-        assert [stat.S_IMODE(x.stat().st_mode) for x in (file.parent, file)] == [0o700, 0o600]
+    def read_draft(self, result: EditResult) -> bytes:
+        """Return the draft that the error message points to, and check that it is private."""
+        file = Path(result.stderr.partition("Your text is in ")[2].strip())
+        assert file.parent.parent == self.directory, result.stderr
+        assert [stat.S_IMODE(path.stat().st_mode) for path in (file.parent, file)] == [0o700, 0o600]
         return file.read_bytes()
 
-    def is_tidy(self) -> bool:
+    def has_no_temp_files(self) -> bool:
         return not any(self.directory.iterdir())
 
 
 @pytest.fixture
-def desk(tmp_path: Path) -> Iterator[Desk]:
+def harness(tmp_path: Path) -> Iterator[EditHarness]:
     with MemoryCluster() as cluster:
-        yield Desk(cluster, tmp_path)
+        yield EditHarness(cluster, tmp_path)
 
 
-def _rival(line: str) -> str:
-    return f"{TYPE}; {shlex.join(DKVCTL)} {line}"
+def _edit_with_conflict(line: str) -> str:
+    """Return an editor script that saves the file, then runs a conflicting `dkvctl` command."""
+    return f"{SAVE_SCRIPT}; {shlex.join(DKVCTL)} {line}"
 
 
 @pytest.mark.parametrize(
-    ("old", "saved", "new"),
+    ("old", "editor_output", "new"),
     [
         (None, r"b\n", b"b"),
         (b"a", r"b\n\n", b"b\n"),
@@ -81,104 +84,111 @@ def _rival(line: str) -> str:
         (b"a", "", b""),
     ],
 )
-def test_only_the_editors_own_newline_is_dropped(
-    desk: Desk, old: bytes | None, saved: str, new: bytes
+def test_only_the_newline_added_by_the_editor_is_dropped(
+    harness: EditHarness, old: bytes | None, editor_output: str, new: bytes
 ) -> None:
     if old is not None:
-        desk.kv.put("k", old)
-    said = desk.edit(f"""printf '{saved}' > "$0"; cp "$0" "$0~" """)
-    assert said == (Exit.DONE, f"k  revision {1 + bool(old)}\n", "")
-    assert (desk.value(), desk.is_tidy()) == (new, True)
+        harness.kv.put("k", old)
+    result = harness.edit(f"""printf '{editor_output}' > "$0"; cp "$0" "$0~" """)
+    assert result == (Exit.DONE, f"k  revision {1 + bool(old)}\n", "")
+    assert (harness.value(), harness.has_no_temp_files()) == (new, True)
 
 
-def test_the_editor_gets_the_value_and_the_key_keeps_its_lease(desk: Desk) -> None:
+def test_editor_gets_the_value_and_the_key_keeps_its_lease(harness: EditHarness) -> None:
     key = "../a/my conf.json"
-    lease = desk.kv.grant(60)
-    desk.kv.put(key, "old ", lease=lease)
+    lease = harness.kv.grant(60)
+    harness.kv.put(key, "old ", lease=lease)
     visual = """sh -c 'basename "$0" | tee -a "$0"'"""
-    said = desk.edit("false", key, "-ojsonl", VISUAL=visual)
-    assert said.out == f'{{"key": "{key}", "key_revision": 2, "changed": true}}\n'
-    item = desk.kv.get(key)
+    result = harness.edit("false", key, "-ojsonl", VISUAL=visual)
+    assert result.stdout == f'{{"key": "{key}", "key_revision": 2, "changed": true}}\n'
+    item = harness.kv.get(key)
     assert (item.value, item.lease) == (b"old my_conf.json", lease)
 
 
-def test_an_unchanged_text_is_not_written(desk: Desk) -> None:
-    assert desk.edit("true").out == "k  not created\n"
-    desk.kv.put("k", "a")
-    assert desk.edit('echo >> "$0"').out == "k  unchanged\n"
-    assert (desk.kv.get("k").key_revision, desk.is_tidy()) == (1, True)
+def test_unchanged_text_is_not_written(harness: EditHarness) -> None:
+    assert harness.edit("true").stdout == "k  not created\n"
+    harness.kv.put("k", "a")
+    assert harness.edit('echo >> "$0"').stdout == "k  unchanged\n"
+    assert (harness.kv.get("k").key_revision, harness.has_no_temp_files()) == (1, True)
 
 
 @pytest.mark.parametrize("value", [b"\xff", b"a\0"])
-def test_a_binary_value_is_refused(desk: Desk, value: bytes) -> None:
-    desk.kv.put("k", value)
-    said = desk.edit(TYPE)
-    assert (said.code, "binary value" in said.err) == (Exit.USAGE, True)
-    assert (desk.value(), desk.is_tidy()) == (value, True)
+def test_binary_value_is_rejected(harness: EditHarness, value: bytes) -> None:
+    harness.kv.put("k", value)
+    result = harness.edit(SAVE_SCRIPT)
+    assert (result.code, "binary value" in result.stderr) == (Exit.USAGE, True)
+    assert (harness.value(), harness.has_no_temp_files()) == (value, True)
 
 
 @pytest.mark.parametrize(
-    ("old", "script", "code", "words", "left"),
+    ("old", "script", "code", "message", "final_value"),
     [
-        (b"a", _rival("put k theirs"), Exit.UNMET, "--if-revision 2", b"theirs"),
-        (b"a", _rival("delete k"), Exit.UNMET, "was deleted while", None),
-        (None, _rival("put k theirs"), Exit.UNMET, "was created while", b"theirs"),
-        (b"a", f"{TYPE}; exit 1", Exit.UNMET, "exit code 1", b"a"),
-        (b"a", f"{TYPE}; kill -INT $PPID $$", Exit.INTERRUPTED, "interrupted", b"a"),
-        (b"a", f"{TYPE}; kill -TERM $PPID", Exit.INTERRUPTED, "interrupted", b"a"),
+        (b"a", _edit_with_conflict("put k theirs"), Exit.UNMET, "--if-revision 2", b"theirs"),
+        (b"a", _edit_with_conflict("delete k"), Exit.UNMET, "was deleted while", None),
+        (None, _edit_with_conflict("put k theirs"), Exit.UNMET, "was created while", b"theirs"),
+        (b"a", f"{SAVE_SCRIPT}; exit 1", Exit.UNMET, "exit code 1", b"a"),
+        (b"a", f"{SAVE_SCRIPT}; kill -INT $PPID $$", Exit.INTERRUPTED, "interrupted", b"a"),
+        (b"a", f"{SAVE_SCRIPT}; kill -TERM $PPID", Exit.INTERRUPTED, "interrupted", b"a"),
     ],
     ids=["changed", "deleted", "created", "editor fails", "Ctrl-C", "SIGTERM"],
 )
-def test_a_text_that_is_not_written_is_kept(
-    desk: Desk, old: bytes | None, script: str, code: Exit, words: str, left: bytes | None
+def test_draft_is_kept_if_it_is_not_written(
+    harness: EditHarness,
+    old: bytes | None,
+    script: str,
+    code: Exit,
+    message: str,
+    final_value: bytes | None,
 ) -> None:
     if old is not None:
-        desk.kv.put("k", old)
-    said = desk.edit(script)
-    assert (said.code, words in said.err) == (code, True), said.err
-    assert (desk.kept(said).strip(), desk.value()) == (b"mine", left)
+        harness.kv.put("k", old)
+    result = harness.edit(script)
+    assert (result.code, message in result.stderr) == (code, True), result.stderr
+    assert (harness.read_draft(result).strip(), harness.value()) == (b"mine", final_value)
 
 
-def test_a_denied_text_is_kept_as_it_would_have_been_written(desk: Desk) -> None:
-    cluster = desk.cluster
+def test_draft_is_kept_if_the_write_is_denied(harness: EditHarness) -> None:
+    cluster = harness.cluster
     with cluster._mutex:
         endpoint = cluster._listen(cluster._node.certificates.issue("anna", "reader"))
-    said = desk.edit(TYPE, DKVCTL_ENDPOINT=endpoint, DKVCTL_PIN="1")
-    assert (said.code, desk.kept(said)) == (Exit.DENIED, b"mine")
+    result = harness.edit(SAVE_SCRIPT, DKVCTL_ENDPOINT=endpoint, DKVCTL_PIN="1")
+    assert (result.code, harness.read_draft(result)) == (Exit.DENIED, b"mine")
 
 
 @pytest.mark.parametrize("name", ["INT", "QUIT"])
-def test_an_editor_may_have_its_own_use_for_the_terminals_signals(desk: Desk, name: str) -> None:
-    assert desk.edit(f"kill -{name} $PPID; {TYPE}").code == Exit.DONE
-    assert desk.value() == b"mine"
+def test_terminal_signals_are_left_to_the_editor(harness: EditHarness, name: str) -> None:
+    assert harness.edit(f"kill -{name} $PPID; {SAVE_SCRIPT}").code == Exit.DONE
+    assert harness.value() == b"mine"
 
 
-def test_a_failed_editor_leaves_a_secret_only_beside_unsaved_text(desk: Desk) -> None:
-    desk.kv.put("k", "secret")
-    assert (desk.edit("false").code, desk.is_tidy()) == (Exit.UNMET, True)
-    said = desk.edit('echo unsaved > "${0%k}.k.swp"; false')
-    [swap] = desk.directory.glob("*/.k.swp")
-    assert said.err.endswith(f"may have left unsaved text in {swap.parent}\n")
+def test_failed_editor_leaves_files_only_if_there_is_unsaved_text(harness: EditHarness) -> None:
+    harness.kv.put("k", "secret")
+    assert (harness.edit("false").code, harness.has_no_temp_files()) == (Exit.UNMET, True)
+    result = harness.edit('echo unsaved > "${0%k}.k.swp"; false')
+    [swap] = harness.directory.glob("*/.k.swp")
+    assert result.stderr.endswith(f"may have left unsaved text in {swap.parent}\n")
 
 
-def test_a_signal_after_a_failure_deletes_no_text(desk: Desk) -> None:
-    """A terminal that closes sends two. The pipe delays this one until the file is being read."""
-    desk.edit('rm "$0"; mkfifo "$0"; (exec 3> "$0"; kill -TERM $PPID) & exit 1')
-    assert not desk.is_tidy()
+def test_signal_after_a_failure_does_not_delete_the_draft(harness: EditHarness) -> None:
+    """A closing terminal sends two signals. The FIFO delays one until `dkvctl` reads the file."""
+    harness.edit('rm "$0"; mkfifo "$0"; (exec 3> "$0"; kill -TERM $PPID) & exit 1')
+    assert not harness.has_no_temp_files()
 
 
-def test_a_long_key_fits_into_a_file_name(desk: Desk) -> None:
-    assert desk.edit(TYPE, "k" * 300).code == Exit.DONE
+def test_long_key_fits_into_a_file_name(harness: EditHarness) -> None:
+    assert harness.edit(SAVE_SCRIPT, "k" * 300).code == Exit.DONE
 
 
 @pytest.mark.parametrize(
-    ("editor", "code", "words"),
+    ("editor", "code", "message"),
     [
         ("no-such-editor", Exit.NO_PROGRAM, "name your editor"),
         ("'", Exit.USAGE, "is no command"),
         ("", Exit.USAGE, "no terminal"),
     ],
 )
-def test_a_missing_editor_is_explained(desk: Desk, editor: str, code: Exit, words: str) -> None:
-    said = desk.edit("", EDITOR=editor)
-    assert (said.code, words in said.err) == (code, True)
+def test_missing_editor_is_explained(
+    harness: EditHarness, editor: str, code: Exit, message: str
+) -> None:
+    result = harness.edit("", EDITOR=editor)
+    assert (result.code, message in result.stderr) == (code, True)

@@ -1,4 +1,4 @@
-"""Credentials that `dkvctl` is given through a pipe."""
+"""The credential options of `dkvctl`: keys from pipes, and defaults from --certs."""
 
 import json
 import os
@@ -14,21 +14,21 @@ from dkv_cli.ctl.options import GlobalOptions
 from tests.support.processes.cluster import make_certificates
 
 
-def test_a_key_may_come_through_a_pipe(tmp_path: Path) -> None:
+def test_key_can_be_read_from_a_pipe(tmp_path: Path) -> None:
     """For example `--key <(pass show key)`.
 
-    Several clients may need the key, but a pipe is read once.
+    Several clients may need the key, but a pipe can be read only once.
     """
     make_certificates(tmp_path, ())
     source, sink = os.pipe()
     os.write(sink, (tmp_path / "admin.key").read_bytes())
     os.close(sink)
-    run = GlobalOptions()
-    run.endpoint = ("a:1",)
-    run.cert = tmp_path / "admin.cert"
-    run.cacert = tmp_path / "trust"
-    run.key = Path(f"/dev/fd/{source}")
-    options = run.client_options()
+    global_options = GlobalOptions()
+    global_options.endpoint = ("a:1",)
+    global_options.cert = tmp_path / "admin.cert"
+    global_options.cacert = tmp_path / "trust"
+    global_options.key = Path(f"/dev/fd/{source}")
+    options = global_options.client_options()
     os.close(source)
     for _ in range(2):
         files = (options[name] for name in ("cert", "key", "cacert"))
@@ -38,15 +38,15 @@ def test_a_key_may_come_through_a_pipe(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", ["-", "/dev/fd/63"])
-def test_a_key_from_a_pipe_cannot_be_saved(tmp_path: Path, path: str) -> None:
+def test_key_from_a_pipe_cannot_be_saved(tmp_path: Path, path: str) -> None:
     save = ("context", "save", "a", "--endpoint=a:1", "--cert=c", "--cacert=t", f"--key={path}")
-    done = CliRunner().invoke(cli, save, env={"XDG_CONFIG_HOME": str(tmp_path)})
-    assert "what comes through a pipe has none" in done.stderr
+    result = CliRunner().invoke(cli, save, env={"XDG_CONFIG_HOME": str(tmp_path)})
+    assert "what comes through a pipe has none" in result.stderr
     assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.parametrize(
-    ("typed", "variables", "files"),
+    ("args", "variables", "files"),
     [
         ("--certs=/d", {}, "/d/admin.cert /d/admin.key /d/trust"),
         ("--certs=/d --key=/k", {}, "/d/admin.cert /k /d/trust"),
@@ -57,10 +57,10 @@ def test_a_key_from_a_pipe_cannot_be_saved(tmp_path: Path, path: str) -> None:
         ("--insecure", {"DKVCTL_CERTS": "/d"}, ""),
     ],
 )
-def test_a_folder_stands_for_the_files_that_are_not_given_as_explicitly(
-    tmp_path: Path, typed: str, variables: dict[str, str], files: str
+def test_certs_directory_supplies_files_that_are_not_overridden(
+    tmp_path: Path, args: str, variables: dict[str, str], files: str
 ) -> None:
     home = {"XDG_CONFIG_HOME": str(tmp_path)}
-    CliRunner().invoke(cli, f"context save a --endpoint=a:1 {typed}", env=home | variables)
-    saved = json.loads(CliRunner().invoke(cli, "context show -o json", env=home).stdout)
-    assert [saved[name] for name in ("cert", "key", "cacert") if saved[name]] == files.split()
+    CliRunner().invoke(cli, f"context save a --endpoint=a:1 {args}", env=home | variables)
+    context = json.loads(CliRunner().invoke(cli, "context show -o json", env=home).stdout)
+    assert [context[name] for name in ("cert", "key", "cacert") if context[name]] == files.split()

@@ -1,4 +1,4 @@
-"""The spellings of other stores are refused, and the advice names something that exists."""
+"""Commands and options of other tools, such as etcdctl, fail with a valid dkvctl suggestion."""
 
 from itertools import takewhile
 
@@ -8,33 +8,33 @@ from click.testing import CliRunner
 from dkv_cli.ctl.main import cli
 from dkv_cli.ctl.suggestions import EQUIVALENTS
 from dkv_cli.exit_codes import Exit
-from tests.unit.cli.test_help_texts import COMMANDS
+from tests.support.cli_commands import COMMANDS
 
 
-def _refusal(line: str) -> str:
+def _get_usage_error(line: str) -> str:
     result = CliRunner().invoke(cli, line.split(), catch_exceptions=False)
     assert result.exit_code == Exit.USAGE
     return result.stderr
 
 
-def _options(command: str) -> set[str]:
+def _option_names(command: str) -> set[str]:
     return {"--help"} | {name for param in COMMANDS[command].params for name in param.opts}
 
 
-@pytest.mark.parametrize(("spelling", "ours"), EQUIVALENTS.items())
-def test_a_spelling_is_foreign_and_its_advice_is_not(spelling: str, ours: str) -> None:
-    said = _refusal(spelling)
-    assert "No such " in said
-    assert said.endswith(f"Instead of `{spelling}`, use: {ours}\n")
-    command = " ".join(takewhile(str.isalpha, takewhile(str.islower, ours.split())))
-    options = {word for word in ours.split() if word.startswith("-")}
-    assert options <= _options(command or "dkvctl get")
+@pytest.mark.parametrize(("spelling", "suggestion"), EQUIVALENTS.items())
+def test_foreign_syntax_is_rejected_with_a_valid_suggestion(spelling: str, suggestion: str) -> None:
+    stderr = _get_usage_error(spelling)
+    assert "No such " in stderr
+    assert stderr.endswith(f"Instead of `{spelling}`, use: {suggestion}\n")
+    command = " ".join(takewhile(str.isalpha, takewhile(str.islower, suggestion.split())))
+    options = {word for word in suggestion.split() if word.startswith("-")}
+    assert options <= _option_names(command or "dkvctl get")
     if spelling.startswith("-"):
-        assert [name for name in COMMANDS if spelling in _options(name)] == []
+        assert [name for name in COMMANDS if spelling in _option_names(name)] == []
 
 
 @pytest.mark.parametrize(
-    ("line", "ours"),
+    ("line", "suggestion"),
     [
         ("--endpoints=a:2379 get k", "--endpoint HOST:PORT"),
         ("--insecure get config/ --prefix", "dkvctl list PREFIX"),
@@ -46,10 +46,10 @@ def test_a_spelling_is_foreign_and_its_advice_is_not(spelling: str, ours: str) -
         ("member-leave n3", "dkvctl member remove NAME"),
     ],
 )
-def test_a_spelling_is_found_among_other_words(line: str, ours: str) -> None:
-    assert _refusal(line).endswith(f"use: {ours}\n")
+def test_foreign_syntax_is_recognized_among_other_arguments(line: str, suggestion: str) -> None:
+    assert _get_usage_error(line).endswith(f"use: {suggestion}\n")
 
 
 @pytest.mark.parametrize("line", ["put del", "put -- --rev", "--typo ls", "nonsense"])
-def test_a_key_is_no_spelling(line: str) -> None:
-    assert "Instead of" not in _refusal(line)
+def test_other_usage_errors_get_no_suggestion(line: str) -> None:
+    assert "Instead of" not in _get_usage_error(line)

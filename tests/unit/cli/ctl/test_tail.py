@@ -1,4 +1,4 @@
-"""`dkvctl tail` and `dkvctl top` combine the reports of nodes: nothing twice, nothing left out."""
+"""How `dkvctl tail` merges the logs of several nodes, and how `dkvctl top` computes rates."""
 
 import json
 from typing import Any
@@ -14,29 +14,33 @@ from dkv_cli.ctl.commands import top
 from dkv_cli.ctl.commands.tail import TailPrinter
 
 
-def item(index: int, *keys: bytes, applied_us: int | None = 1_500, late_ms: int = 0) -> Any:
+def make_entry(index: int, *keys: bytes, applied_us: int | None = 1_500, delay_ms: int = 0) -> Any:
+    """Build a log entry as `tail` reports it: one put per key, or a no-op without keys."""
     commands = [["put", key, "anna", index, 3, 0, "ok"] for key in keys]
-    proposed = 1_700_000_000_000
-    times = {"proposed": proposed, "received": proposed + late_ms, "applied_us": applied_us}
-    what = {"kind": "commands" if keys else "noop", "origin": "n1", "bytes": 9}
-    return {"index": index, "term": 2, **what, **times, "commands": commands}
+    proposed_ms = 1_700_000_000_000
+    times = {"proposed": proposed_ms, "received": proposed_ms + delay_ms, "applied_us": applied_us}
+    metadata = {"kind": "commands" if keys else "noop", "origin": "n1", "bytes": 9}
+    return {"index": index, "term": 2, **metadata, **times, "commands": commands}
 
 
-def page(*items: Any, after: int, first: int = 1, leader: str = "n1", term: int = 2) -> Any:
+def make_page(*items: Any, after: int, first: int = 1, leader: str = "n1", term: int = 2) -> Any:
+    """Build a `tail` response up to index `after`, from a node whose oldest entry is `first`."""
     indexes = {"after": after, "first": first, "applied": after}
     return {"items": [*items], **indexes, "leader": leader, "term": term}
 
 
-def printed(capsys: pytest.CaptureFixture[str]) -> list[Any]:
+def read_records(capsys: pytest.CaptureFixture[str]) -> list[Any]:
     return [json.loads(line) for line in capsys.readouterr().out.splitlines()]
 
 
-def test_an_entry_that_two_nodes_report_is_printed_once(capsys: pytest.CaptureFixture[str]) -> None:
+def test_entry_that_two_nodes_report_is_printed_once(capsys: pytest.CaptureFixture[str]) -> None:
     merger = LogMerger(TailPrinter("jsonl"), include_internal=True)
-    merger.add_page("n1", page(item(1, b"a", b"b"), item(2), after=2))
-    merger.add_page("n2", page(item(1, b"a", b"b"), item(2), item(3, b"c"), after=3))
-    merger.add_page("n1", page(item(3, b"c"), after=3))
-    event, *rows = printed(capsys)
+    merger.add_page("n1", make_page(make_entry(1, b"a", b"b"), make_entry(2), after=2))
+    merger.add_page(
+        "n2", make_page(make_entry(1, b"a", b"b"), make_entry(2), make_entry(3, b"c"), after=3)
+    )
+    merger.add_page("n1", make_page(make_entry(3, b"c"), after=3))
+    event, *rows = read_records(capsys)
     assert (event["event"], event["leader"]) == ("leader", "n1")
     assert [(r["index"], r["op"], r["key"]) for r in rows] == [
         (1, "put", "a"),
@@ -47,50 +51,53 @@ def test_an_entry_that_two_nodes_report_is_printed_once(capsys: pytest.CaptureFi
     assert merger.last_index == 3
 
 
-def test_the_log_of_a_new_cluster_is_printed_from_its_beginning(
+def test_log_of_a_new_cluster_is_printed_from_its_beginning(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     merger = LogMerger(TailPrinter("jsonl"), include_internal=False)
-    old, new = ({**page(after=9), "cluster": cluster} for cluster in (b"old", b"new"))
+    old, new = ({**make_page(after=9), "cluster": cluster} for cluster in (b"old", b"new"))
     for name in ("n1", "n2"):
         merger.check_cluster_id(name, old)
     merger.add_page("n1", old)
     merger.check_cluster_id("n1", new)
     with pytest.raises(Unavailable, match="another cluster"):
-        merger.check_cluster_id("n2", old)  # it was not stopped yet
+        merger.check_cluster_id("n2", old)  # n2 still belongs to the old cluster.
     merger.check_cluster_id("n2", new)
-    merger.add_page("n2", page(item(4, b"k"), after=4, term=1))
-    told = [line.get("event") or line["key"] for line in printed(capsys)]
-    assert told == ["leader", "reset", "leader", "k"]
+    merger.add_page("n2", make_page(make_entry(4, b"k"), after=4, term=1))
+    events = [line.get("event") or line["key"] for line in read_records(capsys)]
+    assert events == ["leader", "reset", "leader", "k"]
 
 
-def test_the_table_leaves_out_what_leases_write_every_second(
+def test_table_omits_lease_renewals_and_noops(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    mixed = item(2, b"k")
-    mixed["commands"].append(["renew", b"", "anna", 2, 0, 0, "ok"])
+    entry = make_entry(2, b"k")
+    entry["commands"].append(["renew", b"", "anna", 2, 0, 0, "ok"])
     LogMerger(TailPrinter("table"), include_internal=True).add_page(
-        "n1", page(item(1), mixed, after=2)
+        "n1", make_page(make_entry(1), entry, after=2)
     )
     assert [line.split()[3] for line in capsys.readouterr().out.splitlines()] == ["OP", "put"]
 
 
-def test_a_new_leader_is_announced_once_and_an_old_one_never(
+def test_new_leader_is_announced_once_and_stale_leaders_are_ignored(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     merger = LogMerger(TailPrinter("jsonl"), include_internal=False)
     for leader, term in (("n1", 2), ("", 3), ("n2", 3), ("n1", 2), ("n2", 3)):
-        merger.add_page("n1", page(after=1, leader=leader, term=term))
-    assert [line["words"] for line in printed(capsys)] == ["n1 leads, term 2", "n2 leads, term 3"]
+        merger.add_page("n1", make_page(after=1, leader=leader, term=term))
+    assert [line["words"] for line in read_records(capsys)] == [
+        "n1 leads, term 2",
+        "n2 leads, term 3",
+    ]
 
 
 def test_entries_that_are_no_longer_in_the_log_are_mentioned(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     merger = LogMerger(TailPrinter("jsonl"), include_internal=False)
-    merger.add_page("n1", page(item(9, b"k"), after=9, first=9))
-    _leader, gone, row = printed(capsys)
-    assert gone["words"] == "entries 1 to 8 are left out: no node that was asked has them in memory"
+    merger.add_page("n1", make_page(make_entry(9, b"k"), after=9, first=9))
+    _leader, gap, row = read_records(capsys)
+    assert gap["words"] == "entries 1 to 8 are left out: no node that was asked has them in memory"
     assert row["index"] == 9
 
 
@@ -98,25 +105,25 @@ def test_entries_that_a_restarted_node_lacks_are_taken_from_another(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     merger = LogMerger(TailPrinter("jsonl"), include_internal=False)
-    merger.available_ranges["n2"] = IndexRange(1, 7)  # it is cut off, and gets no further
-    restarted = page(item(9, b"b"), after=9, first=9)
-    merger.add_page("n1", restarted)
-    merger.add_page("n2", page(item(7, b"a"), after=7))
-    merger.add_page("n1", restarted)
-    told = [line.get("event") or line["key"] for line in printed(capsys)]
-    assert told == ["leader", "a", "compacted", "b"]
+    merger.available_ranges["n2"] = IndexRange(1, 7)  # n2 is partitioned, and stays at index 7.
+    page_after_restart = make_page(make_entry(9, b"b"), after=9, first=9)
+    merger.add_page("n1", page_after_restart)
+    merger.add_page("n2", make_page(make_entry(7, b"a"), after=7))
+    merger.add_page("n1", page_after_restart)
+    events = [line.get("event") or line["key"] for line in read_records(capsys)]
+    assert events == ["leader", "a", "compacted", "b"]
 
 
-def test_a_silent_node_is_mentioned_when_it_goes_and_when_it_is_back(
+def test_unreachable_node_is_reported_once_and_again_on_recovery(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     merger = LogMerger(TailPrinter("table"), include_internal=False)
     for _ in range(3):
         merger.mark_unreachable("n1", "nobody answers")
-    merger.add_page("n1", page(after=1))
-    said = capsys.readouterr()
-    assert said.out == ""
-    assert said.err.splitlines() == [
+    merger.add_page("n1", make_page(after=1))
+    output = capsys.readouterr()
+    assert output.out == ""
+    assert output.err.splitlines() == [
         "-- n1 does not answer, and is asked again: nobody answers",
         "-- n1 is back",
         "-- n1 leads, term 2",
@@ -124,31 +131,40 @@ def test_a_silent_node_is_mentioned_when_it_goes_and_when_it_is_back(
 
 
 def test_durations_are_counted_from_the_leaders_proposal() -> None:
-    assert apply_latency_us(item(1, b"k", late_ms=4)) == 5_500
-    assert apply_latency_us(item(1, b"k", late_ms=-4)) == 1_500  # two clocks differ
-    assert apply_latency_us(item(1, b"k", applied_us=None)) is None
+    assert apply_latency_us(make_entry(1, b"k", delay_ms=4)) == 5_500
+    assert (
+        apply_latency_us(make_entry(1, b"k", delay_ms=-4)) == 1_500
+    )  # Negative delays are clock skew.
+    assert apply_latency_us(make_entry(1, b"k", applied_us=None)) is None
 
 
-def test_a_key_cannot_drive_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+def test_control_characters_in_keys_are_escaped(capsys: pytest.CaptureFixture[str]) -> None:
     LogMerger(TailPrinter("table"), include_internal=False).add_page(
-        "n1", page(item(1, b"\x1b[2Jk\\"), after=1)
+        "n1", make_page(make_entry(1, b"\x1b[2Jk\\"), after=1)
     )
     out = capsys.readouterr().out
     assert "\\x1b[2Jk\\\\" in out
     assert "\x1b[2J" not in out
 
 
-# -- top -------------------------------------------------------------------------------------------
-def status(
-    name: str, pid: int, commands: int, busy_us: int, applied: int = 90, took: Any = None
+# Top
+
+
+def make_status(
+    name: str, pid: int, commands: int, busy_us: int, applied: int = 90, write_histogram: Any = None
 ) -> Any:
+    """Build a node's status. `write_histogram` counts latencies in power-of-two buckets."""
     counters = {"turns": commands, "letters": 3 * commands, "busy_us": busy_us}
-    work = {"counters": counters}
+    common = {"counters": counters}
     return {
         "node": {"name": name, "pid": pid, "up_us": 10**9, "cpu": {"process_us": busy_us}},
-        "gateway": {**work, "in_flight": 0, "took": {"write": took or [], "read": [7]}},
-        "consensus": {**work, "role": "leader", "leader": name, "term": 1, "commit": 100},
-        "log": {**work, "log_bytes": 1_500, "syncs": commands, "sync_us": 2_000 * commands},
+        "gateway": {
+            **common,
+            "in_flight": 0,
+            "took": {"write": write_histogram or [], "read": [7]},
+        },
+        "consensus": {**common, "role": "leader", "leader": name, "term": 1, "commit": 100},
+        "log": {**common, "log_bytes": 1_500, "syncs": commands, "sync_us": 2_000 * commands},
         "machine": {
             "counters": {**counters, "commands": commands, "entries": commands // 2},
             "applied": applied,
@@ -163,69 +179,71 @@ def load_rows(*args: Any) -> list[Any]:
     return compute_load(*args)
 
 
-def sample(at_s: float, **known: Any) -> dict[str, Sample | str]:
-    return {address: Sample(at_s, facts) for address, facts in known.items()}
+def make_samples(at_s: float, **statuses: Any) -> dict[str, Sample | str]:
+    return {address: Sample(at_s, status) for address, status in statuses.items()}
 
 
 def test_rates_are_the_growth_of_counters_per_second() -> None:
-    before = sample(1, a=status("n1", 7, 0, 0))
-    now = sample(3, a=status("n1", 7, 100, 500_000))
-    (found,) = load_rows(before, now, {"a": "n1"}, {})
-    assert (found["commands_per_s"], found["commands_per_entry"], found["lag"]) == (50, 2, 10)
-    assert (found["cpu"], found["sync_us"]) == (0.25, 2_000)
-    log = found["actors"]["log"]
+    before = make_samples(1, a=make_status("n1", 7, 0, 0))
+    now = make_samples(3, a=make_status("n1", 7, 100, 500_000))
+    (row,) = load_rows(before, now, {"a": "n1"}, {})
+    assert (row["commands_per_s"], row["commands_per_entry"], row["lag"]) == (50, 2, 10)
+    assert (row["cpu"], row["sync_us"]) == (0.25, 2_000)
+    log = row["actors"]["log"]
     assert (log["busy"], log["turn_us"], log["letters_per_turn"]) == (0.25, 5_000, 3)
 
 
 def test_write_latencies_cover_the_time_between_two_samples() -> None:
-    """Four took 1,024 to 2,047 us, four twice as long."""
-    slow_before = [0] * 20 + [900]
-    quick = [0] * 11 + [4, 4] + [0] * 7 + [900]
-    before = sample(1, a=status("n1", 7, 0, 0, took=slow_before))
-    now = sample(2, a=status("n1", 7, 8, 0, took=quick))
-    (found,) = load_rows(before, now, {"a": "n1"}, {})
-    assert found["write_p50_us"] == 2_048
-    assert 4_000 < found["write_p99_us"] < 4_096
+    """Between the samples, four writes took 1,024 to 2,047 us, and four took twice as long."""
+    old_histogram = [0] * 20 + [900]
+    new_histogram = [0] * 11 + [4, 4] + [0] * 7 + [900]
+    before = make_samples(1, a=make_status("n1", 7, 0, 0, write_histogram=old_histogram))
+    now = make_samples(2, a=make_status("n1", 7, 8, 0, write_histogram=new_histogram))
+    (row,) = load_rows(before, now, {"a": "n1"}, {})
+    assert row["write_p50_us"] == 2_048
+    assert 4_000 < row["write_p99_us"] < 4_096
     (idle,) = load_rows(now, now, {"a": "n1"}, {})
     assert idle["write_p50_us"] is idle["write_p99_us"] is None
 
 
-def test_a_node_that_does_not_report_write_latencies_has_none() -> None:
-    facts = status("n1", 7, 0, 0)
-    del facts["gateway"]["took"]
-    (found,) = load_rows(sample(1, a=facts), sample(2, a=facts), {"a": "n1"}, {})
-    assert found["write_p99_us"] is None
+def test_node_that_does_not_report_write_latencies_has_none() -> None:
+    status = make_status("n1", 7, 0, 0)
+    del status["gateway"]["took"]
+    (row,) = load_rows(make_samples(1, a=status), make_samples(2, a=status), {"a": "n1"}, {})
+    assert row["write_p99_us"] is None
 
 
-def test_a_restarted_node_has_no_rates_and_a_silent_one_is_named() -> None:
-    before = sample(1, a=status("n1", 7, 90, 0))
-    now = sample(2, a=status("n1", 8, 5, 0))
+def test_restarted_node_has_no_rates_and_unreachable_node_has_an_error() -> None:
+    before = make_samples(1, a=make_status("n1", 7, 90, 0))
+    now = make_samples(2, a=make_status("n1", 8, 5, 0))
     now["b"] = "nobody answers"
-    one, other = load_rows(before, now, {"a": "n1", "b": "n2"}, {})
-    assert one["commands_per_s"] is one["actors"]["log"]["busy"] is None
-    assert other == {"node": "n2", "error": "nobody answers"}
-    assert top.render_screen([one, other])
-    assert top.render_screen([other])
+    restarted_row, unreachable_row = load_rows(before, now, {"a": "n1", "b": "n2"}, {})
+    assert restarted_row["commands_per_s"] is restarted_row["actors"]["log"]["busy"] is None
+    assert unreachable_row == {"node": "n2", "error": "nobody answers"}
+    assert top.render_screen([restarted_row, unreachable_row])
+    assert top.render_screen([unreachable_row])
 
 
-def test_a_restarted_node_has_no_rates_although_its_container_gives_it_the_same_pid() -> None:
-    before = sample(1, a=status("n1", 1, 90, 0))
-    now = status("n1", 1, 5, 0)
+def test_restart_is_detected_even_with_the_same_pid() -> None:
+    before = make_samples(1, a=make_status("n1", 1, 90, 0))
+    now = make_status("n1", 1, 5, 0)
     now["node"]["up_us"] = 3_000_000
-    (found,) = load_rows(before, sample(5, a=now), {"a": "n1"}, {})
-    assert found["commands_per_s"] is None
+    (row,) = load_rows(before, make_samples(5, a=now), {"a": "n1"}, {})
+    assert row["commands_per_s"] is None
 
 
-def test_a_frame_fits_a_terminal_and_is_not_cut_in_a_pipe() -> None:
-    took = [[0] * 11 + [4 * n, 4 * n] for n in (1, 2)]
-    before, now = (
-        sample(n, a=status("n1", 7, 90_000 * n, 400_000 * n, took=took[n - 1])) for n in (1, 2)
+def test_screen_fits_80_columns_without_truncation() -> None:
+    before = make_samples(
+        1, a=make_status("n1", 7, 90_000, 400_000, write_histogram=[0] * 11 + [4, 4])
     )
-    found = load_rows(before, now, {"a": "n1"}, {})
-    found[0] |= {"commit": 1_234_567, "lag": 123, "keys": 234_567, "role": "follower"}
+    now = make_samples(
+        2, a=make_status("n1", 7, 180_000, 800_000, write_histogram=[0] * 11 + [8, 8])
+    )
+    rows = load_rows(before, now, {"a": "n1"}, {})
+    rows[0] |= {"commit": 1_234_567, "lag": 123, "keys": 234_567, "role": "follower"}
     console = Console(width=80)
     with console.capture() as captured:
-        console.print(top.render_screen(found))
+        console.print(top.render_screen(rows))
     assert "…" not in captured.get()
     assert "2.0ms 4.1ms" in captured.get()
 

@@ -1,4 +1,4 @@
-"""The compares and operations of `dkvctl txn`, as they are typed."""
+"""Parsing the comparisons and operations of `dkvctl txn`."""
 
 import click
 import pytest
@@ -11,7 +11,7 @@ from dkv_cli.ctl.txn_parser import parse_compare, parse_operation
 
 
 @pytest.mark.parametrize(
-    ("text", "meant"),
+    ("text", "expected"),
     [
         (b"value(a)=b=c", If.value("a") == "b=c"),
         (b'val("a) b") != ""', If.value("a) b") != ""),
@@ -23,12 +23,12 @@ from dkv_cli.ctl.txn_parser import parse_compare, parse_operation
         (b"lease(a) != 0", If.lease("a") != 0),
     ],
 )
-def test_a_compare_is_read(text: bytes, meant: Compare) -> None:
-    assert repr(parse_compare(text)) == repr(meant)
+def test_parse_compare(text: bytes, expected: Compare) -> None:
+    assert repr(parse_compare(text)) == repr(expected)
 
 
 @pytest.mark.parametrize(
-    ("text", "meant"),
+    ("text", "expected"),
     [
         (b'put k {"a":1} --lease ff --stamp', Do.put("k", '{"a":1}', lease=255, stamp=True)),
         (rb"put 'a\n' '--stamp' --ignore-lease", Do.put(r"a\n", "--stamp", keep_lease=True)),
@@ -39,8 +39,8 @@ def test_a_compare_is_read(text: bytes, meant: Compare) -> None:
         (b"revoke 1f", Do.revoke(31)),
     ],
 )
-def test_an_operation_is_read(text: bytes, meant: Do) -> None:
-    assert repr(parse_operation(text).operation) == repr(meant)
+def test_parse_operation(text: bytes, expected: Do) -> None:
+    assert repr(parse_operation(text).operation) == repr(expected)
 
 
 @pytest.mark.parametrize(
@@ -64,13 +64,13 @@ def test_an_operation_is_read(text: bytes, meant: Do) -> None:
         b"add n x",
     ],
 )
-def test_unclear_text_is_refused(text: bytes) -> None:
-    for read in (parse_compare, parse_operation):
+def test_invalid_syntax_is_rejected(text: bytes) -> None:
+    for parse in (parse_compare, parse_operation):
         with pytest.raises(click.UsageError):
-            read(text)
+            parse(text)
 
 
 @given(st.binary() | st.text().map(str.encode))
-def test_a_key_can_be_typed_as_it_is_printed(key: bytes) -> None:
-    typed = escape(key).replace('"', r"\"")
-    assert parse_operation(f'get "{typed}"'.encode()).target == key
+def test_escaped_key_round_trips(key: bytes) -> None:
+    escaped_key = escape(key).replace('"', r"\"")
+    assert parse_operation(f'get "{escaped_key}"'.encode()).target == key

@@ -1,4 +1,4 @@
-"""`dkvctl` without a cluster: usage errors, saved contexts, exit codes; never a traceback."""
+"""`dkvctl` without a cluster: usage errors, saved contexts and exit codes."""
 
 import json
 import re
@@ -17,19 +17,19 @@ Run = Callable[..., Result]
 
 @pytest.fixture
 def run(tmp_path: Path) -> Run:
-    def go(*args: str, given: str = "", **env: str) -> Result:
-        own = {"XDG_CONFIG_HOME": str(tmp_path), **env}
-        return CliRunner().invoke(cli, args, input=given, env=own, catch_exceptions=False)
+    def invoke(*args: str, stdin: str = "", **env: str) -> Result:
+        environment = {"XDG_CONFIG_HOME": str(tmp_path), **env}
+        return CliRunner().invoke(cli, args, input=stdin, env=environment, catch_exceptions=False)
 
-    return go
+    return invoke
 
 
-def _save(run: Run, name: str, *more: str) -> Result:
-    return run("context", "save", name, "--endpoint", "a:1,b:2", "--insecure", *more)
+def _save_context(run: Run, name: str, *extra_args: str) -> Result:
+    return run("context", "save", name, "--endpoint", "a:1,b:2", "--insecure", *extra_args)
 
 
 @pytest.mark.parametrize(
-    ("args", "words"),
+    ("args", "message"),
     [
         ("get", "Missing argument 'KEY'"),
         ("get k", "no cluster is named"),
@@ -116,76 +116,75 @@ def _save(run: Run, name: str, *more: str) -> Result:
         ("bench scan", "is not one of 'put', 'get', 'mixed'"),
     ],
 )
-def test_wrong_usage_exits_with_two_and_a_sentence(run: Run, args: str, words: str) -> None:
+def test_usage_error_has_an_exit_code_and_a_message(run: Run, args: str, message: str) -> None:
     result = run(*args.split())
     assert result.exit_code == Exit.USAGE
-    assert words in result.stderr
+    assert message in result.stderr
     assert result.stdout == ""
 
 
-def test_an_empty_endpoint_does_not_fall_back_on_the_context(run: Run) -> None:
-    _save(run, "one")
+def test_empty_endpoint_does_not_fall_back_on_the_context(run: Run) -> None:
+    _save_context(run, "one")
     assert "it must be host:port" in run("get", "k", "--endpoint", ",").stderr
 
 
-def test_an_empty_key_is_refused_by_the_command(run: Run) -> None:
+def test_empty_key_is_a_usage_error(run: Run) -> None:
     for command in (("put", "", "v"), ("get", ""), ("delete", "")):
         assert run(*command, "--endpoint", "a:1", "--insecure").exit_code == Exit.USAGE
 
 
-def test_a_saved_context_becomes_current_and_can_be_changed(run: Run) -> None:
-    assert _save(run, "one").exit_code == 0
-    _save(run, "two", "--no-use")
+def test_saved_context_becomes_current_and_can_be_changed(run: Run) -> None:
+    assert _save_context(run, "one").exit_code == 0
+    _save_context(run, "two", "--no-use")
     assert json.loads(run("context", "show", "-o", "json").stdout)["name"] == "one"
     run("context", "use", "two")
     rows = json.loads(run("-o", "json", "context", "list").stdout)
     assert [(r["name"], r["current"]) for r in rows] == [("one", False), ("two", True)]
 
 
-def test_a_deleted_context_is_no_longer_current(run: Run) -> None:
-    _save(run, "one")
+def test_deleted_context_is_no_longer_current(run: Run) -> None:
+    _save_context(run, "one")
     assert run("context", "delete", "one").exit_code == 0
     assert "no context is current" in run("context", "show").stderr
     assert run("context", "delete", "one").exit_code == Exit.USAGE
 
 
-def test_listing_contexts_makes_no_file(run: Run, tmp_path: Path) -> None:
+def test_listing_contexts_creates_no_file(run: Run, tmp_path: Path) -> None:
     assert run("context", "list").exit_code == 0
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_context_keeps_absolute_paths(run: Run) -> None:
+def test_context_keeps_absolute_paths(run: Run) -> None:
     files = ("--cert", "c", "--key", "k", "--cacert", "t")
     run("context", "save", "one", "--endpoint", "a:1", *files)
-    shown = json.loads(run("context", "show", "one", "-o", "json").stdout)
-    assert shown["cert"] == str(Path("c").absolute())
+    context = json.loads(run("context", "show", "one", "-o", "json").stdout)
+    assert context["cert"] == str(Path("c").absolute())
 
 
-def test_an_option_for_certificates_overrides_a_contexts_insecure(run: Run) -> None:
-    _save(run, "one")
+def test_certificate_option_overrides_an_insecure_context(run: Run) -> None:
+    _save_context(run, "one")
     result = run("get", "k", "--cert", "/nonexistent")
     assert result.exit_code == Exit.USAGE
     assert "--key, --cacert missing" in result.stderr
 
 
-def test_an_option_wins_over_the_environment_over_the_context(run: Run) -> None:
-    _save(run, "one")
+def test_precedence_is_option_then_environment_then_context(run: Run) -> None:
+    _save_context(run, "one")
     env = {"DKVCTL_ENDPOINT": "env:1", "DKVCTL_INSECURE": "1"}
     run("context", "save", "two", **env)
     run("--endpoint", "group:1", "context", "save", "three", **env)
     run("--endpoint", "group:1", "context", "save", "four", "--endpoint", "own:1", **env)
-    found = {
-        r["name"]: r["endpoints"] for r in json.loads(run("context", "list", "-o", "json").stdout)
+    contexts = json.loads(run("context", "list", "-o", "json").stdout)
+    assert {context["name"]: context["endpoints"] for context in contexts} == {
+        "one": ["a:1", "b:2"],
+        "two": ["env:1"],
+        "three": ["group:1"],
+        "four": ["own:1"],
     }
-    one = ["a:1", "b:2"]
-    two = ["env:1"]
-    three = ["group:1"]
-    four = ["own:1"]
-    assert found == {"one": one, "two": two, "three": three, "four": four}
 
 
 @pytest.mark.parametrize(
-    ("code", "applied", "ending"),
+    ("code", "applied", "exit_code"),
     [
         (Code.CONDITION_FAILED, "no", Exit.UNMET),
         (Code.COMPACTED, "no", Exit.UNMET),
@@ -199,13 +198,13 @@ def test_an_option_wins_over_the_environment_over_the_context(run: Run) -> None:
         (Code.TOO_LARGE, "no", Exit.USAGE),
     ],
 )
-def test_an_error_has_its_exit_code(code: Code, applied: str, ending: Exit) -> None:
-    error: DkvError = request_error(code, "words", applied)  # type: ignore[arg-type]
-    assert to_command_error(error).exit_code == ending
+def test_request_errors_map_to_exit_codes(code: Code, applied: str, exit_code: Exit) -> None:
+    error: DkvError = request_error(code, "message", applied)  # type: ignore[arg-type]
+    assert to_command_error(error).exit_code == exit_code
 
 
-def test_a_bad_setting_is_a_usage_error() -> None:
-    assert to_command_error(Misconfigured("words")).exit_code == Exit.USAGE
+def test_bad_setting_is_a_usage_error() -> None:
+    assert to_command_error(Misconfigured("message")).exit_code == Exit.USAGE
 
 
 def test_each_shell_has_a_completion(run: Run) -> None:
@@ -213,12 +212,12 @@ def test_each_shell_has_a_completion(run: Run) -> None:
         assert "dkvctl" in run("completion", shell).stdout
 
 
-def test_the_help_lists_every_command_once_under_its_task(run: Run) -> None:
+def test_help_lists_every_command_in_exactly_one_section(run: Run) -> None:
     sections = dict(re.findall(r"^(\w.*):\n((?:  .*\n)+)", run("--help").stdout, re.MULTILINE))
-    listed = {
-        task: re.findall(r"^  (\S+) +\w", sections[task], re.MULTILINE)
-        for task in COMMANDS_BY_SECTION
+    commands = {
+        heading: re.findall(r"^  (\S+) +\w", sections[heading], re.MULTILINE)
+        for heading in COMMANDS_BY_SECTION
     }
-    assert listed["Coordinate programs"] == ["lock", "elect", "lease"]
-    assert sorted(name for names in listed.values() for name in names) == sorted(cli.commands)
+    assert commands["Coordinate programs"] == ["lock", "elect", "lease"]
+    assert sorted(name for names in commands.values() for name in names) == sorted(cli.commands)
     assert "--endpoint" in sections["Options"]

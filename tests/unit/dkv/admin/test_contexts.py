@@ -1,4 +1,4 @@
-"""Saved contexts: reading leaves no trace, and a context of another cluster is never replaced."""
+"""Saving contexts, without ever replacing the context of another cluster automatically."""
 
 from pathlib import Path
 
@@ -20,7 +20,7 @@ def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "dkv"
 
 
-def test_a_saved_context_comes_back() -> None:
+def test_saved_context_can_be_loaded() -> None:
     save_context(PRODUCTION)
     assert find_context("production") == PRODUCTION
     assert all_contexts() == ([PRODUCTION], "")
@@ -29,9 +29,7 @@ def test_a_saved_context_comes_back() -> None:
 @pytest.mark.parametrize(
     "text", ["", "[]", "{}", "\0", '{"endpoints": 5}', '{"endpoints": ["a:1"], "insecure": "no"}']
 )
-def test_a_damaged_file_is_reported_in_a_sentence_and_can_be_deleted(
-    config: Path, text: str
-) -> None:
+def test_corrupt_file_is_reported_and_can_be_deleted(config: Path, text: str) -> None:
     save_context(PRODUCTION)
     use_context("production")
     (config / "contexts" / "production.json").write_text(text)
@@ -41,42 +39,44 @@ def test_a_damaged_file_is_reported_in_a_sentence_and_can_be_deleted(
     assert all_contexts() == ([], "")
 
 
-# -- a cluster that has just been started --------------------------------------------------------
-def test_the_first_context_becomes_current() -> None:
+# The context that `dkv local` offers to save
+
+
+def test_first_context_becomes_current() -> None:
     assert offer_context(LOCAL) == ("", "")
     assert (find_context("local"), current_name()) == (LOCAL, "local")
-    moved = LOCAL._replace(endpoints=("127.0.0.1:4000",))
-    assert offer_context(moved) == ("", "")
-    assert find_context("local") == moved
+    new_context = LOCAL._replace(endpoints=("127.0.0.1:4000",))
+    assert offer_context(new_context) == ("", "")
+    assert find_context("local") == new_context
 
 
-def test_the_current_context_of_another_cluster_stays_current() -> None:
+def test_current_context_of_another_cluster_stays_current() -> None:
     save_context(PRODUCTION)
     use_context("production")
-    options, remark = offer_context(LOCAL)
+    options, hint = offer_context(LOCAL)
     assert options == " --context local"
-    assert "`dkvctl context use local`" in remark
+    assert "`dkvctl context use local`" in hint
     assert (find_context("local"), current_name()) == (LOCAL, "production")
 
 
-def test_a_context_of_another_cluster_is_not_replaced() -> None:
-    for taken in (PRODUCTION, Context("production", ("a:1",), insecure=True)):
-        save_context(taken)
-        options, remark = offer_context(LOCAL._replace(name="production"))
+def test_context_of_another_cluster_is_not_replaced() -> None:
+    for existing in (PRODUCTION, Context("production", ("a:1",), insecure=True)):
+        save_context(existing)
+        options, hint = offer_context(LOCAL._replace(name="production"))
         assert options == ""
-        assert "export DKVCTL_ENDPOINT=127.0.0.1:3000 DKVCTL_CERT=/l/admin.cert" in remark
-        assert find_context("production") == taken
+        assert "export DKVCTL_ENDPOINT=127.0.0.1:3000 DKVCTL_CERT=/l/admin.cert" in hint
+        assert find_context("production") == existing
 
 
-def test_if_nothing_can_be_saved_the_answer_names_another_way(config: Path) -> None:
-    config.write_text("a file where the folder should be")
-    options, remark = offer_context(LOCAL)
+def test_failed_save_suggests_environment_variables(config: Path) -> None:
+    config.write_text("a file where the directory should be")
+    options, hint = offer_context(LOCAL)
     assert options == ""
-    assert "was not saved" in remark
-    assert "export DKVCTL_ENDPOINT=" in remark
+    assert "was not saved" in hint
+    assert "export DKVCTL_ENDPOINT=" in hint
 
 
-def test_variables_that_name_another_cluster_are_taken_into_account(
+def test_context_option_is_suggested_if_variables_select_another_cluster(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("DKVCTL_ENDPOINT", "kv.example:3000")

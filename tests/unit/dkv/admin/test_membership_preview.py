@@ -1,4 +1,4 @@
-"""The preview of a membership change: what it would mean for majorities, before it is made."""
+"""Previewing the effect of a membership change on the quorum."""
 
 from typing import Any
 
@@ -8,34 +8,37 @@ from dkv.admin.membership import preview
 from dkv.monitoring.member_list import unknown_member_problem
 from dkv_cli.ctl.commands.member import _step_to_json, format_start_instructions
 
-THREE = {"n1": "leader", "n2": "voter", "n3": "voter"}
+THREE_VOTERS = {"n1": "leader", "n2": "voter", "n3": "voter"}
 
 
-def survey(roles: dict[str, str], silent: tuple[str, ...] = (), **more: Any) -> Any:
-    members = [{"name": n, "role": r, "alive": n not in silent} for n, r in roles.items()]
-    return {"members": members, "pending": False, "index": 7, **more}
+def make_member_list(roles: dict[str, str], down: tuple[str, ...] = (), **overrides: Any) -> Any:
+    members = [{"name": n, "role": r, "alive": n not in down} for n, r in roles.items()]
+    return {"members": members, "pending": False, "index": 7, **overrides}
 
 
-def numbers(steps: list[preview.Step]) -> list[tuple[int, int, int, int]]:
-    """For each step: voters, majority, voters alive, and how many more may fail."""
+def summarize(steps: list[preview.Step]) -> list[tuple[int, int, int, int]]:
+    """Return (voters, majority, healthy voters, tolerated failures) for each step."""
     return [
         (len(s.voters), s.quorum.majority, s.quorum.healthy_count, s.quorum.margin) for s in steps
     ]
 
 
-def test_a_learner_changes_no_majority_until_it_votes() -> None:
-    steps = preview.plan_addition(survey(THREE), "n4", learner=False)
-    assert numbers(steps) == [(3, 2, 3, 1), (3, 2, 3, 1), (4, 3, 4, 1)]
-    assert numbers(preview.plan_addition(survey(THREE), "n4", learner=True)) == [(3, 2, 3, 1)] * 2
+def test_learner_does_not_affect_the_quorum_until_promoted() -> None:
+    steps = preview.plan_addition(make_member_list(THREE_VOTERS), "n4", learner=False)
+    assert summarize(steps) == [(3, 2, 3, 1), (3, 2, 3, 1), (4, 3, 4, 1)]
+    assert (
+        summarize(preview.plan_addition(make_member_list(THREE_VOTERS), "n4", learner=True))
+        == [(3, 2, 3, 1)] * 2
+    )
 
 
-def test_promoting_a_silent_learner_costs_one_tolerated_failure() -> None:
-    known = survey({**THREE, "n4": "learner"}, ("n4",))
-    assert numbers(preview.plan_promotion(known, "n4")) == [(3, 2, 3, 1), (4, 3, 3, 0)]
+def test_promoting_an_unreachable_learner_reduces_fault_tolerance() -> None:
+    member_list = make_member_list({**THREE_VOTERS, "n4": "learner"}, ("n4",))
+    assert summarize(preview.plan_promotion(member_list, "n4")) == [(3, 2, 3, 1), (4, 3, 3, 0)]
 
 
 @pytest.mark.parametrize(
-    ("silent", "gone", "expected"),
+    ("down", "target", "expected"),
     [
         ((), "n3", (2, 2, 2, 0)),
         (("n3",), "n3", (2, 2, 2, 0)),
@@ -43,53 +46,62 @@ def test_promoting_a_silent_learner_costs_one_tolerated_failure() -> None:
     ],
 )
 def test_removing_is_safe_as_long_as_a_majority_of_the_rest_is_up(
-    silent: tuple[str, ...], gone: str, expected: tuple[int, int, int, int]
+    down: tuple[str, ...], target: str, expected: tuple[int, int, int, int]
 ) -> None:
-    assert numbers(preview.plan_removal(survey(THREE, silent), gone))[-1] == expected
+    assert (
+        summarize(preview.plan_removal(make_member_list(THREE_VOTERS, down), target))[-1]
+        == expected
+    )
 
 
-def test_a_replacement_votes_before_the_old_member_goes_unless_the_name_is_the_same() -> None:
-    known = survey(THREE, ("n3",))
+def test_replacement_is_promoted_before_removal_unless_it_reuses_the_name() -> None:
+    member_list = make_member_list(THREE_VOTERS, ("n3",))
     expected = [(3, 2, 2, 0), (3, 2, 2, 0), (4, 3, 3, 0), (3, 2, 3, 1)]
-    assert numbers(preview.plan_replacement(known, "n3", "n4")) == expected
+    assert summarize(preview.plan_replacement(member_list, "n3", "n4")) == expected
     expected = [(3, 2, 2, 0), (2, 2, 2, 0), (3, 2, 3, 1)]
-    assert numbers(preview.plan_replacement(known, "n3", "n3")) == expected
+    assert summarize(preview.plan_replacement(member_list, "n3", "n3")) == expected
 
 
-def test_writes_end_where_fewer_than_a_majority_are_up() -> None:
-    last = _step_to_json(preview.plan_removal(survey(THREE, ("n3",)), "n2")[-1])
+def test_writes_stop_without_a_quorum() -> None:
+    last = _step_to_json(preview.plan_removal(make_member_list(THREE_VOTERS, ("n3",)), "n2")[-1])
     assert (last["writes"], last["survives"]) == (False, 0)
 
 
-# -- refusals ------------------------------------------------------------------------------------
+# Rejected changes
+
+
 @pytest.mark.parametrize(
-    ("silent", "force", "words"),
+    ("down", "force", "message"),
     [(("n3",), False, "--force allows it"), (("n3",), True, ""), ((), False, "")],
 )
-def test_a_step_without_a_majority_needs_force(
-    silent: tuple[str, ...], force: bool, words: str
+def test_step_without_a_majority_needs_force(
+    down: tuple[str, ...], force: bool, message: str
 ) -> None:
-    known = survey(THREE, silent)
-    found = preview.plan_problem(known, preview.plan_removal(known, "n2"), force=force)
-    assert words in found
-    assert bool(words) == bool(found)
+    member_list = make_member_list(THREE_VOTERS, down)
+    problem = preview.plan_problem(
+        member_list, preview.plan_removal(member_list, "n2"), force=force
+    )
+    assert message in problem
+    assert bool(message) == bool(problem)
 
 
 @pytest.mark.parametrize("force", [False, True])
-def test_the_last_voter_stays_also_with_force(force: bool) -> None:
-    known = survey({"n1": "leader", "n2": "learner"})
-    found = preview.plan_problem(known, preview.plan_removal(known, "n1"), force=force)
-    assert "there would be no voter left" in found
+def test_last_voter_cannot_be_removed_even_with_force(force: bool) -> None:
+    member_list = make_member_list({"n1": "leader", "n2": "learner"})
+    problem = preview.plan_problem(
+        member_list, preview.plan_removal(member_list, "n1"), force=force
+    )
+    assert "there would be no voter left" in problem
 
 
-def test_a_change_waits_for_the_one_before_it() -> None:
-    known = survey(THREE, pending=True)
-    found = preview.plan_problem(known, preview.plan_removal(known, "n3"), force=True)
-    assert "entry 7, is not committed" in found
+def test_change_is_rejected_while_another_is_pending() -> None:
+    member_list = make_member_list(THREE_VOTERS, pending=True)
+    problem = preview.plan_problem(member_list, preview.plan_removal(member_list, "n3"), force=True)
+    assert "entry 7, is not committed" in problem
 
 
 @pytest.mark.parametrize(
-    ("role", "adding", "promoting", "changing"),
+    ("role", "add_error", "promote_error", "lookup_error"),
     [
         ("leader", "is a member already", "votes already", ""),
         ("voter", "is a member already", "votes already", ""),
@@ -98,26 +110,28 @@ def test_a_change_waits_for_the_one_before_it() -> None:
         ("", "", "is not a member; the members are n1, n2, n3", "is not a member"),
     ],
 )
-def test_the_role_of_a_member_decides_which_changes_are_possible(
-    role: str, adding: str, promoting: str, changing: str
+def test_role_of_a_member_decides_which_changes_are_possible(
+    role: str, add_error: str, promote_error: str, lookup_error: str
 ) -> None:
-    known = survey({**THREE, **({"n4": role} if role else {})})
-    for words, found in (
-        (adding, preview.addition_problem(known, "n4")),
-        (promoting, preview.promotion_problem(known, "n4")),
-        (changing, unknown_member_problem(known, "n4")),
+    member_list = make_member_list({**THREE_VOTERS, **({"n4": role} if role else {})})
+    for message, problem in (
+        (add_error, preview.addition_problem(member_list, "n4")),
+        (promote_error, preview.promotion_problem(member_list, "n4")),
+        (lookup_error, unknown_member_problem(member_list, "n4")),
     ):
-        assert words in found
-        assert bool(words) == bool(found)
+        assert message in problem
+        assert bool(message) == bool(problem)
 
 
-def test_a_tenth_member_is_one_too_many() -> None:
-    nine = survey({f"n{i}": "voter" for i in range(1, 10)})
-    assert "at most 9" in preview.addition_problem(nine, "n10")
+def test_tenth_member_is_rejected() -> None:
+    member_list = make_member_list({f"n{i}": "voter" for i in range(1, 10)})
+    assert "at most 9" in preview.addition_problem(member_list, "n10")
 
 
-# -- the command to type -------------------------------------------------------------------------
-def test_the_hint_for_a_new_member_has_its_name_its_host_and_the_members() -> None:
-    words = format_start_instructions("n4", ["a:1", "b:2"], "h:5")
+# Start instructions
+
+
+def test_start_instructions_include_name_host_and_join_addresses() -> None:
+    message = format_start_instructions("n4", ["a:1", "b:2"], "h:5")
     for option in ("--name n4", "--host h\n", "--join a:1,b:2"):
-        assert option in words
+        assert option in message

@@ -1,4 +1,4 @@
-"""Whether a member is healthy, by the leader's report and by its own status."""
+"""The rules that derive a member's health from the leader's view and from its own status."""
 
 from typing import Any
 
@@ -8,62 +8,60 @@ from dkv.health import MAX_LAG_ENTRIES
 from dkv.monitoring.health_rules import problem_seen_by_leader, self_reported_problem
 
 
-def member(role: str = "voter", **more: Any) -> dict[str, Any]:
-    known = {"role": role, "promote": False, "alive": True, "heard_ms": 4, "lag_entries": 0}
-    return {**known, "space_level": 0, **more}
+def make_member(role: str = "voter", **overrides: Any) -> dict[str, Any]:
+    defaults = {"role": role, "promote": False, "alive": True, "heard_ms": 4, "lag_entries": 0}
+    return {**defaults, "space_level": 0, **overrides}
 
 
 @pytest.mark.parametrize(
-    "well",
+    "report",
     [
-        member(),
-        member("leader", heard_ms=None, lag_entries=None, space=None),
-        member(lag_entries=MAX_LAG_ENTRIES),
-        member("learner", lag_entries=5),  # it was added to stay a learner
+        make_member(),
+        make_member("leader", heard_ms=None, lag_entries=None, space=None),
+        make_member(lag_entries=MAX_LAG_ENTRIES),
+        make_member("learner", lag_entries=5),  # A permanent learner is not waiting for promotion.
     ],
 )
-def test_a_member_that_does_its_duty_is_healthy(well: dict[str, Any]) -> None:
-    assert problem_seen_by_leader(well) == ""
+def test_healthy_member_has_no_problem(report: dict[str, Any]) -> None:
+    assert problem_seen_by_leader(report) == ""
 
 
 @pytest.mark.parametrize(
-    ("ill", "words"),
+    ("report", "message"),
     [
-        (member("invited", alive=False), "was invited and has not joined"),
-        (member(alive=False, heard_ms=5_400), "is silent for 5 s"),
+        (make_member("invited", alive=False), "was invited and has not joined"),
+        (make_member(alive=False, heard_ms=5_400), "is silent for 5 s"),
         (
-            member("learner", promote=True, lag_entries=551),
+            make_member("learner", promote=True, lag_entries=551),
             "does not vote yet: it still lacks 551 log entries",
         ),
-        (member("learner", promote=True), "does not vote yet"),
-        (member(lag_entries=MAX_LAG_ENTRIES + 1), "is 1,001 entries behind"),
-        (member(stalled="state"), "has waited for its disk for seconds (state.db)"),
-        (member(stalled="a part of a later version"), "is stalled"),
-        (member(lag_ms=4_000), "has stored no new entries"),  # from a leader of version 0.4
-        (member(space_level=1), "has a disk that is nearly full"),
+        (make_member("learner", promote=True), "does not vote yet"),
+        (make_member(lag_entries=MAX_LAG_ENTRIES + 1), "is 1,001 entries behind"),
+        (make_member(stalled="state"), "has waited for its disk for seconds (state.db)"),
+        (make_member(stalled="a part of a later version"), "is stalled"),
+        (make_member(lag_ms=4_000), "has stored no new entries"),  # As reported by a 0.4 leader.
+        (make_member(space_level=1), "has a disk that is nearly full"),
     ],
 )
-def test_a_member_that_does_not_is_reported_with_the_reason(
-    ill: dict[str, Any], words: str
-) -> None:
-    assert problem_seen_by_leader(ill).startswith(words)
+def test_unhealthy_member_is_reported_with_a_reason(report: dict[str, Any], message: str) -> None:
+    assert problem_seen_by_leader(report).startswith(message)
 
 
-def status(**changes: Any) -> dict[str, Any]:
-    known = {
+def make_status(**changes: Any) -> dict[str, Any]:
+    defaults = {
         "leader": "n1",
         "checking": False,
         "quota_reached": False,
         "waits": "",
         "space_level": 0,
     }
-    found = known | changes
-    return dict.fromkeys(("gateway", "consensus", "machine", "log"), found)
+    section = defaults | changes
+    return dict.fromkeys(("gateway", "consensus", "machine", "log"), section)
 
 
-def test_a_node_is_also_judged_by_its_own_status() -> None:
-    assert self_reported_problem(status()) == ""
-    for change, words in (
+def test_problems_in_the_nodes_own_status_are_reported() -> None:
+    assert self_reported_problem(make_status()) == ""
+    for change, message in (
         ({"leader": "", "waits": "it knows no leader and hears nothing of n2"}, "knows no leader"),
         ({"leader": ""}, "knows no leader"),
         ({"waits": "it waits for n3"}, "waits for n3"),
@@ -72,15 +70,15 @@ def test_a_node_is_also_judged_by_its_own_status() -> None:
         ({"space_level": 2}, "has a full disk"),
         ({"quota_reached": True}, "has reached its quota"),
     ):
-        assert self_reported_problem(status(**change)).startswith(words)
-    full = {**status(), "node": {"connections": {"full": 1}}}
-    assert self_reported_problem(full).startswith("refuses new clients")
+        assert self_reported_problem(make_status(**change)).startswith(message)
+    at_connection_limit = {**make_status(), "node": {"connections": {"full": 1}}}
+    assert self_reported_problem(at_connection_limit).startswith("refuses new clients")
 
 
-def test_a_log_that_is_in_one_turn_for_seconds_is_a_problem() -> None:
-    def problem(began_us: int) -> str:
+def test_log_actor_blocked_for_seconds_is_reported() -> None:
+    def get_problem(started_us: int) -> str:
         others = {"consensus": {"leader": "n1"}, "machine": {}, "gateway": {"now_us": 9_000_000}}
-        return self_reported_problem({**others, "log": {"turn_began_us": began_us}})
+        return self_reported_problem({**others, "log": {"turn_began_us": started_us}})
 
-    assert problem(0) == problem(8_000_000) == ""
-    assert "check the disk" in problem(5_000_000)
+    assert get_problem(0) == get_problem(8_000_000) == ""
+    assert "check the disk" in get_problem(5_000_000)

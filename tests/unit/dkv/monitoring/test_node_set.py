@@ -1,4 +1,4 @@
-"""A node is out of reach only if a client would not have reached it either."""
+"""A node counts as unreachable only if a client could not connect to it either."""
 
 import asyncio
 import socket
@@ -8,7 +8,7 @@ from dkv.ids import Address
 from dkv.monitoring.node_set import find_unreachable
 
 
-def test_a_slow_name_server_puts_no_node_out_of_reach() -> None:
+def test_slow_dns_lookup_does_not_make_a_node_unreachable() -> None:
     def look_up(address: Address) -> tuple[str, ...]:
         time.sleep(1.2)
         return (f"127.0.0.1:{address.port}",)
