@@ -15,9 +15,8 @@ def main() -> None:
     for name, describe in GENERATORS.items():
         print(f"{name}: {extend_golden(name, describe())} new")
     with tempfile.TemporaryDirectory() as directory:
-        print(
-            f"json_fields: {extend_golden('json_fields', describe_json_fields(Path(directory)))} new"
-        )
+        new_count = extend_golden("json_fields", describe_json_fields(Path(directory)))
+        print(f"json_fields: {new_count} new")
 
 
 if __name__ == "__main__":

@@ -57,20 +57,21 @@ class Root(Program, CtlGroup):
 def cli() -> None:
     """Read, write and manage a dkv cluster.
 
-    Name the cluster and your certificate with --bundle; or with --endpoint, and --certs or --cert,
-    --key and --cacert; or save these once as a context (`dkvctl context save`). These options may
-    stand before or after the command's name; each can also be set by the variable beside it.
+    Specify the cluster and your credentials with --bundle, or with --endpoint plus either --certs
+    or --cert, --key and --cacert. To reuse these settings, save them with `dkvctl context save`.
+    Global options may appear before or after the command, and can also be set through the listed
+    environment variables.
 
-    Exit codes: 0 done, 2 wrong usage, 3 not found, 4 condition not met or partly done, 5 not done,
-    6 unknown whether it was done (or a lock was lost), 7 denied, 8 unhealthy, 126 and 127 a program
-    cannot be started or found, 130 interrupted.
+    Exit codes: 0 success, 2 usage error, 3 not found, 4 condition failed or partial success, 5
+    unavailable (not applied), 6 outcome unknown or lock lost, 7 permission denied, 8 unhealthy, 126
+    program cannot be started, 127 program not found, 130 interrupted.
     """
 
 
 @click.command(cls=CtlCommand, short_help="Print the script that completes commands in a shell.")
 @click.argument("shell", type=click.Choice(("bash", "zsh", "fish")))
 def completion(shell: str) -> None:
-    """Print the script that completes dkvctl commands in bash, zsh or fish.
+    """Print the shell completion script for bash, zsh or fish.
 
     For bash: dkvctl completion bash > ~/.local/share/bash-completion/completions/dkvctl
     """

@@ -113,7 +113,7 @@ with MemoryCluster() as cluster, cluster.client().lock("job") as token:
 
 
 def test_waiting_only_for_on_lost_does_not_raise_loop_exit(programs: Programs) -> None:
-    """gevent raises `LoopExit` if it knows of nothing that could wake a greenlet."""
+    """If gevent knows of nothing that could wake a greenlet, it raises `LoopExit`."""
     output = programs.run(
         """
 import gevent

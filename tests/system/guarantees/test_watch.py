@@ -157,7 +157,8 @@ def test_events_are_delivered_once_and_in_order_unless_compacted(tmp_path: Path)
         injector = FaultInjector(cluster, kv, clients, progress)
         injector.run(last_revision)
     print(
-        f"\n{last_revision:,} revisions, {ROUNDS // 3} killed leaders, {ROUNDS // 3} stalled nodes, "
+        f"\n{last_revision:,} revisions, "
+        f"{ROUNDS // 3} killed leaders, {ROUNDS // 3} stalled nodes, "
         f"{2 * ROUNDS // 3} stalled watchers, {len(injector.compactions)} compactions"
         f"\nevents delivered once and in order: {dict(progress.events)}"
         f"\nCompacted errors: {dict(Counter(gap.watcher for gap in progress.gaps))}"

@@ -55,12 +55,13 @@ _COLUMNS = ("name", "access", "what", "author", "time")
 
 @click.group(cls=CtlGroup)
 def access() -> None:
-    """Say who may read and write which keys.
+    """Manage users and their permissions on keys.
 
-    A grant lets the certificates of a name read or write the keys with a prefix. A name that has
-    had a grant may do only what its grants and its role both allow. Any other name has what its
-    role gives, until `dkvctl access require on`. Admins are never restricted, and only they can
-    change grants. For a stolen key, use `dkvctl certs revoke`.
+    A grant allows a principal (the name in a client certificate) to read or write the keys under a
+    prefix. Once a principal has had a grant, it may do only what both its grants and its role
+    allow. Other principals are limited only by their role, until you run `dkvctl access require
+    on`. Admins are never restricted, and only admins can change grants. If a private key is
+    compromised, use `dkvctl certs revoke`.
     """
 
 
@@ -71,10 +72,11 @@ def access() -> None:
 @_write_option
 @click.pass_obj
 def grant(global_options: GlobalOptions, name: str, read: Prefixes, write: Prefixes) -> None:
-    """Let NAME read or write the keys with these prefixes.
+    """Grant NAME read or write access to key prefixes.
 
-    From its first grant on, NAME may use no other keys. A prefix usually ends with a slash:
-    apps/web would also cover apps/webshop. The empty prefix '' covers all keys.
+    After its first grant, NAME can access only the prefixes granted to it. A prefix should usually
+    end with a slash, because apps/web also matches apps/webshop. The empty prefix '' matches all
+    keys.
     """
     if not read and not write:
         raise click.UsageError("give --read PREFIX or --write PREFIX")
@@ -103,10 +105,10 @@ def grant(global_options: GlobalOptions, name: str, read: Prefixes, write: Prefi
 def remove(
     global_options: GlobalOptions, name: str, read: Prefixes, write: Prefixes, forget: bool
 ) -> None:
-    """Remove these grants of NAME, or all of them if none is named.
+    """Remove the given grants from NAME, or all of its grants if none are given.
 
-    A name whose last grant is removed may do nothing. Its watches end, and its leases expire.
-    Exits with 3, and removes nothing, if NAME lacks one of these grants.
+    After its last grant is removed, NAME has no access: its watches are cancelled and its leases
+    expire. If NAME lacks any of the given grants, removes nothing and exits with code 3.
     """
     permissions = [_Permission(prefix, write=False) for prefix in read]
     permissions += [_Permission(prefix, write=True) for prefix in write]
@@ -148,10 +150,11 @@ def remove(
 @click.argument("state", metavar="on|off", type=click.Choice(("on", "off")))
 @click.pass_obj
 def require(global_options: GlobalOptions, state: str) -> None:
-    """Set whether a name needs grants to do anything.
+    """Set whether clients need a grant to access keys.
 
-    With on, a name without grants may use no key; give the grants first. With off, it has what its
-    role gives, as in a new cluster. Admins are never restricted.
+    When on, a client without grants cannot access any key, so add the grants first. When off (the
+    default in a new cluster), such a client is limited only by its role. Admins are never
+    restricted.
     """
     with global_options.client() as client:
         changed = client.access_require(state == "on")
@@ -184,13 +187,14 @@ def require(global_options: GlobalOptions, state: str) -> None:
 def user(
     global_options: GlobalOptions, name: str, role: str | None, password: bool | None, remove: bool
 ) -> None:
-    """Let NAME use the etcd port, or change or remove this user.
+    """Add, update or remove a user of the etcd API.
 
     \b
     dkvctl access user patroni --role writer --password
 
-    A user shows a password, or a certificate of `dkvctl certs etcd NAME`. It has the grants of
-    NAME, and is the author of its writes. A new password ends the tokens of the old one.
+    The user authenticates with a password, or with a certificate from `dkvctl certs etcd NAME`. The
+    grants of NAME apply to the user, and writes are attributed to NAME. Changing the password
+    invalidates existing auth tokens.
     """
     if remove and (role or password is not None):
         raise click.UsageError("--remove excludes --role, --password and --no-password")
@@ -281,9 +285,9 @@ def _require_admin(client_options: dict[str, Any], action: str) -> None:
 @click.argument("name", required=False)
 @click.pass_obj
 def list_access(global_options: GlobalOptions, name: str | None) -> None:
-    """List the grants, users and revocations of all names, or of NAME.
+    """List grants, users and revocations, optionally only those of NAME.
 
-    Only an admin sees those of other names.
+    Clients without the admin role see only their own.
     """
     client_options = global_options.client_options()
     caller = load_caller_identity(client_options)
@@ -391,16 +395,16 @@ def simulate_command(
     role: str | None,
     renewed: bool,
 ) -> None:
-    """Say whether NAME may do a COMMAND of dkvctl, without doing it.
+    """Check whether NAME is allowed to run a dkvctl COMMAND, without running it.
 
     \b
     dkvctl access test web put config/db
 
-    COMMAND is get, history, list, watch, put, add, delete, copy, move, lock or elect. Exits with 0
-    for yes, and with 4 for no. Only an admin can test other names than its own.
+    COMMAND is get, history, list, watch, put, add, delete, copy, move, lock or elect. Exits with
+    code 0 if allowed, and 4 if denied. Only admins can test the permissions of other clients.
 
-    For a name that was revoked, the answer is no. The cluster does not know which certificates were
-    made since: add --renewed to test such a one.
+    A revoked NAME is reported as denied, because the cluster does not know about certificates
+    issued since the revocation. Add --renewed to test such a certificate.
     """
     if prefix:
         command += " --prefix"

@@ -95,13 +95,14 @@ _host_option = click.option(
 
 @click.group()
 def certs() -> None:
-    """Make, renew, check and revoke certificates and keys.
+    """Create, renew, verify and revoke certificates and keys.
 
-    An authority signs the certificates of all nodes and clients of a cluster. Its key, the file
-    authority.key, stays on the machine where you run these commands.
+    A certificate authority (CA) signs the certificates of all nodes and clients in a cluster. Its
+    private key, authority.key, stays on the machine where you run these commands.
 
-    All commands can be repeated. They keep valid certificates, make missing ones, and renew those
-    that end within 30 days. They never overwrite a key, except those of the etcd port.
+    The commands are safe to rerun: they keep valid certificates, create missing ones, and renew
+    those that expire within 30 days. They never overwrite a private key, except the TLS keys for
+    the etcd API.
     """
 
 
@@ -120,10 +121,10 @@ def cluster(
     etcd: bool,
     hosts: tuple[str, ...],
 ) -> None:
-    """Make all certificates for a new cluster with nodes of these names.
+    """Create all certificates for a new cluster with the given node names.
 
-    These are an authority, a certificate for each node, the server certificate that all nodes show
-    to clients, and an admin's certificate for you.
+    Creates a CA, a certificate for each node, the server certificate that all nodes present to
+    clients, and an admin certificate.
     """
     if hosts and not etcd:
         raise click.UsageError("--host is for the etcd port: give --etcd too")
@@ -168,18 +169,18 @@ def kubernetes(
     etcd: bool,
     hosts: tuple[str, ...],
 ) -> None:
-    """Make all certificates for the Helm release NAME (default: dkv), and print them as Secrets.
+    """Create the certificates for Helm release NAME (default: dkv), and print them as Secrets.
 
     \b
     dkvctl certs kubernetes | kubectl apply -f -
 
-    The Secrets NAME-certs and NAME-keys are for all nine pods that a cluster can have, and
-    NAME-admin is for the chart's Jobs. The authority's key is in none of them: keep the folder, and
-    type the command there again after `dkvctl certs renew`. In another folder it makes a new
-    authority, and Kubernetes refuses to replace the Secrets: "type: ... field is immutable".
+    The Secrets NAME-certs and NAME-keys cover the maximum of nine pods, and NAME-admin is used by
+    the chart's Jobs. No Secret contains the CA key, so keep the directory, and rerun the command
+    there after `dkvctl certs renew`. In another directory the command creates a new CA, and
+    Kubernetes refuses to replace the Secrets: "type: ... field is immutable".
 
-    --etcd adds NAME-etcd for the etcd ports, and NAME-etcd-admin. With --client it prints only
-    NAME-etcd-client-CLIENT. Each has ca.crt, tls.crt and tls.key.
+    --etcd adds NAME-etcd for the etcd ports, and NAME-etcd-admin. With --client, only
+    NAME-etcd-client-CLIENT is printed. Each of these contains ca.crt, tls.crt and tls.key.
     """
     for option, label in (("NAME", name), ("--namespace", namespace), ("--client", client)):
         if label is not None:
@@ -226,7 +227,7 @@ def kubernetes(
 )
 @_lock_ca_option
 def init(directory: Path, days: int, lock: bool) -> None:
-    """Make an authority: its key (authority.key) and the trust file (trust)."""
+    """Create a CA: its private key (authority.key) and its public trust file (trust)."""
     with _open_ca(directory, create=True) as ca:
         _print_authority(ca, ca.ensure_authority(days, lambda: _prompt_new_passphrase(lock)))
 
@@ -235,9 +236,9 @@ def init(directory: Path, days: int, lock: bool) -> None:
 @_dir_option
 @_days_option
 def server(directory: Path, days: int | None) -> None:
-    """Make the certificate and key that all nodes show to clients.
+    """Create the server certificate and key, which all nodes use for client connections.
 
-    The certificate is also added to the trust file. To replace the key later, type `dkvctl certs
+    The certificate is also added to the trust file. To rotate the key later, run `dkvctl certs
     renew --new-key server`.
     """
     with _open_ca(directory) as ca:
@@ -249,9 +250,9 @@ def server(directory: Path, days: int | None) -> None:
 @_dir_option
 @_days_option
 def node(names: tuple[str, ...], directory: Path, days: int | None) -> None:
-    """Make a certificate and a key for each node.
+    """Create a certificate and key for each given node.
 
-    Use the names from --initial-cluster.
+    The names must match those in --initial-cluster.
     """
     with _open_ca(directory) as ca:
         for name in names:
@@ -287,9 +288,10 @@ def client(
     bundle: Path | None,
     endpoints: tuple[str, ...],
 ) -> None:
-    """Make a certificate and a key for a client, which is a person or a program.
+    """Create a client certificate and key for a user or an application.
 
-    With --bundle, the client needs only that file. The same command rewrites it after a renewal.
+    With --bundle, everything the client needs is written to a single file. Rerun the command to
+    update the bundle after a renewal.
     """
     if endpoints and not bundle:
         raise click.UsageError("--endpoint is for the bundle: give --bundle FILE too")
@@ -324,15 +326,16 @@ def etcd_files(
     directory: Path,
     days: int | None,
 ) -> None:
-    """Make X.509 files for the etcd port: of these users, and of nodes.
+    """Create X.509 certificates for the users and nodes of the etcd API.
 
     \b
     dkvctl certs etcd --node n1 --host n1.example.com
     dkvctl certs etcd patroni
 
-    Each gets NAME.etcd.crt and NAME.etcd.key, and needs etcd-ca.crt too. A node's pair is valid for
-    its name, for localhost, and for the hosts that were last given. A renewal replaces the key, so
-    copy both files. A user also needs a role: `dkvctl access user NAME --role ROLE`.
+    Writes NAME.etcd.crt and NAME.etcd.key, to be used together with etcd-ca.crt. A node certificate
+    is valid for the node's name, localhost, and the most recently specified hosts. Renewal also
+    replaces the key, so copy both files. A user also needs a role: `dkvctl access user NAME --role
+    ROLE`.
     """
     if not users and not nodes:
         raise click.UsageError("give the name of a user, or --node NAME")
@@ -350,12 +353,13 @@ def etcd_files(
     "--new-key", is_flag=True, help="Make a new key, too. The old certificate and key are renamed."
 )
 def renew(names: tuple[str, ...], directory: Path, days: int | None, new_key: bool) -> None:
-    """Renew the certificates with these names, or all that end within 30 days.
+    """Renew the named certificates, or all that expire within 30 days.
 
-    The keys stay the same, unless they were revoked. Copy each new .cert file over the old one
-    wherever it is used, and the file `trust` too if `server` was renewed. Running nodes and clients
-    notice the new files. A bundle is rewritten by the `dkvctl certs client` that made it.
-    A pair for the etcd port gets a new key: copy NAME.etcd.crt and NAME.etcd.key.
+    Private keys are reused unless they were revoked. Copy each new .cert file over the old one
+    wherever it is used, and also copy `trust` if `server` was renewed. Running nodes and clients
+    reload the files automatically. To update a bundle, rerun the `dkvctl certs client` command that
+    created it. Certificates for the etcd API get a new key, so copy both NAME.etcd.crt and
+    NAME.etcd.key.
     """
     if new_key and not names:
         raise click.UsageError("--new-key needs the names of the certificates to replace")
@@ -385,9 +389,9 @@ certs.add_command(
 @certs.command()
 @click.argument("files", nargs=-1, required=True, type=FILE)
 def show(files: tuple[Path, ...]) -> None:
-    """Show what is in certificates, bundles and trust files.
+    """Print the contents of certificates, bundles and trust files.
 
-    To check a certificate, use `dkvctl certs verify`.
+    To validate a certificate, use `dkvctl certs verify`.
     """
     for path in files:
         for line in _describe_file(path):
@@ -402,10 +406,10 @@ def show(files: tuple[Path, ...]) -> None:
     help="The trust file of the authority.  [default: the file trust beside each certificate]",
 )
 def verify(files: tuple[Path, ...], cacert: Path | None) -> None:
-    """Check the signature and dates of certificates and bundles, and their keys.
+    """Verify the signature, validity period and key of certificates and bundles.
 
-    A revocation is found only in the authority's folder, beside the file or beside --cacert. The
-    cluster is not asked; `dkvctl access list NAME` shows what it has revoked.
+    Revocations are detected only if the file or --cacert is in the CA directory. The cluster is not
+    contacted; use `dkvctl access list NAME` to see its revocations.
     """
     now_s = int(time.time())
     for path in files:

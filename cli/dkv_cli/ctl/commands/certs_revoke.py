@@ -55,13 +55,14 @@ _MAX_LISTED_NAMES = 20
 def revoke(
     global_options: GlobalOptions, name: str, directory: Path, file: Path | None, force: bool
 ) -> None:
-    """Revoke all certificates that the client or node NAME has had so far. Needs the role admin.
+    """Revoke all certificates issued so far to the client or node NAME.
 
-    The cluster refuses them from now on, and ends their connections. This cannot be undone. NAME
-    keeps its grants, and its leases expire. Remove a member first, with `dkvctl member remove`.
+    Requires the admin role, and cannot be undone. The cluster rejects the certificates and closes
+    their connections. NAME keeps its grants, and its leases expire. If NAME is a cluster member,
+    remove it first with `dkvctl member remove`.
 
-    Type it where the authority's folder is: there `dkvctl certs renew` and `dkvctl certs client`
-    then make a new key for NAME. They would otherwise renew the stolen one.
+    Run this command with access to the CA directory, so that `dkvctl certs renew` and `dkvctl certs
+    client` generate a new key for NAME instead of reusing the compromised key.
     """
     check_name(name, "NAME")
     options = global_options.client_options()
@@ -134,11 +135,12 @@ def _print_next_steps(
 @click.option("--yes", is_flag=True, help="Do not ask before deleting.")
 @click.pass_obj
 def prune(global_options: GlobalOptions, name: str, directory: Path, yes: bool) -> None:
-    """Delete the revocations that were made with the stolen key of the admin NAME.
+    """Delete the revocations made with the compromised key of the admin NAME.
 
-    Revoke NAME first. The revocations that the authority's folder records are kept, and added again
-    if the cluster lacks them. All others that NAME has made are deleted, so their certificates work
-    again. Your own certificate must have the role admin, and be newer than these revocations.
+    Revoke NAME first. Revocations recorded in the CA directory are kept, and are restored if the
+    cluster lacks them. All other revocations made by NAME are deleted, so the affected certificates
+    work again. Your own certificate must have the admin role, and must be newer than these
+    revocations.
     """
     check_name(name, "NAME")
     options = global_options.client_options()

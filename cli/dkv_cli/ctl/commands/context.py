@@ -19,9 +19,9 @@ from dkv_cli.output import print_result, print_rows
 
 @click.group(cls=CtlGroup)
 def context() -> None:
-    """Save clusters by name, and choose the current one.
+    """Manage saved connection settings (contexts).
 
-    A context holds the endpoints of a cluster and the path of your bundle or certificate files.
+    A context stores a cluster's endpoints and the paths of your bundle or certificate files.
     """
 
 
@@ -30,9 +30,9 @@ def context() -> None:
 @click.option("--no-use", is_flag=True, help="Do not make it the current context.")
 @click.pass_obj
 def save(global_options: GlobalOptions, name: str, no_use: bool) -> None:
-    """Save the given endpoints and certificates as the context NAME, and make it current.
+    """Save the given endpoints and credentials as context NAME, and make it current.
 
-    Only the paths of the files are saved, not their content. Examples:
+    Only file paths are saved, not file contents. Examples:
 
     \b
     dkvctl context save prod --bundle me.dkvkey
@@ -104,7 +104,7 @@ def show(global_options: GlobalOptions, name: str | None) -> None:
 @context.command()
 @click.argument("name")
 def delete(name: str) -> None:
-    """Delete the context NAME. The certificate files stay."""
+    """Delete context NAME, without deleting its certificate files."""
     delete_context(name)
     click.echo(f"deleted {name}")
 

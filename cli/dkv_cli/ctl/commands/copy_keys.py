@@ -15,10 +15,10 @@ from dkv_cli.parameter_types import KEY
 @click.argument("to", type=KEY)
 @click.pass_obj
 def copy(global_options: GlobalOptions, prefix: bytes, to: bytes) -> None:
-    """Copy all keys that begin with PREFIX to keys that begin with TO, in one revision.
+    """Atomically copy all keys under PREFIX to the prefix TO.
 
-    Existing keys are overwritten; if one of them has a lease, nothing is copied. The copies have no
-    lease. More than 4,096 keys or 1 MiB of values are refused.
+    Existing keys are overwritten, but nothing is copied if any of them is attached to a lease. The
+    copies have no lease. The limit is 4,096 keys and 1 MiB of values.
     """
     _copy(global_options, prefix, to, delete_source=False)
 
@@ -28,10 +28,10 @@ def copy(global_options: GlobalOptions, prefix: bytes, to: bytes) -> None:
 @click.argument("to", type=KEY)
 @click.pass_obj
 def move(global_options: GlobalOptions, prefix: bytes, to: bytes) -> None:
-    """Rename all keys that begin with PREFIX to keys that begin with TO, in one revision.
+    """Atomically move all keys under PREFIX to the prefix TO.
 
-    Existing keys are overwritten; if one of them would lose its lease, nothing is moved. Keys keep
-    their leases. More than 2,048 keys or 1 MiB of values are refused.
+    Existing keys are overwritten, but nothing is moved if that would detach any of them from its
+    lease. Moved keys keep their leases. The limit is 2,048 keys and 1 MiB of values.
     """
     _copy(global_options, prefix, to, delete_source=True)
 

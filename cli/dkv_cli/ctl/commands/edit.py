@@ -37,17 +37,17 @@ _MAX_FILE_NAME_BYTES = 100
 @click.argument("key", type=KEY)
 @click.pass_obj
 def edit(global_options: GlobalOptions, key: bytes) -> None:
-    """Change the value of KEY in an editor, or create KEY.
+    """Edit the value of KEY in a text editor, creating KEY if needed.
 
-    The editor is $VISUAL, $EDITOR or vi. One with its own window must wait until the file is
-    closed, as `code --wait` does. The value must be UTF-8 text.
+    Uses $VISUAL, $EDITOR or vi. A graphical editor must block until the file is closed, as `code
+    --wait` does. The value must be UTF-8 text.
 
-    The text is written only if you have changed it and nobody else has changed the key meanwhile.
-    The key keeps its lease. Editors end a file with a newline: that one is dropped, unless the
-    value ended with a newline before.
+    The value is written only if you changed it and the key was not modified concurrently. The key
+    keeps its lease. The trailing newline that editors add is removed, unless the original value had
+    one.
 
-    If your text cannot be written, it stays in a file that only you can read, and the error names
-    the file. Exits with 4 if somebody else was faster, or if the editor fails.
+    If the write fails, your text is kept in a private file whose path is in the error message.
+    Exits with code 4 if the key was modified concurrently or the editor fails.
     """
     editor = _find_editor()
     client_options = global_options.client_options()

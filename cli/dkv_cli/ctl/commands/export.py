@@ -30,15 +30,14 @@ from dkv_cli.progress import ProgressBar
 def export_keys(
     global_options: GlobalOptions, path: Path, prefix: bytes, revision: int | None, force: bool
 ) -> None:
-    """Write keys and values to the file PATH, one JSON object per line.
+    """Export keys and values to the file PATH as JSON lines.
 
-    If PATH is -, they go to standard output. All keys are from the same revision, even if the
-    cluster is written to meanwhile. The file appears only when it is complete. Its first and last
-    line let `dkvctl import` notice missing lines. Keys and values that are not UTF-8 are written as
-    {"base64": "..."}.
+    If PATH is -, writes to standard output. All keys are read at the same revision, and the file is
+    created atomically. A header and a trailer let `dkvctl import` detect missing lines. Keys and
+    values that are not UTF-8 are written as {"base64": "..."}.
 
-    An export holds no revisions, authors or history. Keys with a lease, such as locks, are left
-    out. For a full backup use `dkvctl snapshot save`.
+    An export contains no revisions, authors or history, and omits keys attached to a lease, such as
+    locks. For a full backup, use `dkvctl snapshot save`.
     """
     with (
         global_options.client() as client,

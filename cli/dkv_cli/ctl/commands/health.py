@@ -31,9 +31,10 @@ from dkv_cli.output import print_note, print_result
 def health(
     global_options: GlobalOptions, live: bool, ready: bool, may_stop: tuple[str, ...]
 ) -> None:
-    """Check whether the cluster is healthy, and how many more nodes may fail.
+    """Check cluster health, and report how many node failures can be tolerated.
 
-    Exits with 0 if it is, otherwise with 8 and the problems.
+    Exits with code 0 if the cluster is healthy. Otherwise, lists the problems and exits with code
+    8.
     """
     checks_one_node = live or ready
     if live and ready:

@@ -24,7 +24,7 @@ from dkv_cli.prompts import confirm
 @click.option("--limit", type=COUNT, metavar="N", help="Print only the newest N changes.")
 @click.pass_obj
 def history(global_options: GlobalOptions, key: bytes, limit: int | None) -> None:
-    """Print the puts and deletes of KEY, the newest first, as far as they are not compacted."""
+    """Print the uncompacted history of KEY, newest change first."""
     with global_options.client() as client:
         records = [event_to_json(event) for event in islice(client.history(key), limit)]
     if not records:
@@ -51,10 +51,10 @@ def _format_history_cells(record: JsonObject) -> JsonObject:
 @click.argument("second", type=REVISION, required=False)
 @click.pass_obj
 def diff(global_options: GlobalOptions, prefix: bytes, first: int, second: int | None) -> None:
-    """Print how the keys with PREFIX differ between the revisions FIRST and SECOND.
+    """Compare the keys under PREFIX at revisions FIRST and SECOND.
 
-    Without SECOND, it compares with the present. + marks a new key, - a deleted one, ~ another
-    value or lease. It exits with 0 whether or not keys differ.
+    SECOND defaults to the current revision. + marks an added key, - a deleted key, and ~ a changed
+    value or lease. Exits with code 0 even if there are differences.
     """
     with global_options.client() as client:
         _print_differences(global_options.output_format, client.diff(prefix, first, second or 0))
@@ -103,11 +103,11 @@ def _format_difference(old: Item | None, new: Item | None) -> str:
 def revert(
     global_options: GlobalOptions, key: bytes, revision: int, prefix: bool, dry_run: bool, yes: bool
 ) -> None:
-    """Make KEY what it was at REVISION, by a new put or delete.
+    """Restore KEY to its state at REVISION, using a new put or delete.
 
-    History stays, so another revert undoes it. With --prefix, keys that have or had a lease are
-    left alone, and each step of up to 128 keys is atomic. Exits with 4 if a key changes meanwhile,
-    or if the put would take KEY from its present lease.
+    History is preserved, so a revert can itself be reverted. With --prefix, keys that have or had a
+    lease are skipped, and the rest are reverted in atomic batches of up to 128. Exits with code 4
+    if a key is modified concurrently, or if KEY would be detached from its current lease.
     """
     if not key and not prefix:
         raise click.UsageError("KEY is empty: to revert all keys, add --prefix")

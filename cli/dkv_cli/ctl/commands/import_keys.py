@@ -94,22 +94,22 @@ def import_keys(
     url: str | None,
     **etcd_options: Any,
 ) -> None:
-    """Put many keys from the folder or file PATH, or from etcd.
+    """Import keys from the directory or file PATH, or from etcd.
 
-    For a folder, the path of each file inside it becomes a key, and the file's content its value.
-    A file must hold JSON lines, as `dkvctl export` and `dkvctl list -o jsonl` print them. If PATH
-    is -, such lines are read from standard input.
+    For a directory, each file's relative path becomes a key and its contents the value. A file must
+    contain JSON lines, as written by `dkvctl export` or `dkvctl list -o jsonl`. If PATH is -, reads
+    JSON lines from standard input.
 
-    A key that exists gets the imported value in place of its own, unless you add --if-absent.
+    Existing keys are overwritten unless --if-absent is set.
 
-    What cannot be imported, for example because it is too large or unreadable, is named and
-    skipped. So are links that lead out of the folder, and keys that have a lease in the cluster. If
-    an export was cut short, nothing is put; from a pipe, this is noticed only at the end. It is
-    safe to import again: the same keys get the same values.
+    Oversized or unreadable items, symlinks that point outside the directory, and existing keys
+    attached to a lease are reported and skipped. A truncated export file is rejected before
+    anything is written, but in a pipe, truncation is detected only at the end. An import is safe to
+    repeat.
 
-    --from-etcd copies keys and values as of one revision. It first reads them all into a temporary
-    file, and names those that it leaves out: keys that have a lease in etcd, or are too large. The
-    copies get new revisions.
+    --from-etcd first downloads all keys and values at a single revision to a temporary file. Keys
+    that have a lease in etcd or are too large are reported and skipped. Imported keys get new
+    revisions.
     """
     source: Path | EtcdSource
     if url and not path:

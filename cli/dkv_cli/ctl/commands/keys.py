@@ -60,11 +60,11 @@ def put(
 ) -> None:
     """Set KEY to VALUE.
 
-    If VALUE is -, the value is read from standard input, to the last byte. Type -- before a value
-    that begins with a dash and is no number: dkvctl put KEY -- -x
+    If VALUE is -, it is read verbatim from standard input. If VALUE starts with a dash and is not a
+    number, put -- before it: dkvctl put KEY -- -x
 
-    Without --ttl, --lease or --keep-lease the key stays for ever, even if it had a lease; a note
-    then says so.
+    Without --ttl, --lease or --keep-lease, the key never expires. If it had a lease, it is detached
+    from the lease and a warning is printed.
     """
     if sum(map(bool, lease_options.values())) > 1:
         raise click.UsageError("give only one of --ttl, --lease and --keep-lease")
@@ -136,10 +136,10 @@ def check_value_size(client: Client, value: bytes) -> None:
 @click.argument("number", type=INTEGER, default=1)
 @click.pass_obj
 def add(global_options: GlobalOptions, key: bytes, number: int) -> None:
-    """Add NUMBER (default: 1) to the value of KEY atomically, and print the sum.
+    """Atomically add NUMBER (default: 1) to the value of KEY, and print the result.
 
-    NUMBER may be negative. An absent key counts as 0. Exits with 4 if the value or the sum is not a
-    whole number of 64 bits.
+    NUMBER may be negative. A missing key counts as 0. Exits with code 4 if the value or the result
+    is not a 64-bit integer.
     """
     with global_options.client() as client:
         total = client.add(key, number)
@@ -156,8 +156,8 @@ def add(global_options: GlobalOptions, key: bytes, number: int) -> None:
 def get(global_options: GlobalOptions, key: bytes, revision: int | None) -> None:
     """Print the value of KEY.
 
-    On a terminal, unprintable characters are escaped. A file or a pipe gets the bytes unchanged. -o
-    json also shows revision, version, author, time and lease.
+    Unprintable characters are escaped on a terminal, but not when the output is redirected. Use -o
+    json to include the revision, version, author, time and lease.
     """
     with global_options.client() as client:
         item = client.get(key, revision=revision)
@@ -186,7 +186,7 @@ def get(global_options: GlobalOptions, key: bytes, revision: int | None) -> None
 def delete(
     global_options: GlobalOptions, key: bytes, if_revision: int | None, prefix: bool, yes: bool
 ) -> None:
-    """Delete KEY, or with --prefix all keys that begin with it."""
+    """Delete KEY, or with --prefix, all keys that start with KEY."""
     if prefix and if_revision is not None:
         raise click.UsageError("--prefix excludes --if-revision")
     if not key and not prefix:

@@ -15,7 +15,7 @@ def leader() -> None:
 @leader.command()
 @click.pass_obj
 def show(global_options: GlobalOptions) -> None:
-    """Print the leader's name. Exits with 5 if there is no leader."""
+    """Print the leader's name, or exit with code 5 if there is no leader."""
     with global_options.client() as client:
         member_list = client.execute("member_list")
     print_result(
@@ -31,7 +31,7 @@ def show(global_options: GlobalOptions) -> None:
 def transfer(global_options: GlobalOptions, name: str) -> None:
     """Transfer leadership to the voter NAME, or to the most up-to-date voter.
 
-    Writes wait for a few milliseconds. None is lost.
+    Writes are delayed by a few milliseconds, but are not lost.
     """
     with global_options.client() as client:
         member_list = transfer_leadership(client, name, client.timeout)

@@ -15,10 +15,11 @@ _lease_id_argument = click.argument("lease_id", metavar="ID", type=LEASE)
 
 @click.group(cls=CtlGroup)
 def lease() -> None:
-    """Manage leases. When a lease ends, its keys are deleted.
+    """Grant, renew, inspect and revoke leases.
 
-    A lease ends when it is revoked, or when nobody has renewed it for its TTL. Give a key a lease
-    with `dkvctl put --lease`. Only its owner, or an admin, may use, renew or revoke a lease.
+    A lease expires unless it is renewed within its TTL. When it expires or is revoked, its keys are
+    deleted. Attach a key with `dkvctl put --lease`. Only the owner of a lease or an admin can use,
+    renew or revoke it.
     """
 
 
@@ -26,7 +27,7 @@ def lease() -> None:
 @click.argument("ttl", type=TTL)
 @click.pass_obj
 def grant(global_options: GlobalOptions, ttl: float) -> None:
-    """Grant a lease for TTL, such as 30s or 10m, and print its id.
+    """Create a lease with the given TTL, such as 30s or 10m, and print its ID.
 
     In a script: id=$(dkvctl lease grant 30 -o raw)
     """
@@ -39,10 +40,10 @@ def grant(global_options: GlobalOptions, ttl: float) -> None:
 @click.option("--once", is_flag=True, help="Renew the lease once, and end.")
 @click.pass_obj
 def keep_alive(global_options: GlobalOptions, lease_id: int, once: bool) -> None:
-    """Renew a lease until Ctrl-C. It then expires after its TTL.
+    """Keep a lease alive until interrupted.
 
-    Exits with 3 if the lease does not exist, and with 6 if it ends later or cannot be renewed in
-    time.
+    The lease then expires after its TTL. Exits with code 3 if the lease does not exist, and with
+    code 6 if it is later lost or cannot be renewed in time.
     """
     with global_options.client() as client:
         ttl = client.renew(lease_id)
@@ -59,7 +60,7 @@ def keep_alive(global_options: GlobalOptions, lease_id: int, once: bool) -> None
 @_lease_id_argument
 @click.pass_obj
 def revoke(global_options: GlobalOptions, lease_id: int) -> None:
-    """End a lease, and delete its keys."""
+    """Revoke a lease, and delete its keys."""
     with global_options.client() as client:
         count = client.revoke(lease_id)
     hex_id = format_lease_id(lease_id)
@@ -87,7 +88,7 @@ def list_leases(global_options: GlobalOptions) -> None:
 @_lease_id_argument
 @click.pass_obj
 def show(global_options: GlobalOptions, lease_id: int) -> None:
-    """Show a lease with the time that it has left, and all its keys."""
+    """Show a lease's remaining TTL and attached keys."""
     with global_options.client() as client:
         info = client.lease_info(lease_id)
     if info is None:

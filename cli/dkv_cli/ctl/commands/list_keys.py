@@ -43,10 +43,10 @@ def list_keys(
     revision: int | None,
     keys_only: bool,
 ) -> None:
-    """List keys in order: all keys, those that begin with PREFIX, or a range.
+    """List keys in sorted order, optionally restricted to PREFIX or a range.
 
-    The list shows the data of one moment, even if the cluster is written to meanwhile. If --limit
-    ends it, the token for --token is printed on stderr (with -o json: in the field `token`).
+    All keys are read at the same revision. If --limit truncates the list, a continuation token for
+    --token is printed on standard error (with -o json, in the `token` field).
     """
     output_format = global_options.output_format
     if prefix is not None and (start or end):

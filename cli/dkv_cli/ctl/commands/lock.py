@@ -50,15 +50,17 @@ _grace_option = click.option(
 @_grace_option
 @click.pass_obj
 def lock(global_options: GlobalOptions, /, name: bytes, **lock_options: Any) -> None:
-    """Wait for the lock NAME, and hold it while COMMAND runs, or until Ctrl-C.
+    """Acquire the lock NAME, and hold it while COMMAND runs or until interrupted.
 
-    COMMAND gets the fencing token in DKV_LOCK_TOKEN, and the signals that dkvctl gets. dkvctl exits
-    with its exit code. Processes that COMMAND leaves behind are ended before the lock is released.
+    COMMAND receives the fencing token in DKV_LOCK_TOKEN. dkvctl forwards signals to COMMAND and
+    exits with its exit code. Any processes that COMMAND leaves behind are terminated before the
+    lock is released.
 
-    If the lock is lost, COMMAND and all its children get SIGTERM, then SIGKILL before the TTL is
-    over, and dkvctl exits with 6. They also end if dkvctl is killed or stays stopped. This cannot
-    reach another user's processes (sudo) or a service's (docker run), and comes too late if the
-    machine was paused or the lease was revoked: a resource is safe only if it refuses older tokens.
+    If the lock is lost, COMMAND and its descendants receive SIGTERM, then SIGKILL before the TTL
+    expires, and dkvctl exits with code 6. They are also terminated if dkvctl is killed or stays
+    suspended. This does not cover processes owned by another user (sudo) or a daemon (docker run),
+    and happens too late if the machine was paused or the lease was revoked. A resource is safe only
+    if it rejects stale fencing tokens.
     """
     _hold(global_options, "lock", name, b"", **lock_options)
 
@@ -81,11 +83,11 @@ def elect(
     limit: int | None,
     **lock_options: Any,
 ) -> None:
-    """Campaign in the election NAME, and lead while COMMAND runs, or until Ctrl-C.
+    """Campaign in the election NAME, and lead while COMMAND runs or until interrupted.
 
-    Observers see the leader's VALUE, such as its address; the default is this host's name. COMMAND
-    runs as with `dkvctl lock`: it gets DKV_LOCK_TOKEN, and if leadership is lost, it is ended and
-    dkvctl exits with 6.
+    Observers see the leader's VALUE, such as its address, which defaults to the hostname. COMMAND
+    runs as it does under `dkvctl lock`, and receives DKV_LOCK_TOKEN. If leadership is lost, COMMAND
+    is terminated and dkvctl exits with code 6.
     """
     if observe:
         if any(argument not in (None, []) for argument in (value, *lock_options.values())):

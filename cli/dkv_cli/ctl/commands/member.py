@@ -109,16 +109,16 @@ _client_address_option = click.option(
 
 @click.group(cls=CtlGroup)
 def member() -> None:
-    """List the members of the cluster, and add, replace or remove them."""
+    """List, add, replace and remove cluster members."""
 
 
 @member.command(name="list")
 @click.pass_obj
 def list_members(global_options: GlobalOptions) -> None:
-    """List the members as the leader sees them.
+    """List the cluster members, as reported by the leader.
 
-    LAG is how many committed log entries a member lacks, and for how long; HEARD is when the leader
-    last heard from it. Without a leader, the list shows what one node knows.
+    LAG is how far a member is behind, in committed log entries and in time. HEARD is the time since
+    its last contact with the leader. If there is no leader, shows one node's local view.
     """
     with global_options.client() as client:
         try:
@@ -180,14 +180,14 @@ def add(
 ) -> None:
     """Add the node NAME to the cluster.
 
-    First make its certificate with `dkvctl certs node NAME`. This command then invites the node,
-    prints how to start it, and waits until it has caught up and votes. HOST:PORT, the node's
-    address for other members, is optional: the node reports it when it joins.
+    First create its certificate with `dkvctl certs node NAME`. This command registers the node,
+    prints how to start it, and waits until it has caught up and become a voter. The peer address
+    HOST:PORT is optional, because the node reports it when it joins.
 
     To grow a cluster that started as a single node, first restart that node with
     --initial-cluster-state existing.
 
-    If the command is interrupted, type it again to continue.
+    If the command is interrupted, rerun it to resume.
     """
     with global_options.client() as client:
         member_list = client.execute("member_list")
@@ -286,13 +286,13 @@ def set_members(
     yes: bool,
     dry_run: bool,
 ) -> None:
-    """Make the nodes NAMES the members of the cluster, and remove all others for good.
+    """Set the cluster membership to NAMES, permanently removing all other members.
 
-    It makes one change at a time: it invites the missing nodes, waits until they vote, and then
-    removes the others. A leader hands over before it is removed. If too few voters would be up at
-    any step, it changes nothing and exits with 4.
+    Changes are made one at a time: missing nodes are added and promoted to voters, and then the
+    other members are removed. A leader transfers leadership before it is removed. If any step would
+    lose quorum, changes nothing and exits with code 4.
 
-    If the command is interrupted, type it again to continue.
+    If the command is interrupted, rerun it to resume.
     """
     desired_names = {check_name(name) for name in names}
     if len(desired_names) > MAX_MEMBERS:
@@ -320,7 +320,7 @@ def set_members(
 @_dry_run_option
 @click.pass_obj
 def promote(global_options: GlobalOptions, name: str, force: bool, dry_run: bool) -> None:
-    """Make the learner NAME a voter."""
+    """Promote the learner NAME to a voting member."""
     with global_options.client() as client:
         member_list = probe_members(client, global_options.client_options())
         if is_voter(member_list, name):
@@ -340,9 +340,9 @@ def promote(global_options: GlobalOptions, name: str, force: bool, dry_run: bool
 @_dry_run_option
 @click.pass_obj
 def remove(global_options: GlobalOptions, name: str, force: bool, dry_run: bool) -> None:
-    """Remove the member NAME from the cluster, for good.
+    """Permanently remove the member NAME from the cluster.
 
-    Its node ends, and can return only with an empty data directory and a new invitation.
+    The node exits. To rejoin, it must be added again and start with an empty data directory.
     """
     _remove(global_options, name, force=force, dry_run=dry_run)
 
@@ -376,10 +376,10 @@ def update(
     certificate: Path | None,
     dry_run: bool,
 ) -> None:
-    """Change the addresses or the certificate that the cluster has for the member NAME.
+    """Update the recorded addresses or certificate of the member NAME.
 
-    A member that starts with a new address reports it to the others. This command is for the case
-    that it cannot reach them.
+    A member normally announces a new address itself when it starts. Use this command if it cannot
+    reach the other members.
     """
     certificate_data = read_file(certificate) if certificate else b""
     if not (peer_address or client_address or certificate_data):
@@ -416,14 +416,14 @@ def replace(
     timeout_s: float,
     dry_run: bool,
 ) -> None:
-    """Replace the lost disk of the member OLD, or the member by the node NEW.
+    """Replace the member OLD with the node NEW, or let OLD rejoin after losing its disk.
 
-    With one name, the member may come back with an empty data directory; a node that waits with
-    one joins at once. If its old disk is still there, the member keeps it, and nothing changes.
+    Without NEW, OLD is allowed to rejoin with an empty data directory, and does so immediately if
+    it is already waiting. If it still has its data, nothing changes.
 
-    With two names, NEW is invited, catches up and votes; then OLD is removed.
+    With NEW, the new node is added, catches up and becomes a voter before OLD is removed.
 
-    If the command is interrupted, type it again to continue.
+    If the command is interrupted, rerun it to resume.
     """
     new = new or old
     if old != new and not timeout_s:

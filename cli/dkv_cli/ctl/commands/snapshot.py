@@ -28,9 +28,9 @@ from dkv_cli.progress import ProgressBar
 
 @click.group(cls=CtlGroup)
 def snapshot() -> None:
-    """Save a backup of a running cluster, or verify a backup.
+    """Save and verify cluster backups.
 
-    To make the nodes of a new cluster from a backup, use `dkv restore`.
+    To create a new cluster from a backup, use `dkv restore`.
     """
 
 
@@ -45,17 +45,17 @@ def snapshot() -> None:
 )
 @click.pass_obj
 def save(global_options: GlobalOptions, file: Path, force: bool, keep: int | None) -> None:
-    """Save all keys with their history, and all grants and revocations, to FILE. Needs an admin.
+    """Save a backup of all keys, history, grants and revocations to FILE.
 
-    If FILE is -, it goes to standard output. The backup has the data of one moment, even if the
-    cluster is written to meanwhile. The file appears only when it is complete and has passed the
-    checks of `inspect`. It holds every key and value, so keep it as safe as the nodes.
+    Requires the admin role. If FILE is -, writes to standard output. The backup is a consistent
+    point-in-time snapshot. The file appears only once it is complete and has passed the same checks
+    as in `inspect`. It contains every key and value, so protect it like a data directory.
 
-    With --keep, the file's name has the time in UTC and a part of the cluster's id. Older files
-    with such names are deleted only after the new one is complete.
+    With --keep, the file name includes the UTC time and part of the cluster ID. Older backups with
+    such names are deleted only after the new one is complete.
 
-    If the cluster has no majority, add --read-level serializable --pin to save the data of the one
-    node in --endpoint.
+    If the cluster has lost quorum, add --read-level serializable --pin to back up the single node
+    given by --endpoint.
     """
     is_directory = os.path.isdir(file) and not is_stdout(file)
     if keep and not is_directory:
@@ -104,10 +104,10 @@ def _warn_about_orphans(summary: BackupSummary) -> None:
 @click.argument("file", type=FILE)
 @click.pass_obj
 def inspect(global_options: GlobalOptions, file: Path) -> None:
-    """Verify the backup FILE, and show what it holds. Needs no cluster.
+    """Verify the backup FILE offline, and summarize its contents.
 
-    If FILE is -, it is read from standard input. Exits with 2 if FILE is damaged, cut short, in a
-    newer format or not a backup.
+    If FILE is -, reads from standard input. Exits with code 2 if FILE is corrupt, truncated, in a
+    newer format, or not a backup.
     """
     with open_input(file) as stream:
         summary = verify_backup(BackupReader(stream, input_name(file)))

@@ -26,11 +26,10 @@ _COLUMNS = ("prefix", "keys", "live", "history")
 def compact(
     global_options: GlobalOptions, revision: int | None, keep: int | None, dry_run: bool
 ) -> None:
-    """Delete the versions of keys from before REVISION (default: the newest one).
+    """Discard key history before REVISION (default: the current revision).
 
-    Existing keys and their newest values stay. The space is freed in the background. Reads of an
-    earlier revision are refused from then on, and lists or backups that are still reading one end
-    with the error `compacted`.
+    Current keys and values are kept, and space is reclaimed in the background. Reads at earlier
+    revisions then fail with the error `compacted`, including lists and backups already in progress.
     """
     if revision is not None and keep is not None:
         raise click.UsageError("REVISION excludes --keep")
@@ -80,12 +79,11 @@ def _print_compaction_preview(
 )
 @click.pass_obj
 def df(global_options: GlobalOptions, prefix: bytes, depth: int) -> None:
-    """Show how much space keys take, grouped by the first levels of their names.
+    """Show storage usage, grouped by key prefix.
 
-    With PREFIX, only keys that begin with it are counted. LIVE is the size of keys and newest
-    values; HISTORY is what `dkvctl compact` would free; both without the database's overhead. The
-    last line has the file sizes of the node that answered. That node reads all of its data for this
-    command.
+    With PREFIX, counts only the keys under it. LIVE is the size of current keys and values, and
+    HISTORY is what `dkvctl compact` would free. Both exclude database overhead. The last line shows
+    the file sizes on the responding node, which scans all of its data for this command.
     """
     with global_options.client() as client:
         usage = client.space(prefix, depth=depth)

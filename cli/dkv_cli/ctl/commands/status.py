@@ -35,16 +35,16 @@ _ACTOR_COLUMNS = ("node", "actor", "busy", "longest_turn", "last_sync")
 )
 @click.pass_obj
 def status(global_options: GlobalOptions, actors: bool) -> None:
-    """Show the state of every node.
+    """Show the status of every node.
 
-    LAG is how many committed log entries a node has not applied yet. LOG and STATE are the sizes of
-    its files. Exits with 8 if a node does not answer or has a problem, by the same rules as
-    `dkvctl health`. If this machine cannot connect to a member that the leader hears, as from
-    outside a Kubernetes cluster, its row has only what the leader reports.
+    LAG is the number of committed log entries that a node has not applied yet. LOG and STATE are
+    the sizes of its database files. Exits with code 8 if a node is unresponsive or unhealthy, by
+    the same rules as `dkvctl health`. If the leader can reach a member but this machine cannot, for
+    example from outside Kubernetes, the row shows only what the leader reports.
 
-    With --actors, a line for each of the four parts (actors) of a node: the share of time in
-    which it was BUSY since the node's start, the longest time it worked without a pause (LONGEST
-    TURN), and the log's last sync to disk.
+    --actors prints a row for each of a node's four components (actors), with its utilization since
+    startup (BUSY), the longest time it spent on one batch of messages (LONGEST TURN), and the log's
+    last fsync.
     """
     output_format = global_options.output_format
     reports = asyncio.run(collect_cluster_status(global_options.client_options()))

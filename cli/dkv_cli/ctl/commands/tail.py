@@ -52,13 +52,13 @@ def tail(
     author: str | None,
     first: int | None,
 ) -> None:
-    """Print each write as it happens: which key, by which client, and how long it took.
+    """Stream the key, client and latency of every write until interrupted.
 
-    Ctrl-C ends the command. TOOK is the time from the leader's proposal until a first node had
-    applied the write. Values are not shown. Needs a certificate with the role admin.
+    Requires the admin role. TOOK is the time from the leader's proposal until the first node
+    applied the write. Values are not shown.
 
-    A transaction is shown with one of its keys. The table leaves out renewals of leases and the
-    empty entries of leaders; -o jsonl has them. To follow keys and values, use `dkvctl watch`.
+    A transaction is shown with one of its keys. The table omits lease renewals and no-op entries;
+    use -o jsonl to include them. To follow keys and values, use `dkvctl watch`.
     """
     if global_options.output_format == "raw":
         raise click.UsageError("`tail` has no output format raw: use table, json or jsonl")

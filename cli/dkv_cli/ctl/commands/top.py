@@ -46,15 +46,15 @@ _PIPE_WIDTH = 120  # Wide enough that output to a pipe is never truncated.
 @click.option("--once", is_flag=True, help="Print the figures of one interval, then end.")
 @click.pass_obj
 def top(global_options: GlobalOptions, nodes: tuple[str, ...], interval: float, once: bool) -> None:
-    """Show the load of every node, live, until Ctrl-C.
+    """Show live load statistics for every node until interrupted.
 
-    The first table has a line per node: its role, its lag in log entries, and how many writes it
-    applies. The second has a line for each of a node's four parts (actors): how BUSY it is, how
-    often it works (TURNS/S) and for how long (PER TURN), how many messages (LETTERS) it takes each
-    time, and its LONGEST turn since the node's start.
+    The first table shows each node's role, lag in log entries, and write rate. The second shows
+    each node's four components (actors), which process messages in batches called turns:
+    utilization (BUSY), turn rate (TURNS/S), average duration (PER TURN), messages per turn
+    (LETTERS), and the LONGEST turn since startup.
 
-    A pipe or file gets the tables of each interval, one after the other. With -o json or jsonl,
-    each line is a record of all nodes.
+    When the output is redirected, the tables are printed once per interval. With -o json or jsonl,
+    each line is one sample of all nodes.
     """
     if global_options.output_format == "raw":
         raise click.UsageError("`top` has no output format raw: use table, json or jsonl")

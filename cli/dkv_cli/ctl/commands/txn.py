@@ -54,13 +54,14 @@ _MAX_EXCERPT_BYTES = 80  # How much of an invalid line an error message quotes.
 )
 @click.pass_obj
 def txn(global_options: GlobalOptions, when: Lines, then: Lines, otherwise: Lines) -> None:
-    """Compare keys, then change and read several keys atomically.
+    """Run comparisons and operations in one atomic transaction.
 
-    Exits with 0 after --then, and with 4 after --else. Without options it reads three paragraphs
-    from standard input, as etcdctl does: compares, then, else. An empty line ends each.
+    Exits with code 0 if the --then branch ran, and 4 if the --else branch ran. Without options,
+    reads three sections from standard input, as etcdctl does: comparisons, success operations and
+    failure operations. A blank line terminates each section.
 
     \b
-    Compares, with =, !=, < or >:
+    Comparisons, with =, !=, < or >:
       value(KEY) = TEXT    version(KEY) = N    exists(KEY)
       revision(KEY) = N    created(KEY) = N    absent(KEY)
       count(PREFIX) = N    lease(KEY) = ID
@@ -71,10 +72,11 @@ def txn(global_options: GlobalOptions, when: Lines, then: Lines, otherwise: Line
       get KEY        delete KEY [--prefix]    copy PREFIX TO    revoke ID
       list PREFIX    add KEY [NUMBER]         move PREFIX TO
 
-    Values are compared as text, so 10 < 9; no compare of an absent key's value holds, not even !=.
+    Values are compared lexicographically, so 10 < 9. Any comparison with the value of a missing key
+    is false, even !=.
 
-    Quote a text with spaces; double quotes allow \\n and \\xNN. --stamp appends the revision to
-    KEY.
+    Quote arguments that contain spaces. Double quotes support the escapes \\n and \\xNN. --stamp
+    appends the revision to KEY.
 
     \b
     Example:

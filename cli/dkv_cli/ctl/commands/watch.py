@@ -46,23 +46,23 @@ def watch(
     command: list[str],
     **watch_options: Any,
 ) -> None:
-    """Print each change of KEY, once and in order, until Ctrl-C.
+    """Print each change to KEY, exactly once and in order, until interrupted.
 
-    The watch outlasts failures of nodes. If changes are compacted before it has told them, it exits
-    with 4; with --initial it tells the event `reset` and the present keys instead.
+    The watch survives node failures. If changes are compacted before they are delivered, exits with
+    code 4. With --initial, emits a `reset` event followed by the current keys instead.
 
-    With COMMAND, it runs that for one event after the other, and prints nothing. COMMAND gets the
-    value on standard input, and the variables DKV_EVENT (put, delete or reset), DKV_REVISION,
-    DKV_KEY, DKV_KEY_HEX (for keys with a zero byte, which DKV_KEY shows as \\x00), DKV_KEY_VERSION,
-    DKV_CREATED, DKV_AUTHOR, DKV_WALL and DKV_LEASE. DKV_LAST is 0 if more events of the same
-    revision, or more initial keys, follow, and 1 otherwise.
+    If COMMAND is given, runs it for each event in turn instead of printing. COMMAND receives the
+    value on standard input, and the environment variables DKV_EVENT (put, delete or reset),
+    DKV_REVISION, DKV_KEY, DKV_KEY_HEX (for keys with a NUL byte, which DKV_KEY shows as \\x00),
+    DKV_KEY_VERSION, DKV_CREATED, DKV_AUTHOR, DKV_WALL and DKV_LEASE. DKV_LAST is 0 if more events
+    from the same revision or more initial keys follow, and 1 otherwise.
 
-    With --batch, COMMAND runs once for the initial keys, even if there are none, and then once for
-    all that has changed since its last start. It gets DKV_REVISION, and on standard input the
-    newest event of each changed key, as lines of JSON.
+    With --batch, COMMAND runs once for the initial keys, even if there are none. Each later run
+    covers all changes since the last run started. COMMAND receives DKV_REVISION, and the latest
+    event for each changed key as JSON lines on standard input.
 
-    If COMMAND fails, the watch says so and goes on. A signal that ends the watch is passed on to
-    COMMAND, which has 5 s to end with its children.
+    If COMMAND fails, the watch reports the failure and continues. A signal that stops the watch is
+    forwarded to COMMAND, which then has 5 seconds to exit, along with its children.
     """
     if not key and not prefix:
         raise click.UsageError("KEY is empty: to watch all keys, add --prefix")
