@@ -142,7 +142,7 @@ def unwritten_read(history: list[Operation]) -> Iterator[tuple[Operation, Operat
 
 
 def future_read(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
-    """Read a value whose write began after the read had ended."""
+    """Read a value whose write began after the read had returned."""
     for read in _filter_successful(history, "get"):
         for write in history:
             if write.op in ("put", "cas", "cap") and _precedes(read, write):

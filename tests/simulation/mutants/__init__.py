@@ -87,12 +87,11 @@ def _compile_edit(edit: Edit, original: Any) -> Any:
         raise StaleEditError(f"{edit.name} no longer contains {edit.old!r}")
     namespace: dict[str, Any] = {}
     try:
-        # Lets a second edit of this function build on the first.
         exec(source, function.__globals__, namespace)
     except (SyntaxError, NameError) as error:
         raise StaleEditError(f"{edit.name} does not compile with {edit.new!r}: {error}") from error
     mutated = namespace[function.__name__]
-    unwrap(mutated).source = source  # for a second edit of the same function
+    unwrap(mutated).source = source  # A second edit of this function builds on this source.
     return mutated
 
 

@@ -88,7 +88,8 @@ CATALOGUE = (
                 "campaign",
                 "    requests = [(peer, candidate.request) for peer in _other_voters(raft)]\n",
                 "    requests = []\n"
-                "    for peer in _other_voters(raft):\n        raft.send(peer, candidate.request)\n",
+                "    for peer in _other_voters(raft):\n"
+                "        raft.send(peer, candidate.request)\n",
             ),
         ),
     ),
@@ -171,7 +172,8 @@ CATALOGUE = (
             Edit(
                 state.State,
                 "commit",
-                "    self._committed_meta = self.meta()\n    self.store.commit(self._committed_meta, updates, deleted_ids)\n",
+                "    self._committed_meta = self.meta()\n"
+                "    self.store.commit(self._committed_meta, updates, deleted_ids)\n",
                 "    before = self._committed_meta\n    self._committed_meta = self.meta()\n"
                 "    self.store.commit(before, updates, deleted_ids)\n",
             ),
@@ -285,7 +287,8 @@ CATALOGUE = (
                 follower,
                 "_append_new_entries",
                 "    return truncate_from\n",
-                "    if not raft.log_writer.unwritten and msg.entries and index < tail.last.index:\n"
+                "    if not raft.log_writer.unwritten and msg.entries"
+                " and index < tail.last.index:\n"
                 "        truncate_from = index + 1\n        raft.truncate(truncate_from)\n"
                 "    return truncate_from\n",
             ),
@@ -803,7 +806,8 @@ CATALOGUE = (
                 peer_filter.SenderClassifier,
                 "classify",
                 "    if not disk_ids:\n        return SenderStatus.UNKNOWN\n",
-                "    if not disk_ids and envelope.bootstrap_checksum == raft.config.initial_config_checksum:\n"
+                "    if not disk_ids"
+                " and envelope.bootstrap_checksum == raft.config.initial_config_checksum:\n"
                 "        return SenderStatus.MEMBER\n",
             ),
             Edit(
@@ -920,7 +924,8 @@ CATALOGUE = (
                 listing,
                 "read_page",
                 "    yield_at_us = _begin_step(state, snapshot_id)\n    items",
-                "    yield_at_us, end = 0, end if snapshot_id >= state.compacted_id else start + bytes(1)\n"
+                "    yield_at_us = 0\n"
+                "    end = end if snapshot_id >= state.compacted_id else start + bytes(1)\n"
                 "    _begin_step = lambda state, _row: state.budget.spent_us + STEP_US\n    items",
             ),
         ),

@@ -325,9 +325,8 @@ class ScheduleGenerator:
         self._at(1_900 + randint(50, 200), "admin n2 promote n6 force")
         failure_ms = 2_200 + randint(50, 200)
         self._at(failure_ms, "clear-rules", "heal", "partition n2 n3 n6", "candidates n1")
-        self._at(
-            failure_ms + 600, "campaign n1"
-        )  # The first campaign only teaches n1 the current term.
+        # The first campaign only teaches n1 the current term.
+        self._at(failure_ms + 600, "campaign n1")
         self._at(failure_ms + 650, "campaign n1")
 
     def _concurrent_promotions(self) -> None:

@@ -7,7 +7,7 @@ from tests.simulation.scenarios import test_health
 HEALTH = (
     Mutant(
         "low_disk_counts_for_quorum",
-        "A membership change relies on a voter whose disk refuses puts.",
+        "A membership change relies on a voter whose disk is too full for puts.",
         test_health.no_check_relies_on_an_unhealthy_voter,
         (Edit(member_health, "get_health", "progress.status.disk_pressure", "0"),),
     ),

@@ -18,9 +18,8 @@ from tests.simulation.mutants.profiles import GENERAL
 from tests.simulation.mutants.runner import run_mutant, run_profile
 from tests.simulation.mutants.stale import project_identifiers, stale_edits
 
-# `make test` runs these mutants of the core guarantees, and `make test-system` runs the rest.
 DETECTIONS = read_detections()
-# `make test` plays these bugs against the main promises, `make test-system` all others.
+# `make test` runs these mutants of the core guarantees, and `make test-system` runs the rest.
 CORE_MUTANTS = {
     "ack_before_fsync",
     "two_votes_per_term",

@@ -262,9 +262,8 @@ class Faults:
             if not self.tolerable_disk_losses:
                 self.start(name)
                 return
-            self.mark_lost(
-                name
-            )  # The log no longer has the entries that this state needs to catch up.
+            # The log no longer has the entries that this state needs to catch up.
+            self.mark_lost(name)
         disk.roll_back(image, (part,))
         self.world.invariants.forget(name)
         self.start(name)

@@ -257,9 +257,8 @@ class SeedRun:
         for name in self.healthy_members:
             reply = world.call(name, "list")
             self._require(reply.ok, name, "cannot be read:", reply.error)
-        world.run_until(
-            self._has_converged, LIVENESS_TIMEOUT_US
-        )  # An entry may still be in flight.
+        # An entry may still be in flight.
+        world.run_until(self._has_converged, LIVENESS_TIMEOUT_US)
         self._compare_replicas()
         for name, disk in self.faults.rolled_back.items():
             node = world.nodes[name]

@@ -189,7 +189,7 @@ def _check_reads(cluster: ScriptCluster, history: list[Version]) -> Iterator[str
             client_view = outcome.item and outcome.item.value
             if client_view != store_view:
                 yield (
-                    f"a read of {key!r} at {outcome.revision} shows {client_view!r}, the store held "
+                    f"a read of {key!r} at {outcome.revision} shows {client_view!r}, expected "
                     f"{store_view!r}"
                 )
 

@@ -159,7 +159,7 @@ class SimulatedEngine:
                 self._incarnations[endpoint] = incarnation
                 if old_incarnation:
                     self._call_in_loop(
-                        self.retries.disconnected, endpoint, "the connection has ended"
+                        self.retries.disconnected, endpoint, "the connection was closed"
                     )
                 if incarnation:
                     self._call_in_loop(self.retries.connected, endpoint)

@@ -132,7 +132,7 @@ class Invariants:
         self._check_leader_completeness(node, index)
 
     def _check_leader_completeness(self, leader: Any, index: int) -> None:
-        """Check the leader's log up to `index`. Checksums are chained, so comparing one suffices."""
+        """Check the leader's log up to `index`. Checksums are chained, so one is enough."""
         tail = leader.raft.tail
         if index <= tail.base.index:
             return

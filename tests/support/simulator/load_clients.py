@@ -169,7 +169,7 @@ def stop_and_verify(world: World, clients: list[LoadClient]) -> None:
     for client in clients:
         stored_value = _read_int(world, reader, client.key)
         assert client.acknowledged <= stored_value <= client.value, (
-            f"seed {world.seed}: {client.key!r} is {stored_value}, acknowledged {client.acknowledged}"
+            f"seed {world.seed}: {client.key!r} is {stored_value}, acked {client.acknowledged}"
         )
 
 

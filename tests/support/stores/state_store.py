@@ -162,7 +162,7 @@ class MemoryStateStore(MemoryStoreBase):
 
     # -- compaction --------------------------------------------------------------------------------
     def drop(self, ids: list[int]) -> tuple[int, int]:
-        """Delete only the first version. Unlike SQLite's store, this one has no multi-version rows."""
+        """Delete only the first version, because this store does not pack versions into rows."""
         version_id = ids[0]
         if version_id not in self._version_ids:
             return 1, 0

@@ -23,9 +23,8 @@ _GRACE_US = 3 * SECOND
 _MAX_EXPIRY_DELAY_US = 1 * SECOND
 _ROUNDING_US = 2 * MS  # Log timestamps have millisecond resolution.
 _MAX_CLOCK_RATE = 1.05
-_MAX_REUSED_LEASE_ID = (
-    100  # Generated transactions reuse small lease ids, so those are not tracked.
-)
+# Generated transactions reuse small lease ids, so those are not tracked.
+_MAX_REUSED_LEASE_ID = 100
 
 
 class _Renewal(NamedTuple):
