@@ -31,7 +31,7 @@ asyncio.run(main())
 """)
     loop_closed = "Unavailable: the event loop in which it was begun has ended"
     loop_in_use = "Rejected: another event loop uses this AsyncClient, and is still running"
-    assert output == ["n1", "1", "n1", loop_closed, f"{loop_in_use}: make one for fd loop", "2"]
+    assert output == ["n1", "1", "n1", loop_closed, f"{loop_in_use}: make one for each loop", "2"]
 
 
 def test_client_cannot_be_pickled(programs: Programs) -> None:
@@ -43,7 +43,7 @@ for kv in (client(), async_client()):
         try:
             clone(kv)
         except TypeError as error:
-            print("make one in fd process" in str(error))
+            print("make one in each process" in str(error))
 """)
     assert output == ["True"] * 4
 

@@ -87,11 +87,12 @@ def bench(
     gets: int | None,
     **plan_options: Any,
 ) -> None:
-    """Measure how fast the cluster puts, gets, or does both (mixed).
+    """Benchmark the cluster with a put, get or mixed workload.
 
-    The load uses random test keys, which are deleted afterwards. For get and mixed, all keys are
-    put before the measurement. Each connection starts a new operation when one has ended. Failed
-    operations are counted, not repeated. Ctrl-C ends the run early and shows the figures so far.
+    The workload uses random test keys, which are deleted afterwards. For get and mixed, all keys
+    are written before the measurement. Each connection starts a new operation whenever one
+    completes. Failed operations are counted but not retried. Ctrl-C stops the run and prints the
+    results so far.
     """
     if gets is not None and what != "mixed":
         raise click.UsageError("--gets can only be used with mixed")

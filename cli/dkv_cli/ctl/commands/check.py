@@ -72,10 +72,10 @@ def linearizable(
     history: Path | None,
     force: bool,
 ) -> None:
-    """Read and write test keys on all nodes, and check every answer.
+    """Read and write test keys on all nodes, and check that the results are linearizable.
 
-    The keys begin with dkvctl-check/ and are deleted at the end. The command says what was proven.
-    It exits with 8 if the answers contradict linearizability, or if this could not be decided.
+    The keys start with dkvctl-check/ and are deleted afterwards. Prints what was verified. Exits
+    with code 8 if linearizability is violated or the check is inconclusive.
     """
     run_id = token_hex(4)
     path = history or Path(f"dkvctl-check-{run_id}.jsonl")
@@ -134,10 +134,10 @@ def _count_by_node(result: WorkloadResult) -> Counter[str]:
 @check.command(name="hash", cls=CtlCommand)
 @click.pass_obj
 def compare_hashes(global_options: GlobalOptions) -> None:
-    """Check that all nodes hold the same data, by comparing a hash.
+    """Check that all nodes have the same data, by comparing state hashes.
 
-    The cluster can be used meanwhile. Exits with 8 if nodes differ, and with 5 if a node could not
-    be asked; the others are still compared.
+    The cluster remains available during the check. Exits with code 8 if the hashes differ. If a
+    node is unreachable, compares the others and exits with code 5.
     """
     nodes = asyncio.run(collect_hashes(global_options.client_options()))
     rows = [
@@ -162,11 +162,11 @@ def compare_hashes(global_options: GlobalOptions) -> None:
 @click.argument("files", nargs=-1, required=True, metavar="FILE.jsonl...", type=FILE)
 @click.pass_obj
 def history(global_options: GlobalOptions, files: tuple[Path, ...]) -> None:
-    """Check whether recorded histories are linearizable. Needs no cluster.
+    """Check recorded histories for linearizability, without contacting a cluster.
 
-    Each line of a file is one operation, in the format of docs/correctness.md; - is standard input.
-    If a history is not linearizable, the shortest part that proves it is shown. Exits with 8 unless
-    all histories are linearizable.
+    Each line of a file is one operation, in the format described in docs/correctness.md. Use - for
+    standard input. If a history is not linearizable, prints the shortest part that shows the
+    violation. Exits with code 8 unless all histories are linearizable.
     """
     failures = 0
     for file in files:

@@ -52,11 +52,11 @@ def client(
     only_list: bool,
     verbose: bool,
 ) -> None:
-    """Test a client library against a simulated cluster with faults. Needs no cluster.
+    """Test a client library against a simulated cluster that injects faults.
 
-    CMD starts the client's driver, a program that executes the lines on its stdin: see
-    docs/protocol.md. Rules C1 to C7 are checked in every test that runs. Exits with 8 if a rule is
-    broken.
+    No real cluster is needed. CMD starts the client's test driver, a program that executes commands
+    from its standard input. docs/protocol.md specifies the driver and the rules. Rules C1 to C7 are
+    checked in every test. Exits with code 8 if a rule is violated.
     """
     if unknown := [rule for rule in rules if rule not in RULES]:
         raise click.UsageError(f"there is no rule {unknown[0]}: --list shows all rules")

@@ -61,11 +61,11 @@ def dashboard(
     allow_writes: bool,
     link_file: Path | None,
 ) -> None:
-    """Watch a cluster, its log and its keys in a browser.
+    """Serve a web dashboard for the cluster's status, log and keys.
 
-    The command prints a link for the browser. The link ends in a secret, and everybody who has it
-    can read whatever the certificate may read. Each start makes a new secret, unless the variable
-    DKVCTL_DASHBOARD_SECRET has one. The log needs a certificate with the role admin.
+    Prints a URL that contains a secret. Anyone with the URL can read everything that your
+    certificate can read. A new secret is generated at each start, unless DKVCTL_DASHBOARD_SECRET is
+    set. Viewing the log requires the admin role.
     """
     address = parse_address(listen, "--listen", needs_host=False)
     secret = read_utf8_variable("DKVCTL_DASHBOARD_SECRET") or ""
