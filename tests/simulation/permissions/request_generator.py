@@ -94,7 +94,7 @@ class RequestGenerator(TxnGenerator):
             case "leases":
                 return {"lease": self._maybe(self._lease(exists=True), 0.5)}
             case "space":
-                return {"prefix": self._within(lambda: dice.choice(_GRANTED), "has_prefix")}
+                return {"prefix": self._within(lambda: dice.choice(_GRANTED), "can_access_prefix")}
             case "access":
                 return {}
             case "history":
@@ -140,7 +140,7 @@ class RequestGenerator(TxnGenerator):
         return drawn[0]
 
     def _item(self) -> Item:
-        key = self._within(lambda: self._rng.choice(KEYS), "has_key")
+        key = self._within(lambda: self._rng.choice(KEYS), "can_access_key")
         return self._store.keys.get(key, Item(key))
 
     def _lease(self, *, exists: bool) -> int:
@@ -149,13 +149,13 @@ class RequestGenerator(TxnGenerator):
         return int(self._rng.choice(self._maybe([*owners], 0.25) or fitting or [1]))
 
     def _copy_prefixes(self) -> list[bytes]:
-        target = self._within(lambda: self._rng.choice(PREFIXES), "has_prefix")
+        target = self._within(lambda: self._rng.choice(PREFIXES), "can_access_prefix")
         others = [prefix for prefix in PREFIXES if prefix != target]
         readable = [x for x in others if self._store.rules.can_access_prefix(self._who, x)]
         return [self._rng.choice(self._maybe(others) or readable or others), target]
 
     def _range(self) -> tuple[bytes, ...]:
-        return self._within(self._any_range, "has_range")
+        return self._within(self._any_range, "can_access_range")
 
     def _any_range(self) -> tuple[bytes, ...]:
         if self._rng.random() < 0.6:

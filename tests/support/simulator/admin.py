@@ -97,7 +97,8 @@ class AdminMixin:
         """
         self._last_request_id += 1
         request_id = FIRST_ADMIN_BATCH + self._last_request_id
-        key = certificate = b""
+        key = b""
+        certificate = b""
         if op == "join":
             key = self.nodes[fields["name"]].key
             certificate = self.nodes[fields["name"]].certificate

@@ -112,7 +112,7 @@ class LeaseCheck:
                 return
         remaining = self._get_remaining(lease)
         assert not remaining, (
-            f"lease {lease:handle} expires while its holder trusts it for {remaining} s"
+            f"lease {lease:x} expires while its holder trusts it for {remaining} s"
         )
 
     def check_late(self) -> None:
@@ -121,9 +121,9 @@ class LeaseCheck:
         for lease, ttl_ms in self._model.ttls.items():
             due_us = max(self._renewals[lease].committed_us, self._stable_since_us) + ttl_ms * MS
             end_us = max(due_us, self._stable_since_us + _GRACE_US) + _MAX_EXPIRY_DELAY_US
-            assert self._world.now_us <= end_us, f"lease {lease:handle} does not expire"
+            assert self._world.now_us <= end_us, f"lease {lease:x} does not expire"
 
     def finish(self) -> None:
         for lease, (call, ttl_ms) in self._acknowledged.items():
             lifetime_us = self._expired_at.get(lease, float("inf")) - call.fastest_us
-            assert lifetime_us >= ttl_ms * MS - _ROUNDING_US, f"lease {lease:handle} expired early"
+            assert lifetime_us >= ttl_ms * MS - _ROUNDING_US, f"lease {lease:x} expired early"
