@@ -164,6 +164,7 @@ class Replica:
 
 
 def create_bootstrapped_replica() -> Replica:
+    """Return a replica that is bootstrapped at the current release's feature level."""
     replica = Replica()
     replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
     return replica

@@ -44,3 +44,14 @@ def event_keys(outcome: Outcome) -> list[bytes]:
 
 def pick_follower(world: World) -> str:
     return next(name for name in world.names if name != world.leader())
+
+
+def session_header(session: int, sequence: int = 1, lowest: int = 1) -> dict[str, int]:
+    """Return the header fields that let a session deduplicate a request.
+
+    Args:
+        session: The session id.
+        sequence: The sequence number of the request's first write.
+        lowest: The lowest sequence number that the client may still retry.
+    """
+    return {"session": session, "first": sequence, "lowest": lowest}

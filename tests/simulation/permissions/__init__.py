@@ -1,8 +1,11 @@
-"""Rights in simulated clusters: `python -m tests.simulation.permissions --seeds 1000`.
+"""Tests access control in simulated clusters against a reference model.
 
-named_world    a world whose clients show certificates
-questions      draws what a client asks, mostly at the edge of its rights
-reads          what the model answers to a read
-judge          compares every answer with the model's
-play           one seed: clients, admins and faults
+Run many seeds with `python -m tests.simulation.permissions --seeds 1000`.
+
+Modules:
+    authenticated_world: A simulated cluster whose clients present certificates.
+    request_generator: Generates requests near the boundary of a client's permissions.
+    read_model: Computes the expected result of a read.
+    checker: Compares every response with the model.
+    workload: Runs the clients, admins and faults of one seed.
 """

@@ -1,6 +1,6 @@
-"""Plays seeds in which a model of the rights judges every answer, on all cores.
+"""Runs the permission workload for many seeds in parallel.
 
-Exits with 1 if a seed has a difference, or if the seeds together have left something out.
+Exits with code 1 if a response differs from the model, or if some case was never covered.
 """
 
 import argparse
@@ -16,35 +16,36 @@ from tests.simulation.random.pool import count_cores
 _COMMAND = "python -m tests.simulation.permissions"
 
 
-def _play(seed: int) -> Counter[str] | str:
+def _run_seed(seed: int) -> Counter[str] | str:
+    """Return the seed's event counts, or a failure report."""
     try:
         return run_workload(seed)
     except Exception:
-        return f"{traceback.format_exc(limit=-2)}Again: {_COMMAND} --seeds 1 --from {seed}"
+        return f"{traceback.format_exc(limit=-2)}Reproduce with: {_COMMAND} --seeds 1 --from {seed}"
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog=_COMMAND, description=__doc__)
-    parser.add_argument("--seeds", type=int, default=300, help="how many")
-    parser.add_argument("--from", type=int, default=1, dest="first", help="the first one")
+    parser.add_argument("--seeds", type=int, default=300, help="number of seeds")
+    parser.add_argument("--from", type=int, default=1, dest="first", help="first seed")
     parser.add_argument("--processes", type=int, default=count_cores())
-    wanted = parser.parse_args()
+    args = parser.parse_args()
     counts = Counter[str]()
-    failed = 0
-    began = time.monotonic()
-    with Pool(wanted.processes) as pool:
-        for found in pool.imap_unordered(_play, range(wanted.first, wanted.first + wanted.seeds)):
-            if isinstance(found, str):
-                failed += 1
-                print(found, flush=True)
+    failure_count = 0
+    start_time = time.monotonic()
+    with Pool(args.processes) as pool:
+        for result in pool.imap_unordered(_run_seed, range(args.first, args.first + args.seeds)):
+            if isinstance(result, str):
+                failure_count += 1
+                print(result, flush=True)
             else:
-                counts += found
-    print(", ".join(f"{what}: {count}" for what, count in sorted(counts.items())))
-    left_out = find_coverage_gaps(counts) if wanted.seeds >= 10 else []
-    if left_out:
-        print(f"FAILED: no seed had {', '.join(left_out)}")
-    print(f"{failed} of {wanted.seeds} seeds failed, in {time.monotonic() - began:.0f} s")
-    return 1 if failed or left_out else 0
+                counts += result
+    print(", ".join(f"{event}: {count}" for event, count in sorted(counts.items())))
+    gaps = find_coverage_gaps(counts) if args.seeds >= 10 else []
+    if gaps:
+        print(f"FAILED: no seed covered {', '.join(gaps)}")
+    print(f"{failure_count} of {args.seeds} seeds failed, in {time.monotonic() - start_time:.0f} s")
+    return 1 if failure_count or gaps else 0
 
 
 if __name__ == "__main__":

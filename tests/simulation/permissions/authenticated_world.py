@@ -1,4 +1,4 @@
-"""A simulated cluster whose clients show certificates."""
+"""A simulated cluster whose clients authenticate with certificates."""
 
 from typing import Any
 
@@ -14,27 +14,31 @@ ROOT = Identity("root", "admin")
 
 
 class AuthenticatedWorld(SeedWorld):
+    """A cluster in which each identity has its own connection to each node."""
+
     def __init__(self, *values: Any, **options: Any) -> None:
         super().__init__(*values, traced=False, **options)
-        self._shown: set[tuple[Identity, str, int]] = set()  # to which life of which node
+        # The authenticated connections, as (identity, node name, node incarnation).
+        self._authenticated: set[tuple[Identity, str, int]] = set()
 
-    def send_as(self, who: Identity, node: str, *ops: RawOp, **header: int) -> int:
-        """As `send`, on this person's connection."""
-        connection = who, node, self.nodes[node].incarnation
-        if connection not in self._shown:
-            self._shown.add(connection)
-            self.send_as(who, node, ("present", who.certificate))
+    def send_as(self, identity: Identity, node: str, *ops: RawOp, **header: int) -> int:
+        """Like `send`, but as `identity`. Presents the certificate first on a new connection."""
+        connection = identity, node, self.nodes[node].incarnation
+        if connection not in self._authenticated:
+            self._authenticated.add(connection)
+            self.send_as(identity, node, ("present", identity.certificate))
         self._last_request_id += 1
         frame = pack_message(self._last_request_id, ops, **header)
-        user = who.certificate
+        user = identity.certificate
         self.deliver(node, Local.GATEWAY, FromClient(user, user.decode(), frame))
         return self._last_request_id
 
-    def do(self, who: Identity, op: RawOp, node: str = "n1", **header: int) -> Outcome:
-        return self.wait_for_outcome(self.send_as(who, node, op, **header))
+    def call_as(self, identity: Identity, op: RawOp, node: str = "n1", **header: int) -> Outcome:
+        """Execute an operation as `identity`."""
+        return self.wait_for_outcome(self.send_as(identity, node, op, **header))
 
-    def arrange(self, *ops: RawOp, who: Identity = ROOT) -> None:
+    def execute_all(self, *ops: RawOp, identity: Identity = ROOT) -> None:
         """Execute operations that must succeed."""
         for op in ops:
-            told = self.do(who, op)
-            assert told.ok, (op, told.error)
+            outcome = self.call_as(identity, op)
+            assert outcome.ok, (op, outcome.error)

@@ -1,20 +1,19 @@
-"""Gives each committed entry to the model of rights, and compares every answer with the model's.
+"""Applies committed entries to the permission model, and checks every response against it.
 
-A write must be answered as the model has answered it in the log. A read must be answered as the
-model does at one moment between question and answer; if it need not be linearizable, that moment
-may be as old as the asked node's state.
+A write must return the model's result for its log entry. A linearizable read must match the model
+at some point between request and response. Any other read may be as old as the state of the node
+that served it.
 """
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import starmap
 from typing import Any, NamedTuple
 
 import msgpack
 
 from dkv.limits import MAX_SUB_REVISIONS
-from dkv.messages.entries import Entry, EntryKind, Request, read_batch, read_level
+from dkv.messages.entries import Caller, Entry, EntryKind, read_batch, read_level
 from dkv.protocol.ops import OPERATIONS, named_arguments
 from dkv.protocol.schema import RawOp
 from tests.simulation.permissions.authenticated_world import AuthenticatedWorld
@@ -25,175 +24,252 @@ from tests.support.model.interpreter import CONFLICT, RejectedError, results_mat
 from tests.support.model.permissions import AccessControlledStore, Identity
 from tests.support.outcome import Outcome
 
-_UNAVAILABLE = ("busy", "forming", "no_leader", "not_leader", "not_ready", "timeout")
-_UNHEARD = 4  # entries that a state machine has applied, and its gateway may not have heard of yet
+_UNAVAILABLE_CODES = ("busy", "forming", "no_leader", "not_leader", "not_ready", "timeout")
+# The number of entries by which a gateway may lag behind its node's state machine.
+_MAX_GATEWAY_LAG = 4
 
 
 class Message(NamedTuple):
-    who: Identity
+    """The operations that a client sends together. `first` is the first one's sequence number."""
+
+    identity: Identity
     ops: tuple[RawOp, ...]
     session: int = 0
     first: int = 0
 
 
+class _Execution(NamedTuple):
+    """The model's results for one occurrence of a message in the log."""
+
+    entry_index: int
+    results: list[Any]
+
+
 class PermissionChecker:
-    """`counts` says how often each operation was allowed and denied."""
+    """Sends client messages and checks the responses.
+
+    Attributes:
+        model: The reference model, as of the last committed entry.
+        counts: How often each operation was allowed and denied, and other coverage counts.
+        session_owners: The principal of each session. The caller keeps this up to date.
+    """
 
     def __init__(self, world: AuthenticatedWorld) -> None:
         self._world = world
         self.model = AccessControlledStore()
         self.counts: Counter[str] = Counter()
-        self._moments = [ModelState(0, 0, 0, {}, self.model.rules)]
-        self._persons: dict[tuple[Any, ...], Identity] = {}  # by what the log says of them
-        self._logged: dict[Message, list[tuple[int, list[Any]]]] = defaultdict(list)  # by entry
-        self._remembered: dict[tuple[int, int], list[Any]] = {}  # by session and first sequence
+        self._states = [ModelState(0, 0, 0, {}, self.model.rules)]
+        # Maps the caller recorded in a log entry back to the client.
+        self._identities: dict[Caller, Identity] = {}
+        self._executions: dict[Message, list[_Execution]] = defaultdict(list)
+        # The results that retries must return, by session and first sequence number.
+        self._cached_results: dict[tuple[int, int], list[Any]] = {}
         self.session_owners: dict[int, str] = {}
-        world.invariants.on_commit = self._committed
+        world.invariants.on_commit = self._apply_entry
 
-    def send(self, node: str, message: Message, then: Callable[[list[Outcome]], None]) -> None:
-        """Send a message to a running node. Judge its answer, if one comes, and pass it on."""
-        world, (who, ops, session, first) = self._world, message
-        self._persons[who.name, who.role == "admin", who.serial, who.key] = who
+    def send(self, node: str, message: Message, callback: Callable[[list[Outcome]], None]) -> None:
+        """Send a message to a running node. If it responds, check the outcomes and call back."""
+        world = self._world
+        identity, ops, session, first = message
+        self._identities[
+            Caller(identity.name, identity.role == "admin", identity.serial, identity.key)
+        ] = identity
         header = {"session": session, "first": first, "lowest": min(first, 1), "ttl_ms": 1_500}
-        number = world.send_as(who, node, *ops, **header)
-        known = self._moments[-1], world.nodes[node].state.applied_index
-        world.on_outcomes(number, len(ops), partial(self._answered, message, *known, then))
+        request_id = world.send_as(identity, node, *ops, **header)
+        applied_index = world.nodes[node].state.applied_index
+        check = partial(self._check_response, message, self._states[-1], applied_index, callback)
+        world.on_outcomes(request_id, len(ops), check)
 
     def finish(self) -> None:
-        """Compare all versions, so also those of writes whose answer was lost."""
-        for row, version in self._world.all_versions.items():
-            changes = self.model.changes[row // MAX_SUB_REVISIONS]
-            assert changes[row % MAX_SUB_REVISIONS] == version.to_item(), (
+        """Compare all stored versions with the model, which covers writes with lost responses."""
+        for version_id, version in self._world.all_versions.items():
+            changes = self.model.changes[version_id // MAX_SUB_REVISIONS]
+            assert changes[version_id % MAX_SUB_REVISIONS] == version.to_item(), (
                 f"{version} is not in {changes}"
             )
         assert len(self._world.all_versions) == sum(map(len, self.model.changes)), (
             "a version is missing"
         )
 
-    # -- the log ---------------------------------------------------------------------------------
-    def _committed(self, entry: Entry) -> None:
+    # -- The log -----------------------------------------------------------------------------------
+    def _apply_entry(self, entry: Entry) -> None:
         model = self.model
         if entry.kind == EntryKind.COMMANDS:
-            for request in starmap(Request, read_batch(entry.payload).requests):
-                who = self._persons[request.author, *request.caller[:3]]
-                message = Message(who, request.ops, request.session, request.first)
-                self._logged[message].append((entry.index, self._execute(message, entry)))
+            for request in read_batch(entry.payload).requests:
+                identity = self._identities[Caller(request.author, *request.caller)]
+                message = Message(identity, request.ops, request.session, request.first)
+                self._executions[message].append(
+                    _Execution(entry.index, self._execute(message, entry))
+                )
         elif entry.kind == EntryKind.EXPIRE:
             self.counts["expiries"] += len(model.expire(entry))
         elif entry.kind in (EntryKind.BOOTSTRAPPED, EntryKind.CONFIG_CHANGE):
             model.set_level(read_level(entry.payload))
-        now = model.revision, model.compacted, model.ttls, model.rules
-        self._moments.append(ModelState(entry.index, *now))
+        self._states.append(
+            ModelState(entry.index, model.revision, model.compacted, model.ttls, model.rules)
+        )
 
     def _execute(self, message: Message, entry: Entry) -> list[Any]:
-        who, ops, session, first = message
-        if self.model.rules.is_revoked(who):
+        """Apply a message to the model, and return one result or `RejectedError` per operation."""
+        identity, ops, session, first = message
+        if self.model.rules.is_revoked(identity):
             return [RejectedError("denied")] * len(ops)
         if ops == (("open_session",),):
             return [None]
-        if session and self.session_owners[session] != who.name:
+        if session and self.session_owners[session] != identity.name:
             return [RejectedError("denied")] * len(ops)
-        if (session, first) in self._remembered:
+        if (session, first) in self._cached_results:
             self.counts["retries"] += 1
-            return self._remembered[session, first]
-        results = [self.model.write_as(who, op, entry) for op in ops]
+            return self._cached_results[session, first]
+        results = [self.model.write_as(identity, op, entry) for op in ops]
         if session:
-            self._remembered[session, first] = results
+            self._cached_results[session, first] = results
         return results
 
-    # -- answers ---------------------------------------------------------------------------------
-    def _answered(
+    # -- Responses ---------------------------------------------------------------------------------
+    def _check_response(
         self,
         message: Message,
-        sent: ModelState,
-        applied: int,
-        then: Callable[[list[Outcome]], None],
+        state_at_send: ModelState,
+        applied_index: int,
+        callback: Callable[[list[Outcome]], None],
         outcomes: list[Outcome],
     ) -> None:
-        who = message.who
-        for place, (op, told) in enumerate(zip(message.ops, outcomes, strict=True)):
-            if told.code in _UNAVAILABLE:
+        """Check a response. `applied_index` is that of the node when the message was sent."""
+        identity = message.identity
+        for op_index, (op, outcome) in enumerate(zip(message.ops, outcomes, strict=True)):
+            if outcome.code in _UNAVAILABLE_CODES:
                 continue
-            if (op[0], told.code) == ("renew", "certificate_needed"):
-                continue  # renewals pass the queue, in which the certificate may still wait
-            if not all(map(who.has_role_for, message.ops)):
-                fits = told.code == "denied"
-            elif told.code == "denied" and self.model.rules.is_revoked(who):
-                fits = True  # any node may say so at once, and no revocation of a seed is dropped
+            if (op[0], outcome.code) == ("renew", "certificate_needed"):
+                # Renewals bypass the queue, so they may overtake the client's certificate.
+                continue
+            if not all(map(identity.has_role_for, message.ops)):
+                is_valid = outcome.code == "denied"
+            elif outcome.code == "denied" and self.model.rules.is_revoked(identity):
+                # Any node may deny this at once, and the workload never undoes a revocation.
+                is_valid = True
                 self.counts["revoked"] += 1
             elif OPERATIONS[op[0]].route == "write":
-                fits = self._explains_write(message, place, sent, applied, told)
+                is_valid = self._is_valid_write(
+                    message, op_index, state_at_send, applied_index, outcome
+                )
             else:
-                fits = self._explains_read(who, op, sent, applied, told)
-            assert fits, (
-                f"seed {self._world.seed}: {who} is told {told} of {_shown(op)}. In the log: "
-                f"{self._logged[message]}. Sent at entry {sent.entry}; now {self._moments[-1]}"
+                is_valid = self._is_valid_read(identity, op, state_at_send, applied_index, outcome)
+            assert is_valid, (
+                f"seed {self._world.seed}: {identity} got {outcome} for {_decode_op(op)}. "
+                f"In the log: {self._executions[message]}. "
+                f"Sent at entry {state_at_send.entry_index}; now {self._states[-1]}"
             )
-            if told.code in ("ok", "denied", "answer_dropped"):
-                self.counts[f"{op[0]} {told.code}"] += 1
-        then(outcomes)
+            if outcome.code in ("ok", "denied", "answer_dropped"):
+                self.counts[f"{op[0]} {outcome.code}"] += 1
+        callback(outcomes)
 
-    def _since(self, entry: int) -> list[ModelState]:
-        return [moment for moment in self._moments if moment.entry >= entry]
+    def _states_since(self, entry_index: int) -> list[ModelState]:
+        return [state for state in self._states if state.entry_index >= entry_index]
 
-    def _explains_read(
-        self, who: Identity, op: RawOp, sent: ModelState, applied: int, told: Outcome
+    def _is_valid_read(
+        self,
+        identity: Identity,
+        op: RawOp,
+        state_at_send: ModelState,
+        applied_index: int,
+        outcome: Outcome,
     ) -> bool:
         fields = named_arguments(op)
-        may_be_old = any(map(fields.get, ("serializable", "cursor"))) or (
+        may_be_stale = any(map(fields.get, ("serializable", "cursor"))) or (
             op[0] == "watch" and fields["revision"]
         )
-        if op[0] == "watch" and told.ok:
-            check_poll(self.model, CallRecord(op, 0, 0, sent.revision), told.result, Counter())
-        moments = self._since(applied if may_be_old else sent.entry)
-        return any(ReadModel(self.model, moment, who).matches(op, told) for moment in moments)
+        if op[0] == "watch" and outcome.ok:
+            check_poll(
+                self.model, CallRecord(op, 0, 0, state_at_send.revision), outcome.result, Counter()
+            )
+        states = self._states_since(applied_index if may_be_stale else state_at_send.entry_index)
+        return any(ReadModel(self.model, state, identity).matches(op, outcome) for state in states)
 
-    def _explains_write(
-        self, message: Message, place: int, sent: ModelState, applied: int, told: Outcome
+    def _is_valid_write(
+        self,
+        message: Message,
+        op_index: int,
+        state_at_send: ModelState,
+        applied_index: int,
+        outcome: Outcome,
     ) -> bool:
-        who = message.who
-        op = message.ops[place]
-        if op[0] == "put" and told.code == "invalid":  # the gateway may say so, before any rights
+        identity = message.identity
+        op = message.ops[op_index]
+        # The gateway may reject an invalid put before checking permissions.
+        if op[0] == "put" and outcome.code == "invalid":
             fields = named_arguments(op)
-            return any(fields[f"keep_{what}"] and fields[what] for what in ("lease", "value"))
-        logged = [x for x in self._logged[message] if x[0] > sent.entry]
-        if message.session:  # a gateway also answers a retry when it hears of an earlier attempt
-            for namesake in {x for x in self._persons.values() if x.name == who.name}:
-                attempts = self._logged[message._replace(who=namesake)]
-                logged += [x for x in attempts if x[0] > applied - _UNHEARD]
+            return any(fields[f"keep_{field}"] and fields[field] for field in ("lease", "value"))
+        executions = [
+            execution
+            for execution in self._executions[message]
+            if execution.entry_index > state_at_send.entry_index
+        ]
+        # A gateway may also respond to a retry with the result of an earlier attempt.
+        if message.session:
+            for sender in {
+                other for other in self._identities.values() if other.name == identity.name
+            }:
+                attempts = self._executions[message._replace(identity=sender)]
+                executions += [
+                    execution
+                    for execution in attempts
+                    if execution.entry_index > applied_index - _MAX_GATEWAY_LAG
+                ]
         return any(
-            self._fits(who, op, results[place], self._since(max(entry, applied)), told)
-            for entry, results in logged
+            self._matches_result(
+                identity,
+                op,
+                results[op_index],
+                self._states_since(max(entry_index, applied_index)),
+                outcome,
+            )
+            for entry_index, results in executions
         )
 
-    def _fits(
-        self, who: Identity, op: RawOp, result: Any, later: list[ModelState], told: Outcome
+    def _matches_result(
+        self,
+        identity: Identity,
+        op: RawOp,
+        result: Any,
+        later_states: list[ModelState],
+        outcome: Outcome,
     ) -> bool:
+        """Return whether an outcome is consistent with the model's result for a write."""
         if isinstance(result, RejectedError):
-            if result.code == CONFLICT:  # a move with a foreign lease may be noticed first
-                return not told.ok and (told.code != "denied" or b"copy" in op[1])
-            return result.code == told.code
-        if told.code == "answer_dropped":
-            return any(moment.compacted or not moment.rules.allows(who, op) for moment in later)
-        if op[0] in ("open_session", "access_revoke"):  # an earlier revocation may cover this one
-            return told.ok
-        reads = [*_reads_told(op, result)]
-        may_read = any(all(x.rules.allows(who, read) for read in reads) for x in later)
-        return told.ok and results_match(result, told.result) and may_read
+            # A move of a key with another principal's lease may be denied before the conflict is
+            # found.
+            if result.code == CONFLICT:
+                return not outcome.ok and (outcome.code != "denied" or b"copy" in op[1])
+            return result.code == outcome.code
+        if outcome.code == "answer_dropped":
+            return any(
+                state.compacted or not state.rules.allows(identity, op) for state in later_states
+            )
+        # The result is not modelled. For example, an earlier revocation may cover this one.
+        if op[0] in ("open_session", "access_revoke"):
+            return outcome.ok
+        reads = [*_executed_reads(op, result)]
+        may_read = any(
+            all(moment.rules.allows(identity, read) for read in reads) for moment in later_states
+        )
+        return outcome.ok and results_match(result, outcome.result) and may_read
 
 
-def _reads_told(op: RawOp, result: Any) -> Iterator[RawOp]:
+def _executed_reads(op: RawOp, result: Any) -> Iterator[RawOp]:
     """Yield the reads in the branches that a transaction has taken."""
     if op[0] in ("get", "list"):
         yield op
     elif op[0] == "txn":
-        branch = msgpack.unpackb(op[1], use_list=False)[1 if result[0] else 2]
-        for inner, its_result in zip(branch, result[1], strict=True):
-            yield from _reads_told(inner, its_result)
+        _compares, then_ops, else_ops = msgpack.unpackb(op[1], use_list=False)
+        succeeded, results, *_ = result
+        for inner, inner_result in zip(then_ops if succeeded else else_ops, results, strict=True):
+            yield from _executed_reads(inner, inner_result)
 
 
-def _shown(op: RawOp) -> Any:
+def _decode_op(op: RawOp) -> Any:
+    """Return the operation with its transaction bodies decoded, for failure messages."""
     if op[0] not in ("txn", "read"):
         return op
     compares, *branches = msgpack.unpackb(op[1], use_list=False)
-    return op[0], compares, *([*map(_shown, branch)] for branch in branches)
+    return op[0], compares, *([*map(_decode_op, branch)] for branch in branches)

@@ -1,4 +1,4 @@
-"""What the model answers to a read, at one moment of the log."""
+"""Checks the result of a read against the model's state at one log index."""
 
 from collections import Counter
 from typing import Any, NamedTuple
@@ -17,14 +17,15 @@ from tests.support.model.interpreter import (
 )
 from tests.support.model.permissions import AccessControlledStore, Identity, Rules
 from tests.support.outcome import Outcome
+from tests.support.results import LeaseRow
 
-_SHOWN_KEYS = 4  # of each lease in the list of all
+_MAX_LISTED_KEYS = 4  # When all leases are listed, each shows at most this many keys.
 
 
 class ModelState(NamedTuple):
-    """The model after an entry."""
+    """The model's state after a log entry. `ttls` maps each lease id to its TTL."""
 
-    entry: int
+    entry_index: int
     revision: int
     compacted: int
     ttls: dict[int, int]
@@ -32,100 +33,140 @@ class ModelState(NamedTuple):
 
 
 class ReadModel:
-    """Each method of an operation says whether dkv's result is the model's, or raises `RejectedError`."""
+    """Models the reads of one client in one state.
 
-    def __init__(self, model: AccessControlledStore, moment: ModelState, who: Identity) -> None:
+    Each operation has a method named after it, which returns whether the actual result is correct,
+    or raises `RejectedError` if the read should have failed.
+    """
+
+    def __init__(self, model: AccessControlledStore, state: ModelState, identity: Identity) -> None:
         self._model = model
-        self._moment = moment
-        self._who = who
-        self._rules = moment.rules
-        self._keys = model.snapshots[moment.revision]
+        self._state = state
+        self._identity = identity
+        self._rules = state.rules
+        self._keys = model.snapshots[state.revision]
 
-    def explains(self, op: RawOp, told: Outcome) -> bool:
+    def matches(self, op: RawOp, outcome: Outcome) -> bool:
+        """Return whether the model allows this outcome for the read."""
         try:
-            reject_if(not self._rules.allows(self._who, op), "denied")
+            reject_if(not self._rules.allows(self._identity, op), "denied")
             if op[0] in ("hash", "snapshot"):
-                return told.ok
-            if op[0] == "watch":  # the judge compares its events
-                return told.revision == self._moment.revision if told.ok else told.code != "denied"
-            return bool(getattr(self, f"_{op[0]}")(told.result, **named_arguments(op))) and told.ok
-        except RejectedError as refused:
-            return refused.code == told.code
+                return outcome.ok
+            if op[0] == "watch":  # `PermissionChecker` verifies the events separately.
+                return (
+                    outcome.revision == self._state.revision
+                    if outcome.ok
+                    else outcome.code != "denied"
+                )
+            return (
+                bool(getattr(self, f"_{op[0]}")(outcome.result, **named_arguments(op)))
+                and outcome.ok
+            )
+        except RejectedError as error:
+            return error.code == outcome.code
 
     def _execute(self, name: str, **fields: Any) -> Any:
-        past = self._model.snapshots[: self._moment.revision + 1]
-        return Interpreter(past, self._moment.compacted, {}).execute(operation(name, **fields))
+        snapshots = self._model.snapshots[: self._state.revision + 1]
+        return Interpreter(snapshots, self._state.compacted, {}).execute(operation(name, **fields))
 
-    def _get(self, told: Any, **fields: Any) -> bool:
-        return results_match(self._execute("get", **fields), told)
+    def _get(self, actual: Any, **fields: Any) -> bool:
+        return results_match(self._execute("get", **fields), actual)
 
-    def _read(self, told: Any, body: bytes, **_level: bool) -> bool:
-        return results_match((*self._execute("txn", body=body), self._moment.revision, 0), told)
+    def _read(self, actual: Any, body: bytes, **_ignored: bool) -> bool:
+        return results_match((*self._execute("txn", body=body), self._state.revision, 0), actual)
 
-    def _list(self, told: Any, token: bytes, **fields: Any) -> bool:
+    def _list(self, actual: Any, token: bytes, **fields: Any) -> bool:
         if token:
             revision, key, *_rest = msgpack.unpackb(token)
             reject_if(not is_within(key, fields["start"], fields["end"]), "bad_request")
             fields |= {"revision": revision, "start": key}
         page = self._execute("list", **fields)
-        return bool(told) and results_match(page, told)
+        return bool(actual) and results_match(page, actual)
 
-    def _history(self, told: Any, key: bytes, limit: int, token: bytes, **_level: bool) -> bool:
-        moment = self._moment
-        rows = {}
-        for revision, changes in enumerate(self._model.changes[: moment.revision + 1]):
-            rows |= {
-                r: x for r, x in enumerate(changes, revision * MAX_SUB_REVISIONS) if x.key == key
+    def _history(self, actual: Any, key: bytes, limit: int, token: bytes, **_ignored: bool) -> bool:
+        state = self._state
+        items_by_id = {}
+        for revision, changes in enumerate(self._model.changes[: state.revision + 1]):
+            items_by_id |= {
+                version_id: item
+                for version_id, item in enumerate(changes, revision * MAX_SUB_REVISIONS)
+                if item.key == key
             }
-        last = int.from_bytes(token[:8]) or 2**63
+        end_id = int.from_bytes(token[:8]) or 2**63
         if token:
-            reject_if(last // MAX_SUB_REVISIONS <= moment.compacted, "compacted")
-            reject_if(last // MAX_SUB_REVISIONS > moment.revision, "future_revision")
-            reject_if(last not in rows, "bad_request")
-        kept = [x for row, x in rows.items() if x.revision > moment.compacted and row < last]
-        base = self._model.snapshots[moment.compacted].get(key)
-        versions = [*reversed(kept), *([base] if base else [])]
-        return bool(told) and [*told[0]] == versions[:limit]
+            reject_if(end_id // MAX_SUB_REVISIONS <= state.compacted, "compacted")
+            reject_if(end_id // MAX_SUB_REVISIONS > state.revision, "future_revision")
+            reject_if(end_id not in items_by_id, "bad_request")
+        retained_items = [
+            item
+            for version_id, item in items_by_id.items()
+            if item.revision > state.compacted and version_id < end_id
+        ]
+        base = self._model.snapshots[state.compacted].get(key)
+        versions = [*reversed(retained_items), *([base] if base else [])]
+        if not actual:
+            return False
+        actual_versions, _token = actual
+        return list(actual_versions) == versions[:limit]
 
-    def _space(self, told: Any, prefix: bytes, **_usual: Any) -> bool:
-        """The bytes of history are not modelled."""
+    def _space(self, actual: Any, prefix: bytes, **_ignored: Any) -> bool:
+        """Compare only the key counts, because sizes are not modelled."""
         counts: Counter[bytes] = Counter()
         for key in self._keys:
             if key.startswith(prefix):
                 level, slash, _rest = key.removeprefix(prefix).partition(b"/")
                 counts[prefix + (level + slash if slash else b"")] += 1
-        rows = {name: count for name, count, *_bytes in (told or [()])[0]}
+        actual_rows, _token = actual or ((), b"")
+        rows = {name: count for name, count, *_bytes in actual_rows}
         return Counter(rows) == counts and all(name.startswith(prefix) for name in rows)
 
-    def _leases(self, told: Any, lease: int, **_usual: Any) -> bool:
+    def _leases(self, actual: Any, lease: int, **_ignored: Any) -> bool:
         rules = self._rules
-        who = self._who
+        identity = self._identity
         rows = []
-        for each, owner in sorted(rules.owners.items()):
-            is_own = rules.owns(who, each)
-            if each == lease or (not lease and (is_own or not rules.is_restricted(who))):
-                keys = sorted(key for key, item in self._keys.items() if item.lease == each)
-                shown = tuple(key for key in keys if is_own and rules.can_access_key(who, key))
-                shown = shown if lease else shown[:_SHOWN_KEYS]
-                rows.append((each, self._moment.ttls[each], owner, len(keys), shown))
-        return bool(told) and [(*row[:2], *row[3:]) for row in told[0]] == rows
+        for lease_id, owner in sorted(rules.owners.items()):
+            is_own = rules.owns(identity, lease_id)
+            if lease_id == lease or (not lease and (is_own or not rules.is_restricted(identity))):
+                keys = sorted(key for key, item in self._keys.items() if item.lease == lease_id)
+                visible_keys = tuple(
+                    key for key in keys if is_own and rules.can_access_key(identity, key)
+                )
+                visible_keys = visible_keys if lease else visible_keys[:_MAX_LISTED_KEYS]
+                ttl_ms = self._state.ttls[lease_id]
+                rows.append(LeaseRow(lease_id, ttl_ms, 0, owner, len(keys), visible_keys))
+        if not actual:
+            return False
+        actual_rows, _token = actual
+        # The remaining time is not modelled.
+        return [LeaseRow(*row)._replace(remaining_ms=0) for row in actual_rows] == rows
 
-    def _access(self, told: Any, **_level: bool) -> bool:
-        """A revocation that another one covers need not be listed."""
-        if not told:
+    def _access(self, actual: Any, **_ignored: bool) -> bool:
+        """Compare the access rules. A revocation that another one covers may be omitted."""
+        if not actual:
             return False
         rules = self._rules
-        who = self._who
-        seen = {name for name, *_ in (*rules.grants.items(), *rules.revoked)}
-        seen = seen if who.role == "admin" else seen & {who.name}
-        grants = {name: {row[:2] for row in rows} for name, rows in told["names"]}
-        revoked = [(name, serial, key) for name, serial, _until, key, *_ in told["revoked"]]
+        identity = self._identity
+        visible_names = {name for name, *_ in (*rules.grants.items(), *rules.revoked)}
+        visible_names = (
+            visible_names if identity.role == "admin" else visible_names & {identity.name}
+        )
+        grants = {
+            name: {(prefix, write) for prefix, write, *_ in rows} for name, rows in actual["names"]
+        }
+        expected_revocations = [
+            (name, serial, key) for name, serial, key in rules.revoked if name in visible_names
+        ]
+        revocations = [(name, serial, key) for name, serial, _until, key, *_ in actual["revoked"]]
         return (
-            told["required"] == rules.required
-            and grants == {name: rows for name, rows in rules.grants.items() if name in seen}
-            and _effect(revoked) == _effect([row for row in rules.revoked if row[0] in seen])
+            actual["required"] == rules.required
+            and grants
+            == {name: rows for name, rows in rules.grants.items() if name in visible_names}
+            and _summarize_revocations(revocations) == _summarize_revocations(expected_revocations)
         )
 
 
-def _effect(revoked: list[Any]) -> tuple[dict[str, int], set[bytes]]:
-    return dict(sorted(row[:2] for row in revoked)), {row[2] for row in revoked} - {b""}
+def _summarize_revocations(revocations: list[Any]) -> tuple[dict[str, int], set[bytes]]:
+    """Return the highest revoked serial number of each name, and the set of revoked keys."""
+    serials = dict(sorted((name, serial) for name, serial, _key in revocations))
+    keys = {key for _name, _serial, key in revocations} - {b""}
+    return serials, keys

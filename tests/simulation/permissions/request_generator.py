@@ -1,6 +1,7 @@
-"""Draws what a client asks. Most parts are within its rights, so that a single part decides.
+"""Generates random requests near the boundary of a client's permissions.
 
-Page tokens and cursors are common property: a client uses those of others, and changes them.
+Most parts of a request are permitted, so that a single part determines whether it is denied.
+Clients also reuse and tamper with each other's page tokens and watch cursors.
 """
 
 from collections.abc import Callable
@@ -20,81 +21,96 @@ from tests.support.model.permissions import AccessControlledStore, Identity
 from tests.support.outcome import Outcome
 
 T = TypeVar("T")
-FAR_FUTURE_S = 2**33  # no certificate of a seed ends
-_STEMS = [prefix[:-1] for prefix in PREFIXES]  # neighbours: their ranges have no gap between them
-_GRANTED = [b"", ROOT, *_STEMS * 2, *PREFIXES * 3, *KEYS[::3], KEYS[0] + b"/", b"\xff"]
-_BOUNDS = [b"", ROOT, *_STEMS, *PREFIXES, *map(end_of_prefix, PREFIXES), *KEYS[::3], b"\xff"]
+FAR_FUTURE_S = 2**33  # A certificate expiry time that no simulation reaches.
+# Without their trailing slash, the prefixes cover adjacent key ranges.
+_STEMS = [prefix[:-1] for prefix in PREFIXES]
+_GRANT_PREFIXES = [b"", ROOT, *_STEMS * 2, *PREFIXES * 3, *KEYS[::3], KEYS[0] + b"/", b"\xff"]
+_RANGE_BOUNDS = [b"", ROOT, *_STEMS, *PREFIXES, *map(end_of_prefix, PREFIXES), *KEYS[::3], b"\xff"]
 _READS = (*["get", "list", "read", "watch"] * 3, *["history", "leases"] * 2, "space", "access")
-_SIMPLE = ("add", "add", "delete", "delete_range", "grant", "revoke")
-_ALONE = (*["put"] * 6, "copy", "copy", "copy", "renew")
-_RARE = (("hash",), ("snapshot",), ("compact", None, 0), ("access_require", False))
+_BATCHABLE_WRITES = ("add", "add", "delete", "delete_range", "grant", "revoke")
+_SINGLE_WRITES = (*["put"] * 6, "copy", "copy", "copy", "renew")
+_PRIVILEGED_OPS = (("hash",), ("snapshot",), ("compact", None, 0), ("access_require", False))
 
 
 class RequestGenerator(TxnGenerator):
-    def __init__(self, dice: Random, model: AccessControlledStore) -> None:
-        super().__init__(dice, model)
-        self._store = model
-        self._who = Identity("")
-        self._pages: dict[str, list[tuple[dict[str, Any], bytes]]] = {}  # by operation
+    """Generates requests based on the current state of the model."""
 
-    def writes(self, who: Identity, *, several: bool) -> tuple[RawOp, ...]:
-        """Return the writes of one message. `several`: the message has a session."""
-        self._who = who
+    def __init__(self, rng: Random, model: AccessControlledStore) -> None:
+        super().__init__(rng, model)
+        self._store = model
+        self._identity = Identity("")
+        # For each operation name, the arguments and the returned token of earlier requests.
+        self._tokens: dict[str, list[tuple[dict[str, Any], bytes]]] = {}
+
+    def generate_writes(self, identity: Identity, *, in_session: bool) -> tuple[RawOp, ...]:
+        """Return the writes of one message. Only a message in a session gets more than one."""
+        self._identity = identity
         if self._rng.random() < 0.45:
             return (("txn", self.body(depth=self._rng.choice((1, 2, 3)))),)
-        if several and self._rng.random() < 0.4:
-            return tuple(map(self._operation, self._rng.choices(_SIMPLE, k=3)))
-        return (self._operation(self._rng.choice((*_SIMPLE, *_ALONE))),)
+        if in_session and self._rng.random() < 0.4:
+            return tuple(map(self._operation, self._rng.choices(_BATCHABLE_WRITES, k=3)))
+        return (self._operation(self._rng.choice((*_BATCHABLE_WRITES, *_SINGLE_WRITES))),)
 
-    def reads(self, who: Identity) -> tuple[RawOp, ...]:
-        """Return the reads of one message, and rarely what only admins may do."""
-        self._who, dice = who, self._rng
-        if dice.random() < 0.05 and who.role != "admin":
-            return (dice.choice(_RARE),)
-        name = dice.choice(_READS)
-        level = {} if name == "watch" else {"serializable": self._maybe(True, 0.3)}
-        count = dice.randint(1, 4) if name == "get" else 1
-        return tuple(operation(name, **self._fields(name) | level) for _ in range(count))
+    def generate_reads(self, identity: Identity) -> tuple[RawOp, ...]:
+        """Return the reads of one message or, rarely, a privileged operation."""
+        self._identity = identity
+        rng = self._rng
+        if rng.random() < 0.05 and identity.role != "admin":
+            return (rng.choice(_PRIVILEGED_OPS),)
+        name = rng.choice(_READS)
+        consistency = {} if name == "watch" else {"serializable": self._maybe(True, 0.3)}
+        count = rng.randint(1, 4) if name == "get" else 1
+        return tuple(
+            operation(name, **self._generate_fields(name) | consistency) for _ in range(count)
+        )
 
-    def change(self, whom: Identity) -> RawOp:
-        """Return an admin's operation that changes somebody's rights, or what they apply to."""
-        dice = self._rng
-        name = whom.name
-        had = sorted(self._store.rules.grants.get(name, ()))
-        fresh = dice.choice(_GRANTED), dice.random() < 0.7
-        serial, key = dice.choice(((0, None), (0, whom.key), (-1, None), (-1, whom.key)))
+    def generate_admin_op(self, identity: Identity) -> RawOp:
+        """Return an admin operation that changes a client's permissions or the data they cover."""
+        rng = self._rng
+        name = identity.name
+        grants = sorted(self._store.rules.grants.get(name, ()))
+        new_grant = rng.choice(_GRANT_PREFIXES), rng.random() < 0.7
+        serial, key = rng.choice(((0, None), (0, identity.key), (-1, None), (-1, identity.key)))
         weights = {
-            ("access_grant", name, *fresh): 10,
-            ("access_remove", name, *dice.choice([*had, *had, fresh])): 5,
+            ("access_grant", name, *new_grant): 10,
+            ("access_remove", name, *rng.choice([*grants, *grants, new_grant])): 5,
             ("access_remove", name): 1,
             ("access_forget", name): 1,
-            ("access_require", dice.random() < 0.5): 1,
-            ("access_revoke", name, whom.serial + serial, FAR_FUTURE_S, key): 2,
+            ("access_require", rng.random() < 0.5): 1,
+            ("access_revoke", name, identity.serial + serial, FAR_FUTURE_S, key): 2,
             ("compact", None, 4): 1,
-            ("put", dice.choice(KEYS), b"1", None, dice.choice([0, *self._store.ttls])): 3,
+            ("put", rng.choice(KEYS), b"1", None, rng.choice([0, *self._store.ttls])): 3,
         }
-        return dice.choices([*weights], [*weights.values()])[0]
+        return rng.choices([*weights], [*weights.values()])[0]
 
-    def heard(self, op: RawOp, told: Outcome) -> None:
-        """Keep the token or cursor of an answer."""
-        place = {"list": 2, "history": 1, "watch": 1}.get(op[0])
-        if place and told.ok and told.result[place]:
-            self._pages.setdefault(op[0], []).append((named_arguments(op), told.result[place]))
+    def record_response(self, op: RawOp, outcome: Outcome) -> None:
+        """Save the page token or cursor of a response for later requests."""
+        token_index = {"list": 2, "history": 1, "watch": 1}.get(op[0])
+        if token_index and outcome.ok and outcome.result[token_index]:
+            self._tokens.setdefault(op[0], []).append(
+                (named_arguments(op), outcome.result[token_index])
+            )
 
-    def _fields(self, name: str) -> dict[str, Any]:
-        dice, (start, end) = self._rng, self._range()
-        limit = dice.choice((1, 2, 100))
+    def _generate_fields(self, name: str) -> dict[str, Any]:
+        """Return random arguments for the read operation `name`."""
+        rng = self._rng
+        start, end = self._range()
+        limit = rng.choice((1, 2, 100))
         revision = self._revision()
         fields: dict[str, Any]
         match name:
             case "get":
                 return {"key": self._item().key, "revision": revision}
             case "read":
-                return {"body": self.body(writes=False, depth=dice.choice((1, 2, 3)))}
+                return {"body": self.body(writes=False, depth=rng.choice((1, 2, 3)))}
             case "leases":
                 return {"lease": self._maybe(self._lease(exists=True), 0.5)}
             case "space":
-                return {"prefix": self._within(lambda: dice.choice(_GRANTED), "can_access_prefix")}
+                return {
+                    "prefix": self._prefer_permitted(
+                        lambda: rng.choice(_GRANT_PREFIXES), "can_access_prefix"
+                    )
+                }
             case "access":
                 return {}
             case "history":
@@ -103,62 +119,79 @@ class RequestGenerator(TxnGenerator):
                 fields = named_arguments(self._operation("list")) | {"limit": limit}
             case _:
                 fields = {"start": start, "end": end, "limit": limit, "wait_ms": 900}
-                fields |= {"revision": max(self._store.revision + dice.randint(-6, 8), 0)}
-                fields |= {"previous": dice.random() < 0.5}
-        return self._continued(name, fields) if name in self._pages else fields
+                fields |= {"revision": max(self._store.revision + rng.randint(-6, 8), 0)}
+                fields |= {"previous": rng.random() < 0.5}
+        return self._maybe_add_token(name, fields) if name in self._tokens else fields
 
-    def _continued(self, name: str, fields: dict[str, Any]) -> dict[str, Any]:
-        """Often add a recent token, with the arguments that it belongs to or with others."""
-        dice = self._rng
-        if dice.random() < 0.5:
+    def _maybe_add_token(self, name: str, fields: dict[str, Any]) -> dict[str, Any]:
+        """Add a recent token half of the time, with either its original arguments or `fields`."""
+        rng = self._rng
+        if rng.random() < 0.5:
             return fields
-        earlier, token = dice.choice(self._pages[name][-4:])
-        fields = dice.choice((fields, earlier))
-        if dice.random() < 0.5:
-            token = self._forged(name, token)
+        original_fields, token = rng.choice(self._tokens[name][-4:])
+        fields = rng.choice((fields, original_fields))
+        if rng.random() < 0.5:
+            token = self._forge_token(name, token)
         return fields | ({"cursor": token, "revision": 0} if name == "watch" else {"token": token})
 
-    def _forged(self, name: str, token: bytes) -> bytes:
-        dice = self._rng
-        revision = max(self._store.revision - dice.randrange(6), 1)
-        row = revision * MAX_SUB_REVISIONS + dice.randrange(2)
+    def _forge_token(self, name: str, token: bytes) -> bytes:
+        """Return the token with its position changed to a random recent version or key."""
+        rng = self._rng
+        revision = max(self._store.revision - rng.randrange(6), 1)
+        version_id = revision * MAX_SUB_REVISIONS + rng.randrange(2)
         if name == "watch":
-            return read_cursor(token)._replace(version_id=row).pack()
+            return read_cursor(token)._replace(version_id=version_id).pack()
         if name == "history":
-            return row.to_bytes(8) + token[8:]
-        return bytes(msgpack.packb((revision, dice.choice(KEYS), *msgpack.unpackb(token)[2:])))
+            return version_id.to_bytes(8) + token[8:]
+        return bytes(msgpack.packb((revision, rng.choice(KEYS), *msgpack.unpackb(token)[2:])))
 
-    # -- the parts of `TxnGenerator`, with a liking for what is allowed ---------------------------------
-    def _within(self, draw: Callable[[], T], rule: str) -> T:
-        """Draw a key, prefix or range, mostly until the client may write it, or else read it."""
-        drawn = [draw() for _ in range(6 if self._rng.random() < 0.9 else 1)]
-        has = getattr(self._store.rules, rule)
-        for write in (True, False)[self._rng.random() < 0.2 :]:
-            for each in drawn:
-                if has(self._who, *(each if isinstance(each, tuple) else (each,)), write):
-                    return each
-        return drawn[0]
+    # -- Overrides of `TxnGenerator` that prefer permitted keys ------------------------------------
+    def _prefer_permitted(self, generate: Callable[[], T], rule: str) -> T:
+        """Generate a key, prefix or range, preferring a writable one, then a readable one.
+
+        `rule` names the method of `Rules` that checks the generated value.
+        """
+        candidates = [generate() for _ in range(6 if self._rng.random() < 0.9 else 1)]
+        is_permitted = getattr(self._store.rules, rule)
+        write_modes = (False,) if self._rng.random() < 0.2 else (True, False)
+        for write in write_modes:
+            for candidate in candidates:
+                if is_permitted(
+                    self._identity,
+                    *(candidate if isinstance(candidate, tuple) else (candidate,)),
+                    write,
+                ):
+                    return candidate
+        return candidates[0]
 
     def _item(self) -> Item:
-        key = self._within(lambda: self._rng.choice(KEYS), "can_access_key")
+        key = self._prefer_permitted(lambda: self._rng.choice(KEYS), "can_access_key")
         return self._store.keys.get(key, Item(key))
 
     def _lease(self, *, exists: bool) -> int:
         owners = self._store.rules.owners
-        fitting = [x for x in range(1, 7) if owners.get(x) == (self._who.name if exists else None)]
-        return int(self._rng.choice(self._maybe([*owners], 0.25) or fitting or [1]))
+        candidates = [
+            lease
+            for lease in range(1, 7)
+            if owners.get(lease) == (self._identity.name if exists else None)
+        ]
+        return int(self._rng.choice(self._maybe([*owners], 0.25) or candidates or [1]))
 
     def _copy_prefixes(self) -> list[bytes]:
-        target = self._within(lambda: self._rng.choice(PREFIXES), "can_access_prefix")
+        target = self._prefer_permitted(lambda: self._rng.choice(PREFIXES), "can_access_prefix")
         others = [prefix for prefix in PREFIXES if prefix != target]
-        readable = [x for x in others if self._store.rules.can_access_prefix(self._who, x)]
+        readable = [
+            prefix
+            for prefix in others
+            if self._store.rules.can_access_prefix(self._identity, prefix)
+        ]
         return [self._rng.choice(self._maybe(others) or readable or others), target]
 
     def _range(self) -> tuple[bytes, ...]:
-        return self._within(self._any_range, "can_access_range")
+        return self._prefer_permitted(self._any_range, "can_access_range")
 
     def _any_range(self) -> tuple[bytes, ...]:
         if self._rng.random() < 0.6:
             return super()._range()
-        start, end = sorted(self._rng.sample(_BOUNDS, 2))
+        start, end = sorted(self._rng.sample(_RANGE_BOUNDS, 2))
         return start, b"" if self._rng.random() < 0.2 else end

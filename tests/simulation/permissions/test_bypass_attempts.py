@@ -1,6 +1,7 @@
-"""Ways around rights that other stores had, and the places of the same kind in dkv.
+"""Tests permission bypasses that are known from other stores, and similar ones specific to dkv.
 
-`web` may write `web/` and read `config/`. `bank` may write `secret/` and `web/shared/`.
+`web` may write `web/` and read `config/`. `bank` may write `secret/` and `web/shared/`. `anybody`
+has no grants, and is therefore not restricted to any prefix.
 """
 
 from typing import Any
@@ -16,288 +17,320 @@ from tests.simulation.permissions.authenticated_world import ROOT, Authenticated
 from tests.simulation.permissions.request_generator import FAR_FUTURE_S
 from tests.support.model.permissions import Identity
 from tests.support.outcome import Outcome
-from tests.support.requests import event_keys, leased_put, txn
+from tests.support.requests import event_keys, leased_put, session_header, txn
+from tests.support.results import LeaseRow, parse_list, parse_watch
 
 WEB = Identity("web")
 BANK = Identity("bank")
 ANYBODY = Identity("anybody")
-SECRET = b"secret/password"
-VALUE = b"hunter2"
-# leases
-WEBS = 11
-BANKS = 22
-OWN = {"start": b"web/", "end": b"web0"}
+SECRET_KEY = b"secret/password"
+SECRET_VALUE = b"hunter2"
+WEB_LEASE = 11
+BANK_LEASE = 22
+WEB_RANGE = {"start": b"web/", "end": b"web0"}
 REVOKE_WEB = ("access_revoke", WEB.name, WEB.serial, FAR_FUTURE_S)
 
 
 @pytest.fixture
 def world() -> AuthenticatedWorld:
-    return arranged(AuthenticatedWorld(1, ("n1",)))
+    return populate(AuthenticatedWorld(1, ("n1",)))
 
 
-def arranged(world: AuthenticatedWorld) -> AuthenticatedWorld:
-    """The secret has the revisions 1 and 2, and a lease. Web's keys have 3 to 5."""
+def populate(world: AuthenticatedWorld) -> AuthenticatedWorld:
+    """Start the cluster, and write the leased secret (revisions 1, 2) and web's keys (3 to 5)."""
     world.serve()
-    world.arrange(("access_grant", "web", b"web/", True), ("access_grant", "web", b"config/"))
-    world.arrange(*[("access_grant", "bank", x, True) for x in (b"secret/", b"web/shared/")])
-    world.arrange(("grant", BANKS, 600_000), ("put", SECRET, b"old"), who=BANK)
-    world.arrange(("put", SECRET, VALUE, None, BANKS), who=BANK)
-    world.arrange(("grant", WEBS, 600_000), who=WEB)
-    world.arrange(*[("put", key, b"v") for key in (b"web/a", b"web/a", b"web/b")], who=WEB)
+    world.execute_all(("access_grant", "web", b"web/", True), ("access_grant", "web", b"config/"))
+    world.execute_all(
+        *[("access_grant", "bank", prefix, True) for prefix in (b"secret/", b"web/shared/")]
+    )
+    world.execute_all(("grant", BANK_LEASE, 600_000), ("put", SECRET_KEY, b"old"), identity=BANK)
+    world.execute_all(
+        operation("put", key=SECRET_KEY, value=SECRET_VALUE, lease=BANK_LEASE), identity=BANK
+    )
+    world.execute_all(("grant", WEB_LEASE, 600_000), identity=WEB)
+    world.execute_all(*[("put", key, b"v") for key in (b"web/a", b"web/a", b"web/b")], identity=WEB)
     return world
 
 
-def refused(
-    world: AuthenticatedWorld, op: RawOp, who: Identity = WEB, code: str = "denied"
+def assert_rejected(
+    world: AuthenticatedWorld, op: RawOp, identity: Identity = WEB, code: str = "denied"
 ) -> Outcome:
-    """Check that an operation is refused, tells no secret value, and changes no key."""
+    """Check that an operation is rejected, does not leak the secret, and changes no key."""
     before = len(world.all_versions)
-    told = world.do(who, op)
-    assert (told.code, told.result, len(world.all_versions)) == (code, None, before)
-    assert VALUE.decode() not in str(told)
-    return told
+    outcome = world.call_as(identity, op)
+    assert (outcome.code, outcome.result, len(world.all_versions)) == (code, None, before)
+    assert SECRET_VALUE.decode() not in str(outcome)
+    return outcome
 
 
-def leases(world: AuthenticatedWorld, who: Identity, lease: int = 0) -> dict[int, Any]:
-    return {row[0]: row[5] for row in world.do(who, ("leases", lease)).result[0]}
+def list_lease_keys(
+    world: AuthenticatedWorld, identity: Identity, lease: int = 0
+) -> dict[int, Any]:
+    """Return the attached keys that `identity` can see, by lease id."""
+    rows, _token = world.call_as(identity, ("leases", lease)).result
+    return {row.id: row.keys for row in map(LeaseRow._make, rows)}
 
 
-def waiting(world: AuthenticatedWorld, node: str = "n1") -> int:
-    poll = operation("watch", **OWN, revision=100, wait_ms=60_000)
-    number = world.send_as(WEB, node, poll, ttl_ms=61_000)
+def start_watch(world: AuthenticatedWorld, node: str = "n1") -> int:
+    """Start a watch as `web` that stays pending, and return its request id."""
+    poll = operation("watch", **WEB_RANGE, revision=100, wait_ms=60_000)
+    request_id = world.send_as(WEB, node, poll, ttl_ms=61_000)
     world.run(100 * MS)
-    assert world.get_outcome(number) is None
-    return number
+    assert world.get_outcome(request_id) is None
+    return request_id
 
 
-# -- what others had -------------------------------------------------------------------------------
-@pytest.mark.parametrize("who", [WEB, ANYBODY], ids=["restricted", "unrestricted"])
-def test_a_leases_time_left_tells_no_keys_to_others(
-    world: AuthenticatedWorld, who: Identity
+# -- Bypasses known from other stores --------------------------------------------------------------
+@pytest.mark.parametrize("identity", [WEB, ANYBODY], ids=["restricted", "unrestricted"])
+def test_lease_info_hides_keys_from_non_owners(
+    world: AuthenticatedWorld, identity: Identity
 ) -> None:
-    keys = SECRET, b"web/shared/k"
-    world.arrange(leased_put(keys[1], BANKS), who=BANK)
-    assert leases(world, who, BANKS) == {BANKS: ()}
-    assert leases(world, BANK, BANKS) == leases(world, ROOT, BANKS) == {BANKS: keys}
+    keys = SECRET_KEY, b"web/shared/k"
+    world.execute_all(leased_put(keys[1], BANK_LEASE), identity=BANK)
+    assert list_lease_keys(world, identity, BANK_LEASE) == {BANK_LEASE: ()}
+    assert (
+        list_lease_keys(world, BANK, BANK_LEASE)
+        == list_lease_keys(world, ROOT, BANK_LEASE)
+        == {BANK_LEASE: keys}
+    )
 
 
-@pytest.mark.parametrize("who", [WEB, ANYBODY], ids=["restricted", "unrestricted"])
-def test_only_the_owner_ends_or_renews_a_lease(world: AuthenticatedWorld, who: Identity) -> None:
-    for op in (("revoke", BANKS), txn(("revoke", BANKS)), ("renew", BANKS)):
-        refused(world, op, who)
-    assert world.do(BANK, ("revoke", BANKS)).result == 1
-
-
-def test_a_key_that_is_attached_to_a_lease_does_not_block_its_owner(
-    world: AuthenticatedWorld,
+@pytest.mark.parametrize("identity", [WEB, ANYBODY], ids=["restricted", "unrestricted"])
+def test_only_owner_can_revoke_or_renew_lease(
+    world: AuthenticatedWorld, identity: Identity
 ) -> None:
-    refused(world, leased_put(b"web/a", BANKS))
-    world.arrange(leased_put(b"web/a", BANKS))
-    assert world.do(BANK, ("renew", BANKS)).result == 600_000
-    assert world.do(BANK, ("revoke", BANKS)).result == 2
+    for op in (("revoke", BANK_LEASE), txn(("revoke", BANK_LEASE)), ("renew", BANK_LEASE)):
+        assert_rejected(world, op, identity)
+    assert world.call_as(BANK, ("revoke", BANK_LEASE)).result == 1
 
 
-@pytest.mark.parametrize("inner", [("put", SECRET, b"v"), ("get", SECRET)], ids=["put", "get"])
-def test_a_transaction_inside_a_transaction_is_checked(
-    world: AuthenticatedWorld, inner: RawOp
-) -> None:
-    refused(world, txn(txn(txn(inner))))
-    refused(world, txn(("put", b"web/a", b"v"), otherwise=[txn(otherwise=[inner])]))
+def test_inaccessible_attached_key_does_not_block_lease_owner(world: AuthenticatedWorld) -> None:
+    assert_rejected(world, leased_put(b"web/a", BANK_LEASE))
+    world.execute_all(leased_put(b"web/a", BANK_LEASE))
+    assert world.call_as(BANK, ("renew", BANK_LEASE)).result == 600_000
+    assert world.call_as(BANK, ("revoke", BANK_LEASE)).result == 2
 
 
-def test_a_put_in_a_transaction_tells_no_previous_value(world: AuthenticatedWorld) -> None:
+@pytest.mark.parametrize(
+    "inner", [("put", SECRET_KEY, b"v"), ("get", SECRET_KEY)], ids=["put", "get"]
+)
+def test_nested_transaction_is_authorized(world: AuthenticatedWorld, inner: RawOp) -> None:
+    assert_rejected(world, txn(txn(txn(inner))))
+    assert_rejected(world, txn(("put", b"web/a", b"v"), otherwise=[txn(otherwise=[inner])]))
+
+
+def test_transaction_cannot_leak_unreadable_value(world: AuthenticatedWorld) -> None:
     put = ("put", b"web/a", b"v")
-    guess = ("value", "=", VALUE, SECRET)
-    refused(world, txn(("get", SECRET), put))
-    refused(world, txn(put, when=[guess]))
-    refused(world, txn(when=[guess], name="read"))
-    refused(world, txn(("add", SECRET, 0)))
+    guess = ("value", "=", SECRET_VALUE, SECRET_KEY)
+    assert_rejected(world, txn(("get", SECRET_KEY), put))
+    assert_rejected(world, txn(put, when=[guess]))
+    assert_rejected(world, txn(when=[guess], name="read"))
+    assert_rejected(world, txn(("add", SECRET_KEY, 0)))
 
 
-def test_a_put_in_a_transaction_attaches_no_foreign_lease(world: AuthenticatedWorld) -> None:
-    refused(world, txn(leased_put(b"web/a", BANKS)))
-    world.arrange(txn(leased_put(b"web/a", WEBS)), who=WEB)
+def test_transaction_cannot_attach_another_principals_lease(world: AuthenticatedWorld) -> None:
+    assert_rejected(world, txn(leased_put(b"web/a", BANK_LEASE)))
+    world.execute_all(txn(leased_put(b"web/a", WEB_LEASE)), identity=WEB)
 
 
 @pytest.mark.parametrize("revision", [0, 1], ids=["from now", "from the past"])
-def test_a_watch_from_a_permitted_key_to_the_end_is_refused(
-    world: AuthenticatedWorld, revision: int
-) -> None:
+def test_watch_extending_beyond_grant_is_denied(world: AuthenticatedWorld, revision: int) -> None:
     for start, end in ((b"config/", b""), (b"web/a", None), (b"config/", b"web0")):
-        refused(world, operation("watch", start=start, end=end, revision=revision))
-    world.arrange(operation("watch", **OWN, revision=revision), who=WEB)
+        assert_rejected(world, operation("watch", start=start, end=end, revision=revision))
+    world.execute_all(operation("watch", **WEB_RANGE, revision=revision), identity=WEB)
 
 
-def test_every_way_into_every_node_looks_at_the_revocations() -> None:
-    world = arranged(AuthenticatedWorld(1))
-    polls = [waiting(world, node) for node in world.names]
-    world.arrange(REVOKE_WEB)
+def test_revocation_applies_to_every_operation_on_every_node() -> None:
+    world = populate(AuthenticatedWorld(1))
+    polls = [start_watch(world, node) for node in world.names]
+    world.execute_all(REVOKE_WEB)
     assert [world.wait_for_outcome(poll, SECOND).code for poll in polls] == ["denied"] * 3
     ops: list[RawOp] = [("get", b"web/a"), ("get", b"web/a", True), ("put", b"web/a", b"v")]
-    ops += [operation("list", **OWN), ("renew", WEBS), ("open_session",), ("leases",), ("access",)]
+    ops += [
+        operation("list", **WEB_RANGE),
+        ("renew", WEB_LEASE),
+        ("open_session",),
+        ("leases",),
+        ("access",),
+    ]
     for node in world.names:
-        assert {world.do(WEB, op, node).code for op in ops} == {"denied"}
-    world.arrange(("get", b"web/a"), who=WEB._replace(serial=2, key_name="new"))
+        assert {world.call_as(WEB, op, node).code for op in ops} == {"denied"}
+    world.execute_all(("get", b"web/a"), identity=WEB._replace(serial=2, key_name="new"))
 
 
-def test_a_revoked_key_is_of_no_use_with_a_renewed_certificate(world: AuthenticatedWorld) -> None:
-    world.arrange((*REVOKE_WEB, WEB.key))
-    refused(world, ("get", b"web/a"), WEB._replace(serial=2))
-    refused(world, ("put", b"k", b"v"), Identity("other", "admin", 2, key_name=WEB.name))
+def test_revoked_key_is_denied_with_new_certificate(world: AuthenticatedWorld) -> None:
+    world.execute_all((*REVOKE_WEB, WEB.key))
+    assert_rejected(world, ("get", b"web/a"), WEB._replace(serial=2))
+    assert_rejected(world, ("put", b"k", b"v"), Identity("other", "admin", 2, key_name=WEB.name))
 
 
-def test_a_waiting_watch_ends_with_its_grant(world: AuthenticatedWorld) -> None:
-    poll = waiting(world)
-    world.arrange(("access_remove", "web", b"web/", True))
+def test_pending_watch_is_denied_when_grant_is_removed(world: AuthenticatedWorld) -> None:
+    poll = start_watch(world)
+    world.execute_all(("access_remove", "web", b"web/", True))
     assert world.wait_for_outcome(poll, 100 * MS).code == "denied"
 
 
-def test_the_last_grant_leaves_nothing_behind(world: AuthenticatedWorld) -> None:
-    world.arrange(("access_remove", "web", b"web/", True), ("access_remove", "web", b"config/"))
-    refused(world, ("get", SECRET))
+def test_principal_stays_restricted_after_last_grant_is_removed(world: AuthenticatedWorld) -> None:
+    world.execute_all(("access_remove", "web", b"web/", True), ("access_remove", "web", b"config/"))
+    assert_rejected(world, ("get", SECRET_KEY))
 
 
-# -- places of the same kind -----------------------------------------------------------------------
-def test_history_needs_the_key(world: AuthenticatedWorld) -> None:
-    refused(world, ("history", SECRET))
+# -- Similar bypasses specific to dkv --------------------------------------------------------------
+def test_history_requires_read_permission(world: AuthenticatedWorld) -> None:
+    assert_rejected(world, ("history", SECRET_KEY))
 
 
-def test_reads_as_of_a_revision_obey_the_grants_of_today(world: AuthenticatedWorld) -> None:
+def test_historical_reads_use_current_grants(world: AuthenticatedWorld) -> None:
     """`dkvctl diff` consists of such reads."""
-    world.arrange(("access_remove", "web", b"web/", True))
-    for op in (operation("get", key=b"web/a", revision=3), operation("list", **OWN, revision=3)):
-        refused(world, op)
-        refused(world, txn(op, name="read"))
+    world.execute_all(("access_remove", "web", b"web/", True))
+    for op in (
+        operation("get", key=b"web/a", revision=3),
+        operation("list", **WEB_RANGE, revision=3),
+    ):
+        assert_rejected(world, op)
+        assert_rejected(world, txn(op, name="read"))
 
 
-def test_space_counts_only_a_permitted_prefix(world: AuthenticatedWorld) -> None:
+def test_space_counts_only_permitted_prefix(world: AuthenticatedWorld) -> None:
     for prefix in (None, b"secret/", b"web"):
-        refused(world, ("space", prefix))
-    assert [row[:2] for row in world.do(WEB, ("space", b"web/")).result[0]] == [(b"web/", 2)]
+        assert_rejected(world, ("space", prefix))
+    rows, _token = world.call_as(WEB, ("space", b"web/")).result
+    assert [(prefix, key_count) for prefix, key_count, *_ in rows] == [(b"web/", 2)]
 
 
-def test_a_hash_is_not_for_restricted_names(world: AuthenticatedWorld) -> None:
-    refused(world, ("hash",))
+def test_hash_is_denied_to_restricted_principal(world: AuthenticatedWorld) -> None:
+    assert_rejected(world, ("hash",))
 
 
-def test_the_list_of_leases_has_only_own_leases_and_readable_keys(
-    world: AuthenticatedWorld,
-) -> None:
-    world.arrange(
-        *[leased_put(b"secret/%d" % n, WEBS) for n in range(4)], leased_put(b"web/a", WEBS)
+def test_list_of_leases_has_only_own_leases_and_readable_keys(world: AuthenticatedWorld) -> None:
+    world.execute_all(
+        *[leased_put(b"secret/%d" % n, WEB_LEASE) for n in range(4)],
+        leased_put(b"web/a", WEB_LEASE),
     )
-    assert leases(world, WEB) == {WEBS: (b"web/a",)}
-    assert leases(world, ANYBODY) == {WEBS: (), BANKS: ()}
+    assert list_lease_keys(world, WEB) == {WEB_LEASE: (b"web/a",)}
+    assert list_lease_keys(world, ANYBODY) == {WEB_LEASE: (), BANK_LEASE: ()}
 
 
-def test_the_token_of_a_leases_keys_names_no_hidden_key(world: AuthenticatedWorld) -> None:
-    keys = [b"config/%03d" % n + bytes(4 * KIB - 10) for n in range(257)]  # more than a page
+def test_lease_page_token_does_not_leak_hidden_key(world: AuthenticatedWorld) -> None:
+    keys = [b"config/%03d" % n + bytes(4 * KIB - 10) for n in range(257)]  # More than a page.
     for first in range(0, len(keys), 100):
-        world.arrange(txn(*[leased_put(key, WEBS) for key in keys[first : first + 100]]))
-    assert world.do(WEB, ("leases", WEBS)).result[1].startswith(b"config/")
-    world.arrange(("access_remove", "web", b"config/"))
-    assert world.do(WEB, ("leases", WEBS)).result[1] == b""
+        world.execute_all(txn(*[leased_put(key, WEB_LEASE) for key in keys[first : first + 100]]))
+    _rows, token = world.call_as(WEB, ("leases", WEB_LEASE)).result
+    assert token.startswith(b"config/")
+    world.execute_all(("access_remove", "web", b"config/"))
+    _rows, token = world.call_as(WEB, ("leases", WEB_LEASE)).result
+    assert token == b""
 
 
-@pytest.mark.parametrize("key", [SECRET, b"a"], ids=["after the range", "before the range"])
-def test_a_changed_page_token_stays_in_its_range(world: AuthenticatedWorld, key: bytes) -> None:
-    token = world.do(WEB, operation("list", **OWN, limit=1)).result[2]
+@pytest.mark.parametrize("key", [SECRET_KEY, b"a"], ids=["after the range", "before the range"])
+def test_forged_page_token_cannot_escape_range(world: AuthenticatedWorld, key: bytes) -> None:
+    token = parse_list(world.call_as(WEB, operation("list", **WEB_RANGE, limit=1))).token
     revision, _key, *rest = msgpack.unpackb(token)
-    forged = msgpack.packb((revision, key, *rest))
-    page = operation("list", start=b"config/", end=b"config0", token=forged)
-    refused(world, page, code="bad_request")
-    refused(world, operation("list", **OWN, token=forged), code="bad_request")
+    forged_token = msgpack.packb((revision, key, *rest))
+    page = operation("list", start=b"config/", end=b"config0", token=forged_token)
+    assert_rejected(world, page, code="bad_request")
+    assert_rejected(world, operation("list", **WEB_RANGE, token=forged_token), code="bad_request")
 
 
-def test_a_token_of_another_keys_history_is_refused(world: AuthenticatedWorld) -> None:
-    token = world.do(BANK, ("history", SECRET, 1)).result[1]
-    refused(world, ("history", b"web/a", 1, token), code="bad_request")
+def test_token_of_another_keys_history_is_rejected(world: AuthenticatedWorld) -> None:
+    _versions, token = world.call_as(BANK, operation("history", key=SECRET_KEY, limit=1)).result
+    assert_rejected(
+        world, operation("history", key=b"web/a", limit=1, token=token), code="bad_request"
+    )
 
 
-def test_a_changed_cursor_tells_only_the_range_of_its_poll(world: AuthenticatedWorld) -> None:
-    cursor = world.do(BANK, ("watch", b"secret/", b"secret0")).result[1]
-    forged = read_cursor(cursor)._replace(version_id=MAX_SUB_REVISIONS - 1).pack()
-    told = world.do(WEB, operation("watch", **OWN, cursor=forged, previous=True))
-    assert event_keys(told) == [b"web/a", b"web/a", b"web/b"]
-    refused(world, operation("watch", start=b"secret/", end=b"secret0", cursor=forged))
+def test_forged_cursor_cannot_escape_range(world: AuthenticatedWorld) -> None:
+    cursor = parse_watch(world.call_as(BANK, ("watch", b"secret/", b"secret0"))).cursor
+    forged_token = read_cursor(cursor)._replace(version_id=MAX_SUB_REVISIONS - 1).pack()
+    outcome = world.call_as(
+        WEB, operation("watch", **WEB_RANGE, cursor=forged_token, previous=True)
+    )
+    assert event_keys(outcome) == [b"web/a", b"web/a", b"web/b"]
+    assert_rejected(
+        world, operation("watch", start=b"secret/", end=b"secret0", cursor=forged_token)
+    )
 
 
-def test_a_copy_needs_its_source(world: AuthenticatedWorld) -> None:
-    refused(world, ("copy", b"secret/", b"web/loot/"))
+def test_copy_requires_read_permission_on_source(world: AuthenticatedWorld) -> None:
+    assert_rejected(world, ("copy", b"secret/", b"web/loot/"))
 
 
-def test_a_copy_needs_its_whole_target(world: AuthenticatedWorld) -> None:
+def test_copy_requires_write_permission_on_entire_target(world: AuthenticatedWorld) -> None:
     for source, target in ((b"web/", b"secret/"), (b"web/", b"config/"), (b"config/", b"web")):
-        refused(world, ("copy", source, target))
+        assert_rejected(world, ("copy", source, target))
 
 
-def test_a_move_must_be_allowed_to_write_its_source(world: AuthenticatedWorld) -> None:
-    world.arrange(("put", b"config/db", b"v"))
-    refused(world, ("copy", b"config/", b"web/config/", True))
-    assert world.do(WEB, ("copy", b"config/", b"web/config/")).result == 1
+def test_move_requires_write_permission_on_source(world: AuthenticatedWorld) -> None:
+    world.execute_all(("put", b"config/db", b"v"))
+    assert_rejected(world, operation("copy", prefix=b"config/", to=b"web/config/", move=True))
+    assert world.call_as(WEB, ("copy", b"config/", b"web/config/")).result == 1
 
 
-def test_a_move_takes_no_foreign_lease_along(world: AuthenticatedWorld) -> None:
-    world.arrange(leased_put(b"web/shared/k", BANKS), who=BANK)
-    refused(world, ("copy", b"web/shared/", b"web/mine/", True))
-    world.arrange(("copy", b"web/shared/", b"web/mine/"), who=WEB)
-    assert world.do(WEB, ("get", b"web/mine/k")).item.lease == 0
+def test_move_of_key_with_another_principals_lease_is_denied(world: AuthenticatedWorld) -> None:
+    world.execute_all(leased_put(b"web/shared/k", BANK_LEASE), identity=BANK)
+    assert_rejected(world, operation("copy", prefix=b"web/shared/", to=b"web/mine/", move=True))
+    world.execute_all(("copy", b"web/shared/", b"web/mine/"), identity=WEB)
+    assert world.call_as(WEB, ("get", b"web/mine/k")).item.lease == 0
 
 
-def test_a_stamp_does_not_lengthen_a_key_into_or_out_of_a_grant(world: AuthenticatedWorld) -> None:
-    world.arrange(("access_grant", "web", b"queue/0", True))  # a stamp begins with 0
-    refused(world, operation("put", key=b"queue/", value=b"v", stamp=True))
-    world.arrange(operation("put", key=b"web/", value=b"v", stamp=True), who=WEB)
-    assert world.do(WEB, operation("list", **OWN)).result[1] == 3
+def test_stamped_put_is_authorized_by_key_without_suffix(world: AuthenticatedWorld) -> None:
+    """`stamp` appends the zero-padded revision to the key, like a ZooKeeper sequential node."""
+    world.execute_all(("access_grant", "web", b"queue/0", True))  # A stamp begins with 0.
+    assert_rejected(world, operation("put", key=b"queue/", value=b"v", stamp=True))
+    world.execute_all(operation("put", key=b"web/", value=b"v", stamp=True), identity=WEB)
+    assert parse_list(world.call_as(WEB, operation("list", **WEB_RANGE))).key_count == 3
 
 
 @pytest.mark.parametrize("name", ["txn", "read"])
-def test_a_count_of_a_prefix_needs_the_whole_prefix(world: AuthenticatedWorld, name: str) -> None:
-    for keys in ((b"secret/", b"secret0"), (b"config/", b"web0"), (b"web/", b"")):
-        refused(world, txn(("get", b"web/a"), when=[("count", ">", 0, *keys)], name=name))
-
-
-def test_a_refusal_tells_no_revision_and_not_whether_the_key_exists(
-    world: AuthenticatedWorld,
+def test_count_comparison_requires_permission_on_entire_range(
+    world: AuthenticatedWorld, name: str
 ) -> None:
-    ops = [("put", SECRET, b"v", 99), ("delete", SECRET, 99), txn(("delete", SECRET, 99))]
-    errors = [refused(world, op).error for op in ops]
+    for keys in ((b"secret/", b"secret0"), (b"config/", b"web0"), (b"web/", b"")):
+        assert_rejected(world, txn(("get", b"web/a"), when=[("count", ">", 0, *keys)], name=name))
+
+
+def test_denial_leaks_neither_revision_nor_existence(world: AuthenticatedWorld) -> None:
+    ops = [
+        ("put", SECRET_KEY, b"v", 99),
+        ("delete", SECRET_KEY, 99),
+        txn(("delete", SECRET_KEY, 99)),
+    ]
+    errors = [assert_rejected(world, op).error for op in ops]
     assert not any("key_revision" in (error or ()) for error in errors)
-    world.arrange(("delete", SECRET))
-    assert [refused(world, op).error for op in ops] == errors
+    world.execute_all(("delete", SECRET_KEY))
+    assert [assert_rejected(world, op).error for op in ops] == errors
 
 
-def executed(world: AuthenticatedWorld, op: RawOp) -> dict[str, Any]:
-    """Let web execute a write in a session. Returns the header of its retry."""
-    header = {"session": world.do(WEB, ("open_session",)).result[0], "first": 1, "lowest": 1}
-    assert world.do(WEB, op, **header).ok
+def execute_in_session(world: AuthenticatedWorld, op: RawOp) -> dict[str, Any]:
+    """Execute a write as `web` in a new session, and return the header for retrying it."""
+    session, _ttl_ms = world.call_as(WEB, ("open_session",)).result
+    header = session_header(session)
+    assert world.call_as(WEB, op, **header).ok
     return header
 
 
-def test_a_retry_does_not_read_what_its_sender_may_no_longer_read(
-    world: AuthenticatedWorld,
-) -> None:
+def test_retry_does_not_read_what_its_sender_may_no_longer_read(world: AuthenticatedWorld) -> None:
     op = txn(("put", b"web/c", b"v"), ("get", b"web/a"))
-    header = executed(world, op)
-    world.arrange(("access_remove", "web"))
-    told = world.do(WEB, op, **header)
-    assert (told.code, told.applied, told.result) == ("answer_dropped", "yes", None)
+    header = execute_in_session(world, op)
+    world.execute_all(("access_remove", "web"))
+    outcome = world.call_as(WEB, op, **header)
+    assert (outcome.code, outcome.applied, outcome.result) == ("answer_dropped", "yes", None)
 
 
-def test_a_remembered_answer_is_not_for_another_name(world: AuthenticatedWorld) -> None:
+def test_cached_response_is_denied_to_another_principal(world: AuthenticatedWorld) -> None:
     op = ("add", b"web/n", 7)
-    header = executed(world, op)
-    assert world.do(ANYBODY, op, **header).code == "denied"
-    world.arrange(("access_remove", "web"))
-    assert world.do(WEB, op, **header).result == 7  # it did happen
+    header = execute_in_session(world, op)
+    assert world.call_as(ANYBODY, op, **header).code == "denied"
+    world.execute_all(("access_remove", "web"))
+    # The original sender still gets the result, because the write was applied.
+    assert world.call_as(WEB, op, **header).result == 7
 
 
-def test_a_remembered_answer_is_not_for_a_revoked_key(world: AuthenticatedWorld) -> None:
+def test_cached_response_is_denied_to_revoked_key(world: AuthenticatedWorld) -> None:
     op = ("add", b"web/n", 7)
-    header = executed(world, op)
+    header = execute_in_session(world, op)
     revocation = world.send_as(ROOT, "n1", REVOKE_WEB)
-    retry = world.send_as(WEB, "n1", op, **header)  # the gateway does not know of it yet
-    assert (world.wait_for_outcome(revocation).code, world.wait_for_outcome(retry).code) == (
-        "ok",
-        "denied",
-    )
+    # The retry passes the gateway before the revocation is applied.
+    retry = world.send_as(WEB, "n1", op, **header)
+    assert world.wait_for_outcome(revocation).ok
+    assert world.wait_for_outcome(retry).code == "denied"

@@ -1,4 +1,4 @@
-"""A model of the rights judges every answer of random clients."""
+"""Checks the responses to random requests against the permission model."""
 
 from collections import Counter
 
@@ -9,7 +9,7 @@ from tests.support.sizes import seed_ranges
 
 
 @pytest.mark.parametrize("seeds", seed_ranges(3, 20, 300))
-def test_every_answer_is_the_models(seeds: range) -> None:
+def test_responses_match_permission_model(seeds: range) -> None:
     counts = sum(map(run_workload, seeds), Counter[str]())
     assert counts["put ok"]
     assert len(seeds) < 10 or not find_coverage_gaps(counts)

@@ -1,11 +1,11 @@
-"""Two histories that differ only in keys that a name may not read give it the same frames.
+"""Tests that a client's responses do not depend on keys that it may not read.
 
-The hidden keys differ in their names and values, but not in their lengths. They lie before, between
-and after the keys that the name has.
+Two clusters run the same workload, except that the hidden keys have different names and values of
+equal length. The restricted client must receive identical bytes from both.
 
-An event tells its place in its revision, and the end of a lease deletes keys in their order. So a
-hidden key that may share a lease with visible ones keeps its place among these in both histories
-(odd seeds). Otherwise its name is drawn freely (even seeds).
+A watch event includes its index within the revision, and a lease deletes its keys in sorted order.
+With odd seeds, hidden keys share leases with visible keys, so each keeps its position relative to
+the visible keys. With even seeds, they use a separate lease and are chosen freely.
 """
 
 from random import Random
@@ -17,90 +17,105 @@ from tests.simulation.permissions.authenticated_world import ROOT, Authenticated
 from tests.simulation.permissions.checker import Message, PermissionChecker
 from tests.simulation.permissions.request_generator import RequestGenerator
 from tests.support.model.generator import KEYS, PREFIXES
-from tests.support.model.generator import ROOT as TOP
+from tests.support.model.generator import ROOT as KEY_ROOT
 from tests.support.model.permissions import Identity
 from tests.support.outcome import Outcome, parse_outcomes
 from tests.support.sizes import seed_ranges
 
 SPY = Identity("spy")
-_GAPS = [
-    [TOP + name for name in (b"0/1", b"a.1", b"a.2")],
-    [TOP + name for name in (b"a01", b"a02", b"b.1")],
-    [TOP + b"b01", *KEYS[8:]],
+# Hidden keys that sort before, between and after the two visible prefixes.
+_HIDDEN_KEY_GROUPS = [
+    [KEY_ROOT + name for name in (b"0/1", b"a.1", b"a.2")],
+    [KEY_ROOT + name for name in (b"a01", b"a02", b"b.1")],
+    [KEY_ROOT + b"b01", *KEYS[8:]],
 ]
-_APART = 9  # a lease that no visible key gets
-_VALUES = (b"1", b"2", b"7", b"x")  # some can be added to, and compares ask for them
+_HIDDEN_LEASE = 9  # No visible key is attached to this lease.
+# These include numbers for `add`, and values that generated comparisons use.
+_VALUES = (b"1", b"2", b"7", b"x")
 _STEPS = 200
 
 
 class History:
-    """One node. `variant` decides about the names and values of the hidden keys."""
+    """A single-node cluster. `variant` determines the names and values of the hidden keys."""
 
     def __init__(self, seed: int, variant: int) -> None:
         self.world = AuthenticatedWorld(seed, ("n1",))
-        self.judge = PermissionChecker(self.world)
-        self.frames: list[bytes] = []  # all that the spy is sent
+        self.checker = PermissionChecker(self.world)
+        self.frames: list[bytes] = []  # Every frame that the spy has received.
         self._rng = Random(f"hidden {seed} {variant}")
-        pools = _GAPS if seed % 2 else [[key for gap in _GAPS for key in gap]]
+        pools = (
+            _HIDDEN_KEY_GROUPS
+            if seed % 2
+            else [[key for group in _HIDDEN_KEY_GROUPS for key in group]]
+        )
         count = 6 // len(pools)
-        self._names = [key for pool in pools for key in self._rng.sample(pool, count)]
+        self._hidden_keys = [key for pool in pools for key in self._rng.sample(pool, count)]
         self.world.serve()
-        self.world.connections[SPY.certificate] = self._heard
+        self.world.connections[SPY.certificate] = self._record_frame
 
-    def _heard(self, frame: bytes) -> None:
+    def _record_frame(self, frame: bytes) -> None:
         self.frames.append(frame)
         self.world._reply(frame)
 
-    def ask(self, who: Identity, *ops: RawOp) -> list[Outcome]:
-        """A number in place of a key stands for a hidden key."""
+    def execute(self, identity: Identity, *ops: RawOp) -> list[Outcome]:
+        """Execute operations. An integer in place of a key selects one of the hidden keys."""
         if ops[0][0] in ("put", "delete") and isinstance(ops[0][1], int):
-            name, number, *rest = ops[0]
+            name, key_index, *rest = ops[0]
             value = (self._rng.choice(_VALUES),) if name == "put" else ()
-            ops = ((name, self._names[number], *value, *rest),)
-        told: list[Outcome] = []
-        self.judge.send("n1", Message(who, ops), told.extend)
-        self.world.run_until(lambda: bool(told))
-        return told
+            ops = ((name, self._hidden_keys[key_index], *value, *rest),)
+        outcomes: list[Outcome] = []
+        self.checker.send("n1", Message(identity, ops), outcomes.extend)
+        self.world.run_until(lambda: bool(outcomes))
+        return outcomes
 
 
 def check_no_leak(seed: int) -> None:
-    dice = Random(f"leak {seed}")
-    one = History(seed, 1)
-    other = History(seed, 2)
-    questions = RequestGenerator(dice, one.judge.model)
+    """Run the same requests on both clusters, and compare what the spy receives."""
+    rng = Random(f"leak {seed}")
+    first = History(seed, 1)
+    second = History(seed, 2)
+    generator = RequestGenerator(rng, first.checker.model)
 
-    def ask(who: Identity, *ops: RawOp) -> None:
-        questions.heard(ops[0], one.ask(who, *ops)[0])
-        other.ask(who, *ops)
-        told = [[*parse_outcomes(x.frames[-1])] for x in (one, other) if x.frames]
-        assert one.frames == other.frames, f"seed {seed}: {ops} tells {told}"
+    def execute(identity: Identity, *ops: RawOp) -> None:
+        generator.record_response(ops[0], first.execute(identity, *ops)[0])
+        second.execute(identity, *ops)
+        outcomes = [
+            [*parse_outcomes(history.frames[-1])] for history in (first, second) if history.frames
+        ]
+        assert first.frames == second.frames, f"seed {seed}: {ops} returned {outcomes}"
 
-    ask(ROOT, ("access_grant", SPY.name, PREFIXES[0], True))
-    ask(ROOT, ("access_grant", SPY.name, PREFIXES[1], dice.random() < 0.5))
-    ask(ROOT, ("grant", _APART, 2_000))
+    execute(ROOT, ("access_grant", SPY.name, PREFIXES[0], True))
+    execute(ROOT, ("access_grant", SPY.name, PREFIXES[1], rng.random() < 0.5))
+    execute(ROOT, ("grant", _HIDDEN_LEASE, 2_000))
     for _ in range(_STEPS):
-        pick = dice.random()
-        number = dice.randrange(6)
-        lease = dice.choice([0, *(x for x in one.judge.model.ttls if x != _APART)])
-        if pick < 0.2:
-            ask(ROOT, ("put", number, None, lease if seed % 2 else lease and _APART))
-        elif pick < 0.23:
-            ask(ROOT, ("delete", number))
-        elif pick < 0.33:
-            ask(ROOT, ("put", dice.choice(KEYS[:8]), b"1", None, lease))
-        elif pick < 0.35:
-            ask(
+        roll = rng.random()
+        key_index = rng.randrange(6)
+        lease = rng.choice(
+            [0, *(lease_id for lease_id in first.checker.model.ttls if lease_id != _HIDDEN_LEASE)]
+        )
+        if roll < 0.2:
+            execute(ROOT, ("put", key_index, None, lease if seed % 2 else lease and _HIDDEN_LEASE))
+        elif roll < 0.23:
+            execute(ROOT, ("delete", key_index))
+        elif roll < 0.33:
+            execute(ROOT, ("put", rng.choice(KEYS[:8]), b"1", None, lease))
+        elif roll < 0.35:
+            execute(
                 ROOT,
-                dice.choice((("compact", None, 6), ("grant", 1, 2_000), ("grant", _APART, 2_000))),
+                rng.choice(
+                    (("compact", None, 6), ("grant", 1, 2_000), ("grant", _HIDDEN_LEASE, 2_000))
+                ),
             )
-        elif pick < 0.55:
-            ask(SPY, *questions.writes(SPY, several=False))
+        elif roll < 0.55:
+            execute(SPY, *generator.generate_writes(SPY, in_session=False))
         else:
-            ask(SPY, *questions.reads(SPY))
-    assert one.judge.model.snapshots != other.judge.model.snapshots, "the histories do not differ"
+            execute(SPY, *generator.generate_reads(SPY))
+    assert first.checker.model.snapshots != second.checker.model.snapshots, (
+        "the histories do not differ"
+    )
 
 
 @pytest.mark.parametrize("seeds", seed_ranges(2, 10, 200))
-def test_hidden_keys_change_no_answer(seeds: range) -> None:
+def test_hidden_keys_do_not_affect_responses(seeds: range) -> None:
     for seed in seeds:
         check_no_leak(seed)

@@ -1,10 +1,11 @@
-"""One seed: clients ask at random while admins change their rights and nodes fail."""
+"""A workload in which clients send random requests while permissions change and nodes fail."""
 
 from collections import Counter
 from functools import partial
 from random import Random
 
 from dkv.limits import MS, SECOND, LogRetention
+from dkv.protocol.ops import operation
 from tests.simulation.permissions.authenticated_world import ROOT, AuthenticatedWorld
 from tests.simulation.permissions.checker import Message, PermissionChecker
 from tests.simulation.permissions.request_generator import RequestGenerator
@@ -12,49 +13,57 @@ from tests.support.model.generator import KEYS, PREFIXES
 from tests.support.model.permissions import Identity
 from tests.support.outcome import Outcome
 
-_NAMES = ("web", "web", "web2", "jobs", "ops")  # one name has two clients, and begins another name
+# Two clients share the name "web", which is also a prefix of "web2".
+_NAMES = ("web", "web", "web2", "jobs", "ops")
 _ROLES = (*["writer"] * 6, "reader", "admin")
-_MESSAGES = 180
-_PAUSE_US = 45 * MS  # between two messages, at most
+_MESSAGE_COUNT = 180
+_PAUSE_US = 45 * MS  # The mean of the random pause between two messages.
 
 
 class Workload:
+    """The clients, admin and faults of one seed."""
+
     def __init__(self, seed: int) -> None:
         self._rng = Random(f"rights {seed}")
-        self._world = AuthenticatedWorld(seed, retention=LogRetention(2, 4, 1))
-        self._judge = PermissionChecker(self._world)
-        self._questions = RequestGenerator(self._rng, self._judge.model)
+        self._world = AuthenticatedWorld(seed, retention=LogRetention(tail=2, entries=4, step=1))
+        self._checker = PermissionChecker(self._world)
+        self._generator = RequestGenerator(self._rng, self._checker.model)
         self._serial = 1_000
-        self._persons = [self._certify(name) for name in _NAMES]
-        self._sessions: dict[str, int] = {}  # by name
-        self._numbered: list[Message] = []
+        self._clients = [self._issue_identity(name) for name in _NAMES]
+        self._sessions: dict[str, int] = {}  # By principal name.
+        self._session_messages: list[Message] = []
         self._sequence = 1
 
     def run(self) -> Counter[str]:
-        """Return what has happened how often. Raises `AssertionError` at the first difference."""
+        """Run the workload and return its event counts. Fails at the first mismatch."""
         world = self._world
-        dice = self._rng
+        rng = self._rng
         world.serve()
-        puts = [("put", key, b"1", None, dice.choice((0, 0, 6))) for key in dice.sample(KEYS, 8)]
+        puts = [
+            operation("put", key=key, value=b"1", lease=rng.choice((0, 0, 6)))
+            for key in rng.sample(KEYS, 8)
+        ]
         grants = [
             ("access_grant", name, prefix, write)
-            for name in dice.sample(_NAMES, 3)
-            for prefix, write in zip(dice.sample(PREFIXES, 2), (True, False), strict=True)
+            for name in rng.sample(_NAMES, 3)
+            for prefix, write in zip(rng.sample(PREFIXES, 2), (True, False), strict=True)
         ]
         self._send(Message(ROOT, (("grant", 6, 60_000), *puts, *grants)))
-        faults = dice.sample(range(_MESSAGES), 2)
-        for number in range(_MESSAGES):
-            if number in faults:
-                self._fail()
-            self._ask()
-            world.run(dice.choice((0, 1, dice.randrange(2 * _PAUSE_US))))
+        fault_steps = rng.sample(range(_MESSAGE_COUNT), 2)
+        for number in range(_MESSAGE_COUNT):
+            if number in fault_steps:
+                self._inject_fault()
+            self._send_random_request()
+            world.run(rng.choice((0, 1, rng.randrange(2 * _PAUSE_US))))
         world.run(SECOND)
         world.run_until(self._is_settled)
-        self._judge.finish()
+        self._checker.finish()
         for name in world.names:
-            world.crash(name)  # this gathers its counters
-        faced = {"snapshots": world.counters["snapshots_installed"]}
-        return self._judge.counts + Counter(faced, new_leaders=len(world.invariants.leaders) - 1)
+            world.crash(name)  # A crash adds the node's counters to `world.counters`.
+        fault_counts = {"snapshots": world.counters["snapshots_installed"]}
+        return self._checker.counts + Counter(
+            fault_counts, new_leaders=len(world.invariants.leaders) - 1
+        )
 
     def _is_settled(self) -> bool:
         world = self._world
@@ -63,74 +72,87 @@ class Workload:
             node.actors and node.state.applied_index == last for node in world.nodes.values()
         )
 
-    def _certify(self, name: str, key_name: str = "") -> Identity:
+    def _issue_identity(self, name: str, key_name: str = "") -> Identity:
+        """Create an identity with a random role and, unless `key_name` is given, a new key."""
         self._serial += 1
         key_name = key_name or f"key {self._serial}"
         return Identity(name, self._rng.choice(_ROLES), self._serial, key_name)
 
-    def _fail(self) -> None:
-        """Kill a node or cut it off, mostly the leader."""
+    def _inject_fault(self) -> None:
+        """Temporarily crash or partition a node, usually the leader."""
         world = self._world
-        dice = self._rng
-        name = dice.choice([world.leader() or "n1", dice.choice(world.names)])
-        if dice.random() < 0.6:
+        rng = self._rng
+        name = rng.choice([world.leader() or "n1", rng.choice(world.names)])
+        if rng.random() < 0.6:
             world.crash(name)
-            world.after(dice.randrange(SECOND), partial(world.restart, name))
+            world.after(rng.randrange(SECOND), partial(world.restart, name))
         else:
             world.partition(name)
-            world.after(dice.randrange(2 * SECOND), world.heal)
+            world.after(rng.randrange(2 * SECOND), world.heal)
 
-    def _ask(self) -> None:
-        dice = self._rng
-        questions = self._questions
-        place = dice.randrange(len(self._persons))
-        who = self._persons[place]
-        pick = dice.random()
-        if self._judge.model.rules.is_revoked(who) and dice.random() < 0.3:
-            key_name = dice.choice(("", "", who.key_name, dice.choice(self._persons).key_name))
-            who = self._persons[place] = self._certify(who.name, key_name)
-        session = self._sessions.get(who.name, 0) if dice.random() < 0.7 else 0
-        if pick < 0.12:
-            self._send(Message(ROOT, (questions.change(who),)))
-        elif pick < 0.5:
-            self._send(Message(who, questions.reads(who)))
-        elif who.name not in self._sessions and who.role != "reader":
-            self._send(Message(who, (("open_session",),)))
-        elif pick < 0.6 and self._numbered:  # a retry, perhaps with another certificate
-            earlier = dice.choice(self._numbered[-12:])
-            namesakes = [x for x in self._persons if x.name == earlier.who.name]
-            if dice.random() < 0.3:
-                self._send(Message(ROOT, (questions.change(earlier.who),)))
-            self._send(earlier._replace(who=dice.choice([earlier.who, *namesakes, who])))
+    def _send_random_request(self) -> None:
+        """Send a permission change, a read, a write or a retry for a random client."""
+        rng = self._rng
+        generator = self._generator
+        client_index = rng.randrange(len(self._clients))
+        identity = self._clients[client_index]
+        roll = rng.random()
+        if self._checker.model.rules.is_revoked(identity) and rng.random() < 0.3:
+            key_name = rng.choice(("", "", identity.key_name, rng.choice(self._clients).key_name))
+            identity = self._issue_identity(identity.name, key_name)
+            self._clients[client_index] = identity
+        session = self._sessions.get(identity.name, 0) if rng.random() < 0.7 else 0
+        if roll < 0.12:
+            self._send(Message(ROOT, (generator.generate_admin_op(identity),)))
+        elif roll < 0.5:
+            self._send(Message(identity, generator.generate_reads(identity)))
+        elif identity.name not in self._sessions and identity.role != "reader":
+            self._send(Message(identity, (("open_session",),)))
+        elif roll < 0.6 and self._session_messages:  # A retry, perhaps with another certificate.
+            original = rng.choice(self._session_messages[-12:])
+            same_name_clients = [
+                client for client in self._clients if client.name == original.identity.name
+            ]
+            if rng.random() < 0.3:
+                self._send(Message(ROOT, (generator.generate_admin_op(original.identity),)))
+            self._send(
+                original._replace(
+                    identity=rng.choice([original.identity, *same_name_clients, identity])
+                )
+            )
         else:
-            ops = questions.writes(who, several=bool(session))
+            ops = generator.generate_writes(identity, in_session=bool(session))
             if session and ops[0][0] != "renew":
-                self._numbered.append(Message(who, ops, session, self._sequence))
+                self._session_messages.append(Message(identity, ops, session, self._sequence))
                 self._sequence += len(ops)
-                self._send(self._numbered[-1])
+                self._send(self._session_messages[-1])
             else:
-                self._send(Message(who, ops))
+                self._send(Message(identity, ops))
 
     def _send(self, message: Message) -> None:
         if running := self._world.running():
-            self._judge.send(self._rng.choice(running), message, partial(self._heard, message))
+            self._checker.send(
+                self._rng.choice(running), message, partial(self._on_response, message)
+            )
 
-    def _heard(self, message: Message, outcomes: list[Outcome]) -> None:
+    def _on_response(self, message: Message, outcomes: list[Outcome]) -> None:
         op = message.ops[0]
-        told = outcomes[0]
-        self._questions.heard(op, told)
-        if op[0] == "open_session" and told.ok:
-            self._sessions[message.who.name] = told.result[0]
-            self._judge.session_owners[told.result[0]] = message.who.name
+        outcome = outcomes[0]
+        self._generator.record_response(op, outcome)
+        if op[0] == "open_session" and outcome.ok:
+            session, _ttl_ms = outcome.result
+            self._sessions[message.identity.name] = session
+            self._checker.session_owners[session] = message.identity.name
 
 
 def run_workload(seed: int) -> Counter[str]:
+    """Run the workload for one seed, and return its event counts."""
     return Workload(seed).run()
 
 
 def find_coverage_gaps(counts: Counter[str]) -> list[str]:
-    """Return what has never happened in some seeds, although they are meant to test it."""
+    """Return the events that the workload should produce but that never occurred."""
     names = "put add delete delete_range copy txn grant renew revoke get list read watch history"
-    wanted = [f"{name} {code}" for name in (*names.split(), "space") for code in ("ok", "denied")]
-    wanted += ["leases ok", "access ok", "hash denied", "revoked", "retries"]
-    return [what for what in (*wanted, "snapshots", "new_leaders") if not counts[what]]
+    expected = [f"{name} {code}" for name in (*names.split(), "space") for code in ("ok", "denied")]
+    expected += ["leases ok", "access ok", "hash denied", "revoked", "retries"]
+    return [event for event in (*expected, "snapshots", "new_leaders") if not counts[event]]

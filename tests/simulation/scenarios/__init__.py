@@ -1,0 +1,1 @@
+"""Tests that each set up one specific situation in a simulated cluster."""

@@ -2,7 +2,6 @@
 
 import io
 from collections.abc import Callable
-from typing import Any
 
 from dkv.backup.file_format import (
     BackupReader,
@@ -17,37 +16,52 @@ from dkv_actors.storage.restore import create_log, write_state
 from tests.support.simulator.world import World
 from tests.support.stores import MemoryLogStore, MemoryStateStore, MemoryWatermarkStore
 
-SALT = b"s" * 16
+SALT = b"s" * 16  # Mixed into the restored cluster's id, so that it differs from the original.
 
 
 def take_backup(
     world: World,
-    node: Callable[[int], str],
-    between: Callable[[], Any] = int,
+    choose_node: Callable[[int], str],
+    between_parts: Callable[[], None] = lambda: None,
     serializable: bool = False,
 ) -> bytes:
-    """Save a backup as `dkvctl snapshot save` does. `node(n)` names the node for part n."""
+    """Take a backup like `dkvctl snapshot save`, and return the file's contents.
+
+    Args:
+        world: The cluster.
+        choose_node: Maps the index of a part of the backup to the node to read it from.
+        between_parts: Called after each part.
+        serializable: Whether to read the node's local state without contacting the leader.
+    """
     file = io.BytesIO()
     parts = []
-    versions, after, of = world.call(node(0), "snapshot", serializable=serializable).result
-    begun = {k: of[k] for k in ("cluster", "index", "revision", "compacted")}
-    begun["serializable"] = serializable
+    versions, after, metadata = world.call(
+        choose_node(0), "snapshot", serializable=serializable
+    ).result
+    snapshot_fields = {
+        field: metadata[field] for field in ("cluster", "index", "revision", "compacted")
+    }
+    snapshot_fields["serializable"] = serializable
     while versions:
         parts.append([Version(*fields) for fields in versions])
-        between()
-        versions, after, _of = world.call(node(len(parts)), "snapshot", **begun, after=after).result
-    save_backup(file, parse_header(of, 1), parts)
+        between_parts()
+        versions, after, _metadata = world.call(
+            choose_node(len(parts)), "snapshot", **snapshot_fields, after=after
+        ).result
+    save_backup(file, parse_header(metadata, 1), parts)
     return file.getvalue()
 
 
 def restore_node(world: World, name: str, data: bytes, salt: bytes = SALT) -> BackupSummary:
-    """Give a member of a new cluster a disk with the content of the backup."""
-    founding = ClusterSeed(b"", "", world.names, salt)
-    contents = verify_backup(BackupReader(io.BytesIO(data), "f"))
+    """Replace a node's disk with one that is restored from the backup."""
+    cluster_seed = ClusterSeed(b"", "", world.names, salt)
+    summary = verify_backup(BackupReader(io.BytesIO(data), "f"))
     world.wipe(name)
     disk = world.nodes[name].disk
-    number = 50 + world.names.index(name)
-    store = MemoryStateStore(disk, number)
-    write_state(store, founding, contents, BackupReader(io.BytesIO(data), "f").versions())
-    create_log(MemoryLogStore(disk), MemoryWatermarkStore(disk), name, number, founding, contents)
-    return contents
+    disk_id = 50 + world.names.index(name)
+    store = MemoryStateStore(disk, disk_id)
+    write_state(store, cluster_seed, summary, BackupReader(io.BytesIO(data), "f").versions())
+    create_log(
+        MemoryLogStore(disk), MemoryWatermarkStore(disk), name, disk_id, cluster_seed, summary
+    )
+    return summary

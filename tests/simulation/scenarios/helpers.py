@@ -6,13 +6,14 @@ from tests.support.next_release import NEXT
 from tests.support.simulator.plans import update_plan
 from tests.support.simulator.world import World
 
-SHORT_LOG = LogRetention(tail=4, entries=8, step=4)
-PUT_NEW = ("put_new", b"new", b"v")
+SHORT_LOG = LogRetention(tail=4, entries=8, step=4)  # Lagging members need snapshots.
+PUT_NEW = ("put_new", b"new", b"v")  # Only the next release has this operation.
 
 
-def put_values(world: World, at: str, values: int) -> None:
-    for number in range(values):
-        assert world.put(at, b"%03d" % (number % 20), b"%03d" % number * 10).ok
+def put_values(world: World, node: str, count: int) -> None:
+    """Execute `count` puts, spread over the keys "000" to "019"."""
+    for number in range(count):
+        assert world.put(node, b"%03d" % (number % 20), b"%03d" % number * 10).ok
 
 
 def check_convergence(world: World) -> None:
@@ -20,18 +21,26 @@ def check_convergence(world: World) -> None:
     world.run_until(world.is_serving)
     leader = world.leader() or ""
     assert world.put(leader, b"after", b"").ok
-    commit = world.nodes[leader].raft.commit_index
+    commit_index = world.nodes[leader].raft.commit_index
     nodes = world.nodes.values()
-    world.run_until(lambda: all(n.actors and n.state.applied_index >= commit for n in nodes))
+    world.run_until(
+        lambda: all(node.actors and node.state.applied_index >= commit_index for node in nodes)
+    )
     world.run(SECOND)
-    states = [n.state for n in nodes]
+    states = [node.state for node in nodes]
     assert (
-        len({(s.state_hash, s.id_sum, s.records.checksum(), len(s.key_index)) for s in states}) == 1
+        len(
+            {
+                (state.state_hash, state.id_sum, state.records.checksum(), len(state.key_index))
+                for state in states
+            }
+        )
+        == 1
     )
 
 
 def is_purged(world: World) -> bool:
-    """Return whether all nodes have deleted what compaction allows, and committed that."""
+    """Return whether all running nodes have durably deleted all compacted versions."""
     return all(
         node.disk.meta.purged_id == node.state.compacted_id  # type: ignore[union-attr]
         for node in world.nodes.values()
@@ -40,27 +49,38 @@ def is_purged(world: World) -> bool:
 
 
 def set_max_feature_level(world: World, name: str, level: int | None) -> None:
-    """Set the option for the node's next start."""
+    """Set --feature-level-max for the node's next start."""
     world.nodes[name].plan = update_plan(world.nodes[name].plan, max_feature_level=level)
 
 
 def wait_for_upgrade(world: World) -> None:
-    """Run until the cluster has the level of the next release, and serves."""
+    """Run until the cluster serves at the next release's feature level."""
     world.run_until(lambda: world.feature_levels() == {NEXT.level} and world.is_serving())
 
 
 def get_exit_code(world: World, name: str) -> ExitCode | None:
-    ended = world.nodes[name].exit_error
-    return ended.exit_code if isinstance(ended, FatalError) else None
+    """Return the code with which the node has exited, or None if it had no fatal error."""
+    error = world.nodes[name].exit_error
+    return error.exit_code if isinstance(error, FatalError) else None
 
 
-def replace_disk(world: World, leader: str, lost: str, certificate: int = 0) -> None:
-    """Remove the lost disk, and let a node of the same name join with another."""
-    world.wipe(lost)
-    assert not isinstance(world.call_admin(leader, "member_remove", name=lost), Code)
-    assert not isinstance(world.call_admin(leader, "member_add", name=lost), Code)
-    world.create_joining_node(lost, certificate)
-    world.start(lost)
-    assert not isinstance(world.request_join(lost, leader), Code)
-    world.run_until(lambda: lost in world.voters())
+def replace_disk(world: World, leader: str, wiped: str, certificate: int = 0) -> None:
+    """Wipe and remove a member, and let it rejoin with a new disk and the given certificate."""
+    world.wipe(wiped)
+    assert not isinstance(world.call_admin(leader, "member_remove", name=wiped), Code)
+    assert not isinstance(world.call_admin(leader, "member_add", name=wiped), Code)
+    world.create_joining_node(wiped, certificate)
+    world.start(wiped)
+    assert not isinstance(world.request_join(wiped, leader), Code)
+    world.run_until(lambda: wiped in world.voters())
     world.run(SECOND)
+
+
+def held_frames_to(world: World, name: str) -> list[tuple[str, str, bytes]]:
+    """Return the frames for a node that `world.peer_filter` has withheld."""
+    frames = []
+    for frame in world.held_frames:
+        _sender, receiver, _data = frame
+        if receiver == name:
+            frames.append(frame)
+    return frames

@@ -1,9 +1,8 @@
-"""A property: a cluster that is made anew accepts no session, cursor, page token or lease of the
-one before it.
+"""Checks that a recreated cluster rejects the sessions, cursors, tokens and leases of the old one.
 
-Both clusters get the same settings and the same writes, so every number that is only counted comes
-out the same in both. The seed chooses their size, the release that founded the first one, whether
-both are restored from one file with one salt, and what disturbs the formation of the second one.
+Both clusters get the same settings and the same writes, so any id that is a plain counter would be
+equal in both. The seed chooses the cluster size, the release that bootstraps the first cluster,
+whether both are restored from the same backup, and the faults during the second bootstrap.
 """
 
 from contextlib import ExitStack
@@ -15,20 +14,22 @@ from dkv.kv.version import last_id_in
 from dkv.limits import MAX_KEYS_PER_LEASE, MAX_SPACE_NAMES, MS, SECOND
 from dkv.messages.address import Local
 from dkv.protocol.cursor import Cursor
-from dkv.protocol.ops import operation
+from dkv.protocol.ops import named_arguments, operation
 from dkv.protocol.schema import RawOp
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
 from tests.simulation.scenarios.backups import restore_node, take_backup
 from tests.support.requests import execute_op, execute_writes, leased_put
+from tests.support.results import parse_watch
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
 
-OLDER = Release(FEATURE_LEVEL_3, "0.4.0")
-_LONG_MS = 3_600_000
-_DOUBLE_MAX = 2**53  # JavaScript and jq hold integers up to here
+RELEASE_0_4 = Release(FEATURE_LEVEL_3, "0.4.0")
+_LONG_TTL_MS = 3_600_000
+_MAX_SAFE_INTEGER = 2**53  # JavaScript and jq lose precision above this.
 
 
-def world_of(seed: int, *releases: Release) -> World:
+def create_world(seed: int, *releases: Release) -> World:
+    """Create a cluster with one node per given release."""
     world = World(seed, [f"n{n}" for n in range(1, len(releases) + 1)], traced=False)
     for name, release in zip(world.names, releases, strict=True):
         world.install(name, release)
@@ -36,58 +37,63 @@ def world_of(seed: int, *releases: Release) -> World:
 
 
 def fill(world: World) -> None:
-    """Write so much that each kind of read has a second page."""
+    """Write enough data that every paginated read has a second page."""
     leases = range(1, MAX_KEYS_PER_LEASE // 8 + 2)
-    execute_writes(world, "n1", [("grant", lease, _LONG_MS) for lease in leases])
+    execute_writes(world, "n1", [("grant", lease, _LONG_TTL_MS) for lease in leases])
     execute_writes(world, "n1", [leased_put(b"%04096d" % n, 1) for n in range(260)])
     execute_writes(world, "n1", [("put", b"g%d/k" % n, b"") for n in range(MAX_SPACE_NAMES)])
     for value in (b"1", b"2"):
         assert world.put("n1", b"k", value).ok
 
 
-def what_clients_keep(world: World) -> dict[str, RawOp]:
-    """Begin everything that takes several requests, and return the next request of each."""
+def collect_follow_ups(world: World) -> dict[str, RawOp]:
+    """Start every kind of multi-request interaction, and return the follow-up request of each."""
     session = world.open_session("n1")
-    kept = {"session": operation("keep_alive", session=session)}
-    kept["cursor"] = operation("watch", cursor=world.call("n1", "watch").result[1])
-    paged: dict[str, tuple[str, dict[str, Any]]] = {
+    follow_ups = {"session": operation("keep_alive", session=session)}
+    follow_ups["cursor"] = operation("watch", cursor=parse_watch(world.call("n1", "watch")).cursor)
+    paginated_reads: dict[str, tuple[str, dict[str, Any]]] = {
         "list": ("list", {"limit": 1}),
         "history": ("history", {"key": b"k", "limit": 1}),
         "leases": ("leases", {}),
         "keys of a lease": ("leases", {"lease": 1}),
         "space": ("space", {}),
     }
-    for what, (name, fields) in paged.items():
+    for kind, (name, fields) in paginated_reads.items():
         token = world.call("n1", name, **fields).result[-1]
-        assert token, f"{what} has only one page"
-        kept[what] = operation(name, **fields, token=token)
-    _versions, after, of = world.call("n1", "snapshot").result
-    begun = {name: of[name] for name in ("cluster", "index", "revision", "compacted")}
-    return kept | {"backup": operation("snapshot", **begun, after=after)}
+        assert token, f"{kind} has only one page"
+        follow_ups[kind] = operation(name, **fields, token=token)
+    _versions, after, metadata = world.call("n1", "snapshot").result
+    snapshot_fields = {
+        name: metadata[name] for name in ("cluster", "index", "revision", "compacted")
+    }
+    return follow_ups | {"backup": operation("snapshot", **snapshot_fields, after=after)}
 
 
-def codes(world: World, node: str, kept: dict[str, RawOp]) -> dict[str, str]:
-    return {what: execute_op(world, node, op).code for what, op in kept.items()}
+def execute_follow_ups(world: World, node: str, follow_ups: dict[str, RawOp]) -> dict[str, str]:
+    """Execute the follow-up requests, and return the status code of each."""
+    return {kind: execute_op(world, node, op).code for kind, op in follow_ups.items()}
 
 
-def check_accepted(world: World, node: str, kept: dict[str, RawOp]) -> None:
-    found = codes(world, node, kept)
-    assert set(found.values()) == {"ok"}, f"{node} refuses what its own cluster gave out: {found}"
+def check_accepted(world: World, node: str, follow_ups: dict[str, RawOp]) -> None:
+    """Check that the node accepts all follow-up requests."""
+    codes = execute_follow_ups(world, node, follow_ups)
+    assert set(codes.values()) == {"ok"}, f"{node} rejects its own cluster's tokens: {codes}"
 
 
 def restart_all(world: World, release: Release) -> None:
-    """Restart the nodes one after the other, each with its state on disk."""
+    """Perform a rolling restart onto `release`, and wait for its feature level."""
     for name in world.names:
         world.stop(name)
         world.install(name, release)
         world.start(name)
         world.run_until(world.is_serving)
     world.run_until(
-        lambda: {n.state.feature_level for n in world.nodes.values()} == {release.level}
+        lambda: {node.state.feature_level for node in world.nodes.values()} == {release.level}
     )
 
 
-def _make_anew(world: World, backup: bytes | None, release: Release) -> None:
+def _recreate_cluster(world: World, backup: bytes | None, release: Release) -> None:
+    """Wipe all nodes and start them again, either empty or from a backup."""
     for name in world.names:
         world.wipe(name)
         world.install(name, release)
@@ -98,94 +104,103 @@ def _make_anew(world: World, backup: bytes | None, release: Release) -> None:
 
 
 class _Application:
-    """A process that mirrors the keys `config/`, holds a lock and counts."""
+    """A client that mirrors the prefix `config/`, holds a lock and increments a counter."""
 
     def __init__(self, process: ClientProcess) -> None:
         self.process = process
         self.lock = process.kv.lock("job")
         self.mirror: dict[bytes, bytes] = {}
 
-    def begin(self, setting: str) -> None:
+    def start(self, setting: str) -> None:
         kv = self.process.kv
         run = self.process.run
         run(kv.put(f"config/{setting}", "v"))
         run(self.lock.acquire())
-        self.process.start(self._follow())
+        self.process.start(self._update_mirror())
 
-    async def _follow(self) -> None:
+    async def _update_mirror(self) -> None:
         async for event in self.process.kv.watch(prefix="config/", initial=True):
             if event.kind == "reset":
                 self.mirror.clear()
             elif event.kind == "put":
                 self.mirror[event.key] = event.value
 
-    def count(self) -> int:
+    def increment(self) -> int:
         total: int = self.process.run(self.process.kv.add("n"))
         return total
 
 
 def check_recreated_cluster(seed: int) -> None:
-    dice = Random(f"anew {seed}")
+    """Recreate a cluster under a running client, and check that no client state carries over."""
+    rng = Random(f"anew {seed}")
     size = (1, 3)[seed % 2]
-    founder = (CURRENT_RELEASE, CURRENT_RELEASE, OLDER)[seed % 3]
+    initial_release = (CURRENT_RELEASE, CURRENT_RELEASE, RELEASE_0_4)[seed % 3]
     backup = None
-    world = world_of(seed, *[founder] * size)
+    world = create_world(seed, *[initial_release] * size)
     world.serve()
     if seed % 4 == 0:
         backup = take_backup(world, lambda _part: "n1")
-        _make_anew(world, backup, founder)
+        _recreate_cluster(world, backup, initial_release)
         world.run_until(world.is_serving)
     with ExitStack() as processes:
-        # Without certificates all clients have one name, as two runs of one program have.
+        # Without certificates all clients are the same principal, like two runs of one program.
         old = _Application(processes.enter_context(ClientProcess(world, "old")))
-        old.begin("old")
+        old.start("old")
         fence = old.lock.held
         token = old.lock.token
-        assert old.count() == 1
+        assert old.increment() == 1
         fill(world)
-        kept = what_clients_keep(world)
+        follow_ups = collect_follow_ups(world)
         cluster = world.call("n1", "members").result["cluster"]
         restart_all(world, CURRENT_RELEASE)
-        check_accepted(world, dice.choice(world.names), kept)
+        check_accepted(world, rng.choice(world.names), follow_ups)
         assert world.call("n1", "members").result["cluster"] == cluster
 
-        _make_anew(world, backup, CURRENT_RELEASE)
-        _check_during_bootstrap(world, dice)
+        _recreate_cluster(world, backup, CURRENT_RELEASE)
+        _check_during_bootstrap(world, rng)
         new = _Application(processes.enter_context(ClientProcess(world, "new")))
-        new.begin("new")
-        assert backup or new.lock.token == token == 2  # revisions begin at 1 again
-        counted = [new.count(), new.count(), old.count()]
-        assert counted == [1, 2, 3], f"three adds returned {counted}"
+        new.start("new")
+        assert backup or new.lock.token == token == 2  # Revisions begin at 1 again.
+        totals = [new.increment(), new.increment(), old.increment()]
+        assert totals == [1, 2, 3], f"three adds returned {totals}"
         assert not old.process.run(old.process.kv.txn([fence], [Do.put("x", "")])), "two holders"
         fill(world)
-        _check_refused(world, dice.choice(world.names), kept)
+        _check_refused(world, rng.choice(world.names), follow_ups)
         assert world.call("n1", "members").result["cluster"] != cluster, "the id is the old one"
         world.run_until(lambda: old.lock.lost.is_set() and old.mirror == {b"config/new": b"v"})
         assert not new.lock.lost.is_set()
 
 
-def _check_during_bootstrap(world: World, dice: Random) -> None:
+def _check_during_bootstrap(world: World, rng: Random) -> None:
     """Send an old cursor to a node that serves clients but has not applied BOOTSTRAPPED yet."""
-    world.run(dice.randrange(1_000) * MS)
-    world.restart(dice.choice(world.names))
-    late = dice.choice(world.names)
-    world.restart(late)
-    world.run(1)  # its first turn
-    world.nodes[late].runners[Local.MACHINE].busy_until = world.now_us + 3 * SECOND
+    world.run(rng.randrange(1_000) * MS)
+    world.restart(rng.choice(world.names))
+    lagging = rng.choice(world.names)
+    world.restart(lagging)
+    world.run(1)  # Let the actors start.
+    world.nodes[lagging].runners[Local.MACHINE].busy_until = world.now_us + 3 * SECOND
     world.run_until(world.is_serving)
     world.run(200 * MS)
-    # A predecessor without a nonce has issued cursors with the bare bootstrap id.
-    cursor = Cursor(world.nodes[late].state.incarnation.bootstrap_id, last_id_in(1))
+    # A cluster that was bootstrapped by 0.4 has no random nonce in its id, so its cursors contain
+    # only the bootstrap id, which is equal in both clusters.
+    cursor = Cursor(world.nodes[lagging].state.incarnation.bootstrap_id, last_id_in(1))
     poll = operation("watch", cursor=cursor.pack())
-    assert not execute_op(world, late, poll).ok, (
-        "a node took the old cursor before it knew its cluster"
+    assert not execute_op(world, lagging, poll).ok, (
+        "a node accepted the old cursor before it knew its cluster"
     )
 
 
-def _check_refused(world: World, node: str, kept: dict[str, RawOp]) -> None:
-    own = what_clients_keep(world)
-    assert own["session"][1] < _DOUBLE_MAX
-    check_accepted(world, node, own)
-    due = dict.fromkeys(kept, "compacted") | {"session": "session_lost", "backup": "bad_request"}
-    wrong = {what: code for what, code in codes(world, node, kept).items() if code != due[what]}
-    assert not wrong, f"the new cluster answers what the old one gave out with {wrong}"
+def _check_refused(world: World, node: str, follow_ups: dict[str, RawOp]) -> None:
+    new_follow_ups = collect_follow_ups(world)
+    assert named_arguments(new_follow_ups["session"])["session"] < _MAX_SAFE_INTEGER
+    check_accepted(world, node, new_follow_ups)
+    expected = dict.fromkeys(follow_ups, "compacted") | {
+        "session": "session_lost",
+        "backup": "bad_request",
+    }
+    mismatches = {
+        kind: code
+        for kind, code in execute_follow_ups(world, node, follow_ups).items()
+        if code != expected[kind]
+    }
+    assert not mismatches, f"unexpected responses to the old cluster's tokens: {mismatches}"

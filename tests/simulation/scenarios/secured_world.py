@@ -1,6 +1,6 @@
 """A simulated cluster that authenticates its clients, for tests of access control."""
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from dkv.limits import INT_MAX, MS
 from dkv.messages.address import Local
@@ -20,76 +20,108 @@ WEB = "web:writer:1"
 
 
 def parse_certificate(text: bytes, _user: str, _wall_s: int) -> Principal:
+    """Parse a fake certificate of the form `name:role:serial`."""
     name, role, serial = text.decode().split(":")
     return Principal(name, Role[role.upper()], INT_MAX, serial=int(serial))
 
 
+class Disconnect(NamedTuple):
+    """Records that a node closed the connections of some client keys."""
+
+    node: str
+    keys: frozenset[str]
+    time_us: int
+
+
 class SecuredWorld(World):
-    """A certificate is `name:role:serial`, and is also its key and the id of its connection."""
+    """A running three-node cluster to which ROOT, EVE and WEB are connected.
+
+    A fake certificate is the string `name:role:serial`. It also serves as the client's public key
+    and connection id.
+
+    Attributes:
+        initial_leader: The node that was elected first.
+        follower: The follower that `pause_apply` affects.
+        disconnects: The connections that the nodes have closed.
+    """
 
     def __init__(self, verifier: Verifier = parse_certificate) -> None:
         super().__init__(seed=3)
-        self.cut_off: list[tuple[str, frozenset[str], int]] = []  # node, keys, time
-        self._late: list[tuple[str, Apply]] = []
+        self.disconnects: list[Disconnect] = []
+        self._delayed_applies: list[tuple[str, Apply]] = []
         for node in self.nodes.values():
             node.plan = node.plan._replace(verify=verifier)
-        self.first = self.serve()
-        self.follower = next(name for name in self.names if name != self.first)
+        self.initial_leader = self.serve()
+        self.follower = next(name for name in self.names if name != self.initial_leader)
         self.run_until(
             lambda: all(
-                n.raft.config.feature_level == CURRENT_RELEASE.level for n in self.nodes.values()
+                node.raft.config.feature_level == CURRENT_RELEASE.level
+                for node in self.nodes.values()
             )
         )
         self.wait(200 * MS)
         for name in self.names:
-            for who in (ROOT, EVE, WEB):
-                assert self.present(who, name).ok
+            for certificate in (ROOT, EVE, WEB):
+                assert self.authenticate(certificate, name).ok
 
-    def _post(self, node: Node, outbox: Any) -> None:
-        ends = [msg for _to, msg in outbox if type(msg) is CloseConnections]
-        self.cut_off += [(node.name, msg.user_ids, self.now_us) for msg in ends]
-        super()._post(node, outbox)
+    def _dispatch(self, node: Node, outbox: Any) -> None:
+        for _destination, msg in outbox:
+            if type(msg) is CloseConnections:
+                self.disconnects.append(Disconnect(node.name, msg.user_ids, self.now_us))
+        super()._dispatch(node, outbox)
 
-    def begin(self, who: str, node: str, op: str, /, **values: Any) -> int:
+    def submit_as(self, certificate: str, node: str, op: str, /, **values: Any) -> int:
+        """Send an operation on the certificate's connection, and return the request id."""
         self._last_request_id += 1
         frame = pack_message(self._last_request_id, (operation(op, **values),))
-        self.deliver(node, Local.GATEWAY, FromClient(who.encode(), who, frame, "10.0.0.7"))
+        self.deliver(
+            node, Local.GATEWAY, FromClient(certificate.encode(), certificate, frame, "10.0.0.7")
+        )
         return self._last_request_id
 
-    def do(self, who: str, node: str, op: str, /, **values: Any) -> Outcome:
-        return self.wait_for_outcome(self.begin(who, node, op, **values))
+    def call_as(self, certificate: str, node: str, op: str, /, **values: Any) -> Outcome:
+        """Execute an operation on the certificate's connection."""
+        return self.wait_for_outcome(self.submit_as(certificate, node, op, **values))
 
-    def present(self, who: str, node: str) -> Outcome:
-        return self.do(who, node, "present", certificate=who.encode())
+    def authenticate(self, certificate: str, node: str) -> Outcome:
+        """Authenticate a connection by presenting its certificate."""
+        return self.call_as(certificate, node, "present", certificate=certificate.encode())
 
-    def change(self, op: str, /, **values: Any) -> None:
-        assert self.do(ROOT, self.first, op, **values).result is True
+    def change_access(self, op: str, /, **values: Any) -> None:
+        """Change the access rules as ROOT, and check that the change took effect."""
+        assert self.call_as(ROOT, self.initial_leader, op, **values).result is True
 
     def revoke(self, name: str) -> None:
-        self.change("access_revoke", name=name, serial=1, until=INT_MAX)
+        """Revoke the principal's certificates up to serial number 1."""
+        self.change_access("access_revoke", name=name, serial=1, until=INT_MAX)
 
     def wait(self, us: int) -> None:
+        """Run until the first event that is at least `us` microseconds from now."""
         end_us = self.now_us + us
         self.run_until(lambda: self.now_us >= end_us)
 
-    def lag(self) -> None:
-        """The follower applies nothing until `catch_up`."""
+    def pause_apply(self) -> None:
+        """Stop the follower from applying entries until `resume_apply` is called."""
 
-        def passes(node: str, _actor: Local, msg: Any) -> bool:
-            is_late = node == self.follower and type(msg) is Apply
-            self._late += [(node, msg)] * is_late
-            return not is_late
+        def should_deliver(node: str, _actor: Local, msg: Any) -> bool:
+            if node == self.follower and type(msg) is Apply:
+                self._delayed_applies.append((node, msg))
+                return False
+            return True
 
-        self.message_filter = passes
+        self.message_filter = should_deliver
 
-    def catch_up(self) -> None:
+    def resume_apply(self) -> None:
+        """Deliver the entries that `pause_apply` has withheld."""
         self.message_filter = accept_all
-        for node, msg in self._late:
+        for node, msg in self._delayed_applies:
             self.deliver(node, Local.MACHINE, msg)
 
-    def said(self, node: str, reason: str) -> list[str]:
+    def get_log_messages(self, node: str, reason: str) -> list[str]:
+        """Return the messages that the node has logged with this reason."""
         return [line.message for line in self.nodes[node].log_lines if line.reason == reason]
 
 
 def is_revoked(outcome: Outcome) -> bool:
+    """Return whether the request was denied because of a revoked certificate."""
     return outcome.code == "denied" and "is revoked" in outcome.error["words"]

@@ -2,34 +2,53 @@
 
 from typing import Any
 
+from dkv.kv.reads.tail import CommandSummary
 from tests.support.outcome import Outcome
 from tests.support.simulator.world import World
 
 
 class TailReader:
-    """Follows a node's log as a client does. `entries` has what it was told, by index."""
+    """Follows a node's log page by page.
+
+    Attributes:
+        fields: Arguments to send with every request.
+        entries: All entries received so far, by index.
+        after: The index after which the next request continues.
+        page: The most recent page.
+    """
 
     def __init__(self, world: World, node: str, **fields: Any) -> None:
         self.world = world
         self.node = node
         self.fields = fields
         self.entries: dict[int, dict[str, Any]] = {}
-        self.next = {"after": 0}
+        self.after = 0
         self.page: dict[str, Any] = {}
 
-    def ask(self, **more: Any) -> int:
-        return self.world.submit(self.node, "tail", **{**self.fields, **self.next, **more})
+    def request_page(self, **extra_fields: Any) -> int:
+        """Request the next page, and return the request id."""
+        return self.world.submit(
+            self.node, "tail", **{**self.fields, "after": self.after, **extra_fields}
+        )
 
-    def take(self, reply: Outcome) -> dict[str, Any]:
-        page = self.page = reply.result
+    def record_page(self, reply: Outcome) -> dict[str, Any]:
+        """Record a response, and return its page."""
+        page = reply.result
+        self.page = page
         for item in page["items"]:
             self.entries[item["index"]] = item
-        self.next = {name: page[name] for name in self.next}
+        self.after = page["after"]
         return page
 
-    def read(self, **more: Any) -> dict[str, Any]:
-        return self.take(self.world.wait_for_outcome(self.ask(**more)))
+    def read(self, **extra_fields: Any) -> dict[str, Any]:
+        """Request the next page and wait for it."""
+        return self.record_page(self.world.wait_for_outcome(self.request_page(**extra_fields)))
 
     @property
-    def commands(self) -> list[Any]:
-        return [c for _index, e in sorted(self.entries.items()) for c in e.get("commands", ())]
+    def commands(self) -> list[CommandSummary]:
+        """The commands of all entries received so far, in log order."""
+        return [
+            CommandSummary(*fields)
+            for _index, entry in sorted(self.entries.items())
+            for fields in entry.get("commands", ())
+        ]

@@ -1,4 +1,4 @@
-"""There is one cluster and never two, whatever disks are lost while it forms or later."""
+"""Tests that losing disks, during or after bootstrap, never creates a second cluster."""
 
 from functools import partial
 
@@ -7,20 +7,21 @@ import pytest
 from dkv.errors import Code, EvictedError, ExitCode, FatalError
 from dkv.limits import SECOND
 from dkv.messages.messages import AppendEntries, PreVote
+from tests.simulation.scenarios.helpers import held_frames_to
 from tests.support.seeds import seeds
 from tests.support.simulator.world import Node, World
 
 
-def ended(node: Node) -> tuple[ExitCode, str]:
+def get_fatal_error(node: Node) -> FatalError:
     assert isinstance(node.exit_error, FatalError), node.exit_error
-    return node.exit_error.exit_code, str(node.exit_error)
+    return node.exit_error
 
 
-def warnings(node: Node) -> str:
-    return "\n".join(say.message for say in node.log_lines)
+def read_log(node: Node) -> str:
+    return "\n".join(line.message for line in node.log_lines)
 
 
-def test_two_of_three_nodes_do_not_form_a_cluster_and_name_the_missing_one() -> None:
+def test_bootstrap_waits_for_all_initial_members() -> None:
     world = World(seed=1)
     world.start("n1", "n2")
     world.run(20 * SECOND)
@@ -34,13 +35,15 @@ def test_two_of_three_nodes_do_not_form_a_cluster_and_name_the_missing_one() -> 
 
 
 @pytest.mark.parametrize("seed", seeds(4))
-def test_a_disk_wiped_after_an_acknowledgement_founds_no_second_cluster(seed: int) -> None:
-    """n1 and n2 have acknowledged a write. n2 is wiped, and n1 is cut off. n3 and the empty n2 are
-    a majority by name, but do not have the write."""
+def test_wiped_node_cannot_form_majority_that_loses_acknowledged_write(seed: int) -> None:
+    """The leader and one follower have a write. The follower is wiped and the leader isolated.
+
+    Counted by name, the wiped node and the third node are a majority that lacks the write.
+    """
     world = World(seed)
     leader = world.serve()
     third = "n3" if leader != "n3" else "n1"
-    wiped = next(n for n in world.names if n not in (leader, third))
+    wiped = next(name for name in world.names if name not in (leader, third))
     world.partition(third)
     assert world.put(leader, b"k", b"acknowledged").ok
     terms = dict(world.invariants.leaders)
@@ -49,12 +52,14 @@ def test_a_disk_wiped_after_an_acknowledgement_founds_no_second_cluster(seed: in
     world.partition(leader)
     world.start(wiped)
     world.run_until(lambda: world.nodes[wiped].exit_error is not None)
-    ending, words = ended(world.nodes[wiped])
-    assert ending is ExitCode.DISK_REPLACED
-    assert "DiskReplaced" in words
-    assert f"/data/{wiped}" in words
-    assert "Put the old data directory back" in words
-    assert "empty all data directories" not in words  # because this cluster has opened
+    error = get_fatal_error(world.nodes[wiped])
+    assert error.exit_code is ExitCode.DISK_REPLACED
+    message = str(error)
+    assert "DiskReplaced" in message
+    assert f"/data/{wiped}" in message
+    assert "Put the old data directory back" in message
+    # That advice is only safe before the bootstrap has completed.
+    assert "empty all data directories" not in message
     world.run(10 * SECOND)
     assert world.invariants.leaders == terms
     world.heal()
@@ -65,21 +70,22 @@ def test_a_disk_wiped_after_an_acknowledgement_founds_no_second_cluster(seed: in
 def test_wiped_disks_elect_no_leader_among_themselves() -> None:
     world = World(seed=5)
     leader = world.serve()
-    one, two = (n for n in world.names if n != leader)
+    first, second = (name for name in world.names if name != leader)
     assert world.put(leader, b"k", b"v").ok
     terms = dict(world.invariants.leaders)
     world.partition(leader)
-    world.wipe(one)
-    world.wipe(two)
-    world.start(one, two)  # a majority by name, and nobody can contradict them
+    world.wipe(first)
+    world.wipe(second)
+    # By name they are a majority, and no reachable node knows their old disk ids.
+    world.start(first, second)
     world.run(20 * SECOND)
     assert world.invariants.leaders == terms
-    assert not world.nodes[one].raft.config.is_formed
+    assert not world.nodes[first].raft.config.is_formed
 
 
 @pytest.mark.parametrize("seed", seeds(8))
-def test_wiped_founders_that_are_cut_off_form_no_cluster_and_can_join_later(seed: int) -> None:
-    """Any founders but one are wiped, and restart at random where they hear only each other."""
+def test_isolated_wiped_members_do_not_bootstrap_and_can_rejoin(seed: int) -> None:
+    """Up to four of five initial members are wiped, partitioned off and restarted at random."""
     world = World(seed, ("n1", "n2", "n3", "n4", "n5"))
     assert world.put(world.serve(), b"k", b"v").ok
     wiped = world.rng.sample(world.names, 1 + seed % 4)
@@ -96,33 +102,33 @@ def test_wiped_founders_that_are_cut_off_form_no_cluster_and_can_join_later(seed
     world.run_until(lambda: all(world.nodes[name].exit_error for name in wiped))
     assert all(isinstance(world.nodes[name].exit_error, EvictedError) for name in wiped)
     if len(wiped) > 2:
-        return  # the quorum is lost
-    kept = next(name for name in world.names if name not in wiped)
+        return  # The quorum is lost.
+    survivor = next(name for name in world.names if name not in wiped)
     for name in wiped:
         world.create_joining_node(name)
         world.start(name)
-        assert world.request_join(name, kept) is Code.ANOTHER_DISK
-        world.call_admin(kept, "member_replace", name=name)
-        world.request_join(name, kept)
+        assert world.request_join(name, survivor) is Code.ANOTHER_DISK
+        world.call_admin(survivor, "member_replace", name=name)
+        world.request_join(name, survivor)
         world.run_until(partial(world.is_serving, name))
         assert world.get(name, b"k").item.value == b"v"
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_the_first_leader_does_not_say_that_it_waits_for_those_who_elected_it(seed: int) -> None:
+def test_first_leader_does_not_log_waiting_for_bootstrap(seed: int) -> None:
     world = World(seed)
     reasons = [line.reason for line in world.nodes[world.serve()].log_lines]
     assert "forming" not in reasons[reasons.index("leader") :]
 
 
-def test_a_node_that_joins_does_not_say_that_the_cluster_is_forming() -> None:
+def test_joining_node_does_not_log_waiting_for_bootstrap() -> None:
     world = World(seed=1)
     world.join("n4", world.serve())
     world.run_until(lambda: world.is_serving("n4"))
     assert "forming" not in [line.reason for line in world.nodes["n4"].log_lines]
 
 
-def test_a_node_reports_a_lost_quorum_if_the_two_others_were_wiped() -> None:
+def test_node_reports_lost_quorum_if_two_others_were_wiped() -> None:
     world = World(seed=6)
     world.serve()
     assert world.put("n3", b"k", b"v").ok
@@ -132,38 +138,46 @@ def test_a_node_reports_a_lost_quorum_if_the_two_others_were_wiped() -> None:
         world.wipe(name)
     world.restart("n3")
     world.start("n1", "n2")
-    world.run_until(lambda: all(world.nodes[n].exit_error for n in ("n1", "n2")))
-    assert {ended(world.nodes[n])[0] for n in ("n1", "n2")} == {ExitCode.DISK_REPLACED}
-    said = warnings(world.nodes["n3"])
-    assert "QUORUM LOST: the disks of n1, n2" in said
-    errors = [s.message for s in world.nodes["n3"].log_lines if s.severity == "error"]
-    assert any("QUORUM LOST" in words for words in errors)  # errors are never suppressed
-    assert "Put the old data directories back" in said
-    assert "empty all" not in said
+    world.run_until(lambda: all(world.nodes[name].exit_error for name in ("n1", "n2")))
+    assert {get_fatal_error(world.nodes[name]).exit_code for name in ("n1", "n2")} == {
+        ExitCode.DISK_REPLACED
+    }
+    log = read_log(world.nodes["n3"])
+    assert "QUORUM LOST: the disks of n1, n2" in log
+    errors = [line.message for line in world.nodes["n3"].log_lines if line.severity == "error"]
+    assert any("QUORUM LOST" in message for message in errors)  # Errors are never suppressed.
+    assert "Put the old data directories back" in log
+    assert "empty all" not in log
     world.run(10 * SECOND)
     assert world.invariants.leaders == terms
     assert world.get("n3", b"k", serializable=True).item.value == b"v"
 
 
-def formed_on_two(seed: int) -> tuple[World, str, str, str]:
-    """Let two nodes commit FORMED while the third is cut off and has not seen it."""
+def commit_initial_config_on_two_nodes(seed: int) -> tuple[World, str, str, str]:
+    """Commit INITIAL_CONFIG on two nodes while the third is partitioned.
+
+    Returns:
+        The world, the leader, the follower that has the entry, and the partitioned node.
+    """
     world = World(seed)
-    world.peer_filter = lambda _a, _b, x: not isinstance(x, AppendEntries)
+    world.peer_filter = lambda _sender, _receiver, msg: not isinstance(msg, AppendEntries)
     world.start()
     world.run_until(lambda: world.leader() is not None)
     first = world.leader() or ""
-    second, third = (n for n in world.names if n != first)
+    second, third = (name for name in world.names if name != first)
     world.partition(third)
-    world.held_frames[:] = [frame for frame in world.held_frames if frame[1] == second]
+    world.held_frames[:] = held_frames_to(world, second)
     world.release_held_frames()
     world.run_until(lambda: world.nodes[first].raft.commit_index == 2)
     return world, first, second, third
 
 
-def test_a_cluster_formed_on_two_of_three_nodes_opens_when_the_third_has_joined() -> None:
-    world, first, second, third = formed_on_two(seed=7)
+def test_bootstrap_completes_only_when_third_node_has_initial_config() -> None:
+    world, first, second, third = commit_initial_config_on_two_nodes(seed=7)
     world.restart(first)
-    world.peer_filter = lambda a, _b, x: not (a == first and isinstance(x, PreVote))
+    world.peer_filter = lambda sender, _receiver, msg: (
+        not (sender == first and isinstance(msg, PreVote))
+    )
     world.run_until(lambda: world.leader() == second)
     world.run(5 * SECOND)
     raft = world.nodes[second].raft
@@ -177,13 +191,14 @@ def test_a_cluster_formed_on_two_of_three_nodes_opens_when_the_third_has_joined(
     assert world.put(third, b"k", b"v").ok
 
 
-def test_a_disk_lost_before_the_cluster_opened_is_repaired_by_emptying_all() -> None:
-    world, _first, _second, third = formed_on_two(seed=8)
+def test_disk_lost_during_bootstrap_is_fixed_by_wiping_all_nodes() -> None:
+    world, _first, _second, third = commit_initial_config_on_two_nodes(seed=8)
     world.wipe(third)
     world.heal()
     world.start(third)
     world.run_until(lambda: world.nodes[third].exit_error is not None)
-    assert "nothing was acknowledged: stop all nodes and empty all" in ended(world.nodes[third])[1]
+    message = str(get_fatal_error(world.nodes[third]))
+    assert "nothing was acknowledged: stop all nodes and empty all" in message
     for name in world.names:
         world.wipe(name)
     world.reset_history()

@@ -1,4 +1,4 @@
-"""A node that replays the log never takes earlier permissions or members for the current ones."""
+"""Tests that a node that is replaying the log does not act on outdated permissions or members."""
 
 import pytest
 
@@ -20,27 +20,29 @@ from tests.support.simulator.forgery import send_forged_messages
 from tests.support.simulator.plans import update_plan
 from tests.support.simulator.world import World, accept_all
 
-PORT = "port"
-NODE = "n9"
+ETCD_SERVER = "port"
+JOINING_NODE = "n9"
+# Requests that a node serves without the leader, as (certificate, operation, arguments).
 LOCAL_REQUESTS = (
     (EVE, "get", {"key": b"secret", "serializable": True}),
     (EVE, "list", {"serializable": True}),
     (EVE, "watch", {"revision": 1}),
     (EVE, "tail", {"after": 1}),
     (EVE, "member_list", {}),
-    (PORT, "access", {"serializable": True}),
-    (NODE, "introduce", {}),
+    (ETCD_SERVER, "access", {"serializable": True}),
+    (JOINING_NODE, "introduce", {}),
 )
 
 
 def verify_all(text: bytes, user: str, wall_s: int) -> Principal:
-    if user == NODE:
-        return Principal(NODE, Role.GUEST, wall_s + 1_000, is_node=True)
-    return ETCD_PORT if user == PORT else parse_certificate(text, user, wall_s)
+    """Authenticate ordinary clients, a joining node and the node's own etcd API server."""
+    if user == JOINING_NODE:
+        return Principal(JOINING_NODE, Role.GUEST, wall_s + 1_000, is_node=True)
+    return ETCD_PORT if user == ETCD_SERVER else parse_certificate(text, user, wall_s)
 
 
 def send_entries_singly(world: World) -> None:
-    """Let a test stop a replay at any entry."""
+    """Limit AppendEntries to one entry, so that a test can stop replication at any index."""
     for node in world.nodes.values():
         node.plan = update_plan(node.plan, max_append_bytes=1)
         node.raft.settings = node.plan.settings.raft
@@ -49,45 +51,48 @@ def send_entries_singly(world: World) -> None:
 def cluster_with_a_secret() -> SecuredWorld:
     world = SecuredWorld(verify_all)
     send_entries_singly(world)
-    assert world.do(ROOT, world.first, "put", key=b"secret", value=b"v").ok
+    assert world.call_as(ROOT, world.initial_leader, "put", key=b"secret", value=b"v").ok
     return world
 
 
 def stop_replay(world: World, name: str, index: int) -> None:
     """Withhold the entries after `index` from a node."""
 
-    def passes(_sender: str, receiver: str, message: object) -> bool:
+    def should_deliver(_sender: str, receiver: str, message: object) -> bool:
         if receiver != name or not isinstance(message, AppendEntries):
             return True
         return not message.prev_index <= index < message.prev_index + len(message.entries)
 
-    world.peer_filter = passes
+    world.peer_filter = should_deliver
 
 
 def assert_not_served(world: SecuredWorld, name: str) -> None:
-    for who, op, arguments in LOCAL_REQUESTS:
-        assert world.present(who, name).ok
-        assert world.do(who, name, op, **arguments).code == "not_ready", op
-    assert world.do(EVE, name, "status").result["machine"]["state_hash"] is None
+    """Check that the node rejects all requests that depend on its local permissions."""
+    for certificate, op, arguments in LOCAL_REQUESTS:
+        assert world.authenticate(certificate, name).ok
+        assert world.call_as(certificate, name, op, **arguments).code == "not_ready", op
+    assert world.call_as(EVE, name, "status").result["machine"]["state_hash"] is None
 
 
 def assert_served(world: SecuredWorld, name: str) -> None:
+    """Check that the node serves reads and knows that eve is revoked."""
     world.wait(4 * SECOND)
-    world.present(ROOT, name)
-    assert world.do(ROOT, name, "get", key=b"secret", serializable=True).item
-    assert is_revoked(world.present(EVE, name))
+    world.authenticate(ROOT, name)
+    assert world.call_as(ROOT, name, "get", key=b"secret", serializable=True).item
+    assert is_revoked(world.authenticate(EVE, name))
 
 
 def new_member_waits_for_permissions(_seed: int, *, replaces: bool = False) -> None:
+    """Stop a new member's replay just before a revocation, and check that it serves nothing."""
     world = cluster_with_a_secret()
     name = world.follower if replaces else "n4"
-    index = world.nodes[world.first].raft.commit_index
+    index = world.nodes[world.initial_leader].raft.commit_index
     world.revoke("eve")
     stop_replay(world, name, index)
     if replaces:
-        replace_disk(world, world.first, name)
+        replace_disk(world, world.initial_leader, name)
     else:
-        world.join(name, world.first)
+        world.join(name, world.initial_leader)
     world.run_until(lambda: world.nodes[name].state.applied_index == index)
     world.wait(SECOND)
     assert_not_served(world, name)
@@ -103,17 +108,17 @@ def new_member_waits_for_permissions(_seed: int, *, replaces: bool = False) -> N
 
 
 @pytest.mark.parametrize("replaces", [False, True])
-def test_a_new_member_waits_for_the_current_permissions_also_after_a_restart(
+def test_new_member_waits_for_current_permissions_even_after_restart(
     replaces: bool,
 ) -> None:
     new_member_waits_for_permissions(0, replaces=replaces)
 
 
 @pytest.mark.parametrize("was_down", [False, True])
-def test_a_member_that_returns_waits_for_the_permissions_that_it_missed(was_down: bool) -> None:
+def test_returning_member_waits_for_missed_permission_changes(was_down: bool) -> None:
     world = cluster_with_a_secret()
     world.wait(SECOND)
-    stop_replay(world, world.follower, world.nodes[world.first].raft.commit_index)
+    stop_replay(world, world.follower, world.nodes[world.initial_leader].raft.commit_index)
     world.partition(world.follower)
     world.revoke("eve")
     world.wait(5 * SECOND)
@@ -128,24 +133,25 @@ def test_a_member_that_returns_waits_for_the_permissions_that_it_missed(was_down
     assert_served(world, world.follower)
 
 
-def test_a_lone_survivor_serves_once_its_state_has_reached_its_log() -> None:
+def test_sole_survivor_serves_after_applying_its_log() -> None:
     world = cluster_with_a_secret()
-    world.message_filter = lambda name, actor, message: (
-        (name, actor, type(message)) != (world.follower, Local.MACHINE, Apply)
+    world.message_filter = lambda name, actor, msg: (
+        (name, actor, type(msg)) != (world.follower, Local.MACHINE, Apply)
     )
     world.revoke("eve")
     world.wait(SECOND)
     for name in world.names:
         world.crash(name)
-    world.lag()
+    world.pause_apply()
     world.start(world.follower)
     world.wait(4 * SECOND)
     assert_not_served(world, world.follower)
-    world.catch_up()
+    world.resume_apply()
     assert_served(world, world.follower)
 
 
 def new_member_ignores_former_members(seed: int, *, is_replaced: bool = True) -> None:
+    """Send forged messages from a removed member to a new member that is replaying the log."""
     world = World(seed)
     leader = world.serve()
     send_entries_singly(world)
@@ -173,11 +179,11 @@ def new_member_ignores_former_members(seed: int, *, is_replaced: bool = True) ->
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
-def test_a_new_member_ignores_former_members_throughout_its_replay(is_replaced: bool) -> None:
+def test_new_member_ignores_former_members_throughout_its_replay(is_replaced: bool) -> None:
     new_member_ignores_former_members(1, is_replaced=is_replaced)
 
 
-def test_a_new_member_follows_a_leader_that_joined_after_it() -> None:
+def test_new_member_follows_leader_that_joined_after_it() -> None:
     world = World(seed=2)
     leader = world.serve()
     stop_replay(world, "n4", 1)

@@ -1,34 +1,35 @@
-"""Wall clocks are only for people: a jump ends no session and changes no leader."""
+"""Tests that clock jumps, clock drift and outages neither expire sessions nor break elections."""
 
 from dkv.limits import SECOND, ClusterLimits
+from tests.support.requests import session_header
 from tests.support.simulator.world import World
 
 TEN_YEARS_MS = 10 * 365 * 86_400_000
 
 
-def test_a_jump_of_the_wall_clock_changes_only_the_times_shown_to_people() -> None:
+def test_wall_clock_jump_affects_only_key_timestamps() -> None:
     world = World(seed=1, limits=ClusterLimits(session_ttl_ms=10_000))
     leader = world.serve()
     session = world.open_session(leader)
-    began = world.now_us
+    start_us = world.now_us
     terms = dict(world.invariants.leaders)
     world.nodes[leader].wall_offset_ms = TEN_YEARS_MS
     assert world.put(leader, b"during", b"").ok
     world.run(SECOND)
     world.nodes[leader].wall_offset_ms = 0
-    place = {"session": session, "first": 1, "lowest": 1}
-    assert world.put(leader, b"after", b"", **place).ok
+    header = session_header(session)
+    assert world.put(leader, b"after", b"", **header).ok
     during = world.get(leader, b"during").item.wall
     after = world.get(leader, b"after").item.wall
     assert TEN_YEARS_MS - 10_000 < during - after < TEN_YEARS_MS
-    assert world.nodes[leader].raft.cluster_time_ms <= (world.now_us - began) // 1_000 + 1_000
+    assert world.nodes[leader].raft.cluster_time_ms <= (world.now_us - start_us) // 1_000 + 1_000
     world.run(5 * SECOND)
     assert world.call(leader, "keep_alive", session=session).ok
     assert world.invariants.leaders == terms
 
 
-def test_an_outage_of_all_nodes_ends_no_session() -> None:
-    """No client could use its session meanwhile, so cluster time continues from the last entry."""
+def test_full_outage_does_not_expire_sessions() -> None:
+    """Expiry uses a clock that resumes from the last log entry, so downtime does not count."""
     world = World(seed=2, limits=ClusterLimits(session_ttl_ms=3_000))
     leader = world.serve()
     session = world.open_session(leader)
@@ -36,8 +37,8 @@ def test_an_outage_of_all_nodes_ends_no_session() -> None:
         world.crash(name)
     world.run(60 * SECOND)
     world.serve()
-    place = {"session": session, "first": 1, "lowest": 1}
-    assert world.put("n1", b"k", b"", **place).ok
+    header = session_header(session)
+    assert world.put("n1", b"k", b"", **header).ok
 
 
 def test_clocks_at_half_and_double_speed_still_elect_one_leader() -> None:

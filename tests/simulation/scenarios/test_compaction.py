@@ -1,5 +1,4 @@
-"""Compaction: history ends everywhere at the same entry, and each node deletes it at its own
-pace."""
+"""Tests compaction: all nodes compact at the same entry, then purge old versions independently."""
 
 from typing import Any
 
@@ -8,7 +7,11 @@ import pytest
 from dkv.errors import Code
 from dkv.kv.retention import RetentionPolicy
 from dkv.limits import MS, SECOND
+from dkv_actors.state_machine.snapshot_sender import TRANSFER_TIMEOUT_US
+from tests.simulation.scenarios.backups import take_backup
 from tests.simulation.scenarios.helpers import is_purged
+from tests.support.requests import session_header
+from tests.support.results import parse_list
 from tests.support.seeds import seeds
 from tests.support.simulator.plans import update_plan
 from tests.support.simulator.world import World
@@ -16,172 +19,199 @@ from tests.support.simulator.world import World
 KEYS = [b"k%02d" % n for n in range(12)]
 
 
-def under(policy: RetentionPolicy, seed: int) -> World:
+def create_world(policy: RetentionPolicy, seed: int) -> World:
     world = World(seed)
     for node in world.nodes.values():
         node.plan = update_plan(node.plan, policy=policy)
     return world
 
 
-def churn(world: World, node: str, rounds: int, dead: int = 3) -> None:
-    """Put every key `rounds` times. Each round ends by deleting the last `dead` keys."""
+def churn(world: World, node: str, rounds: int, delete_count: int = 3) -> None:
+    """Put every key `rounds` times, and delete the last `delete_count` keys after each round."""
     for number in range(rounds):
-        asked = [world.submit(node, "put", key=key, value=b"%d" % number) for key in KEYS]
-        assert all(world.wait_for_outcome(x).ok for x in asked)
-        asked = [world.submit(node, "delete", key=key) for key in KEYS[-dead:]]
-        assert all(world.wait_for_outcome(x).ok for x in asked)
+        request_ids = [world.submit(node, "put", key=key, value=b"%d" % number) for key in KEYS]
+        assert all(world.wait_for_outcome(request_id).ok for request_id in request_ids)
+        request_ids = [world.submit(node, "delete", key=key) for key in KEYS[-delete_count:]]
+        assert all(world.wait_for_outcome(request_id).ok for request_id in request_ids)
 
 
-def kept(world: World, name: str) -> int:
+def count_versions(world: World, name: str) -> int:
     return len(world.nodes[name].disk.versions)
 
 
 @pytest.mark.parametrize("seed", seeds(4))
-def test_all_nodes_delete_the_same_versions_each_at_its_own_pace(seed: int) -> None:
+def test_all_nodes_purge_the_same_versions(seed: int) -> None:
     world = World(seed)
     leader = world.serve()
     churn(world, leader, 6)
-    before = world.call(leader, "list").result[0]
-    away = next(n for n in world.names if n != leader)
-    world.crash(away)
+    before = parse_list(world.call(leader, "list")).keys
+    offline_node = next(name for name in world.names if name != leader)
+    world.crash(offline_node)
     assert world.call(leader, "compact").ok
     churn(world, leader, 2)
     world.run_until(lambda: is_purged(world))
-    world.start(away)
+    world.start(offline_node)
     assert world.call(leader, "compact").ok
     world.run_until(lambda: is_purged(world))
-    assert {kept(world, name) for name in world.names} == {len(KEYS) - 3 + 1}  # the last tombstone
-    assert [i[0] for i in world.call(away, "list").result[0]] == [i[0] for i in before]
-    index = world.nodes[away].state.applied_index
-    answers = [world.call(name, "hash", index=index).result for name in world.names]
-    assert answers == [answers[0]] * 3
+    # The live keys remain, plus the tombstone at the compacted revision.
+    assert {count_versions(world, name) for name in world.names} == {len(KEYS) - 3 + 1}
+    assert parse_list(world.call(offline_node, "list")).keys == before
+    index = world.nodes[offline_node].state.applied_index
+    hashes = [world.call(name, "hash", index=index).result for name in world.names]
+    assert hashes == [hashes[0]] * 3
 
 
 @pytest.mark.parametrize("seed", seeds(4))
-def test_a_list_overtaken_by_a_compaction_ends_with_compacted(seed: int) -> None:
+def test_paginated_list_fails_once_its_revision_is_compacted(seed: int) -> None:
     world = World(seed)
     leader = world.serve()
     churn(world, leader, 3)
     first = world.call(leader, "list", limit=4)
-    whole = [i[0] for i in world.call(leader, "list").result[0]]
+    expected = parse_list(world.call(leader, "list")).keys
     churn(world, leader, 1)
-    second = world.call(leader, "list", limit=4, token=first.result[2])
-    assert world.call(leader, "compact", revision=first.revision).ok  # the list's own stays
+    second = world.call(leader, "list", limit=4, token=parse_list(first).token)
+    # The compacted revision itself remains readable.
+    assert world.call(leader, "compact", revision=first.revision).ok
     world.run_until(lambda: is_purged(world))
-    third = world.call(leader, "list", limit=4, token=second.result[2])
+    third = world.call(leader, "list", limit=4, token=parse_list(second).token)
     pages = (first, second, third)
-    assert [i[0] for page in pages for i in page.result[0]] == whole
+    assert [key for page in pages for key in parse_list(page).keys] == expected
     assert world.call(leader, "compact", revision=first.revision + 1).ok
     for name in world.names:
-        ended = world.call(name, "list", limit=4, token=second.result[2])
-        assert (ended.code, ended.applied) == ("compacted", "no")
+        outcome = world.call(name, "list", limit=4, token=parse_list(second).token)
+        assert (outcome.code, outcome.applied) == ("compacted", "no")
 
 
 @pytest.mark.parametrize("seed", seeds(6))
-def test_a_crash_during_deletion_revives_no_key(seed: int) -> None:
+def test_crash_during_purge_does_not_resurrect_keys(seed: int) -> None:
     world = World(seed)
     leader = world.serve()
-    churn(world, leader, 8, dead=6)
-    whole = world.call(leader, "list").result[0]
+    churn(world, leader, 8, delete_count=6)
+    expected = parse_list(world.call(leader, "list")).items
     assert world.call(leader, "compact").ok
     for _ in range(6):
         world.run(world.rng.randint(1, 900) * MS)
         world.restart(world.rng.choice(world.names))
         world.run_until(lambda: world.is_serving(*world.names))
     for name in world.names:
-        assert world.call(name, "list").result[0] == whole
+        assert parse_list(world.call(name, "list")).items == expected
     world.run_until(lambda: is_purged(world))
-    assert {kept(world, name) for name in world.names} == {len(KEYS) - 6 + 1}  # the last tombstone
+    # The live keys remain, plus the tombstone at the compacted revision.
+    assert {count_versions(world, name) for name in world.names} == {len(KEYS) - 6 + 1}
     for name in world.names:
         world.restart(name)
     world.run_until(lambda: world.is_serving(*world.names))
-    assert world.call(world.names[0], "list").result[0] == whole
+    assert parse_list(world.call(world.names[0], "list")).items == expected
 
 
-def test_the_leader_compacts_by_itself_as_its_policy_says() -> None:
-    world = under(RetentionPolicy(50, 0), seed=3)
+def test_running_backup_pauses_compaction() -> None:
+    """Purging versions between two parts of a backup would invalidate its checksums."""
+    world = World(seed=1, names=["n1"])
+    world.serve()
+    churn(world, "n1", 3)
+    version_count = count_versions(world, "n1")
+
+    def compact_between_parts() -> None:
+        assert world.call("n1", "compact").ok
+        world.run(TRANSFER_TIMEOUT_US // 2)
+        assert count_versions(world, "n1") == version_count, (
+            "versions were purged during the backup"
+        )
+
+    take_backup(world, lambda _part: "n1", compact_between_parts)
+
+    world.run_until(lambda: is_purged(world))
+    assert count_versions(world, "n1") < version_count
+
+
+def test_leader_compacts_automatically_by_retention_policy() -> None:
+    world = create_world(RetentionPolicy(keep_revisions=50, keep_age_ms=0), seed=3)
     leader = world.serve()
     churn(world, leader, 30)
     world.run_until(lambda: world.nodes[leader].state.compacted_revision > 0)
     world.run(3 * SECOND)
     state = world.nodes[leader].state
     assert 50 <= state.revision - state.compacted_revision <= 55 + len(KEYS)
-    assert len({world.nodes[n].state.compacted_revision for n in world.names}) == 1
+    assert len({world.nodes[name].state.compacted_revision for name in world.names}) == 1
     world.run_until(lambda: is_purged(world))
-    assert kept(world, leader) < 50 + 2 * len(KEYS)
+    assert count_versions(world, leader) < 50 + 2 * len(KEYS)
 
 
-def test_history_younger_than_the_policys_age_stays() -> None:
-    world = under(RetentionPolicy(10, 60_000), seed=4)
+def test_auto_compaction_keeps_history_younger_than_retention_age() -> None:
+    world = create_world(RetentionPolicy(keep_revisions=10, keep_age_ms=60_000), seed=4)
     leader = world.serve()
-    assert world.call(leader, "open_session").ok  # with a session, cluster time passes when idle
+    # An open session makes the leader advance cluster time even when idle.
+    assert world.call(leader, "open_session").ok
     churn(world, leader, 20)
     world.run(30 * SECOND)
     churn(world, leader, 1)
     assert world.nodes[leader].state.compacted_revision == 0
-    young = world.nodes[leader].state.revision
+    recent_revision = world.nodes[leader].state.revision
     world.run(60 * SECOND)
     for _ in range(6):
         world.run(5 * SECOND)
         churn(world, leader, 1)
     world.run(3 * SECOND)
     assert world.nodes[leader].state.compacted_revision > 0
-    assert world.nodes[leader].state.compacted_revision >= young - len(KEYS) - 3
+    assert world.nodes[leader].state.compacted_revision >= recent_revision - len(KEYS) - 3
 
 
-def big(world: World, node: str, number: int) -> Any:
+def put_large_value(world: World, node: str, number: int) -> Any:
     return world.put(node, b"big%d" % number, bytes(2_000))
 
 
 @pytest.mark.parametrize("seed", seeds(2))
-@pytest.mark.parametrize("through", ["leader", "follower"])
-def test_puts_at_the_quota_are_refused_until_there_is_room(through: str, seed: int) -> None:
-    """The quota counts what the leader's state.db has saved, however long it takes for that."""
-    world = under(RetentionPolicy(100_000, 600_000, quota=15_000), seed)
+@pytest.mark.parametrize("endpoint", ["leader", "follower"])
+def test_puts_over_quota_are_rejected_until_space_is_freed(endpoint: str, seed: int) -> None:
+    """The quota counts only data that the leader has committed to state.db."""
+    world = create_world(
+        RetentionPolicy(keep_revisions=100_000, keep_age_ms=600_000, quota=15_000), seed
+    )
     leader = world.serve()
-    node = leader if through == "leader" else next(n for n in world.names if n != leader)
+    node = leader if endpoint == "leader" else next(name for name in world.names if name != leader)
     raft = world.nodes[leader].raft
-    written = 0
-    while (reply := big(world, node, written)).ok and written < 10:
-        written += 1
+    put_count = 0
+    while (reply := put_large_value(world, node, put_count)).ok and put_count < 10:
+        put_count += 1
         world.run_until(lambda: raft.state_machine.durable_index >= raft.commit_index)
     assert (reply.code, reply.applied) == ("quota", "no")
-    assert written == 8  # the eighth value crosses the quota
-    facts = world.call(leader, "status").result["machine"]
-    assert facts["quota_reached"] is True
+    assert put_count == 8  # The eighth value crosses the quota.
+    status = world.call(leader, "status").result["machine"]
+    assert status["quota_reached"] is True
     assert world.get(node, b"big0").ok
     deleted, _more = world.call(node, "delete_range", start=b"big", limit=2).result
     assert deleted == 2
-    world.run_until(lambda: big(world, node, 99).ok)
+    world.run_until(lambda: put_large_value(world, node, 99).ok)
     assert world.call(leader, "status").result["machine"]["quota_reached"] is False
 
 
-def test_a_retried_compaction_has_the_same_result() -> None:
+def test_retried_compaction_returns_the_same_result() -> None:
     world = World(seed=6)
     leader = world.serve()
     session = world.open_session(leader)
     churn(world, leader, 1)
-    place = {"session": session, "first": 1, "lowest": 1}
-    first = world.call(leader, "compact", place, keep=1)
+    header = session_header(session)
+    first = world.call(leader, "compact", header, keep=1)
     churn(world, leader, 1)
-    again = world.call(leader, "compact", place, keep=1)
-    assert again.result == first.result
-    beyond = world.call(leader, "compact", revision=10_000)
-    assert beyond.code == Code.FUTURE_REVISION.name.lower()
+    retry = world.call(leader, "compact", header, keep=1)
+    assert retry.result == first.result
+    future_compaction = world.call(leader, "compact", revision=10_000)
+    assert future_compaction.code == Code.FUTURE_REVISION.name.lower()
 
 
-def test_space_usage_is_listed_by_name_prefix() -> None:
+def test_space_usage_is_grouped_by_key_prefix() -> None:
     world = World(seed=7)
     leader = world.serve()
     for key in (b"a/1", b"a/2", b"a/b/3", b"c/4", b"top"):
         assert world.put(leader, key, b"old").ok
         assert world.put(leader, key, b"value").ok
     assert world.call(leader, "delete", key=b"a/2").ok
-    rows = world.call(leader, "space").result[0]
+    rows, _token = world.call(leader, "space").result
+    # Each row is (prefix, key count, live bytes, history bytes).
     assert rows == ((b"", 1, 8, 6), (b"a/", 2, 18, 31), (b"c/", 1, 8, 6))
-    deeper = world.call(leader, "space", prefix=b"a/", depth=2).result[0]
-    assert [row[0] for row in deeper] == [b"a/", b"a/b/"]
+    rows, _token = world.call(leader, "space", prefix=b"a/", depth=2).result
+    assert [prefix for prefix, *_usage in rows] == [b"a/", b"a/b/"]
     assert world.call(leader, "compact").ok
     world.run_until(lambda: is_purged(world))
-    rows = world.call(leader, "space").result[0]
+    rows, _token = world.call(leader, "space").result
     assert rows == ((b"", 1, 8, 0), (b"a/", 2, 18, 3), (b"c/", 1, 8, 0))

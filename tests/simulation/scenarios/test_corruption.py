@@ -1,4 +1,4 @@
-"""A disk with damaged data: its node ends, or serves correct data, and the others continue."""
+"""Tests that a node with a corrupt or failing disk exits rather than serve incorrect data."""
 
 from random import Random
 
@@ -6,29 +6,32 @@ import pytest
 
 from dkv.errors import ExitCode, FatalError
 from dkv.limits import SECOND
+from tests.support.requests import session_header
+from tests.support.results import parse_list
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 from tests.support.stores.corruption import CORRUPTIONS
 from tests.support.stores.disk import LOG, STATE, WATERMARK
 
-HARMLESS = {"slot"}  # the other slot is intact
+# The watermark file stores its record in two slots, and one intact slot is enough.
+HARMLESS_CORRUPTIONS = {"slot"}
 
 
-def busy(seed: int) -> tuple[World, str, str]:
-    """Return a world with some keys and a session, a follower, and another one."""
+def start_with_data(seed: int) -> tuple[World, str, str]:
+    """Return a cluster with some keys and a session, and its two followers."""
     world = World(seed)
     leader = world.serve()
     session = world.open_session(leader)
     for number in range(12):
-        place = {"session": session, "first": number + 1, "lowest": number + 1}
-        assert world.put(leader, b"%d" % (number % 5), b"of %d" % number, **place).ok
-    world.run(5 * SECOND)  # state.db has it, even after slow syncs
-    victim, other = (n for n in world.names if n != leader)
+        header = session_header(session, sequence=number + 1, lowest=number + 1)
+        assert world.put(leader, b"%d" % (number % 5), b"of %d" % number, **header).ok
+    world.run(5 * SECOND)  # Wait for the commit to state.db, even if fsync is slow.
+    victim, other = (name for name in world.names if name != leader)
     return world, victim, other
 
 
 def read_all(world: World, name: str, *, serializable: bool) -> None:
-    """Read every key. The node must return what was written, or nothing."""
+    """Read every key, and check that each successful read returns the latest value."""
     for key in range(5):
         request = world.submit(name, "get", serializable=serializable, key=b"%d" % key)
         world.run(SECOND // 10)
@@ -36,69 +39,69 @@ def read_all(world: World, name: str, *, serializable: bool) -> None:
         if reply is not None and reply.ok:
             number = key + 5 * ((11 - key) // 5)
             assert (reply.item and reply.item.value) == b"of %d" % number
-    for what in ({}, {"keys_only": True}):
-        request = world.submit(name, "list", serializable=serializable, **what)
+    for options in ({}, {"keys_only": True}):
+        request = world.submit(name, "list", serializable=serializable, **options)
         world.run(SECOND // 10)
         reply = world.get_outcome(request)
         if reply is not None and reply.ok:
-            assert [item[0] for item in reply.result[0]][:5] == [b"%d" % k for k in range(5)]
+            assert parse_list(reply).keys[:5] == [b"%d" % key for key in range(5)]
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-@pytest.mark.parametrize("what", sorted(CORRUPTIONS))
-def test_a_damaged_disk_is_refused_at_start(what: str, seed: int) -> None:
-    world, victim, other = busy(seed)
+@pytest.mark.parametrize("corruption", sorted(CORRUPTIONS))
+def test_corrupt_disk_is_rejected_at_start(corruption: str, seed: int) -> None:
+    world, victim, other = start_with_data(seed)
     world.crash(victim)
-    assert world.nodes[victim].disk.corrupt(what, Random(seed))
-    world.invariants.tampered_nodes.add(victim)  # the damage may have removed its last entry
+    assert world.nodes[victim].disk.corrupt(corruption, Random(seed))
+    # The corruption may remove an acknowledged entry, so skip the invariant checks.
+    world.invariants.tampered_nodes.add(victim)
     world.start(victim)
     read_all(world, victim, serializable=True)
-    ended = world.nodes[victim].exit_error
-    assert (ended is None) == (what in HARMLESS), (what, ended)
-    if isinstance(ended, FatalError):
-        assert ended.exit_code is ExitCode.STORAGE_FAULT
+    error = world.nodes[victim].exit_error
+    assert (error is None) == (corruption in HARMLESS_CORRUPTIONS), (corruption, error)
+    if isinstance(error, FatalError):
+        assert error.exit_code is ExitCode.STORAGE_FAULT
     assert world.put(other, b"more", b"").ok
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-@pytest.mark.parametrize("what", sorted(CORRUPTIONS))
-def test_a_running_node_never_serves_damaged_data(what: str, seed: int) -> None:
-    world, victim, other = busy(seed)
-    assert world.nodes[victim].disk.corrupt(what, Random(seed))
-    world.invariants.tampered_nodes.add(
-        victim
-    )  # it may acknowledge once more, not knowing of the loss
+@pytest.mark.parametrize("corruption", sorted(CORRUPTIONS))
+def test_running_node_never_serves_corrupt_data(corruption: str, seed: int) -> None:
+    world, victim, other = start_with_data(seed)
+    assert world.nodes[victim].disk.corrupt(corruption, Random(seed))
+    # The node may acknowledge more entries before it notices the corruption.
+    world.invariants.tampered_nodes.add(victim)
     read_all(world, victim, serializable=True)
     read_all(world, victim, serializable=False)
     assert world.put(other, b"more", b"").ok
     world.restart(victim)
     read_all(world, victim, serializable=True)
-    ended = world.nodes[victim].exit_error
-    assert ended is None or (
-        isinstance(ended, FatalError) and ended.exit_code is ExitCode.STORAGE_FAULT
+    error = world.nodes[victim].exit_error
+    assert error is None or (
+        isinstance(error, FatalError) and error.exit_code is ExitCode.STORAGE_FAULT
     )
     assert world.put(other, b"and more", b"").ok
 
 
 @pytest.mark.parametrize("part", [LOG, STATE, WATERMARK])
-@pytest.mark.parametrize("done", [False, True])
-def test_a_node_ends_at_a_failing_sync_and_can_be_started_again(part: str, done: bool) -> None:
-    world, victim, other = busy(7)
+@pytest.mark.parametrize("is_data_written", [False, True])
+def test_node_exits_on_fsync_failure_and_can_restart(part: str, is_data_written: bool) -> None:
+    world, victim, other = start_with_data(7)
     disk = world.nodes[victim].disk
-    disk.fail_sync(part, done=done)
+    disk.fail_sync(part, done=is_data_written)
     assert world.put(other, b"more", b"").ok
     world.run_until(lambda: world.nodes[victim].exit_error is not None)
-    ended = world.nodes[victim].exit_error
-    assert isinstance(ended, FatalError)
-    assert ended.exit_code is ExitCode.DISK_UNWRITABLE
+    error = world.nodes[victim].exit_error
+    assert isinstance(error, FatalError)
+    assert error.exit_code is ExitCode.DISK_UNWRITABLE
     world.start(victim)
     world.run_until(lambda: world.is_serving(victim))
     assert world.get(victim, b"more").item
     read_all(world, victim, serializable=False)
 
 
-def test_a_node_ends_on_a_full_disk_and_can_be_started_when_there_is_space() -> None:
-    world, victim, other = busy(8)
+def test_node_exits_on_full_disk_and_can_restart_with_space() -> None:
+    world, victim, other = start_with_data(8)
     world.nodes[victim].disk.full = True
     assert world.put(other, b"more", b"").ok
     world.run_until(lambda: world.nodes[victim].exit_error is not None)
@@ -109,8 +112,8 @@ def test_a_node_ends_on_a_full_disk_and_can_be_started_when_there_is_space() -> 
     assert world.get(victim, b"more").item
 
 
-def test_a_completely_rolled_back_disk_is_found_by_the_leaders_first_letter() -> None:
-    world, victim, other = busy(9)
+def test_full_rollback_is_detected_from_leaders_first_message() -> None:
+    world, victim, other = start_with_data(9)
     image = world.nodes[victim].disk.copy()
     assert world.put(other, b"more", b"").ok
     world.run(2 * SECOND)
@@ -121,4 +124,5 @@ def test_a_completely_rolled_back_disk_is_found_by_the_leaders_first_letter() ->
     world.run_until(lambda: world.nodes[victim].exit_error is not None)
     assert "lost entries it had acknowledged" in str(world.nodes[victim].exit_error)
     world.start(victim)
-    assert world.nodes[victim].actors is None  # its watermark remembers that
+    # The node has recorded the loss on disk, so it refuses to start.
+    assert world.nodes[victim].actors is None

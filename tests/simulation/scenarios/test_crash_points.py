@@ -1,10 +1,9 @@
-"""A power cut before and after every single step of a disk.
+"""Cuts a node's power before and after every disk operation.
 
-The node has entries of a lost term in its log, replaces them under a new leader, votes, and may
-lead. So there is every kind of step: truncation, entries, term and vote, commit, watermark,
-state.db. A crash is no damage: whatever its moment, the node must come back with all that it
-promised, and become equal to the others. Every world also checks that nothing is promised too early
-(`tests.support.simulator.invariants`).
+The node is a deposed leader. It replaces its uncommitted entries, votes, and may be elected again.
+This covers log truncation, appends, the term and vote, state.db, and the watermark (a separate file
+that records how far the log has been synced). After any crash the node must recover everything that
+it acknowledged, and converge with the other nodes.
 """
 
 import pytest
@@ -14,71 +13,75 @@ from tests.support.simulator.world import World
 from tests.support.stores import FaultInjector
 
 
-def run_story(fuse: FaultInjector) -> list[str]:
-    """Run the story with a fuse in the old leader's disk. Returns the steps of that disk."""
+def run_scenario(injector: FaultInjector) -> list[str]:
+    """Run the scenario with faults on the old leader's disk, and return that disk's operations."""
     world = World(seed=11)
-    old = world.serve()
-    assert world.put(old, b"shared", b"").ok
+    old_leader = world.serve()
+    assert world.put(old_leader, b"shared", b"").ok
     world.run(SECOND)
-    world.partition(old)
+    world.partition(old_leader)
     for key in (b"junk/1", b"junk/2"):
-        world.submit(old, "put", {"ttl_ms": 300}, key=key, value=b"")
+        world.submit(old_leader, "put", {"ttl_ms": 300}, key=key, value=b"")
         world.run(5 * MS)
-    world.run_until(lambda: world.leader() != old)
-    new = world.leader() or ""
-    assert world.put(new, b"kept", b"").ok
+    world.run_until(lambda: world.leader() != old_leader)
+    new_leader = world.leader() or ""
+    assert world.put(new_leader, b"kept", b"").ok
     world.run(SECOND)
-    world.nodes[old].disk.injector = fuse
+    world.nodes[old_leader].disk.injector = injector
     world.heal()
     world.run(300 * MS)
-    world.crash(new)  # now the old leader votes, or is elected
+    world.crash(new_leader)  # The old leader must now vote or campaign.
     world.run(2 * SECOND)
-    if world.nodes[old].actors is not None:
-        world.submit(old, "put", key=b"perhaps", value=b"")
-        world.run(2 * SECOND)  # time enough for state.db's lazy commit
-    steps = fuse.steps
-    world.restart(old)
-    assert world.nodes[old].exit_error is None, world.nodes[old].exit_error
+    if world.nodes[old_leader].actors is not None:
+        world.submit(old_leader, "put", key=b"perhaps", value=b"")
+        world.run(2 * SECOND)  # Wait for the periodic commit of state.db.
+    steps = injector.steps
+    world.restart(old_leader)
+    assert world.nodes[old_leader].exit_error is None, world.nodes[old_leader].exit_error
     world.run(SECOND)
-    world.start(new)
+    world.start(new_leader)
     world.run_until(world.is_serving)
-    check(world, old)
+    check_recovery(world, old_leader)
     return steps
 
 
-def check(world: World, old: str) -> None:
+def check_recovery(world: World, old_leader: str) -> None:
+    """Check that the nodes converge on the committed writes and drop the uncommitted writes."""
     leader = world.leader() or ""
     assert world.put(leader, b"after", b"").ok
-    commit = world.nodes[leader].raft.commit_index
-    world.run_until(lambda: all(n.state.applied_index >= commit for n in world.nodes.values()))
+    commit_index = world.nodes[leader].raft.commit_index
+    world.run_until(
+        lambda: all(node.state.applied_index >= commit_index for node in world.nodes.values())
+    )
     keys = b"after", b"junk/1", b"junk/2", b"kept", b"shared"
-    found = [key for key in keys if world.get(old, key, serializable=True).item]
-    assert found == [b"after", b"kept", b"shared"]
+    present_keys = [key for key in keys if world.get(old_leader, key, serializable=True).item]
+    assert present_keys == [b"after", b"kept", b"shared"]
     assert len({node.state.state_hash for node in world.nodes.values()}) == 1
 
 
-STEPS = run_story(FaultInjector())
+STEPS = run_scenario(FaultInjector())
 
 
-def test_the_story_has_every_kind_of_step() -> None:
+def test_scenario_covers_every_kind_of_disk_operation() -> None:
     kinds = {"log.replace", "log.keep", "log.commit", "watermark.write"}
     assert kinds | {"state.add", "state.commit"} == set(STEPS)
-    before = STEPS.index("log.commit")
-    assert STEPS[before + 1] == "watermark.write"  # a new term is written there at once
+    commit_step = STEPS.index("log.commit")
+    # A new term is written to the watermark immediately.
+    assert STEPS[commit_step + 1] == "watermark.write"
 
 
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("step", range(len(STEPS)), ids=lambda i: f"{i}-{STEPS[i]}")
-def test_a_power_cut_at_any_step_loses_nothing(step: int, after: bool) -> None:
-    fuse = FaultInjector()
-    fuse.crash_at = step
-    fuse.crash_after = after
-    run_story(fuse)
-    assert fuse.steps == STEPS[: step + 1]
+def test_power_loss_at_any_step_loses_no_data(step: int, after: bool) -> None:
+    injector = FaultInjector()
+    injector.crash_at = step
+    injector.crash_after = after
+    run_scenario(injector)
+    assert injector.steps == STEPS[: step + 1]
 
 
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
-def test_a_power_cut_during_creation_leaves_a_usable_directory(after: bool) -> None:
+def test_power_loss_during_first_start_leaves_usable_data_directory(after: bool) -> None:
     steps = 1
     number = 0
     while number < steps:
@@ -88,13 +91,14 @@ def test_a_power_cut_during_creation_leaves_a_usable_directory(after: bool) -> N
         disk.injector.crash_after = after
         world.start()
         assert world.nodes["n2"].actors is None
-        steps = max(steps, created_in_steps())
+        steps = max(steps, count_creation_steps())
         world.start("n2")
         world.run_until(world.is_serving)
         number += 1
 
 
-def created_in_steps() -> int:
+def count_creation_steps() -> int:
+    """Return the number of disk operations that create a data directory."""
     world = World(seed=12)
     world.start("n2")
     return len(world.nodes["n2"].disk.injector.steps)

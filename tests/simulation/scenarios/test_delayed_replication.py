@@ -1,6 +1,8 @@
-"""The leader sends its news at once only to the members that a majority or a client needs.
+"""Tests delayed replication to followers that are not needed for a quorum.
 
-These tests check that the others have less to do, and that nobody waits longer for it.
+The leader sends immediately only to the fastest majority and to followers with waiting clients. The
+other followers get batches every `append_delay_us`. This must save work without adding latency. All
+durations are in simulated time.
 """
 
 from itertools import pairwise
@@ -14,22 +16,22 @@ from dkv.messages.messages import AppendEntries, Commit, Heartbeat, LeaderAlive
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 
-# A turn takes at most 80 us, a frame 300 us, and an actor wakes within 60 us. So less than a
-# millisecond passes from the commit at the leader to the reply at a follower.
-SOON_US = 1 * MS
+# An actor's turn takes at most 80 us, a network hop 300 us, and waking an actor 60 us. A follower
+# can therefore reply within a millisecond of the commit at the leader.
+MAX_REPLY_DELAY_US = 1 * MS
 
 
-def quick_disks(world: World) -> None:
-    """Let every log be synced before the commit."""
+def use_fast_disks(world: World) -> None:
+    """Make fsync so fast that every log is synced before the commit."""
     for node in world.nodes.values():
         node.sync_us = (400, 500)
 
 
-def put_and_measure(world: World, asked_node: str, leader: str) -> int:
+def put_and_measure(world: World, node: str, leader: str) -> int:
     """Return the virtual microseconds from the commit at the leader to the reply."""
     raft = world.nodes[leader].raft
     before = raft.commit_index
-    request = world.submit(asked_node, "put", key=b"k", value=b"v")
+    request = world.submit(node, "put", key=b"k", value=b"v")
     world.run_until(lambda: raft.commit_index > before)
     committed_us = world.now_us
     assert world.wait_for_outcome(request).ok
@@ -37,160 +39,178 @@ def put_and_measure(world: World, asked_node: str, leader: str) -> int:
 
 
 @pytest.mark.parametrize("seed", seeds(4))
-def test_a_put_at_a_follower_is_answered_as_soon_as_it_is_committed(seed: int) -> None:
+def test_follower_responds_to_put_as_soon_as_it_commits(seed: int) -> None:
     world = World(seed)
     leader = world.serve()
-    quick_disks(world)
+    use_fast_disks(world)
     world.run(SECOND)
-    for name in [n for n in world.names if n != leader] * 10:
-        took_us = put_and_measure(world, name, leader)
-        assert took_us <= SOON_US, (name, took_us)
+    for name in [name for name in world.names if name != leader] * 10:
+        delay_us = put_and_measure(world, name, leader)
+        assert delay_us <= MAX_REPLY_DELAY_US, (name, delay_us)
         world.run(30 * MS + world.random_int(0, 100 * MS))
 
 
-def timed(world: World, name: str, op: str) -> int:
+def measure_latency(world: World, name: str, op: str) -> int:
     """Return the virtual microseconds that a put or a get takes at this node."""
-    began_us = world.now_us
+    start_us = world.now_us
     assert (world.put(name, b"k", b"v") if op == "put" else world.get(name, b"k")).ok
-    return world.now_us - began_us
+    return world.now_us - start_us
 
 
-def quiet_world(seed: int) -> tuple[World, str, str, str]:
+def start_idle_cluster(seed: int) -> tuple[World, str, str, str]:
     """Return a cluster without clients, its leader and its followers."""
     world = World(seed, traced=False)
     leader = world.serve()
-    quick_disks(world)
+    use_fast_disks(world)
     world.run(2 * SECOND)
-    one, other = (name for name in world.names if name != leader)
-    return world, leader, one, other
+    follower, other = (name for name in world.names if name != leader)
+    return world, leader, follower, other
 
 
 @pytest.mark.parametrize("op", ["put", "get"])
-def test_a_request_at_the_leader_costs_one_follower_and_not_two(op: str) -> None:
-    world, leader, _one, _other = quiet_world(11)
-    sent: list[Any] = []
-    world.peer_filter = lambda sender, _to, msg: sender != leader or not sent.append(msg)
+def test_request_at_leader_contacts_only_one_follower(op: str) -> None:
+    world, leader, _follower, _other = start_idle_cluster(11)
+    messages: list[Any] = []
+
+    def record(sender: str, _receiver: str, msg: Any) -> bool:
+        if sender == leader:
+            messages.append(msg)
+        return True
+
+    world.peer_filter = record
     for _ in range(300):
-        timed(world, leader, op)
-    assert 300 < len([x for x in sent if isinstance(x, AppendEntries | Heartbeat | Commit)]) < 400
+        measure_latency(world, leader, op)
+    assert (
+        300
+        < len([msg for msg in messages if isinstance(msg, AppendEntries | Heartbeat | Commit)])
+        < 400
+    )
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_every_member_applies_a_write_soon_after_its_answer(seed: int) -> None:
-    """This is how late a watch or a serializable read can be."""
-    world, leader, one, other = quiet_world(seed)
+def test_every_member_applies_write_within_append_delay(seed: int) -> None:
+    """This bounds the staleness of watches and serializable reads."""
+    world, leader, follower, other = start_idle_cluster(seed)
     for _ in range(30):
-        timed(world, leader, "put")
+        measure_latency(world, leader, "put")
         world.run(world.timing.append_delay_us + 2 * MS)
         index = world.nodes[leader].raft.commit_index
         assert (
-            world.nodes[one].state.applied_index == world.nodes[other].state.applied_index == index
+            world.nodes[follower].state.applied_index
+            == world.nodes[other].state.applied_index
+            == index
         )
 
 
 @pytest.mark.parametrize("op", ["put", "get"])
-def test_a_follower_with_clients_waits_for_no_tick(op: str) -> None:
-    world, leader, one, _other = quiet_world(12)
-    world.nodes[one].sync_us = (900, 1_000)  # so the majority does not need it
+def test_follower_with_clients_is_not_delayed(op: str) -> None:
+    world, leader, follower, _other = start_idle_cluster(12)
+    # The slower follower is not needed for the quorum.
+    world.nodes[follower].sync_us = (900, 1_000)
     for _ in range(20):
-        timed(world, leader, "put")
-        assert timed(world, one, op) < 4 * MS
+        measure_latency(world, leader, "put")
+        assert measure_latency(world, follower, op) < 4 * MS
 
 
 @pytest.mark.parametrize("op", ["put", "get"])
-@pytest.mark.parametrize("lost", [0, 1])
-def test_the_loss_of_a_follower_costs_one_tick(op: str, lost: int) -> None:
-    world, leader, *followers = quiet_world(13)
+@pytest.mark.parametrize("crash_index", [0, 1])
+def test_follower_crash_delays_only_one_request(op: str, crash_index: int) -> None:
+    world, leader, *followers = start_idle_cluster(13)
     for _ in range(5):
-        timed(world, leader, op)
-    world.crash(followers[lost])
-    waits = sorted(timed(world, leader, op) for _ in range(200))
-    assert waits[-1] < world.timing.append_delay_us + 3 * MS
-    assert waits[-2] < 3 * MS
+        measure_latency(world, leader, op)
+    world.crash(followers[crash_index])
+    latencies_us = sorted(measure_latency(world, leader, op) for _ in range(200))
+    assert latencies_us[-1] < world.timing.append_delay_us + 3 * MS
+    assert latencies_us[-2] < 3 * MS
 
 
 @pytest.mark.parametrize("op", ["put", "get"])
-def test_the_faster_follower_takes_the_place_of_the_slower_within_a_heartbeat(op: str) -> None:
-    """The slower one still answers before the next tick."""
-    world, leader, one, other = quiet_world(14)
-    for slow, fast in ((one, other), (other, one)):
+def test_leader_switches_to_faster_follower_within_a_heartbeat(op: str) -> None:
+    """The slower follower still responds within the append delay, so it never times out."""
+    world, leader, follower, other = start_idle_cluster(14)
+    for slow, fast in ((follower, other), (other, follower)):
         world.nodes[slow].runners[Local.CONSENSUS].slow_us = 4 * MS
         world.nodes[fast].runners[Local.CONSENSUS].slow_us = 0
-        began_us = world.now_us
-        while world.now_us < began_us + world.timing.heartbeat_us + 20 * MS:
-            timed(world, leader, op)
-        assert max(timed(world, leader, op) for _ in range(100)) < 3 * MS
+        start_us = world.now_us
+        while world.now_us < start_us + world.timing.heartbeat_us + 20 * MS:
+            measure_latency(world, leader, op)
+        assert max(measure_latency(world, leader, op) for _ in range(100)) < 3 * MS
 
 
-def test_a_follower_that_lacks_the_last_entry_does_not_delay_an_election() -> None:
-    world, leader, one, other = quiet_world(15)
-    world.peer_filter = lambda _from, to, msg: to != one or not isinstance(msg, AppendEntries)
-    timed(world, leader, "put")
+def test_follower_that_lacks_last_entry_does_not_delay_election() -> None:
+    world, leader, follower, other = start_idle_cluster(15)
+    world.peer_filter = lambda _sender, receiver, msg: (
+        receiver != follower or not isinstance(msg, AppendEntries)
+    )
+    measure_latency(world, leader, "put")
     world.crash(leader)
-    for name, timeout_us in ((one, 610 * MS), (other, 1_000 * MS)):
+    for name, timeout_us in ((follower, 610 * MS), (other, 1_000 * MS)):
         raft = world.nodes[name].raft
         raft.role.deadline = raft.now.us + timeout_us
-        world.resume(name)  # so that it sees its deadline
+        world.resume(name)  # Wake the node so that it notices the new deadline.
     world.run_until(lambda: world.leader() == other, 700 * MS)
 
 
-def slowest_put(world: World, leader: str) -> int:
+def measure_max_put_latency(world: World, leader: str) -> int:
     """Return the longest of twenty puts, which begin at random moments between two heartbeats."""
-    waits = []
+    latencies_us = []
     for _ in range(20):
         world.run(world.random_int(0, 150 * MS))
-        waits.append(timed(world, leader, "put"))
-    return max(waits)
+        latencies_us.append(measure_latency(world, leader, "put"))
+    return max(latencies_us)
 
 
-def test_a_leader_commits_as_soon_as_its_own_disk_completes_a_majority() -> None:
+def test_leader_commits_as_soon_as_its_own_disk_completes_majority() -> None:
     world = World(seed=8)
     leader = world.serve()
-    quick_disks(world)
-    world.crash(next(n for n in world.names if n != leader))
+    use_fast_disks(world)
+    world.crash(next(name for name in world.names if name != leader))
     world.run(SECOND)
     world.nodes[leader].sync_us = (20 * MS, 20 * MS)
-    assert slowest_put(world, leader) <= 2 * 20 * MS + 3 * MS  # one put may find the log busy
+    assert (
+        measure_max_put_latency(world, leader) <= 2 * 20 * MS + 3 * MS
+    )  # One put may find the log busy.
 
 
-def test_a_lone_node_handles_its_own_acknowledgement_at_once() -> None:
+def test_single_node_commits_without_delay() -> None:
     world = World(seed=9, names=("n1",))
     world.serve()
-    quick_disks(world)
-    assert slowest_put(world, "n1") <= 2 * MS
+    use_fast_disks(world)
+    assert measure_max_put_latency(world, "n1") <= 2 * MS
 
 
-def test_rounds_for_reads_do_not_wake_a_followers_gateway() -> None:
-    """It learns that there is a leader at most twice per heartbeat interval, and often enough."""
+def test_read_index_heartbeats_do_not_wake_follower_gateway() -> None:
+    """The gateway gets `LeaderAlive` regularly, but at most twice per heartbeat interval."""
     world = World(seed=7)
     leader = world.serve()
-    follower, other = (n for n in world.names if n != leader)
+    follower, other = (name for name in world.names if name != leader)
     world.crash(other)
     world.run(SECOND)
-    rounds: list[int] = []
-    heard: list[int] = []
-    written: list[int] = []
+    heartbeat_times: list[int] = []
+    leader_alive_times: list[int] = []
+    log_write_times: list[int] = []
 
-    def within(name: str, actor: Local, msg: Any) -> bool:
+    def record_actor_message(name: str, actor: Local, msg: Any) -> bool:
         if name == follower and actor is Local.GATEWAY and isinstance(msg, LeaderAlive):
-            heard.append(world.now_us)
+            leader_alive_times.append(world.now_us)
         if name == follower and actor is Local.LOG:
-            written.append(world.now_us)
+            log_write_times.append(world.now_us)
         return True
 
-    def between(_sender: str, receiver: str, msg: Any) -> bool:
+    def record_peer_message(_sender: str, receiver: str, msg: Any) -> bool:
         if receiver == follower and isinstance(msg, Heartbeat):
-            rounds.append(world.now_us)
+            heartbeat_times.append(world.now_us)
         return True
 
-    world.message_filter = within
-    world.peer_filter = between
-    began_us = world.now_us
-    while world.now_us < began_us + SECOND:
+    world.message_filter = record_actor_message
+    world.peer_filter = record_peer_message
+    start_us = world.now_us
+    while world.now_us < start_us + SECOND:
         assert world.get(leader, b"k").ok
-    assert len(rounds) > 500
+    assert len(heartbeat_times) > 500
     half_us = world.timing.heartbeat_us // 2
-    gaps = [b - a for a, b in pairwise(heard)]
-    assert min(gaps) >= half_us - 1 * MS  # turns and deliveries vary in length
+    gaps = [later - earlier for earlier, later in pairwise(leader_alive_times)]
+    assert min(gaps) >= half_us - 1 * MS  # Turns and deliveries vary in length.
     assert max(gaps) <= 2 * world.timing.heartbeat_us
-    assert len(written) <= 3  # an empty Append goes to the log every half second
+    # An empty AppendEntries reaches the log actor every half second.
+    assert len(log_write_times) <= 3

@@ -1,5 +1,8 @@
-"""A session recognizes a retry by its digest. A gateway of dkv 0.4 may write a short one, for which
-a client can find collisions. That must harm nobody else."""
+"""Tests collisions of the request digests by which a session recognizes a retry.
+
+A dkv 0.4 gateway may write a short digest, for which a client can find collisions. The client then
+gets the cached response to a different request, which must not harm the node or other clients.
+"""
 
 from typing import Any
 
@@ -16,14 +19,14 @@ from dkv.protocol.schema import RawOp
 from dkv.release import FEATURE_LEVEL_3
 from tests.simulation.scenarios.tail_reader import TailReader
 from tests.support.replica import Replica
-from tests.support.requests import txn
+from tests.support.requests import session_header, txn
 from tests.support.simulator.world import World
 
 PUT = ("put", b"k", b"v")
 GET = ("get", b"k")
 LIST = ("list", b"k")
-NEVER = (("version", "<", 0, b"k"),)
-ALONE: tuple[RawOp, ...] = (
+FALSE_CONDITION = (("version", "<", 0, b"k"),)
+SINGLE_OPS: tuple[RawOp, ...] = (
     PUT,
     ("put", b"k", b"v", INT_MAX),
     ("delete", b"k"),
@@ -40,10 +43,10 @@ ALONE: tuple[RawOp, ...] = (
     txn(LIST),
     txn(PUT, GET),
     txn(txn(GET)),
-    txn(GET, when=NEVER),
+    txn(GET, when=FALSE_CONDITION),
     txn(PUT, PUT),
 )
-SEVERAL: tuple[tuple[RawOp, ...], ...] = (
+MULTI_OP_REQUESTS: tuple[tuple[RawOp, ...], ...] = (
     (PUT, PUT),
     (("add", b"n"), txn(PUT)),
     (("revoke", 9), PUT),
@@ -51,12 +54,12 @@ SEVERAL: tuple[tuple[RawOp, ...], ...] = (
     ((7,), PUT),
     (("put",), ("txn", b"junk")),
 )
-# A birthday search has found these two. Their SHA-256 begins with the same 56 bits.
-ONE = ("put", b"a", (12568436425615816).to_bytes(8, "little")), ("put", b"b", b"")
-OTHER = ("x", (35189998503908873).to_bytes(8, "little")), ("x",)
+# These two requests were found by a birthday search. Their SHA-256 shares the first 56 bits.
+COLLIDING_REQUEST_A = ("put", b"a", (12568436425615816).to_bytes(8, "little")), ("put", b"b", b"")
+COLLIDING_REQUEST_B = ("x", (35189998503908873).to_bytes(8, "little")), ("x",)
 
 
-def single_node() -> World:
+def start_single_node() -> World:
     world = World(1, ("n1",), traced=False)
     world.serve()
     return world
@@ -65,59 +68,65 @@ def single_node() -> World:
 def force_collisions(world: World) -> None:
     """Give all requests that gateways propose the same digest."""
 
-    def passes(node: str, actor: Local, msg: Any) -> bool:
+    def should_deliver(node: str, actor: Local, msg: Any) -> bool:
         if not isinstance(msg, Propose):
             return True
-        requests = tuple(pack(Request(*unpack(x))._replace(digest=7)) for x in msg.requests)
+        requests = tuple(
+            pack(Request(*unpack(packed))._replace(digest=7)) for packed in msg.requests
+        )
         if requests != msg.requests:
             world.deliver(node, actor, replace(msg, requests=requests))
         return requests == msg.requests
 
-    world.message_filter = passes
+    world.message_filter = should_deliver
 
 
-def test_the_answer_to_other_writes_ends_no_node_and_changes_nothing() -> None:
-    of_old = [
-        row for row in OPERATIONS.values() if row.level < FEATURE_LEVEL_3
-    ]  # digests are short there
-    assert {op[0] for op in ALONE} == {row.name for row in of_old if row.is_sequenced}
-    world = single_node()
+def test_digest_collision_neither_crashes_node_nor_changes_state() -> None:
+    # Only operations from before feature level 3 can have a short digest.
+    old_types = [kind for kind in OPERATIONS.values() if kind.level < FEATURE_LEVEL_3]
+    assert {name for name, *_ in SINGLE_OPS} == {
+        kind.name for kind in old_types if kind.is_sequenced
+    }
+    world = start_single_node()
     session = world.open_session("n1")
     state = world.nodes["n1"].state
     tail = TailReader(world, "n1")
     force_collisions(world)
     tail.read()
     codes = set()
-    for number, executed in enumerate([(op,) for op in ALONE] + [*SEVERAL]):
-        place = {"session": session, "first": 2 * number + 1, "lowest": 2 * number + 1}
-        world.call_many("n1", *executed, **place)
+    for number, original_ops in enumerate([(op,) for op in SINGLE_OPS] + [*MULTI_OP_REQUESTS]):
+        header = session_header(session, sequence=2 * number + 1, lowest=2 * number + 1)
+        world.call_many("n1", *original_ops, **header)
         before = state.revision, state.state_hash
-        for other in [(op,) for op in ALONE] + [*SEVERAL]:
-            codes |= {told.code for told in world.call_many("n1", *other, **place)}
+        for colliding_ops in [(op,) for op in SINGLE_OPS] + [*MULTI_OP_REQUESTS]:
+            codes |= {outcome.code for outcome in world.call_many("n1", *colliding_ops, **header)}
         assert (state.revision, state.state_hash) == before
         tail.read()
     assert codes >= {"ok", "sequence_reused", "condition_failed", "unsupported"}
-    assert len(tail.commands) > len(ALONE) ** 2
-    assert all(0 <= row[3] <= state.revision for row in tail.commands)
+    assert len(tail.commands) > len(SINGLE_OPS) ** 2
+    assert all(0 <= command.revision <= state.revision for command in tail.commands)
     gateway = world.nodes["n1"].actors.gateway  # type: ignore[union-attr]
     assert gateway.status()["in_flight"] == 0
     assert {name for name, _code in gateway.stats.counts()} - OPERATIONS.keys() == {"unknown"}
 
 
-def test_tail_shows_the_revision_of_a_retry_and_not_its_sum() -> None:
-    world = single_node()
-    place = {"session": world.open_session("n1"), "first": 1, "lowest": 1}
+def test_tail_shows_revision_of_retried_add_rather_than_its_result() -> None:
+    world = start_single_node()
+    header = session_header(world.open_session("n1"))
     tail = TailReader(world, "n1")
     tail.read()
     assert all(world.put("n1", b"k", b"v").ok for _ in range(3))
     for _ in range(2):
-        assert world.call_many("n1", ("add", b"n", 2), **place)[0].result == 2
+        assert world.call_many("n1", ("add", b"n", 2), **header)[0].result == 2
     tail.read()
-    assert [row[3] for row in tail.commands[-2:]] == [4, 4]
+    assert [command.revision for command in tail.commands[-2:]] == [4, 4]
 
 
-def test_a_session_tells_two_requests_with_the_same_short_digest_apart() -> None:
+def test_session_distinguishes_requests_with_equal_short_digests() -> None:
     replica = Replica()
     session = replica.session()
-    assert replica.request(*ONE, session=session, first=1)[0].code is Code.OK
-    assert replica.request(*OTHER, session=session, first=1)[0].code is Code.SEQUENCE_REUSED
+    assert replica.request(*COLLIDING_REQUEST_A, session=session, first=1)[0].code is Code.OK
+    assert (
+        replica.request(*COLLIDING_REQUEST_B, session=session, first=1)[0].code
+        is Code.SEQUENCE_REUSED
+    )

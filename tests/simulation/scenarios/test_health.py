@@ -1,4 +1,4 @@
-"""`dkvctl health`, previews and the leader count exactly the members that can persist a write."""
+"""Tests that health and quorum checks count exactly the members that can persist a write."""
 
 from random import Random
 from typing import Any
@@ -19,36 +19,36 @@ from tests.support.simulator.world import World
 
 @pytest.mark.parametrize("age_ms", [5, 90, 600, 1_500])
 @pytest.mark.parametrize("leader_dies", ["never", "before", "meanwhile"])
-def test_the_members_that_are_called_alive_are_those_that_run(
-    leader_dies: str, age_ms: int
-) -> None:
-    """A follower dies `age_ms` before the command. A new leader begins as if it had heard it."""
+def test_only_running_members_are_reported_alive(leader_dies: str, age_ms: int) -> None:
+    """A follower crashes `age_ms` before the check. A new leader initially assumes it is alive."""
     world = World(seed=age_ms, names=("n1", "n2", "n3", "n4", "n5"))
     leader = world.serve()
-    asked, follower = Random(age_ms).sample(sorted(set(world.names) - {leader}), 2)
+    endpoint, follower = Random(age_ms).sample(sorted(set(world.names) - {leader}), 2)
     world.crash(follower)
     if leader_dies == "before":
         world.crash(leader)
     world.run(age_ms * MS)
 
-    def ask() -> dict[str, Any]:
+    def list_members() -> dict[str, Any]:
         world.run_until(world.is_serving)
-        survey: dict[str, Any] = world.call_admin(asked, "member_list")
+        member_list: dict[str, Any] = world.call_admin(endpoint, "member_list")
         if leader_dies == "meanwhile" and leader in world.running():
             world.crash(leader)
-        return survey
+        return member_list
 
-    survey = poll_member_list(
-        ask,
+    member_list = poll_member_list(
+        list_members,
         timeout_s=5,
         now_s=lambda: world.now_us / SECOND,
         sleep=lambda seconds: world.run(int(seconds * SECOND)),
     )
-    assert {m["name"] for m in survey["members"] if m["alive"]} == set(world.running())
+    assert {member["name"] for member in member_list["members"] if member["alive"]} == set(
+        world.running()
+    )
 
 
 @pytest.mark.parametrize("size", [2, 3, 4, 5])
-def test_members_may_stop_exactly_as_long_as_writes_go_on_without_them(size: int) -> None:
+def test_may_stop_check_predicts_write_availability(size: int) -> None:
     world = World(seed=size, names=[f"n{number}" for number in range(size)])
     leader = world.serve()
     for name in sorted(set(world.names) - {leader}):
@@ -65,18 +65,23 @@ def test_members_may_stop_exactly_as_long_as_writes_go_on_without_them(size: int
 FAULTS = ("low disk", "full disk", "hung log", "hung state")
 
 
-def inject(world: World, name: str, fault: str) -> None:
-    """The member goes on answering heartbeats. It does not report a hung log, as in version 0.4."""
+def inject_fault(world: World, name: str, fault: str) -> None:
+    """Make a member unhealthy while it continues to respond to heartbeats.
+
+    The member does not report a hung log itself, which matches the behaviour of dkv 0.4.
+    """
     if fault == "hung state":
         world.deliver(name, Local.CONSENSUS, StallChanged(STATE))
     elif fault == "hung log":
         world.nodes[name].stall_us = 1_000 * SECOND
     else:
-        world.nodes[name].disk.pressure = 1 if fault == "low disk" else DiskPressure.CRITICAL
+        world.nodes[name].disk.pressure = (
+            DiskPressure.LOW if fault == "low disk" else DiskPressure.CRITICAL
+        )
         world.deliver(name, Local.LOG, CheckDisk())
 
 
-def survey_of(world: World, name: str) -> dict[str, Any]:
+def fetch_member_list(world: World, name: str) -> dict[str, Any]:
     return poll_member_list(
         lambda: world.call_admin(name, "member_list"),
         timeout_s=5,
@@ -86,58 +91,59 @@ def survey_of(world: World, name: str) -> dict[str, Any]:
 
 
 def no_check_relies_on_an_unhealthy_voter(seed: int, fault: str = "low disk") -> None:
+    """Check that an unhealthy voter counts for no quorum, cannot lead, and is removable."""
     world = World(seed)
     leader = world.serve()
-    sick, other = sorted(set(world.names) - {leader})
-    inject(world, sick, fault)
+    unhealthy, other = sorted(set(world.names) - {leader})
+    inject_fault(world, unhealthy, fault)
     world.open_session(leader)
     world.run(200 * MS)
-    survey = survey_of(world, leader)
+    member_list = fetch_member_list(world, leader)
     for name in (leader, other):
-        quorum, problems = check_may_stop(survey, {name})
+        quorum, problems = check_may_stop(member_list, {name})
         assert quorum.margin < 0
-        assert sick in problems[-1]
-        steps = preview.plan_removal(survey, name)
+        assert unhealthy in problems[-1]
+        steps = preview.plan_removal(member_list, name)
         assert steps[-1].quorum.margin < 0
-        assert sick in preview.plan_problem(survey, steps, force=False)
-        refusal = world.wait_for_admin_response(
+        assert unhealthy in preview.plan_problem(member_list, steps, force=False)
+        response = world.wait_for_admin_response(
             world.submit_admin(leader, "member_remove", name=name)
         )
-        assert refusal.code == Code.QUORUM_AT_RISK
-        assert sick.encode() in refusal.result
-    assert world.call_admin(leader, "leader_transfer", name=sick) == Code.SUCCESSOR_UNFIT
+        assert response.code == Code.QUORUM_AT_RISK
+        assert unhealthy.encode() in response.result
+    assert world.call_admin(leader, "leader_transfer", name=unhealthy) == Code.SUCCESSOR_UNFIT
     assert world.call_admin(leader, "leader_transfer") == {"leader": other}
-    assert check_may_stop(survey, {sick}).problems == []
-    assert world.call_admin(other, "member_remove", name=sick)["removed"] == [sick]
+    assert check_may_stop(member_list, {unhealthy}).problems == []
+    assert world.call_admin(other, "member_remove", name=unhealthy)["removed"] == [unhealthy]
     assert world.put(other, b"k", b"v").ok
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_no_check_relies_on_an_unhealthy_voter_and_it_can_be_removed(fault: str) -> None:
+def test_unhealthy_voter_is_not_counted_and_can_be_removed(fault: str) -> None:
     no_check_relies_on_an_unhealthy_voter(1, fault)
 
 
 @pytest.mark.parametrize("fault", ["low disk", "hung state"])
-def test_an_unhealthy_leader_does_not_count_itself(fault: str) -> None:
+def test_unhealthy_leader_does_not_count_itself(fault: str) -> None:
     world = World(seed=1, names=("n1",))
     world.serve()
-    inject(world, "n1", fault)
+    inject_fault(world, "n1", fault)
     world.run(SECOND)
-    assert not get_voters(survey_of(world, "n1"))["n1"].can_persist
+    assert not get_voters(fetch_member_list(world, "n1"))["n1"].can_persist
 
 
 @pytest.mark.parametrize("fault", ["low disk", "hung state"])
-def test_a_learner_is_not_promoted_if_writes_would_then_stop(fault: str) -> None:
+def test_learner_is_not_promoted_if_writes_would_then_stop(fault: str) -> None:
     world = World(seed=1, names=("n1",))
     world.join("n2", world.serve(), learner=True)
-    inject(world, "n2", fault)
+    inject_fault(world, "n2", fault)
     world.run(SECOND)
     assert world.call_admin("n1", "member_promote", name="n2") == Code.QUORUM_AT_RISK
 
 
-def test_a_cluster_whose_disks_are_all_low_can_move_to_larger_ones() -> None:
+def test_cluster_with_low_disks_can_migrate_to_new_member() -> None:
     world = World(seed=1, names=("n1",))
-    inject(world, world.serve(), "low disk")
+    inject_fault(world, world.serve(), "low disk")
     world.run(SECOND)
     world.join("n2", "n1")
     world.run_until(lambda: "n2" in world.nodes["n1"].raft.config.voters)
@@ -146,18 +152,18 @@ def test_a_cluster_whose_disks_are_all_low_can_move_to_larger_ones() -> None:
     assert world.put("n2", b"k", b"v").ok
 
 
-def test_dkvctl_checks_the_quorum_for_an_older_leader() -> None:
+def test_dkvctl_checks_quorum_for_older_leader() -> None:
     members = [
         {"name": name, "role": "voter", "alive": True, "space_level": int(name == "n3")}
         for name in ("n1", "n2", "n3")
     ]
-    survey = {"leader": "n1", "members": members}
-    preview.check_for_older_leader(survey, *preview.plan_removal(survey, "n3"))
+    member_list = {"leader": "n1", "members": members}
+    preview.check_for_older_leader(member_list, *preview.plan_removal(member_list, "n3"))
     with pytest.raises(RequestError, match="n3 has a disk"):
-        preview.check_for_older_leader(survey, *preview.plan_removal(survey, "n2"))
+        preview.check_for_older_leader(member_list, *preview.plan_removal(member_list, "n2"))
 
 
-def test_a_slow_member_that_makes_progress_is_healthy() -> None:
+def test_slow_member_that_makes_progress_is_healthy() -> None:
     world = World(seed=1)
     leader = world.serve()
     slow = min(set(world.names) - {leader})
@@ -169,11 +175,12 @@ def test_a_slow_member_that_makes_progress_is_healthy() -> None:
 
 
 def stalled_leader_hands_over(seed: int) -> None:
+    """Check that a leader with a hung state.db transfers leadership once a follower is healthy."""
     world = World(seed)
     leader = world.serve()
     followers = sorted(set(world.names) - {leader})
     for name in (*followers, leader):
-        inject(world, name, "hung state")
+        inject_fault(world, name, "hung state")
         world.run(SECOND)
     assert world.leader() == leader, "no other member would do better"
     world.deliver(followers[1], Local.CONSENSUS, StallChanged(""))
@@ -183,5 +190,5 @@ def stalled_leader_hands_over(seed: int) -> None:
     assert "state.db" in line.message
 
 
-def test_a_stalled_leader_hands_over_to_a_healthy_voter_and_logs_why() -> None:
+def test_stalled_leader_transfers_leadership_and_logs_reason() -> None:
     stalled_leader_hands_over(1)

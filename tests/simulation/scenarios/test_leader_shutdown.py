@@ -1,51 +1,61 @@
-"""A leader that stops hands over within one term, and writes wait only for a moment."""
+"""Tests that a leader transfers leadership when it shuts down, so writes pause only briefly."""
 
 import pytest
 
 from dkv.limits import MS, SECOND
 from dkv.messages.messages import Hello, PreVote, RequestVote, VoteResponse
+from tests.support.requests import session_header
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World, accept_all
 
-THREE = ("n1", "n2", "n3")
-FIVE = ("n1", "n2", "n3", "n4", "n5")
+THREE_NODES = ("n1", "n2", "n3")
+FIVE_NODES = ("n1", "n2", "n3", "n4", "n5")
 
 
-def served(seed: int, names: tuple[str, ...]) -> tuple[World, str, list[str]]:
-    """An idle cluster, its leader, and the followers in the order in which it would choose them."""
+def start_cluster(seed: int, names: tuple[str, ...]) -> tuple[World, str, list[str]]:
+    """Return an idle cluster, its leader, and the followers in order of preference as successor."""
     world = World(seed, names)
     leader = world.serve()
     world.run(SECOND)
     return world, leader, [name for name in names if name != leader]
 
 
-def stop_and_write(world: World, leader: str, through: str, dying: str = "") -> None:
-    """Stop the leader. The next term has a leader, and a write succeeds, within half a second."""
-    session = world.open_session(through)
+def stop_and_write(world: World, leader: str, endpoint: str, crashing_node: str = "") -> None:
+    """Stop the leader, and check that a write succeeds in the next term within 500 simulated ms.
+
+    If `crashing_node` is given, that node crashes just before the leader stops.
+    """
+    session = world.open_session(endpoint)
     world.run(20 * MS)
     term = world.nodes[leader].raft.term
-    began_us = world.now_us
-    if dying:
-        world.crash(dying)
+    start_us = world.now_us
+    if crashing_node:
+        world.crash(crashing_node)
     world.stop(leader)
-    assert world.put(through, b"k", b"v", session=session, first=1, lowest=1).ok
-    assert world.nodes[through].raft.term == term + 1
-    assert world.now_us - began_us < 500 * MS
+    assert world.put(endpoint, b"k", b"v", **session_header(session)).ok
+    assert world.nodes[endpoint].raft.term == term + 1
+    assert world.now_us - start_us < 500 * MS
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_followers_that_missed_each_others_restart_elect_the_successor(seed: int) -> None:
-    """A node's first Hello is lost, because its links are not up yet. So the successor addresses
-    its requests to their earlier boots, and they answer with a Hello and not with a vote."""
-    world, leader, followers = served(seed, FIVE)
-    world.call_admin(leader, "leader_transfer", name=followers[0])  # now it knows every boot
+def test_followers_that_missed_each_others_restart_elect_successor(seed: int) -> None:
+    """The successor addresses its vote requests to outdated boot ids.
+
+    A node gets a new boot id at each start and announces it in a Hello, which is lost here. The
+    restarted followers therefore respond with another Hello instead of a vote.
+    """
+    world, leader, followers = start_cluster(seed, FIVE_NODES)
+    # As leader, the future successor learns every node's current boot id.
+    world.call_admin(leader, "leader_transfer", name=followers[0])
     world.run(SECOND)
     world.call_admin(followers[0], "leader_transfer", name=leader)
     world.run(SECOND)
     for name in followers[1:]:
         world.crash(name)
         world.run(SECOND)
-        world.peer_filter = lambda _a, b, x: b == leader or not isinstance(x, Hello)
+        world.peer_filter = lambda _sender, receiver, msg: (
+            receiver == leader or not isinstance(msg, Hello)
+        )
         world.start(name)
         world.run(2 * SECOND)
     world.peer_filter = accept_all
@@ -54,86 +64,92 @@ def test_followers_that_missed_each_others_restart_elect_the_successor(seed: int
 
 @pytest.mark.parametrize("kind", [RequestVote, VoteResponse])
 @pytest.mark.parametrize("seed", seeds(2))
-def test_the_first_letters_of_the_election_may_be_lost(seed: int, kind: type) -> None:
-    world, leader, followers = served(seed, THREE)
-    lost: set[tuple[str, str]] = set()
+def test_transfer_survives_loss_of_first_vote_messages(seed: int, kind: type) -> None:
+    world, leader, followers = start_cluster(seed, THREE_NODES)
+    dropped_links: set[tuple[str, str]] = set()
 
-    def passes(sender: str, receiver: str, msg: object) -> bool:
-        if not isinstance(msg, kind) or (sender, receiver) in lost:
+    def should_deliver(sender: str, receiver: str, msg: object) -> bool:
+        if not isinstance(msg, kind) or (sender, receiver) in dropped_links:
             return True
-        lost.add((sender, receiver))
+        dropped_links.add((sender, receiver))
         return False
 
-    world.peer_filter = passes
+    world.peer_filter = should_deliver
     stop_and_write(world, leader, followers[0])
-    assert lost
+    assert dropped_links
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_the_old_leader_stays_until_its_vote_has_arrived(seed: int) -> None:
-    """The followers cannot reach each other yet, so the successor needs that vote."""
-    world, leader, (first, second) = served(seed, THREE)
+def test_old_leader_stays_until_its_vote_has_arrived(seed: int) -> None:
+    """The followers cannot reach each other, so the successor needs the old leader's vote."""
+    world, leader, (first, second) = start_cluster(seed, THREE_NODES)
     world.blocked = {(first, second), (second, first)}
     term = world.nodes[leader].raft.term
     votes = list[object]()
 
-    def passes(_sender: str, _receiver: str, msg: object) -> bool:
-        votes.extend([msg] if isinstance(msg, VoteResponse) else [])
-        return not isinstance(msg, VoteResponse) or len(votes) > 1
+    def should_deliver(_sender: str, _receiver: str, msg: object) -> bool:
+        if not isinstance(msg, VoteResponse):
+            return True
+        votes.append(msg)
+        return len(votes) > 1
 
-    world.peer_filter = passes
+    world.peer_filter = should_deliver
     world.stop(leader)
     assert world.leader() == first
     assert world.nodes[first].raft.term == term + 1
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_a_successor_that_has_just_died_is_passed_over(seed: int) -> None:
-    world, leader, followers = served(seed, FIVE)
-    stop_and_write(world, leader, followers[1], dying=followers[0])
+def test_crashed_successor_is_skipped(seed: int) -> None:
+    world, leader, followers = start_cluster(seed, FIVE_NODES)
+    stop_and_write(world, leader, followers[1], crashing_node=followers[0])
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_writes_that_are_under_way_at_the_stopping_leader_are_answered(seed: int) -> None:
-    world, leader, _followers = served(seed, THREE)
-    asked = [world.submit(leader, "put", key=b"%d" % number, value=b"v") for number in range(20)]
+def test_in_flight_writes_complete_during_shutdown(seed: int) -> None:
+    world, leader, _followers = start_cluster(seed, THREE_NODES)
+    request_ids = [
+        world.submit(leader, "put", key=b"%d" % number, value=b"v") for number in range(20)
+    ]
     raft = world.nodes[leader].raft
     world.run_until(lambda: raft.commit_index < raft.tail.last.index)
     world.stop(leader)
-    assert all(world.wait_for_outcome(request).ok for request in asked)
+    assert all(world.wait_for_outcome(request_id).ok for request_id in request_ids)
 
 
-def test_a_leader_without_a_successor_stops_all_the_same() -> None:
-    world, leader, followers = served(1, THREE)
+def test_leader_without_successor_still_shuts_down() -> None:
+    world, leader, followers = start_cluster(1, THREE_NODES)
     for name in followers:
         world.crash(name)
-    began_us = world.now_us
+    start_us = world.now_us
     world.stop(leader)
-    assert world.now_us - began_us < 1_200 * MS
+    assert world.now_us - start_us < 1_200 * MS
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_a_leader_that_has_handed_over_does_not_campaign_while_it_waits(seed: int) -> None:
-    """Its successor is heard once and never leads. If this node won instead, its end would cost
-    one more election."""
-    world, leader, _followers = served(seed, FIVE)
-    term = world.nodes[leader].raft.term
-    askers = set[str]()
-    asked = set[str]()
+def test_stopping_leader_does_not_campaign_after_transfer(seed: int) -> None:
+    """The successor requests votes once but never wins.
 
-    def passes(sender: str, receiver: str, msg: object) -> bool:
+    If the stopping node won instead, its shutdown would cause another election.
+    """
+    world, leader, _followers = start_cluster(seed, FIVE_NODES)
+    term = world.nodes[leader].raft.term
+    pre_vote_senders = set[str]()
+    vote_request_receivers = set[str]()
+
+    def should_deliver(sender: str, receiver: str, msg: object) -> bool:
         if isinstance(msg, PreVote):
-            askers.add(sender)
+            pre_vote_senders.add(sender)
             return sender == leader
         if isinstance(msg, RequestVote) and msg.term == term + 1:
-            is_first = receiver not in asked
-            asked.add(receiver)
+            is_first = receiver not in vote_request_receivers
+            vote_request_receivers.add(receiver)
             return is_first
         return not (isinstance(msg, VoteResponse) and msg.term == term + 1)
 
-    world.peer_filter = passes
+    world.peer_filter = should_deliver
     world.stop(leader)
-    assert leader in asked
-    assert leader not in askers
+    assert leader in vote_request_receivers
+    assert leader not in pre_vote_senders
     world.peer_filter = accept_all
     world.run_until(world.is_serving)

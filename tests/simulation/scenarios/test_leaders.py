@@ -1,14 +1,15 @@
-"""Elections, and how writes through any node reach the leader."""
+"""Tests leader elections and the forwarding of writes to the leader."""
 
 import pytest
 
 from dkv.limits import MS, SECOND
 from dkv.messages.messages import Propose
+from tests.support.requests import session_header
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World, accept_all
 
 
-def test_a_write_through_any_node_can_be_read_there_at_once() -> None:
+def test_write_is_immediately_readable_at_the_same_node() -> None:
     world = World(seed=1)
     world.serve()
     for name in world.names:
@@ -20,74 +21,80 @@ def test_writes_through_followers_are_batched_into_few_entries() -> None:
     world = World(seed=2)
     leader = world.serve()
     before = world.nodes[leader].raft.tail.last.index
-    asked = [
-        world.submit(n, "put", key=b"%d" % i, value=b"") for i in range(50) for n in world.names
+    request_ids = [
+        world.submit(name, "put", key=b"%d" % i, value=b"")
+        for i in range(50)
+        for name in world.names
     ]
-    assert all(world.wait_for_outcome(request).ok for request in asked)
+    assert all(world.wait_for_outcome(request_id).ok for request_id in request_ids)
     assert world.nodes[leader].raft.tail.last.index - before <= 6
 
 
-@pytest.mark.parametrize("lost", ["on their way", "perhaps in the leader's log"])
+@pytest.mark.parametrize("proposal_state", ["in flight", "perhaps in the leader's log"])
 @pytest.mark.parametrize("seed", seeds(4))
-def test_writes_of_a_session_outlive_the_crash_of_the_leader(seed: int, lost: str) -> None:
+def test_session_writes_survive_leader_crash(seed: int, proposal_state: str) -> None:
     world = World(seed)
     leader = world.serve()
-    follower = next(n for n in world.names if n != leader)
+    follower = next(name for name in world.names if name != leader)
     session = world.open_session(follower)
-    asked = [
+    request_ids = [
         world.submit(
             follower,
             "put",
-            {"session": session, "first": number, "lowest": 1, "ttl_ms": 10_000},
+            session_header(session, sequence=number) | {"ttl_ms": 10_000},
             key=b"k",
             value=b"%d" % number,
         )
         for number in range(1, 11)
     ]
-    if lost == "on their way":
-        world.peer_filter = lambda _a, _b, x: not isinstance(x, Propose)
+    if proposal_state == "in flight":
+        world.peer_filter = lambda _sender, _receiver, msg: not isinstance(msg, Propose)
     world.run(world.rng.randint(300, 3_000))
     world.crash(leader)
     world.peer_filter = accept_all
-    assert all(world.wait_for_outcome(request).ok for request in asked)
+    assert all(world.wait_for_outcome(request_id).ok for request_id in request_ids)
     assert world.get(follower, b"k").item.version == 10
 
 
-@pytest.mark.parametrize("direction", ["both ways", "its incoming letters", "its outgoing letters"])
-def test_a_leader_without_answers_of_a_majority_steps_down(direction: str) -> None:
+@pytest.mark.parametrize("direction", ["both ways", "inbound", "outbound"])
+def test_leader_steps_down_without_quorum(direction: str) -> None:
     world = World(seed=3)
     leader = world.serve()
     world.run(SECOND)
     world.partition(leader)
-    if direction == "its incoming letters":
-        world.blocked = {(a, b) for a, b in world.blocked if b == leader}
-    elif direction == "its outgoing letters":
-        world.blocked = {(a, b) for a, b in world.blocked if a == leader}
+    if direction == "inbound":
+        world.blocked = {
+            (sender, receiver) for sender, receiver in world.blocked if receiver == leader
+        }
+    elif direction == "outbound":
+        world.blocked = {
+            (sender, receiver) for sender, receiver in world.blocked if sender == leader
+        }
     world.run_until(lambda: not world.nodes[leader].is_leader, 2 * SECOND)
-    others = [n for n in world.names if n != leader]
+    others = [name for name in world.names if name != leader]
     world.run_until(lambda: world.is_serving(*others))
     assert world.put(others[0], b"k", b"v").ok
-    cut_off = world.call(leader, "put", {"ttl_ms": 300}, key=b"k", value=b"w")
-    assert cut_off.applied in ("no", "unknown")
+    outcome = world.call(leader, "put", {"ttl_ms": 300}, key=b"k", value=b"w")
+    assert outcome.applied in ("no", "unknown")
     world.heal()
     world.run_until(world.is_serving)
     world.run(SECOND)
     assert world.get(leader, b"k").item.value == b"v"
 
 
-def test_a_leader_with_answers_of_one_of_two_followers_continues() -> None:
+def test_leader_continues_with_one_of_two_followers() -> None:
     world = World(seed=4)
     leader = world.serve()
     terms = dict(world.invariants.leaders)
-    lost = next(n for n in world.names if n != leader)
-    world.crash(lost)
+    follower = next(name for name in world.names if name != leader)
+    world.crash(follower)
     for _ in range(10):
         world.run(SECOND)
         assert world.put(leader, b"k", b"v").ok
     assert world.invariants.leaders == terms
 
 
-def test_a_read_without_a_leader_is_refused_at_its_deadline() -> None:
+def test_read_without_leader_is_rejected_at_its_deadline() -> None:
     world = World(seed=5)
     leader = world.serve()
     for name in world.names:
@@ -98,14 +105,13 @@ def test_a_read_without_a_leader_is_refused_at_its_deadline() -> None:
     assert (reply.code, reply.applied) == ("no_leader", "no")
 
 
-def test_a_restarted_follower_of_an_idle_cluster_serves_without_any_write() -> None:
-    """It knows no commit index until an Append of this term has verified its log, so the leader
-    must send one."""
+def test_restarted_follower_of_idle_cluster_serves_without_any_write() -> None:
+    """The follower needs an AppendEntries to verify its log before it can commit anything."""
     world = World(seed=6)
     leader = world.serve()
-    follower = next(n for n in world.names if n != leader)
+    follower = next(name for name in world.names if name != leader)
     assert world.put(leader, b"k", b"v").ok
-    world.run(20 * MS)  # its watermark knows of no commit yet
+    world.run(20 * MS)  # Too short for the follower to persist the commit index.
     last = world.nodes[leader].raft.tail.last.index
     world.restart(follower)
     world.run_until(world.is_serving, 2 * SECOND)
@@ -114,15 +120,15 @@ def test_a_restarted_follower_of_an_idle_cluster_serves_without_any_write() -> N
 
 
 @pytest.mark.parametrize("size", [1, 2, 5])
-def test_clusters_of_other_sizes_serve_while_a_majority_lives(size: int) -> None:
+def test_cluster_of_any_size_serves_while_majority_is_up(size: int) -> None:
     world = World(seed=7, names=[f"n{i}" for i in range(1, size + 1)])
     leader = world.serve()
     assert world.put(world.names[-1], b"k", b"v").ok
-    spare = [n for n in world.names if n != leader][: (size - 1) // 2]
-    for name in spare:
+    minority = [name for name in world.names if name != leader][: (size - 1) // 2]
+    for name in minority:
         world.crash(name)
     assert world.put(leader, b"k", b"w").ok
-    for name in spare:
+    for name in minority:
         world.start(name)
     world.run(500 * MS)
     world.run_until(world.is_serving)

@@ -1,5 +1,8 @@
-"""Near the limit, each replica grants a name a lease exactly while the name has fewer than are
-free, whether it has counted all along or has restarted."""
+"""Tests the fair sharing of leases near the cluster-wide limit.
+
+A principal is granted a lease only while it owns fewer leases than remain free. A replica must
+decide the same way after a restart, when it has to rebuild its counts.
+"""
 
 from random import Random
 
@@ -14,33 +17,35 @@ from tests.support.seeds import seeds
 
 
 def check_lease_fair_share(seed: int) -> None:
-    dice = Random(seed)
+    """Grant, renew and revoke leases at random while one principal is close to its share."""
+    rng = Random(seed)
     replica = Replica()
     replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3, b"nonce"))
-    lasting = MAX_LEASES // 2 - 4  # the ids up to 20 come and go
-    replica.request(*[("grant", 100 + n, 10**9) for n in range(lasting)], author="greedy")
-    seen = set()
+    # These leases never expire. The loop below uses only the ids 1 to 20.
+    permanent_count = MAX_LEASES // 2 - 4
+    replica.request(*[("grant", 100 + n, 10**9) for n in range(permanent_count)], author="greedy")
+    covered_cases = set()
     for step in range(300):
-        author = dice.choice(("greedy", "greedy", "anna"))
-        lease = dice.randint(1, 20)
+        author = rng.choice(("greedy", "greedy", "anna"))
+        lease = rng.randint(1, 20)
         leases = replica.state.leases.by_id
         if lease in leases:
-            replica.request((dice.choice(("renew", "revoke")), lease), author=author)
+            replica.request((rng.choice(("renew", "revoke")), lease), author=author)
         else:
             owners = [leases[n].owner for n in range(1, 21) if n in leases]
-            held = owners.count(author) + (lasting if author == "greedy" else 0)
-            due = Code.OK if held < MAX_LEASES - len(leases) else Code.LEASES_FULL
-            assert replica.request(("grant", lease, 5_000), author=author)[0].code == due
-            seen.add((author, due))
-        replica.cluster_time_ms += dice.randrange(300)
+            owned_count = owners.count(author) + (permanent_count if author == "greedy" else 0)
+            expected_code = Code.OK if owned_count < MAX_LEASES - len(leases) else Code.LEASES_FULL
+            assert replica.request(("grant", lease, 5_000), author=author)[0].code == expected_code
+            covered_cases.add((author, expected_code))
+        replica.cluster_time_ms += rng.randrange(300)
         replica.apply_entry(EntryKind.EXPIRE)
         if step == 150:
             replica.state.commit()
             replica.state.store.poll_commit(wait=True)
             replica = replica.restart()
-    assert seen == {("greedy", Code.OK), ("greedy", Code.LEASES_FULL), ("anna", Code.OK)}
+    assert covered_cases == {("greedy", Code.OK), ("greedy", Code.LEASES_FULL), ("anna", Code.OK)}
 
 
 @pytest.mark.parametrize("seed", seeds(2))
-def test_a_name_gets_a_lease_while_it_has_fewer_than_are_free(seed: int) -> None:
+def test_principal_gets_lease_only_while_it_owns_fewer_than_are_free(seed: int) -> None:
     check_lease_fair_share(seed)

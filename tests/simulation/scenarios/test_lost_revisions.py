@@ -1,4 +1,8 @@
-"""Clients that hold revisions which a restore has lost."""
+"""Tests clients that have seen revisions which were lost by restoring an older backup.
+
+A restore makes the revision jump ahead. The skipped range is called a gap, and reads and watches
+inside a gap fail with `compacted`.
+"""
 
 import io
 
@@ -35,71 +39,76 @@ def world() -> World:
     return world
 
 
-def backup_of(world: World) -> bytes:
+def back_up(world: World) -> bytes:
     return take_backup(world, lambda _: "n1")
 
 
 def with_recorded_gaps(data: bytes, *gaps: Gap) -> bytes:
+    """Return a copy of the backup whose header lists exactly these gaps."""
     reader = BackupReader(io.BytesIO(data), "backup")
     return b"".join(pack_backup(reader.header._replace(gaps=gaps), reader.versions()))
 
 
 @pytest.mark.parametrize("seed", seeds(2))
-def test_no_client_continues_from_a_lost_revision(seed: int) -> None:
+def test_no_client_continues_from_lost_revision(seed: int) -> None:
     check_lost_revisions(seed)
 
 
-def test_a_backup_without_recorded_gaps_still_shows_earlier_restores(world: World) -> None:
-    start = restore_cluster(world, backup_of(world))
-    written = write(world, 1)
-    restore_cluster(world, with_recorded_gaps(backup_of(world)))  # as 0.4 saves it
+def test_gaps_are_inferred_when_backup_does_not_record_them(world: World) -> None:
+    start = restore_cluster(world, back_up(world))
+    new_revisions = write(world, 1)
+    # dkv 0.4 records no gaps in its backups.
+    restore_cluster(world, with_recorded_gaps(back_up(world)))
     check_refused(world, "n1", 6)
     assert world.call("n1", "list", revision=start).ok
-    assert watched_revisions(world, "n1", 6) == written
+    assert watched_revisions(world, "n1", 6) == new_revisions
 
 
-def test_unconfirmed_revisions_of_a_recovery_stay_refused_but_keep_their_data(world: World) -> None:
-    restore_cluster(world, with_recorded_gaps(backup_of(world), Gap(4, 5)))
-    restore_cluster(world, backup_of(world))
-    for seen in (4, 5, 6):
-        check_refused(world, "n1", seen)
+def test_unconfirmed_revisions_are_rejected_but_keep_their_data(world: World) -> None:
+    """Recovery from quorum loss records possibly uncommitted revisions as a gap."""
+    restore_cluster(world, with_recorded_gaps(back_up(world), Gap(4, 5)))
+    restore_cluster(world, back_up(world))
+    for revision in (4, 5, 6):
+        check_refused(world, "n1", revision)
     assert watched_revisions(world, "n1", 4) == [4, 5]
 
 
 @pytest.mark.parametrize("years", [(30, 0), (0, -1), (0, -50), (-50, -50), (200, 200), (200, 0)])
-def test_watchers_are_told_despite_wrong_clocks(world: World, years: tuple[int, int]) -> None:
-    data = backup_of(world)
-    seen = write(world, 1)
+def test_watch_from_lost_revision_fails_despite_wrong_clocks(
+    world: World, years: tuple[int, int]
+) -> None:
+    data = back_up(world)
+    seen_revisions = write(world, 1)
     for offset in years:
         world.nodes["n1"].wall_offset_ms = offset * YEAR_MS
         start = restore_cluster(world, data)
         assert write(world, 1) == [start + 1]
-        for revision in seen:
+        for revision in seen_revisions:
             assert world.call("n1", "watch", revision=revision + 1).code == "compacted"
-        seen.append(start)
+        seen_revisions.append(start)
 
 
-def test_watchers_are_told_while_the_feature_level_is_held(world: World) -> None:
-    data = backup_of(world)
-    seen = write(world, 1)
+def test_watch_from_lost_revision_fails_at_capped_feature_level(world: World) -> None:
+    data = back_up(world)
+    seen_revisions = write(world, 1)
     set_max_feature_level(world, "n1", FEATURE_LEVEL_3)
     for salt in (b"a" * 16, b"b" * 16, b"c" * 16):
         start = restore_cluster(world, data, salt)
         assert world.nodes["n1"].state.feature_level == FEATURE_LEVEL_3
-        for revision in seen:
+        for revision in seen_revisions:
             assert world.call("n1", "watch", revision=revision + 1).code == "compacted"
         assert write(world, 1) == watched_revisions(world, "n1", 6)
-        seen.append(start)
+        seen_revisions.append(start)
 
 
 @pytest.mark.parametrize("level", [None, FEATURE_LEVEL_3])
-def test_a_follower_has_the_gaps_after_a_snapshot(level: int | None) -> None:
+def test_snapshot_includes_revision_gaps(level: int | None) -> None:
     world = World(1, traced=False)
     for name, node in world.nodes.items():
         node.plan = update_plan(node.plan, retention=LogRetention(tail=4, entries=8, step=4))
         set_max_feature_level(world, name, level)
     world.serve()
-    start = restore_cluster(world, backup_of(world))
+    start = restore_cluster(world, back_up(world))
     world.crash("n3")
     world.run_until(lambda: world.is_serving("n1", "n2"))
     write(world, 20)
@@ -110,23 +119,23 @@ def test_a_follower_has_the_gaps_after_a_snapshot(level: int | None) -> None:
     assert world.call("n3", "list", revision=start).ok
 
 
-def test_a_watch_resumes_after_a_backup_that_was_just_compacted(world: World) -> None:
+def test_watch_resumes_after_restore_of_fully_compacted_backup(world: World) -> None:
     assert world.call("n1", "compact").ok
-    restore_cluster(world, backup_of(world))
+    restore_cluster(world, back_up(world))
     assert write(world, 1) == watched_revisions(world, "n1", 6, previous=True)
 
 
 def test_compaction_does_not_count_lost_revisions(world: World) -> None:
-    restore_cluster(world, backup_of(world))
-    written = write(world, 1)
+    restore_cluster(world, back_up(world))
+    new_revisions = write(world, 1)
     assert world.call("n1", "compact", keep=4).result[0] == 3
     assert world.call("n1", "compact", revision=9).result[0] == 5
     check_refused(world, "n1", 9)
-    assert watched_revisions(world, "n1", 6) == written
+    assert watched_revisions(world, "n1", 6) == new_revisions
 
 
 def test_retention_does_not_count_lost_revisions(world: World) -> None:
-    data = backup_of(world)
+    data = back_up(world)
     node = world.nodes["n1"]
     node.plan = update_plan(node.plan, policy=RetentionPolicy(keep_revisions=4, keep_age_ms=0))
     restore_cluster(world, data)
@@ -135,8 +144,8 @@ def test_retention_does_not_count_lost_revisions(world: World) -> None:
     assert node.state.compacted_revision == 3
 
 
-def test_a_lock_of_an_earlier_restore_is_lost_and_has_a_lower_token(world: World) -> None:
-    data = backup_of(world)
+def test_second_restore_invalidates_lock_and_issues_higher_token(world: World) -> None:
+    data = back_up(world)
     restore_cluster(world, data)
     with ClientProcess(world, "old") as old, ClientProcess(world, "new") as new:
         lock = old.kv.lock("job")

@@ -1,23 +1,26 @@
-"""If an entry that the state machine needs is lost with its leader, the next leader writes it. If
-the leader cannot write now, it writes later. Nothing else would cause that entry."""
+"""Tests that session expiry and automatic compaction are proposed again after a failure.
+
+No client retries these entries, so the leader must do so if one is lost or cannot be written.
+"""
 
 import pytest
 
 from dkv.kv.retention import RetentionPolicy
 from dkv.limits import MS, SECOND, ClusterLimits
+from dkv.messages.messages import DiskPressure
 from tests.support.seeds import seeds
 from tests.support.simulator.plans import update_plan
 from tests.support.simulator.world import World, accept_all
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_a_session_expires_although_the_entry_for_it_was_lost_with_its_leader(seed: int) -> None:
+def test_session_expires_although_expire_entry_was_lost_with_leader(seed: int) -> None:
     world = World(seed, limits=ClusterLimits(session_ttl_ms=3_000))
     first = world.serve()
     assert world.call(first, "open_session").ok
     raft = world.nodes[first].raft
     world.run_until(lambda: raft.role.clock.advance(raft.now.us) > 2_900)
-    world.peer_filter = lambda sender, receiver, _letter: first not in (sender, receiver)
+    world.peer_filter = lambda sender, receiver, _msg: first not in (sender, receiver)
     world.run_until(lambda: world.leader() not in (None, first))
     world.held_frames.clear()
     world.peer_filter = accept_all
@@ -32,24 +35,27 @@ def test_a_session_expires_although_the_entry_for_it_was_lost_with_its_leader(se
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_a_full_quota_leads_to_compaction_after_a_leader_could_not_write(
+def test_compaction_for_quota_is_retried_after_disk_was_full(
     seed: int,
 ) -> None:
-    """Puts are refused because of the quota, so no entry makes the policy look again."""
+    """The quota rejects all puts, so no new entry triggers another retention check."""
     world = World(seed)
     for node in world.nodes.values():
-        node.plan = update_plan(node.plan, policy=RetentionPolicy(100_000, 600_000, quota=50_000))
+        node.plan = update_plan(
+            node.plan,
+            policy=RetentionPolicy(keep_revisions=100_000, keep_age_ms=600_000, quota=50_000),
+        )
     leader = world.serve()
     world.run(2 * SECOND)
     for number in range(40):
         assert world.put(leader, b"k", b"%d" % number + bytes(2_000)).ok
     for node in world.nodes.values():
-        node.disk.pressure = 2
+        node.disk.pressure = DiskPressure.CRITICAL
     assert world.put(leader, b"k", b"last").ok
     assert not world.nodes[leader].raft.state_machine.quota_reached
     world.run_until(lambda: world.nodes[leader].raft.state_machine.quota_reached)
     world.run(100 * MS)
     for node in world.nodes.values():
-        node.disk.pressure = 0
+        node.disk.pressure = DiskPressure.NONE
     world.run(10 * SECOND)
     assert world.put(leader, b"k", b"v").ok

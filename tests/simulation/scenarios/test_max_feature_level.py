@@ -1,7 +1,8 @@
-"""--feature-level-max: while one member holds the level, the release before can come back.
+"""Tests --feature-level-max, which keeps a downgrade to the previous release possible.
 
-The releases are this one and `tests.support.next_release`. tests/system/membership/test_downgrade.py goes
-back to the real 0.4.0.
+The feature level (like etcd's cluster version) normally rises once all members are upgraded. These
+tests use the current release and `tests.support.next_release`. A downgrade to the real 0.4.0 is
+tested in tests/system/membership/test_downgrade.py.
 """
 
 from random import Random
@@ -27,15 +28,16 @@ def restart(world: World, name: str, release: Release, level: int | None) -> Non
     set_max_feature_level(world, name, level)
     world.reinstall(name, release)
     world.run_until(world.is_serving)
-    world.run(2 * SECOND)  # the level would rise within a few heartbeats
+    world.run(2 * SECOND)  # Without a cap, the level rises within a few heartbeats.
 
 
-def said(world: World, name: str) -> list[str]:
+def get_cap_log_severities(world: World, name: str) -> list[str]:
+    """Return the severities of the node's log lines about the capped feature level."""
     return [line.severity for line in world.nodes[name].log_lines if line.reason == "level_held"]
 
 
 @pytest.mark.parametrize("seed", seeds(4))
-def test_a_held_cluster_goes_back_under_load(seed: int) -> None:
+def test_capped_cluster_can_be_downgraded_under_load(seed: int) -> None:
     world = World(seed, limits=ClusterLimits(state_hash_entries=64), retention=SHORT_LOG)
     rng = Random(seed)
     world.serve()
@@ -56,25 +58,25 @@ def test_a_held_cluster_goes_back_under_load(seed: int) -> None:
     assert world.exits == []
 
 
-@pytest.mark.parametrize("leads", [True, False], ids=["the leader", "a follower"])
-def test_one_member_holds_the_level_until_it_lets_go(leads: bool) -> None:
+@pytest.mark.parametrize("is_leader", [True, False], ids=["the leader", "a follower"])
+def test_one_member_caps_level_until_option_is_removed(is_leader: bool) -> None:
     world = World(3)
     world.serve()
     for name, level in (("n1", CURRENT_RELEASE.level), ("n2", None), ("n3", NEXT.level + 1)):
         restart(world, name, NEXT, level)
-    leader = "n1" if leads else "n2"
+    leader = "n1" if is_leader else "n2"
     if world.leader() != leader:
         world.call_admin(leader, "leader_transfer", name=leader)
     world.run(2 * SECOND)
     assert (world.leader(), world.feature_levels()) == (leader, {CURRENT_RELEASE.level})
     assert world.call_many("n2", PUT_NEW)[0].code == "unsupported"
-    assert [said(world, name) for name in world.names] == [["info"], [], []]
+    assert [get_cap_log_severities(world, name) for name in world.names] == [["info"], [], []]
     restart(world, "n1", NEXT, None)
     wait_for_upgrade(world)
     assert world.call_many("n2", PUT_NEW)[0].ok
 
 
-def test_a_new_cluster_opens_at_the_level_that_is_held() -> None:
+def test_new_cluster_bootstraps_at_capped_level() -> None:
     world = World(4)
     set_max_feature_level(world, "n2", FEATURE_LEVEL_3)
     leader = world.serve()
@@ -85,20 +87,21 @@ def test_a_new_cluster_opens_at_the_level_that_is_held() -> None:
     assert world.get("n1", b"k").item.value == b"v"
 
 
-def test_a_hold_that_comes_too_late_is_logged_and_changes_nothing() -> None:
-    """The option may be in the settings of all nodes, so ending them would stop the cluster."""
+def test_cap_below_current_level_is_logged_and_ignored() -> None:
+    """All nodes may have the option, so exiting instead would stop the whole cluster."""
     world = World(5)
     world.serve()
     for name in world.names:
         restart(world, name, CURRENT_RELEASE, FEATURE_LEVEL_3)
-    world.call_admin("n1", "member_add", name="n4")  # a change of members writes the level again
+    # A membership change writes the level to the log again.
+    world.call_admin("n1", "member_add", name="n4")
     assert (world.feature_levels(), world.exits) == ({CURRENT_RELEASE.level}, [])
-    assert all(said(world, name) == ["warning"] for name in ("n1", "n2", "n3"))
+    assert all(get_cap_log_severities(world, name) == ["warning"] for name in ("n1", "n2", "n3"))
     assert world.call_many("n1", ("withdraw", 1))[0].ok
 
 
-def test_the_offer_of_a_former_process_does_not_raise_the_level() -> None:
-    """n3 comes back with a hold, and acknowledges entries while its heartbeats are lost."""
+def test_level_reported_before_restart_does_not_raise_level() -> None:
+    """n3 restarts with a cap, and acknowledges entries while its heartbeat responses are lost."""
     world = World(6)
     world.serve()
     for name, level in (("n1", CURRENT_RELEASE.level), ("n2", None), ("n3", None)):
@@ -109,7 +112,9 @@ def test_the_offer_of_a_former_process_does_not_raise_the_level() -> None:
     world.crash("n3")
     world.run(3 * SECOND)
     restart(world, "n1", NEXT, None)
-    world.peer_filter = lambda sender, _to, x: (sender, type(x)) != ("n3", HeartbeatResponse)
+    world.peer_filter = lambda sender, _receiver, msg: (
+        (sender, type(msg)) != ("n3", HeartbeatResponse)
+    )
     set_max_feature_level(world, "n3", CURRENT_RELEASE.level)
     world.start("n3")
     assert world.put("n2", b"k", b"v").ok

@@ -1,4 +1,4 @@
-"""`dkvctl member set` reaches any list of members, or refuses before it changes anything."""
+"""Tests that `dkvctl member set` reaches the target membership, or fails before any change."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -18,31 +18,36 @@ from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 
 
-class Killed(Exception):
-    pass
+class KilledError(Exception):
+    """Simulates that the dkvctl process is killed."""
 
 
-def first(count: int) -> list[str]:
+def node_names(count: int) -> list[str]:
     return [f"n{number + 1}" for number in range(count)]
 
 
-class Job:
-    """Runs the command in a world, through any node that runs. `changes` has the requests that
-    were sent to change something. `meanwhile` runs while such a request is under way."""
+class MemberSetHarness:
+    """Runs the command against a simulated cluster, through randomly chosen nodes.
+
+    Attributes:
+        changes: The operation and member name of every change requested so far.
+        on_change: Called while a change request is in flight.
+        starts_nodes: Whether invited nodes (added, but not yet joined) start automatically.
+    """
 
     def __init__(self, seed: int, size: int) -> None:
-        self.world = World(seed, first(size))
+        self.world = World(seed, node_names(size))
         self.rng = Random(seed)
         self.changes: list[tuple[str, str]] = []
-        self.meanwhile: Callable[[], None] = lambda: None
+        self.on_change: Callable[[], None] = lambda: None
         self.starts_nodes = True
 
     def reconciler(
-        self, wanted: list[str], *, wait_for_voters: bool = True
+        self, target: list[str], *, wait_for_voters: bool = True
     ) -> MembershipReconciler:
         return MembershipReconciler(
-            self._ask,
-            set(wanted),
+            self._request,
+            set(target),
             60,
             wait_for_voters=wait_for_voters,
             log=print,
@@ -51,27 +56,27 @@ class Job:
         )
 
     def roles(self) -> dict[str, str]:
-        """The role of each member. A leader is called a voter."""
+        """Return the role of each member, counting the leader as a voter."""
         members = self.reconciler([]).plan().member_list["members"]
-        return {m["name"]: m["role"].replace("leader", "voter") for m in members}
+        return {member["name"]: member["role"].replace("leader", "voter") for member in members}
 
-    def _ask(self, op: str, **fields: Any) -> Any:
+    def _request(self, op: str, **fields: Any) -> Any:
         world = self.world
-        number = world.submit_admin(self.rng.choice(world.running()), op, **fields)
+        request_id = world.submit_admin(self.rng.choice(world.running()), op, **fields)
         if op != "member_list":
             self.changes.append((op, fields.get("name", "")))
-            self.meanwhile()
-        give_up_us = world.now_us + 2 * SECOND
-        world.run_until(lambda: number in world.admin_responses or world.now_us > give_up_us)
-        told = world.admin_responses.get(number)
-        if told is None:
-            raise request_error(Code.LOST, "no answer came", "unknown")
-        if told.code != Code.OK:
-            raise request_error(Code(told.code), msgpack.unpackb(told.result), "no")
-        return msgpack.unpackb(told.result)
+            self.on_change()
+        deadline_us = world.now_us + 2 * SECOND
+        world.run_until(lambda: request_id in world.admin_responses or world.now_us > deadline_us)
+        response = world.admin_responses.get(request_id)
+        if response is None:
+            raise request_error(Code.LOST, "no response", "unknown")
+        if response.code != Code.OK:
+            raise request_error(Code(response.code), msgpack.unpackb(response.result), "no")
+        return msgpack.unpackb(response.result)
 
     def _sleep(self, seconds: float) -> None:
-        """Meanwhile all invited nodes start, and ask to join at the same moment."""
+        """Start all invited nodes, let them request to join simultaneously, and advance time."""
         world = self.world
         leader = self.world.leader()
         records = world.nodes[leader].raft.config.records if leader and self.starts_nodes else ()
@@ -79,9 +84,9 @@ class Job:
             if name not in world.running():
                 world.create_joining_node(name)
                 world.start(name)
-            where = {"peer_address": f"{name}:2380", "client_address": f"{name}:3000"}
-            disk = getattr(world.nodes[name].actors, "disk_id", 0)
-            world.submit_admin(str(leader), "join", name=name, disk=disk, **where)
+            addresses = {"peer_address": f"{name}:2380", "client_address": f"{name}:3000"}
+            disk_id = getattr(world.nodes[name].actors, "disk_id", 0)
+            world.submit_admin(str(leader), "join", name=name, disk=disk_id, **addresses)
         world.run(int(seconds * SECOND))
 
 
@@ -90,120 +95,123 @@ def voters(names: list[str]) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("size", [5, MAX_MEMBERS])
-def test_all_newcomers_are_invited_first_and_then_start_together(size: int) -> None:
-    job = Job(1, 3)
-    job.world.serve()
-    job.starts_nodes = False
-    job.reconciler(first(size), wait_for_voters=False).reconcile()
-    assert job.roles() == dict.fromkeys(first(size), "invited") | voters(first(3))
+def test_all_new_members_are_invited_before_any_starts(size: int) -> None:
+    harness = MemberSetHarness(1, 3)
+    harness.world.serve()
+    harness.starts_nodes = False
+    harness.reconciler(node_names(size), wait_for_voters=False).reconcile()
+    assert harness.roles() == dict.fromkeys(node_names(size), "invited") | voters(node_names(3))
     with pytest.raises(PreconditionError, match="n4 has not joined yet"):
-        job.reconciler(first(size)).reconcile()
-    job.starts_nodes = True
-    job.reconciler(first(size)).reconcile()
-    assert job.world.voters() == first(size)
-    assert job.changes == [("member_add", name) for name in first(size)[3:]]
+        harness.reconciler(node_names(size)).reconcile()
+    harness.starts_nodes = True
+    harness.reconciler(node_names(size)).reconcile()
+    assert harness.world.voters() == node_names(size)
+    assert harness.changes == [("member_add", name) for name in node_names(size)[3:]]
 
 
-def test_invitations_are_withdrawn_and_a_learner_is_promoted() -> None:
-    job = Job(1, 3)
-    job.world.join("n4", job.world.serve(), learner=True)
-    job.starts_nodes = False
-    job.reconciler(first(6), wait_for_voters=False).reconcile()
-    job.reconciler(first(4)).reconcile()
-    assert job.roles() == voters(first(4))
+def test_invitations_are_withdrawn_and_learner_is_promoted() -> None:
+    harness = MemberSetHarness(1, 3)
+    harness.world.join("n4", harness.world.serve(), learner=True)
+    harness.starts_nodes = False
+    harness.reconciler(node_names(6), wait_for_voters=False).reconcile()
+    harness.reconciler(node_names(4)).reconcile()
+    assert harness.roles() == voters(node_names(4))
 
 
-def test_the_leader_goes_last_and_hands_over_first() -> None:
-    job = Job(1, 5)
-    leader = job.world.serve()
-    other, *kept = (name for name in first(5) if name != leader)
-    job.reconciler(kept, wait_for_voters=False).reconcile()
+def test_leader_is_removed_last_after_leadership_transfer() -> None:
+    harness = MemberSetHarness(1, 5)
+    leader = harness.world.serve()
+    other, *remaining = (name for name in node_names(5) if name != leader)
+    harness.reconciler(remaining, wait_for_voters=False).reconcile()
     removals = [("member_remove", other), ("leader_transfer", ""), ("member_remove", leader)]
-    assert job.changes == removals
-    assert job.roles() == voters(kept)
+    assert harness.changes == removals
+    assert harness.roles() == voters(remaining)
 
 
-def test_it_waits_for_a_cluster_that_has_not_formed() -> None:
-    job = Job(1, 3)
-    job.starts_nodes = False
-    job.world.start("n1", "n2")
+def test_command_waits_for_bootstrap() -> None:
+    harness = MemberSetHarness(1, 3)
+    harness.starts_nodes = False
+    harness.world.start("n1", "n2")
     with pytest.raises(UnreachableError, match="no leader answers"):
-        job.reconciler(first(3)).plan()
-    job.world.start("n3")
-    job.reconciler(first(4), wait_for_voters=False).reconcile()
-    assert job.roles() == voters(first(3)) | {"n4": "invited"}
+        harness.reconciler(node_names(3)).plan()
+    harness.world.start("n3")
+    harness.reconciler(node_names(4), wait_for_voters=False).reconcile()
+    assert harness.roles() == voters(node_names(3)) | {"n4": "invited"}
 
 
-def test_a_voter_with_a_full_disk_does_not_count_for_the_quorum() -> None:
-    """It answers the leader, but stores no entry. So a change that needs it never commits."""
-    job = Job(1, 3)
-    leader = job.world.serve()
-    full, other = sorted({*first(3)} - {leader})
-    job.world.nodes[full].disk.pressure = DiskPressure.CRITICAL
-    job.world.run(5 * SECOND)
+def test_voter_with_full_disk_does_not_count_for_quorum() -> None:
+    """The voter responds but stores no entries, so a change that needs it would never commit."""
+    harness = MemberSetHarness(1, 3)
+    leader = harness.world.serve()
+    full, other = sorted({*node_names(3)} - {leader})
+    harness.world.nodes[full].disk.pressure = DiskPressure.CRITICAL
+    harness.world.run(5 * SECOND)
     with pytest.raises(PreconditionError, match=f"quorum would be lost.*Bring {full} back"):
-        job.reconciler([leader, full]).reconcile()
-    assert job.changes == []
-    job.reconciler([leader]).reconcile()
-    assert job.changes == [("member_remove", full), ("member_remove", other)]
+        harness.reconciler([leader, full]).reconcile()
+    assert harness.changes == []
+    harness.reconciler([leader]).reconcile()
+    assert harness.changes == [("member_remove", full), ("member_remove", other)]
 
 
-def test_exactly_the_lists_that_lose_the_quorum_are_refused() -> None:
-    """Two of five died a moment ago, so the leader still calls them alive."""
-    job = Job(1, 5)
-    leader = job.world.serve()
-    dead = [name for name in first(5) if name != leader][:2]
+def test_only_targets_that_lose_quorum_are_rejected() -> None:
+    """Two of five nodes have only just crashed, so the leader still considers them alive."""
+    harness = MemberSetHarness(1, 5)
+    leader = harness.world.serve()
+    dead = [name for name in node_names(5) if name != leader][:2]
     for name in dead:
-        job.world.crash(name)
-    job.world.run(5 * MS)
+        harness.world.crash(name)
+    harness.world.run(5 * MS)
     for size in (3, 2, 1, 4, 5):
-        for kept in sorted(combinations(first(5), size), key=lambda c: -len({*c} & {*dead})):
-            is_lost = 2 * len({*kept} - {*dead}) <= size
-            assert bool(job.reconciler([*kept], wait_for_voters=False).plan().problem) == is_lost, (
-                kept
-            )
-    assert "no voter would be left" in job.reconciler(["n6"], wait_for_voters=False).plan().problem
+        for remaining in sorted(
+            combinations(node_names(5), size), key=lambda names: -len({*names} & {*dead})
+        ):
+            loses_quorum = 2 * len({*remaining} - {*dead}) <= size
+            plan = harness.reconciler([*remaining], wait_for_voters=False).plan()
+            assert bool(plan.problem) == loses_quorum, remaining
+    assert (
+        "no voter would be left" in harness.reconciler(["n6"], wait_for_voters=False).plan().problem
+    )
     with pytest.raises(
         PreconditionError, match=f"quorum would be lost.*Bring {dead[0]}, {dead[1]} back"
     ):
-        job.reconciler([leader, *dead]).reconcile()
-    assert job.changes == []
-    job.reconciler([leader]).reconcile()
-    assert job.world.put(leader, b"k", b"v").ok
+        harness.reconciler([leader, *dead]).reconcile()
+    assert harness.changes == []
+    harness.reconciler([leader]).reconcile()
+    assert harness.world.put(leader, b"k", b"v").ok
 
 
-def test_a_full_cluster_makes_room_for_a_newcomer() -> None:
-    job = Job(1, MAX_MEMBERS)
-    job.world.serve()
-    wanted = [*first(MAX_MEMBERS)[2:], "x1", "x2"]
-    job.reconciler(wanted).reconcile()
-    assert job.world.voters() == wanted
+def test_cluster_at_member_limit_removes_before_adding() -> None:
+    harness = MemberSetHarness(1, MAX_MEMBERS)
+    harness.world.serve()
+    target = [*node_names(MAX_MEMBERS)[2:], "x1", "x2"]
+    harness.reconciler(target).reconcile()
+    assert harness.world.voters() == target
 
 
 @pytest.mark.parametrize("seed", seeds(6))
-def test_any_list_is_reached_although_leaders_and_the_command_are_killed(seed: int) -> None:
-    job = Job(seed, 3)
-    world = job.world
-    rng = job.rng
+def test_target_is_reached_despite_leader_and_command_crashes(seed: int) -> None:
+    harness = MemberSetHarness(seed, 3)
+    world = harness.world
+    rng = harness.rng
     assert world.put(world.serve(), b"k", b"v").ok
 
-    def disturb() -> None:
+    def inject_faults() -> None:
         world.run(rng.randrange(3 * MS))
         if rng.random() < 0.3 and (leader := world.leader()):
             world.restart(leader)
         if rng.random() < 0.3:
-            raise Killed
+            raise KilledError
 
-    job.meanwhile = disturb
+    harness.on_change = inject_faults
     for _ in range(3):
-        wanted = sorted(rng.sample(first(7), rng.randint(1, 5)))
+        target = sorted(rng.sample(node_names(7), rng.randint(1, 5)))
         is_done = False
         while not is_done:
-            with suppress(Killed):
-                job.reconciler(wanted).reconcile()
+            with suppress(KilledError):
+                harness.reconciler(target).reconcile()
                 is_done = True
-        assert job.roles() == voters(wanted)
-        for name in {*world.running()} - {*wanted}:
+        assert harness.roles() == voters(target)
+        for name in {*world.running()} - {*target}:
             world.crash(name)
     world.run_until(world.is_serving)
-    assert world.get(wanted[0], b"k").item.value == b"v"
+    assert world.get(target[0], b"k").item.value == b"v"

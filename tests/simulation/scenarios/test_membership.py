@@ -1,4 +1,8 @@
-"""Membership changes: one at a time, without harm to the other members."""
+"""Tests membership changes, leadership transfer and address changes.
+
+A member is identified by its name and by the random id of its data directory (its disk id).
+`member_add` invites a name, and the node then joins with its disk id.
+"""
 
 from dataclasses import replace
 from typing import Any
@@ -13,35 +17,35 @@ from dkv.messages.messages import (
     AdminCall,
     AppendAccepted,
     AppendEntries,
-    Heartbeat,
-    MemberAddress,
     Removed,
     RequestVote,
     TimeoutNow,
 )
 from tests.simulation.scenarios.helpers import get_exit_code
+from tests.support.requests import session_header
 from tests.support.seeds import seeds
 from tests.support.simulator.admin import FIRST_ADMIN_BATCH
 from tests.support.simulator.world import World, accept_all
 
 
-def served(seed: int, *names: str) -> tuple[World, str]:
+def start_cluster(seed: int, *names: str) -> tuple[World, str]:
+    """Return a running cluster that contains one key, and its leader."""
     world = World(seed, names or ("n1", "n2", "n3"))
     leader = world.serve()
     assert world.put(leader, b"before", b"1").ok
     return world, leader
 
 
-def role_of(world: World, node: str, name: str) -> str:
+def get_role(world: World, node: str, name: str) -> str:
     members = world.call_admin(node, "member_list")["members"]
-    return next((m["role"] for m in members if m["name"] == name), "none")
+    return next((member["role"] for member in members if member["name"] == name), "none")
 
 
-# == adding members ==============================================================================
+# -- Adding members --------------------------------------------------------------------------------
 @pytest.mark.parametrize("seed", seeds(4))
-def test_an_invited_node_joins_as_a_learner_and_votes_when_it_is_up_to_date(seed: int) -> None:
-    world, leader = served(seed)
-    follower = next(n for n in world.names if n != leader)
+def test_invited_node_joins_as_learner_and_is_promoted_when_caught_up(seed: int) -> None:
+    world, leader = start_cluster(seed)
+    follower = next(name for name in world.names if name != leader)
     assert world.call_admin(follower, "member_add", name="n4")["members"][-1]["role"] == "invited"
     world.create_joining_node("n4")
     world.start("n4")
@@ -55,12 +59,12 @@ def test_an_invited_node_joins_as_a_learner_and_votes_when_it_is_up_to_date(seed
     assert world.get("n4", b"before", serializable=True).item
 
 
-def test_a_permanent_learner_never_votes() -> None:
-    world, leader = served(1)
+def test_permanent_learner_never_votes() -> None:
+    world, leader = start_cluster(1)
     world.join("n4", leader, learner=True)
     world.run(2 * SECOND)
-    assert role_of(world, leader, "n4") == "learner"
-    others = [n for n in ("n1", "n2", "n3") if n != leader]
+    assert get_role(world, leader, "n4") == "learner"
+    others = [name for name in ("n1", "n2", "n3") if name != leader]
     for name in others:
         world.crash(name)
     reply = world.call(leader, "put", {"ttl_ms": 500}, key=b"k", value=b"v")
@@ -72,212 +76,234 @@ def test_a_permanent_learner_never_votes() -> None:
     assert not world.nodes["n4"].is_leader
 
 
-def test_an_uninvited_node_or_another_disk_is_refused_with_the_command_to_type() -> None:
-    world, leader = served(2)
+def test_join_is_rejected_for_uninvited_node_or_unknown_disk() -> None:
+    world, leader = start_cluster(2)
     world.create_joining_node("n4")
     world.start("n4")
     assert world.request_join("n4", leader) is Code.NOT_INVITED
-    follower = next(n for n in world.names if n != leader)
-    told = world.wait_for_admin_response(
-        world.submit_admin(leader, "join", name=follower, **where(follower, disk=99))
+    follower = next(name for name in world.names if name != leader)
+    response = world.wait_for_admin_response(
+        world.submit_admin(leader, "join", name=follower, **join_fields(follower, disk=99))
     )
-    assert told.code == Code.ANOTHER_DISK
-    assert f"dkvctl member replace {follower}`".encode() in told.result
+    assert response.code == Code.ANOTHER_DISK
+    assert f"dkvctl member replace {follower}`".encode() in response.result
 
 
-def where(name: str, **more: Any) -> dict[str, Any]:
-    return {"peer_address": f"{name}:2380", "client_address": f"{name}:3000", **more}
+def join_fields(name: str, **extra_fields: Any) -> dict[str, Any]:
+    return {"peer_address": f"{name}:2380", "client_address": f"{name}:3000", **extra_fields}
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_a_learner_that_does_not_know_of_its_promotion_votes_when_asked(seed: int) -> None:
+def test_learner_unaware_of_its_promotion_still_votes(seed: int) -> None:
     """From etcd-io/raft, campaign_learner_must_vote."""
-    world, leader = served(seed)
+    world, leader = start_cluster(seed)
     world.join("n4", leader, learner=True)
     world.run(SECOND)
-    world.peer_filter = lambda _a, b, x: b != "n4" or not isinstance(x, AppendEntries)
+    world.peer_filter = lambda _sender, receiver, msg: (
+        receiver != "n4" or not isinstance(msg, AppendEntries)
+    )
     assert not isinstance(world.call_admin(leader, "member_promote", name="n4"), Code)
-    other = next(n for n in ("n1", "n2", "n3") if n != leader)
+    other = next(name for name in ("n1", "n2", "n3") if name != leader)
     world.crash(leader)
     world.crash(other)
-    left = next(n for n in ("n1", "n2", "n3") if world.nodes[n].actors is not None)
+    survivor = next(name for name in ("n1", "n2", "n3") if world.nodes[name].actors is not None)
     assert world.nodes["n4"].raft.config.voters == ("n1", "n2", "n3")
     world.start(other)
-    world.partition(other)  # it votes for nobody, so three of four need n4's vote
+    # This node cannot vote, so a quorum of three out of four needs n4.
+    world.partition(other)
     world.run(3 * SECOND)
     world.heal()
     world.peer_filter = accept_all
-    world.run_until(lambda: world.leader() in (left, other, "n4"))
-    world.run_until(lambda: "n4" in world.nodes[world.leader() or left].raft.config.voters)
+    world.run_until(lambda: world.leader() in (survivor, other, "n4"))
+    world.run_until(lambda: "n4" in world.nodes[world.leader() or survivor].raft.config.voters)
 
 
-# == a lost disk =================================================================================
-def lose(world: World, name: str) -> None:
+# -- A lost disk -----------------------------------------------------------------------------------
+def lose_disk(world: World, name: str) -> None:
     world.crash(name)
     world.wipe(name)
     world.create_joining_node(name)
 
 
 @pytest.mark.parametrize("seed", seeds(6))
-def test_another_disk_takes_the_place_of_a_lost_one(seed: int) -> None:
+def test_lost_disk_can_be_replaced(seed: int) -> None:
     """Depending on the seed, the leader has noticed the loss or not yet."""
-    world, leader = served(seed)
-    lost = [n for n in world.names if n != leader][seed % 2]
-    lose(world, lost)
+    world, leader = start_cluster(seed)
+    wiped_node = [name for name in world.names if name != leader][seed % 2]
+    lose_disk(world, wiped_node)
     world.run((seed % 3) * SECOND)
-    assert "voter" in [m["role"] for m in replaced(world, leader, lost) if m["name"] == lost]
-    world.start_node(lost)
-    (seat,) = [m for m in world.request_join(lost, leader)["members"] if m["name"] == lost]
-    assert (seat["role"], seat["promote"]) == ("learner", True)
-    world.run_until(lambda: lost in world.voters())
+    assert "voter" in [
+        member["role"]
+        for member in request_replacement(world, leader, wiped_node)
+        if member["name"] == wiped_node
+    ]
+    world.start_node(wiped_node)
+    (member,) = [
+        member
+        for member in world.request_join(wiped_node, leader)["members"]
+        if member["name"] == wiped_node
+    ]
+    assert (member["role"], member["promote"]) == ("learner", True)
+    world.run_until(lambda: wiped_node in world.voters())
     world.run_until(world.is_serving)
-    assert world.get(lost, b"before").item
+    assert world.get(wiped_node, b"before").item
 
 
-def test_a_new_disk_need_not_hold_what_the_lost_one_held() -> None:
-    """This leader has never heard from the lost disk, but remembers what it had."""
-    world, leader = served(8)
+def test_replacement_disk_is_not_mistaken_for_rollback() -> None:
+    """The new leader never had contact with the lost disk, but knows what it acknowledged."""
+    world, leader = start_cluster(8)
     for number in range(20):
         assert world.put(leader, b"%d" % number, b"v").ok
     world.run(SECOND)
-    lost, transferee = (n for n in world.names if n != leader)
-    lose(world, lost)
+    wiped_node, transferee = (name for name in world.names if name != leader)
+    lose_disk(world, wiped_node)
     assert not isinstance(world.call_admin(leader, "leader_transfer", name=transferee), Code)
     world.run_until(lambda: world.leader() == transferee)
-    replaced(world, transferee, lost)
-    world.start_node(lost)
-    world.request_join(lost, transferee)
-    world.run_until(lambda: lost in world.voters())
+    request_replacement(world, transferee, wiped_node)
+    world.start_node(wiped_node)
+    world.request_join(wiped_node, transferee)
+    world.run_until(lambda: wiped_node in world.voters())
     world.run(SECOND)
-    assert world.nodes[lost].exit_error is None
+    assert world.nodes[wiped_node].exit_error is None
 
 
-def replaced(world: World, asked: str, name: str) -> Any:
-    return world.call_admin(asked, "member_replace", name=name)["members"]
+def request_replacement(world: World, endpoint: str, name: str) -> Any:
+    return world.call_admin(endpoint, "member_replace", name=name)["members"]
 
 
 @pytest.mark.parametrize("is_down", [False, True])
-def test_a_disk_that_is_replaced_by_mistake_stays_a_member(is_down: bool) -> None:
-    """An operator types the command again after the new disk has joined. The node may be down for
-    a moment just then."""
-    world, leader = served(3)
-    name = next(n for n in world.names if n != leader)
-    disk = world.nodes[name].raft.disk_id
+def test_working_disk_stays_member_after_mistaken_replace(is_down: bool) -> None:
+    """An operator repeats `member replace` after the new disk has joined and is perhaps down."""
+    world, leader = start_cluster(3)
+    name = next(name for name in world.names if name != leader)
+    disk_id = world.nodes[name].raft.disk_id
     if is_down:
         world.crash(name)
         world.run(3 * SECOND)
-    replaced(world, leader, name)
+    request_replacement(world, leader, name)
     if is_down:
         world.restart(name)
     world.run_until(lambda: not world.nodes[leader].raft.config.record(name).is_replaceable)
     world.run(SECOND)
     assert world.voters() == ["n1", "n2", "n3"]
-    assert world.nodes[leader].raft.config.get_disk_id(name) == disk
-    told = world.wait_for_admin_response(
-        world.submit_admin(leader, "join", name=name, **where(name, disk=99))
+    assert world.nodes[leader].raft.config.get_disk_id(name) == disk_id
+    response = world.wait_for_admin_response(
+        world.submit_admin(leader, "join", name=name, **join_fields(name, disk=99))
     )
-    assert told.code == Code.ANOTHER_DISK, "its place is taken again"
+    assert response.code == Code.ANOTHER_DISK, "the member is still replaceable"
 
 
-def test_no_other_disk_takes_the_place_of_a_working_one() -> None:
-    """The disk is slow: the leader hears from the node, but has no acknowledgement yet."""
-    world, leader = served(5)
-    name = next(n for n in world.names if n != leader)
-    world.peer_filter = lambda sender, _to, x: (
-        not (sender == name and isinstance(x, AppendAccepted))
+def test_new_disk_cannot_replace_working_disk() -> None:
+    """The old disk is slow: its node responds to heartbeats, but has not acknowledged entries."""
+    world, leader = start_cluster(5)
+    name = next(name for name in world.names if name != leader)
+    world.peer_filter = lambda sender, _receiver, msg: (
+        not (sender == name and isinstance(msg, AppendAccepted))
     )
-    replaced(world, leader, name)
+    request_replacement(world, leader, name)
     world.run(SECOND)
     assert world.nodes[leader].raft.config.record(name).is_replaceable
-    told = world.wait_for_admin_response(
-        world.submit_admin(leader, "join", name=name, **where(name, disk=99))
+    response = world.wait_for_admin_response(
+        world.submit_admin(leader, "join", name=name, **join_fields(name, disk=99))
     )
-    assert told.code == Code.CHANGE_PENDING
-    assert b"is still at work" in told.result
+    assert response.code == Code.CHANGE_PENDING
+    assert b"is still at work" in response.result
 
 
-def test_only_a_members_disk_can_be_replaced() -> None:
-    world, leader = served(5)
+def test_replace_of_unknown_member_is_rejected() -> None:
+    world, leader = start_cluster(5)
     assert world.call_admin(leader, "member_replace", name="n4") is Code.NO_SUCH_MEMBER
 
 
-def test_a_learner_that_lost_its_disk_joins_with_another() -> None:
-    world, leader = served(6)
+def test_learner_rejoins_with_new_disk() -> None:
+    world, leader = start_cluster(6)
     world.join("n4", leader, learner=True)
-    lose(world, "n4")
+    lose_disk(world, "n4")
     world.start_node("n4")
-    assert role_of(world, leader, "n4") == "learner"
-    (seat,) = [m for m in world.request_join("n4", leader)["members"] if m["name"] == "n4"]
-    assert (seat["role"], seat["disk"]) == ("learner", world.nodes["n4"].disk.hard_state.disk_id)
-
-
-# == removing members ============================================================================
-@pytest.mark.parametrize("seed", seeds(4))
-def test_a_removed_follower_ends_without_disturbing_the_others(seed: int) -> None:
-    world, leader = served(seed)
-    gone = next(n for n in world.names if n != leader)
-    term = world.nodes[leader].raft.term
-    assert gone not in [
-        m["name"] for m in world.call_admin(leader, "member_remove", name=gone)["members"]
+    assert get_role(world, leader, "n4") == "learner"
+    (member,) = [
+        member for member in world.request_join("n4", leader)["members"] if member["name"] == "n4"
     ]
-    world.run_until(lambda: world.nodes[gone].exit_error is not None)
-    assert get_exit_code(world, gone) is ExitCode.REMOVED
-    assert f"{gone} was removed" in str(world.nodes[gone].exit_error)
+    assert (member["role"], member["disk"]) == (
+        "learner",
+        world.nodes["n4"].disk.hard_state.disk_id,
+    )
+
+
+# -- Removing members ------------------------------------------------------------------------------
+@pytest.mark.parametrize("seed", seeds(4))
+def test_removed_follower_exits_without_disrupting_cluster(seed: int) -> None:
+    world, leader = start_cluster(seed)
+    removed_node = next(name for name in world.names if name != leader)
+    term = world.nodes[leader].raft.term
+    assert removed_node not in [
+        member["name"]
+        for member in world.call_admin(leader, "member_remove", name=removed_node)["members"]
+    ]
+    world.run_until(lambda: world.nodes[removed_node].exit_error is not None)
+    assert get_exit_code(world, removed_node) is ExitCode.REMOVED
+    assert f"{removed_node} was removed" in str(world.nodes[removed_node].exit_error)
     for _ in range(2):
-        world.start(gone)
-        world.run_until(lambda: world.nodes[gone].exit_error is not None)
-        assert get_exit_code(world, gone) is ExitCode.REMOVED
+        world.start(removed_node)
+        world.run_until(lambda: world.nodes[removed_node].exit_error is not None)
+        assert get_exit_code(world, removed_node) is ExitCode.REMOVED
     world.run(5 * SECOND)
     assert (world.leader(), world.nodes[leader].raft.term) == (leader, term)
     assert world.put(leader, b"k", b"v").ok
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_an_old_disk_whose_name_is_invited_again_is_disowned_by_a_majority_only(seed: int) -> None:
-    world, leader = served(seed, "n1", "n2", "n3", "n4", "n5")
-    gone = next(n for n in world.names if n != leader)
-    world.crash(gone)
-    world.call_admin(leader, "member_remove", name=gone)
-    world.call_admin(leader, "member_add", name=gone)
+def test_evicting_old_disk_of_reinvited_name_requires_majority(seed: int) -> None:
+    world, leader = start_cluster(seed, "n1", "n2", "n3", "n4", "n5")
+    removed_node = next(name for name in world.names if name != leader)
+    world.crash(removed_node)
+    world.call_admin(leader, "member_remove", name=removed_node)
+    world.call_admin(leader, "member_add", name=removed_node)
     world.run(5 * SECOND)
     world.held_frames.clear()
-    heard = [n for n in world.names if n != gone][:2]  # half of the others
-    world.peer_filter = lambda a, b, x: b != gone or (a in heard and isinstance(x, Removed))
-    world.start(gone)
+    reachable_nodes = [name for name in world.names if name != removed_node][
+        :2
+    ]  # Half of the others.
+    world.peer_filter = lambda sender, receiver, msg: (
+        receiver != removed_node or (sender in reachable_nodes and isinstance(msg, Removed))
+    )
+    world.start(removed_node)
     world.run(10 * SECOND)
-    assert get_exit_code(world, gone) is None
-    world.peer_filter = lambda _a, b, x: b != gone or isinstance(x, Removed)
-    world.run_until(lambda: world.nodes[gone].exit_error is not None)
-    assert isinstance(world.nodes[gone].exit_error, EvictedError)
+    assert get_exit_code(world, removed_node) is None
+    world.peer_filter = lambda _sender, receiver, msg: (
+        receiver != removed_node or isinstance(msg, Removed)
+    )
+    world.run_until(lambda: world.nodes[removed_node].exit_error is not None)
+    assert isinstance(world.nodes[removed_node].exit_error, EvictedError)
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_late_news_of_a_removal_does_not_end_the_next_node_of_that_name(seed: int) -> None:
-    """The letters waited in the members' sockets while nobody listened (seed 22,243)."""
-    world, leader = served(seed)
-    gone = next(n for n in world.names if n != leader)
-    world.crash(gone)
-    world.call_admin(leader, "member_remove", name=gone)
+def test_delayed_removal_notice_does_not_stop_new_node_with_same_name(seed: int) -> None:
+    """The `Removed` messages were queued in the members' sockets while the node was down."""
+    world, leader = start_cluster(seed)
+    removed_node = next(name for name in world.names if name != leader)
+    world.crash(removed_node)
+    world.call_admin(leader, "member_remove", name=removed_node)
     world.peer_filter = lambda _sender, _receiver, msg: not isinstance(msg, Removed)
-    world.start(gone)
+    world.start(removed_node)
     world.run_until(lambda: len({sender for sender, *_ in world.held_frames}) == 2)
-    world.crash(gone)
-    world.wipe(gone)
-    world.call_admin(leader, "member_add", name=gone)
-    world.create_joining_node(gone)
-    world.start(gone)
-    for late in world.held_frames:
-        world.receive(*late)
+    world.crash(removed_node)
+    world.wipe(removed_node)
+    world.call_admin(leader, "member_add", name=removed_node)
+    world.create_joining_node(removed_node)
+    world.start(removed_node)
+    for frame in world.held_frames:
+        world.receive(*frame)
     world.run(100 * MS)
-    assert get_exit_code(world, gone) is None
-    world.request_join(gone, leader)
-    world.run_until(lambda: world.is_serving(gone))
+    assert get_exit_code(world, removed_node) is None
+    world.request_join(removed_node, leader)
+    world.run_until(lambda: world.is_serving(removed_node))
 
 
 @pytest.mark.parametrize("seed", seeds(4))
-def test_a_removed_learner_ends(seed: int) -> None:
-    """It never campaigns, so it cannot learn of its removal from an answer to that."""
-    world, leader = served(seed)
+def test_removed_learner_exits(seed: int) -> None:
+    """A learner never campaigns, so it cannot learn of its removal from a vote response."""
+    world, leader = start_cluster(seed)
     world.join("n4", leader, learner=True)
     world.run(SECOND)
     term = world.nodes[leader].raft.term
@@ -290,34 +316,36 @@ def test_a_removed_learner_ends(seed: int) -> None:
     assert (world.leader(), world.nodes[leader].raft.term) == (leader, term)
 
 
-def test_a_removed_node_that_hears_nothing_raises_no_term() -> None:
-    world, leader = served(5)
-    gone = next(n for n in world.names if n != leader)
-    world.peer_filter = lambda _a, b, x: not (b == gone and isinstance(x, Removed | AppendEntries))
-    world.call_admin(leader, "member_remove", name=gone)
+def test_node_unaware_of_its_removal_does_not_raise_term() -> None:
+    world, leader = start_cluster(5)
+    removed_node = next(name for name in world.names if name != leader)
+    world.peer_filter = lambda _sender, receiver, msg: (
+        not (receiver == removed_node and isinstance(msg, Removed | AppendEntries))
+    )
+    world.call_admin(leader, "member_remove", name=removed_node)
     term = world.nodes[leader].raft.term
     world.run(60 * SECOND)
-    assert world.nodes[gone].exit_error is None
+    assert world.nodes[removed_node].exit_error is None
     assert (world.leader(), world.nodes[leader].raft.term) == (leader, term)
 
 
 @pytest.mark.parametrize("seed", seeds(4))
-def test_a_leader_that_removes_itself_does_not_count_itself(
+def test_leader_that_removes_itself_does_not_count_itself(
     seed: int,
 ) -> None:
     """Thesis §4.2.2; from etcd-io/raft, confchange_v1_remove_leader_stepdown."""
-    world, leader = served(seed)
-    others = [n for n in world.names if n != leader]
+    world, leader = start_cluster(seed)
+    others = [name for name in world.names if name != leader]
     world.partition(others[1])
-    number = world.submit_admin(leader, "member_remove", name=leader, force=True)
+    request_id = world.submit_admin(leader, "member_remove", name=leader, force=True)
     world.run(SECOND // 2)
-    blocked = number not in world.admin_responses  # one of the two others is no majority of them
-    assert blocked
+    # The new configuration has two voters, and only one of them is reachable.
+    assert request_id not in world.admin_responses
     world.heal()
-    assert world.wait_for_admin_response(number).code == Code.OK
-    began = world.now_us
+    assert world.wait_for_admin_response(request_id).code == Code.OK
+    start_us = world.now_us
     world.run_until(lambda: world.leader() in others)
-    assert world.now_us - began < SECOND // 2
+    assert world.now_us - start_us < SECOND // 2
     world.run_until(lambda: world.nodes[leader].exit_error is not None)
     assert get_exit_code(world, leader) is ExitCode.REMOVED
     world.run_until(lambda: world.is_serving(*others))
@@ -325,56 +353,56 @@ def test_a_leader_that_removes_itself_does_not_count_itself(
     assert world.voters() == sorted(others)
 
 
-def test_the_last_voter_cannot_be_removed() -> None:
-    world, leader = served(1, "n1")
+def test_last_voter_cannot_be_removed() -> None:
+    world, leader = start_cluster(1, "n1")
     assert world.call_admin(leader, "member_remove", name="n1", force=True) is Code.QUORUM_AT_RISK
     assert world.put("n1", b"k", b"v").ok
 
 
-def test_a_change_that_leaves_no_live_majority_is_refused_unless_forced() -> None:
-    world, leader = served(3, "n1", "n2", "n3", "n4", "n5")
-    others = [n for n in world.names if n != leader]
+def test_change_that_leaves_no_live_majority_is_rejected_unless_forced() -> None:
+    world, leader = start_cluster(3, "n1", "n2", "n3", "n4", "n5")
+    others = [name for name in world.names if name != leader]
     world.crash(others[0])
     world.crash(others[1])
     world.run(2 * SECOND)
-    number = world.submit_admin(leader, "member_remove", name=others[2])
-    told = world.wait_for_admin_response(number)
-    assert told.code == Code.QUORUM_AT_RISK
-    assert others[0].encode() in told.result
+    request_id = world.submit_admin(leader, "member_remove", name=others[2])
+    response = world.wait_for_admin_response(request_id)
+    assert response.code == Code.QUORUM_AT_RISK
+    assert others[0].encode() in response.result
     assert not isinstance(world.call_admin(leader, "member_remove", name=others[0]), Code)
     assert not isinstance(world.call_admin(leader, "member_remove", name=others[1]), Code)
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_a_wiped_node_returns_under_its_name_after_it_was_replaced(seed: int) -> None:
-    world, leader = served(seed)
-    lost = next(n for n in world.names if n != leader)
-    old = world.nodes[lost].disk
-    world.wipe(lost)
-    world.create_joining_node(lost)
-    world.start(lost)
-    assert world.request_join(lost, leader) is Code.ANOTHER_DISK
-    assert not isinstance(world.call_admin(leader, "member_remove", name=lost), Code)
-    world.crash(lost)
-    assert not isinstance(world.join(lost, leader), Code)
-    world.run_until(lambda: lost in world.voters())
+def test_wiped_node_returns_under_its_name_after_it_was_replaced(seed: int) -> None:
+    world, leader = start_cluster(seed)
+    wiped_node = next(name for name in world.names if name != leader)
+    old = world.nodes[wiped_node].disk
+    world.wipe(wiped_node)
+    world.create_joining_node(wiped_node)
+    world.start(wiped_node)
+    assert world.request_join(wiped_node, leader) is Code.ANOTHER_DISK
+    assert not isinstance(world.call_admin(leader, "member_remove", name=wiped_node), Code)
+    world.crash(wiped_node)
+    assert not isinstance(world.join(wiped_node, leader), Code)
+    world.run_until(lambda: wiped_node in world.voters())
     world.run_until(world.is_serving)
-    assert world.put(lost, b"k", b"v").ok
-    world.crash(lost)
-    new = world.nodes[lost].disk
-    world.nodes[lost].disk = old
-    world.start(lost)
-    world.run_until(lambda: world.nodes[lost].exit_error is not None)
-    assert get_exit_code(world, lost) is ExitCode.REMOVED
-    world.nodes[lost].disk = new
-    world.start(lost)
+    assert world.put(wiped_node, b"k", b"v").ok
+    world.crash(wiped_node)
+    new = world.nodes[wiped_node].disk
+    world.nodes[wiped_node].disk = old
+    world.start(wiped_node)
+    world.run_until(lambda: world.nodes[wiped_node].exit_error is not None)
+    assert get_exit_code(world, wiped_node) is ExitCode.REMOVED
+    world.nodes[wiped_node].disk = new
+    world.start(wiped_node)
     world.run_until(world.is_serving)
 
 
-# == one at a time ===============================================================================
-def test_a_second_change_is_refused_until_the_first_is_committed() -> None:
-    world, leader = served(4)
-    world.peer_filter = lambda _a, _b, x: not isinstance(x, AppendEntries)
+# -- Concurrent changes ----------------------------------------------------------------------------
+def test_second_change_is_rejected_until_first_is_committed() -> None:
+    world, leader = start_cluster(4)
+    world.peer_filter = lambda _sender, _receiver, msg: not isinstance(msg, AppendEntries)
     first = world.submit_admin(leader, "member_add", name="n4")
     world.run(20 * MS)
     second = world.wait_for_admin_response(world.submit_admin(leader, "member_add", name="n5"))
@@ -385,27 +413,29 @@ def test_a_second_change_is_refused_until_the_first_is_committed() -> None:
     assert not isinstance(world.call_admin(leader, "member_add", name="n5"), Code)
 
 
-def test_changes_are_refused_until_the_leader_has_committed_an_entry_of_its_own_term() -> None:
+def test_changes_are_rejected_until_leader_has_committed_entry_of_its_own_term() -> None:
     """Ongaro, raft-dev, 10 July 2015."""
-    world, leader = served(6)
+    world, leader = start_cluster(6)
     world.crash(leader)
-    world.peer_filter = lambda _a, _b, x: not isinstance(x, AppendEntries)
+    world.peer_filter = lambda _sender, _receiver, msg: not isinstance(msg, AppendEntries)
     world.run_until(lambda: world.leader() not in (None, leader))
     new = world.leader()
     assert new is not None
-    told = world.wait_for_admin_response(world.submit_admin(new, "member_add", name="n4"), 500 * MS)
-    assert told.code == Code.CHANGE_PENDING
+    response = world.wait_for_admin_response(
+        world.submit_admin(new, "member_add", name="n4"), 500 * MS
+    )
+    assert response.code == Code.CHANGE_PENDING
     world.peer_filter = accept_all
     world.run_until(lambda: new is not None and world.is_serving(new))
     assert not isinstance(world.call_admin(new, "member_add", name="n4"), Code)
 
 
 @pytest.mark.parametrize("seed", seeds(4))
-def test_an_uncommitted_change_is_undone_when_its_entry_is_replaced(seed: int) -> None:
-    world, leader = served(seed)
-    others = [n for n in world.names if n != leader]
+def test_uncommitted_change_is_undone_when_its_entry_is_replaced(seed: int) -> None:
+    world, leader = start_cluster(seed)
+    others = [name for name in world.names if name != leader]
     world.partition(leader)
-    number = world.submit_admin(leader, "member_remove", name=others[0])
+    request_id = world.submit_admin(leader, "member_remove", name=others[0])
     world.run(50 * MS)
     assert others[0] not in world.nodes[leader].raft.config.names
     world.run_until(lambda: world.leader() in others)
@@ -413,113 +443,105 @@ def test_an_uncommitted_change_is_undone_when_its_entry_is_replaced(seed: int) -
     assert new is not None
     world.run_until(lambda: world.is_serving(*others))
     assert world.put(new, b"k", b"v").ok
-    told = world.wait_for_admin_response(number)
-    assert (told.code, told.applied) == (Code.TIMEOUT, "unknown")
+    response = world.wait_for_admin_response(request_id)
+    assert (response.code, response.applied) == (Code.TIMEOUT, "unknown")
     world.heal()
     world.run_until(world.is_serving)
     world.run(SECOND)
     assert sorted(world.nodes[leader].raft.config.voters) == ["n1", "n2", "n3"]
 
 
-# == leadership ==================================================================================
+# -- Leadership ------------------------------------------------------------------------------------
 @pytest.mark.parametrize("seed", seeds(4))
-def test_leadership_is_transferred_within_an_election_timeout(seed: int) -> None:
-    world, leader = served(seed)
-    transferee = next(n for n in reversed(world.names) if n != leader)
-    began = world.now_us
+def test_leadership_is_transferred_within_election_timeout(seed: int) -> None:
+    world, leader = start_cluster(seed)
+    transferee = next(name for name in reversed(world.names) if name != leader)
+    start_us = world.now_us
     assert world.call_admin(leader, "leader_transfer", name=transferee) == {"leader": transferee}
     world.run_until(lambda: world.leader() == transferee)
-    assert world.now_us - began < 100 * MS
+    assert world.now_us - start_us < 100 * MS
     world.run_until(world.is_serving)
     assert world.put(leader, b"k", b"v").ok
     assert world.nodes[leader].actors is not None
 
 
-def test_a_transfer_to_an_unreachable_or_unknown_member_is_refused() -> None:
-    world, leader = served(2)
-    down, up = (n for n in world.names if n != leader)
+def test_transfer_to_unreachable_or_unknown_member_is_rejected() -> None:
+    world, leader = start_cluster(2)
+    down, up = (name for name in world.names if name != leader)
     world.crash(down)
     world.run(SECOND)
     assert world.call_admin(leader, "leader_transfer", name=down) is Code.SUCCESSOR_UNFIT
     assert world.call_admin(leader, "leader_transfer", name="n9") is Code.NO_SUCH_MEMBER
-    world.peer_filter = lambda _a, _b, x: not isinstance(x, TimeoutNow)
+    world.peer_filter = lambda _sender, _receiver, msg: not isinstance(msg, TimeoutNow)
     assert world.call_admin(leader, "leader_transfer", name=up) is Code.SUCCESSOR_UNFIT
     assert world.leader() == leader
     assert world.put(leader, b"k", b"v").ok
 
 
-def test_a_transfer_during_writes_loses_none() -> None:
-    world, leader = served(7)
+def test_transfer_during_writes_loses_none() -> None:
+    world, leader = start_cluster(7)
     session = world.open_session(leader)
-    asked = []
+    request_ids = []
     for number in range(1, 41):
-        header = {"session": session, "first": number, "lowest": 1, "ttl_ms": 10_000}
+        header = session_header(session, sequence=number) | {"ttl_ms": 10_000}
         node = world.names[number % 3]
-        asked.append(world.submit(node, "put", header, key=b"%d" % number, value=b"v"))
+        request_ids.append(world.submit(node, "put", header, key=b"%d" % number, value=b"v"))
         world.run(5 * MS)
         if number == 20:
             world.submit_admin(leader, "leader_transfer")
-    assert all(world.wait_for_outcome(request).ok for request in asked)
+    assert all(world.wait_for_outcome(request_id).ok for request_id in request_ids)
     assert world.leader() != leader
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_a_leader_that_stops_transfers_leadership(seed: int) -> None:
-    world, leader = served(seed)
-    others = [n for n in world.names if n != leader]
+def test_leader_that_stops_transfers_leadership(seed: int) -> None:
+    world, leader = start_cluster(seed)
+    others = [name for name in world.names if name != leader]
     world.stop(leader)
-    world.run_until(lambda: world.leader() in others, 10 * MS)  # votes may be on their way
+    world.run_until(lambda: world.leader() in others, 10 * MS)  # Votes may be on their way.
     world.run_until(lambda: world.is_serving(*others), 300 * MS)
 
 
-def test_a_vote_request_during_a_transfer_says_so() -> None:
-    world, leader = served(8)
-    other = next(n for n in world.names if n != leader)
-    heard: list[bool] = []
+def test_vote_requests_during_transfer_have_transfer_flag() -> None:
+    world, leader = start_cluster(8)
+    other = next(name for name in world.names if name != leader)
+    transfer_flags: list[bool] = []
 
-    def note(_a: str, _b: str, x: object) -> bool:
-        if isinstance(x, RequestVote):
-            heard.append(x.transfer)
+    def record_flag(_sender: str, _receiver: str, msg: object) -> bool:
+        if isinstance(msg, RequestVote):
+            transfer_flags.append(msg.transfer)
         return True
 
-    world.peer_filter = note
+    world.peer_filter = record_flag
     world.call_admin(leader, "leader_transfer", name=other)
     world.run_until(lambda: world.leader() == other)
-    assert all(heard)
-    assert heard
+    assert all(transfer_flags)
+    assert transfer_flags
 
 
-# == addresses ===================================================================================
-def test_a_member_with_a_new_address_announces_it_to_all() -> None:
-    world, leader = served(9)
-    moved = next(n for n in world.names if n != leader)
-    plan = world.nodes[moved].plan
-    peer_list = tuple(
-        MemberAddress(n, "elsewhere:1" if n == moved else p, k, c)
-        for n, p, k, c in plan.peer_list.members
-    )
-    world.crash(moved)
-    world.start_node(
-        moved, plan._replace(peer_list=structs.replace(plan.peer_list, members=peer_list))
-    )
+# -- Addresses -------------------------------------------------------------------------------------
+def test_member_with_new_address_announces_it_to_all() -> None:
+    world, leader = start_cluster(9)
+    moved_node = next(name for name in world.names if name != leader)
+    restart_with_address(world, moved_node, "elsewhere:1")
 
-    def known(name: str) -> str:
-        return world.nodes[name].address_book.lookup(moved)[1]
+    def get_known_address(name: str) -> str:
+        return world.nodes[name].address_book.lookup(moved_node).peer_address
 
-    def listed() -> list[str]:
-        found = world.call_admin(leader, "member_list")["members"]
-        return [m["peer_address"] for m in found if m["name"] == moved]
+    def get_listed_addresses() -> list[str]:
+        members = world.call_admin(leader, "member_list")["members"]
+        return [member["peer_address"] for member in members if member["name"] == moved_node]
 
-    world.run_until(lambda: all(known(n) == "elsewhere:1" for n in world.names))
-    world.run_until(lambda: listed() == ["elsewhere:1"])
+    world.run_until(lambda: all(get_known_address(name) == "elsewhere:1" for name in world.names))
+    world.run_until(lambda: get_listed_addresses() == ["elsewhere:1"])
 
 
-def start_elsewhere(world: World, name: str, peer: str) -> None:
-    """Start it with this as its own address, whether it can be reached there or not."""
+def restart_with_address(world: World, name: str, peer: str) -> None:
+    """Restart a node so that it advertises the given peer address, reachable or not."""
     node = world.nodes[name]
     members = tuple(
-        MemberAddress(n, peer if n == name else p, k, c)
-        for n, p, k, c in node.plan.peer_list.members
+        member._replace(peer_address=peer) if member.name == name else member
+        for member in node.plan.peer_list.members
     )
     world.crash(name)
     world.start_node(
@@ -529,28 +551,28 @@ def start_elsewhere(world: World, name: str, peer: str) -> None:
 
 @pytest.mark.parametrize("third_is_up", [False, True])
 @pytest.mark.parametrize("seed", seeds(3))
-def test_a_mistyped_address_is_forgotten_once_the_node_states_the_right_one(
+def test_mistyped_address_is_replaced_when_node_advertises_correct_one(
     seed: int, third_is_up: bool
 ) -> None:
-    """Also when the cluster has agreed on the wrong one meanwhile: two others are enough for it."""
-    world, leader = served(seed)
-    third, mistyped = (n for n in world.names if n != leader)
-    right = world.new_addresses[mistyped] = f"{mistyped}:2380"
+    """With the third node up, the cluster has even committed the wrong address."""
+    world, leader = start_cluster(seed)
+    third, mistyped = (name for name in world.names if name != leader)
+    correct_address = f"{mistyped}:2380"
+    world.new_addresses[mistyped] = correct_address
     if not third_is_up:
         world.crash(third)
-    start_elsewhere(world, mistyped, "mistyped:1")
+    restart_with_address(world, mistyped, "mistyped:1")
     world.run(5 * SECOND)
     assert world.nodes[leader].peer_addresses[mistyped] == "mistyped:1"
-    start_elsewhere(world, mistyped, right)
+    restart_with_address(world, mistyped, correct_address)
     world.run_until(lambda: world.is_serving(leader, mistyped), 10 * SECOND)
     assert world.put(leader, b"k", b"v").ok
 
 
 @pytest.mark.parametrize("seed", seeds(4))
-def test_members_that_all_moved_at_once_find_each_other_through_one_of_them(seed: int) -> None:
-    """n1 knows no current address, but the others know n1's, so n1 learns theirs when they connect.
-    There is no leader that could tell them."""
-    world, _leader = served(seed)
+def test_members_reconnect_after_all_addresses_change(seed: int) -> None:
+    """There is no leader. The others know n1's new address, and n1 learns theirs on connect."""
+    world, _leader = start_cluster(seed)
     for name in world.names:
         world.crash(name)
     world.move("n1")
@@ -563,41 +585,46 @@ def test_members_that_all_moved_at_once_find_each_other_through_one_of_them(seed
 
 
 @pytest.mark.parametrize("seed", seeds(2))
-def test_a_learner_that_moved_is_found_although_it_does_not_campaign(seed: int) -> None:
-    world, leader = served(seed)
+def test_learner_that_moved_is_detected_although_it_does_not_campaign(seed: int) -> None:
+    world, leader = start_cluster(seed)
     world.join("n4", leader, learner=True)
     world.move("n4")
     world.run_until(lambda: world.is_serving("n4"))
 
 
 def test_member_list_shows_roles_liveness_and_lag() -> None:
-    world, leader = served(10)
-    down, up = (n for n in world.names if n != leader)
+    world, leader = start_cluster(10)
+    down, up = (name for name in world.names if name != leader)
     world.crash(down)
     world.run(2 * SECOND)
     for n in range(5):
         assert world.put(leader, b"%d" % n, b"v").ok
     world.run(SECOND)
-    found = {m["name"]: m for m in world.call_admin(up, "member_list")["members"]}
-    assert [found[n]["role"] for n in (leader, up, down)] == ["leader", "voter", "voter"]
-    assert [found[n]["alive"] for n in (leader, up, down)] == [True, True, False]
-    assert found[up]["lag_entries"] == 0
-    assert found[down]["lag_entries"] >= 5
-    assert found[down]["heard_ms"] >= 2_000
-    assert found[down]["lag_ms"] >= 1_000
+    members = {member["name"]: member for member in world.call_admin(up, "member_list")["members"]}
+    assert [members[name]["role"] for name in (leader, up, down)] == ["leader", "voter", "voter"]
+    assert [members[name]["alive"] for name in (leader, up, down)] == [True, True, False]
+    assert members[up]["lag_entries"] == 0
+    assert members[down]["lag_entries"] >= 5
+    assert members[down]["heard_ms"] >= 2_000
+    assert members[down]["lag_ms"] >= 1_000
 
 
 def test_learners_get_heartbeats() -> None:
-    world, leader = served(11)
+    world, leader = start_cluster(11)
     world.join("n4", leader, learner=True)
-    heard: list[str] = []
-    world.peer_filter = lambda _a, b, x: heard.append(b) is None or not isinstance(x, Heartbeat)
+    receivers: list[str] = []
+
+    def record_receiver(_sender: str, receiver: str, _msg: object) -> bool:
+        receivers.append(receiver)
+        return True
+
+    world.peer_filter = record_receiver
     world.run(SECOND // 4)
-    assert "n4" in heard
+    assert "n4" in receivers
 
 
-def test_the_configuration_survives_restarts() -> None:
-    world, leader = served(12)
+def test_configuration_survives_restarts() -> None:
+    world, leader = start_cluster(12)
     world.join("n4", leader)
     world.run_until(lambda: "n4" in world.voters())
     world.run(SECOND)
@@ -611,7 +638,7 @@ def test_the_configuration_survives_restarts() -> None:
 
 
 @pytest.mark.parametrize(
-    "junk",
+    "payload",
     [
         b"",
         b"\xc1",
@@ -622,22 +649,22 @@ def test_the_configuration_survives_restarts() -> None:
         pack_request(AdminRequest("nonsense", {}, "x")),
     ],
 )
-def test_an_unreadable_admin_request_ends_no_node(junk: bytes) -> None:
-    world, leader = served(13)
-    other = next(n for n in world.names if n != leader)
+def test_malformed_admin_request_does_not_crash_node(payload: bytes) -> None:
+    world, leader = start_cluster(13)
+    other = next(name for name in world.names if name != leader)
     raft = world.nodes[other].raft
-    raft.send(raft.peer(leader), AdminCall(FIRST_ADMIN_BATCH, 1_000, 2**62, junk))
+    raft.send(raft.peer(leader), AdminCall(FIRST_ADMIN_BATCH, 1_000, 2**62, payload))
     assert world.put(other, b"k", b"v").ok
     world.run(SECOND)
-    assert [n for n in world.names if world.nodes[n].exit_error] == []
+    assert [name for name in world.names if world.nodes[name].exit_error] == []
 
 
-def test_a_member_is_not_called_gone_before_its_removal_is_committed() -> None:
-    """An operator who repeats the command would believe it, and wipe a disk that still counts."""
+def test_repeated_removal_is_pending_until_first_commits() -> None:
+    """Reporting "no such member" could make an operator wipe a disk that is still needed."""
     world = World(1)
     leader = world.serve()
     name = next(name for name in world.names if name != leader)
     world.partition(leader)
     world.submit_admin(leader, "member_remove", name=name, force=True)
-    again = world.wait_for_admin_response(world.submit_admin(leader, "member_remove", name=name))
-    assert again.code == Code.CHANGE_PENDING
+    retry = world.wait_for_admin_response(world.submit_admin(leader, "member_remove", name=name))
+    assert retry.code == Code.CHANGE_PENDING

@@ -1,10 +1,14 @@
-"""Messages of several operations: each is answered at its place, and those of a session are
-executed together, once."""
+"""Tests requests that contain several operations.
+
+Each operation gets its own result. Within a session, the request is executed as a unit, once.
+"""
 
 import pytest
 
 from dkv.limits import KIB, MS
 from dkv.protocol.ops import operation
+from tests.support.requests import session_header
+from tests.support.results import parse_list
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 
@@ -18,20 +22,20 @@ WRITES = (
 
 
 @pytest.mark.parametrize("seed", seeds(4))
-def test_a_message_sent_again_and_again_is_executed_once_and_whole(seed: int) -> None:
-    """The leader crashes after a moment. The message has come to it, or to its log, or to all."""
+def test_retried_request_is_executed_exactly_once(seed: int) -> None:
+    """The leader crashes after it has received, appended or replicated the request."""
     world = World(seed)
     leader = world.serve()
     others = [name for name in world.names if name != leader]
-    header = {"session": world.open_session(leader), "first": 1, "lowest": 1, "ttl_ms": 10_000}
-    asked = [world.send(name, *WRITES, **header) for name in others]
+    header = session_header(world.open_session(leader)) | {"ttl_ms": 10_000}
+    request_ids = [world.send(name, *WRITES, **header) for name in others]
     world.run(world.rng.randint(0, 5) * MS)
     world.crash(leader)
-    asked += [world.send(name, *WRITES, **header) for name in others]
-    for number in asked:
-        world.wait_for_outcome(number)
-        told = [world.get_outcome(number, place) for place in range(len(WRITES))]
-        assert [(x.code, x.result) for x in told if x] == [
+    request_ids += [world.send(name, *WRITES, **header) for name in others]
+    for request_id in request_ids:
+        world.wait_for_outcome(request_id)
+        outcomes = [world.get_outcome(request_id, op_index) for op_index in range(len(WRITES))]
+        assert [(outcome.code, outcome.result) for outcome in outcomes if outcome] == [
             ("ok", 1),
             ("condition_failed", None),
             ("ok", 2),
@@ -42,32 +46,34 @@ def test_a_message_sent_again_and_again_is_executed_once_and_whole(seed: int) ->
 
 
 @pytest.mark.parametrize("first", [1, 3, 5, 7])
-def test_a_message_that_overlaps_an_executed_one_is_refused_as_a_whole(first: int) -> None:
+def test_request_with_overlapping_sequence_numbers_is_rejected_entirely(first: int) -> None:
     world = World(seed=5)
     leader = world.serve()
     session = world.open_session(leader)
-    assert world.put(leader, b"k", b"", session=session, first=2, lowest=1).ok
-    executed = world.send(leader, *WRITES, session=session, first=3, lowest=1)
-    assert world.wait_for_outcome(executed).ok
+    assert world.put(leader, b"k", b"", **session_header(session, sequence=2)).ok
+    first_request_id = world.send(leader, *WRITES, **session_header(session, sequence=3))
+    assert world.wait_for_outcome(first_request_id).ok
     puts = [operation("put", key=b"%d" % n, value=b"") for n in range(3)]
-    number = world.send(leader, *puts, session=session, first=first, lowest=1)
-    refused = world.wait_for_outcome(number)
-    assert (refused.code, refused.applied) == ("sequence_reused", "no")
-    assert (number, None) in world.replies
+    request_id = world.send(leader, *puts, **session_header(session, sequence=first))
+    rejection = world.wait_for_outcome(request_id)
+    assert (rejection.code, rejection.applied) == ("sequence_reused", "no")
+    # An operation index of None means that the error applies to the whole request.
+    assert (request_id, None) in world.replies
     assert not any(world.get(leader, b"%d" % n).item for n in range(3))
 
 
-def test_each_operation_is_answered_at_its_place_although_the_answers_come_in_pieces() -> None:
+def test_results_keep_their_order_when_response_is_split() -> None:
     world = World(seed=6)
     leader = world.serve()
     values = [b"%d" % n * 200 * KIB for n in range(8)]
     for number, value in enumerate(values):
         assert world.put(leader, b"%d" % number, value).ok
-    gets = [operation("get", key=b"%d" % number) for number in range(8)]  # too large for one answer
+    # The values are too large for a single response frame.
+    gets = [operation("get", key=b"%d" % number) for number in range(8)]
     put = operation("put", key=b"k", value=b"v")
     listing = operation("list", limit=1)
     outcomes = world.call_many("n2", put, *gets, operation("members"), listing)
     assert [outcome.item.value for outcome in outcomes[1:9]] == values
     assert outcomes[0].result == 9
     assert outcomes[9].result["node"] == "n2"
-    assert outcomes[10].result[0][0][0] == b"0"
+    assert parse_list(outcomes[10]).keys == [b"0"]

@@ -1,6 +1,6 @@
-"""Linearizable reads are never stale, even if a deposed leader is asked (ReadIndex, thesis §6.4).
+"""Tests that linearizable reads are never stale (ReadIndex, Raft thesis §6.4).
 
-CheckQuorum would hide most mistakes here, so these leaders do not step down for a minute.
+CheckQuorum would hide most bugs here, so isolated leaders do not step down for a minute.
 """
 
 from collections.abc import Callable
@@ -12,146 +12,154 @@ from dkv.limits import MS, SECOND, Timing
 from dkv.messages.address import Peer
 from dkv.messages.codec import decode_frame, encode_frame
 from dkv.messages.messages import AppendEntries, Commit, Heartbeat, HeartbeatResponse, ReadIndex
+from tests.simulation.scenarios.helpers import held_frames_to
 from tests.support.requests import pick_follower
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 
-STUBBORN = Timing(step_down_us=60 * SECOND)
+SLOW_STEP_DOWN = Timing(step_down_us=60 * SECOND)
 
 
-def deposed(world: World, old: str) -> str:
-    """Cut the old leader off, let another be elected, and write to it. Returns its name."""
-    world.partition(old)
-    world.run_until(lambda: world.leader() != old)
-    new = world.leader() or ""
-    assert world.put(new, b"k", b"new").ok
-    assert world.nodes[old].is_leader  # it still believes that it leads
-    return new
+def depose_leader(world: World, old_leader: str) -> str:
+    """Partition the leader, write a new value through its successor, and return the successor."""
+    world.partition(old_leader)
+    world.run_until(lambda: world.leader() != old_leader)
+    new_leader = world.leader() or ""
+    assert world.put(new_leader, b"k", b"new").ok
+    assert world.nodes[old_leader].is_leader  # The old leader has not noticed the election.
+    return new_leader
 
 
 def assert_not_stale(world: World, request: int) -> None:
+    """Check that the read either fails or returns the new value."""
     world.run_until(lambda: world.get_outcome(request) is not None)
     reply = world.wait_for_outcome(request, 0)
     assert not reply.ok or reply.item.value == b"new", reply
 
 
 @pytest.mark.parametrize("seed", seeds(4))
-def test_a_deposed_leader_that_does_not_know_it_answers_no_read(seed: int) -> None:
-    world = World(seed, timing=STUBBORN)
-    old = world.serve()
-    assert world.put(old, b"k", b"old").ok
-    deposed(world, old)
-    asked = world.submit(old, "get", {"ttl_ms": 60_000}, key=b"k")
+def test_deposed_leader_does_not_serve_reads(seed: int) -> None:
+    world = World(seed, timing=SLOW_STEP_DOWN)
+    old_leader = world.serve()
+    assert world.put(old_leader, b"k", b"old").ok
+    depose_leader(world, old_leader)
+    request_id = world.submit(old_leader, "get", {"ttl_ms": 60_000}, key=b"k")
     world.run(5 * SECOND)
-    assert world.get_outcome(asked) is None
+    assert world.get_outcome(request_id) is None
     world.heal()
-    assert_not_stale(world, asked)
-    assert world.wait_for_outcome(asked, 0).ok
+    assert_not_stale(world, request_id)
+    assert world.wait_for_outcome(request_id, 0).ok
 
 
 @pytest.mark.parametrize("copies", [1, 3])
 @pytest.mark.parametrize("seed", seeds(4))
-def test_late_acknowledgements_of_earlier_rounds_confirm_no_read(seed: int, copies: int) -> None:
-    """The old leader's last rounds were acknowledged while it led. These acknowledgements arrive
-    late, perhaps several times, after another leader was written to and after the read began."""
-    world = World(seed, timing=STUBBORN)
-    old = world.serve()
-    assert world.put(old, b"k", b"old").ok
-    world.peer_filter = lambda _a, b, x: not (b == old and isinstance(x, HeartbeatResponse))
+def test_late_heartbeat_responses_do_not_confirm_read(seed: int, copies: int) -> None:
+    """Responses to earlier heartbeats arrive after a new leader's write and the start of a read."""
+    world = World(seed, timing=SLOW_STEP_DOWN)
+    old_leader = world.serve()
+    assert world.put(old_leader, b"k", b"old").ok
+    world.peer_filter = lambda _sender, receiver, msg: (
+        not (receiver == old_leader and isinstance(msg, HeartbeatResponse))
+    )
     world.run(350 * MS)
-    deposed(world, old)
-    late = world.submit(old, "get", {"ttl_ms": 60_000}, key=b"k")
+    depose_leader(world, old_leader)
+    request_id = world.submit(old_leader, "get", {"ttl_ms": 60_000}, key=b"k")
     world.run(20 * MS)
     assert len(world.held_frames) >= 4
-    world.held_frames[:] = [frame for frame in world.held_frames if frame[1] == old] * copies
+    world.held_frames[:] = held_frames_to(world, old_leader) * copies
     world.rng.shuffle(world.held_frames)
     world.release_held_frames()
     world.run(50 * MS)
-    assert world.get_outcome(late) is None
+    assert world.get_outcome(request_id) is None
     world.heal()
-    assert_not_stale(world, late)
+    assert_not_stale(world, request_id)
 
 
-def test_a_read_does_not_join_a_round_that_is_under_way() -> None:
-    """1. n1's round is acknowledged by all. These letters are on their way when n1 pauses.
-    2. n1 is cut off together with n2, whose clock is slow. The others elect a leader and write.
-    3. n2 asks n1 for a read. n1 wakes and finds the request, and after it the acknowledgements."""
-    world = World(seed=5, names=("n1", "n2", "n3", "n4", "n5"), timing=STUBBORN)
+def test_read_does_not_reuse_in_flight_heartbeat_round() -> None:
+    """Only heartbeats that were sent after a read arrived can confirm it.
+
+    1. The leader pauses while the responses to its heartbeats are in flight.
+    2. It is partitioned together with n2, whose clock is slow. The others elect a leader and write.
+    3. n2 forwards a read. The old leader resumes and receives the read, then the responses.
+    """
+    world = World(seed=5, names=("n1", "n2", "n3", "n4", "n5"), timing=SLOW_STEP_DOWN)
     slow = "n2"
     world.nodes[slow].clock_rate = 0.4
-    old = world.serve()
-    others = [n for n in world.names if n not in (old, slow)]
+    old_leader = world.serve()
+    others = [name for name in world.names if name not in (old_leader, slow)]
     assert len(others) == 3
-    assert world.put(old, b"k", b"old").ok
+    assert world.put(old_leader, b"k", b"old").ok
     world.run(SECOND)
-    world.peer_filter = lambda a, _b, x: not (isinstance(x, HeartbeatResponse) and a in others)
+    world.peer_filter = lambda sender, _receiver, msg: (
+        not (isinstance(msg, HeartbeatResponse) and sender in others)
+    )
     world.run_until(lambda: len(world.held_frames) == len(others))
-    world.pause(old)
-    world.partition(old, slow)
+    world.pause(old_leader)
+    world.partition(old_leader, slow)
     world.run_until(lambda: world.leader() in others)
     assert world.put(world.leader() or "", b"k", b"new").ok
-    assert world.nodes[slow].raft.role.leader.name == old
-    late = world.submit(slow, "get", {"ttl_ms": 60_000}, key=b"k")
+    assert world.nodes[slow].raft.role.leader.name == old_leader
+    request_id = world.submit(slow, "get", {"ttl_ms": 60_000}, key=b"k")
     world.run(5 * MS)
-    world.held_frames[:] = [frame for frame in world.held_frames if frame[1] == old]
+    world.held_frames[:] = held_frames_to(world, old_leader)
     world.release_held_frames()
-    world.resume(old)
+    world.resume(old_leader)
     world.run(50 * MS)
-    assert world.get_outcome(late) is None
+    assert world.get_outcome(request_id) is None
     world.heal()
-    assert_not_stale(world, late)
+    assert_not_stale(world, request_id)
 
 
-@pytest.mark.parametrize("asked_while", ["paused", "awake"])
+@pytest.mark.parametrize("leader_state", ["paused", "awake"])
 @pytest.mark.parametrize("seed", seeds(6))
-def test_a_leader_that_slept_through_an_election_returns_no_stale_value(
-    seed: int, asked_while: str
-) -> None:
-    world = World(seed, timing=STUBBORN if seed % 2 else None)
-    old = world.serve()
-    assert world.put(old, b"k", b"old").ok
-    world.pause(old)
-    world.run_until(lambda: world.leader() != old or not world.nodes[old].paused, 5 * SECOND)
-    new = world.leader() or ""
-    assert world.put(new, b"k", b"new").ok
-    asked: list[int] = []
-    if asked_while == "paused":
-        asked.append(world.submit(old, "get", key=b"k"))
-    world.resume(old)
+def test_leader_paused_during_election_returns_no_stale_value(seed: int, leader_state: str) -> None:
+    world = World(seed, timing=SLOW_STEP_DOWN if seed % 2 else None)
+    old_leader = world.serve()
+    assert world.put(old_leader, b"k", b"old").ok
+    world.pause(old_leader)
+    world.run_until(
+        lambda: world.leader() != old_leader or not world.nodes[old_leader].paused, 5 * SECOND
+    )
+    new_leader = world.leader() or ""
+    assert world.put(new_leader, b"k", b"new").ok
+    request_ids: list[int] = []
+    if leader_state == "paused":
+        request_ids.append(world.submit(old_leader, "get", key=b"k"))
+    world.resume(old_leader)
     for _ in range(20):
-        asked.append(world.submit(old, "get", key=b"k"))
+        request_ids.append(world.submit(old_leader, "get", key=b"k"))
         world.run(world.rng.randint(50, 400))
-    for request in asked:
+    for request in request_ids:
         assert_not_stale(world, request)
-    assert any(world.wait_for_outcome(r, 0).ok for r in asked)
+    assert any(world.wait_for_outcome(request_id, 0).ok for request_id in request_ids)
 
 
 def read_under_a_new_leader(seed: int, *, is_relayed: bool) -> None:
-    """Its log has the acknowledged write, but it does not know yet that this is committed."""
+    """Read while the new leader has an acknowledged write but does not know it is committed."""
     world = World(seed)
-    old = world.serve()
-    assert world.put(old, b"k", b"old").ok
+    old_leader = world.serve()
+    assert world.put(old_leader, b"k", b"old").ok
     world.run(SECOND)
-    known = world.nodes[old].raft.commit_index
-    world.peer_filter = lambda _a, _b, x: not isinstance(x, Commit | Heartbeat)
-    assert world.put(old, b"k", b"new").ok
-    world.crash(old)
+    old_commit_index = world.nodes[old_leader].raft.commit_index
+    world.peer_filter = lambda _sender, _receiver, msg: not isinstance(msg, Commit | Heartbeat)
+    assert world.put(old_leader, b"k", b"new").ok
+    world.crash(old_leader)
     followers = world.running()
-    assert all(world.nodes[n].raft.commit_index == known for n in followers)
+    assert all(world.nodes[name].raft.commit_index == old_commit_index for name in followers)
 
     def only_heartbeats(_sender: str, _receiver: str, msg: Any) -> bool:
         return not isinstance(msg, AppendEntries | Commit)
 
     world.peer_filter = only_heartbeats
     world.run_until(lambda: world.leader() in followers)
-    new = world.leader() or ""
-    reader = next(name for name in followers if (name != new) == is_relayed)
-    asked = world.submit(reader, "get", {"ttl_ms": 60_000}, key=b"k")
+    new_leader = world.leader() or ""
+    reader = next(name for name in followers if (name != new_leader) == is_relayed)
+    request_id = world.submit(reader, "get", {"ttl_ms": 60_000}, key=b"k")
     world.run(SECOND)
-    assert world.nodes[new].raft.commit_index == known
-    assert world.get_outcome(asked) is None
+    assert world.nodes[new_leader].raft.commit_index == old_commit_index
+    assert world.get_outcome(request_id) is None
     world.release_held_frames()
-    assert world.wait_for_outcome(asked).item.value == b"new"
+    assert world.wait_for_outcome(request_id).item.value == b"new"
 
 
 def read_at_a_new_leader(seed: int) -> None:
@@ -162,59 +170,67 @@ def read_relayed_to_a_new_leader(seed: int) -> None:
     read_under_a_new_leader(seed, is_relayed=True)
 
 
-def read_beside_a_deposed_leader(world: World, old: str, reader: str) -> None:
-    """The two are cut off together, and the others take a write."""
-    assert world.put(old, b"k", b"old").ok
-    world.partition(old, reader)
-    world.run_until(lambda: world.leader() != old)
+def read_beside_a_deposed_leader(world: World, old_leader: str, reader: str) -> None:
+    """Partition the leader and the reader together, write to the majority, and then read."""
+    assert world.put(old_leader, b"k", b"old").ok
+    world.partition(old_leader, reader)
+    world.run_until(lambda: world.leader() != old_leader)
     assert world.put(world.leader() or "", b"k", b"new").ok
-    asked = world.submit(reader, "get", {"ttl_ms": 60_000}, key=b"k")
+    request_id = world.submit(reader, "get", {"ttl_ms": 60_000}, key=b"k")
     world.run(SECOND)
     world.heal()
-    assert_not_stale(world, asked)
+    assert_not_stale(world, request_id)
 
 
 def read_relayed_by_one_of_five(seed: int) -> None:
-    world = World(seed, names=("n1", "n2", "n3", "n4", "n5"), timing=STUBBORN)
-    old = world.serve()
-    read_beside_a_deposed_leader(world, old, pick_follower(world))
+    world = World(seed, names=("n1", "n2", "n3", "n4", "n5"), timing=SLOW_STEP_DOWN)
+    old_leader = world.serve()
+    read_beside_a_deposed_leader(world, old_leader, pick_follower(world))
 
 
 def read_relayed_by_a_learner(seed: int) -> None:
-    world = World(seed, timing=STUBBORN)
-    old = world.serve()
-    world.join("n4", old, learner=True)
+    world = World(seed, timing=SLOW_STEP_DOWN)
+    old_leader = world.serve()
+    world.join("n4", old_leader, learner=True)
     world.run_until(world.is_serving)
-    read_beside_a_deposed_leader(world, old, "n4")
+    read_beside_a_deposed_leader(world, old_leader, "n4")
 
 
 def read_of_a_later_term(seed: int) -> None:
-    """A read for the new leader reaches the deposed one, as if the two had one address. Its sender
-    has acknowledged the new write, and does not know yet that it is committed."""
-    world = World(seed, timing=STUBBORN)
-    old = world.serve()
-    assert world.put(old, b"k", b"old").ok
-    new = deposed(world, old)
-    reader = next(name for name in world.names if name not in (old, new))
-    world.peer_filter = lambda _a, _b, x: not isinstance(x, Commit | Heartbeat | ReadIndex)
-    assert world.put(new, b"k", b"newest").ok
-    asked = world.submit(reader, "get", {"ttl_ms": 60_000}, key=b"k")
+    """Deliver a ReadIndex for the new leader to the deposed leader, as if they shared an address.
+
+    The sender has acknowledged the newest write, but does not yet know that it is committed.
+    """
+    world = World(seed, timing=SLOW_STEP_DOWN)
+    old_leader = world.serve()
+    assert world.put(old_leader, b"k", b"old").ok
+    new_leader = depose_leader(world, old_leader)
+    reader = next(name for name in world.names if name not in (old_leader, new_leader))
+    world.peer_filter = lambda _sender, _receiver, msg: (
+        not isinstance(msg, Commit | Heartbeat | ReadIndex)
+    )
+    assert world.put(new_leader, b"k", b"newest").ok
+    request_id = world.submit(reader, "get", {"ttl_ms": 60_000}, key=b"k")
     world.run(5 * MS)
-    (relayed,) = [
-        x for *_, frame in world.held_frames for x in decode_frame(frame)[1] if type(x) is ReadIndex
-    ]
-    envelope = world.nodes[reader].actors.consensus._peer_filter.make_envelope(Peer(old, 0, 0))  # type: ignore[union-attr]
-    world.blocked.discard((old, reader))
-    world.receive(reader, old, encode_frame(envelope, [relayed]))
+    held_messages = []
+    for _sender, _receiver, frame in world.held_frames:
+        _envelope, messages = decode_frame(frame)
+        held_messages.extend(messages)
+    (read_index,) = [msg for msg in held_messages if type(msg) is ReadIndex]
+    envelope = world.nodes[reader].actors.consensus._peer_filter.make_envelope(
+        Peer(old_leader, 0, 0)
+    )  # type: ignore[union-attr]
+    world.blocked.discard((old_leader, reader))
+    world.receive(reader, old_leader, encode_frame(envelope, [read_index]))
     world.run(5 * MS)
     world.heal()
     world.release_held_frames()
-    assert world.wait_for_outcome(asked).item.value == b"newest"
+    assert world.wait_for_outcome(request_id).item.value == b"newest"
 
 
 @pytest.mark.parametrize("seed", seeds(2))
 @pytest.mark.parametrize(
-    "story",
+    "scenario",
     [
         read_at_a_new_leader,
         read_relayed_to_a_new_leader,
@@ -223,74 +239,74 @@ def read_of_a_later_term(seed: int) -> None:
         read_of_a_later_term,
     ],
 )
-def test_a_read_that_needs_more_than_its_sender_is_not_stale(
-    story: Callable[[int], None], seed: int
-) -> None:
-    story(seed)
+def test_read_during_leader_change_is_not_stale(scenario: Callable[[int], None], seed: int) -> None:
+    scenario(seed)
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_a_read_through_any_node_sees_every_write_acknowledged_before_it(seed: int) -> None:
+def test_read_through_any_node_sees_every_write_acknowledged_before_it(seed: int) -> None:
     world = World(seed)
     world.serve()
     world.loss = 0.05
     world.duplication = 0.30
     last = 0
     for number in range(60):
-        through = world.rng.choice(world.names)
-        if world.put(through, b"k", b"%d" % number, ttl_ms=1_000).ok:
+        endpoint = world.rng.choice(world.names)
+        if world.put(endpoint, b"k", b"%d" % number, ttl_ms=1_000).ok:
             last = number
         reply = world.get(world.rng.choice(world.names), b"k")
         assert not reply.ok or int(reply.item.value if reply.item else 0) >= last
     assert last > 30
 
 
-def test_a_serializable_read_says_when_the_node_last_heard_from_a_leader() -> None:
+def test_serializable_read_reports_time_since_leader_contact() -> None:
     world = World(seed=7)
     leader = world.serve()
-    follower = next(n for n in world.names if n != leader)
+    follower = next(name for name in world.names if name != leader)
     assert world.put(follower, b"k", b"v").ok
-    assert world.get(follower, b"k", serializable=True).item.value == b"v"  # its own write
+    # A node always sees the writes that it has acknowledged.
+    assert world.get(follower, b"k", serializable=True).item.value == b"v"
     world.partition(follower)
     world.run(3 * SECOND)
     reply = world.get(follower, b"k", serializable=True)
     assert reply.item.value == b"v"
     assert 2_500 <= (reply.lag_ms or 0) <= 3_500
-    refused = world.call(follower, "get", {"ttl_ms": 500}, key=b"k")
-    assert (refused.code, refused.applied) == ("no_leader", "no")
+    rejection = world.call(follower, "get", {"ttl_ms": 500}, key=b"k")
+    assert (rejection.code, rejection.applied) == ("no_leader", "no")
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_an_uncommitted_write_is_invisible_and_may_still_be_committed(seed: int) -> None:
-    """The followers answer heartbeats, so the leader can read. Only their disks are slow."""
+def test_uncommitted_write_is_invisible_and_may_still_be_committed(seed: int) -> None:
+    """The followers have slow disks but respond to heartbeats, so the leader can serve reads."""
     world = World(seed)
     leader = world.serve()
-    at = world.put(leader, b"k", b"1").result
+    revision = world.put(leader, b"k", b"1").result
     followers = [world.nodes[name] for name in world.names if name != leader]
-    usual = followers[0].sync_us
+    normal_sync_us = followers[0].sync_us
     for node in followers:
         node.sync_us = (6 * SECOND, 6 * SECOND)
-    late = world.call(leader, "put", key=b"k", value=b"late", expected=at)
-    assert late.applied == "unknown"
+    slow_put = world.call(leader, "put", key=b"k", value=b"late", expected=revision)
+    assert slow_put.applied == "unknown"
     assert world.get(leader, b"k").item.value == b"1"
     for node in followers:
-        node.sync_us = usual
-    again = world.call(leader, "put", key=b"k", value=b"again", expected=at)
-    assert again.code == "condition_failed"
-    found = world.get(leader, b"k").item
-    assert (found.value, found.version) == (b"late", 2)
+        node.sync_us = normal_sync_us
+    retry = world.call(leader, "put", key=b"k", value=b"again", expected=revision)
+    assert retry.code == "condition_failed"
+    item = world.get(leader, b"k").item
+    assert (item.value, item.version) == (b"late", 2)
 
 
 @pytest.mark.parametrize("at_leader", [True, False])
-def test_a_read_waits_one_round_trip_however_many_are_under_way(at_leader: bool) -> None:
+def test_concurrent_reads_each_take_one_round_trip(at_leader: bool) -> None:
     world = World(1)
     leader = world.serve()
     node = leader if at_leader else next(name for name in world.nodes if name != leader)
     world.delay_us = (30 * MS, 30 * MS)
     world.run(SECOND)
-    asked: list[int] = []
+    request_ids: list[int] = []
     for _ in range(200):
-        asked.append(world.submit(node, "get", key=b"k"))
+        request_ids.append(world.submit(node, "get", key=b"k"))
         world.run(MS)
-        if len(asked) >= 66:
-            assert world.wait_for_outcome(asked[-66], 0).ok
+        # A read that was sent 66 ms ago has had time for one round trip of 60 ms.
+        if len(request_ids) >= 66:
+            assert world.wait_for_outcome(request_ids[-66], 0).ok

@@ -1,8 +1,8 @@
-"""Reads change nothing: one replica gets every kind of read between its entries, the others get
-none, and their states stay equal.
+"""Tests that reads have no side effects on the replicated state.
 
-The reads are all operations of the table that are no changes, and the comparison covers every
-attribute of the state. So a new read and a new attribute are tested without a line here.
+One replica serves every kind of read while the others serve none, and their states must stay equal.
+The reads come from `OPERATIONS` and the comparison covers every attribute of the state, so new
+operations and attributes are tested automatically.
 """
 
 import inspect
@@ -28,83 +28,87 @@ from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 
 READS = tuple(name for name, kind in OPERATIONS.items() if not kind.is_mutation)
-TOKENS = {"token", "cursor"}
-PAGED = [name for name in READS if TOKENS & named_arguments((name,)).keys()]
+TOKEN_FIELDS = {"token", "cursor"}
+PAGINATED_READS = [name for name in READS if TOKEN_FIELDS & named_arguments((name,)).keys()]
 ROUNDS = 6
 STEPS = 12
 # Attributes of the state that may differ between replicas, because no result depends on them.
-LOCAL = {
-    # They make reads faster, or measure them.
+LOCAL_ATTRIBUTES = {
+    # Caches and work accounting.
     "get_cache",
     "recorded_changes",
     "budget",
-    # What was committed.
+    # Progress of the commits to state.db.
     "_committed_meta",
     "_unwritten",
-    # Tools.
+    # Collaborators that are not part of the state.
     "store",
     "validator",
 }
 
 
-def plain(value: Any) -> Any:
-    """Return all that an object holds, in a form that can be compared."""
+def to_comparable(value: Any) -> Any:
+    """Convert an object recursively to lists and dicts that can be compared."""
     if isinstance(value, int | bytes | str | NoneType):
         return value
     if isinstance(value, Mapping):
-        return {key: plain(each) for key, each in value.items()}
+        return {key: to_comparable(item) for key, item in value.items()}
     if isinstance(value, list | tuple | deque | set | array):
-        return [*map(plain, sorted(value) if isinstance(value, set) else value)]
+        return [*map(to_comparable, sorted(value) if isinstance(value, set) else value)]
     if isinstance(value, SortedSet):
-        return [each for block in value._blocks for each in block]
-    names = set(getattr(value, "__slots__", None) or vars(value)) - LOCAL
-    return {name: plain(getattr(value, name)) for name in names}
+        return [item for block in value._blocks for item in block]
+    names = set(getattr(value, "__slots__", None) or vars(value)) - LOCAL_ATTRIBUTES
+    return {name: to_comparable(getattr(value, name)) for name in names}
 
 
-class Reading(RandomOperations):
-    """A cluster in which only the node `reader` is asked anything."""
+class ReadWorkload(RandomOperations):
+    """Sends random operations to a cluster, all through the node `reader`."""
 
     def __init__(self, seed: int) -> None:
         self.world = World(seed, limits=ClusterLimits(state_hash_entries=16), traced=False)
         self.world.serve()
-        dice = Random(seed)
-        self.reader = dice.choice(self.world.names)
-        super().__init__(dice, lambda: self.world.nodes[self.reader].state.revision)
-        self.answered: set[str] = set()
+        rng = Random(seed)
+        self.reader = rng.choice(self.world.names)
+        super().__init__(rng, lambda: self.world.nodes[self.reader].state.revision)
+        self.successful_reads: set[str] = set()
 
     def step(self) -> None:
         """Send reads of every kind. Some still wait or run while the next entries are applied."""
-        dice = self.rng
+        rng = self.rng
         lease = self.rng.randint(1, 3)
-        # These have a next page only after much data, so their tokens are made here.
+        # `leases` and `space` paginate only with a lot of data, so construct their tokens here.
         state = self.world.nodes[self.reader].state
         nonce = state.incarnation.nonce
-        row = dice.randint(0, state.last_id)
-        self.tokens["leases"].append(dice.choice(KEYS) + nonce)
-        self.tokens["space"].append(pack((row, state.last_id, nonce)))
+        version_id = rng.randint(0, state.last_id)
+        self.tokens["leases"].append(rng.choice(KEYS) + nonce)
+        self.tokens["space"].append(pack((version_id, state.last_id, nonce)))
         for name in READS * 3:
             self._read(self.op((name,)))
-        attach = [leased_put(key, lease) for key in dice.sample(KEYS, 3)]
-        writes = [("grant", lease, 2_000), *attach] if dice.random() < 0.3 else [self.op(WRITES)]
+        leased_puts = [leased_put(key, lease) for key in rng.sample(KEYS, 3)]
+        writes = (
+            [("grant", lease, 2_000), *leased_puts] if rng.random() < 0.3 else [self.op(WRITES)]
+        )
         for op in writes:
             execute_op(self.world, self.reader, op)
-        self.world.run(dice.choice((0, 0, 200 * MS)))
+        self.world.run(rng.choice((0, 0, 200 * MS)))
 
     def _read(self, op: RawOp) -> None:
-        number = self.world.send(self.reader, op, ttl_ms=1_000)
+        request_id = self.world.send(self.reader, op, ttl_ms=1_000)
         self.world.on_outcomes(
-            number, 1, lambda told: self._continue(op, told[0].ok, told[0].result)
+            request_id,
+            1,
+            lambda outcomes: self._handle_result(op, outcomes[0].ok, outcomes[0].result),
         )
 
-    def _continue(self, op: RawOp, is_ok: bool, result: Any) -> None:
-        """Keep the tokens of a result for later reads, and sometimes ask for the next page."""
+    def _handle_result(self, op: RawOp, is_ok: bool, result: Any) -> None:
+        """Save a result's tokens for later reads, and sometimes request the next page."""
         if not is_ok:
             return
         name = op[0]
         fields = named_arguments(op)
-        self.answered.add(name)
-        if any(fields.get(each) for each in TOKENS):
-            self.answered.add(f"{name} continued")
+        self.successful_reads.add(name)
+        if any(fields.get(field) for field in TOKEN_FIELDS):
+            self.successful_reads.add(f"{name} continued")
         parts = result if isinstance(result, list | tuple) else ()
         for token in [part for part in parts if isinstance(part, bytes) and part]:
             self.tokens[name].append(token)
@@ -112,55 +116,59 @@ class Reading(RandomOperations):
                 self._read(operation(name, **fields | {"token": token}))
 
     def compare(self) -> None:
-        """Wait until the replicas have applied and deleted the same, and compare all they hold."""
+        """Wait until the replicas have applied and purged equally far, then compare them."""
         states = [node.state for node in self.world.nodes.values()]
         self.world.run_until(
             lambda: all(
-                (s.applied_index, s.purged_id) == (states[0].applied_index, s.compacted_id)
-                for s in states
+                (state.applied_index, state.purged_id)
+                == (states[0].applied_index, state.compacted_id)
+                for state in states
             ),
             60 * SECOND,
         )
-        held = []
+        contents = []
         for state in states:
-            state.records.checksum()  # packs what has changed, as a commit may have done
-            held.append(plain(state) | {"versions": state.store.scan(0)})
-        differing = {name for name in held[0] for other in held if other[name] != held[0][name]}
+            # This serializes dirty records, which a commit may already have done on some replicas.
+            state.records.checksum()
+            contents.append(to_comparable(state) | {"versions": state.store.scan(0)})
+        differing = {
+            name for name in contents[0] for other in contents if other[name] != contents[0][name]
+        }
         assert not differing, f"seed {self.world.seed}: replicas differ in {sorted(differing)}"
 
 
 def read_at_one_replica(seed: int) -> set[str]:
-    """Check the property with this seed. Returns the kinds of reads that had a result."""
-    reading = Reading(seed)
+    """Run the workload, and return the kinds of reads that succeeded."""
+    workload = ReadWorkload(seed)
     for number in range(ROUNDS):
         if number % 2:
-            assert execute_op(reading.world, reading.reader, ("compact", None, 5)).ok
+            assert execute_op(workload.world, workload.reader, ("compact", None, 5)).ok
         for _ in range(STEPS):
-            reading.step()
-        reading.compare()
-    return reading.answered
+            workload.step()
+        workload.compare()
+    return workload.successful_reads
 
 
 @pytest.mark.parametrize("seed", seeds(2))
 def test_reads_change_nothing(seed: int) -> None:
-    # `present` needs a real certificate, and never reaches the state.
-    wanted = {*READS, *[f"{name} continued" for name in PAGED]}
-    assert wanted - read_at_one_replica(seed) <= {"present"}
+    # The `present` operation needs a real certificate, and never reaches the state machine.
+    expected = {*READS, *[f"{name} continued" for name in PAGINATED_READS]}
+    assert expected - read_at_one_replica(seed) <= {"present"}
 
 
-def can_be_changed(hint: Any) -> bool:
+def is_mutable(hint: Any) -> bool:
     if get_origin(hint) in (tuple, Iterator, Generator, UnionType):
-        return any(map(can_be_changed, get_args(hint)))
+        return any(map(is_mutable, get_args(hint)))
     is_frozen_struct = hasattr(hint, "__struct_config__") and hint.__struct_config__.frozen
     if is_frozen_struct or hasattr(hint, "_fields"):
-        return any(map(can_be_changed, get_type_hints(hint).values()))
+        return any(map(is_mutable, get_type_hints(hint).values()))
     return hint not in (int, bool, bytes, str, None, NoneType, ...)
 
 
 @pytest.mark.parametrize("kind", [State, LeasedKeys, Leases])
-def test_the_state_hands_out_only_values_that_cannot_be_changed(kind: type) -> None:
-    """mypy checks that the methods return what they say."""
+def test_state_returns_only_immutable_values(kind: type) -> None:
+    """Checking the annotations is enough, because mypy verifies them."""
     for name, member in vars(kind).items():
         function = getattr(member, "fget", member)
         if inspect.isfunction(function) and not name.startswith("_"):
-            assert not can_be_changed(get_type_hints(function)["return"]), name
+            assert not is_mutable(get_type_hints(function)["return"]), name

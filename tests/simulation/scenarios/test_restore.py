@@ -1,4 +1,4 @@
-"""A cluster restored from a backup has the same keys, and never talks to the original cluster."""
+"""Tests that a restored cluster has the backup's data and is isolated from the original cluster."""
 
 from typing import Any
 
@@ -8,12 +8,14 @@ from dkv.limits import SECOND
 from dkv.release import FEATURE_LEVEL_3
 from tests.simulation.scenarios.backups import restore_node, take_backup
 from tests.simulation.scenarios.helpers import set_max_feature_level
+from tests.support.requests import leased_put, session_header
+from tests.support.results import parse_list
 from tests.support.simulator.world import World
 
 NAMES = ("n1", "n2", "n3")
 
 
-def filled(seed: int, keys: int = 30) -> World:
+def start_with_data(seed: int, keys: int = 30) -> World:
     world = World(seed)
     world.serve()
     for number in range(keys):
@@ -23,38 +25,38 @@ def filled(seed: int, keys: int = 30) -> World:
     return world
 
 
-def items(world: World, node: str) -> Any:
-    return world.call(node, "list").result[0]
+def list_items(world: World, node: str) -> Any:
+    return parse_list(world.call(node, "list")).items
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_restored_cluster_has_keys_revisions_and_hash_of_the_backup(seed: int) -> None:
-    world = filled(seed)
-    named = world.call("n2", "hash").result
-    expected = items(world, "n2")
+def test_restored_cluster_has_keys_revisions_and_hash_of_backup(seed: int) -> None:
+    world = start_with_data(seed)
+    index, state_hash = world.call("n2", "hash").result
+    expected = list_items(world, "n2")
     data = take_backup(world, lambda _: "n2")
-    contents = {restore_node(world, name, data) for name in world.names}
-    assert len(contents) == 1
-    assert {c.header.index for c in contents} == {named[0]}
+    summaries = {restore_node(world, name, data) for name in world.names}
+    assert len(summaries) == 1
+    assert {summary.header.index for summary in summaries} == {index}
     world.reset_history()
     world.serve()
     for name in world.names:
-        assert items(world, name) == expected
-        assert world.call(name, "hash", index=named[0]).result == named
-    before = contents.pop().header.revision
-    assert world.put("n3", b"new", b"v").revision > before + 10**9
+        assert list_items(world, name) == expected
+        assert world.call(name, "hash", index=index).result == (index, state_hash)
+    backup_revision = summaries.pop().header.revision
+    assert world.put("n3", b"new", b"v").revision > backup_revision + 10**9
     for name in world.names:
         world.restart(name)
     world.run_until(world.is_serving)
-    assert len(items(world, "n1")) == len(expected) + 1
+    assert len(list_items(world, "n1")) == len(expected) + 1
 
 
 @pytest.mark.parametrize("level", [None, FEATURE_LEVEL_3])
-def test_restored_keys_whose_lease_is_not_in_the_backup_are_deleted(level: int | None) -> None:
+def test_restored_keys_whose_lease_is_not_in_backup_are_deleted(level: int | None) -> None:
     original = World(1, ["n1"])
     original.serve()
     for lease, key in ((7, b"orphan"), (8, b"leased")):
-        original.outcomes("n1", ("grant", lease, 60_000), ("put", key, b"v", None, lease))
+        original.call_many("n1", ("grant", lease, 60_000), leased_put(key, lease))
     original.nodes["n1"].state.leases.remove(7)
     world = World(2, ["n1"])
     assert restore_node(world, "n1", take_backup(original, lambda _: "n1")).orphans == (b"orphan",)
@@ -64,8 +66,8 @@ def test_restored_keys_whose_lease_is_not_in_the_backup_are_deleted(level: int |
     assert world.get("n1", b"leased").item
 
 
-def test_grants_are_restored() -> None:
-    world = filled(3, keys=1)
+def test_access_rules_are_restored() -> None:
+    world = start_with_data(3, keys=1)
     assert world.call("n1", "access_require", on=True).ok
     expected = world.call("n1", "access").result
     data = take_backup(world, lambda _: "n1")
@@ -78,26 +80,26 @@ def test_grants_are_restored() -> None:
     assert world.call("n2", "access").result == expected
 
 
-def test_a_backup_continues_at_another_node_and_shows_its_first_moment() -> None:
-    world = filled(4, keys=1_300)  # three parts
-    expected = items(world, "n1")
+def test_backup_stays_consistent_across_node_failover() -> None:
+    world = start_with_data(4, keys=1_300)  # Three parts.
+    expected = list_items(world, "n1")
 
-    def trouble() -> None:
+    def crash_and_write() -> None:
         if "n1" in world.running():
             world.crash("n1")
             world.run_until(lambda: world.is_serving("n2", "n3"))
         assert world.put("n2", b"meanwhile", b"v").ok
 
-    data = take_backup(world, lambda part: ("n1", "n2", "n3", "n2", "n3")[part], trouble)
+    data = take_backup(world, lambda part: ("n1", "n2", "n3", "n2", "n3")[part], crash_and_write)
     for name in world.names:
         restore_node(world, name, data)
     world.reset_history()
     world.serve()
-    assert items(world, "n2") == expected
+    assert list_items(world, "n2") == expected
 
 
-def test_one_node_without_a_majority_gives_a_backup_of_its_state() -> None:
-    world = filled(9)
+def test_serializable_backup_works_without_quorum() -> None:
+    world = start_with_data(9)
     for _ in range(10):
         world.run(SECOND)
         assert world.put("n1", b"last", b"v").ok
@@ -108,16 +110,17 @@ def test_one_node_without_a_majority_gives_a_backup_of_its_state() -> None:
     assert world.get("n1", b"last").code == "no_leader"
     data = take_backup(world, lambda _: "n1", serializable=True)
     for name in world.names:
-        contents = restore_node(world, name, data)
+        summary = restore_node(world, name, data)
     world.reset_history()
     world.serve()
     assert world.get("n2", b"last").item.value == b"v"
-    ticks = [world.nodes[name].raft.cluster_time_ms for name in world.names]
-    assert min(ticks) >= contents.cluster_time_ms > 4_000  # cluster time does not go back
+    cluster_times = [world.nodes[name].raft.cluster_time_ms for name in world.names]
+    # The replicated clock for lease and session expiry must not go backwards.
+    assert min(cluster_times) >= summary.cluster_time_ms > 4_000
 
 
-def test_a_restored_cluster_forms_when_all_members_have_voted() -> None:
-    world = filled(5)
+def test_restored_cluster_waits_for_all_members() -> None:
+    world = start_with_data(5)
     data = take_backup(world, lambda _: "n1")
     for name in world.names:
         restore_node(world, name, data)
@@ -130,31 +133,37 @@ def test_a_restored_cluster_forms_when_all_members_have_voted() -> None:
     world.run_until(world.is_serving)
 
 
-@pytest.mark.parametrize("what", ["an old member", "an empty one", "another salt", "another file"])
-def test_a_node_that_was_not_restored_from_the_same_backup_is_ignored(what: str) -> None:
-    world = filled(6)
+@pytest.mark.parametrize(
+    "mismatch", ["an old member", "an empty one", "another salt", "another file"]
+)
+def test_node_that_was_not_restored_from_same_backup_is_ignored(mismatch: str) -> None:
+    world = start_with_data(6)
     data = take_backup(world, lambda _: "n1")
     assert world.put("n1", b"later", b"v").ok
-    other = take_backup(world, lambda _: "n1")
-    old = world.nodes["n3"].disk
+    other_backup = take_backup(world, lambda _: "n1")
+    original_disk = world.nodes["n3"].disk
     for name in world.names:
         restore_node(world, name, data)
-    match what:
+    match mismatch:
         case "an old member":
-            world.nodes["n3"].disk = old
+            world.nodes["n3"].disk = original_disk
         case "an empty one":
             world.wipe("n3")
         case "another salt":
             restore_node(world, "n3", data, b"t" * 16)
         case "another file":
-            restore_node(world, "n3", other)
+            restore_node(world, "n3", other_backup)
     world.reset_history()
-    world.invariants.tampered_nodes.add("n3")  # it has another history
+    # Exempt n3 from the invariant checks, because its history differs.
+    world.invariants.tampered_nodes.add("n3")
     world.start()
     world.run(10 * SECOND)
     assert world.invariants.leaders == {}
-    said = [s.message for s in world.nodes["n1"].log_lines if s.reason == "misfit"]
-    assert any("n3 belongs to another cluster" in x and "restored from a backup" in x for x in said)
+    messages = [line.message for line in world.nodes["n1"].log_lines if line.reason == "misfit"]
+    assert any(
+        "n3 belongs to another cluster" in message and "restored from a backup" in message
+        for message in messages
+    )
     assert all(node.exit_error is None for node in world.nodes.values())
     restore_node(world, "n3", data)
     world.reset_history()
@@ -163,46 +172,48 @@ def test_a_node_that_was_not_restored_from_the_same_backup_is_ignored(what: str)
     assert not world.get("n3", b"later").item
 
 
-def test_a_member_of_the_original_cluster_disturbs_no_restored_cluster() -> None:
-    world = filled(7)
+def test_member_of_original_cluster_cannot_disrupt_restored_cluster() -> None:
+    world = start_with_data(7)
     data = take_backup(world, lambda _: "n1")
-    old = world.nodes["n3"].disk
+    original_disk = world.nodes["n3"].disk
     for name in world.names:
         restore_node(world, name, data)
     world.reset_history()
     world.serve()
     world.crash("n3")
     world.run_until(lambda: world.is_serving("n1", "n2"))
-    terms = [world.nodes[n].raft.term for n in ("n1", "n2")]
-    mine = world.nodes["n3"].disk
-    world.nodes["n3"].disk = old
-    old.hard_state = old.hard_state._replace(term=old.hard_state.term + 90)  # type: ignore[union-attr]
+    terms = [world.nodes[name].raft.term for name in ("n1", "n2")]
+    restored_disk = world.nodes["n3"].disk
+    world.nodes["n3"].disk = original_disk
+    original_disk.hard_state = original_disk.hard_state._replace(
+        term=original_disk.hard_state.term + 90
+    )  # type: ignore[union-attr]
     world.invariants.tampered_nodes.add("n3")
     world.start("n3")
     world.run(5 * SECOND)
-    assert [world.nodes[n].raft.term for n in ("n1", "n2")] == terms
+    assert [world.nodes[name].raft.term for name in ("n1", "n2")] == terms
     assert world.nodes["n1"].actors.consensus.counters.get("peer_of_another_cluster")  # type: ignore[union-attr]
     assert world.put("n1", b"k", b"v").ok
     world.crash("n3")
-    world.nodes["n3"].disk = mine
+    world.nodes["n3"].disk = restored_disk
     world.start("n3")
     world.run_until(world.is_serving)
 
 
-def test_sessions_of_the_original_cluster_are_lost_and_their_numbers_not_reused() -> None:
-    world = filled(8)
+def test_restore_drops_sessions_and_does_not_reuse_their_ids() -> None:
+    world = start_with_data(8)
     session = world.open_session("n1")
-    header = {"session": session, "first": 1, "lowest": 1}
+    header = session_header(session)
     assert world.call("n1", "put", header, key=b"once", value=b"v").ok
     data = take_backup(world, lambda _: "n1")
     for name in world.names:
-        contents = restore_node(world, name, data)
-    assert contents.header.sessions == 1
+        summary = restore_node(world, name, data)
+    assert summary.header.sessions == 1
     world.reset_history()
     world.serve()
-    again = world.call("n2", "put", header, key=b"once", value=b"v")
-    assert again.code == "session_lost"
+    retry = world.call("n2", "put", header, key=b"once", value=b"v")
+    assert retry.code == "session_lost"
     assert world.get("n2", b"once").item.version == 1
-    fresh = world.open_session("n2")
-    assert abs(fresh - session) > 2**32
-    assert fresh > 2**32
+    new_session = world.open_session("n2")
+    assert abs(new_session - session) > 2**32
+    assert new_session > 2**32

@@ -1,10 +1,11 @@
-"""A revoked node key cannot become a member's, and a revocation never costs the quorum."""
+"""Tests that a node with a revoked certificate cannot join, and that revoking keeps the quorum."""
 
 from dkv.errors import Code
 from dkv.limits import INT_MAX, MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import MemberAddress, MemberCertificate, PeerList
 from tests.simulation.scenarios.secured_world import ROOT, SecuredWorld, is_revoked
+from tests.support.requests import pick_follower
 from tests.support.simulator.admin import fake_certificate, fake_key
 from tests.support.simulator.intruder import verify
 from tests.support.simulator.world import World
@@ -16,17 +17,18 @@ def revoke(world: World, leader: str, name: str, serial: int = 1) -> None:
 
 
 def check_revoked_key_cannot_join(seed: int) -> None:
+    """Remove and revoke a member, and check that it can rejoin only with a new certificate."""
     world = World(seed)
     leader = world.serve()
-    name = next(each for each in world.names if each != leader)
+    name = pick_follower(world)
     world.wipe(name)
     assert not isinstance(world.call_admin(leader, "member_remove", name=name), Code)
     revoke(world, leader, name)
     assert world.join(name, leader) is Code.CERTIFICATE_REFUSED
-    updated = world.call_admin(
+    response = world.call_admin(
         leader, "member_update", name=name, certificate=b"-", certificate_number=0
     )
-    assert updated is Code.CERTIFICATE_REFUSED
+    assert response is Code.CERTIFICATE_REFUSED
     world.wipe(name)
     world.create_joining_node(name, 1)
     world.start(name)
@@ -34,26 +36,26 @@ def check_revoked_key_cannot_join(seed: int) -> None:
     world.run_until(lambda: name in world.voters())
 
 
-def test_only_a_new_key_takes_the_invitation() -> None:
+def test_removed_and_revoked_node_needs_new_key_to_rejoin() -> None:
     check_revoked_key_cannot_join(1)
 
 
-def test_a_follower_that_lags_does_not_forward_the_join_of_a_revoked_node() -> None:
+def test_follower_that_lags_does_not_forward_join_of_revoked_node() -> None:
     world = SecuredWorld(verify)
-    assert world.present("n4:node", world.follower).ok
-    assert world.do(ROOT, world.first, "member_add", name="n4").ok
-    world.lag()
+    assert world.authenticate("n4:node", world.follower).ok
+    assert world.call_as(ROOT, world.initial_leader, "member_add", name="n4").ok
+    world.pause_apply()
     world.revoke("n4")
-    asked = world.begin("n4:node", world.follower, "join", name="n4", disk=1)
+    request_id = world.submit_as("n4:node", world.follower, "join", name="n4", disk=1)
     world.wait(100 * MS)
-    world.catch_up()
-    assert is_revoked(world.wait_for_outcome(asked))
+    world.resume_apply()
+    assert is_revoked(world.wait_for_outcome(request_id))
 
 
-def test_the_peer_port_ignores_a_revoked_key_whose_certificate_is_in_the_folder() -> None:
+def test_peer_port_ignores_revoked_key_from_certificate_directory() -> None:
     world = World(1)
     leader = world.serve()
-    name = next(each for each in world.names if each != leader)
+    name = pick_follower(world)
     revoke(world, leader, name, serial=2)
     member = MemberAddress(name, f"{name}:2380", fake_key(name, 1), f"{name}:3000")
     peer_list = PeerList(
@@ -61,15 +63,14 @@ def test_the_peer_port_ignores_a_revoked_key_whose_certificate_is_in_the_folder(
     )
     world.deliver(leader, Local.CONSENSUS, peer_list)
     node = world.nodes[name]
-    node.plan = node.plan._replace(
-        peer_list=peer_list
-    )  # its messages now come with the revoked key
+    # From now on, the node sends its messages with the revoked key.
+    node.plan = node.plan._replace(peer_list=peer_list)
     world.run(2 * SECOND)
     members = world.call_admin(leader, "member_list")["members"]
-    assert [each["name"] for each in members if not each["alive"]] == [name]
+    assert [info["name"] for info in members if not info["alive"]] == [name]
 
 
-def test_revoking_all_members_does_not_stop_the_cluster() -> None:
+def test_revoking_all_members_does_not_stop_cluster() -> None:
     world = World(1)
     leader = world.serve()
     for name in world.names:

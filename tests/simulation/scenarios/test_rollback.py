@@ -1,7 +1,8 @@
-"""A disk that has lost what it promised is found, by its watermark or by other members.
+"""Tests the detection of a disk that has lost acknowledged data.
 
-Causes are a controller that lied about a sync, a volume restored from a backup, or a lost file.
-SQLite opens such files without an error.
+Causes include a controller that ignores fsync, a volume restored from a backup, and a lost file.
+SQLite opens such files without an error. The loss is detected either by the watermark (a separate
+file that records the log's last index, term and vote) or by the other members.
 """
 
 from collections.abc import Callable
@@ -19,131 +20,140 @@ from tests.support.simulator.world import World, accept_all
 from tests.support.stores import SimDisk
 
 
-class Scene(NamedTuple):
+class Scenario(NamedTuple):
+    """A cluster with a crashed node, and two images of that node's disk."""
+
     world: World
     victim: str
-    earlier: SimDisk  # the disk before the last writes that it acknowledged
-    latest: SimDisk
+    old_disk: SimDisk  # The disk before the last writes that it acknowledged.
+    current_disk: SimDisk
 
 
-def scene(seed: int) -> Scene:
-    """Return a follower that is down, with its present disk and an earlier image of it."""
+def create_scenario(seed: int) -> Scenario:
+    """Crash a follower after it has acknowledged writes that an earlier disk image lacks."""
     world = World(seed)
     leader = world.serve()
-    victim, other = (n for n in world.names if n != leader)
+    victim, other = (name for name in world.names if name != leader)
     for number in range(5):
         assert world.put(leader, b"early/%d" % number, b"").ok
     world.run(2 * SECOND)
     world.crash(victim)
-    earlier = world.nodes[victim].disk.copy()
+    old_disk = world.nodes[victim].disk.copy()
     world.start(victim)
     world.run_until(world.is_serving)
     world.pause(other)
     for number in range(5):
-        assert world.put(leader, b"late/%d" % number, b"").ok  # needs the victim's acknowledgement
+        assert world.put(leader, b"late/%d" % number, b"").ok  # Needs the victim's acknowledgement.
     world.resume(other)
     world.run(2 * SECOND)
     assert world.leader() == leader
     world.crash(victim)
-    return Scene(world, victim, earlier, world.nodes[victim].disk.copy())
+    return Scenario(world, victim, old_disk, world.nodes[victim].disk.copy())
 
 
-def refused_with(found: Scene, disk: SimDisk) -> str:
-    """Start the victim on this disk twice. It must refuse with this text, and the others
-    continue."""
-    world = found.world
-    victim = found.victim
+def expect_storage_fault(scenario: Scenario, disk: SimDisk) -> str:
+    """Check that the victim twice refuses to run on `disk`, and return the first error message.
+
+    Also checks that the other nodes continue to serve.
+    """
+    world = scenario.world
+    victim = scenario.victim
     world.invariants.tampered_nodes.add(victim)
     world.nodes[victim].disk = disk
-    words = ""
+    message = ""
     for _ in range(2):
         world.start(victim)
         world.run_until(lambda: world.nodes[victim].exit_error is not None, 3 * SECOND)
-        fault = world.nodes[victim].exit_error
-        assert isinstance(fault, FatalError)
-        assert fault.exit_code is ExitCode.STORAGE_FAULT
-        words = words or str(fault)
+        error = world.nodes[victim].exit_error
+        assert isinstance(error, FatalError)
+        assert error.exit_code is ExitCode.STORAGE_FAULT
+        message = message or str(error)
     for name in world.running():
         assert world.get(name, b"late/4").item
     assert world.put(world.running()[0], b"more", b"").ok
-    return words
+    return message
 
 
-def test_an_intact_disk_is_accepted() -> None:
-    found = scene(1)
-    found.world.nodes[found.victim].disk = found.latest
-    found.world.start(found.victim)
-    found.world.run_until(found.world.is_serving)
-    assert found.world.get(found.victim, b"late/4").item
+def test_intact_disk_is_accepted() -> None:
+    scenario = create_scenario(1)
+    scenario.world.nodes[scenario.victim].disk = scenario.current_disk
+    scenario.world.start(scenario.victim)
+    scenario.world.run_until(scenario.world.is_serving)
+    assert scenario.world.get(scenario.victim, b"late/4").item
 
 
-def test_a_log_rolled_back_is_found_by_its_watermark() -> None:
-    found = scene(2)
-    disk = found.latest
-    disk.hard_state = found.earlier.hard_state
-    disk.entries = found.earlier.entries
-    disk.meta = found.earlier.meta
-    assert "shows that it had entry" in refused_with(found, disk)
+def test_log_rolled_back_is_detected_by_its_watermark() -> None:
+    scenario = create_scenario(2)
+    disk = scenario.current_disk
+    disk.hard_state = scenario.old_disk.hard_state
+    disk.entries = scenario.old_disk.entries
+    disk.meta = scenario.old_disk.meta
+    assert "shows that it had entry" in expect_storage_fault(scenario, disk)
 
 
-def test_a_log_without_its_last_acknowledged_entry_is_found_by_its_watermark() -> None:
-    found = scene(3)
-    disk = found.latest
-    disk.meta = found.earlier.meta
+def test_log_without_its_last_acknowledged_entry_is_detected_by_its_watermark() -> None:
+    scenario = create_scenario(3)
+    disk = scenario.current_disk
+    disk.meta = scenario.old_disk.meta
     disk.entries.pop(max(disk.entries))
-    assert "acknowledged entries are lost" in refused_with(found, disk)
+    assert "acknowledged entries are lost" in expect_storage_fault(scenario, disk)
 
 
-def test_a_log_without_an_entry_in_the_middle_is_damaged() -> None:
-    found = scene(4)
-    found.latest.entries.pop(4)
-    assert "entry 4 of the log is missing or damaged" in refused_with(found, found.latest)
+def test_log_with_missing_entry_is_corrupt() -> None:
+    scenario = create_scenario(4)
+    scenario.current_disk.entries.pop(4)
+    assert "entry 4 of the log is missing or damaged" in expect_storage_fault(
+        scenario, scenario.current_disk
+    )
 
 
-def test_a_flipped_bit_in_the_last_entry_is_damage_and_not_a_torn_write() -> None:
-    found = scene(5)
-    last = max(found.latest.entries)
-    entry = found.latest.entries[last]
-    found.latest.entries[last] = replace(entry, payload=entry.payload[:-1] + b"\x01")
-    assert f"entry {last} of the log is missing or damaged" in refused_with(found, found.latest)
+def test_flipped_bit_in_last_entry_is_corruption_not_torn_write() -> None:
+    scenario = create_scenario(5)
+    last = max(scenario.current_disk.entries)
+    entry = scenario.current_disk.entries[last]
+    scenario.current_disk.entries[last] = replace(entry, payload=entry.payload[:-1] + b"\x01")
+    assert f"entry {last} of the log is missing or damaged" in expect_storage_fault(
+        scenario, scenario.current_disk
+    )
 
 
-def test_a_forgotten_term_and_vote_are_found_by_the_watermark() -> None:
-    found = scene(6)
-    disk = found.latest
+def test_forgotten_term_and_vote_are_detected_by_watermark() -> None:
+    scenario = create_scenario(6)
+    disk = scenario.current_disk
     assert disk.hard_state is not None
     disk.hard_state = disk.hard_state._replace(term=disk.hard_state.term - 1, voted_for=0)
-    assert "older than those in the file 'watermark'" in refused_with(found, disk)
+    assert "older than those in the file 'watermark'" in expect_storage_fault(scenario, disk)
 
 
-def test_a_log_without_its_watermark_is_refused() -> None:
-    found = scene(7)
-    found.latest.slots = [None, None]
-    assert "cannot tell whether its log" in refused_with(found, found.latest)
+def test_log_without_its_watermark_is_rejected() -> None:
+    scenario = create_scenario(7)
+    scenario.current_disk.slots = [None, None]
+    assert "cannot tell whether its log" in expect_storage_fault(scenario, scenario.current_disk)
 
 
-def test_a_watermark_without_its_log_is_refused() -> None:
-    found = scene(8)
+def test_watermark_without_its_log_is_rejected() -> None:
+    scenario = create_scenario(8)
     disk = SimDisk()
-    disk.slots = found.latest.slots
-    assert "the log is gone, but the file 'watermark' shows" in refused_with(found, disk)
+    disk.slots = scenario.current_disk.slots
+    assert "the log is gone, but the file 'watermark' shows" in expect_storage_fault(scenario, disk)
 
 
-def test_a_completely_rolled_back_disk_is_found_by_the_leaders_match() -> None:
-    """Log, watermark and state.db of one earlier moment fit each other."""
-    found = scene(9)
-    words = refused_with(found, found.earlier)
-    assert "this disk lost entries it had acknowledged" in words
-    for name in found.world.running():
-        found.world.crash(name)
-    found.world.start(found.victim)  # no member runs, but its own watermark knows by now
-    assert "shows that it had entry" in str(found.world.nodes[found.victim].exit_error)
+def test_full_rollback_is_detected_by_leaders_match_index() -> None:
+    """The log, watermark and state.db are consistent, so the node cannot detect this alone."""
+    scenario = create_scenario(9)
+    message = expect_storage_fault(scenario, scenario.old_disk)
+    assert "this disk lost entries it had acknowledged" in message
+    for name in scenario.world.running():
+        scenario.world.crash(name)
+    # No other member is running, but the watermark has recorded the loss.
+    scenario.world.start(scenario.victim)
+    assert "shows that it had entry" in str(scenario.world.nodes[scenario.victim].exit_error)
 
 
-# -- with another leader -------------------------------------------------------------------------
+# -- With another leader ---------------------------------------------------------------------------
 def move_leadership(world: World) -> None:
     leader = world.leader() or ""
-    transferee = next(n for n in world.running() if n != leader)
+    transferee = next(name for name in world.running() if name != leader)
     assert world.call_admin(leader, "leader_transfer", name=transferee) == {"leader": transferee}
     world.run_until(world.is_serving)
 
@@ -154,22 +164,24 @@ def restart_the_others(world: World) -> None:
     world.run_until(world.is_serving)
 
 
-@pytest.mark.parametrize("meanwhile", [move_leadership, restart_the_others])
+@pytest.mark.parametrize("change_leader", [move_leadership, restart_the_others])
 @pytest.mark.parametrize("seed", seeds(4))
-def test_a_completely_rolled_back_disk_is_found_by_a_later_leader(
-    seed: int, meanwhile: Callable[[World], None]
+def test_completely_rolled_back_disk_is_detected_by_later_leader(
+    seed: int, change_leader: Callable[[World], None]
 ) -> None:
-    found = scene(seed)
-    meanwhile(found.world)
-    assert "this disk lost entries it had acknowledged" in refused_with(found, found.earlier)
+    scenario = create_scenario(seed)
+    change_leader(scenario.world)
+    assert "this disk lost entries it had acknowledged" in expect_storage_fault(
+        scenario, scenario.old_disk
+    )
 
 
 @pytest.mark.parametrize("seed", seeds(4))
-def test_a_rolled_back_disk_of_the_leader_is_found(seed: int) -> None:
+def test_rolled_back_disk_of_leader_is_detected(seed: int) -> None:
     world = World(seed)
     first = world.serve()
     world.crash(first)
-    earlier = world.nodes[first].disk.copy()
+    old_disk = world.nodes[first].disk.copy()
     world.start(first)
     world.run_until(world.is_serving)
     world.call_admin(world.leader() or "", "leader_transfer", name=first)
@@ -180,90 +192,104 @@ def test_a_rolled_back_disk_of_the_leader_is_found(seed: int) -> None:
     world.run(SECOND)
     world.crash(first)
     world.run_until(world.is_serving)
-    assert "this disk lost" in refused_with(Scene(world, first, earlier, earlier), earlier)
+    assert "this disk lost" in expect_storage_fault(
+        Scenario(world, first, old_disk, old_disk), old_disk
+    )
 
 
-def crowd(seed: int) -> tuple[World, str, str, list[str], SimDisk]:
-    """Of five nodes, two are down while the leader, `victim` and `witness` write. Returns also an
-    image of the victim's disk from before."""
+def write_with_two_nodes_down(seed: int) -> tuple[World, str, str, list[str], SimDisk]:
+    """Write to a five-node cluster while two nodes are down.
+
+    Returns:
+        The world, the two followers that have the writes, the two nodes that are down, and an
+        image of the first follower's disk from before the writes.
+    """
     world = World(seed, [f"n{i}" for i in range(1, 6)])
     leader = world.serve()
-    victim, witness, *away = (n for n in world.names if n != leader)
+    victim, witness, *offline_nodes = (name for name in world.names if name != leader)
     world.run(SECOND)
     world.crash(victim)
-    earlier = world.nodes[victim].disk.copy()
+    old_disk = world.nodes[victim].disk.copy()
     world.start(victim)
     world.run_until(world.is_serving)
-    for name in away:
+    for name in offline_nodes:
         world.crash(name)
     for number in range(5):
         assert world.put(leader, b"late/%d" % number, b"").ok
     world.run(SECOND)
-    return world, victim, witness, away, earlier
+    return world, victim, witness, offline_nodes, old_disk
 
 
 @pytest.mark.parametrize("seed", seeds(6))
-def test_a_rolled_back_disk_elects_no_leader_with_nodes_that_were_away(seed: int) -> None:
-    """Together they are a majority without the last writes. But one of them has heard how far that
-    disk was, and says so before anybody votes."""
-    world, victim, witness, away, earlier = crowd(seed)
+def test_rolled_back_disk_cannot_elect_leader_with_lagging_nodes(seed: int) -> None:
+    """Together these nodes are a majority that lacks the last writes.
+
+    One lagging node knows from heartbeats what the disk had acknowledged, and reports that before
+    any node votes.
+    """
+    world, victim, witness, offline_nodes, old_disk = write_with_two_nodes_down(seed)
     leader = world.leader() or ""
-    heard = away[0]
-    world.peer_filter = lambda _a, b, x: b != heard or not isinstance(x, AppendEntries)
-    world.start(heard)  # it hears heartbeats, but gets no entry
+    informed_node = offline_nodes[0]
+    world.peer_filter = lambda _sender, receiver, msg: (
+        receiver != informed_node or not isinstance(msg, AppendEntries)
+    )
+    world.start(informed_node)  # This node receives heartbeats but no entries.
     world.run(3 * SECOND)
-    world.crash(heard)
+    world.crash(informed_node)
     for name in (leader, victim, witness):
         world.crash(name)
     world.peer_filter = accept_all
     world.invariants.tampered_nodes.add(victim)
-    world.nodes[victim].disk = earlier
-    world.start(victim, *away)
+    world.nodes[victim].disk = old_disk
+    world.start(victim, *offline_nodes)
     world.run_until(lambda: world.nodes[victim].exit_error is not None)
     world.run(5 * SECOND)
     assert world.leader() is None
     world.start(leader)
-    world.run_until(lambda: world.is_serving(leader, *away))
-    assert world.get(heard, b"late/4").item
+    world.run_until(lambda: world.is_serving(leader, *offline_nodes))
+    assert world.get(informed_node, b"late/4").item
 
 
 @pytest.mark.parametrize("seed", seeds(4))
-def test_new_replaced_and_lagging_disks_are_not_taken_for_rolled_back(seed: int) -> None:
-    world = World(seed, retention=LogRetention(4, 8, 1))
+def test_new_replaced_and_lagging_disks_are_not_mistaken_for_rollback(seed: int) -> None:
+    world = World(seed, retention=LogRetention(tail=4, entries=8, step=1))
     leader = world.serve()
-    away, lost = (n for n in world.names if n != leader)
-    world.crash(away)
+    offline_node, wiped_node = (name for name in world.names if name != leader)
+    world.crash(offline_node)
     for number in range(20):
         assert world.put(leader, b"%d" % number, b"").ok
     world.run(SECOND)
-    world.start(away)
+    world.start(offline_node)
     world.run_until(world.is_serving)
-    world.run(SECOND)  # the removal is refused until `away` has installed its snapshot
-    world.wipe(lost)
-    assert not isinstance(world.call_admin(leader, "member_remove", name=lost), Code)
-    for name in (lost, "n4"):
+    # The removal is rejected until the lagging node has installed its snapshot.
+    world.run(SECOND)
+    world.wipe(wiped_node)
+    assert not isinstance(world.call_admin(leader, "member_remove", name=wiped_node), Code)
+    for name in (wiped_node, "n4"):
         assert not isinstance(world.join(name, leader), Code)
         world.run_until(lambda name=name: name in world.voters())  # type: ignore[misc]
     for name in world.names:
         world.restart(name)
         world.run_until(world.is_serving)
-    assert [n for n in world.names if world.nodes[n].exit_error] == []
+    assert [name for name in world.names if world.nodes[name].exit_error] == []
 
 
 @pytest.mark.parametrize("seed", [10, 11, 12])
-def test_a_rolled_back_disk_neither_acknowledges_nor_votes_before_it_is_found(
+def test_rolled_back_disk_neither_acknowledges_nor_votes_before_it_is_detected(
     seed: int,
 ) -> None:
-    """The third node is cut off, so the leader and this disk alone could lose an acknowledged
-    write. The leader's first letter carries the disk's match index."""
-    found = scene(seed)
-    world = found.world
-    victim = found.victim
+    """With the third node partitioned, relying on this disk could lose an acknowledged write.
+
+    The leader's first message carries the disk's match index, which prevents that.
+    """
+    scenario = create_scenario(seed)
+    world = scenario.world
+    victim = scenario.victim
     leader = world.leader() or ""
-    third = next(n for n in world.names if n not in (leader, victim))
+    third = next(name for name in world.names if name not in (leader, victim))
     world.partition(third)
     world.invariants.tampered_nodes.add(victim)
-    world.nodes[victim].disk = found.earlier
+    world.nodes[victim].disk = scenario.old_disk
     world.start(victim)
     world.run_until(lambda: world.nodes[victim].exit_error is not None, 3 * SECOND)
     world.run(3 * SECOND)
@@ -274,61 +300,64 @@ def test_a_rolled_back_disk_neither_acknowledges_nor_votes_before_it_is_found(
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_a_snapshot_does_not_hide_that_a_disk_was_put_back(seed: int) -> None:
-    """The offer of a snapshot arrives before any letter that says what the disk must hold."""
+def test_snapshot_does_not_mask_rollback(seed: int) -> None:
+    """InstallSnapshot arrives before any message that carries the disk's acknowledged index."""
     world = World(seed, retention=LogRetention(tail=4, entries=8, step=4))
     leader = world.serve()
-    victim = next(n for n in world.names if n != leader)
-    earlier = world.nodes[victim].disk.copy()
+    victim = next(name for name in world.names if name != leader)
+    old_disk = world.nodes[victim].disk.copy()
     assert world.put(leader, b"late", b"").ok
     world.run(2 * SECOND)
     world.crash(victim)
-    world.restart(leader)  # the next leader probes, so its log's base passes what it has sent
+    # A new leader only probes the victim, so it trims entries that it has not sent.
+    world.restart(leader)
     world.run_until(world.is_serving)
     for _ in range(20):
         assert world.put(leader, b"more", b"").ok
         world.run(SECOND // 2)
     world.invariants.tampered_nodes.add(victim)
-    world.nodes[victim].disk = earlier
-    sent: set[type] = set()
+    world.nodes[victim].disk = old_disk
+    message_types: set[type] = set()
 
-    def passes(sender: str, to: str, msg: object) -> bool:
-        sent.add(type(msg))
-        return victim not in (sender, to) or not isinstance(
+    def should_deliver(sender: str, receiver: str, msg: object) -> bool:
+        message_types.add(type(msg))
+        return victim not in (sender, receiver) or not isinstance(
             msg, AppendEntries | Heartbeat | PreVote
         )
 
-    world.peer_filter = passes
+    world.peer_filter = should_deliver
     world.start(victim)
     world.run(3 * SECOND)
-    assert InstallSnapshot in sent
+    assert InstallSnapshot in message_types
     world.peer_filter = accept_all
     world.run(SECOND)
     assert "lost entries it had acknowledged" in str(world.nodes[victim].exit_error)
 
 
-def test_a_state_newer_than_its_log_is_refused() -> None:
-    found = scene(13)
-    disk = found.earlier  # log and watermark of an earlier moment
-    disk.meta = found.latest.meta
-    disk.sessions = found.latest.sessions
-    disk.versions = found.latest.versions
-    assert "was replaced by a copy from another time" in refused_with(found, disk)
+def test_state_newer_than_its_log_is_rejected() -> None:
+    scenario = create_scenario(13)
+    disk = scenario.old_disk  # Log and watermark of an earlier moment.
+    disk.meta = scenario.current_disk.meta
+    disk.sessions = scenario.current_disk.sessions
+    disk.versions = scenario.current_disk.versions
+    assert "was replaced by a copy from another time" in expect_storage_fault(scenario, disk)
 
 
-def test_a_state_of_another_directory_is_refused() -> None:
-    found = scene(14)
-    assert found.latest.meta is not None
-    found.latest.meta = found.latest.meta._replace(disk_id=found.latest.meta.disk_id + 1)
-    assert "different data directories" in refused_with(found, found.latest)
+def test_state_of_another_directory_is_rejected() -> None:
+    scenario = create_scenario(14)
+    assert scenario.current_disk.meta is not None
+    scenario.current_disk.meta = scenario.current_disk.meta._replace(
+        disk_id=scenario.current_disk.meta.disk_id + 1
+    )
+    assert "different data directories" in expect_storage_fault(scenario, scenario.current_disk)
 
 
-def test_a_state_older_than_the_base_of_its_log_is_refused() -> None:
+def test_state_older_than_base_of_its_log_is_rejected() -> None:
     world = World(seed=15, limits=ClusterLimits())
     leader = world.serve()
-    victim = next(n for n in world.names if n != leader)
+    victim = next(name for name in world.names if name != leader)
     world.crash(victim)
-    earlier = world.nodes[victim].disk.copy()
+    old_disk = world.nodes[victim].disk.copy()
     world.start(victim)
     world.run_until(world.is_serving)
     for number in range(1_400):
@@ -338,9 +367,9 @@ def test_a_state_older_than_the_base_of_its_log_is_refused() -> None:
     disk = world.nodes[victim].disk
     assert disk.hard_state is not None
     assert disk.hard_state.base > LogPosition(256, 0, b"")
-    latest = disk.copy()
-    disk.meta = earlier.meta
-    disk.versions = earlier.versions
+    current_disk = disk.copy()
+    disk.meta = old_disk.meta
+    disk.versions = old_disk.versions
     world.put(leader, b"late/4", b"")
-    words = refused_with(Scene(world, victim, earlier, latest), disk)
-    assert f"the log begins after entry {disk.hard_state.base.index}" in words
+    message = expect_storage_fault(Scenario(world, victim, old_disk, current_disk), disk)
+    assert f"the log begins after entry {disk.hard_state.base.index}" in message

@@ -1,7 +1,6 @@
-"""A member that needs entries which the leader has deleted gets the state, and continues from
-there.
+"""Tests snapshot transfer to members that need entries which the leader has already trimmed.
 
-Chunks are small here, so that few values need many of them.
+The chunk size is tiny, so that a few values need many chunks.
 """
 
 import pytest
@@ -10,162 +9,166 @@ from dkv.kv.steps import StepSizes
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.codec import decode_frame
-from dkv.messages.messages import AppendEntries, Chunk
+from dkv.messages.messages import AppendEntries, Chunk, DiskPressure
 from tests.simulation.scenarios.helpers import SHORT_LOG, check_convergence, put_values
+from tests.support.requests import session_header
 from tests.support.seeds import seeds
 from tests.support.simulator.plans import update_plan
 from tests.support.simulator.world import World, accept_all
 from tests.support.stores import FaultInjector
 
-SMALL = StepSizes(chunk_bytes=200, staged_bytes=500)
+SMALL_CHUNKS = StepSizes(chunk_bytes=200, staged_bytes=500)
 
 
-def left_behind(world: World, values: int = 30) -> tuple[str, str]:
-    """Return the leader, and a follower whose next entry is no longer in any log."""
+def start_with_lagging_follower(world: World, values: int = 30) -> tuple[str, str]:
+    """Start the cluster, and return the leader and a partitioned follower that needs a snapshot."""
     leader = world.serve()
-    lagging = next(n for n in world.names if n != leader)
+    lagging = next(name for name in world.names if name != leader)
     assert world.put(leader, b"before", b"").ok
     world.run(SECOND)
     world.partition(lagging)
     put_values(world, leader, values)
     world.run(3 * SECOND)
-    assert is_behind(world, leader, lagging)
+    assert needs_snapshot(world, leader, lagging)
     return leader, lagging
 
 
-def is_behind(world: World, leader: str, lagging: str) -> bool:
+def needs_snapshot(world: World, leader: str, lagging: str) -> bool:
     base = world.nodes[leader].raft.tail.base.index
     return bool(base > world.nodes[lagging].raft.tail.last.index)
 
 
-def installs(world: World, name: str) -> int:
+def count_installs(world: World, name: str) -> int:
     return int(world.nodes[name].raft.counters.get("snapshots_installed"))
 
 
-def begins(world: World, lagging: str, chunks: int) -> None:
-    """Run until the node has received this many chunks, but not the last."""
+def start_transfer(world: World, lagging: str, chunks: int) -> None:
+    """Heal the partition, and run until the snapshot transfer is `chunks` chunks in."""
     world.heal()
     machine = world.nodes[lagging].actors.machine  # type: ignore[union-attr]
-    seen: list[Chunk] = []
+    received_chunks: list[Chunk] = []
 
-    def count(_name: str, _actor: object, msg: object) -> bool:
+    def record_chunk(_name: str, _actor: object, msg: object) -> bool:
         if isinstance(msg, Chunk):
-            seen.append(msg)
+            received_chunks.append(msg)
         return True
 
-    world.message_filter = count
-    world.run_until(lambda: len(seen) >= chunks)
+    world.message_filter = record_chunk
+    world.run_until(lambda: len(received_chunks) >= chunks)
     world.message_filter = accept_all
     assert machine._receiver.store is not None
 
 
-def chunks_from_now(world: World) -> list[int]:
-    """Return a list that will get the row of every chunk: the one after which it continues."""
-    rows: list[int] = []
+def record_chunk_offsets(world: World) -> list[int]:
+    """Return a list that collects the offset (a version id) of every chunk sent from now on."""
+    offsets: list[int] = []
 
-    def look(_sender: str, _receiver: str, msg: object) -> bool:
+    def record_offset(_sender: str, _receiver: str, msg: object) -> bool:
         if isinstance(msg, Chunk):
-            rows.append(msg.version_id)
+            offsets.append(msg.version_id)
         return True
 
-    world.peer_filter = look
-    return rows
+    world.peer_filter = record_offset
+    return offsets
 
 
 @pytest.mark.parametrize("seed", seeds(6))
-def test_a_member_without_its_next_entry_gets_a_snapshot_and_returns_to_replication(
+def test_lagging_member_installs_snapshot_and_resumes_replication(
     seed: int,
 ) -> None:
-    world = World(seed, retention=SHORT_LOG, sizes=SMALL)
-    _leader, lagging = left_behind(world)
+    world = World(seed, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
+    _leader, lagging = start_with_lagging_follower(world)
     world.heal()
     check_convergence(world)
     world.run(5 * SECOND)
-    assert installs(world, lagging) == 1
+    assert count_installs(world, lagging) == 1
     world.restart(lagging)
     check_convergence(world)
-    assert installs(world, lagging) == 0
+    assert count_installs(world, lagging) == 0
 
 
 @pytest.mark.parametrize("seed", seeds(6))
-def test_another_sender_continues_where_the_first_one_was_killed(seed: int) -> None:
-    world = World(seed, retention=SHORT_LOG, sizes=SMALL)
-    leader, lagging = left_behind(world)
-    begins(world, lagging, 5)
-    row = world.nodes[lagging].actors.machine._receiver.last_id  # type: ignore[union-attr]
+def test_new_leader_resumes_transfer_after_sender_crash(seed: int) -> None:
+    world = World(seed, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
+    leader, lagging = start_with_lagging_follower(world)
+    start_transfer(world, lagging, 5)
+    offset = world.nodes[lagging].actors.machine._receiver.last_id  # type: ignore[union-attr]
     world.crash(leader)
-    asked = chunks_from_now(world)
-    world.run_until(lambda: installs(world, lagging) == 1)
-    assert asked[0] >= row > 0
+    offsets = record_chunk_offsets(world)
+    world.run_until(lambda: count_installs(world, lagging) == 1)
+    assert offsets[0] >= offset > 0
     world.peer_filter = accept_all
     world.start(leader)
     check_convergence(world)
 
 
 @pytest.mark.parametrize("seed", seeds(6))
-def test_a_receiver_that_was_killed_continues_after_the_rows_on_its_disk(seed: int) -> None:
-    world = World(seed, retention=SHORT_LOG, sizes=SMALL)
-    _leader, lagging = left_behind(world, 60)
-    begins(world, lagging, 10)
+def test_receiver_resumes_transfer_after_restart(seed: int) -> None:
+    world = World(seed, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
+    _leader, lagging = start_with_lagging_follower(world, 60)
+    start_transfer(world, lagging, 10)
     world.restart(lagging)
-    asked = chunks_from_now(world)
-    world.run_until(lambda: installs(world, lagging) == 1)
-    assert asked[0] > 0
+    offsets = record_chunk_offsets(world)
+    world.run_until(lambda: count_installs(world, lagging) == 1)
+    assert offsets[0] > 0
     world.peer_filter = accept_all
     check_convergence(world)
 
 
 @pytest.mark.parametrize("seed", seeds(6))
-def test_the_sender_accepts_writes_and_trims_its_log_meanwhile(seed: int) -> None:
-    world = World(seed, retention=SHORT_LOG, sizes=SMALL)
-    leader, lagging = left_behind(world)
-    begins(world, lagging, 3)
+def test_sender_accepts_writes_and_trims_log_during_transfer(seed: int) -> None:
+    world = World(seed, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
+    leader, lagging = start_with_lagging_follower(world)
+    start_transfer(world, lagging, 3)
     base = world.nodes[leader].raft.tail.base.index
     put_values(world, leader, 60)
     world.run(2 * SECOND)
     assert world.nodes[leader].raft.tail.base.index > base
     check_convergence(world)
-    assert installs(world, lagging) >= 1
+    assert count_installs(world, lagging) >= 1
 
 
 @pytest.mark.parametrize("seed", seeds(6))
 def test_lost_duplicated_and_late_chunks_do_no_harm(seed: int) -> None:
-    world = World(seed, retention=SHORT_LOG, sizes=SMALL)
-    _leader, lagging = left_behind(world)
+    world = World(seed, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
+    _leader, lagging = start_with_lagging_follower(world)
     world.loss = 0.2
     world.duplication = 0.5
     world.delay_us = (30, 20_000)
     world.heal()
-    world.run_until(lambda: installs(world, lagging) == 1, 60 * SECOND)
-    world.loss = world.duplication = 0.0
+    world.run_until(lambda: count_installs(world, lagging) == 1, 60 * SECOND)
+    world.loss = 0.0
+    world.duplication = 0.0
     check_convergence(world)
 
 
-def test_a_late_snapshot_does_not_replace_newer_state() -> None:
-    world = World(1, retention=SHORT_LOG, sizes=SMALL)
-    leader, lagging = left_behind(world)
-    world.peer_filter = lambda _a, _b, x: not (isinstance(x, Chunk) and x.meta and not x.has_more)
+def test_late_snapshot_does_not_replace_newer_state() -> None:
+    world = World(1, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
+    leader, lagging = start_with_lagging_follower(world)
+    world.peer_filter = lambda _sender, _receiver, msg: (
+        not (isinstance(msg, Chunk) and msg.meta and not msg.has_more)
+    )
     world.heal()
     world.run_until(lambda: bool(world.held_frames))
-    late = [*world.held_frames]
+    delayed_frames = [*world.held_frames]
     world.peer_filter = accept_all
-    world.run_until(lambda: installs(world, lagging) == 1)
+    world.run_until(lambda: count_installs(world, lagging) == 1)
     check_convergence(world)
-    world.held_frames = late
+    world.held_frames = delayed_frames
     world.release_held_frames()
-    applied = world.nodes[lagging].state.applied_index
+    applied_index = world.nodes[lagging].state.applied_index
     world.run(SECOND)
-    assert installs(world, lagging) == 1
-    assert world.nodes[lagging].state.applied_index >= applied
+    assert count_installs(world, lagging) == 1
+    assert world.nodes[lagging].state.applied_index >= applied_index
     check_convergence(world)
     assert world.leader() == leader
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_two_members_get_snapshots_at_the_same_time(seed: int) -> None:
-    world = World(seed, ("n1", "n2", "n3", "n4", "n5"), retention=SHORT_LOG, sizes=SMALL)
+def test_two_members_get_snapshots_at_same_time(seed: int) -> None:
+    world = World(seed, ("n1", "n2", "n3", "n4", "n5"), retention=SHORT_LOG, sizes=SMALL_CHUNKS)
     leader = world.serve()
-    lagging = [n for n in world.names if n != leader][:2]
+    lagging = [name for name in world.names if name != leader][:2]
     for _ in range(5):
         assert world.call(leader, "open_session").ok
     world.run(SECOND)
@@ -174,67 +177,67 @@ def test_two_members_get_snapshots_at_the_same_time(seed: int) -> None:
     world.run(3 * SECOND)
     world.heal()
     check_convergence(world)
-    assert [installs(world, name) for name in lagging] == [1, 1]
+    assert [count_installs(world, name) for name in lagging] == [1, 1]
 
 
 @pytest.mark.parametrize("seed", seeds(4))
-def test_a_receiver_answers_retries_from_the_sessions_in_the_snapshot(seed: int) -> None:
-    world = World(seed, retention=SHORT_LOG, sizes=SMALL)
+def test_receiver_deduplicates_retries_with_sessions_from_snapshot(seed: int) -> None:
+    world = World(seed, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
     leader = world.serve()
-    lagging = next(n for n in world.names if n != leader)
+    lagging = next(name for name in world.names if name != leader)
     world.run(SECOND)
     world.partition(lagging)
     session = world.open_session(leader)
-    place = {"session": session, "first": 1, "lowest": 1}
-    first = world.put(leader, b"once", b"1", **place)
+    header = session_header(session)
+    first = world.put(leader, b"once", b"1", **header)
     assert first.ok
     put_values(world, leader, 30)
     world.run(3 * SECOND)
     world.heal()
-    world.run_until(lambda: installs(world, lagging) == 1)
-    again = world.put(lagging, b"once", b"1", **place)
-    assert again.result == first.result
+    world.run_until(lambda: count_installs(world, lagging) == 1)
+    retry = world.put(lagging, b"once", b"1", **header)
+    assert retry.result == first.result
     assert world.get(lagging, b"once").item.version == 1
     check_convergence(world)
 
 
 @pytest.mark.parametrize("seed", seeds(4))
-def test_a_receivers_own_proposal_is_answered_although_it_never_applied_the_entry(
+def test_forwarded_write_completes_when_snapshot_covers_its_entry(
     seed: int,
 ) -> None:
-    world = World(seed, retention=SHORT_LOG, sizes=SMALL)
+    world = World(seed, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
     leader = world.serve()
-    lagging = next(n for n in world.names if n != leader)
+    lagging = next(name for name in world.names if name != leader)
     session = world.open_session(lagging)
     world.run(SECOND)
-    world.peer_filter = lambda _a, to, x: not (to == lagging and isinstance(x, AppendEntries))
-    place = {"session": session, "first": 1, "lowest": 1, "ttl_ms": 60_000}
-    asked = world.submit(lagging, "put", place, key=b"once", value=b"1")
+    world.peer_filter = lambda _sender, receiver, msg: (
+        not (receiver == lagging and isinstance(msg, AppendEntries))
+    )
+    header = session_header(session) | {"ttl_ms": 60_000}
+    request_id = world.submit(lagging, "put", header, key=b"once", value=b"1")
     put_values(world, leader, 40)
     world.run(3 * SECOND)
-    assert world.get_outcome(asked) is None
+    assert world.get_outcome(request_id) is None
     world.peer_filter = accept_all
     world.held_frames.clear()
-    world.run_until(lambda: installs(world, lagging) == 1)
-    assert world.wait_for_outcome(
-        asked, 300 * MS
-    ).ok  # long before the gateway would propose it again
+    world.run_until(lambda: count_installs(world, lagging) == 1)
+    # The response must come long before the gateway would retry the proposal.
+    assert world.wait_for_outcome(request_id, 300 * MS).ok
     assert world.get(lagging, b"once").item.version == 1
     check_convergence(world)
 
 
-# == a crash at every point ======================================================================
-def run_story(fuse: FaultInjector) -> list[str]:
-    """Receive and install a snapshot with a fuse in the receiver's disk. Returns the disk's
-    steps."""
-    world = World(5, retention=SHORT_LOG, sizes=SMALL)
-    leader, lagging = left_behind(world, 12)
-    world.nodes[lagging].disk.injector = fuse
+# -- A crash at every point ------------------------------------------------------------------------
+def run_scenario(injector: FaultInjector) -> list[str]:
+    """Install a snapshot with faults on the receiver's disk, and return that disk's operations."""
+    world = World(5, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
+    leader, lagging = start_with_lagging_follower(world, 12)
+    world.nodes[lagging].disk.injector = injector
     world.heal()
     node = world.nodes[lagging]
-    world.run_until(lambda: node.actors is None or installs(world, lagging) == 1)
+    world.run_until(lambda: node.actors is None or count_installs(world, lagging) == 1)
     world.run(300 * MS)
-    steps = [*fuse.steps]
+    steps = [*injector.steps]
     world.restart(lagging)
     assert node.exit_error is None, node.exit_error
     check_convergence(world)
@@ -244,120 +247,121 @@ def run_story(fuse: FaultInjector) -> list[str]:
 
 @pytest.fixture(scope="module")
 def steps() -> list[str]:
-    return run_story(FaultInjector())
+    return run_scenario(FaultInjector())
 
 
-def test_the_install_has_every_kind_of_step(steps: list[str]) -> None:
+def test_install_covers_every_kind_of_disk_operation(steps: list[str]) -> None:
     commit = len(steps) - 1 - steps[::-1].index("state.commit")
     assert {"state.add", "state.commit"} <= set(steps[:commit])
     assert {"log.keep", "log.replace", "log.commit"} <= set(steps)
 
 
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
-def test_a_power_cut_at_any_step_leaves_a_node_that_can_start(
-    steps: list[str], after: bool
-) -> None:
+def test_node_recovers_from_power_loss_at_any_install_step(steps: list[str], after: bool) -> None:
     for step in range(len(steps)):
-        fuse = FaultInjector()
-        fuse.crash_at = step
-        fuse.crash_after = after
-        assert run_story(fuse) == steps[: step + 1]
+        injector = FaultInjector()
+        injector.crash_at = step
+        injector.crash_after = after
+        assert run_scenario(injector) == steps[: step + 1]
 
 
-def test_a_member_logs_that_a_snapshot_fails_its_checks() -> None:
-    world = World(1, retention=SHORT_LOG, sizes=SMALL)
-    leader, lagging = left_behind(world)
+def test_corrupt_snapshot_is_logged() -> None:
+    world = World(1, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
+    leader, lagging = start_with_lagging_follower(world)
     world.nodes[leader].state.id_sum += 1
     world.heal()
     world.run_until(
-        lambda: "snapshot_damaged" in [x.reason for x in world.nodes[lagging].log_lines]
+        lambda: "snapshot_damaged" in [line.reason for line in world.nodes[lagging].log_lines]
     )
 
 
-def test_a_last_chunk_changes_nothing_if_the_log_has_brought_more() -> None:
-    """While the last chunk was on its way, the receiver found a leader whose log still had its next
-    entry. What it had received of the snapshot is still there, and the chunk fits."""
-    world = World(3, retention=SHORT_LOG, sizes=SMALL)
+def test_last_chunk_is_ignored_after_catching_up_from_log() -> None:
+    """While the last chunk is in flight, the receiver catches up from a new leader's longer log.
+
+    The partial snapshot still exists, and the chunk would complete it.
+    """
+    world = World(3, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
     leader = world.serve()
-    lagging, keeper = (n for n in world.names if n != leader)
-    world.nodes[keeper].plan = update_plan(world.nodes[keeper].plan, retention=None)
-    world.restart(keeper)
+    lagging, full_log_node = (name for name in world.names if name != leader)
+    world.nodes[full_log_node].plan = update_plan(world.nodes[full_log_node].plan, retention=None)
+    world.restart(full_log_node)
     world.run(SECOND)
     world.partition(lagging)
     put_values(world, leader, 30)
     world.run(3 * SECOND)
-    world.peer_filter = lambda _a, _b, x: not (isinstance(x, Chunk) and x.meta)
+    world.peer_filter = lambda _sender, _receiver, msg: not (isinstance(msg, Chunk) and msg.meta)
     world.heal()
     world.run_until(lambda: bool(world.held_frames))
-    _envelope, (chunk,) = decode_frame(world.held_frames[0][2])
+    _sender, _receiver, frame = world.held_frames[0]
+    _envelope, (chunk,) = decode_frame(frame)
     world.held_frames.clear()
     world.crash(leader)
     machine = world.nodes[lagging].actors.machine  # type: ignore[union-attr]
-    world.run_until(lambda: world.leader() == keeper)
-    assert world.put(keeper, b"newer", b"").ok
+    world.run_until(lambda: world.leader() == full_log_node)
+    assert world.put(full_log_node, b"newer", b"").ok
     world.run_until(lambda: world.get(lagging, b"newer", serializable=True).item)
-    applied = world.nodes[lagging].state.applied_index
+    applied_index = world.nodes[lagging].state.applied_index
     assert machine._receiver.last_id == chunk.version_id
     world.deliver(lagging, Local.MACHINE, chunk)
     world.run(SECOND)
-    assert world.nodes[lagging].state.applied_index >= applied
-    assert installs(world, lagging) == 0
+    assert world.nodes[lagging].state.applied_index >= applied_index
+    assert count_installs(world, lagging) == 0
     world.peer_filter = accept_all
     world.start(leader)
     check_convergence(world)
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_a_snapshot_waits_for_disk_space_and_continues_after_its_last_row(seed: int) -> None:
-    world = World(seed, retention=SHORT_LOG, sizes=SMALL)
-    leader, lagging = left_behind(world)
-    begins(world, lagging, 3)
+def test_transfer_pauses_on_low_disk_and_resumes_at_same_offset(seed: int) -> None:
+    world = World(seed, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
+    leader, lagging = start_with_lagging_follower(world)
+    start_transfer(world, lagging, 3)
     node = world.nodes[lagging]
-    node.disk.pressure = 1
+    node.disk.pressure = DiskPressure.LOW
     world.run(SECOND)
-    held = node.actors.machine._receiver.last_id
-    assert held > 0
+    paused_offset = node.actors.machine._receiver.last_id
+    assert paused_offset > 0
     world.run(5 * SECOND)
-    assert node.actors.machine._receiver.last_id == held
+    assert node.actors.machine._receiver.last_id == paused_offset
     assert node.actors.machine._receiver.waits_for_space
     assert world.put(leader, b"meanwhile", b"").ok
-    assert installs(world, lagging) == 0
-    rows = chunks_from_now(world)
-    node.disk.pressure = 0
-    world.run_until(lambda: installs(world, lagging) > 0)
-    assert min(rows) == held  # nothing is sent twice
+    assert count_installs(world, lagging) == 0
+    offsets = record_chunk_offsets(world)
+    node.disk.pressure = DiskPressure.NONE
+    world.run_until(lambda: count_installs(world, lagging) > 0)
+    assert min(offsets) == paused_offset  # Nothing is sent twice.
     check_convergence(world)
 
 
-def test_a_snapshot_does_not_begin_on_a_full_disk() -> None:
-    world = World(1, retention=SHORT_LOG, sizes=SMALL)
-    _leader, lagging = left_behind(world)
+def test_snapshot_does_not_begin_on_full_disk() -> None:
+    world = World(1, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
+    _leader, lagging = start_with_lagging_follower(world)
     node = world.nodes[lagging]
-    node.disk.pressure = 1
+    node.disk.pressure = DiskPressure.LOW
     world.heal()
     world.run(3 * SECOND)
     assert node.actors.machine._receiver.last_id == 0
     assert node.exit_error is None
     assert [line.reason for line in node.log_lines].count("snapshot_waits") == 1
-    node.disk.pressure = 0
+    node.disk.pressure = DiskPressure.NONE
     check_convergence(world)
 
 
-def test_a_member_that_the_log_brings_up_to_date_no_longer_waits_for_room() -> None:
-    world = World(3, retention=SHORT_LOG, sizes=SMALL)
+def test_member_stops_waiting_for_space_after_catching_up_from_log() -> None:
+    world = World(3, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
     leader = world.serve()
-    lagging, keeper = (n for n in world.names if n != leader)
-    world.nodes[keeper].plan = update_plan(world.nodes[keeper].plan, retention=None)
-    world.restart(keeper)
+    lagging, full_log_node = (name for name in world.names if name != leader)
+    world.nodes[full_log_node].plan = update_plan(world.nodes[full_log_node].plan, retention=None)
+    world.restart(full_log_node)
     world.run(SECOND)
     world.partition(lagging)
     put_values(world, leader, 30)
     world.run(3 * SECOND)
-    world.nodes[lagging].disk.pressure = 1
+    world.nodes[lagging].disk.pressure = DiskPressure.LOW
     world.heal()
     world.run(SECOND)
     assert world.call(lagging, "status").result["machine"]["waiting_for_space"]
     world.crash(leader)
-    world.run_until(lambda: world.leader() == keeper)
+    world.run_until(lambda: world.leader() == full_log_node)
     world.run(3 * SECOND)
     assert not world.call(lagging, "status").result["machine"]["waiting_for_space"]

@@ -1,6 +1,6 @@
-"""After compaction, the pages in use have at most twice the size of the live data, plus a constant.
+"""Tests that after compaction, state.db uses at most twice the live data plus a constant.
 
-The simulated store has no pages, so these tests drive the real state machine on a real state.db.
+The simulated store has no pages, so these tests run the state machine on a real SQLite file.
 """
 
 import sqlite3
@@ -42,14 +42,15 @@ from dkv_actors.storage.state_db import SqliteStateStore
 from tests.support.seeds import seeds
 from tests.support.stores import MemoryStores, SimDisk
 
-CONSTANT_BYTES = 48 * KIB  # the tables' first pages, and the tombstones of the last revision
+# Covers each table's first page and the tombstones of the last revision.
+OVERHEAD_BYTES = 48 * KIB
 
 
-class Solo:
-    """A state machine on state.db. Like a leader, it appends the compactions that it proposes."""
+class StateMachineHarness:
+    """Drives a state machine without Raft, and applies the compactions that it proposes."""
 
     def __init__(self, directory: Path, quota: int = 0) -> None:
-        self.logged: list[str] = []  # the levels of the lines about the quota
+        self.quota_log_levels: list[str] = []
         self.store = SqliteStateStore(directory / "state.db", 7)
         self.state = State(self.store, ClusterLimits())
         policy = RetentionPolicy(quota=quota)
@@ -58,68 +59,64 @@ class Solo:
         )
         self.now_us = self.state.cluster_time_ms * MS
         self.is_full = False
-        self._turn()
+        self._handle()
         if not self.state.applied_index:
-            self.enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
+            self.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
 
-    def _turn(self, *letters: Any) -> None:
-        out = self._machine.handle(list(letters), Instant(self.now_us, 0))
+    def _handle(self, *messages: Any) -> None:
+        """Deliver the messages, and keep running the state machine while it has immediate work."""
+        outbox = self._machine.handle(list(messages), Instant(self.now_us, 0))
         self.store.poll_commit(wait=True)
-        for _to, msg in out:
+        for _to, msg in outbox:
             match msg:
                 case Durable(is_full=is_full):
                     self.is_full = is_full
                 case LogLine(level, "quota"):
-                    self.logged.append(level)
-        for _to, msg in out:
+                    self.quota_log_levels.append(level)
+        for _to, msg in outbox:
             if isinstance(msg, Durable) and msg.compaction:
-                self.enter(EntryKind.COMMANDS, pack_batch("", 0, 0, msg.compaction))
+                self.apply_entry(EntryKind.COMMANDS, pack_batch("", 0, 0, msg.compaction))
         if self._machine._commits.in_flight_index:
-            self._turn(StateCommitted())
+            self._handle(StateCommitted())
         elif self._machine.deadline == 0:
-            self._turn()
+            self._handle()
 
-    def enter(self, kind: EntryKind, payload: bytes = b"") -> None:
-        self._turn(
-            Apply(
-                (
-                    create_entry(
-                        self.state.checksum,
-                        index=self.state.applied_index + 1,
-                        term=1,
-                        kind=kind,
-                        cluster_time_ms=self.now_us // MS,
-                        wall_ms=self.now_us // MS,
-                        payload=payload,
-                    ),
-                )
-            )
+    def apply_entry(self, kind: EntryKind, payload: bytes = b"") -> None:
+        entry = create_entry(
+            self.state.checksum,
+            index=self.state.applied_index + 1,
+            term=1,
+            kind=kind,
+            cluster_time_ms=self.now_us // MS,
+            wall_ms=self.now_us // MS,
+            payload=payload,
         )
+        self._handle(Apply((entry,)))
 
-    def do(self, *ops: RawOp, session: int = 0, first: int = 0) -> None:
+    def execute(self, *ops: RawOp, session: int = 0, first: int = 0) -> None:
         request = pack_request("anna", session, first, max(first, 1), ops)
-        self.enter(EntryKind.COMMANDS, pack_batch("n2", 1, 1, (request,)))
+        self.apply_entry(EntryKind.COMMANDS, pack_batch("n2", 1, 1, (request,)))
 
-    def rest(self) -> None:
+    def run_until_idle(self) -> None:
         """Let time pass until the state machine has nothing to do."""
         while (due_us := self._machine.deadline) != NEVER_US:
             self.now_us = max(self.now_us, due_us)
-            self._turn()
+            self._handle()
 
     def compact(self) -> None:
-        self.do(operation("compact"))
-        self.rest()
+        self.execute(operation("compact"))
+        self.run_until_idle()
 
     def check_space(self, live_bytes: int) -> None:
         in_use = self.store.sizes()["live_bytes"]
-        assert in_use <= 2 * live_bytes + CONSTANT_BYTES, f"{in_use} in use for {live_bytes} bytes"
+        assert in_use <= 2 * live_bytes + OVERHEAD_BYTES, f"{in_use} in use for {live_bytes} bytes"
 
     def stop(self) -> None:
         self._machine.handle([Stop()], Instant(self.now_us, 0))
 
 
-def put(key: bytes, value: bytes, **more: Any) -> RawOp:
-    return operation("put", key=key, value=value, **more)
+def put(key: bytes, value: bytes, **extra_fields: Any) -> RawOp:
+    return operation("put", key=key, value=value, **extra_fields)
 
 
 def live_bytes(values: dict[bytes, bytes]) -> int:
@@ -129,58 +126,63 @@ def live_bytes(values: dict[bytes, bytes]) -> int:
 
 
 def space_follows_live_data(seed: int) -> None:
-    """Write, overwrite and delete keys and let leases end, in a random order. Commits, compactions
-    and restarts come in between."""
-    dice = Random(seed)
-    sizes = dice.sample((0, 40, 200, 700, 1_400, 2_050, 3_000, 4_020, 4_100, 5_400, 9_000), k=2)
+    """Check disk usage after random puts, deletes, lease expiries, commits and compactions."""
+    rng = Random(seed)
+    sizes = rng.sample((0, 40, 200, 700, 1_400, 2_050, 3_000, 4_020, 4_100, 5_400, 9_000), k=2)
     count = min(1_500, 1_500 * KIB // (sum(sizes) + 100))
-    batch = dice.choice((count // 40, count // 8))
+    batch_size = rng.choice((count // 40, count // 8))
     values: dict[bytes, bytes] = {}
-    leased: set[bytes] = set()
+    leased_keys: set[bytes] = set()
 
-    def write(solo: Solo, keys: list[bytes], *, deletes: float, leases: float) -> None:
-        for start in range(0, len(keys), batch):
+    def write(
+        harness: StateMachineHarness, keys: list[bytes], *, deletes: float, leases: float
+    ) -> None:
+        """Put or delete each key. `deletes` and `leases` are probabilities per key."""
+        for start in range(0, len(keys), batch_size):
             ops = []
-            for key in keys[start : start + batch]:
-                leased.discard(key)
-                if dice.random() < deletes:
+            for key in keys[start : start + batch_size]:
+                leased_keys.discard(key)
+                if rng.random() < deletes:
                     values.pop(key, None)
                     ops.append(operation("delete", key=key))
                     continue
-                values[key] = dice.randbytes(dice.choice(sizes))
-                leased.update([key] * (dice.random() < leases))
-                ops.append(put(key, values[key], **({"lease": 1} if key in leased else {})))
-            solo.do(*ops)
-            if dice.random() < 0.3:
-                dice.choice((solo.rest, solo.compact))()
+                values[key] = rng.randbytes(rng.choice(sizes))
+                if rng.random() < leases:
+                    leased_keys.add(key)
+                ops.append(put(key, values[key], **({"lease": 1} if key in leased_keys else {})))
+            harness.execute(*ops)
+            if rng.random() < 0.3:
+                rng.choice((harness.run_until_idle, harness.compact))()
 
     with TemporaryDirectory() as directory:
-        solo = Solo(Path(directory))
+        harness = StateMachineHarness(Path(directory))
         try:
-            solo.do(operation("grant", lease=1, ttl_ms=3_600_000))
+            harness.execute(operation("grant", lease=1, ttl_ms=3_600_000))
             keys = [b"k/%d" % number for number in range(count)]
-            write(solo, keys, deletes=0, leases=dice.choice((0, 0.5)))
+            write(harness, keys, deletes=0, leases=rng.choice((0, 0.5)))
             for deletes in (0.3, 1.0):
-                some = dice.sample(list(values), k=int(len(values) * dice.uniform(0.4, 0.8)))
-                write(solo, dice.choice((some, sorted(some))), deletes=deletes, leases=0)
-                solo.compact()
-                solo.check_space(live_bytes(values))
-            solo.now_us += 3_600 * SECOND
-            solo.enter(EntryKind.EXPIRE)
-            values = {key: value for key, value in values.items() if key not in leased}
-            solo.compact()
-            solo.check_space(live_bytes(values))
+                sample = rng.sample(list(values), k=int(len(values) * rng.uniform(0.4, 0.8)))
+                write(harness, rng.choice((sample, sorted(sample))), deletes=deletes, leases=0)
+                harness.compact()
+                harness.check_space(live_bytes(values))
+            harness.now_us += 3_600 * SECOND
+            harness.apply_entry(EntryKind.EXPIRE)
+            values = {key: value for key, value in values.items() if key not in leased_keys}
+            harness.compact()
+            harness.check_space(live_bytes(values))
         finally:
-            solo.stop()
+            harness.stop()
         check_content(Path(directory), values)
 
 
 def check_content(directory: Path, values: dict[bytes, bytes]) -> None:
-    """The file passes the startup check, and has these values and no others."""
-    solo = Solo(directory)
-    found = solo.store.scan(0, 2**40)
-    solo.stop()
-    assert {v.key: v.value for v in found if v.value is not None} == values
+    """Check that state.db passes the startup checks and contains exactly these values."""
+    harness = StateMachineHarness(directory)
+    versions = harness.store.scan(0, 2**40)
+    harness.stop()
+    assert {
+        version.key: version.value for version in versions if version.value is not None
+    } == values
 
 
 @pytest.mark.parametrize("seed", seeds(3))
@@ -188,52 +190,56 @@ def test_space_follows_live_data_in_any_order(seed: int) -> None:
     space_follows_live_data(seed)
 
 
-@pytest.mark.parametrize(("size", "every"), [(200, 6), (1, 2), (2_050, 4)])
-def test_deleting_some_keys_ends_the_quota(tmp_path: Path, size: int, every: int) -> None:
-    solo = Solo(tmp_path, quota=256 * KIB)
-    dice = Random(1)
+@pytest.mark.parametrize(("size", "stride"), [(200, 6), (1, 2), (2_050, 4)])
+def test_deleting_some_keys_clears_quota_alarm(tmp_path: Path, size: int, stride: int) -> None:
+    harness = StateMachineHarness(tmp_path, quota=256 * KIB)
+    rng = Random(1)
     count = 0
-    while not solo.is_full:
+    while not harness.is_full:
         step = (10 if count else 200) * KIB // (size + 32)
-        solo.do(*[put(b"k/%d" % n, dice.randbytes(size)) for n in range(count, count + step)])
-        solo.rest()
+        harness.execute(
+            *[put(b"k/%d" % n, rng.randbytes(size)) for n in range(count, count + step)]
+        )
+        harness.run_until_idle()
         count += step
-    began_us = solo.now_us
+    start_us = harness.now_us
     for start in range(0, count, 1_000):
-        numbers = range(start, min(start + 1_000, count), every)
-        solo.do(*[operation("delete", key=b"k/%d" % n) for n in numbers])
-    solo.rest()
-    solo.stop()
-    assert not solo.is_full
-    assert solo.logged == ["warning", "info"]
-    assert solo.now_us - began_us < 5 * SECOND
+        numbers = range(start, min(start + 1_000, count), stride)
+        harness.execute(*[operation("delete", key=b"k/%d" % n) for n in numbers])
+    harness.run_until_idle()
+    harness.stop()
+    assert not harness.is_full
+    assert harness.quota_log_levels == ["warning", "info"]
+    assert harness.now_us - start_us < 5 * SECOND
 
 
-def test_a_file_with_thin_chunks_is_mended_without_any_entry(tmp_path: Path) -> None:
-    """Version 0.3.0 left each thinned chunk on its page."""
-    solo = Solo(tmp_path)
-    dice = Random(1)
-    values = {b"k/%d" % number: dice.randbytes(200) for number in range(1_000)}
-    solo.do(*[put(key, value) for key, value in values.items()])
-    solo.rest()
-    meta = solo.store.meta()
-    solo.stop()
+def test_fragmented_file_is_defragmented_while_idle(tmp_path: Path) -> None:
+    """Versions are stored in chunks, one per row. Shrinking each chunk leaves sparse pages."""
+    harness = StateMachineHarness(tmp_path)
+    rng = Random(1)
+    values = {b"k/%d" % number: rng.randbytes(200) for number in range(1_000)}
+    harness.execute(*[put(key, value) for key, value in values.items()])
+    harness.run_until_idle()
+    meta = harness.store.meta()
+    harness.stop()
     with closing(sqlite3.connect(tmp_path / "state.db")) as file, file:
         for first, body in file.execute("SELECT id, body FROM chunks").fetchall():
-            kept, *gone = unpack_versions(body)
-            meta = meta._replace(id_sum=meta.id_sum - sum(version.id for version in gone))
-            for version in gone:
+            survivor, *purged_versions = unpack_versions(body)
+            meta = meta._replace(
+                id_sum=meta.id_sum - sum(version.id for version in purged_versions)
+            )
+            for version in purged_versions:
                 del values[version.key]
-            thin = pack_versions([kept])
-            row = (first, thin, chunk_checksum(first, thin))
+            shrunk_body = pack_versions([survivor])
+            row = (first, shrunk_body, chunk_checksum(first, shrunk_body))
             file.execute("INSERT OR REPLACE INTO chunks VALUES (?, ?, ?)", row)
     commit_meta(tmp_path, meta)
-    solo = Solo(tmp_path)
-    assert solo.store.sizes()["live_bytes"] > 200 * KIB
-    solo.rest()
-    solo.check_space(live_bytes(values))
-    assert solo.store.meta() == meta
-    solo.stop()
+    harness = StateMachineHarness(tmp_path)
+    assert harness.store.sizes()["live_bytes"] > 200 * KIB
+    harness.run_until_idle()
+    harness.check_space(live_bytes(values))
+    assert harness.store.meta() == meta
+    harness.stop()
     check_content(tmp_path, values)
 
 
@@ -243,31 +249,31 @@ def commit_meta(directory: Path, meta: Meta) -> None:
     store.close()
 
 
-def test_sessions_that_forget_their_answers_give_their_pages_back(tmp_path: Path) -> None:
-    solo = Solo(tmp_path)
+def test_dropping_cached_session_responses_frees_pages(tmp_path: Path) -> None:
+    harness = StateMachineHarness(tmp_path)
     sessions = range(1, 51)
-    solo.do(*[operation("open_session") for _ in sessions])
-    refused = operation("delete", key=b"k", expected=1)
+    harness.execute(*[operation("open_session") for _ in sessions])
+    failing_delete = operation("delete", key=b"k", expected=1)
     for first, count in ((1, 400), (401, 1)):
         for session in sessions:
-            solo.do(*[refused] * count, session=session, first=first)
-        solo.rest()
-        assert count == 1 or solo.store.sizes()["live_bytes"] > 150 * KIB
-    solo.check_space(0)
-    solo.stop()
+            harness.execute(*[failing_delete] * count, session=session, first=first)
+        harness.run_until_idle()
+        assert count == 1 or harness.store.sizes()["live_bytes"] > 150 * KIB
+    harness.check_space(0)
+    harness.stop()
 
 
-def test_one_delete_of_all_keys_ends_the_quota(tmp_path: Path) -> None:
-    """Its tombstones stay until the next revision, and here they alone exceed the quota."""
-    solo = Solo(tmp_path, quota=256 * KIB)
-    solo.do(*[put(b"%4000d" % number, b"") for number in range(80)])
-    solo.rest()
-    assert solo.is_full
-    solo.do(operation("delete_range", start=b" ", end=b"9"))
-    solo.rest()
-    assert not solo.is_full
-    solo.do(put(b"k", b"v"))
-    solo.rest()
-    solo.check_space(0)
-    solo.stop()
-    assert not solo.is_full
+def test_deleting_all_keys_at_once_clears_quota_alarm(tmp_path: Path) -> None:
+    """The tombstones remain until the next revision, and they alone exceed the quota."""
+    harness = StateMachineHarness(tmp_path, quota=256 * KIB)
+    harness.execute(*[put(b"%4000d" % number, b"") for number in range(80)])
+    harness.run_until_idle()
+    assert harness.is_full
+    harness.execute(operation("delete_range", start=b" ", end=b"9"))
+    harness.run_until_idle()
+    assert not harness.is_full
+    harness.execute(put(b"k", b"v"))
+    harness.run_until_idle()
+    harness.check_space(0)
+    harness.stop()
+    assert not harness.is_full

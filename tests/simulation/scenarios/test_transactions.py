@@ -1,20 +1,27 @@
-"""Transactions in a cluster. docs/decisions/data-model.md lists the attacks by their numbers."""
+"""Tests that transactions are deterministic across replicas and stay within their limits.
+
+docs/decisions/data-model.md lists the failure modes that these tests cover.
+"""
 
 import pytest
 
 from dkv.errors import Code
+from dkv.kv.reads.tail import CommandSummary
 from dkv.limits import KIB, SECOND
+from dkv.messages.messages import DiskPressure
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
 from tests.support.next_release import NEXT
+from tests.support.outcome import GetResult
 from tests.support.replica import create_bootstrapped_replica
-from tests.support.requests import execute_op, execute_writes, leased_put, txn
+from tests.support.requests import execute_op, execute_writes, leased_put, session_header, txn
+from tests.support.results import TxnResult, parse_list
 from tests.support.simulator.world import World
 
 PUT = ("put", b"k", b"v")
 
 
-def test_attack_01_nothing_new_is_applied_before_all_members_know_it() -> None:
+def test_new_operations_are_rejected_until_all_members_support_them() -> None:
     world = World(1)
     for name in ("n1", "n2"):
         world.install(name, NEXT)
@@ -22,34 +29,35 @@ def test_attack_01_nothing_new_is_applied_before_all_members_know_it() -> None:
     new_operation = ("put_new", b"new", b"v")
     new_argument = ("delete", b"k", None, 1)
     assert "until every member" in execute_op(world, "n1", new_operation).error["words"]
-    place = {"session": world.open_session("n1"), "first": 1, "lowest": 1}
-    in_the_log = world.call_many("n1", PUT, new_operation, new_argument, **place)
-    assert [each.code for each in in_the_log] == ["ok", "unsupported", "unsupported"]
+    header = session_header(world.open_session("n1"))
+    outcomes = world.call_many("n1", PUT, new_operation, new_argument, **header)
+    assert [outcome.code for outcome in outcomes] == ["ok", "unsupported", "unsupported"]
     world.reinstall("n3", NEXT)
     world.run(3 * SECOND)
     assert execute_op(world, "n1", new_operation).ok
 
 
-def test_attack_02_what_replicas_compare_has_no_sentences() -> None:
-    """The golden logs of tests/storage/golden hold the limits and results."""
+def test_replicated_results_contain_no_error_text() -> None:
+    """Rewording an error must not change the state hash. Golden logs pin the limits and results."""
     replica = create_bootstrapped_replica()
-    wrong = ("txn", b"junk"), txn(PUT, PUT), txn(("fly",)), ("revoke", 9), txn(*[PUT] * 129)
-    answers = replica.request(*wrong, session=replica.session(), first=1)
-    assert len({answer.code for answer in answers} - {Code.OK}) == len(wrong)
-    assert {answer.message for answer in answers} == {""}
+    invalid_ops = ("txn", b"junk"), txn(PUT, PUT), txn(("fly",)), ("revoke", 9), txn(*[PUT] * 129)
+    responses = replica.request(*invalid_ops, session=replica.session(), first=1)
+    assert len({response.code for response in responses} - {Code.OK}) == len(invalid_ops)
+    assert {response.message for response in responses} == {""}
 
 
-def test_attack_08_deleted_keys_count_against_no_limit() -> None:
-    swept = create_bootstrapped_replica()
-    unswept = create_bootstrapped_replica()
-    for replica in (swept, unswept):
+def test_deleted_keys_do_not_count_against_txn_limit() -> None:
+    purged_replica = create_bootstrapped_replica()
+    unpurged_replica = create_bootstrapped_replica()
+    for replica in (purged_replica, unpurged_replica):
         replica.request(*[("put", b"%04d" % number, b"") for number in range(4_200)])
         assert replica.request(txn(("delete_range",)))[0].code is Code.TXN_TOO_LARGE
         replica.request(("delete_range", b"", b"0104"), ("put", b"4000", b""), ("compact",))
-    assert swept.run_compaction()
-    for replica in (swept, unswept):
-        assert replica.request(txn(("delete_range",)))[0].result[1] == (4_096,)
-    assert swept.state.state_hash == unswept.state.state_hash
+    assert purged_replica.run_compaction()
+    for replica in (purged_replica, unpurged_replica):
+        (response,) = replica.request(txn(("delete_range",)))
+        assert TxnResult(*response.result).results == (4_096,)
+    assert purged_replica.state.state_hash == unpurged_replica.state.state_hash
 
 
 @pytest.mark.parametrize(
@@ -61,88 +69,93 @@ def test_attack_08_deleted_keys_count_against_no_limit() -> None:
         (("copy", b"a/", b"b/"), txn(("delete", b"b/k"))),
     ],
 )
-def test_attack_09_no_key_gets_two_versions_in_one_revision(ops: tuple[RawOp, ...]) -> None:
+def test_txn_cannot_write_a_key_twice(ops: tuple[RawOp, ...]) -> None:
     replica = create_bootstrapped_replica()
     replica.put(b"a/k", b"v")
-    assert replica.request(txn(*ops))[0][:2] == (Code.INVALID, 1)
+    (response,) = replica.request(txn(*ops))
+    assert (response.code, response.revision) == (Code.INVALID, 1)
 
 
-def test_attack_10_no_key_gets_a_lease_that_the_transaction_revokes() -> None:
+def test_txn_cannot_attach_key_to_lease_that_it_revokes() -> None:
     replica = create_bootstrapped_replica()
     revoke = ("revoke", 7)
     replica.request(("grant", 7, 9_000), leased_put(b"a/k", 7))
-    move = ("copy", b"a/", b"b/", True)
+    move = operation("copy", prefix=b"a/", to=b"b/", move=True)
     put = leased_put(b"k", 7)
-    answers = replica.request(txn(put, revoke), txn(revoke, put), txn(move, revoke))
-    assert [answer.code for answer in answers] == [Code.INVALID] * 3
+    responses = replica.request(txn(put, revoke), txn(revoke, put), txn(move, revoke))
+    assert [response.code for response in responses] == [Code.INVALID] * 3
 
 
-def test_attack_11_a_read_of_a_compacted_revision_is_refused_by_all_replicas() -> None:
-    swept = create_bootstrapped_replica()
-    unswept = create_bootstrapped_replica()
-    for replica in (swept, unswept):
+def test_all_replicas_reject_read_of_compacted_revision() -> None:
+    purged_replica = create_bootstrapped_replica()
+    unpurged_replica = create_bootstrapped_replica()
+    for replica in (purged_replica, unpurged_replica):
         replica.request(PUT, PUT, ("compact",))
-    assert swept.run_compaction()
-    for replica in (swept, unswept):
-        assert replica.request(txn(PUT, ("get", b"k", None, 1)))[0][:2] == (Code.COMPACTED, 2)
+    assert purged_replica.run_compaction()
+    for replica in (purged_replica, unpurged_replica):
+        (response,) = replica.request(txn(PUT, operation("get", key=b"k", revision=1)))
+        assert (response.code, response.revision) == (Code.COMPACTED, 2)
 
 
-def test_attack_23_a_retry_reads_the_same_or_says_that_it_cannot() -> None:
+def test_retried_txn_repeats_its_reads_unless_compacted() -> None:
     world = World(2)
     world.serve()
-    place = {"session": world.open_session("n1"), "first": 1, "lowest": 1}
+    header = session_header(world.open_session("n1"))
     op = txn(("get", b"n"), ("add", b"n"), ("get", b"n"))
-    first = execute_op(world, "n1", op, **place)
-    assert (first.result[1][0], first.result[1][2][0]) == (None, b"1")
+    first = execute_op(world, "n1", op, **header)
+    before_add, _total, after_add = TxnResult(*first.result).results
+    assert before_add is None
+    assert GetResult(*after_add).value == b"1"
     assert execute_op(world, "n2", ("add", b"n")).result == 2
-    assert execute_op(world, "n2", op, **place) == first
+    assert execute_op(world, "n2", op, **header) == first
     assert world.call("n2", "compact").ok
-    dropped = execute_op(world, "n3", op, **place)
-    assert (dropped.code, dropped.applied) == ("answer_dropped", "yes")
+    late_retry = execute_op(world, "n3", op, **header)
+    assert (late_retry.code, late_retry.applied) == ("answer_dropped", "yes")
     assert world.get("n3", b"n").item.value == b"2"
 
 
-def test_attack_26_all_reads_of_a_transaction_share_one_megabyte() -> None:
+def test_reads_of_txn_share_one_size_limit() -> None:
     world = World(3, ["n1"])
     world.serve()
     execute_writes(world, "n1", [("put", b"%d" % number, bytes(100 * KIB)) for number in range(8)])
-    *pages, _put, found = execute_op(
-        world, "n1", txn(*[("list",)] * 126, PUT, ("get", b"k"))
-    ).result[1]
-    assert (sum(count for _items, count, _token in pages), found[0]) == (11, b"v")
-    assert world.call("n1", "list", token=pages[-1][2]).result[1] == 8  # still before the put
-    assert execute_op(world, "n1", ("read", txn(*[("get", b"1")] * 12)[1])).code == "txn_too_large"
+    outcome = execute_op(world, "n1", txn(*[("list",)] * 126, PUT, ("get", b"k")))
+    *pages, _put, item = TxnResult(*outcome.result).results
+    assert sum(count for _items, count, _token in pages) == 11
+    assert GetResult(*item).value == b"v"
+    # The page token refers to the revision before the transaction's put.
+    _items, _count, token = pages[-1]
+    assert parse_list(world.call("n1", "list", token=token)).key_count == 8
+    assert execute_op(world, "n1", txn(*[("get", b"1")] * 12, name="read")).code == "txn_too_large"
 
 
 @pytest.mark.parametrize(
     "op",
     [("copy", b"a", b"b"), txn(("get", b"k")), txn(txn(when=(("count", "=", 0, b"", b""),)))],
 )
-def test_a_write_that_can_be_large_is_alone_in_its_request(op: RawOp) -> None:
+def test_potentially_large_write_must_be_alone_in_session_request(op: RawOp) -> None:
     world = World(4, ["n1"])
     world.serve()
-    place = {"session": world.open_session("n1"), "first": 1, "lowest": 1}
-    assert "must be alone" in world.call_many("n1", op, op, **place)[0].error["words"]
-    assert [each.ok for each in world.call_many("n1", op, op)] == [True, True]
+    header = session_header(world.open_session("n1"))
+    assert "must be alone" in world.call_many("n1", op, op, **header)[0].error["words"]
+    assert [outcome.ok for outcome in world.call_many("n1", op, op)] == [True, True]
 
 
-def test_on_a_low_disk_a_transaction_may_delete_and_a_lease_is_renewed() -> None:
+def test_low_disk_allows_deleting_txn_and_lease_renewal() -> None:
     world = World(5, ["n1"])
     world.serve()
     assert execute_op(world, "n1", ("grant", 7, 60_000)).ok
-    world.nodes["n1"].disk.pressure = 1
+    world.nodes["n1"].disk.pressure = DiskPressure.LOW
     world.run(5 * SECOND)
-    told = world.call_many("n1", txn(txn(PUT)), txn(("delete", b"k")), ("renew", 7))
-    assert [each.code for each in told] == ["disk_low", "ok", "ok"]
+    outcomes = world.call_many("n1", txn(txn(PUT)), txn(("delete", b"k")), ("renew", 7))
+    assert [outcome.code for outcome in outcomes] == ["disk_low", "ok", "ok"]
 
 
-def test_a_reader_cannot_write_by_a_read() -> None:
-    assert (
-        create_bootstrapped_replica().read("read", body=txn(txn(PUT))[1]).code is Code.BAD_REQUEST
-    )
+def test_read_only_txn_rejects_nested_write() -> None:
+    _name, body = txn(txn(PUT))
+    assert create_bootstrapped_replica().read("read", body=body).code is Code.BAD_REQUEST
 
 
-def test_tail_shows_no_value_of_a_transaction() -> None:
+def test_tail_shows_no_value_of_transaction() -> None:
     world = World(6, ["n1"])
     world.serve()
     execute_op(
@@ -152,5 +165,8 @@ def test_tail_shows_no_value_of_a_transaction() -> None:
     )
     execute_op(world, "n1", ("add", b"b"))
     items = world.call("n1", "tail", after=1, prefix=b"b").result["items"]
-    told = [row[:5] for item in items for row in item["commands"]]
-    assert told == [("txn", b"b", "insecure", 1, 6), ("add", b"b", "insecure", 2, 0)]
+    commands = [CommandSummary(*row) for item in items for row in item["commands"]]
+    assert commands == [
+        CommandSummary("txn", b"b", "insecure", revision=1, value_bytes=6, session=0, code="ok"),
+        CommandSummary("add", b"b", "insecure", revision=2, value_bytes=0, session=0, code="ok"),
+    ]

@@ -1,7 +1,9 @@
-"""Junk: entries of a deposed leader that no majority had. They are never applied.
+"""Tests that the uncommitted entries of a deposed leader are never applied.
 
-n1 (old leader)   1 .. k  j1 j2 j3        cut off; j* were never acknowledged
-the others        1 .. k  e1 e2 e3 ...    committed under a new leader
+The logs look like this:
+
+    old leader   1 .. k  u1 u2 u3        partitioned, so never committed
+    other nodes  1 .. k  c1 c2 c3 ...    committed under a new leader
 """
 
 from typing import Any
@@ -11,108 +13,115 @@ from dkv.messages.address import Local
 from dkv.messages.messages import AppendEntries, Persist, Persisted
 from tests.support.simulator.world import World
 
-JUNK = [b"junk/%d" % i for i in range(3)]
-GOOD = [b"good/%d" % i for i in range(6)]
+UNCOMMITTED_KEYS = [b"junk/%d" % i for i in range(3)]
+COMMITTED_KEYS = [b"good/%d" % i for i in range(6)]
 
 
-def with_junk(seed: int) -> tuple[World, str, int]:
-    """Return the world, the old leader, still cut off, and the last index that all nodes share."""
+def create_conflicting_logs(seed: int) -> tuple[World, str, int]:
+    """Return the world, the partitioned old leader, and the last index that all logs share."""
     world = World(seed)
-    old = world.serve()
-    world.put(old, b"shared", b"")
+    old_leader = world.serve()
+    world.put(old_leader, b"shared", b"")
     world.run(SECOND)
-    shared = world.nodes[old].raft.commit_index
-    world.partition(old)
-    for key in JUNK:
-        world.submit(old, "put", {"ttl_ms": 500}, key=key, value=b"")
+    shared_index = world.nodes[old_leader].raft.commit_index
+    world.partition(old_leader)
+    for key in UNCOMMITTED_KEYS:
+        world.submit(old_leader, "put", {"ttl_ms": 500}, key=key, value=b"")
         world.run(1_000)
-    assert world.nodes[old].raft.tail.last.index == shared + len(JUNK)
-    world.run_until(lambda: world.leader() != old)
-    new = world.leader()
-    assert new is not None
-    for key in GOOD:
-        assert world.put(new, key, b"").ok
-    return world, old, shared
+    assert world.nodes[old_leader].raft.tail.last.index == shared_index + len(UNCOMMITTED_KEYS)
+    world.run_until(lambda: world.leader() != old_leader)
+    new_leader = world.leader()
+    assert new_leader is not None
+    for key in COMMITTED_KEYS:
+        assert world.put(new_leader, key, b"").ok
+    return world, old_leader, shared_index
 
 
-def settle(world: World, old: str) -> None:
-    """Check that all nodes become equal, with every acknowledged write and without the junk."""
+def check_converged(world: World, old_leader: str) -> None:
+    """Check that the old leader converges on the committed writes only."""
     leader = world.leader()
     assert leader is not None
     world.put(leader, b"last", b"")
-    commit = world.nodes[leader].raft.commit_index
-    world.run_until(lambda: all(n.state.applied_index >= commit for n in world.nodes.values()))
-    for key in JUNK:
-        assert not world.get(old, key, serializable=True).item
-    for key in GOOD:
-        assert world.get(old, key, serializable=True).item
+    commit_index = world.nodes[leader].raft.commit_index
+    world.run_until(
+        lambda: all(node.state.applied_index >= commit_index for node in world.nodes.values())
+    )
+    for key in UNCOMMITTED_KEYS:
+        assert not world.get(old_leader, key, serializable=True).item
+    for key in COMMITTED_KEYS:
+        assert world.get(old_leader, key, serializable=True).item
 
 
-def test_a_commit_index_that_arrives_before_its_append_commits_no_junk() -> None:
-    world, old, shared = with_junk(seed=1)
-    world.peer_filter = lambda _a, b, x: not (b == old and isinstance(x, AppendEntries))
+def test_commit_index_ahead_of_append_does_not_commit_stale_entries() -> None:
+    world, old_leader, shared_index = create_conflicting_logs(seed=1)
+    world.peer_filter = lambda _sender, receiver, msg: (
+        not (receiver == old_leader and isinstance(msg, AppendEntries))
+    )
     world.heal()
     world.run(2 * SECOND)
-    node = world.nodes[old]
-    assert world.nodes[world.leader() or ""].raft.commit_index > shared + len(JUNK)
+    node = world.nodes[old_leader]
+    assert world.nodes[world.leader() or ""].raft.commit_index > shared_index + len(
+        UNCOMMITTED_KEYS
+    )
     assert node.raft.role.leader.name == world.leader()
-    assert (node.raft.commit_index, node.state.applied_index) == (shared, shared)
+    assert (node.raft.commit_index, node.state.applied_index) == (shared_index, shared_index)
     world.release_held_frames()
-    settle(world, old)
+    check_converged(world, old_leader)
 
 
-def test_a_saved_of_a_replaced_write_confirms_no_later_entry() -> None:
-    """1. The old leader's junk is on its disk. The log's `Persisted` waits in consensus' mailbox.
-    2. The Append that replaces the junk is handled. Its own Write waits in the log's mailbox.
-    3. Now the old `Persisted` is read. It speaks of entries that no longer exist."""
+def test_late_persisted_message_does_not_confirm_replacement_entries() -> None:
+    """A `Persisted` message from the log actor refers to entries that have since been replaced.
+
+    1. The old leader syncs its uncommitted entries. The `Persisted` message is delayed.
+    2. An AppendEntries replaces them in memory. The resulting `Persist` message is delayed.
+    3. The old `Persisted` message arrives.
+    """
     world = World(seed=2)
-    old = world.serve()
-    world.put(old, b"shared", b"")
+    old_leader = world.serve()
+    world.put(old_leader, b"shared", b"")
     world.run(SECOND)
-    shared = world.nodes[old].raft.commit_index
-    node = world.nodes[old]
-    late: list[Persisted] = []
-    writes: list[Persist] = []
+    shared_index = world.nodes[old_leader].raft.commit_index
+    node = world.nodes[old_leader]
+    delayed_confirmations: list[Persisted] = []
+    delayed_writes: list[Persist] = []
 
-    def keep(name: str, _actor: Local, msg: Any) -> bool:
-        if name == old and isinstance(msg, Persisted):
-            late.append(msg)
+    def should_deliver(name: str, _actor: Local, msg: Any) -> bool:
+        if name == old_leader and isinstance(msg, Persisted):
+            delayed_confirmations.append(msg)
             return False
-        if name == old and isinstance(msg, Persist) and world.leader() != old:
-            writes.append(msg)
+        if name == old_leader and isinstance(msg, Persist) and world.leader() != old_leader:
+            delayed_writes.append(msg)
             return False
         return True
 
-    world.message_filter = keep
-    world.partition(old)
-    for key in JUNK:
-        world.submit(old, "put", {"ttl_ms": 500}, key=key, value=b"")
+    world.message_filter = should_deliver
+    world.partition(old_leader)
+    for key in UNCOMMITTED_KEYS:
+        world.submit(old_leader, "put", {"ttl_ms": 500}, key=key, value=b"")
         world.run(10_000)
-    assert late
-    assert node.disk.entries[shared + 1].term == node.raft.term
-    world.run_until(lambda: world.leader() != old)
-    new = world.leader() or ""
-    for key in GOOD:
-        assert world.put(new, key, b"").ok
+    assert delayed_confirmations
+    assert node.disk.entries[shared_index + 1].term == node.raft.term
+    world.run_until(lambda: world.leader() != old_leader)
+    new_leader = world.leader() or ""
+    for key in COMMITTED_KEYS:
+        assert world.put(new_leader, key, b"").ok
     world.heal()
-    world.run_until(lambda: node.raft.commit_index > shared + len(JUNK))
-    world.message_filter = lambda n, _a, x: not (n == old and isinstance(x, Persist))
-    for msg in late:
-        world.deliver(old, Local.CONSENSUS, msg)
-    world.run(20_000)
-    assert (
-        node.raft.persisted_index,
-        node.raft.state_machine.dispatched_index,
-        node.state.applied_index,
-    ) == (
-        shared,
-        shared,
-        shared,
+    world.run_until(lambda: node.raft.commit_index > shared_index + len(UNCOMMITTED_KEYS))
+    world.message_filter = lambda name, _actor, msg: (
+        not (name == old_leader and isinstance(msg, Persist))
     )
-    world.restart(old)  # the Writes that waited are lost with the power: junk is what it has
+    for msg in delayed_confirmations:
+        world.deliver(old_leader, Local.CONSENSUS, msg)
+    world.run(20_000)
+    assert node.raft.persisted_index == shared_index
+    assert node.raft.state_machine.dispatched_index == shared_index
+    assert node.state.applied_index == shared_index
+    # The crash loses the delayed writes, so the disk still has the uncommitted entries.
+    world.restart(old_leader)
     world.message_filter = lambda *_: True
     assert (
-        node.disk.entries[shared + 1].payload != world.nodes[new].disk.entries[shared + 1].payload
+        node.disk.entries[shared_index + 1].payload
+        != world.nodes[new_leader].disk.entries[shared_index + 1].payload
     )
     world.run_until(world.is_serving)
-    settle(world, old)
+    check_converged(world, old_leader)

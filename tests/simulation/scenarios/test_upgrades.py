@@ -1,7 +1,7 @@
-"""Rolling upgrades between two releases that differ in their code (`tests.support.next_release`):
-no member ever applies what another member does not know.
+"""Tests that during a rolling upgrade, no member applies an operation that another lacks.
 
-`World` compares the states of all nodes after every entry.
+The new release is `tests.support.next_release`, which adds an operation and an argument. `World`
+compares the states of all nodes after every entry.
 """
 
 from random import Random
@@ -18,60 +18,65 @@ from tests.support.seeds import seeds
 from tests.support.simulator.load_clients import LoadClient, stop_and_verify
 from tests.support.simulator.world import World
 
-DELETE_BEFORE = ("delete", b"old", None, 1)
+DELETE_BEFORE = ("delete", b"old", None, 1)  # Only the next release has the last argument.
 
 
-class Pioneer:
-    """A client that uses the additions of the next release all the time, through any node: alone,
-    and in a session between operations that every release knows. So they also get into the log, by
-    the one way that there is."""
+class NewFeatureClient:
+    """A client that keeps using the next release's features through random nodes.
+
+    Sent alone, an unsupported operation is rejected by the gateway. The client also sends them in a
+    session between supported operations, which is the only way for them to reach the log.
+    """
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._rng = Random(world.rng.getrandbits(64))
-        self._session = self._sequence = 0
+        self._session = 0
+        self._sequence = 0
         self._is_stopped = False
-        self.refused = self.refused_in_the_log = self.executed = 0
-        self._turn()
+        self.gateway_rejections = 0
+        self.apply_rejections = 0
+        self.executed_count = 0
+        self._send_next()
 
-    def _turn(self) -> None:
+    def _send_next(self) -> None:
         if self._is_stopped:
             return
         world = self._world
         node = self._rng.choice(self._world.names)
         if not self._session:
-            world.on_outcomes(world.submit(node, "open_session"), 1, self._opened)
+            world.on_outcomes(world.submit(node, "open_session"), 1, self._on_session_opened)
         elif self._rng.random() < 0.5:
             op = self._rng.choice((PUT_NEW, DELETE_BEFORE))
-            world.on_outcomes(world.send(node, op), 1, self._told_at_once)
+            world.on_outcomes(world.send(node, op), 1, self._on_single_response)
         else:
             self._sequence += 4
             first = self._sequence
             ops = ("put", b"old", b"v"), PUT_NEW, DELETE_BEFORE, ("delete", b"new")
-            number = world.send(node, *ops, session=self._session, first=first, lowest=first)
-            world.on_outcomes(number, 4, self._told_in_the_log)
-        world.after(self._rng.randint(5, 50) * MS, self._turn)
+            request_id = world.send(node, *ops, session=self._session, first=first, lowest=first)
+            world.on_outcomes(request_id, 4, self._on_session_response)
+        world.after(self._rng.randint(5, 50) * MS, self._send_next)
 
-    def _opened(self, told: list[Outcome]) -> None:
-        if told[0].ok:
-            self._session = told[0].result[0]
+    def _on_session_opened(self, outcomes: list[Outcome]) -> None:
+        if outcomes[0].ok:
+            self._session = outcomes[0].result[0]
 
-    def _told_at_once(self, told: list[Outcome]) -> None:
-        if self._is_known(told[0]):
-            self.executed += 1
-        elif told[0].code == "unsupported":
-            self.refused += 1
+    def _on_single_response(self, outcomes: list[Outcome]) -> None:
+        if self._was_executed(outcomes[0]):
+            self.executed_count += 1
+        elif outcomes[0].code == "unsupported":
+            self.gateway_rejections += 1
 
-    def _told_in_the_log(self, told: list[Outcome]) -> None:
-        if not told[0].ok:
+    def _on_session_response(self, outcomes: list[Outcome]) -> None:
+        if not outcomes[0].ok:
             return
-        codes = {self._is_known(outcome) for outcome in told[1:3]}
-        assert len(codes) == 1, told
-        self.executed += codes == {True}
-        self.refused_in_the_log += codes == {False}
+        executed_flags = {self._was_executed(outcome) for outcome in outcomes[1:3]}
+        assert len(executed_flags) == 1, outcomes
+        self.executed_count += executed_flags == {True}
+        self.apply_rejections += executed_flags == {False}
 
-    def _is_known(self, outcome: Outcome) -> bool:
-        """Whether the cluster has executed it. Then no member may be of this release any more."""
+    def _was_executed(self, outcome: Outcome) -> bool:
+        """Return whether the operation was executed, which requires all nodes to be upgraded."""
         releases = {node.plan.settings.raft.release for node in self._world.nodes.values()}
         assert not outcome.ok or releases == {NEXT}, f"seed {self._world.seed}: {releases}"
         return outcome.ok
@@ -81,16 +86,15 @@ class Pioneer:
 
 
 @pytest.mark.parametrize("seed", seeds(10))
-def test_additions_are_refused_until_the_last_old_node_is_upgraded(seed: int) -> None:
-    """Nodes are upgraded one by one under load. Some are killed for it, some go back once more, and
-    others restart meanwhile."""
+def test_new_features_are_rejected_until_last_node_is_upgraded(seed: int) -> None:
+    """Nodes are upgraded one by one under load, with random crashes, restarts and downgrades."""
     world = World(seed, limits=ClusterLimits(state_hash_entries=64))
     rng = Random(seed)
     world.serve()
     clients = [LoadClient(world, number) for number in range(3)]
     for client in clients:
         client.start()
-    pioneer = Pioneer(world)
+    new_client = NewFeatureClient(world)
     order = rng.sample(world.names, len(world.names))
     steps = [(name, NEXT) for name in order]
     if rng.random() < 0.4:
@@ -107,61 +111,69 @@ def test_additions_are_refused_until_the_last_old_node_is_upgraded(seed: int) ->
             world.restart(rng.choice(world.names))
         world.run_until(world.is_serving)
     wait_for_upgrade(world)
-    executed = pioneer.executed
+    executed_count = new_client.executed_count
     world.run(SECOND)
-    pioneer.stop()
-    assert pioneer.refused
-    assert pioneer.refused_in_the_log
-    assert pioneer.executed > executed
+    new_client.stop()
+    assert new_client.gateway_rejections
+    assert new_client.apply_rejections
+    assert new_client.executed_count > executed_count
     for name in world.names:
-        [done, again] = world.call_many(name, *[("put_new", name.encode(), b"v")] * 2)
-        assert (done.ok, again.result) == (True, 0)
-        assert world.call_many(name, ("delete", name.encode(), None, done.result))[0].result == 0
-        assert world.call_many(name, ("delete", name.encode(), None, done.result + 1))[0].result
+        [first_put, second_put] = world.call_many(name, *[("put_new", name.encode(), b"v")] * 2)
+        assert (first_put.ok, second_put.result) == (True, 0)
+        assert (
+            world.call_many(name, ("delete", name.encode(), None, first_put.result))[0].result == 0
+        )
+        assert world.call_many(name, ("delete", name.encode(), None, first_put.result + 1))[
+            0
+        ].result
     stop_and_verify(world, clients)
     assert world.exits == []
 
 
-def test_an_upgraded_cluster_may_restart() -> None:
-    """Each state machine knows the level at the entry that its state ends with."""
+def test_upgraded_cluster_keeps_feature_level_after_restart() -> None:
+    """Each state machine must persist the feature level as of its last applied entry."""
     world = World(7)
     world.serve()
     for name in world.names:
         world.reinstall(name)
         world.run_until(world.is_serving)
     wait_for_upgrade(world)
-    world.run(3 * SECOND)  # state.db has the entry that raised the level
+    world.run(3 * SECOND)  # state.db has the entry that raised the level.
     for name in world.names:
         world.restart(name)
     world.run_until(world.is_serving)
-    assert all(world.call_many(n, ("put_new", n.encode(), b"v"))[0].ok for n in world.names)
+    assert all(
+        world.call_many(name, ("put_new", name.encode(), b"v"))[0].ok for name in world.names
+    )
 
 
 @pytest.mark.parametrize("seed", seeds(4))
-@pytest.mark.parametrize("retention", [RETENTION, SHORT_LOG], ids=["its log goes on", "a snapshot"])
-def test_an_old_node_that_comes_back_applies_nothing(seed: int, retention: LogRetention) -> None:
-    """It was down since before the additions were used, and does not know the new level yet."""
+@pytest.mark.parametrize("retention", [RETENTION, SHORT_LOG], ids=["from log", "from snapshot"])
+def test_downgraded_node_exits_without_applying_new_entries(
+    seed: int, retention: LogRetention
+) -> None:
+    """The node crashes before it learns of the new level, and returns with the old release."""
     world = World(seed, retention=retention)
     leader = world.serve()
-    back = next(name for name in world.names if name != leader)
-    for name in (back, *(n for n in world.names if n != back)):
+    follower = next(name for name in world.names if name != leader)
+    for name in (follower, *(name for name in world.names if name != follower)):
         world.reinstall(name)
         world.run_until(world.is_serving)
     world.run_until(lambda: NEXT.level in world.feature_levels())
     leader = world.leader() or ""
-    back = next(name for name in world.names if name != leader)
-    assert world.nodes[back].raft.config.feature_level == CURRENT_RELEASE.level
-    world.crash(back)
+    follower = next(name for name in world.names if name != leader)
+    assert world.nodes[follower].raft.config.feature_level == CURRENT_RELEASE.level
+    world.crash(follower)
     world.run(SECOND)
     for number in range(30):
         assert world.call_many(leader, ("put_new", b"%d" % number, b"v"))[0].ok
     world.run(2 * SECOND)
-    disk = world.nodes[back].disk
-    applied = disk.meta.applied_index
+    disk = world.nodes[follower].disk
+    applied_index = disk.meta.applied_index
     last = max(disk.entries)
-    world.reinstall(back, CURRENT_RELEASE)
-    world.run_until(lambda: world.nodes[back].exit_error is not None)
-    assert world.exits == [(back, ExitCode.NEWER_NEEDED.name.lower())]
-    assert (disk.meta.applied_index, max(disk.entries)) == (applied, last)
-    world.reinstall(back)
+    world.reinstall(follower, CURRENT_RELEASE)
+    world.run_until(lambda: world.nodes[follower].exit_error is not None)
+    assert world.exits == [(follower, ExitCode.NEWER_NEEDED.name.lower())]
+    assert (disk.meta.applied_index, max(disk.entries)) == (applied_index, last)
+    world.reinstall(follower)
     wait_for_upgrade(world)

@@ -1,5 +1,8 @@
-"""Only a client that may write makes an entry, whatever its message holds. And what a writer's
-message carries into the log counts as needing space, whatever comes of it."""
+"""Tests which requests are admitted to the log.
+
+Only a client with write permission can cause a log entry. When the cluster is out of space, any
+large payload is rejected, even if it belongs to an invalid or failing operation.
+"""
 
 import asyncio
 from random import Random
@@ -12,96 +15,96 @@ from dkv.client.grouping import MAX_GROUP_BYTES
 from dkv.errors import Code
 from dkv.limits import KIB, MAX_CONDITION_BYTES, MS, SECOND
 from dkv.messages.address import Local
-from dkv.messages.messages import DiskSpaceChanged, Durable
+from dkv.messages.messages import DiskPressure, DiskSpaceChanged, Durable
 from dkv.protocol.schema import RawOp
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
 from tests.simulation.random.seed_world import SeedWorld
 from tests.support.outcome import parse_outcomes
-from tests.support.requests import execute_op, pick_follower, txn
+from tests.support.requests import execute_op, pick_follower, session_header, txn
 from tests.support.seeds import seeds
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.forgery import send_forged_messages
 from tests.support.simulator.intruder import INTRUDERS, send_unauthorized_requests
 from tests.support.simulator.world import World
 
-OLD = Release(FEATURE_LEVEL_3, "0.4.0")
-BULK = bytes(200 * KIB)
+RELEASE_0_4 = Release(FEATURE_LEVEL_3, "0.4.0")
+LARGE_PAYLOAD = bytes(200 * KIB)
 DELETE = ("delete", b"k")
-UNKNOWN = ("secret", BULK), ("secret",)
+UNKNOWN_OPS = ("secret", LARGE_PAYLOAD), ("secret",)
 
 
 def last_index(world: World) -> int:
     return max(int(world.nodes[name].raft.tail.last.index) for name in world.running())
 
 
-@pytest.mark.parametrize("release", [OLD, CURRENT_RELEASE], ids=["level 3", "this level"])
+@pytest.mark.parametrize("release", [RELEASE_0_4, CURRENT_RELEASE], ids=["level 3", "this level"])
 @pytest.mark.parametrize("seed", seeds(1))
-def test_only_a_client_that_may_write_makes_an_entry(seed: int, release: Release) -> None:
+def test_only_writers_can_cause_log_entries(seed: int, release: Release) -> None:
     world = SeedWorld(seed, ("n1", "n2", "n3", "n4"), traced=False)
-    dice = Random(seed)
+    rng = Random(seed)
     for name in world.names:
         world.install(name, release)
     leader = world.serve()
-    removed = pick_follower(world)
-    assert not isinstance(world.call_admin(leader, "member_remove", name=removed), Code)
-    world.crash(removed)
+    removed_node = pick_follower(world)
+    assert not isinstance(world.call_admin(leader, "member_remove", name=removed_node), Code)
+    world.crash(removed_node)
     world.open_session(leader)
     world.run(SECOND)
     before = last_index(world)
     codes = set[str]()
-    for certificate in (*INTRUDERS, f"{removed}:node"):
+    for certificate in (*INTRUDERS, f"{removed_node}:node"):
         for node in world.running():
-            replies = send_unauthorized_requests(world, node, certificate, dice, 150)
-            assert send_forged_messages(world, dice)
+            replies = send_unauthorized_requests(world, node, certificate, rng, 150)
+            assert send_forged_messages(world, rng)
             world.run(100 * MS)
-            codes |= {told.code for frame in replies for *_place, told in parse_outcomes(frame)}
+            codes |= {outcome.code for frame in replies for *_ids, outcome in parse_outcomes(frame)}
             assert last_index(world) == before, (certificate, node)
     assert codes >= {"ok", "denied", "unsupported", "certificate_needed", "not_invited"}
-    send_unauthorized_requests(world, leader, "anna:writer", dice, 150)
+    send_unauthorized_requests(world, leader, "anna:writer", rng, 150)
     world.run_until(lambda: last_index(world) > before)
     assert world.put(leader, b"k", b"v").ok
 
 
-# -- space -----------------------------------------------------------------------------------------
-def compare(size: int) -> RawOp:
+# -- Space -----------------------------------------------------------------------------------------
+def conditional_delete(size: int) -> RawOp:
+    """Return a conditional delete that compares with a value of `size` bytes."""
     return txn(DELETE, when=(("value", "=", bytes(size), b"k"),))
 
 
 @pytest.mark.parametrize(
-    ("full", "code"), [(Durable(0, is_full=True), "quota"), (DiskSpaceChanged(1), "disk_low")]
+    ("full_message", "code"),
+    [(Durable(0, is_full=True), "quota"), (DiskSpaceChanged(DiskPressure.LOW), "disk_low")],
 )
-def test_a_full_cluster_takes_deletes_but_no_other_bulk(full: Any, code: str) -> None:
+def test_full_cluster_accepts_deletes_but_no_large_payloads(full_message: Any, code: str) -> None:
     world = World(seed=1)
     leader = world.serve()
     node = pick_follower(world)
-    place = {"session": world.open_session(node), "lowest": 1}
+    header = {"session": world.open_session(node), "lowest": 1}
     for name in world.names:
-        world.deliver(name, Local.CONSENSUS, full)
+        world.deliver(name, Local.CONSENSUS, full_message)
     world.run(10 * MS)
     before = last_index(world)
     for ops in (
-        (DELETE, ("secret", BULK)),
-        (DELETE, ("delete", BULK)),
-        (DELETE, ("txn", BULK)),
-        (("put", b"k", BULK, None, "no lease"), DELETE),
-        (compare(MAX_CONDITION_BYTES),),
-        (compare(MAX_CONDITION_BYTES // 2),) * 2,
+        (DELETE, ("secret", LARGE_PAYLOAD)),
+        (DELETE, ("delete", LARGE_PAYLOAD)),
+        (DELETE, ("txn", LARGE_PAYLOAD)),
+        (("put", b"k", LARGE_PAYLOAD, None, "no lease"), DELETE),
+        (conditional_delete(MAX_CONDITION_BYTES),),
+        (conditional_delete(MAX_CONDITION_BYTES // 2),) * 2,
         (txn(*[("get", bytes(4 * KIB))] * 40),),
     ):
-        assert world.call_many(node, *ops, first=1, **place)[0].code == code
-    assert execute_op(world, leader, compare(len(BULK))).code == code
-    assert world.call_many(node, *UNKNOWN, first=1, **place)[0].code == "unsupported"
+        assert world.call_many(node, *ops, first=1, **header)[0].code == code
+    assert execute_op(world, leader, conditional_delete(len(LARGE_PAYLOAD))).code == code
+    assert world.call_many(node, *UNKNOWN_OPS, first=1, **header)[0].code == "unsupported"
     assert last_index(world) == before
     deletes = [("delete", b"%d" % number * KIB) for number in range(50)]
     assert execute_op(world, node, txn(*deletes)).ok
-    assert execute_op(world, node, compare(MAX_CONDITION_BYTES - 100)).ok
-    assert all(told.ok for told in world.call_many(node, *deletes, first=1, **place))
+    assert execute_op(world, node, conditional_delete(MAX_CONDITION_BYTES - 100)).ok
+    assert all(outcome.ok for outcome in world.call_many(node, *deletes, first=1, **header))
 
 
 @pytest.mark.parametrize(("count", "size"), [(256, 150), (2, MAX_GROUP_BYTES - 100)])
-def test_a_full_cluster_takes_conditional_deletes_that_a_client_has_grouped(
-    count: int, size: int
-) -> None:
+def test_full_cluster_accepts_batched_conditional_deletes(count: int, size: int) -> None:
     world = World(seed=1, names=["n1"])
     world.serve()
     with ClientProcess(world, "app") as app:
@@ -118,13 +121,13 @@ def test_a_full_cluster_takes_conditional_deletes_that_a_client_has_grouped(
         assert app.run(app.kv.get("k")) is None
 
 
-def test_tail_shows_no_text_of_a_sender_as_an_operation_and_no_bulk_as_a_key() -> None:
+def test_tail_hides_unknown_operation_names_and_oversized_keys() -> None:
     world = World(seed=3)
     leader = world.serve()
     session = world.open_session(leader)
     before = last_index(world)
-    ops = DELETE, ("secret", b"value"), (b"put", b"k"), ("delete", BULK)
-    world.call_many(leader, *ops, session=session, first=1, lowest=1)
+    ops = DELETE, ("secret", b"value"), (b"put", b"k"), ("delete", LARGE_PAYLOAD)
+    world.call_many(leader, *ops, **session_header(session))
     (item,) = world.call(leader, "tail", after=before).result["items"]
-    shown = [row[:2] for row in item["commands"]]
-    assert shown == [("delete", b"k"), ("unknown", b""), ("unknown", b""), ("delete", b"")]
+    commands = [(op, key) for op, key, *_ in item["commands"]]
+    assert commands == [("delete", b"k"), ("unknown", b""), ("unknown", b""), ("delete", b"")]

@@ -1,28 +1,30 @@
-"""Each client gets the answer to its own write, and each write is applied once."""
+"""Tests that each write is applied at most once and that its client gets the correct outcome.
 
-from typing import Any
+`origin` is the node that receives a write from the client and forwards it to the leader.
+"""
 
 import pytest
 
 from dkv.limits import MS, SECOND, ClusterLimits
 from dkv.messages.messages import AppendEntries, PreVote, Propose
+from tests.support.requests import session_header
 from tests.support.seeds import seeds
 from tests.support.simulator.load_clients import LoadClient, stop_and_verify
 from tests.support.simulator.world import World
 
 
-def in_session(number: int, sequence: int, **more: Any) -> dict[str, Any]:
-    return {"session": number, "first": sequence, "lowest": 1, **more}
+def test_result_from_before_restart_is_not_matched_to_new_request() -> None:
+    """A batch from before the restart is applied while the node waits for its new first batch.
 
-
-def test_a_result_for_an_earlier_run_of_a_node_is_not_taken_for_the_present_one() -> None:
-    """The first batch of the node's first run is applied while its second run waits for its own
-    first batch. Node and batch number are equal; only the boot id differs."""
+    Both have the same node name and batch number. Only the boot id, new at each start, differs.
+    """
     world = World(seed=1)
     leader = world.serve()
-    origin = next(n for n in world.names if n != leader)
-    world.run(SECOND)  # its watermark knows that the cluster is open
-    world.peer_filter = lambda _a, _b, x: not (isinstance(x, AppendEntries) and x.entries)
+    origin = next(name for name in world.names if name != leader)
+    world.run(SECOND)  # Let the node persist that the cluster is bootstrapped.
+    world.peer_filter = lambda _sender, _receiver, msg: (
+        not (isinstance(msg, AppendEntries) and msg.entries)
+    )
     first = world.submit(origin, "put", key=b"first", value=b"")
     world.run(20 * MS)
     world.restart(origin)
@@ -38,112 +40,122 @@ def test_a_result_for_an_earlier_run_of_a_node_is_not_taken_for_the_present_one(
     assert world.get(origin, b"second").item.key_revision == 2
 
 
-@pytest.mark.parametrize("through", ["the same node", "two nodes"])
-def test_only_one_of_two_commands_with_the_same_sequence_is_executed(through: str) -> None:
+@pytest.mark.parametrize("endpoint", ["the same node", "two nodes"])
+def test_only_one_of_two_commands_with_same_sequence_is_executed(endpoint: str) -> None:
     world = World(seed=2)
     leader = world.serve()
     session = world.open_session(leader)
-    other = next(n for n in world.names if n != leader)
-    header = in_session(session, 1)
-    asked = world.submit(leader, "put", header, key=b"a", value=b"")
-    node = leader if through == "the same node" else other
-    again = world.submit(node, "put", header, key=b"b", value=b"")
-    one = world.wait_for_outcome(asked)
-    two = world.wait_for_outcome(again)
-    assert sorted((one.code, two.code)) == ["ok", "sequence_reused"]
-    executed, refused = (b"a", b"b") if one.ok else (b"b", b"a")
-    assert {one.applied, two.applied} == {"yes", "no"}
-    assert world.get(leader, executed).item
-    assert not world.get(leader, refused).item
+    other = next(name for name in world.names if name != leader)
+    header = session_header(session, 1)
+    request_id = world.submit(leader, "put", header, key=b"a", value=b"")
+    node = leader if endpoint == "the same node" else other
+    duplicate_id = world.submit(node, "put", header, key=b"b", value=b"")
+    first = world.wait_for_outcome(request_id)
+    second = world.wait_for_outcome(duplicate_id)
+    assert sorted((first.code, second.code)) == ["ok", "sequence_reused"]
+    executed_key, rejected_key = (b"a", b"b") if first.ok else (b"b", b"a")
+    assert {first.applied, second.applied} == {"yes", "no"}
+    assert world.get(leader, executed_key).item
+    assert not world.get(leader, rejected_key).item
 
 
-def test_a_retry_gets_the_answer_of_the_first_attempt() -> None:
+def test_retry_gets_response_of_first_attempt() -> None:
     world = World(seed=3)
     leader = world.serve()
     session = world.open_session(leader)
     replies = [
-        world.call(node, "put", in_session(session, 1), key=b"k", value=b"v")
+        world.call(node, "put", session_header(session, 1), key=b"k", value=b"v")
         for node in world.names
     ]
-    assert [r.result for r in replies] == [1, 1, 1]
+    assert [reply.result for reply in replies] == [1, 1, 1]
     assert world.get(leader, b"k").item.version == 1
-    refused = world.call(leader, "put", in_session(session, 2), key=b"k", value=b"w", expected=99)
+    rejection = world.call(
+        leader, "put", session_header(session, 2), key=b"k", value=b"w", expected=99
+    )
     assert world.put(leader, b"k", b"other").ok
-    again = world.call(leader, "put", in_session(session, 2), key=b"k", value=b"w", expected=99)
-    assert refused.code == again.code == "condition_failed"
-    assert refused.error == again.error
-    assert again.error["key_revision"] == 1
+    retry = world.call(leader, "put", session_header(session, 2), key=b"k", value=b"w", expected=99)
+    assert rejection.code == retry.code == "condition_failed"
+    assert rejection.error == retry.error
+    assert retry.error["key_revision"] == 1
 
 
-def test_a_retry_after_its_session_expired_is_refused_and_not_executed() -> None:
+def test_retry_after_its_session_expired_is_rejected_and_not_executed() -> None:
     world = World(seed=4, limits=ClusterLimits(session_ttl_ms=2_000))
     leader = world.serve()
     session = world.open_session(leader)
-    assert world.call(leader, "put", in_session(session, 1), key=b"k", value=b"1").ok
-    world.run(5 * SECOND)  # the cluster is idle, so the leader writes the time to the log
-    again = world.call(leader, "put", in_session(session, 1), key=b"k", value=b"1")
-    assert (again.code, again.applied) == ("session_lost", "no")  # `no`: not by this attempt
+    assert world.call(leader, "put", session_header(session, 1), key=b"k", value=b"1").ok
+    world.run(5 * SECOND)  # The idle leader appends an EXPIRE entry for the session.
+    retry = world.call(leader, "put", session_header(session, 1), key=b"k", value=b"1")
+    # "no" refers only to this attempt.
+    assert (retry.code, retry.applied) == ("session_lost", "no")
     assert world.get(leader, b"k").item.version == 1
 
 
-def test_a_session_in_use_does_not_expire() -> None:
+def test_session_in_use_does_not_expire() -> None:
     world = World(seed=5, limits=ClusterLimits(session_ttl_ms=2_000))
     leader = world.serve()
     session = world.open_session(leader)
     for _ in range(6):
         world.run(1_500 * MS)
         assert world.call(leader, "keep_alive", session=session).ok
-    assert world.call(leader, "put", in_session(session, 1), key=b"k", value=b"1").ok
+    assert world.call(leader, "put", session_header(session, 1), key=b"k", value=b"1").ok
 
 
-def test_a_proposal_stuck_in_a_paused_leader_has_an_unknown_outcome() -> None:
+def test_proposal_stuck_in_paused_leader_has_unknown_outcome() -> None:
     world = World(seed=6)
     leader = world.serve()
-    origin = next(n for n in world.names if n != leader)
+    origin = next(name for name in world.names if name != leader)
     world.run(SECOND)
     world.pause(leader)
-    asked = world.submit(origin, "put", {"ttl_ms": 100}, key=b"k", value=b"v")
+    request_id = world.submit(origin, "put", {"ttl_ms": 100}, key=b"k", value=b"v")
     world.run(200 * MS)
-    assert world.wait_for_outcome(asked, 0).code == "timeout"
-    assert world.wait_for_outcome(asked, 0).applied == "unknown"
+    assert world.wait_for_outcome(request_id, 0).code == "timeout"
+    assert world.wait_for_outcome(request_id, 0).applied == "unknown"
     world.resume(leader)
     world.run(SECOND)
     assert world.leader() == leader
 
 
-def test_a_proposal_is_not_refused_if_its_leader_steps_down_and_is_elected_again() -> None:
-    """1. The leader and the third node pause. The origin has relayed a proposal, and elects nobody.
-    2. The leader wakes after an election timeout. It appends the proposal, and steps down.
-    3. It is elected again, because its log is the longest. So the proposal is committed."""
+def test_proposal_succeeds_if_leader_steps_down_and_is_reelected() -> None:
+    """Stepping down must not reject a proposal that is already in the log.
+
+    1. The leader and the third node pause. The origin forwards a proposal.
+    2. The leader resumes after an election timeout, appends the proposal, and steps down.
+    3. The leader is re-elected because its log is the longest, and commits the proposal.
+    """
     world = World(seed=8)
     leader = world.serve()
-    origin, third = (n for n in world.names if n != leader)
+    origin, third = (name for name in world.names if name != leader)
     world.run(SECOND)
-    world.peer_filter = lambda a, _b, x: a == leader or not isinstance(x, PreVote)
+    world.peer_filter = lambda sender, _receiver, msg: (
+        sender == leader or not isinstance(msg, PreVote)
+    )
     world.pause(leader)
     world.pause(third)
-    asked = world.submit(origin, "put", {"ttl_ms": 10_000}, key=b"k", value=b"v")
+    request_id = world.submit(origin, "put", {"ttl_ms": 10_000}, key=b"k", value=b"v")
     world.run(1_500 * MS)
     term = world.nodes[leader].raft.term
     world.resume(leader)
     world.resume(third)
     world.run_until(lambda: world.leader() == leader and world.nodes[leader].raft.term > term)
     assert world.nodes[leader].raft.counters.get("step_downs") == 1
-    reply = world.wait_for_outcome(asked)
+    reply = world.wait_for_outcome(request_id)
     assert reply.ok
     assert world.get(origin, b"k").item
 
 
-def test_a_leader_that_wakes_refuses_proposals_that_are_too_old() -> None:
-    """The proposal is older than the leader's last round of heartbeats: no client waits for it."""
+def test_leader_drops_expired_proposals() -> None:
+    """The proposal arrives after its deadline, when no client is waiting for it any more."""
     world = World(seed=7)
     leader = world.serve()
-    origin = next(n for n in world.names if n != leader)
+    origin = next(name for name in world.names if name != leader)
     world.run(SECOND)
-    world.peer_filter = lambda a, _b, x: not (a == origin and isinstance(x, Propose))
-    asked = world.submit(origin, "put", {"ttl_ms": 150}, key=b"k", value=b"v")
+    world.peer_filter = lambda sender, _receiver, msg: (
+        not (sender == origin and isinstance(msg, Propose))
+    )
+    request_id = world.submit(origin, "put", {"ttl_ms": 150}, key=b"k", value=b"v")
     world.run(SECOND)
-    assert world.wait_for_outcome(asked, 0).applied == "unknown"
+    assert world.wait_for_outcome(request_id, 0).applied == "unknown"
     world.release_held_frames()
     world.run(SECOND)
     assert not world.get(leader, b"k").item
@@ -151,35 +163,37 @@ def test_a_leader_that_wakes_refuses_proposals_that_are_too_old() -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(12))
-def test_a_definitely_refused_write_is_never_applied_later(seed: int) -> None:
-    """Leaders, and sometimes other nodes too, pause for up to two seconds, and may lead again.
-    Clients write without a session and with short deadlines through every node. In the end every
-    write with `applied: yes` exists, and none with `no`."""
+def test_definitely_rejected_write_is_never_applied_later(seed: int) -> None:
+    """Every write reported as applied must exist, and none reported as not applied.
+
+    Leaders and other nodes pause for up to two seconds. Meanwhile clients write through every node,
+    without a session and with short deadlines.
+    """
     world = World(seed)
     world.serve()
-    asked: dict[bytes, int] = {}
+    request_ids: dict[bytes, int] = {}
     for round_number in range(12):
-        for paused in {world.leader() or "n1": 0, world.rng.choice(world.names): 0}:
-            world.pause(paused)
-            wakes_us = world.now_us + world.rng.randint(0, 2_000) * MS
-            world.at(wakes_us, lambda name=paused: world.resume(name))  # type: ignore[misc]
+        for paused_node in dict.fromkeys((world.leader() or "n1", world.rng.choice(world.names))):
+            world.pause(paused_node)
+            resume_us = world.now_us + world.rng.randint(0, 2_000) * MS
+            world.at(resume_us, lambda name=paused_node: world.resume(name))  # type: ignore[misc]
         for step in range(12):
             key = b"%d/%d" % (round_number, step)
             ttl_ms = world.rng.choice((20, 150, 700, 2_000))
-            through = world.rng.choice(world.names)
-            asked[key] = world.submit(through, "put", {"ttl_ms": ttl_ms}, key=key, value=b"")
+            endpoint = world.rng.choice(world.names)
+            request_ids[key] = world.submit(endpoint, "put", {"ttl_ms": ttl_ms}, key=key, value=b"")
             world.run(world.rng.randint(0, 200) * MS)
         world.run(SECOND)
     world.run(5 * SECOND)
     world.run_until(world.is_serving)
-    known = {"yes": 0, "no": 0, "unknown": 0}
-    for key, request in asked.items():
+    counts = {"yes": 0, "no": 0, "unknown": 0}
+    for key, request in request_ids.items():
         applied = world.wait_for_outcome(request).applied
-        known[applied] += 1
-        is_there = world.get("n1", key).item is not None
-        assert applied == "unknown" or is_there == (applied == "yes"), f"seed {seed}: {key!r}"
-    assert known["yes"] > 20
-    assert known["unknown"] > 5
+        counts[applied] += 1
+        exists = world.get("n1", key).item is not None
+        assert applied == "unknown" or exists == (applied == "yes"), f"seed {seed}: {key!r}"
+    assert counts["yes"] > 20
+    assert counts["unknown"] > 5
 
 
 @pytest.mark.parametrize("seed", seeds(4))
@@ -192,6 +206,7 @@ def test_every_sequence_is_executed_once_under_loss_and_duplication(seed: int) -
     for client in clients:
         client.start()
     world.run(10 * SECOND)
-    world.loss = world.duplication = 0.0
+    world.loss = 0.0
+    world.duplication = 0.0
     stop_and_verify(world, clients)
-    assert sum(c.increments for c in clients) > 20
+    assert sum(client.increments for client in clients) > 20
