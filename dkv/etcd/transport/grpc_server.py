@@ -183,6 +183,10 @@ class GrpcConnection(H2Protocol, AbstractHandler):
             except EtcdError as error:
                 text = NeverIndexedHeaderTuple("grpc-message", encode_grpc_message(error.message))
                 trailers = [("grpc-status", str(error.code)), cast(tuple[str, str], text)]
+            if self._client.is_closing():
+                # `cancel` skips a call that the dispatcher is aborting at that moment. Such a call
+                # would wait forever for the closed connection to become writable.
+                return
             if exchange is not None and exchange.has_sent_headers:
                 response_headers = []
             await stream.send_headers(response_headers + trailers, end_stream=True)

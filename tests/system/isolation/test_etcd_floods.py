@@ -4,6 +4,7 @@ Every method is flooded by four kinds of attackers at once: with and without cre
 reading or ignoring their responses. `make test-long` also runs each kind on its own.
 """
 
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import chain, product, repeat
@@ -112,8 +113,7 @@ def assert_harmless(
             assert_isolated(node, victim, etcd_victim.assert_progress)
             assert_admin_connects(node)
     assert node.etcd_pid() == etcd_pid
-    for marker in ("Traceback", "unexpected", "a bug"):
-        assert marker not in node.read_log("n1")
+    assert not re.findall(r"(?:Traceback|unexpected|a bug).*", node.read_log("n1"))
 
 
 def _senders(methods: list[str], token: str, *reads: bool) -> list[Sender]:
