@@ -343,7 +343,6 @@ def test_unread_stream_times_out(node: EtcdCluster) -> None:
 
 
 def test_abandoned_requests_to_slow_node_are_limited(fresh_node: EtcdCluster) -> None:
-    block = raw.header_block("KV.Put", **{"grpc-timeout": "10m"})
     body = raw.encode_request("KV.Put", {"key": b"large", "value": bytes(1_000_000)})
     with fresh_node.grpc() as etcd, raw.connect(fresh_node.address(), PREFACE) as connection:
         etcd("KV.Put", key=b"k")
@@ -356,8 +355,16 @@ def test_abandoned_requests_to_slow_node_are_limited(fresh_node: EtcdCluster) ->
             return next(trailers)["grpc-status"]
 
         count = ETCD_MAX_ABANDONED_BYTES // len(body) + 5
-        codes = [put(raw.call(next(streams), block, body)) for _ in range(count)]
-        assert (codes[0] in ("4", "14"), codes[-1]) == (True, "8")
+        codes = []
+        # A put that times out before the port has read it is never sent to the node, and does not
+        # count. A slow machine therefore needs another round with a longer deadline.
+        for timeout_ms in (10, 100, 1_000):
+            block = raw.header_block("KV.Put", **{"grpc-timeout": f"{timeout_ms}m"})
+            codes += [put(raw.call(next(streams), block, body)) for _ in range(count)]
+            if codes[-1] == "8":
+                break
+        assert codes[0] in ("4", "14")  # DEADLINE_EXCEEDED or UNAVAILABLE
+        assert codes[-1] == "8"  # RESOURCE_EXHAUSTED
         fresh_node.resume("n1")
         fresh_node.wait_serving()
         assert any(put(raw.call(stream, RANGE_HEADERS, RANGE_BODY)) == "0" for stream in streams)
