@@ -4,7 +4,7 @@ from dkv.errors import Code, ExitCode, FatalError
 from dkv.limits import SECOND, LogRetention
 from tests.support.next_release import NEXT
 from tests.support.simulator.plans import update_plan
-from tests.support.simulator.world import World
+from tests.support.simulator.world import HeldFrame, World
 
 SHORT_LOG = LogRetention(tail=4, entries=8, step=4)  # Lagging members need snapshots.
 PUT_NEW = ("put_new", b"new", b"v")  # Only the next release has this operation.
@@ -76,11 +76,6 @@ def replace_disk(world: World, leader: str, wiped: str, certificate: int = 0) ->
     world.run(SECOND)
 
 
-def held_frames_to(world: World, name: str) -> list[tuple[str, str, bytes]]:
+def held_frames_to(world: World, name: str) -> list[HeldFrame]:
     """Return the frames for a node that `world.peer_filter` has withheld."""
-    frames = []
-    for frame in world.held_frames:
-        _sender, receiver, _data = frame
-        if receiver == name:
-            frames.append(frame)
-    return frames
+    return [frame for frame in world.held_frames if frame.receiver == name]

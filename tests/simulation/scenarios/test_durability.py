@@ -95,8 +95,7 @@ def test_node_votes_once_per_term_for_first_candidate(between_requests: str) -> 
     voters = [name for name in world.running() if name not in (first, second)]
     vote_requests = {first: [], second: []}
     for frame in world.held_frames:
-        sender, _receiver, _data = frame
-        vote_requests[sender].append(frame)
+        vote_requests[frame.sender].append(frame)
     world.held_frames[:] = vote_requests[first]
     world.release_held_frames()
     if between_requests != "nothing happens":

@@ -74,7 +74,7 @@ def test_watch_survives_recreation_during_initial_list() -> None:
     world.serve()
     assert world.put("n1", b"old", b"v").ok
     with ClientProcess(world, "app") as app:
-        retry_engine = app.engine.core
+        retry_engine = app.engine.retries
         first_event = app.start(app.kv.watch(prefix="", initial=True).next())
         world.run_until(
             lambda: any(group.calls[0].name == "list" for group in retry_engine._groups)
