@@ -14,6 +14,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import zmq
+
 from tests.support.processes.network import run_privileged
 from tests.support.waiting import wait_until
 
@@ -67,7 +69,7 @@ class Hosts:
     def __init__(self, work_dir: Path) -> None:
         self.work_dir = work_dir
         run_privileged("mount", "-t", "tmpfs", "none", str(work_dir))
-        site_packages = next(p for p in sys.path if p.endswith("site-packages"))
+        site_packages = str(Path(zmq.__file__).parents[1])
         version = f"python{sys.version_info.major}.{sys.version_info.minor}"
         self._placeholders = {
             "work_dir": str(work_dir),
@@ -93,7 +95,7 @@ class Hosts:
             for subdirectory in (
                 "opt/python",
                 "opt/source",
-                f"{host_site_packages[1:]}",
+                host_site_packages.removeprefix("/"),
                 "var/lib",
                 "root",
             ):
@@ -174,11 +176,15 @@ class Hosts:
 
     def wait_serving(self, name: str) -> None:
         log_path = self.work_dir / f"{name}.log"
-        wait_until(
-            lambda: " open: " in log_path.read_text(),
-            f"{name} serves clients",
-            timeout_s=WAIT_TIMEOUT_S,
-        )
+        try:
+            wait_until(
+                lambda: " open: " in log_path.read_text(),
+                f"{name} serves clients",
+                timeout_s=WAIT_TIMEOUT_S,
+            )
+        except AssertionError as error:
+            error.add_note(log_path.read_text())
+            raise
 
 
 def follow_guide(work_dir: Path) -> None:

@@ -19,6 +19,7 @@ from tests.support.privileges import drop_capabilities, privileges
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.network import run_privileged
 from tests.support.processes.ports import free_ports
+from tests.support.waiting import wait_until
 
 _TYPE_A = 1
 _TYPE_AAAA = 28
@@ -39,12 +40,14 @@ class NameServer(threading.Thread):
         hosts: The IP addresses of each host name. Queries for a name with an empty list are
             ignored, and queries for a missing name get NXDOMAIN.
         delay_s: The delay before each response.
+        nxdomain_count: The number of queries for a missing name.
     """
 
     def __init__(self, directory: Path) -> None:
         super().__init__(daemon=True)
         self.hosts: dict[str, list[str]] = {}
         self.delay_s = 0.0
+        self.nxdomain_count = 0
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self._socket.bind(("127.0.0.1", 53))
         (directory / "resolv.conf").write_text(_RESOLV_CONF)
@@ -70,7 +73,9 @@ class NameServer(threading.Thread):
             offset += 1 + query[offset]
         (record_type,) = struct.unpack_from(">H", query, offset + 1)
         ips = self.hosts.get(".".join(labels))
-        if ips == []:
+        if ips is None:
+            self.nxdomain_count += 1
+        elif not ips:
             return b""
         family = _FAMILY_BY_TYPE.get(record_type)
         packed_ips = [
@@ -162,7 +167,9 @@ def slow_name_server(directory: Path, dns: NameServer) -> None:
     with HostnameCluster(directory, dns) as cluster:
         n3_ips = dns.hosts.pop("n3.test")
         cluster.start()
-        cluster.wait_for_log("n1", "n3.test cannot be looked up")
+        for name in cluster.names:
+            cluster.wait_for_log(name, "listening")
+        wait_until(lambda: dns.nxdomain_count, "a lookup of n3.test fails")
         dns.hosts["n3.test"] = n3_ips
         cluster.wait_serving()
 
