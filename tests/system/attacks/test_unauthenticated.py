@@ -234,52 +234,52 @@ def test_too_many_unauthenticated_messages_close_connection(node: Cluster) -> No
         assert kv.status()["gateway"]["counters"]["guests_ended"] == 1
 
 
-def test_idle_unauthenticated_connections_do_not_block_new_clients(single: Cluster) -> None:
+def test_idle_unauthenticated_connections_do_not_block_new_clients(single_node: Cluster) -> None:
     """The node starts with the common soft limit of 1,024 open files."""
-    single.ulimit = "-S -n 1024"
-    single.start()
-    single.wait_serving()
-    with single.client() as kv, closing(UnauthenticatedClients(single)) as attackers:
+    single_node.ulimit = "-S -n 1024"
+    single_node.start()
+    single_node.wait_serving()
+    with single_node.client() as kv, closing(UnauthenticatedClients(single_node)) as attackers:
         attackers.connect_and_wait(2_000)
         wait_until(
             lambda: kv.status()["node"]["connections"]["clients"] > 2_000, "all are connected"
         )
-        with single.client(principal="writer", timeout=2.0) as new_client:
+        with single_node.client(principal="writer", timeout=2.0) as new_client:
             new_client.put(b"k", b"v")
 
 
-def test_unauthenticated_connections_cannot_exhaust_file_descriptors(single: Cluster) -> None:
+def test_unauthenticated_connections_cannot_exhaust_file_descriptors(single_node: Cluster) -> None:
     """More connections than the node may open files are already waiting when it starts.
 
     The node evicts unauthenticated connections to admit a new client, keeps authenticated
     connections, and logs a warning.
     """
-    single.ulimit = "-n 256"
-    with closing(UnauthenticatedClients(single)) as attackers, single.client() as kv:
+    single_node.ulimit = "-n 256"
+    with closing(UnauthenticatedClients(single_node)) as attackers, single_node.client() as kv:
         attackers.connect(400)
-        single.start()
+        single_node.start()
         wait_until(lambda: kv.status()["node"]["connections"]["full"], "the limit is reached")
-        with single.client(principal="writer") as new_client:
+        with single_node.client(principal="writer") as new_client:
             new_client.put(b"k", b"v")
         assert kv.get(b"k") is not None
-    single.wait_for_log("n1", "warning connections_full: ")
-    assert single.stop("n1") == {"n1": 0}
+    single_node.wait_for_log("n1", "warning connections_full: ")
+    assert single_node.stop("n1") == {"n1": 0}
 
 
 def _is_full(connections: dict[str, int]) -> bool:
     return connections["clients"] > connections["clients_max"]
 
 
-def test_reconnect_flood_does_not_block_new_clients(single: Cluster) -> None:
+def test_reconnect_flood_does_not_block_new_clients(single_node: Cluster) -> None:
     """The flood takes every connection slot without ever completing a handshake."""
-    single.ulimit = "-n 256"
+    single_node.ulimit = "-n 256"
     names = [f"client-{number}" for number in range(10)]
     for name in names:
-        issue(single.authority, single.directory / "certs", name, "writer")
-    with closing(TcpFlood(single.client_ports["n1"], 400)), single.client() as kv:
-        single.start()
+        issue(single_node.authority, single_node.directory / "certs", name, "writer")
+    with closing(TcpFlood(single_node.client_ports["n1"], 400)), single_node.client() as kv:
+        single_node.start()
         kv.put(b"k", b"v")
         wait_until(lambda: _is_full(kv.status()["node"]["connections"]), "all slots are taken")
         for name in names:
-            with single.client(principal=name, timeout=3.0) as new_client:
+            with single_node.client(principal=name, timeout=3.0) as new_client:
                 new_client.put(b"k", b"v")
