@@ -343,31 +343,33 @@ def test_unread_stream_times_out(node: EtcdCluster) -> None:
 
 
 def test_abandoned_requests_to_slow_node_are_limited(fresh_node: EtcdCluster) -> None:
-    body = raw.encode_request("KV.Put", {"key": b"large", "value": bytes(1_000_000)})
+    # The port soon considers a paused node leaderless, and then forwards only serializable reads.
+    request = {"key": b"k", "range_end": b"l" * 1_000_000, "serializable": True}
+    body = raw.encode_request("KV.Range", request)
     with fresh_node.grpc() as etcd, raw.connect(fresh_node.address(), PREFACE) as connection:
         etcd("KV.Put", key=b"k")
         fresh_node.pause("n1")
         trailers = raw.read_trailers(connection)
         streams = iter(range(1, 10**6, 2))
 
-        def put(frames: bytes) -> str:
+        def send(frames: bytes) -> str:
             connection.sendall(frames)
             return next(trailers)["grpc-status"]
 
         count = ETCD_MAX_ABANDONED_BYTES // len(body) + 5
         codes = []
-        # A put that times out before the port has read it is never sent to the node, and does not
+        # A call that times out before the port has read it is never sent to the node, and does not
         # count. A slow machine therefore needs another round with a longer deadline.
         for timeout_ms in (10, 100, 1_000):
-            block = raw.header_block("KV.Put", **{"grpc-timeout": f"{timeout_ms}m"})
-            codes += [put(raw.call(next(streams), block, body)) for _ in range(count)]
+            block = raw.header_block("KV.Range", **{"grpc-timeout": f"{timeout_ms}m"})
+            codes += [send(raw.call(next(streams), block, body)) for _ in range(count)]
             if codes[-1] == "8":
                 break
         assert codes[0] in ("4", "14")  # DEADLINE_EXCEEDED or UNAVAILABLE
         assert codes[-1] == "8"  # RESOURCE_EXHAUSTED
         fresh_node.resume("n1")
         fresh_node.wait_serving()
-        assert any(put(raw.call(stream, RANGE_HEADERS, RANGE_BODY)) == "0" for stream in streams)
+        assert any(send(raw.call(stream, RANGE_HEADERS, RANGE_BODY)) == "0" for stream in streams)
 
 
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "TLS"])
