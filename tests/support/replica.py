@@ -14,7 +14,9 @@ from dkv.limits import INT_MAX, ClusterLimits
 from dkv.messages.entries import (
     NO_CERTIFICATE,
     NO_CHECKSUM,
+    Caller,
     EntryKind,
+    Request,
     create_entry,
     pack_batch,
     pack_bootstrapped,
@@ -168,3 +170,12 @@ def create_bootstrapped_replica() -> Replica:
     replica = Replica()
     replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
     return replica
+
+
+def write_as(replica: Replica, caller: Caller, *ops: RawOp) -> list[OpResponse]:
+    """Apply a request without a session, with the identity and permissions of `caller`."""
+    _name, *credentials = caller
+    request = pack(Request(caller.name, 0, 0, 0, 0, ops, tuple(credentials)))
+    outcome = replica.apply_entry(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (request,)))
+    (response,) = outcome.responses
+    return unpack_op_responses(response)

@@ -16,7 +16,7 @@ from dkv_actors.gateway.principal import ETCD_PORT
 from dkv_actors.gateway.writes import MAX_WINDOW
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.pipes import Pipe
-from tests.unit.actors.gateway.test_fairness import GENTLE, LARGE, PUT, apply, messages, proposed
+from tests.unit.actors.gateway.test_intake import GENTLE, LARGE, PUT, apply, messages, proposed
 
 RENEW = ("renew", 7)
 BATCH = 1_024

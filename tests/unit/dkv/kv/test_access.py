@@ -18,8 +18,7 @@ from dkv.limits import (
 from dkv.messages.entries import NO_CERTIFICATE, Caller, EntryKind, pack_bootstrapped
 from dkv.protocol.ops import Put
 from dkv.release import FEATURE_LEVEL_3
-from tests.support.replica import Replica
-from tests.unit.actors.state_machine.test_restricted_names import write
+from tests.support.replica import Replica, write_as
 
 _BYTES = (b"\0", b"\1", b"\2", b"\xfe", b"\xff")
 _TEXTS = st.lists(st.sampled_from((b"\0", b"\1", b"\xff")), max_size=2).map(b"".join)
@@ -138,7 +137,7 @@ def test_level_3_treats_a_password_id_as_version_0_4_does() -> None:
     replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3, b"a nonce."))
     admin = Caller("root", True)
     user = Caller("pg", False, 5, b"p" * 32, "writer")
-    write(replica, admin, ("access_user", "pg", "writer"))
-    assert write(replica, user, ("put", b"k", b"1"))[0].code is Code.OK
-    write(replica, admin, ("access_revoke", "other", 1, INT_MAX, user.key))
-    assert write(replica, user, ("put", b"k", b"2"))[0].code is Code.DENIED
+    write_as(replica, admin, ("access_user", "pg", "writer"))
+    assert write_as(replica, user, ("put", b"k", b"1"))[0].code is Code.OK
+    write_as(replica, admin, ("access_revoke", "other", 1, INT_MAX, user.key))
+    assert write_as(replica, user, ("put", b"k", b"2"))[0].code is Code.DENIED

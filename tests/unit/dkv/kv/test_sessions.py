@@ -14,8 +14,7 @@ from dkv.limits import (
 )
 from dkv.messages.entries import Caller, EntryKind, create_entry, pack_bootstrapped
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, FEATURE_LEVEL_4
-from tests.support.replica import OpResponse, Replica
-from tests.unit.actors.state_machine.test_restricted_names import write
+from tests.support.replica import OpResponse, Replica, write_as
 
 LIMITS = ClusterLimits()
 
@@ -314,9 +313,9 @@ def test_ids_skip_only_at_the_first_entry_of_a_leader() -> None:
 def test_an_admin_gets_a_session_while_others_use_all(level: int, code: Code) -> None:
     replica = Replica(ClusterLimits(sessions_max=2, sessions_per_name_max=2))
     replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(level, b"a nonce."))
-    write(replica, Caller("flood"), ("open_session",), ("open_session",))
-    assert write(replica, Caller("web"), ("open_session",))[0].code is Code.SESSIONS_FULL
-    assert write(replica, Caller("root", True), ("open_session",))[0].code is code
+    write_as(replica, Caller("flood"), ("open_session",), ("open_session",))
+    assert write_as(replica, Caller("web"), ("open_session",))[0].code is Code.SESSIONS_FULL
+    assert write_as(replica, Caller("root", True), ("open_session",))[0].code is code
     assert len(replica.state.sessions) == 2
 
 

@@ -17,7 +17,6 @@ from dkv.messages.entries import (
     NO_CERTIFICATE,
     Caller,
     EntryKind,
-    Request,
     create_entry,
     pack_batch,
     pack_request,
@@ -28,26 +27,19 @@ from dkv.protocol.ops import Get, Leases, operation
 from dkv.protocol.schema import RawOp
 from dkv_actors.state_machine.state_machine import StateMachine
 from tests.support.replica import (
-    OpResponse,
     Replica,
     create_bootstrapped_replica,
     unpack_op_responses,
+    write_as,
 )
 from tests.support.stores import MemoryStores
 
 WEB = Caller("web", False, 1, b"w" * 32)
 
 
-def write(replica: Replica, caller: Caller, *ops: RawOp) -> list[OpResponse]:
-    request = pack(Request(caller.name, 0, 0, 0, 0, ops, caller[1:]))
-    return unpack_op_responses(
-        replica.apply_entry(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (request,))).responses[0]
-    )
-
-
 def restricted() -> Replica:
     replica = create_bootstrapped_replica()
-    write(replica, NO_CERTIFICATE, ("access_grant", "web", b"web/", True))
+    write_as(replica, NO_CERTIFICATE, ("access_grant", "web", b"web/", True))
     return replica
 
 
@@ -71,7 +63,7 @@ def test_thousands_of_polls_that_lose_their_grant_end_in_short_turns(meanwhile: 
     machine = machine_of(replica)
     poll = pack([operation("watch", start=b"web/", end=b"web0", revision=1)])
     assert not turn(machine, [AwaitChanges(n, 500, poll, WEB, 60_000) for n in range(1, count + 1)])
-    write(replica, NO_CERTIFICATE, ("access_remove", "web"))
+    write_as(replica, NO_CERTIFICATE, ("access_remove", "web"))
     turns = [turn(machine, [])]
     state = replica.state
     if meanwhile == "a put":
@@ -100,9 +92,11 @@ def test_a_turn_ends_after_a_few_searches_through_thousands_of_names() -> None:
 
 def test_the_token_of_a_page_of_leases_is_no_lease_of_another_name() -> None:
     replica = restricted()
-    write(replica, WEB, ("grant", 1, 60_000), ("grant", 3, 60_000))
-    write(replica, WEB, *[("put", b"web/%d" % n, b"", None, 1) for n in range(MAX_KEYS_PER_LEASE)])
-    write(replica, Caller("other"), ("grant", 2, 60_000))
+    write_as(replica, WEB, ("grant", 1, 60_000), ("grant", 3, 60_000))
+    write_as(
+        replica, WEB, *[("put", b"web/%d" % n, b"", None, 1) for n in range(MAX_KEYS_PER_LEASE)]
+    )
+    write_as(replica, Caller("other"), ("grant", 2, 60_000))
     (page,) = unpack_op_responses(run_to_completion(execute_read(replica.state, Leases(), WEB)))
     assert int.from_bytes(page.result[1][:8]) == 3
 
@@ -120,7 +114,7 @@ def test_a_writer_cannot_change_access_through_a_gateway_that_does_not_know_the_
 @pytest.mark.parametrize("op", [("get", b"web/a"), ("list", b"web/", b"web0")], ids=["get", "list"])
 def test_many_connections_give_a_user_no_more_turns_to_read(op: RawOp) -> None:
     replica = restricted()
-    write(replica, WEB, ("put", b"web/a", bytes(MIB)))
+    write_as(replica, WEB, ("put", b"web/a", bytes(MIB)))
     machine = machine_of(replica)
     clients = [b"%d" % number for number in range(50)]
     turn(
