@@ -94,7 +94,8 @@ def test_documented_fixed_limits_match_constants() -> None:
         f"{limits.MAX_TXN_KEYS:,} existing keys",
         f"in ms, which is at least {limits.MIN_LEASE_TTL_MS:,}",
         f"{limits.MAX_LEASES:,} leases, each with up to {limits.MAX_KEYS_PER_LEASE:,} keys",
-        f"{limits.MAX_WATCHES:,} per node, {limits.MAX_WATCHES_PER_PRINCIPAL:,} per certificate name",
+        f"{limits.MAX_WATCHES:,} per node, "
+        f"{limits.MAX_WATCHES_PER_PRINCIPAL:,} per certificate name",
         f"{limits.MAX_WATCHES_PER_CONNECTION:,} per connection",
         f"{limits.MAX_WATCHED_PREFIX_LENGTHS} different lengths",
         f"{limits.MAX_WATCHED_RANGES} other ranges",
