@@ -28,15 +28,11 @@ def check_convergence(world: World) -> None:
     )
     world.run(SECOND)
     states = [node.state for node in nodes]
-    assert (
-        len(
-            {
-                (state.state_hash, state.id_sum, state.records.checksum(), len(state.key_index))
-                for state in states
-            }
-        )
-        == 1
-    )
+    fingerprints = {
+        (state.state_hash, state.id_sum, state.records.checksum(), len(state.key_index))
+        for state in states
+    }
+    assert len(fingerprints) == 1
 
 
 def is_purged(world: World) -> bool:

@@ -83,10 +83,8 @@ def test_lost_fence_stays_invalid_when_key_is_reattached(
     scenario.execute(Do.put(key, "x", lease=lease), Do.put("later", ""), Do.put("later", ""))
     if is_compacted:
         scenario.olga.run(scenario.olga.kv.compact())
-    assert (
-        scenario.is_fence_valid(scenario.annas_fence),
-        scenario.is_fence_valid(scenario.bens_election.held),
-    ) == (False, True)
+    assert scenario.is_fence_valid(scenario.annas_fence) is False
+    assert scenario.is_fence_valid(scenario.bens_election.held) is True
     scenario.anna.heal()
     scenario.anna.run(scenario.annas_election.lost.wait())
     scenario.world.run(SECOND)
@@ -103,10 +101,8 @@ def test_lock_survives_proclaims_and_puts_that_keep_lease(scenario: Scenario) ->
     scenario.anna.run(proclaim())
     assert scenario.is_fence_valid(scenario.annas_fence)
     scenario.world.run(SECOND)
-    assert (scenario.annas_election.token, scenario.bens_campaign.done()) == (
-        scenario.item.created,
-        False,
-    )
+    assert scenario.annas_election.token == scenario.item.created
+    assert scenario.bens_campaign.done() is False
 
 
 def test_in_flight_proclaims_do_not_fail_fenced_write(scenario: Scenario) -> None:
@@ -157,10 +153,8 @@ def test_restore_that_undoes_proclaims_does_not_weaken_fence(scenario: Scenario)
     scenario.execute(Do.put(key, "x"))
     scenario.ben.run(scenario.bens_campaign)
     scenario.execute(Do.put(key, "x", lease=lease))
-    assert (
-        scenario.is_fence_valid(scenario.annas_fence),
-        scenario.is_fence_valid(scenario.bens_election.held),
-    ) == (False, True)
+    assert scenario.is_fence_valid(scenario.annas_fence) is False
+    assert scenario.is_fence_valid(scenario.bens_election.held) is True
 
 
 def test_holder_loses_lock_when_restore_brings_back_predecessor(scenario: Scenario) -> None:
@@ -174,10 +168,8 @@ def test_holder_loses_lock_when_restore_brings_back_predecessor(scenario: Scenar
     world.reset_history()
     world.serve()
     world.run(5 * SECOND)
-    assert (scenario.is_fence_valid(scenario.annas_fence), scenario.is_fence_valid(bens_fence)) == (
-        True,
-        False,
-    )
+    assert scenario.is_fence_valid(scenario.annas_fence) is True
+    assert scenario.is_fence_valid(bens_fence) is False
     with pytest.raises(LeaseLost, match="older contender"):
         scenario.bens_election.check()
 

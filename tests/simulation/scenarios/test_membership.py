@@ -224,10 +224,8 @@ def test_learner_rejoins_with_new_disk() -> None:
     (member,) = [
         member for member in world.request_join("n4", leader)["members"] if member["name"] == "n4"
     ]
-    assert (member["role"], member["disk"]) == (
-        "learner",
-        world.nodes["n4"].disk.hard_state.disk_id,
-    )
+    assert member["role"] == "learner"
+    assert member["disk"] == world.nodes["n4"].disk.hard_state.disk_id
 
 
 # -- Removing members ------------------------------------------------------------------------------

@@ -181,10 +181,8 @@ def test_status_hides_key_statistics_from_restricted_principal() -> None:
     restricted_status, full_status = (
         world.wait_for_outcome(request_id).result for request_id in request_ids
     )
-    assert (restricted_status["machine"]["state_hash"], restricted_status["machine"]["keys"]) == (
-        None,
-        None,
-    )
+    assert restricted_status["machine"]["state_hash"] is None
+    assert restricted_status["machine"]["keys"] is None
     assert full_status["machine"]["state_hash"]
     assert (full_status["gateway"]["grants"], full_status["gateway"]["revocations"]) == (1, 0)
 

@@ -102,9 +102,8 @@ def test_log_without_its_last_acknowledged_entry_is_detected_by_its_watermark() 
 def test_log_with_missing_entry_is_corrupt() -> None:
     scenario = create_scenario(4)
     scenario.current_disk.entries.pop(4)
-    assert "entry 4 of the log is missing or damaged" in expect_storage_fault(
-        scenario, scenario.current_disk
-    )
+    message = expect_storage_fault(scenario, scenario.current_disk)
+    assert "entry 4 of the log is missing or damaged" in message
 
 
 def test_flipped_bit_in_last_entry_is_corruption_not_torn_write() -> None:
@@ -112,9 +111,8 @@ def test_flipped_bit_in_last_entry_is_corruption_not_torn_write() -> None:
     last = max(scenario.current_disk.entries)
     entry = scenario.current_disk.entries[last]
     scenario.current_disk.entries[last] = replace(entry, payload=entry.payload[:-1] + b"\x01")
-    assert f"entry {last} of the log is missing or damaged" in expect_storage_fault(
-        scenario, scenario.current_disk
-    )
+    message = expect_storage_fault(scenario, scenario.current_disk)
+    assert f"entry {last} of the log is missing or damaged" in message
 
 
 def test_forgotten_term_and_vote_are_detected_by_watermark() -> None:
@@ -171,9 +169,8 @@ def test_completely_rolled_back_disk_is_detected_by_later_leader(
 ) -> None:
     scenario = create_scenario(seed)
     change_leader(scenario.world)
-    assert "this disk lost entries it had acknowledged" in expect_storage_fault(
-        scenario, scenario.old_disk
-    )
+    message = expect_storage_fault(scenario, scenario.old_disk)
+    assert "this disk lost entries it had acknowledged" in message
 
 
 @pytest.mark.parametrize("seed", seeds(4))
@@ -192,9 +189,8 @@ def test_rolled_back_disk_of_leader_is_detected(seed: int) -> None:
     world.run(SECOND)
     world.crash(first)
     world.run_until(world.is_serving)
-    assert "this disk lost" in expect_storage_fault(
-        Scenario(world, first, old_disk, old_disk), old_disk
-    )
+    message = expect_storage_fault(Scenario(world, first, old_disk, old_disk), old_disk)
+    assert "this disk lost" in message
 
 
 def write_with_two_nodes_down(seed: int) -> tuple[World, str, str, list[str], SimDisk]:

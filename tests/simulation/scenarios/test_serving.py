@@ -53,11 +53,9 @@ def test_starting_node_without_leader_redirects_clients_immediately() -> None:
     world.run(100 * MS)
     for op, values in (("put", {"key": b"k", "value": b"w"}), ("get", {"key": b"k"})):
         outcome = world.wait_for_outcome(world.submit(follower, op, **values), 10 * MS)
-        assert (outcome.code, outcome.applied, outcome.error["retry"]) == (
-            "not_ready",
-            "no",
-            "other",
-        )
+        assert outcome.code == "not_ready"
+        assert outcome.applied == "no"
+        assert outcome.error["retry"] == "other"
     assert world.get(follower, b"k", serializable=True).item.value == b"v"
     world.heal()
     world.run_until(world.is_serving)
