@@ -59,7 +59,7 @@ class RunningNode:
         """Overwrite the files in place, so that the open database sees the change."""
         for name, content in files.items():
             with (self.directory / name).open("r+b") as file:
-                file.write_files(content)
+                file.write(content)
                 file.truncate()
 
 

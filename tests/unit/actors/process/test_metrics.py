@@ -36,7 +36,7 @@ def parse_samples(text: bytes) -> dict[tuple[str, tuple[tuple[str, str], ...]], 
     return {
         (sample.name, tuple(sorted(sample.labels.items()))): sample.value
         for family in text_string_to_metric_families(text.decode())
-        for sample in family.parse_samples
+        for sample in family.samples
     }
 
 
