@@ -165,9 +165,9 @@ class Replica:
         self.state.mark_loaded()
 
 
-def create_bootstrapped_replica() -> Replica:
+def create_bootstrapped_replica(limits: ClusterLimits | None = None) -> Replica:
     """Return a replica that is bootstrapped at the current release's feature level."""
-    replica = Replica()
+    replica = Replica(limits)
     replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
     return replica
 

@@ -1,7 +1,8 @@
-"""Bad input, row by row: from clients and from peers.
+"""Invalid input from clients and peers is rejected, or dropped and counted.
 
-Each case ends as a refusal with a code or as a counted drop; nothing raises, nothing reaches the
-log.
+It never raises an exception or reaches the Raft log. The gateway is the actor that serves clients.
+A peer's frame has an envelope that identifies the cluster, the sender and the recipient;
+`dkv.cluster.peer_filter` explains its fields.
 """
 
 from random import Random
@@ -51,18 +52,19 @@ from tests.support.raft_harness import (
 from tests.support.simulator.admin import fake_key
 
 GET = ("get", b"k")
+# An error is compared as (code, whether the operation was applied).
 BAD_REQUEST = ("bad_request", "no")
 TOO_LARGE = ("too_large", "no")
 
 
-def refused(*op: Any) -> tuple[str, str]:
-    """How an operation is refused that is alone in its message."""
-    front = GatewayHarness()
-    front.send_frame(msgpack.packb((2, 1, 0, 0, 0, 5, [op])))
-    return front.error()
+def send_invalid_op(*op: Any) -> tuple[str, str]:
+    """Send a request with one operation, and return its error."""
+    gateway = GatewayHarness()
+    gateway.send_frame(msgpack.packb((2, 1, 0, 0, 0, 5, [op])))
+    return gateway.error()
 
 
-# -- messages of clients (tests/unit/dkv/protocol has more) --------------------------------------------
+# -- Client requests (see also tests/unit/dkv/protocol) --------------------------------------------
 @pytest.mark.parametrize(
     "frame",
     [
@@ -73,85 +75,97 @@ def refused(*op: Any) -> tuple[str, str]:
         pack((1, 1, 0, 0, 0, 5, [GET])),
     ],
 )
-def test_row_01_what_is_no_message_is_dropped(frame: bytes) -> None:
-    front = GatewayHarness()
-    front.send_frame(frame)
-    assert front.expect_dropped() == "client_messages_malformed"
+def test_unreadable_frame_is_dropped(frame: bytes) -> None:
+    gateway = GatewayHarness()
+    gateway.send_frame(frame)
+    assert gateway.expect_dropped() == "client_messages_malformed"
 
 
-def test_row_02_a_message_beyond_its_limit_is_refused() -> None:
-    """Still larger frames make the port close their connection."""
+def test_oversized_request_is_rejected() -> None:
+    """For even larger frames, the socket closes the connection before the gateway sees them."""
     limits = ClusterLimits()
-    assert refused("put", b"k", bytes(limits.request_bytes_max)) == TOO_LARGE
+    assert send_invalid_op("put", b"k", bytes(limits.request_bytes_max)) == TOO_LARGE
 
 
 @pytest.mark.parametrize("depth", [1, 9, 400])
-def test_row_07_nested_arrays_never_reach_the_log(depth: int) -> None:
+def test_nested_arrays_never_reach_log(depth: int) -> None:
     nested: Any = b"v"
     for _ in range(depth):
         nested = [nested]
-    assert refused("put", b"k", nested) == BAD_REQUEST
-    front = GatewayHarness()
-    front.send_frame(
+    assert send_invalid_op("put", b"k", nested) == BAD_REQUEST
+    gateway = GatewayHarness()
+    gateway.send_frame(
         msgpack.packb((2, 1, 3, 1, 1, 5, [("put", b"k", b"v"), ("put", b"k", nested)]))
     )
-    assert front.error() == BAD_REQUEST
+    assert gateway.error() == BAD_REQUEST
 
 
 @pytest.mark.parametrize("number", [float("nan"), -0.0, 1.0, True, b"1", "1", 2**63, 2**64 - 1, -1])
-def test_row_11_only_integers_that_sqlite_can_hold_are_accepted(number: Any) -> None:
-    assert refused("put", b"k", b"v", number) == BAD_REQUEST
+def test_integer_argument_must_be_non_negative_int64(number: Any) -> None:
+    assert send_invalid_op("put", b"k", b"v", number) == BAD_REQUEST
 
 
-def test_row_14_text_must_be_utf_8_and_a_key_may_be_any_bytes() -> None:
+def test_text_must_be_utf8_but_keys_may_be_any_bytes() -> None:
     for text in (b"\xff\xfe", b"\xed\xa0\x80", b"\xc0\x80"):
-        front = GatewayHarness()
+        gateway = GatewayHarness()
+        # Pack the operation name by hand, because msgpack would not encode invalid UTF-8.
         name = bytes((0xA0 | len(text),)) + text
-        front.send_frame(b"\x97\x02\1\0\0\0\5\x91\x91" + name)
-        assert front.error() == ("bad_request", "no")
+        gateway.send_frame(b"\x97\x02\1\0\0\0\5\x91\x91" + name)
+        assert gateway.error() == ("bad_request", "no")
     for key in (b"\0", b"\xff\xfe", b"\xed\xa0\x80"):
-        front = GatewayHarness()
-        front.send(("put", key, b"v"))
-        assert front.take_actor_message()
+        gateway = GatewayHarness()
+        gateway.send(("put", key, b"v"))
+        assert gateway.take_actor_message()
 
 
-def test_row_15_an_unknown_operation_is_refused() -> None:
-    assert refused("fly") == ("unsupported", "no")
+def test_unknown_operation_is_rejected() -> None:
+    assert send_invalid_op("fly") == ("unsupported", "no")
     for op in (7, None, ["get"], True):
-        assert refused(op) == BAD_REQUEST
+        assert send_invalid_op(op) == BAD_REQUEST
 
 
-# -- peers ---------------------------------------------------------------------------------------
-FOUNDING = ClusterSeed(b"", "token", ("n1", "n2", "n3"))
-CHARTER = ClusterIdentity(FOUNDING, ClusterLimits(), FOUNDING.cluster_id(), bytes(8), "/data/n1")
-LEADER = Envelope(
-    CHARTER.cluster_id, CHARTER.genesis_checksum, "n2", 12, 102, 11, 101, BOOTSTRAP_CHECKSUM
+# -- Peer messages ---------------------------------------------------------------------------------
+SEED = ClusterSeed(b"", "token", ("n1", "n2", "n3"))
+IDENTITY = ClusterIdentity(SEED, ClusterLimits(), SEED.cluster_id(), bytes(8), "/data/n1")
+LEADER_ENVELOPE = Envelope(
+    IDENTITY.cluster_id,
+    IDENTITY.genesis_checksum,
+    "n2",
+    disk_id=12,
+    boot_id=102,
+    to_disk_id=11,
+    to_boot_id=101,
+    bootstrap_checksum=BOOTSTRAP_CHECKSUM,
 )
 
 
-class Peering:
-    """The consensus actor of n1. It is given frames of other nodes."""
+class ConsensusHarness:
+    """Delivers frames from other nodes to the consensus actor of n1."""
 
     def __init__(self) -> None:
         peer_list = PeerList(
-            tuple(MemberAddress(n, f"{n}:1", fake_key(n), f"{n}:2") for n in FOUNDING.names)
+            tuple(MemberAddress(n, f"{n}:1", fake_key(n), f"{n}:2") for n in SEED.names)
         )
-        start = build_recovered_state(1, 1, term=3)
+        recovered_state = build_recovered_state(1, 1, term=3)
         timing = Timing()
         rng = Random(1)
-        self.actor = Consensus(Raft(start, 101, RaftSettings(timing), rng), CHARTER, peer_list)
+        self.actor = Consensus(
+            Raft(recovered_state, 101, RaftSettings(timing), rng), IDENTITY, peer_list
+        )
         self.counters = self.actor.counters
         self.handle([])
-        self.before = self.status()
+        self.initial_state = self.raft_state()
 
     def handle(self, batch: list[Any]) -> list[tuple[Any, Any]]:
-        return self.actor.handle(batch, Instant(1_000_000, 0))
+        return self.actor.handle(batch, Instant(us=1_000_000, wall_ms=0))
 
-    def take(self, envelope: Envelope, *letters: Any, whose: str = "n2") -> list[tuple[Any, Any]]:
-        """Handle these letters, sent over a connection with the key of `whose`."""
-        return self.handle([FromPeer(fake_key(whose), encode_frame(envelope, letters))])
+    def receive(
+        self, envelope: Envelope, *messages: Any, key_owner: str = "n2"
+    ) -> list[tuple[Any, Any]]:
+        """Deliver messages over a connection that is authenticated with the key of `key_owner`."""
+        return self.handle([FromPeer(fake_key(key_owner), encode_frame(envelope, messages))])
 
-    def status(self) -> tuple[int, ...]:
+    def raft_state(self) -> tuple[int, ...]:
         raft = self.actor._raft
         return (
             raft.term,
@@ -161,39 +175,53 @@ class Peering:
             raft.persisted_index,
         )
 
-    def only_counted(self, out: list[tuple[Any, Any]], counter: str) -> None:
-        assert out == []
-        assert self.status() == self.before
+    def assert_dropped(self, outbox: list[tuple[Any, Any]], counter: str) -> None:
+        assert outbox == []
+        assert self.raft_state() == self.initial_state
         assert self.counters.as_dict() == {counter: 1}
 
 
-def answers(out: list[tuple[Any, Any]]) -> list[Any]:
-    frames = [frame for to, frame in out if isinstance(to, PeerConnection)]
+def sent_to_peers(outbox: list[tuple[Any, Any]]) -> list[Any]:
+    frames = [frame for destination, frame in outbox if isinstance(destination, PeerConnection)]
     return [msg for frame in frames for msg in decode_frame(frame)[1]]
 
 
-HUGE = RequestVote(1_000_000, 9_999, 999_999)
+# A node that accepted this request would change its term.
+HIGH_TERM_VOTE_REQUEST = RequestVote(term=1_000_000, last_index=9_999, last_term=999_999)
 
 
-def test_a_correct_letter_is_accepted() -> None:
-    peering = Peering()
-    assert peering.take(LEADER, Heartbeat(3, 1, 1, 0, 0)) != []
-    assert peering.counters.as_dict() == {}
+def test_valid_message_is_accepted() -> None:
+    node = ConsensusHarness()
+    assert (
+        node.receive(
+            LEADER_ENVELOPE,
+            Heartbeat(term=3, round=1, commit_index=1, match_index=0, min_match_index=0),
+        )
+        != []
+    )
+    assert node.counters.as_dict() == {}
 
 
-def test_more_answers_than_a_frame_may_hold_are_sent_in_several() -> None:
-    """One round can confirm thousands of batches of reads, and one step-down refuse them."""
-    asked = [FromPeer(fake_key("n2"), encode_frame(LEADER, [ReadIndex(n)])) for n in range(5_000)]
-    assert [refused.batch for refused in answers(Peering().handle(asked))] == [*range(5_000)]
+def test_many_responses_are_split_across_frames() -> None:
+    """One heartbeat round can confirm thousands of reads, and a step-down can reject as many."""
+    requests = [
+        FromPeer(fake_key("n2"), encode_frame(LEADER_ENVELOPE, [ReadIndex(n)]))
+        for n in range(5_000)
+    ]
+    assert [response.batch for response in sent_to_peers(ConsensusHarness().handle(requests))] == [
+        *range(5_000)
+    ]
 
 
-def test_row_16_another_cluster_is_told_the_difference_once_per_second() -> None:
-    peering = Peering()
-    stranger = replace(LEADER, cluster_id=bytes(16))
-    assert [type(x) for x in answers(peering.take(stranger, HUGE))] == [ClusterMismatched]
-    assert answers(peering.take(stranger, HUGE)) == []
-    assert peering.status() == peering.before
-    assert peering.counters.as_dict() == {"peer_of_another_cluster": 2}
+def test_cluster_mismatch_notice_is_rate_limited() -> None:
+    node = ConsensusHarness()
+    foreign_envelope = replace(LEADER_ENVELOPE, cluster_id=bytes(16))
+    assert [
+        type(msg) for msg in sent_to_peers(node.receive(foreign_envelope, HIGH_TERM_VOTE_REQUEST))
+    ] == [ClusterMismatched]
+    assert sent_to_peers(node.receive(foreign_envelope, HIGH_TERM_VOTE_REQUEST)) == []
+    assert node.raft_state() == node.initial_state
+    assert node.counters.as_dict() == {"peer_of_another_cluster": 2}
 
 
 @pytest.mark.parametrize(
@@ -203,192 +231,278 @@ def test_row_16_another_cluster_is_told_the_difference_once_per_second() -> None
         ("bootstrap_checksum", "letter_of_another_formation"),
     ],
 )
-def test_row_16_another_genesis_or_formation_changes_no_term(field: str, counter: str) -> None:
-    peering = Peering()
-    changed: dict[str, Any] = {field: b"\1" * 8}
-    peering.take(replace(LEADER, **changed), HUGE)
-    assert peering.status() == peering.before
-    assert peering.counters.as_dict() == {counter: 1}
+def test_wrong_genesis_or_bootstrap_checksum_does_not_change_term(field: str, counter: str) -> None:
+    node = ConsensusHarness()
+    overrides: dict[str, Any] = {field: b"\1" * 8}
+    node.receive(replace(LEADER_ENVELOPE, **overrides), HIGH_TERM_VOTE_REQUEST)
+    assert node.raft_state() == node.initial_state
+    assert node.counters.as_dict() == {counter: 1}
 
 
 @pytest.mark.parametrize(
     ("field", "counter"),
     [("to_disk_id", "letter_for_another_disk"), ("to_boot_id", "letter_for_another_boot")],
 )
-def test_row_16_a_letter_for_another_disk_or_boot_is_dropped(field: str, counter: str) -> None:
-    peering = Peering()
-    changed: dict[str, Any] = {field: 5}
-    out = peering.take(replace(LEADER, **changed), HUGE)
-    assert [type(msg) for msg in answers(out)] == [Hello]
-    assert peering.status() == peering.before
-    assert peering.counters.as_dict() == {counter: 1}
+def test_message_for_other_disk_id_or_boot_id_is_dropped(field: str, counter: str) -> None:
+    node = ConsensusHarness()
+    overrides: dict[str, Any] = {field: 5}
+    outbox = node.receive(replace(LEADER_ENVELOPE, **overrides), HIGH_TERM_VOTE_REQUEST)
+    assert [type(msg) for msg in sent_to_peers(outbox)] == [Hello]
+    assert node.raft_state() == node.initial_state
+    assert node.counters.as_dict() == {counter: 1}
 
 
-def test_row_17_a_sender_name_that_the_key_does_not_prove_is_dropped() -> None:
-    peering = Peering()
-    peering.only_counted(peering.take(LEADER, HUGE, whose="n3"), "peer_is_no_member")
+def test_sender_name_must_match_connection_key() -> None:
+    node = ConsensusHarness()
+    node.assert_dropped(
+        node.receive(LEADER_ENVELOPE, HIGH_TERM_VOTE_REQUEST, key_owner="n3"), "peer_is_no_member"
+    )
 
 
 @pytest.mark.parametrize(
     ("name", "counter"), [("n9", "peer_is_no_member"), ("n1", "peer_has_our_name")]
 )
-def test_row_17_a_stranger_changes_no_term(name: str, counter: str) -> None:
-    """Not even one that knows everything that a member knows."""
-    peering = Peering()
-    append = AppendEntries(1_000_000, 3, 1, build_log(1, 1)[2].checksum, (), 3, 0, 0)
-    out = peering.take(replace(LEADER, name=name), append, HUGE)
-    peering.only_counted(out, counter)
+def test_impostor_does_not_change_term(name: str, counter: str) -> None:
+    """Knowing all the cluster's ids and checksums is not enough."""
+    node = ConsensusHarness()
+    append = AppendEntries(
+        term=1_000_000,
+        prev_index=3,
+        prev_term=1,
+        prev_checksum=build_log(1, 1)[2].checksum,
+        entries=(),
+        commit_index=3,
+        match_index=0,
+        min_match_index=0,
+    )
+    outbox = node.receive(replace(LEADER_ENVELOPE, name=name), append, HIGH_TERM_VOTE_REQUEST)
+    node.assert_dropped(outbox, counter)
 
 
 @pytest.mark.parametrize(
-    ("formed", "counter"),
+    ("bootstrap_checksum", "counter"),
     [(BOOTSTRAP_CHECKSUM, "peer_disk_unknown"), (bytes(8), "peer_disk_replaced")],
 )
-def test_row_17_a_foreign_disk_changes_no_term(formed: bytes, counter: str) -> None:
-    peering = Peering()
-    peering.take(replace(LEADER, disk_id=99, bootstrap_checksum=formed), HUGE)
-    assert peering.status() == peering.before
-    assert peering.counters.as_dict() == {counter: 1}
+def test_unknown_disk_id_does_not_change_term(bootstrap_checksum: bytes, counter: str) -> None:
+    node = ConsensusHarness()
+    node.receive(
+        replace(LEADER_ENVELOPE, disk_id=99, bootstrap_checksum=bootstrap_checksum),
+        HIGH_TERM_VOTE_REQUEST,
+    )
+    assert node.raft_state() == node.initial_state
+    assert node.counters.as_dict() == {counter: 1}
 
 
 @pytest.mark.parametrize("term", [2**41, 2**62, INT_MAX])
-def test_row_18_an_absurd_term_of_a_member_is_dropped(term: int) -> None:
-    peering = Peering()
-    peering.only_counted(peering.take(LEADER, RequestVote(term, 9, 1)), "terms_absurd")
+def test_term_above_maximum_is_dropped(term: int) -> None:
+    node = ConsensusHarness()
+    node.assert_dropped(
+        node.receive(LEADER_ENVELOPE, RequestVote(term=term, last_index=9, last_term=1)),
+        "terms_absurd",
+    )
 
 
-CHECK = build_log(1)[1].checksum
+PREV_CHECKSUM = build_log(1)[1].checksum
 
 
 @pytest.mark.parametrize(
     "msg",
     [
-        AppendEntries(3, 0, 0, bytes(8), (build_entry(3),), 0, 0, 0),
-        AppendEntries(3, 2, 1, CHECK, (build_entry(3), build_entry(2)), 0, 0, 0),
-        AppendEntries(3, 2, 1, CHECK, (build_entry(4),), 0, 0, 0),
-        AppendEntries(3, 2, 2, CHECK, (build_entry(1),), 0, 0, 0),
+        AppendEntries(
+            term=3,
+            prev_index=0,
+            prev_term=0,
+            prev_checksum=bytes(8),
+            entries=(build_entry(3),),
+            commit_index=0,
+            match_index=0,
+            min_match_index=0,
+        ),
+        AppendEntries(
+            term=3,
+            prev_index=2,
+            prev_term=1,
+            prev_checksum=PREV_CHECKSUM,
+            entries=(build_entry(3), build_entry(2)),
+            commit_index=0,
+            match_index=0,
+            min_match_index=0,
+        ),
+        AppendEntries(
+            term=3,
+            prev_index=2,
+            prev_term=1,
+            prev_checksum=PREV_CHECKSUM,
+            entries=(build_entry(4),),
+            commit_index=0,
+            match_index=0,
+            min_match_index=0,
+        ),
+        AppendEntries(
+            term=3,
+            prev_index=2,
+            prev_term=2,
+            prev_checksum=PREV_CHECKSUM,
+            entries=(build_entry(1),),
+            commit_index=0,
+            match_index=0,
+            min_match_index=0,
+        ),
     ],
 )
-def test_row_19_an_incoherent_append_truncates_nothing(msg: AppendEntries) -> None:
-    peering = Peering()
-    peering.only_counted(peering.take(LEADER, msg), "appends_incoherent")
+def test_inconsistent_append_truncates_nothing(msg: AppendEntries) -> None:
+    node = ConsensusHarness()
+    node.assert_dropped(node.receive(LEADER_ENVELOPE, msg), "appends_incoherent")
 
 
-def test_row_19_a_letter_with_a_negative_index_is_malformed() -> None:
-    peering = Peering()
-    out = peering.take(LEADER, AppendEntries(3, -1, 0, bytes(8), (), 0, 0, 0))
-    peering.only_counted(out, "peer_frame_malformed")
+def test_negative_index_is_malformed() -> None:
+    node = ConsensusHarness()
+    outbox = node.receive(
+        LEADER_ENVELOPE,
+        AppendEntries(
+            term=3,
+            prev_index=-1,
+            prev_term=0,
+            prev_checksum=bytes(8),
+            entries=(),
+            commit_index=0,
+            match_index=0,
+            min_match_index=0,
+        ),
+    )
+    node.assert_dropped(outbox, "peer_frame_malformed")
 
 
-def test_row_19_a_commit_index_beyond_the_log_counts_up_to_the_verified_entry() -> None:
-    peering = Peering()
-    out = peering.take(LEADER, AppendEntries(3, 2, 1, CHECK, (), 999, 0, 0))
-    assert peering.actor._raft.commit_index == 2
-    assert [x.commit_index for _to, x in out if isinstance(x, Persist)] == [2]
+def test_commit_index_is_capped_at_last_matched_entry() -> None:
+    node = ConsensusHarness()
+    outbox = node.receive(
+        LEADER_ENVELOPE,
+        AppendEntries(
+            term=3,
+            prev_index=2,
+            prev_term=1,
+            prev_checksum=PREV_CHECKSUM,
+            entries=(),
+            commit_index=999,
+            match_index=0,
+            min_match_index=0,
+        ),
+    )
+    assert node.actor._raft.commit_index == 2
+    assert [msg.commit_index for _destination, msg in outbox if isinstance(msg, Persist)] == [2]
 
 
 @pytest.mark.parametrize("address", ["n2", "n2:0", "n2:2380/x", "n 2:2380", ":2380"])
-def test_a_request_with_an_unusable_address_is_not_accepted_from_a_peer(address: str) -> None:
-    """A member's key may be stolen. An address in the log ends every node that cannot read it."""
+def test_join_request_with_invalid_address_is_rejected(address: str) -> None:
+    """A member's key may be stolen, and an invalid address in the log would crash every node."""
     fields = {"name": "n2", "level": 2, "disk": 12, "peer_address": "n2:2380", "client_address": ""}
     assert (
         admin_requests.read_request(admin_requests.pack_request(AdminRequest("join", fields, "n2")))
         is not None
     )
     for field in ("peer_address", "client_address"):
-        bad = admin_requests.pack_request(AdminRequest("join", {**fields, field: address}, "n2"))
-        assert admin_requests.read_request(bad) is None
+        invalid_request = admin_requests.pack_request(
+            AdminRequest("join", {**fields, field: address}, "n2")
+        )
+        assert admin_requests.read_request(invalid_request) is None
 
 
-def test_a_letter_that_only_a_gateway_may_send_is_refused_from_a_peer() -> None:
-    peering = Peering()
-    frame = msgpack.packb((PEER_PROTOCOL_VERSION, astuple(LEADER), [(10, 1, 1, True, [b"x"])]))
-    peering.only_counted(peering.handle([FromPeer(fake_key("n2"), frame)]), "peer_frame_malformed")
+def test_message_with_non_peer_tag_is_malformed() -> None:
+    node = ConsensusHarness()
+    frame = msgpack.packb(
+        (PEER_PROTOCOL_VERSION, astuple(LEADER_ENVELOPE), [(10, 1, 1, True, [b"x"])])
+    )
+    node.assert_dropped(node.handle([FromPeer(fake_key("n2"), frame)]), "peer_frame_malformed")
 
 
-# -- limits and names ----------------------------------------------------------------------------
-def test_row_33_too_large_keys_and_values_are_refused_at_the_gateway() -> None:
+# -- Limits, names, logging and authorization ------------------------------------------------------
+def test_gateway_rejects_oversized_keys_and_values() -> None:
     limits = ClusterLimits()
     for key, value, code in (
         (limits.key_bytes_max, limits.value_bytes_max, None),
         (limits.key_bytes_max + 1, 0, ("too_large", "no")),
         (1, limits.value_bytes_max + 1, ("too_large", "no")),
     ):
-        front = GatewayHarness()
-        front.send(("put", bytes(key), bytes(value)))
+        gateway = GatewayHarness()
+        gateway.send(("put", bytes(key), bytes(value)))
         if code:
-            assert front.error() == code
+            assert gateway.error() == code
         else:
-            assert len(front.take_actor_message().requests) == 1
+            assert len(gateway.take_actor_message().requests) == 1
 
 
 @pytest.mark.parametrize(
     "name", ["", ".", "../../x", "a/b", "a\\b", "-a", ".a", "a b", "a\0", "a\n", "é", "n" * 64]
 )
-def test_row_36_a_name_that_could_be_a_path_is_refused(name: str) -> None:
+def test_node_name_that_is_unsafe_in_paths_is_rejected(name: str) -> None:
     with pytest.raises(Misconfigured):
         check_name(name)
     with pytest.raises(Misconfigured):
         parse_members(f"{name}=10.0.0.1:2380", "--initial-cluster")
-    peering = Peering()
-    out = peering.take(replace(LEADER, name=name), HUGE)
-    peering.only_counted(out, "peer_frame_malformed")
+    node = ConsensusHarness()
+    outbox = node.receive(replace(LEADER_ENVELOPE, name=name), HIGH_TERM_VOTE_REQUEST)
+    node.assert_dropped(outbox, "peer_frame_malformed")
 
 
-ESCAPE = "n2\x1b[2J\x07\r\n"
+CONTROL_TEXT = "n2\x1b[2J\x07\r\n"
 
 
-def test_row_37_control_characters_of_a_client_are_shown_escaped() -> None:
-    front = GatewayHarness()
-    front.send((f"get{ESCAPE}",))
-    words = front.responses[0].outcome.error["words"]  # type: ignore[index]
-    assert words.isprintable()
-    assert repr(ESCAPE)[1:-1] in words
+def test_control_characters_from_client_are_escaped() -> None:
+    gateway = GatewayHarness()
+    gateway.send((f"get{CONTROL_TEXT}",))
+    message = gateway.responses[0].outcome.error["words"]  # type: ignore[index]
+    assert message.isprintable()
+    assert repr(CONTROL_TEXT)[1:-1] in message
 
 
-def test_row_37_control_characters_of_a_peer_are_shown_escaped(
+def test_control_characters_from_peer_are_escaped(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    peering = Peering()
-    misfit = ClusterMismatched((ESCAPE,), bytes(8), b"", ())
-    out = peering.take(replace(LEADER, cluster_id=bytes(16)), misfit)
-    said = [x for _to, x in out if isinstance(x, LogLine)]
+    node = ConsensusHarness()
+    mismatch = ClusterMismatched((CONTROL_TEXT,), bytes(8), b"", ())
+    outbox = node.receive(replace(LEADER_ENVELOPE, cluster_id=bytes(16)), mismatch)
+    log_lines = [msg for _destination, msg in outbox if isinstance(msg, LogLine)]
     configure_logging("n1", "debug")
-    for say in said:
-        log_event(say.severity, say.reason, say.message)
-    shown = capsys.readouterr().err
-    assert "belongs to another cluster" in shown
-    assert shown.rstrip("\n").isprintable()
+    for line in log_lines:
+        log_event(line.severity, line.reason, line.message)
+    stderr = capsys.readouterr().err
+    assert "belongs to another cluster" in stderr
+    assert stderr.rstrip("\n").isprintable()
 
 
-def test_the_last_line_about_the_leader_is_always_written(
+def test_leader_changes_are_exempt_from_log_rate_limit(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     configure_logging_with_clock(lambda: 1_700_000_000)
-    for words in ("no leader is known", "n2 leads"):
-        log_event("info", "leader", words)
-        log_event("info", "open", words)
+    for message in ("no leader is known", "n2 leads"):
+        log_event("info", "leader", message)
+        log_event("info", "open", message)
     assert capsys.readouterr().err.count("n2 leads") == 1
 
 
 def test_every_operation_needs_its_required_arguments() -> None:
-    for name, row in OPERATIONS.items():
-        if any(argument.required for argument in row.arguments):
-            assert refused(name) == BAD_REQUEST
+    for name, kind in OPERATIONS.items():
+        if any(argument.required for argument in kind.arguments):
+            assert send_invalid_op(name) == BAD_REQUEST
 
 
-def test_a_guest_is_only_told_to_show_a_certificate() -> None:
-    front = GatewayHarness(secure=True)
+def test_unauthenticated_client_must_present_valid_certificate() -> None:
+    gateway = GatewayHarness(secure=True)
     for op in (GET, ("put", b"k", bytes(17 * KIB)), ("nothing",)):
-        front.send(op, user="key")
-        assert front.error() == ("certificate_needed", "no")
-    front.send(("present", b"anna:writer:other"), user="key")
-    assert front.error() == ("certificate_refused", "no")
+        gateway.send(op, user="key")
+        assert gateway.error() == ("certificate_needed", "no")
+    gateway.send(("present", b"anna:writer:other"), user="key")
+    assert gateway.error() == ("certificate_refused", "no")
 
 
-@pytest.mark.parametrize(("role", "ok"), [("reader", False), ("writer", True), ("admin", True)])
-def test_a_role_allows_what_it_includes(role: str, ok: bool) -> None:
-    front = GatewayHarness(secure=True)
-    front.present("anna", role, "key")
-    front.send(("put", b"k", b"v"), user="key")
-    assert front.take_actor_message() if ok else front.error() == ("denied", "no")
+@pytest.mark.parametrize(
+    ("role", "is_allowed"), [("reader", False), ("writer", True), ("admin", True)]
+)
+def test_put_requires_writer_or_admin_role(role: str, is_allowed: bool) -> None:
+    gateway = GatewayHarness(secure=True)
+    gateway.present("anna", role, "key")
+    gateway.send(("put", b"k", b"v"), user="key")
+    if is_allowed:
+        assert gateway.take_actor_message()
+    else:
+        assert gateway.error() == ("denied", "no")

@@ -1,8 +1,8 @@
-"""Fuzzing: any input from outside is accepted or refused, and never causes an exception.
+"""Fuzzing: external input is either accepted or rejected, and never crashes a node.
 
-The input is raw bytes, valid messages that were cut or flipped, and messages with the right words
-and wrong values. What is accepted must then apply without harm, and with the same result on every
-replica. `test_fuzz_state.py` gives operations a state with history.
+The inputs are random bytes, corrupted valid messages, and well-formed messages with invalid values.
+Accepted operations must give the same result on every replica. `test_fuzz_state.py` fuzzes a store
+that already has history.
 """
 
 from typing import Any
@@ -25,21 +25,21 @@ from dkv.protocol.txn import RELATIONS, TARGETS
 from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
 from tests.support.gateway_harness import GatewayHarness
-from tests.support.replica import unpack_op_responses
-from tests.unit.dkv.test_fuzz_state import opened, read
+from tests.support.replica import create_bootstrapped_replica, unpack_op_responses
+from tests.unit.dkv.fuzzing import execute_read
 
 LIMITS = ClusterLimits(key_bytes_max=8, value_bytes_max=16, request_bytes_max=2_000)
-CHECKER = Validator(LIMITS, CURRENT_RELEASE.level)
+VALIDATOR = Validator(LIMITS, CURRENT_RELEASE.level)
 
 NUMBERS = st.sampled_from((-(2**63), -1, 0, 1, 2, 255, 1_024, INT_MAX, 2**63, 2**64 - 1))
-WORDS = st.sampled_from((*OPERATIONS, "key", "value", "", "\0"))
+NAMES = st.sampled_from((*OPERATIONS, "key", "value", "", "\0"))
 SCALARS = st.one_of(
     st.none(),
     st.booleans(),
     NUMBERS,
     st.floats(),
     st.binary(max_size=20),
-    WORDS,
+    NAMES,
     st.text(max_size=5),
     st.builds(msgpack.ExtType, st.integers(0, 127), st.binary(max_size=8)),
 )
@@ -47,52 +47,57 @@ ANYTHING = st.recursive(
     SCALARS,
     lambda inner: (
         st.lists(inner, max_size=4)
-        | st.dictionaries(WORDS | st.binary(max_size=4), inner, max_size=4)
+        | st.dictionaries(NAMES | st.binary(max_size=4), inner, max_size=4)
     ),
     max_leaves=12,
 )
 
 
-GOOD = {
+VALUES_BY_TYPE = {
     bytes: st.sampled_from((b"k", b"l", b"\xff\xff", b"", bytes(17))),
     int: NUMBERS,
-    str: WORDS,
+    str: NAMES,
     bool: st.booleans(),
 }
 
 
 @st.composite
 def operations(draw: st.DrawFn) -> list[Any]:
-    """An operation with the arguments of its kind, some of another type, too many or too few."""
-    often = ["put", "delete", "delete_range", "get", "list", "txn"]
-    row = OPERATIONS[draw(st.sampled_from((*OPERATIONS, *often * 4)))]
-    found = [row.name if draw(st.integers(0, 9)) else draw(ANYTHING)]
-    for argument in row.arguments:
+    """Generate an operation whose arguments are sometimes mistyped, missing or too many."""
+    common_names = ["put", "delete", "delete_range", "get", "list", "txn"]
+    kind = OPERATIONS[draw(st.sampled_from((*OPERATIONS, *common_names * 4)))]
+    elements = [kind.name if draw(st.integers(0, 9)) else draw(ANYTHING)]
+    for argument in kind.arguments:
         if not draw(st.integers(0, 9)):
             break
-        sound = GOOD[argument.type] | (st.nothing() if argument.required else st.none())
+        strategy = VALUES_BY_TYPE[argument.type] | (
+            st.nothing() if argument.required else st.none()
+        )
         if argument.name == "body":
-            sound = BODIES
-        found.append(draw(sound if draw(st.integers(0, 6)) else ANYTHING))
-    return found + draw(st.lists(ANYTHING, max_size=draw(st.sampled_from((0, 0, 0, 1)))))
+            strategy = BODIES
+        elements.append(draw(strategy if draw(st.integers(0, 6)) else ANYTHING))
+    return elements + draw(st.lists(ANYTHING, max_size=draw(st.sampled_from((0, 0, 0, 1)))))
 
 
 COMPARES = st.tuples(
-    st.sampled_from([*TARGETS]), st.sampled_from(RELATIONS), NUMBERS | SCALARS, GOOD[bytes]
+    st.sampled_from([*TARGETS]),
+    st.sampled_from(RELATIONS),
+    NUMBERS | SCALARS,
+    VALUES_BY_TYPE[bytes],
 )
 BRANCHES = st.lists(operations(), max_size=2)
 BODIES: st.SearchStrategy[bytes] = st.tuples(
     st.lists(COMPARES | ANYTHING, max_size=1), BRANCHES, BRANCHES
 ).map(pack)
-SMALL = st.integers(0, 3) | NUMBERS
+HEADER_NUMBERS = st.integers(0, 3) | NUMBERS
 FRAMES = st.one_of(
     st.tuples(
         st.just(PROTOCOL_VERSION),
         st.just(7),
-        SMALL,
-        SMALL,
-        SMALL,
-        SMALL,
+        HEADER_NUMBERS,
+        HEADER_NUMBERS,
+        HEADER_NUMBERS,
+        HEADER_NUMBERS,
         st.lists(operations(), max_size=3),
     ).map(msgpack.packb),
     ANYTHING.map(msgpack.packb),
@@ -101,127 +106,150 @@ FRAMES = st.one_of(
 
 
 @st.composite
-def damaged(draw: st.DrawFn, sound: st.SearchStrategy[bytes]) -> bytes:
-    """A valid message that was cut or stretched, or has a changed byte."""
-    raw = bytearray(draw(sound))
+def corrupt(draw: st.DrawFn, strategy: st.SearchStrategy[bytes]) -> bytes:
+    """Generate bytes from a strategy, with up to two deletions, insertions or replacements."""
+    raw = bytearray(draw(strategy))
     for _ in range(draw(st.integers(0, 2))):
-        place = draw(st.integers(0, len(raw)))
-        raw[place : place + draw(st.integers(0, 3))] = draw(st.binary(max_size=3))
+        offset = draw(st.integers(0, len(raw)))
+        raw[offset : offset + draw(st.integers(0, 3))] = draw(st.binary(max_size=3))
     return bytes(raw)
 
 
-def enter(front: GatewayHarness, frame: bytes, user: str) -> None:
-    """Give the gateway this frame. It is dropped and counted, refused with a code, or accepted."""
-    counted = sum(front.counters.as_dict().values())
-    front.send_frame(frame, user)
-    front.wait(1)
-    for told in front.responses:
-        assert told.outcome.code == "ok" or told.outcome.code in CODE_BY_NAME
-        assert told.outcome.ok or told.outcome.applied == "no"
-    dropped = sum(front.counters.as_dict().values()) > counted
-    assert dropped or front.responses or front.actor_messages
+def send_and_check(gateway: GatewayHarness, frame: bytes, user: str) -> None:
+    """Send a frame, and check that it is accepted, rejected, or dropped and counted."""
+    initial_count = sum(gateway.counters.as_dict().values())
+    gateway.send_frame(frame, user)
+    gateway.wait(1)
+    for response in gateway.responses:
+        assert response.outcome.code == "ok" or response.outcome.code in CODE_BY_NAME
+        assert response.outcome.ok or response.outcome.applied == "no"
+    was_dropped = sum(gateway.counters.as_dict().values()) > initial_count
+    assert was_dropped or gateway.responses or gateway.actor_messages
 
 
 @settings(max_examples=400)
-@given(damaged(FRAMES))
-def test_any_frame_is_answered_or_accepted_and_can_be_applied(frame: bytes) -> None:
-    front = GatewayHarness(limits=LIMITS)
-    enter(front, frame, "insecure")
-    replica = opened(LIMITS)
-    for msg in front.actor_messages:
+@given(corrupt(FRAMES))
+def test_any_client_frame_is_handled_and_accepted_writes_apply(frame: bytes) -> None:
+    gateway = GatewayHarness(limits=LIMITS)
+    send_and_check(gateway, frame, "insecure")
+    replica = create_bootstrapped_replica(LIMITS)
+    for msg in gateway.actor_messages:
         if isinstance(msg, Propose):
             outcome = replica.apply_entry(EntryKind.COMMANDS, pack_batch("n1", 1, 1, msg.requests))
             assert len(outcome.responses) == len(msg.requests)
 
 
 @settings(max_examples=100)
-@given(damaged(FRAMES))
-def test_any_frame_of_a_guest_is_answered_or_dropped(frame: bytes) -> None:
-    front = GatewayHarness(secure=True, limits=LIMITS)
-    enter(front, frame, "key")
-    assert front.actor_messages == []
+@given(corrupt(FRAMES))
+def test_unauthenticated_frame_never_passes_gateway(frame: bytes) -> None:
+    gateway = GatewayHarness(secure=True, limits=LIMITS)
+    send_and_check(gateway, frame, "key")
+    assert gateway.actor_messages == []
 
 
 @settings(max_examples=400)
 @given(operations())
-def test_any_operation_is_sound_or_malformed(found: list[Any]) -> None:
-    op = _as_read(found)
+def test_validated_operation_has_well_typed_arguments(elements: list[Any]) -> None:
+    op = _round_trip(elements)
     try:
-        row = CHECKER.check(op)
+        kind = VALIDATOR.check(op)
     except InvalidRequestError:
         return
     values = named_arguments(op)
-    assert values.keys() == {argument.name for argument in row.arguments}
-    for argument in row.arguments:
+    assert values.keys() == {argument.name for argument in kind.arguments}
+    for argument in kind.arguments:
         value = values[argument.name]
         assert type(value) is argument.type or (value is None and not argument.required)
 
 
 @settings(max_examples=200)
 @given(st.lists(operations(), max_size=4))
-def test_any_operations_in_the_log_have_the_same_answers_on_every_replica(
-    found: list[Any],
+def test_replicas_respond_identically_to_any_logged_operations(
+    elements: list[Any],
 ) -> None:
-    one = opened(LIMITS)
-    other = opened(LIMITS)
-    ops = _as_read(found)
-    assert one.request(*ops) == other.request(*ops)
-    assert one.state.meta() == other.state.meta()
+    first = create_bootstrapped_replica(LIMITS)
+    second = create_bootstrapped_replica(LIMITS)
+    ops = _round_trip(elements)
+    assert first.request(*ops) == second.request(*ops)
+    assert first.state.meta() == second.state.meta()
 
 
 @settings(max_examples=100)
 @given(operations())
-def test_any_sound_read_has_an_answer(found: list[Any]) -> None:
-    op = _as_read(found)
+def test_any_valid_read_gets_response(elements: list[Any]) -> None:
+    op = _round_trip(elements)
     try:
-        row = CHECKER.check(op)
+        kind = VALIDATOR.check(op)
     except InvalidRequestError:
         return
-    if row.route != "read":
+    if kind.route != "read":
         return
-    replica = opened(LIMITS)
+    replica = create_bootstrapped_replica(LIMITS)
     replica.put(b"k", b"v")
-    assert unpack_op_responses(read(replica, op))[0].revision in (0, 1)
+    assert unpack_op_responses(execute_read(replica, op))[0].revision in (0, 1)
 
 
-def _as_read(found: list[Any]) -> RawOp:
-    """The value as a node reads it: arrays are tuples."""
-    return msgpack.unpackb(msgpack.packb(found), use_list=False, strict_map_key=False)
+def _round_trip(elements: list[Any]) -> RawOp:
+    """Return the value as a node would decode it, with tuples instead of lists."""
+    return msgpack.unpackb(msgpack.packb(elements), use_list=False, strict_map_key=False)
 
 
-ENVELOPE = Envelope(bytes(16), bytes(CHECKSUM_BYTES), "n1", 7, 8, 0, 0, bytes(CHECKSUM_BYTES))
+ENVELOPE = Envelope(
+    bytes(16),
+    bytes(CHECKSUM_BYTES),
+    "n1",
+    disk_id=7,
+    boot_id=8,
+    to_disk_id=0,
+    to_boot_id=0,
+    bootstrap_checksum=bytes(CHECKSUM_BYTES),
+)
 FRAME = encode_frame(
     ENVELOPE,
-    [AppendEntries(3, 4, 2, bytes(8), (ReplicatedEntry(3, 4, 5, 6, b"payload"),) * 2, 4, 0, 0)],
+    [
+        AppendEntries(
+            term=3,
+            prev_index=4,
+            prev_term=2,
+            prev_checksum=bytes(8),
+            entries=(
+                ReplicatedEntry(term=3, kind=4, cluster_time_ms=5, wall_ms=6, payload=b"payload"),
+            )
+            * 2,
+            commit_index=4,
+            match_index=0,
+            min_match_index=0,
+        )
+    ],
 )
 
 
 @settings(max_examples=400)
-@given(damaged(st.just(FRAME)) | st.binary(max_size=80) | ANYTHING.map(msgpack.packb))
-def test_any_frame_of_a_peer_is_a_list_of_letters_or_garbled(frame: bytes) -> None:
+@given(corrupt(st.just(FRAME)) | st.binary(max_size=80) | ANYTHING.map(msgpack.packb))
+def test_peer_frame_decodes_or_raises_decode_error(frame: bytes) -> None:
     try:
-        _envelope, letters = decode_frame(frame)
+        _envelope, messages = decode_frame(frame)
     except DecodeError:
         return
-    assert encode_frame(ENVELOPE, letters)
+    assert encode_frame(ENVELOPE, messages)
 
 
-def test_the_generators_reach_all_kinds_of_operations() -> None:
+def test_generators_reach_all_kinds_of_operations() -> None:
     """If every generated operation failed the first check, fuzzing would test a single line."""
-    reached = set()
+    outcomes = set()
 
     @settings(max_examples=600)
     @given(operations())
-    def collect(found: list[Any]) -> None:
+    def collect(elements: list[Any]) -> None:
         try:
-            reached.add(CHECKER.check(_as_read(found)).name)
+            outcomes.add(VALIDATOR.check(_round_trip(elements)).name)
         except InvalidRequestError as error:
-            reached.add(error.code.name)
+            outcomes.add(error.code.name)
 
-    # One round can miss a kind: Hypothesis also draws on constants of whatever modules are loaded.
-    wanted = {"put", "get", "list", "delete_range", "txn", "BAD_REQUEST", "TOO_LARGE"}
+    # One run can miss a kind, because Hypothesis also uses constants from all loaded modules.
+    expected = {"put", "get", "list", "delete_range", "txn", "BAD_REQUEST", "TOO_LARGE"}
     for number in range(10):
         seed(number)(collect)()
-        if reached >= wanted:
+        if outcomes >= expected:
             break
-    assert reached >= wanted
+    assert outcomes >= expected

@@ -1,4 +1,4 @@
-"""Addresses as people type them and as clusters store them, and the words of each refusal."""
+"""Parsing of addresses and member lists, and the error messages for invalid input."""
 
 import socket
 
@@ -11,14 +11,14 @@ from dkv.errors import Misconfigured
 from dkv.ids import Address, parse_address, parse_members
 
 
-def complaint(text: str, **how: bool) -> str:
-    with pytest.raises(Misconfigured) as caught:
-        parse_address(text, "--option", **how)
-    return str(caught.value)
+def get_parse_error(text: str, **options: bool) -> str:
+    with pytest.raises(Misconfigured) as raised:
+        parse_address(text, "--option", **options)
+    return str(raised.value)
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "message"),
     [
         ("$HOST:2380", "'$' (character 1) cannot be in an address: a variable that was not expand"),
         ("${HOST}:2380", "a variable that was not expanded?"),
@@ -32,7 +32,8 @@ def complaint(text: str, **how: bool) -> str:
         ("bücher.example:2380", "write the name in its ASCII form"),
         ("n1 :2380", "' ' (character 3)"),
         ("10.0.0.300:2380", "10.0.0.300 is not an IP address"),
-        ("010.0.0.1:2380", "is not an IP address"),  # some programs read it as 8.0.0.1
+        # Some programs read the leading zero as octal, which gives 8.0.0.1.
+        ("010.0.0.1:2380", "is not an IP address"),
         ("[::1", "write an IPv6 address as [address]:port"),
         ("[fe80::x]:2380", "is not an IP address"),
         ("::1:2380", "write an IPv6 address as [address]:port"),
@@ -48,8 +49,8 @@ def complaint(text: str, **how: bool) -> str:
         (":2380", "the host is missing"),
     ],
 )
-def test_a_refusal_says_what_is_wrong(text: str, words: str) -> None:
-    assert words in complaint(text)
+def test_error_message_explains_invalid_address(text: str, message: str) -> None:
+    assert message in get_parse_error(text)
 
 
 @pytest.mark.parametrize(
@@ -62,48 +63,51 @@ def test_a_refusal_says_what_is_wrong(text: str, words: str) -> None:
         ("tcp://n1:1", Address("n1", 1)),
     ],
 )
-def test_an_accepted_address_can_be_read_again(text: str, address: Address) -> None:
+def test_valid_address_round_trips(text: str, address: Address) -> None:
     assert parse_address(text) == address
     assert parse_address(str(address)) == address
 
 
-def test_an_address_without_host_is_valid_only_for_listening() -> None:
+def test_address_without_host_is_valid_only_for_listening() -> None:
     for text in (":3000", "*:3000"):
         assert parse_address(text, needs_host=False) == Address("", 3000)
-        complaint(text)
+        get_parse_error(text)
 
 
 @pytest.mark.parametrize("text", ["n1", "n1=host:99999", "n1=a:1,n1=b:2", "=a:1", "n1=a:1,,"])
-def test_a_malformed_list_of_members_is_refused(text: str) -> None:
+def test_malformed_member_list_is_rejected(text: str) -> None:
     with pytest.raises(Misconfigured, match="--initial-cluster"):
         parse_members(text, "--initial-cluster")
 
 
-def test_an_error_in_a_list_of_members_names_the_member() -> None:
+def test_member_list_error_names_the_member() -> None:
     with pytest.raises(Misconfigured, match=r"--initial-cluster: address of n2 '\$N2:2380'"):
         parse_members("n1=10.0.0.1:2380,n2=$N2:2380", "--initial-cluster")
 
 
 @pytest.mark.parametrize("character", [*"!\"#$&'()+<>?@^`{|}~", "ü", "\0", "\x1b"])
-def test_characters_that_libzmq_refuses_are_refused(character: str) -> None:
+def test_characters_invalid_in_libzmq_are_rejected(character: str) -> None:
     """Clients in other languages pass addresses of members to libzmq as the cluster stores them."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    with context, context.socket(zmq.DEALER) as libzmq:
-        if character != "\0":  # C ends the text there
+    with context, context.socket(zmq.DEALER) as dealer:
+        # A NUL would just terminate the C string.
+        if character != "\0":
             with pytest.raises(zmq.ZMQError, match="Invalid argument"):
-                libzmq.connect(f"tcp://n{character}1:2380")
-    assert repr(character) in complaint(f"n{character}1:2380")
+                dealer.connect(f"tcp://n{character}1:2380")
+    assert repr(character) in get_parse_error(f"n{character}1:2380")
 
 
 @given(st.text(st.sampled_from("a1.-_[]%:$\0ü*") | st.characters(), max_size=70))
-def test_an_accepted_address_breaks_neither_resolver_nor_parser(host: str) -> None:
-    """Python's resolver raises `UnicodeError` or `ValueError` for a name that it cannot pass on."""
+def test_accepted_address_breaks_neither_resolver_nor_parser(host: str) -> None:
+    """Python's resolver raises `UnicodeError` or `ValueError` for a name that it cannot encode."""
     try:
         address = parse_address(f"{host}:80")
     except Misconfigured:
         return
     assert parse_address(str(address)) == address
     try:
-        socket.getaddrinfo(address.host, 80, flags=socket.AI_NUMERICHOST)  # without a name server
+        # AI_NUMERICHOST avoids a DNS query.
+        socket.getaddrinfo(address.host, 80, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
-        assert not address.is_ip or "%" in address.host  # an interface that does not exist
+        # An IPv6 address may fail because its zone refers to an interface that does not exist.
+        assert not address.is_ip or "%" in address.host

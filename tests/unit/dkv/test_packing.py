@@ -1,4 +1,4 @@
-"""msgpack with one exception."""
+"""The msgpack wrapper, which reports all malformed input as `UnpackError`."""
 
 from contextlib import suppress
 from random import Random
@@ -11,33 +11,35 @@ from dkv.packing import UnpackError, new_packer, pack, pack_array_header, unpack
 VALUE = {"a": [1, -2, 2**63, b"bytes", "text", None, True, 1.5], "b": {}}
 
 
-def test_a_value_survives() -> None:
+def test_value_round_trips() -> None:
     assert unpack(pack(VALUE)) == VALUE
 
 
-def test_a_packer_and_a_header_make_the_same_bytes_as_pack() -> None:
+def test_reusable_packer_and_array_header_match_pack() -> None:
     packer = new_packer()
     assert [packer(VALUE), packer(VALUE)] == [pack(VALUE)] * 2
     assert pack_array_header(2) + pack("a") + pack(7) == pack(["a", 7])
 
 
-def test_damaged_bytes_raise_one_exception() -> None:
-    dice = Random(1)
+def test_corrupt_input_raises_only_unpack_error() -> None:
+    rng = Random(1)
     for _ in range(5_000):
         packed = bytearray(pack(VALUE))
-        packed[dice.randrange(len(packed))] = dice.randrange(256)
+        packed[rng.randrange(len(packed))] = rng.randrange(256)
         with suppress(UnpackError):
-            unpack(bytes(packed[: dice.randrange(len(packed) + 1)]))
+            unpack(bytes(packed[: rng.randrange(len(packed) + 1)]))
 
 
 @pytest.mark.parametrize(
-    ("raised", "seen"), [(ValueError, UnpackError), (TimeoutError, TimeoutError)]
+    ("hook_error", "expected_error"), [(ValueError, UnpackError), (TimeoutError, TimeoutError)]
 )
-def test_a_hook_may_refuse_but_other_exceptions_pass(raised: Any, seen: Any) -> None:
-    """A signal handler of the application may raise one at any time."""
+def test_value_error_is_wrapped_but_unrelated_exceptions_propagate(
+    hook_error: Any, expected_error: Any
+) -> None:
+    """An application's signal handler may raise an unrelated exception at any time."""
 
-    def refuse(_pairs: Any) -> None:
-        raise raised("no maps")
+    def reject_map(_pairs: Any) -> None:
+        raise hook_error("no maps")
 
-    with pytest.raises(seen, match="no maps"):
-        unpack(pack({}), object_hook=refuse)
+    with pytest.raises(expected_error, match="no maps"):
+        unpack(pack({}), object_hook=reject_map)

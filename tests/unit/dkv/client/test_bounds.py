@@ -1,4 +1,4 @@
-"""What limits a client's memory, and how far behind a shared poll may be."""
+"""Bounds on the client's memory use, and on the lag of watches that share one long poll."""
 
 import asyncio
 import tracemalloc
@@ -15,38 +15,45 @@ from dkv.protocol.cursor import Cursor
 T = TypeVar("T")
 
 
-class ManyParts(SyncMethods):
-    """Serves `space` in 200 parts with the same 100 names, as a store with much history does."""
+class PaginatedSpaceClient(SyncMethods):
+    """Returns `space` (usage per prefix) as 200 pages that repeat the same 100 prefixes."""
 
     consistency = "linearizable"
-    parts = 200
+    remaining_pages = 200
 
     def _call(self, request: CallSpec[T]) -> T:
-        self.parts -= 1
-        rows = [(b"%02d/" % name, 1, 2, 3) for name in range(100)]
-        return request.parse(CallResult((rows, b"more" if self.parts else b""), 1, "n1"))
+        self.remaining_pages -= 1
+        rows = [(b"%02d/" % number, 1, 2, 3) for number in range(100)]
+        return request.parse(
+            CallResult((rows, b"more" if self.remaining_pages else b""), revision=1, node="n1")
+        )
 
 
-def test_space_needs_memory_for_its_names_not_for_its_parts() -> None:
+def test_space_memory_does_not_grow_with_page_count() -> None:
     tracemalloc.start()
     try:
-        rows = ManyParts().space()
-        _now, peak = tracemalloc.get_traced_memory()
+        rows = PaginatedSpaceClient().space()
+        _current, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
     assert (len(rows), rows[0]) == (100, SpaceRow(b"00/", 200, 400, 600))
     assert peak < MIB
 
 
-def test_a_watch_joins_no_poll_that_is_more_than_1000_revisions_behind() -> None:
-    """It would see nothing new until the other watch has caught up."""
+def test_watch_does_not_join_poll_more_than_1000_revisions_behind() -> None:
+    """The watch would receive no events until the lagging poll has caught up."""
 
-    async def joins(behind: int) -> bool:
+    async def joins_poll(lag: int) -> bool:
         polls = SharedPolls()
-        watched = WatchSpec(b"", b"", None, previous=False, wait_ms=1)
+        spec = WatchSpec(b"", b"", None, previous=False, wait_ms=1)
         poll = _Fetch(asyncio.Event().wait())
         poll.watch_count = 1
-        polls.add(watched, Cursor(b"cluster", MAX_SUB_REVISIONS), poll)
-        return polls.find(watched, Cursor(b"cluster", (1 + behind) * MAX_SUB_REVISIONS)) is poll
+        polls.add(spec, Cursor(b"cluster", MAX_SUB_REVISIONS), poll)
+        return polls.find(spec, Cursor(b"cluster", (1 + lag) * MAX_SUB_REVISIONS)) is poll
 
-    assert [asyncio.run(joins(x)) for x in (-1, 0, 1_000, 1_001)] == [False, True, True, False]
+    assert [asyncio.run(joins_poll(revisions)) for revisions in (-1, 0, 1_000, 1_001)] == [
+        False,
+        True,
+        True,
+        False,
+    ]

@@ -1,25 +1,22 @@
-"""Where a client connects, over real sockets: reconnecting, new members, forgotten addresses.
-
-ROUTER sockets of the test play the nodes.
-"""
+"""Client connections over real sockets: reconnecting, and discovering and dropping endpoints."""
 
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 
 import pytest
 import zmq
 
 from dkv.client.engine import Engine
-from dkv.client.node_socket import NodeSocket
+from dkv.client.node_socket import ConnectionEvent, NodeSocket
 from dkv.host.resolver import Resolver
 from dkv.ids import Address
 from dkv.limits import MIB
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
-WAIT_TIMEOUT_S = 20.0
 
-
-class Nodes:
-    """ROUTER sockets at addresses of this machine, until the test ends."""
+class FakeNodes:
+    """Creates local ROUTER sockets that stand in for nodes."""
 
     def __init__(self) -> None:
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -33,13 +30,13 @@ class Nodes:
 
 
 @pytest.fixture
-def nodes() -> Iterator[Nodes]:
-    made = Nodes()
-    yield made
-    made.context.destroy(0)
+def nodes() -> Iterator[FakeNodes]:
+    nodes = FakeNodes()
+    yield nodes
+    nodes.context.destroy(linger=0)
 
 
-def port_of(socket: "zmq.Socket[bytes]") -> int:
+def get_port(socket: "zmq.Socket[bytes]") -> int:
     return int(socket.get_string(zmq.LAST_ENDPOINT).rpartition(":")[2])
 
 
@@ -47,153 +44,183 @@ def now_us() -> int:
     return time.monotonic_ns() // 1_000
 
 
-def drive(
-    line: NodeSocket, holds: Callable[[list[tuple[bool, str]]], bool]
-) -> list[tuple[bool, str]]:
-    """Serve a socket as a client does, until `holds` is true of its events so far. Returns them."""
-    told: list[tuple[bool, str]] = []
-    give_up = time.monotonic() + WAIT_TIMEOUT_S
-    while not holds(told):
-        assert time.monotonic() < give_up, told
-        line.monitor.poll(1)
-        line.maintain(now_us())
-        told += line.poll_events(now_us())
-    return told
-
-
-def is_up(told: list[tuple[bool, str]]) -> bool:
-    return (True, "") in told
-
-
-# -- one endpoint --------------------------------------------------------------------------------
-def test_a_host_with_a_new_address_is_found_again(nodes: Nodes) -> None:
-    """A container that is made anew has another address under the same name."""
-    before = nodes.start("127.0.0.1")
-    port = port_of(before)
-    numbers = [f"127.0.0.1:{port}"]
-    line = NodeSocket(
-        nodes.context, Resolver(look_up=lambda _: tuple(numbers)), f"n1.test:{port}", None, -1
+def create_engine(endpoints: str | list[str], *, pin: bool = False) -> Engine:
+    return Engine(
+        endpoints, cert=None, key=None, cacert=None, insecure=True, pin=pin, passphrase=None
     )
-    drive(line, is_up)
-    after = nodes.start("127.0.0.2", port)
-    numbers[:] = [f"127.0.0.2:{port}"]
-    before.close(0)
-    told = drive(line, is_up)
-    assert told[0] == (False, "the connection ended")
-    line.socket.send(b"still there?")
-    assert after.poll(int(WAIT_TIMEOUT_S * 1_000))
-    line.close()
 
 
-def test_a_host_name_that_cannot_be_looked_up_is_named(nodes: Nodes) -> None:
-    def unknown(_address: Address) -> tuple[str, ...]:
+def poll_until(
+    connection: NodeSocket, condition: Callable[[list[ConnectionEvent]], bool]
+) -> list[ConnectionEvent]:
+    """Drive a connection until its accumulated events satisfy `condition`, and return them."""
+    events: list[ConnectionEvent] = []
+
+    def poll() -> bool:
+        connection.maintain(now_us())
+        events.extend(connection.poll_events(now_us()))
+        return condition(events)
+
+    wait_until(poll, "the expected connection events", interval_s=0.001)
+    return events
+
+
+def has_connected(events: list[ConnectionEvent]) -> bool:
+    return ConnectionEvent(is_connected=True, reason="") in events
+
+
+# -- A single endpoint -----------------------------------------------------------------------------
+def test_reconnects_after_host_changes_ip_address(nodes: FakeNodes) -> None:
+    """A recreated container has the same host name but a new IP address."""
+    old_node = nodes.start("127.0.0.1")
+    port = get_port(old_node)
+    ip_addresses = [f"127.0.0.1:{port}"]
+    connection = NodeSocket(
+        nodes.context,
+        Resolver(look_up=lambda _: tuple(ip_addresses)),
+        f"n1.test:{port}",
+        credentials=None,
+        max_reply_bytes=-1,
+    )
+    poll_until(connection, has_connected)
+    new_node = nodes.start("127.0.0.2", port)
+    ip_addresses[:] = [f"127.0.0.2:{port}"]
+    old_node.close(0)
+    events = poll_until(connection, has_connected)
+    assert events[0] == ConnectionEvent(is_connected=False, reason="the connection ended")
+    connection.socket.send(b"still there?")
+    assert new_node.poll(int(WAIT_TIMEOUT_S * 1_000))
+    connection.close()
+
+
+def test_lookup_failure_reports_host_name(nodes: FakeNodes) -> None:
+    def fail_lookup(_address: Address) -> tuple[str, ...]:
         raise OSError(None, "Name or service not known")
 
-    line = NodeSocket(nodes.context, Resolver(look_up=unknown), "gone.test:3000", None, -1)
-    ((up, why),) = drive(line, bool)
-    assert not up
-    assert why == "the host name gone.test cannot be looked up (Name or service not known)"
-    line.close()
+    connection = NodeSocket(
+        nodes.context,
+        Resolver(look_up=fail_lookup),
+        "gone.test:3000",
+        credentials=None,
+        max_reply_bytes=-1,
+    )
+    ((is_connected, reason),) = poll_until(connection, bool)
+    assert not is_connected
+    assert reason == "the host name gone.test cannot be looked up (Name or service not known)"
+    connection.close()
 
 
-def test_a_socket_that_nothing_serves_does_not_reconnect(nodes: Nodes) -> None:
-    """An application may leave its client alone for days.
+def test_idle_client_does_not_reconnect_in_background(nodes: FakeNodes) -> None:
+    """An application may leave its client unused for days.
 
-    Each attempt is an event that nothing reads then, and after 2,000 of them libzmq's thread would
-    wait for a reader for ever.
+    Each connection attempt would queue an unread monitor event. After 2,000 events, libzmq's I/O
+    thread would block forever.
     """
-    closed = nodes.start("127.0.0.1")
-    port = port_of(closed)
-    closed.close(0)
-    line = NodeSocket(nodes.context, Resolver(), f"127.0.0.1:{port}", None, -1)
-    drive(line, bool)
-    line.maintain(now_us() + 1_000_000)
-    assert line.monitor.poll(int(WAIT_TIMEOUT_S * 1_000))
-    list(line.poll_events(now_us()))
-    assert not line.monitor.poll(500)  # libzmq would have tried five times
-    line.close()
+    node = nodes.start("127.0.0.1")
+    port = get_port(node)
+    node.close(0)
+    connection = NodeSocket(
+        nodes.context, Resolver(), f"127.0.0.1:{port}", credentials=None, max_reply_bytes=-1
+    )
+    poll_until(connection, bool)
+    connection.maintain(now_us() + 1_000_000)
+    assert connection.monitor.poll(int(WAIT_TIMEOUT_S * 1_000))
+    list(connection.poll_events(now_us()))
+    # With automatic reconnection, libzmq would make five attempts in this time.
+    assert not connection.monitor.poll(500)
+    connection.close()
 
 
 @pytest.mark.parametrize(("size", "is_read"), [(32 * MIB, True), (32 * MIB + 1, False)])
-def test_a_reply_beyond_32_mib_ends_the_connection(nodes: Nodes, size: int, is_read: bool) -> None:
+def test_reply_larger_than_32_mib_closes_connection(
+    nodes: FakeNodes, size: int, is_read: bool
+) -> None:
     node = nodes.start("127.0.0.1")
-    engine = Engine(f"127.0.0.1:{port_of(node)}", None, None, None, True, True, None)
+    engine = create_engine(f"127.0.0.1:{get_port(node)}", pin=True)
     engine.open()
-    line = engine.connections[0]
-    drive(line, is_up)
-    line.send(b"")
+    connection = engine.connections[0]
+    poll_until(connection, has_connected)
+    connection.send(b"")
     node.send_multipart((node.recv_multipart()[0], bytes(size)))
-    drive(line, lambda events: bool(events or line.socket.poll(0)))
-    assert [len(frame) for frame in line.replies()] == [size] * is_read
+    poll_until(connection, lambda events: bool(events or connection.socket.poll(0)))
+    assert [len(frame) for frame in connection.replies()] == ([size] if is_read else [])
     engine.release()
 
 
-# -- all endpoints -------------------------------------------------------------------------------
-class Told:
-    """An engine that was given one address, and hears of other members."""
+# -- Endpoint discovery ----------------------------------------------------------------------------
+class DiscoveringClient:
+    """An engine with one configured endpoint, which gets its member lists from the test."""
 
-    def __init__(self, nodes: Nodes) -> None:
-        self.named = nodes.start("127.0.0.1")
-        self.address = f"127.0.0.1:{port_of(self.named)}"
-        self.engine = Engine(self.address, None, None, None, True, False, None)
+    def __init__(self, nodes: FakeNodes) -> None:
+        self.configured_node = nodes.start("127.0.0.1")
+        self.address = f"127.0.0.1:{get_port(self.configured_node)}"
+        self.engine = create_engine(self.address)
         self.engine.open()
 
-    def hear(self, *members: str) -> None:
+    def discover(self, *members: str) -> None:
         self.engine.retries.discovered_addresses = list(members)
         self.engine.discover()
 
     @property
-    def known(self) -> list[str]:
-        return [line.address for line in self.engine.connections.values()]
+    def addresses(self) -> list[str]:
+        return [connection.address for connection in self.engine.connections.values()]
 
-    def wait_for(self, holds: Callable[[], bool]) -> None:
-        give_up = time.monotonic() + WAIT_TIMEOUT_S
-        while not holds():
-            assert time.monotonic() < give_up
-            for number, line in self.engine.connections.items():
-                line.monitor.poll(1)
-                self.engine.read_monitor(number)
-            self.engine.retries.discovered_addresses = []  # members come only from the test
+    def has_failed_to_reach(self, addresses: list[str]) -> bool:
+        return all(
+            connection.has_failed
+            for connection in self.engine.connections.values()
+            if connection.address in addresses
+        )
+
+    def run_until(self, condition: Callable[[], bool]) -> None:
+        def poll() -> bool:
+            for endpoint in self.engine.connections:
+                self.engine.read_monitor(endpoint)
+            self.engine.retries.discovered_addresses = []  # Only the test supplies members.
             self.engine.run_timers()
+            return condition()
+
+        wait_until(poll, "the expected connection states", interval_s=0.001)
 
 
 @pytest.fixture
-def told(nodes: Nodes) -> Iterator[Told]:
-    made = Told(nodes)
-    yield made
-    made.engine.release()
+def client(nodes: FakeNodes) -> Iterator[DiscoveringClient]:
+    client = DiscoveringClient(nodes)
+    yield client
+    client.engine.release()
 
 
-def test_addresses_that_no_member_has_any_more_are_forgotten(told: Told) -> None:
-    """Members move while a program runs, and each move brings another address."""
+def test_former_member_addresses_are_dropped(client: DiscoveringClient) -> None:
+    """Otherwise a long-running client would gain an endpoint whenever a member moves."""
     for generation in range(40):
         members = [f"127.0.0.1:{1 + 3 * generation + n}" for n in range(3)]
-        told.hear(*members)
-        assert told.known == [told.address, *members]
-        failed = [line for line in told.engine.connections.values() if line.address in members]
-        told.wait_for(lambda failed=failed: all(line.has_failed for line in failed))  # type: ignore[misc]
-    told.engine.read_monitor(1)  # an event loop may still have an event of it
+        client.discover(*members)
+        assert client.addresses == [client.address, *members]
+        client.run_until(partial(client.has_failed_to_reach, members))
+    # An event loop may still deliver an event for an endpoint that has been dropped.
+    client.engine.read_monitor(1)
 
 
-def test_an_address_stays_if_it_was_configured_or_answers(told: Told, nodes: Nodes) -> None:
-    former = nodes.start("127.0.0.1")
-    other = f"127.0.0.1:{port_of(former)}"
-    told.hear(other)
-    told.wait_for(lambda: len(told.engine.retries.nodes.connected()) == 2)
-    told.named.close(0)
-    told.wait_for(lambda: len(told.engine.retries.nodes.connected()) == 1)
-    told.hear("127.0.0.1:1")
-    assert told.known == [told.address, other, "127.0.0.1:1"]
+def test_configured_and_connected_endpoints_are_kept(
+    client: DiscoveringClient, nodes: FakeNodes
+) -> None:
+    former_member = nodes.start("127.0.0.1")
+    former_address = f"127.0.0.1:{get_port(former_member)}"
+    client.discover(former_address)
+    client.run_until(lambda: len(client.engine.retries.nodes.connected()) == 2)
+    client.configured_node.close(0)
+    client.run_until(lambda: len(client.engine.retries.nodes.connected()) == 1)
+    client.discover("127.0.0.1:1")
+    assert client.addresses == [client.address, former_address, "127.0.0.1:1"]
 
 
-def test_an_unreadable_address_affects_only_that_member(told: Told) -> None:
-    told.hear("$HOST:3000", "", "127.0.0.1:1")
-    assert told.known == [told.address, "127.0.0.1:1"]
+def test_invalid_address_affects_only_its_member(client: DiscoveringClient) -> None:
+    client.discover("$HOST:3000", "", "127.0.0.1:1")
+    assert client.addresses == [client.address, "127.0.0.1:1"]
 
 
-def test_many_configured_endpoints_leave_room_for_learned_ones(nodes: Nodes) -> None:
-    named = [f"127.0.0.1:{port}" for port in range(1, 21)]
-    engine = Engine(named, None, None, None, True, False, None)
+def test_configured_endpoints_do_not_count_against_discovery_limit(nodes: FakeNodes) -> None:
+    engine = create_engine([f"127.0.0.1:{port}" for port in range(1, 21)])
     engine.open()
     engine.retries.discovered_addresses = ["127.0.0.1:30"]
     engine.discover()

@@ -1,4 +1,4 @@
-"""Core and sockets together, without a node: when sockets are opened, and what is left."""
+"""When the client engine opens and closes its sockets. No node is running in these tests."""
 
 import os
 import shutil
@@ -10,49 +10,51 @@ from dkv.client.engine import Engine
 from tests.support.processes.cluster import make_certificates
 
 
-def descriptors() -> int:
+def count_open_fds() -> int:
     return len(os.listdir("/proc/self/fd"))
 
 
-def begin(engine: Engine) -> list[str]:
-    """Begin a call. Its outcome will be appended to the returned list."""
-    outcomes: list[str] = []
-    done = engine.call(calls.get("k", "linearizable"), 5, lambda _b, e: outcomes.append(str(e)))
-    engine.begin(done)
+def start_call(engine: Engine) -> list[str]:
+    """Start a get, and return a list to which its error message will be appended."""
+    errors: list[str] = []
+    call = engine.call(
+        calls.get("k", "linearizable"), 5, lambda _result, error: errors.append(str(error))
+    )
+    engine.begin(call)
     engine.flush()
-    return outcomes
+    return errors
 
 
-def engine_of(certs: Path) -> Engine:
+def create_engine(certs: Path) -> Engine:
     files = certs / "admin.cert", certs / "admin.key", certs / "trust"
     return Engine("127.0.0.1:1", *files, insecure=False, pin=False, passphrase=None)
 
 
-def test_sockets_are_opened_by_the_first_call_and_files_are_read_once(tmp_path: Path) -> None:
+def test_engine_reads_credentials_once_and_opens_sockets_on_first_call(tmp_path: Path) -> None:
     make_certificates(tmp_path / "certs", ())
-    before = descriptors()
-    engine = engine_of(tmp_path / "certs")
+    initial_fds = count_open_fds()
+    engine = create_engine(tmp_path / "certs")
     shutil.rmtree(tmp_path / "certs")
-    assert (bool(engine.connections), descriptors()) == (False, before)
-    begin(engine)
-    other = copy(engine)
-    assert (bool(engine.connections), bool(other.connections)) == (True, False)
-    begin(other)
-    other.release()
-    assert (bool(engine.connections), bool(other.connections)) == (True, False)
+    assert (bool(engine.connections), count_open_fds()) == (False, initial_fds)
+    start_call(engine)
+    clone = copy(engine)
+    assert (bool(engine.connections), bool(clone.connections)) == (True, False)
+    start_call(clone)
+    clone.release()
+    assert (bool(engine.connections), bool(clone.connections)) == (True, False)
     engine.release()
-    assert descriptors() == before
+    assert count_open_fds() == initial_fds
 
 
-def test_an_engine_that_fails_ends_its_calls_and_can_begin_anew(tmp_path: Path) -> None:
+def test_failed_engine_fails_its_calls_and_is_reusable_until_shut_down(tmp_path: Path) -> None:
     make_certificates(tmp_path / "certs", ())
-    engine = engine_of(tmp_path / "certs")
-    outcomes = begin(engine)
+    engine = create_engine(tmp_path / "certs")
+    errors = start_call(engine)
     engine.fail("it has failed")
-    assert (outcomes, bool(engine.connections)) == (["it has failed"], False)
-    assert begin(engine) == []
+    assert (errors, bool(engine.connections)) == (["it has failed"], False)
+    assert start_call(engine) == []
     assert engine.connections
     engine.shut_down()
     engine.release()
-    assert begin(engine) == ["the client is closed: make a new one"]
+    assert start_call(engine) == ["the client is closed: make a new one"]
     assert not engine.connections

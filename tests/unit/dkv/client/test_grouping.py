@@ -1,5 +1,8 @@
-"""Calls that share a message: what is gathered, and what is numbered, answered and repeated
-together."""
+"""How the client batches calls into messages, and how it completes and retries a batch.
+
+The cluster deduplicates writes by session and sequence number. `sequence_numbers` is the triple
+(session id, the write's sequence number, lowest pending sequence number). The session id is 7.
+"""
 
 from collections import Counter
 from random import Random
@@ -21,417 +24,435 @@ from dkv.limits import KIB, MS, SECOND, SEQUENCE_WINDOW
 from tests.support.client_harness import ClientHarness, SentOperation, build_error, build_reply
 
 
-def opened(nodes: int = 3, **how: Any) -> ClientHarness:
-    """A client with an open session. What was sent and answered for it is forgotten."""
-    table = ClientHarness(nodes, **how)
-    table.respond(table.put())
-    table.outcomes.clear()
-    table.messages.clear()
-    return table
+def create_client(nodes: int = 3, **options: Any) -> ClientHarness:
+    """Return a client that has opened its session with one write, with its records cleared."""
+    client = ClientHarness(nodes, **options)
+    client.respond(client.put())
+    client.outcomes.clear()
+    client.messages.clear()
+    return client
 
 
-def sizes(table: ClientHarness) -> list[int]:
-    """The number of operations in each message sent so far."""
-    return [len(message.ops) for _endpoint, message in table.messages]
+def message_sizes(client: ClientHarness) -> list[int]:
+    """Return the number of operations in each message sent so far."""
+    return [len(message.ops) for _endpoint, message in client.messages]
 
 
-def kinds(table: ClientHarness) -> list[type | None]:
-    """The error of each call that has ended; None: it has a result."""
-    return [type(error) if error else None for _answer, error in table.outcomes]
+def error_types(client: ClientHarness) -> list[type | None]:
+    """Return the error type of each completed call, or None for a call that succeeded."""
+    return [type(error) if error else None for _result, error in client.outcomes]
 
 
-# -- what is gathered -----------------------------------------------------------------------------
+# -- Batching --------------------------------------------------------------------------------------
 def test_calls_started_together_share_a_message() -> None:
-    table = opened()
-    sent = table.start_together("put", "put", "put")
-    assert sizes(table) == [3]
-    assert [s.sequence_numbers for s in sent] == [(7, 2, 2), (7, 3, 2), (7, 4, 2)]
+    client = create_client()
+    sent = client.start_together("put", "put", "put")
+    assert message_sizes(client) == [3]
+    assert [request.sequence_numbers for request in sent] == [(7, 2, 2), (7, 3, 2), (7, 4, 2)]
 
 
-def test_deletes_are_sent_apart_from_puts_which_a_full_disk_refuses() -> None:
-    table = opened()
-    table.start_together("put", "delete", "put", "delete_range")
-    names = [[op[0] for op in message.ops] for _endpoint, message in table.messages]
+def test_deletes_and_puts_use_separate_messages() -> None:
+    """A node that is low on disk space rejects puts, but must still accept deletes."""
+    client = create_client()
+    client.start_together("put", "delete", "put", "delete_range")
+    names = [[op[0] for op in message.ops] for _endpoint, message in client.messages]
     assert names == [["put", "put"], ["delete", "delete_range"]]
 
 
 def test_without_pipelining_each_call_has_its_own_message() -> None:
-    table = opened(pipeline=False)
-    sent = table.start_together("put", "put", "get")
-    assert sizes(table) == [1, 1, 1]
-    assert len({s.message.id for s in sent}) == 3
-    table = ClientHarness(pipeline=False)
-    table.start_together("put", "put")
-    table.start("put")
-    table.open_session()
-    assert sizes(table) == [1, 1, 1, 1]
+    client = create_client(pipeline=False)
+    sent = client.start_together("put", "put", "get")
+    assert message_sizes(client) == [1, 1, 1]
+    assert len({request.message.id for request in sent}) == 3
+    client = ClientHarness(pipeline=False)
+    client.start_together("put", "put")
+    client.start("put")
+    client.open_session()
+    assert message_sizes(client) == [1, 1, 1, 1]
 
 
-def test_a_message_has_at_most_256_operations_and_about_64_kib() -> None:
-    table = opened(1)
-    table.start_together(*["get"] * 600)
-    assert sizes(table) == [256, 256, 88] == [MAX_GROUP_CALLS, MAX_GROUP_CALLS, 88]
-    table.messages.clear()
-    table.defer_flush = True
+def test_message_is_limited_to_256_operations_and_about_64_kib() -> None:
+    client = create_client(nodes=1)
+    client.start_together(*["get"] * 600)
+    assert message_sizes(client) == [256, 256, 88] == [MAX_GROUP_CALLS, MAX_GROUP_CALLS, 88]
+    client.messages.clear()
+    client.defer_flush = True
     for kib in (30, 30, 30, 200, 1):
-        table.start("put", value=bytes(kib * KIB))
-    table.flush()
-    assert sizes(table) == [3, 1, 1]
+        client.start("put", value=bytes(kib * KIB))
+    client.flush()
+    assert message_sizes(client) == [3, 1, 1]
 
 
-def test_operations_for_which_the_certificate_may_not_suffice_go_alone() -> None:
-    table = opened(1)
-    sent = table.start_together("put", "compact", "put", "get", "status", "hash")
-    names = [[op[0] for op in message.ops] for _endpoint, message in table.messages]
+def test_privileged_operations_are_sent_alone() -> None:
+    """A permission error would reject the other operations in the message too."""
+    client = create_client(nodes=1)
+    sent = client.start_together("put", "compact", "put", "get", "status", "hash")
+    names = [[op[0] for op in message.ops] for _endpoint, message in client.messages]
     assert names == [["put", "put"], ["compact"], ["get", "hash"], ["status"]]
-    assert {s.sequence_numbers[:2] for s in sent if s.name == "compact"} == {(7, 4)}
+    assert {request.sequence_numbers[:2] for request in sent if request.name == "compact"} == {
+        (7, 4)
+    }
 
 
-def test_writes_that_wait_for_a_session_share_a_message_once_there_is_one() -> None:
-    table = ClientHarness()
-    table.start_together("put", "put")
-    table.start("put")
-    table.open_session()
-    assert sizes(table) == [1, 3]
+def test_writes_waiting_for_session_are_batched() -> None:
+    client = ClientHarness()
+    client.start_together("put", "put")
+    client.start("put")
+    client.open_session()
+    assert message_sizes(client) == [1, 3]
 
 
-def test_a_waiting_write_with_a_short_deadline_ends_in_time() -> None:
-    table = ClientHarness()
-    table.start("put")
-    table.start("put", timeout_us=200 * MS)
-    table.wait(210 * MS)
-    assert kinds(table) == [Unavailable]
-    table.open_session()
-    assert sizes(table) == [1, 1]
+def test_write_waiting_for_session_times_out_at_its_own_deadline() -> None:
+    client = ClientHarness()
+    client.start("put")
+    client.start("put", timeout_us=200 * MS)
+    client.wait(210 * MS)
+    assert error_types(client) == [Unavailable]
+    client.open_session()
+    assert message_sizes(client) == [1, 1]
 
 
 def test_messages_do_not_exceed_the_session_window() -> None:
-    table = opened(1)
-    sent = table.start_together(*["put"] * (SEQUENCE_WINDOW + 10))
+    client = create_client(nodes=1)
+    sent = client.start_together(*["put"] * (SEQUENCE_WINDOW + 10))
     assert len(sent) == SEQUENCE_WINDOW
-    table.sent.clear()
-    table.respond(sent[256], *[1] * 256)
-    assert table.sent == []
-    table.respond(sent[0], *[1] * 256)
-    assert sizes(table)[-1] == 10
-    assert table.take().sequence_numbers == (7, SEQUENCE_WINDOW + 2, 2 + 2 * 256)
+    client.sent.clear()
+    client.respond(sent[256], *[1] * 256)
+    assert client.sent == []
+    client.respond(sent[0], *[1] * 256)
+    assert message_sizes(client)[-1] == 10
+    assert client.take().sequence_numbers == (7, SEQUENCE_WINDOW + 2, 2 + 2 * 256)
 
 
-def test_a_message_that_waits_for_room_is_not_overtaken() -> None:
-    table = opened(1)
-    sent = table.start_together(*["put"] * (SEQUENCE_WINDOW - 24))
-    assert table.start_together(*["put"] * 30, "compact") == []
-    table.respond(sent[0], *[1] * 256)
-    assert sizes(table)[-2:] == [30, 1]
+def test_message_blocked_by_session_window_is_not_overtaken() -> None:
+    client = create_client(nodes=1)
+    sent = client.start_together(*["put"] * (SEQUENCE_WINDOW - 24))
+    assert client.start_together(*["put"] * 30, "compact") == []
+    client.respond(sent[0], *[1] * 256)
+    assert message_sizes(client)[-2:] == [30, 1]
 
 
-def test_writes_share_a_message_to_the_leader_and_reads_are_divided() -> None:
-    table = ClientHarness()
-    table.leader = "n2"
-    table.wait(6 * SECOND)
-    table.respond(table.put())
-    table.messages.clear()
-    sent = table.start_together(*["put", "get"] * 48)
-    assert {s.endpoint for s in sent if s.name == "put"} == {1}
-    assert Counter(s.endpoint for s in sent if s.name == "get") == {0: 16, 1: 16, 2: 16}
-    assert sorted(sizes(table)) == [16, 16, 16, 48]
+def test_writes_go_to_leader_and_reads_are_load_balanced() -> None:
+    client = ClientHarness()
+    client.leader = "n2"
+    client.wait(6 * SECOND)
+    client.respond(client.put())
+    client.messages.clear()
+    sent = client.start_together(*["put", "get"] * 48)
+    assert {request.endpoint for request in sent if request.name == "put"} == {1}
+    assert Counter(request.endpoint for request in sent if request.name == "get") == {
+        0: 16,
+        1: 16,
+        2: 16,
+    }
+    assert sorted(message_sizes(client)) == [16, 16, 16, 48]
 
 
-# -- answers --------------------------------------------------------------------------------------
+# -- Responses -------------------------------------------------------------------------------------
 def test_each_call_of_a_message_has_its_own_result_or_error() -> None:
-    table = opened(1)
-    one, _two, _three = table.start_together("put", "put", "put")
-    (alone,) = table.start_together("get")
-    replies = build_reply(alone, None), build_reply(one, 5, Code.CONDITION_FAILED, 6)
-    table.send_replies(0, *replies)
-    answers = [answer and answer[0] for answer, _error in table.outcomes]
-    assert (answers, kinds(table)) == ([None, 5, None, 6], [None, None, ConditionFailed, None])
-    table.send_replies(0, *replies)
-    table.wait(60 * SECOND)
-    assert len(table.outcomes) == 4
+    client = create_client(nodes=1)
+    first, _second, _third = client.start_together("put", "put", "put")
+    (get,) = client.start_together("get")
+    replies = build_reply(get, None), build_reply(first, 5, Code.CONDITION_FAILED, 6)
+    client.send_replies(0, *replies)
+    results = [response and response.result for response, _error in client.outcomes]
+    assert (results, error_types(client)) == (
+        [None, 5, None, 6],
+        [None, None, ConditionFailed, None],
+    )
+    client.send_replies(0, *replies)
+    client.wait(60 * SECOND)
+    assert len(client.outcomes) == 4
 
 
-def test_reads_of_a_message_are_answered_in_pieces_and_the_others_are_sent_again() -> None:
-    table = opened()
-    one, two, three, _four = table.start_together("get", "get", "get", "get")
-    table.respond(three, None)
-    table.respond(one, None)
-    table.sent.clear()
-    table.wait(1_600 * MS)
-    again = [table.take("get"), table.take("get")]
-    assert (table.sent, sizes(table)) == ([], [4, 2])
-    assert again[0].endpoint != two.endpoint
-    table.respond(two, None)  # late, but still valid
-    table.respond(again[1], None)
-    assert len(table.outcomes) == 4
-    table.wait(60 * SECOND)
-    assert table.sent == []
+def test_only_reads_without_response_are_retried() -> None:
+    client = create_client()
+    first, second, third, _fourth = client.start_together("get", "get", "get", "get")
+    client.respond(third, None)
+    client.respond(first, None)
+    client.sent.clear()
+    client.wait(1_600 * MS)
+    retry = [client.take("get"), client.take("get")]
+    assert (client.sent, message_sizes(client)) == ([], [4, 2])
+    assert retry[0].endpoint != second.endpoint
+    # A late response to the first attempt is still valid.
+    client.respond(second, None)
+    client.respond(retry[1], None)
+    assert len(client.outcomes) == 4
+    client.wait(60 * SECOND)
+    assert client.sent == []
 
 
-def test_a_read_that_was_refused_is_sent_again_after_the_others_were_answered() -> None:
-    table = opened()
-    one, _two, three = table.start_together("get", "get", "get")
-    table.respond(one, Code.NO_LEADER, Code.COMPACTED)
-    assert kinds(table) == [Compacted]
-    table.sent.clear()
-    table.wait(600 * MS)
-    assert table.sent == []
-    table.respond(three, None)
-    table.wait(600 * MS)
-    table.respond(table.take("get"), None)
-    assert (kinds(table), table.sent) == ([Compacted, None, None], [])
+def test_rejected_read_is_retried_after_rest_of_message_completes() -> None:
+    client = create_client()
+    first, _second, third = client.start_together("get", "get", "get")
+    client.respond(first, Code.NO_LEADER, Code.COMPACTED)
+    assert error_types(client) == [Compacted]
+    client.sent.clear()
+    client.wait(600 * MS)
+    assert client.sent == []
+    client.respond(third, None)
+    client.wait(600 * MS)
+    client.respond(client.take("get"), None)
+    assert (error_types(client), client.sent) == ([Compacted, None, None], [])
 
 
-# -- messages that are sent again -----------------------------------------------------------------
-def test_a_message_of_writes_is_sent_again_as_it_was() -> None:
-    table = opened()
-    sent = table.start_together("put", "put", "put")
-    table.sent.clear()
-    table.wait(1_600 * MS)
-    again = table.sent[0]
-    assert again.message.id != sent[0].message.id
-    assert again.message[1:4] == sent[0].message[1:4]
-    assert again.message.ops == sent[0].message.ops
-    assert again.endpoint != sent[0].endpoint
-    table.respond(sent[0], 1, 0, 1)  # late, but still valid
-    table.respond(again, 1, 0, 1)
-    assert kinds(table) == [None] * 3
+# -- Retries ---------------------------------------------------------------------------------------
+def test_write_message_is_retried_unchanged() -> None:
+    client = create_client()
+    sent = client.start_together("put", "put", "put")
+    client.sent.clear()
+    client.wait(1_600 * MS)
+    retry = client.sent[0]
+    assert retry.message.id != sent[0].message.id
+    assert retry.sequence_numbers == sent[0].sequence_numbers
+    assert retry.message.ops == sent[0].message.ops
+    assert retry.endpoint != sent[0].endpoint
+    # A late response to the first attempt is still valid.
+    client.respond(sent[0], 1, 0, 1)
+    client.respond(retry, 1, 0, 1)
+    assert error_types(client) == [None] * 3
 
 
-def test_a_lost_connection_sends_each_message_again() -> None:
-    table = opened(2)
-    table.retries.disconnected(1, "gone")
-    sent = table.start_together("put", "put")
-    table.start("put")
-    table.connect(1)
-    table.disconnect(sent[0].endpoint)
-    assert sizes(table) == [2, 1, 2, 1]
+def test_disconnect_retries_every_in_flight_message() -> None:
+    client = create_client(nodes=2)
+    client.retries.disconnected(1, "gone")
+    sent = client.start_together("put", "put")
+    client.start("put")
+    client.connect(1)
+    client.disconnect(sent[0].endpoint)
+    assert message_sizes(client) == [2, 1, 2, 1]
 
 
-def test_messages_that_found_a_full_pipe_are_sent_later() -> None:
-    table = opened()
-    table.full = True
-    assert table.start_together("put", "put") == []
-    table.full = False
-    table.wait(100 * MS)
-    assert sizes(table) == [2]
+def test_message_is_sent_later_if_send_queue_is_full() -> None:
+    client = create_client()
+    client.full = True
+    assert client.start_together("put", "put") == []
+    client.full = False
+    client.wait(100 * MS)
+    assert message_sizes(client) == [2]
 
 
-def test_a_repeated_refusal_counts_once() -> None:
-    """A node that answers twice must not end the attempt that is under way."""
-    table = opened()
-    one, _two = table.start_together("put", "put")
-    table.reject(one, Code.NO_LEADER)
-    table.wait(600 * MS)
-    sent = len(table.sent)
-    table.reject(one, Code.NO_LEADER)
-    table.wait(600 * MS)
-    assert len(table.sent) == sent
+def test_duplicate_rejection_is_ignored() -> None:
+    """A duplicate reply to an earlier attempt must not abort the attempt that is in flight."""
+    client = create_client()
+    first, _second = client.start_together("put", "put")
+    client.reject(first, Code.NO_LEADER)
+    client.wait(600 * MS)
+    sent_count = len(client.sent)
+    client.reject(first, Code.NO_LEADER)
+    client.wait(600 * MS)
+    assert len(client.sent) == sent_count
 
 
-def test_a_message_that_is_refused_as_a_whole_was_not_executed() -> None:
-    table = opened(1)
-    one, _two, _three = table.start_together("put", "put", "put")
-    table.reject(one, Code.DENIED)
-    assert kinds(table) == [Denied] * 3
+def test_rejected_message_fails_all_its_calls() -> None:
+    client = create_client(nodes=1)
+    first, _second, _third = client.start_together("put", "put", "put")
+    client.reject(first, Code.DENIED)
+    assert error_types(client) == [Denied] * 3
 
 
-def test_a_refused_retry_leaves_every_write_of_the_message_in_doubt() -> None:
-    table = opened()
-    table.start_together("put", "put")
-    table.sent.clear()
-    table.wait(1_600 * MS)
-    table.reject(table.take("put"), Code.STALE)
-    assert kinds(table) == [Uncertain] * 2
+def test_rejected_retry_makes_all_its_writes_uncertain() -> None:
+    client = create_client()
+    client.start_together("put", "put")
+    client.sent.clear()
+    client.wait(1_600 * MS)
+    client.reject(client.take("put"), Code.STALE)
+    assert error_types(client) == [Uncertain] * 2
 
 
-def test_the_error_of_a_single_write_settles_earlier_attempts_too() -> None:
-    table = opened()
-    table.start_together("put", "put")
-    table.sent.clear()
-    table.wait(1_600 * MS)
-    table.respond(table.take("put"), Code.BAD_REQUEST, 5)
-    assert kinds(table) == [Invalid, None]
+def test_per_operation_error_is_definite_despite_earlier_timeout() -> None:
+    client = create_client()
+    client.start_together("put", "put")
+    client.sent.clear()
+    client.wait(1_600 * MS)
+    client.respond(client.take("put"), Code.BAD_REQUEST, 5)
+    assert error_types(client) == [Invalid, None]
 
 
-def test_a_message_refused_for_a_missing_certificate_is_sent_again_after_it() -> None:
-    table = ClientHarness(1, certificate=b"text")
-    assert table.take().name == "present"
-    table.respond(table.put())
-    one, two = table.start_together("put", "put")
-    table.sent.clear()
-    table.reject(one, Code.CERTIFICATE_NEEDED)
-    assert [s.name for s in table.sent] == ["present", "put", "put"]
-    assert [s.sequence_numbers for s in table.sent[1:]] == [
-        one.sequence_numbers,
-        two.sequence_numbers,
+def test_message_is_retried_after_presenting_certificate() -> None:
+    client = ClientHarness(nodes=1, certificate=b"text")
+    assert client.take().name == "present"
+    client.respond(client.put())
+    first, second = client.start_together("put", "put")
+    client.sent.clear()
+    client.reject(first, Code.CERTIFICATE_NEEDED)
+    assert [request.name for request in client.sent] == ["present", "put", "put"]
+    assert [request.sequence_numbers for request in client.sent[1:]] == [
+        first.sequence_numbers,
+        second.sequence_numbers,
     ]
 
 
-# -- calls that end before their message ----------------------------------------------------------
-def start_short_and_long(table: ClientHarness) -> list[SentOperation]:
-    table.defer_flush = True
-    table.start("put", timeout_us=1 * SECOND)
-    table.start("put", timeout_us=5 * SECOND, value=b"long")
-    table.flush()
-    return [table.take("put"), table.take("put")]
+# -- Calls that time out or are cancelled before the rest of their message -------------------------
+def start_puts_with_different_timeouts(client: ClientHarness) -> list[SentOperation]:
+    client.defer_flush = True
+    client.start("put", timeout_us=1 * SECOND)
+    client.start("put", timeout_us=5 * SECOND, value=b"long")
+    client.flush()
+    return [client.take("put"), client.take("put")]
 
 
-def test_a_message_lives_on_when_one_of_its_calls_has_ended() -> None:
-    table = opened()
-    short, _long = start_short_and_long(table)
-    assert short.message.ttl_ms == 5_000
-    table.wait(1_300 * MS)
-    assert (kinds(table), table.sent) == ([Uncertain], [])
-    table.wait(300 * MS)
-    again = table.take("put")
-    assert (again.sequence_numbers, again.message.ops) == (
-        short.sequence_numbers,
-        short.message.ops,
+def test_message_is_retried_unchanged_after_one_call_times_out() -> None:
+    client = create_client()
+    short_put, _long_put = start_puts_with_different_timeouts(client)
+    assert short_put.message.ttl_ms == 5_000
+    client.wait(1_300 * MS)
+    assert (error_types(client), client.sent) == ([Uncertain], [])
+    client.wait(300 * MS)
+    retry = client.take("put")
+    assert (retry.sequence_numbers, retry.message.ops) == (
+        short_put.sequence_numbers,
+        short_put.message.ops,
     )
-    table.respond(again, 5, 6)
-    assert kinds(table) == [Uncertain, None]
+    client.respond(retry, 5, 6)
+    assert error_types(client) == [Uncertain, None]
 
 
-def test_a_write_that_ended_as_refused_is_never_sent_again() -> None:
-    """Its message was certainly not executed, so the other write goes on without it."""
-    table = opened()
-    short, _long = start_short_and_long(table)
-    while not table.outcomes:
-        table.reject(short, Code.NO_LEADER)
-        table.wait(600 * MS)
-        short = table.sent.pop(0)
-        table.sent.clear()
-    assert kinds(table) == [Unavailable]
-    assert short.message.ops == (("put", b"k", b"long"),)
-    assert short.sequence_numbers == (7, 4, 4)
+def test_write_reported_as_rejected_is_never_resent() -> None:
+    """The message was definitely not executed, so the other write is retried alone."""
+    client = create_client()
+    short_put, _long_put = start_puts_with_different_timeouts(client)
+    while not client.outcomes:
+        client.reject(short_put, Code.NO_LEADER)
+        client.wait(600 * MS)
+        short_put = client.sent.pop(0)
+        client.sent.clear()
+    assert error_types(client) == [Unavailable]
+    assert short_put.message.ops == (("put", b"k", b"long"),)
+    assert short_put.sequence_numbers == (7, 4, 4)
 
 
-def test_a_cancelled_call_stays_in_a_message_that_may_have_been_executed() -> None:
-    table = opened()
-    table.defer_flush = True
-    call = table.start("put")
-    table.start("put")
-    table.flush()
-    table.retries.cancel(call)
-    table.sent.clear()
-    table.wait(1_600 * MS)
-    assert len(table.sent) == 2
-    table.respond(table.sent[0], 5, 6)
-    assert [answer and answer[0] for answer, _error in table.outcomes] == [6]
+def test_cancelled_call_stays_in_possibly_executed_message() -> None:
+    client = create_client()
+    client.defer_flush = True
+    call = client.start("put")
+    client.start("put")
+    client.flush()
+    client.retries.cancel(call)
+    client.sent.clear()
+    client.wait(1_600 * MS)
+    assert len(client.sent) == 2
+    client.respond(client.sent[0], 5, 6)
+    assert [response and response.result for response, _error in client.outcomes] == [6]
 
 
-# -- random events --------------------------------------------------------------------------------
-class Storm:
-    """Writes that begin together or apart, and nodes that answer, refuse, stop or disconnect. Each
-    write has its own value, by which it is followed."""
+# -- Randomized test -------------------------------------------------------------------------------
+class RandomWorkload:
+    """Sends writes to nodes that randomly respond, reject, time out or disconnect.
+
+    Each write is identified by its unique value. An attempt or call has one of these outcomes:
+    "result" (it succeeded), "no" (it was not applied), "unknown" (it may have been applied), or
+    "silent" (the node did not reply in time).
+    """
 
     def __init__(self, seed: int) -> None:
-        self.dice = Random(seed)
-        self.table = opened(pipeline=seed % 4 > 0)
-        self.begun = 0
-        self.attempts: dict[bytes, list[str]] = {}  # what became of each attempt, by value
+        self.rng = Random(seed)
+        self.client = create_client(pipeline=seed % 4 > 0)
+        self.write_count = 0
+        # The outcome of every attempt and of every call, keyed by the write's value.
+        self.attempts: dict[bytes, list[str]] = {}
         self.outcomes: dict[bytes, list[str]] = {}
-        self.sequence_numbers: dict[
-            tuple[int, int], bytes
-        ] = {}  # of attempts that may have been executed
-        self.open: list[SentOperation] = []  # the first operation of each message without an answer
+        # Maps (session, sequence number) to the value, for attempts that may have been executed.
+        self.sequence_numbers: dict[tuple[int, int], bytes] = {}
+        # The first operation of each message that awaits a reply.
+        self.in_flight: list[SentOperation] = []
 
-    def begin(self) -> None:
-        self.table.defer_flush = True
-        for _ in range(self.dice.randint(1, 5)):
-            self.begun += 1
-            value = b"%d" % self.begun
+    def start_writes(self) -> None:
+        self.client.defer_flush = True
+        for _ in range(self.rng.randint(1, 5)):
+            self.write_count += 1
+            value = b"%d" % self.write_count
 
-            def done(answer: Any, error: Any, value: bytes = value) -> None:
-                self.outcomes.setdefault(value, []).append("result" if answer else error.applied)
+            def on_done(response: Any, error: Any, value: bytes = value) -> None:
+                self.outcomes.setdefault(value, []).append("result" if response else error.applied)
 
-            timeout_us = self.dice.choice((1, 3, 3)) * SECOND
-            self.table.retries.start(("put", b"k", value), done, timeout_us)
-        self.table.flush()
+            timeout_us = self.rng.choice((1, 3, 3)) * SECOND
+            self.client.retries.start(("put", b"k", value), on_done, timeout_us)
+        self.client.flush()
 
-    def look(self) -> None:
-        """Record what was sent. A write that was refused or answered must not be sent again."""
-        for sent in self.table.sent:
-            value = sent.op[2]
+    def check_sent(self) -> None:
+        """Track new messages, and check that no successful or rejected call is sent again."""
+        for sent in self.client.sent:
+            _name, _key, value = sent.op
             assert not {"result", "no"} & set(self.outcomes.get(value, ()))
             assert self.sequence_numbers.get(sent.sequence_numbers[:2], value) == value
             if sent.op_index == 0:
-                self.open.append(sent)
-        self.table.sent.clear()
+                self.in_flight.append(sent)
+        self.client.sent.clear()
 
     def reply(self) -> None:
-        self.dice.shuffle(self.open)
-        count = self.dice.randint(0, len(self.open))
-        now = self.open[:count]
-        self.open = self.open[count:]
-        for sent in now:
-            what = self.dice.choice(("result", "no", "no", "unknown", "silent"))
-            self.became(sent, what)
-            if what == "result":
-                self.table.send_replies(
+        self.rng.shuffle(self.in_flight)
+        count = self.rng.randint(0, len(self.in_flight))
+        requests = self.in_flight[:count]
+        self.in_flight = self.in_flight[count:]
+        for sent in requests:
+            outcome = self.rng.choice(("result", "no", "no", "unknown", "silent"))
+            self.record_attempt(sent, outcome)
+            if outcome == "result":
+                self.client.send_replies(
                     sent.endpoint, build_reply(sent, *[1] * len(sent.message.ops))
                 )
-            elif what != "silent":
-                code = Code.NO_LEADER if what == "no" else Code.TIMEOUT
-                error = build_error(code, "no" if what == "no" else "unknown")
-                self.table.send_replies(sent.endpoint, (sent.message.id, 0, (error,), 1, ()))
-            self.look()
+            elif outcome != "silent":
+                code = Code.NO_LEADER if outcome == "no" else Code.TIMEOUT
+                error = build_error(code, "no" if outcome == "no" else "unknown")
+                self.client.send_replies(sent.endpoint, (sent.message.id, 0, (error,), 1, ()))
+            self.check_sent()
 
-    def became(self, sent: SentOperation, what: str) -> None:
-        for place, op in enumerate(sent.message.ops):
-            late = op[2] in self.outcomes
-            self.attempts.setdefault(op[2], []).append("silent" if late else what)
-            if what != "no":
-                self.sequence_numbers[sent.message.session, sent.message.first + place] = op[2]
+    def record_attempt(self, sent: SentOperation, outcome: str) -> None:
+        for op_index, (_name, _key, value) in enumerate(sent.message.ops):
+            is_late = value in self.outcomes
+            self.attempts.setdefault(value, []).append("silent" if is_late else outcome)
+            if outcome != "no":
+                self.sequence_numbers[sent.message.session, sent.message.first + op_index] = value
 
-    def hang_up(self) -> None:
-        endpoint = self.dice.randrange(3)
-        for sent in [s for s in self.open if s.endpoint == endpoint]:
-            self.became(sent, "silent")
-            self.open.remove(sent)
-        self.table.disconnect(endpoint)
-        self.look()
-        self.table.connect(endpoint)
+    def disconnect(self) -> None:
+        endpoint = self.rng.randrange(3)
+        for sent in [request for request in self.in_flight if request.endpoint == endpoint]:
+            self.record_attempt(sent, "silent")
+            self.in_flight.remove(sent)
+        self.client.disconnect(endpoint)
+        self.check_sent()
+        self.client.connect(endpoint)
 
-    def pass_time(self) -> None:
-        """Let all timeouts pass. Every open attempt was silent."""
-        for sent in self.open:
-            self.became(sent, "silent")
-        self.open.clear()
-        self.table.wait(4 * SECOND)
+    def time_out_attempts(self) -> None:
+        """Advance time until every in-flight attempt has timed out."""
+        for sent in self.in_flight:
+            self.record_attempt(sent, "silent")
+        self.in_flight.clear()
+        self.client.wait(4 * SECOND)
 
     def run(self) -> None:
         for _ in range(12):
-            self.dice.choice((self.begin, self.reply, self.reply, self.hang_up))()
-            self.look()
-            self.table.wait(self.dice.randrange(0, 300) * MS)
-            self.look()
+            self.rng.choice((self.start_writes, self.reply, self.reply, self.disconnect))()
+            self.check_sent()
+            self.client.wait(self.rng.randrange(0, 300) * MS)
+            self.check_sent()
         for _ in range(3):
-            self.pass_time()
-            self.look()
+            self.time_out_attempts()
+            self.check_sent()
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_every_call_has_one_outcome_that_its_attempts_allow(seed: int) -> None:
-    storm = Storm(seed)
-    storm.run()
-    assert len(storm.outcomes) == storm.begun
-    for value, outcomes in storm.outcomes.items():
+def test_every_call_completes_once_consistently_with_its_attempts(seed: int) -> None:
+    workload = RandomWorkload(seed)
+    workload.run()
+    assert len(workload.outcomes) == workload.write_count
+    for value, outcomes in workload.outcomes.items():
         (outcome,) = outcomes
-        history = storm.attempts.get(value, [])
+        history = workload.attempts.get(value, [])
         if outcome == "result":
             assert "result" in history
         elif outcome == "no":
-            assert set(history) <= {"no"}, "definite only if every attempt was refused"
+            assert set(history) <= {"no"}, "definite only if every attempt was rejected"
         else:
             assert set(history) - {"no"}
 
 
 def test_calls_that_reach_no_node_fail_as_unavailable() -> None:
-    table = opened()
+    client = create_client()
     for endpoint in range(3):
-        table.disconnect(endpoint, "nothing answers there")
-    assert table.start_together("put", "put") == []
-    table.wait(6 * SECOND)
-    assert kinds(table) == [Unavailable, Unavailable]
+        client.disconnect(endpoint, "nothing answers there")
+    assert client.start_together("put", "put") == []
+    client.wait(6 * SECOND)
+    assert error_types(client) == [Unavailable, Unavailable]

@@ -1,4 +1,4 @@
-"""What `help`, editors and type checkers see of `dkv.client` and `dkv.testing`."""
+"""The public API of `dkv.client` and `dkv.testing`, as `help()` and type checkers see it."""
 
 import ast
 import inspect
@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from types import FunctionType
 from typing import Any
 
 import pytest
@@ -19,10 +20,16 @@ from dkv.client.deprecation import DeprecatedAlias
 from dkv.protocol.ops import OPERATIONS
 from tools import sync_methods
 
-EXPORTS = {name: getattr(x, name) for x in (dkv.client, dkv.testing) for name in x.__all__}
-# Their types depend on the operation that the caller has chosen, or are maps of the protocol.
-_MAPS = "request execute snapshot_part status tail tails"
-UNTYPED = {f"{kind}.{name}" for kind in ("Client", "AsyncClient") for name in _MAPS.split()}
+EXPORTS = {
+    name: getattr(package, name)
+    for package in (dkv.client, dkv.testing)
+    for name in package.__all__
+}
+# These members may use `Any`: their types depend on the operation, or contain raw protocol data.
+_UNTYPED_METHODS = "request execute snapshot_part status tail tails"
+UNTYPED = {
+    f"{cls}.{name}" for cls in ("Client", "AsyncClient") for name in _UNTYPED_METHODS.split()
+}
 UNTYPED |= {"Outcome.results", "Pipeline.results", "Response.result"}
 
 PROGRAM = """\
@@ -35,14 +42,14 @@ from dkv.testing import *
 
 def blocking(cluster: MemoryCluster) -> None:
     cluster.client(timeuot=1)  # type: ignore[call-arg]
-    with cluster.client(timeout=1) as kv, kv.lock("l") as token, kv.pipeline() as many:
+    with cluster.client(timeout=1) as kv, kv.lock("l") as token, kv.pipeline() as pipeline:
         assert_type(token, int)
         assert_type(kv.get("k"), Item | None)
         assert_type(kv.list("k", limit=3, consistency="serializable"), Iterator[Item])
         assert_type(kv.txn([If.value("k") == "v"], [Do.list("k", full=True)]), Outcome)
         assert_type((kv.timeout, cluster.endpoint, kv.lease().id), tuple[float, str, int])
         assert_type((kv.lock("l").lost.is_set(), Compacted(Code.BUSY, "").code), tuple[bool, Code])
-        assert_type(many.put("k", "v").result(), Written)
+        assert_type(pipeline.put("k", "v").result(), Written)
         kv.put("k", 1)  # type: ignore[arg-type]
         kv.page("k", limit="3")  # type: ignore[arg-type]
         kv.count("k", limti=3)  # type: ignore[call-arg]
@@ -59,63 +66,78 @@ async def coroutine() -> None:
 """
 
 
-def members() -> Iterator[tuple[str, Any]]:
+def public_members() -> Iterator[tuple[str, Any]]:
     """Yield the public methods, properties and fields that dkv defines, as `Class.member`."""
-    for name, kind in EXPORTS.items():
-        own = [base for base in kind.__mro__ if base.__module__.startswith("dkv.")]
-        for member in sorted({member for base in own for member in vars(base)}):
-            value = inspect.getattr_static(kind, member)
+    for name, cls in EXPORTS.items():
+        dkv_bases = [base for base in cls.__mro__ if base.__module__.startswith("dkv.")]
+        for member in sorted({member for base in dkv_bases for member in vars(base)}):
+            value = inspect.getattr_static(cls, member)
             if not member.startswith("_") and not isinstance(value, DeprecatedAlias):
                 yield f"{name}.{member}", value
 
 
-def test_the_generated_methods_are_current() -> None:
-    found = sync_methods.TARGET.read_text()
-    wanted = sync_methods.generate()
-    assert ast.unparse(ast.parse(found)) == ast.unparse(ast.parse(wanted)), "type `make format`"
+def test_generated_sync_methods_are_up_to_date() -> None:
+    actual = sync_methods.TARGET.read_text()
+    expected = sync_methods.generate()
+    assert ast.unparse(ast.parse(actual)) == ast.unparse(ast.parse(expected)), "run `make format`"
 
 
 def test_both_clients_have_the_same_methods_and_parameters() -> None:
-    def signatures(kind: type) -> dict[str, str]:
+    def signatures(cls: type) -> dict[str, str]:
         return {
             name: str(inspect.signature(method)).replace("Async", "").rpartition(" -> ")[0]
-            for name, method in inspect.getmembers(kind, inspect.isfunction)
+            for name, method in inspect.getmembers(cls, inspect.isfunction)
             if not name.startswith("_") and name not in ("pipeline", "after_fork", "acting_for")
         }
 
-    def without_modules(found: dict[str, str]) -> dict[str, str]:
-        return {name: re.sub(r"dkv\.client\.\w+\.", "", text) for name, text in found.items()}
+    def strip_module_names(by_name: dict[str, str]) -> dict[str, str]:
+        return {name: re.sub(r"dkv\.client\.\w+\.", "", text) for name, text in by_name.items()}
 
-    assert without_modules(signatures(Client)) == without_modules(signatures(AsyncClient))
+    assert strip_module_names(signatures(Client)) == strip_module_names(signatures(AsyncClient))
 
 
 def test_every_public_method_and_property_has_a_docstring() -> None:
-    kinds = staticmethod, property, type(members)
-    assert [name for name, x in members() if isinstance(x, kinds) and not x.__doc__] == []
+    method_types = staticmethod, property, FunctionType
+    undocumented = [
+        name
+        for name, member in public_members()
+        if isinstance(member, method_types) and not member.__doc__
+    ]
+    assert undocumented == []
 
 
-def test_help_lists_the_names_that_are_imported_late() -> None:
+def test_dir_includes_lazily_imported_names() -> None:
     assert set(dkv.client.__all__) <= set(dir(dkv.client))
 
 
-def test_the_options_of_a_page_are_the_arguments_of_list() -> None:
-    arguments = {each.name for each in OPERATIONS["list"].arguments}
+def test_page_options_match_arguments_of_list_operation() -> None:
+    arguments = {argument.name for argument in OPERATIONS["list"].arguments}
     assert set(PageOptions.__annotations__) == arguments - {"serializable"}
 
 
 @pytest.mark.slow
-def test_strict_mypy_sees_real_types_in_a_users_program(tmp_path: Path) -> None:
-    """It runs outside the project, so it finds the installed package, as a user's does."""
+def test_strict_mypy_infers_precise_types_in_user_program(tmp_path: Path) -> None:
+    """Mypy runs outside the source tree, so it finds the installed package."""
     pytest.importorskip("mypy")
-    parameters = ", ".join(f"a_{x}: {x}{'[int]' * (x == 'PendingResult')}" for x in EXPORTS)
-    names = [name for name, _member in members()]
+    parameters = ", ".join(
+        f"a_{name}: {name}[int]" if name == "PendingResult" else f"a_{name}: {name}"
+        for name in EXPORTS
+    )
+    names = [name for name, _member in public_members()]
     text = f"{PROGRAM}\ndef everything({parameters}) -> None:\n"
-    (tmp_path / "program.py").write_text(text + "".join(f"    reveal_type(a_{x})\n" for x in names))
+    text += "".join(f"    reveal_type(a_{name})\n" for name in names)
+    (tmp_path / "program.py").write_text(text)
     command = sys.executable, "-m", "mypy", "--strict", "--config-file=", "program.py"
-    run = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert run.returncode == 0, re.sub(r".*Revealed type.*\n", "", run.stdout) + run.stderr
-    types = dict(zip(names, re.findall(r'Revealed type is "(.*)"', run.stdout), strict=True))
-    # A coroutine is `Coroutine[Any, Any, result]`, and an `Outcome` is shown with its fields.
-    harmless = r"Coroutine\[Any, Any, |tuple\[bool, tuple\[Any, \.\.\.\], int, fallback"
-    untyped = {name for name, x in types.items() if re.search(r"\bAny\b", re.sub(harmless, "", x))}
+    process = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, (
+        re.sub(r".*Revealed type.*\n", "", process.stdout) + process.stderr
+    )
+    types = dict(zip(names, re.findall(r'Revealed type is "(.*)"', process.stdout), strict=True))
+    # Ignore the `Any` that mypy prints for every coroutine and for the fields of `Outcome`.
+    ignored_pattern = r"Coroutine\[Any, Any, |tuple\[bool, tuple\[Any, \.\.\.\], int, fallback"
+    untyped = {
+        name
+        for name, type_name in types.items()
+        if re.search(r"\bAny\b", re.sub(ignored_pattern, "", type_name))
+    }
     assert untyped == UNTYPED

@@ -1,4 +1,4 @@
-"""Pipeline without a client: how long it holds calls back, its limit, and the order of outcomes."""
+"""`Pipeline` with a fake client: batching, the in-flight limit, and the order of results."""
 
 from collections.abc import Callable
 from typing import Any
@@ -14,68 +14,66 @@ from dkv.limits import KIB
 
 
 class FakeClient:
-    """A client that settles the oldest calls, as long as the pipeline waits for an outcome."""
+    """Completes calls in order, but only while the pipeline is waiting for a result."""
 
     def __init__(self) -> None:
-        self.begun: list[tuple[CallSpec[Any], DoneCallback]] = []
-        self.runs: list[int] = []  # calls begun so far, at each run
-        self.under_way_max = 0
-        self._settled = 0
+        self.calls: list[tuple[CallSpec[Any], DoneCallback]] = []
+        # The number of started calls at each invocation of `run`.
+        self.runs: list[int] = []
+        self.max_in_flight = 0
+        self.completed_count = 0
 
-    def begin(self, ask: CallSpec[Any], done: DoneCallback) -> int:
-        self.begun.append((ask, done))
-        return sum(map(len, ask.op))
+    def begin(self, spec: CallSpec[Any], done: DoneCallback) -> int:
+        self.calls.append((spec, done))
+        return sum(map(len, spec.op))
 
-    def run(self, is_over: Callable[[], bool]) -> None:
-        self.runs.append(len(self.begun))
-        self.under_way_max = max(self.under_way_max, len(self.begun) - self._settled)
-        while not is_over():
-            self.settle_one()
+    def run(self, is_done: Callable[[], bool]) -> None:
+        self.runs.append(len(self.calls))
+        self.max_in_flight = max(self.max_in_flight, len(self.calls) - self.completed_count)
+        while not is_done():
+            self.complete_next()
 
-    def settle_one(self) -> None:
-        ask, done = self.begun[self._settled]
-        self._settled += 1
-        if ask.op[1] == b"refused":
+    def complete_next(self) -> None:
+        spec, done = self.calls[self.completed_count]
+        self.completed_count += 1
+        _name, key, *_arguments = spec.op
+        if key == b"rejected":
             done(None, request_error(Code.BUSY, "busy", "no"))
         else:
-            done(CallResult(self._settled, 9, "n1"), None)
-
-    @property
-    def settled(self) -> int:
-        return self._settled
+            done(CallResult(self.completed_count, revision=9, node="n1"), None)
 
 
-def pipeline(client: FakeClient) -> Pipeline:
+def create_pipeline(client: FakeClient) -> Pipeline:
     return Pipeline(client.begin, client.run, "linearizable")
 
 
-def test_outcomes_are_in_the_order_of_the_calls_and_errors_are_values() -> None:
+def test_results_keep_call_order_and_include_errors() -> None:
     client = FakeClient()
-    with pipeline(client) as many:
-        many.put("a", "1")
-        refused = many.put("refused", "1")
-        many.put("b", "1")
-    assert client.settled == 3
-    one, two, three = many.results()
-    assert (one, three) == (Written(9, 1, "n1"), Written(9, 3, "n1"))
-    assert isinstance(two, Unavailable)
+    with create_pipeline(client) as pipeline:
+        pipeline.put("a", "1")
+        rejected = pipeline.put("rejected", "1")
+        pipeline.put("b", "1")
+    assert client.completed_count == 3
+    first, second, third = pipeline.results()
+    assert (first, third) == (Written(9, 1, "n1"), Written(9, 3, "n1"))
+    assert isinstance(second, Unavailable)
     with pytest.raises(RequestError):
-        refused.result()
+        rejected.result()
 
 
-def test_a_call_that_cannot_be_sent_raises_and_leaves_nothing_to_wait_for() -> None:
-    with pipeline(FakeClient()) as many:
+def test_invalid_call_raises_and_is_not_queued() -> None:
+    with create_pipeline(FakeClient()) as pipeline:
         with pytest.raises(TypeError):
-            many.put("a", 7)  # type: ignore[arg-type]
-        many.put("a", "1")
-    assert len(many.results()) == 1
+            pipeline.put("a", 7)  # type: ignore[arg-type]
+        pipeline.put("a", "1")
+    assert len(pipeline.results()) == 1
 
 
-def test_a_result_waits_only_for_its_own_call() -> None:
+def test_result_waits_only_for_its_own_call() -> None:
     client = FakeClient()
-    with pipeline(client) as many:
-        first = many.put("a", "1")
-        second = many.put("b", "1")
+    with create_pipeline(client) as pipeline:
+        first = pipeline.put("a", "1")
+        second = pipeline.put("b", "1")
         assert first.result().key_revision == 1
         assert (first.is_known, second.is_known) == (True, False)
     assert second.is_known
@@ -83,39 +81,39 @@ def test_a_result_waits_only_for_its_own_call() -> None:
 
 def test_calls_are_sent_256_at_a_time() -> None:
     client = FakeClient()
-    many = pipeline(client)
+    pipeline = create_pipeline(client)
     for _ in range(600):
-        many.put("a", "1")
+        pipeline.put("a", "1")
     assert client.runs == [256, 512]
-    assert client.settled == 0
+    assert client.completed_count == 0
 
 
 def test_large_values_are_sent_earlier() -> None:
     client = FakeClient()
-    many = pipeline(client)
+    pipeline = create_pipeline(client)
     for _ in range(4):
-        many.put("a", bytes(40 * KIB))
+        pipeline.put("a", bytes(40 * KIB))
     assert client.runs == [2, 4]
 
 
-def test_at_most_4096_calls_are_under_way() -> None:
+def test_at_most_4096_calls_are_in_flight() -> None:
     client = FakeClient()
-    with pipeline(client) as many:
+    with create_pipeline(client) as pipeline:
         for _ in range(10_000):
-            many.put("a", "1")
-        assert 4_096 <= client.under_way_max <= 4_096 + 256
-        assert 10_000 - client.settled <= 4_096 + 256
-    assert client.settled == 10_000
+            pipeline.put("a", "1")
+        assert 4_096 <= client.max_in_flight <= 4_096 + 256
+        assert 10_000 - client.completed_count <= 4_096 + 256
+    assert client.completed_count == 10_000
 
 
-def test_a_block_that_raises_waits_for_nothing() -> None:
+def test_exception_in_with_block_skips_waiting() -> None:
     client = FakeClient()
 
     def begin_and_fail() -> None:
-        with pipeline(client) as many:
-            many.put("a", "1")
+        with create_pipeline(client) as pipeline:
+            pipeline.put("a", "1")
             raise KeyError
 
     with pytest.raises(KeyError):
         begin_and_fail()
-    assert (client.runs, client.settled) == ([], 0)
+    assert (client.runs, client.completed_count) == ([], 0)

@@ -1,4 +1,10 @@
-"""The client without its sockets: where requests go, when they are repeated, and how calls end."""
+"""The client's retry engine without sockets: routing, retries, failover and call outcomes.
+
+The cluster deduplicates writes by session and sequence number. `sequence_numbers` is the triple
+(session id, the write's sequence number, lowest pending sequence number). The first session has id
+7. An attempt times out after 1.5 s and a call after 5 s. A write fails with `Uncertain` if it may
+have been applied. A client authenticates by sending its certificate in a `present` operation.
+"""
 
 import gc
 import weakref
@@ -22,79 +28,88 @@ from dkv.packing import pack
 from tests.support.client_harness import NODES, ClientHarness, build_error, build_reply
 
 
-# -- answers -------------------------------------------------------------------------------------
-def test_a_write_opens_a_session_first_and_is_numbered_in_it() -> None:
-    table = ClientHarness()
-    assert table.put().sequence_numbers == (7, 1, 1)
-    assert table.put().sequence_numbers == (7, 2, 1)
-    assert table.outcomes == []
+def assert_succeeded(client: ClientHarness) -> None:
+    """Assert that exactly one call has completed, and that it succeeded."""
+    ((result, error),) = client.outcomes
+    assert result is not None
+    assert error is None
 
 
-def test_an_answer_reaches_its_request_once() -> None:
-    table = ClientHarness()
-    sent = table.put()
-    table.respond(sent)
-    table.respond(sent)
-    table.wait(60 * SECOND)
-    assert len(table.outcomes) == 1
-    assert table.outcomes[0][0] is not None
-    assert table.sent == []
+# -- Responses -------------------------------------------------------------------------------------
+def test_first_write_opens_session() -> None:
+    client = ClientHarness()
+    assert client.put().sequence_numbers == (7, 1, 1)
+    assert client.put().sequence_numbers == (7, 2, 1)
+    assert client.outcomes == []
 
 
-def test_a_value_that_cannot_be_packed_raises_at_once_and_leaves_nothing_behind() -> None:
-    table = ClientHarness()
-    table.respond(table.put())
+def test_duplicate_response_is_ignored() -> None:
+    client = ClientHarness()
+    sent = client.put()
+    client.respond(sent)
+    client.respond(sent)
+    client.wait(60 * SECOND)
+    assert len(client.outcomes) == 1
+    assert_succeeded(client)
+    assert client.sent == []
+
+
+def test_unserializable_value_raises_without_using_sequence_number() -> None:
+    client = ClientHarness()
+    client.respond(client.put())
     with pytest.raises(TypeError):
-        table.retries.start(("put", b"k", object()), print, 1 * SECOND)
-    sent = table.put()
-    assert (sent.sequence_numbers, sent.op[2]) == ((7, 2, 2), b"v")
+        client.retries.start(("put", b"k", object()), print, 1 * SECOND)
+    sent = client.put()
+    assert sent.sequence_numbers == (7, 2, 2)
+    assert sent.op == ("put", b"k", b"v")
 
 
-def test_an_answered_call_is_not_kept_until_its_deadline() -> None:
-    table = ClientHarness()
+def test_completed_call_is_freed_immediately() -> None:
+    client = ClientHarness()
     gc.disable()
     try:
-        call = weakref.ref(table.start("get"))
-        table.respond(table.take("get"), None)
+        call = weakref.ref(client.start("get"))
+        client.respond(client.take("get"), None)
         assert call() is None
     finally:
         gc.enable()
-    table.start("get")  # a call that still waits is not forgotten
-    table.wait(60 * SECOND)
-    assert len(table.sent) > 1
-    assert len(table.outcomes) == 2
+    # In contrast, the engine keeps a pending call alive.
+    client.start("get")
+    client.wait(60 * SECOND)
+    assert len(client.sent) > 1
+    assert len(client.outcomes) == 2
 
 
-def test_lowest_follows_the_answered_writes() -> None:
-    table = ClientHarness()
-    first = table.put()
-    second = table.put()
-    table.respond(second)
-    assert table.put().sequence_numbers == (7, 3, 1)
-    table.respond(first)
-    assert table.put().sequence_numbers == (7, 4, 3)
+def test_lowest_pending_sequence_advances_with_responses() -> None:
+    client = ClientHarness()
+    first = client.put()
+    second = client.put()
+    client.respond(second)
+    assert client.put().sequence_numbers == (7, 3, 1)
+    client.respond(first)
+    assert client.put().sequence_numbers == (7, 4, 3)
 
 
-def test_large_writes_wait_for_room_in_the_window_of_bytes() -> None:
-    table = ClientHarness()
-    table.respond(table.put())
+def test_in_flight_bytes_are_limited() -> None:
+    client = ClientHarness()
+    client.respond(client.put())
     for _ in range(40):
-        table.start("put", value=bytes(MIB - KIB))
-    for left in range(40, 0, -1):
-        assert len(table.sent) == min(left, CLIENT_WINDOW_BYTES // MIB)
-        table.respond(table.take("put"))
-    assert [error for _answer, error in table.outcomes] == [None] * 41
+        client.start("put", value=bytes(MIB - KIB))
+    for remaining in range(40, 0, -1):
+        assert len(client.sent) == min(remaining, CLIENT_WINDOW_BYTES // MIB)
+        client.respond(client.take("put"))
+    assert [error for _result, error in client.outcomes] == [None] * 41
 
 
-def test_the_session_window_is_not_exceeded() -> None:
-    table = ClientHarness()
-    sent = [table.put() for _ in range(SEQUENCE_WINDOW)]
-    table.start("put")
-    assert table.sent == []
-    table.respond(sent[1])
-    assert table.sent == []
-    table.respond(sent[0])
-    assert table.take("put").sequence_numbers == (7, SEQUENCE_WINDOW + 1, 3)
+def test_session_window_is_not_exceeded() -> None:
+    client = ClientHarness()
+    sent = [client.put() for _ in range(SEQUENCE_WINDOW)]
+    client.start("put")
+    assert client.sent == []
+    client.respond(sent[1])
+    assert client.sent == []
+    client.respond(sent[0])
+    assert client.take("put").sequence_numbers == (7, SEQUENCE_WINDOW + 1, 3)
 
 
 @pytest.mark.parametrize(
@@ -108,17 +123,17 @@ def test_the_session_window_is_not_exceeded() -> None:
         pack({2: 2}),
     ],
 )
-def test_a_malformed_message_is_dropped(frame: bytes) -> None:
-    table = ClientHarness()
-    sent = table.put()
-    table.send_frame(sent.endpoint, frame)
-    assert table.outcomes == []
-    table.respond(sent)
-    assert len(table.outcomes) == 1
+def test_malformed_message_is_dropped(frame: bytes) -> None:
+    client = ClientHarness()
+    sent = client.put()
+    client.send_frame(sent.endpoint, frame)
+    assert client.outcomes == []
+    client.respond(sent)
+    assert len(client.outcomes) == 1
 
 
 @pytest.mark.parametrize(
-    "told",
+    "fields",
     [
         (),
         (0, None, 1),
@@ -134,863 +149,873 @@ def test_a_malformed_message_is_dropped(frame: bytes) -> None:
         (0, 7, 1, (None,)),
     ],
 )
-def test_a_malformed_reply_is_dropped_and_its_neighbours_are_not(told: tuple[Any, ...]) -> None:
-    table = ClientHarness(1)
-    table.respond(table.put())
-    one = table.put()
-    other = table.put()
-    bad = one.message.id, *told
-    table.send_replies(0, bad, 7, build_reply(other, 5), ("x", *told), (12345, 0, None, 1, (1,)))
-    assert [answer and answer[0] for answer, _error in table.outcomes] == [1, 5]
-    table.respond(one)
-    assert len(table.outcomes) == 3
+def test_malformed_reply_does_not_affect_other_replies_in_frame(fields: tuple[Any, ...]) -> None:
+    client = ClientHarness(nodes=1)
+    client.respond(client.put())
+    first = client.put()
+    second = client.put()
+    malformed_reply = first.message.id, *fields
+    client.send_replies(
+        0, malformed_reply, 7, build_reply(second, 5), ("x", *fields), (12345, 0, None, 1, (1,))
+    )
+    assert [response and response.result for response, _error in client.outcomes] == [1, 5]
+    client.respond(first)
+    assert len(client.outcomes) == 3
 
 
-def test_additions_of_a_later_version_are_ignored() -> None:
-    table = ClientHarness(1)
-    sent = table.put()
-    table.send_replies(0, (*build_reply(sent, 5), None, "new"))
-    assert table.outcomes == [((5, 9, "n1"), None)]
+def test_extra_reply_fields_are_ignored() -> None:
+    client = ClientHarness(nodes=1)
+    sent = client.put()
+    client.send_replies(0, (*build_reply(sent, 5), None, "new"))
+    assert client.outcomes == [(CallResult(result=5, revision=9, node="n1"), None)]
 
 
-# -- retries --------------------------------------------------------------------------------------
-def test_after_silence_another_node_is_asked_with_the_same_sequence() -> None:
-    table = ClientHarness()
-    first = table.put()
-    table.wait(2 * SECOND)
-    again = table.take("put")
-    assert again.endpoint != first.endpoint
-    assert again.sequence_numbers == first.sequence_numbers
-    assert again.op == first.op
-    assert again.message.id != first.message.id
-    table.respond(first)  # late, but still valid
-    assert table.outcomes[0][0] is not None
+# -- Retries ---------------------------------------------------------------------------------------
+def test_timeout_fails_over_with_same_sequence_number() -> None:
+    client = ClientHarness()
+    first = client.put()
+    client.wait(2 * SECOND)
+    retry = client.take("put")
+    assert retry.endpoint != first.endpoint
+    assert retry.sequence_numbers == first.sequence_numbers
+    assert retry.op == first.op
+    assert retry.message.id != first.message.id
+    # A late response to the first attempt is still valid.
+    client.respond(first)
+    assert_succeeded(client)
 
 
-def test_a_lost_connection_counts_as_silence() -> None:
-    table = ClientHarness()
-    first = table.put()
-    table.disconnect(first.endpoint)
-    again = table.take("put")
-    assert again.endpoint != first.endpoint
-    assert again.sequence_numbers == first.sequence_numbers
+def test_disconnect_fails_over_with_same_sequence_number() -> None:
+    client = ClientHarness()
+    first = client.put()
+    client.disconnect(first.endpoint)
+    retry = client.take("put")
+    assert retry.endpoint != first.endpoint
+    assert retry.sequence_numbers == first.sequence_numbers
 
 
-def test_a_definitely_refused_write_is_sent_again() -> None:
-    table = ClientHarness()
-    first = table.put()
-    table.reject(first, Code.NO_LEADER)
-    assert table.sent == []
-    table.wait(1 * SECOND)
-    again = table.take("put")
-    assert again.sequence_numbers == first.sequence_numbers
-    table.respond(again)
-    assert table.outcomes[0][0] is not None
+def test_transient_rejection_is_retried() -> None:
+    client = ClientHarness()
+    first = client.put()
+    client.reject(first, Code.NO_LEADER)
+    assert client.sent == []
+    client.wait(1 * SECOND)
+    retry = client.take("put")
+    assert retry.sequence_numbers == first.sequence_numbers
+    client.respond(retry)
+    assert_succeeded(client)
 
 
-def test_a_refusal_that_no_retry_can_change_is_passed_on() -> None:
-    table = ClientHarness()
-    table.respond(table.put(), Code.CONDITION_FAILED)
-    assert isinstance(table.error, ConditionFailed)
-    table.wait(60 * SECOND)
-    assert table.sent == []
+def test_permanent_error_is_not_retried() -> None:
+    client = ClientHarness()
+    client.respond(client.put(), Code.CONDITION_FAILED)
+    assert isinstance(client.error, ConditionFailed)
+    client.wait(60 * SECOND)
+    assert client.sent == []
 
 
 def test_nothing_is_sent_after_the_deadline() -> None:
-    table = ClientHarness()
-    table.put()
-    table.wait(60 * SECOND)
-    count = len(table.sent)
+    client = ClientHarness()
+    client.put()
+    client.wait(60 * SECOND)
+    count = len(client.sent)
     assert count >= 2
-    assert all(s.message.ttl_ms <= 5_000 for s in table.sent)
-    assert isinstance(table.error, Uncertain)
-    assert (len(table.outcomes), table.error.code) == (1, Code.TIMEOUT)
+    assert all(op.message.ttl_ms <= 5_000 for op in client.sent)
+    assert isinstance(client.error, Uncertain)
+    assert (len(client.outcomes), client.error.code) == (1, Code.TIMEOUT)
 
 
-def test_each_attempt_says_how_much_time_is_left() -> None:
-    table = ClientHarness()
-    assert table.put().message.ttl_ms == 5_000
-    table.wait(2 * SECOND)
-    assert table.take("put").message.ttl_ms == 3_500
+def test_each_attempt_carries_remaining_time() -> None:
+    client = ClientHarness()
+    assert client.put().message.ttl_ms == 5_000
+    client.wait(2 * SECOND)
+    assert client.take("put").message.ttl_ms == 3_500
 
 
-def test_large_puts_are_sent_again_only_after_their_bytes_had_time() -> None:
-    table = ClientHarness()
-    table.respond(table.put())
-    table.sent.clear()
+def test_attempt_timeout_grows_with_in_flight_bytes() -> None:
+    client = ClientHarness()
+    client.respond(client.put())
+    client.sent.clear()
     for _ in range(15):
-        table.start("put", 60 * SECOND, value=bytes(1 << 20))
-    table.wait(3 * SECOND)
-    assert len(table.sent) < 25  # each was sent twice by then
-    table.wait(5 * SECOND)
-    assert len(table.sent) >= 30
-    for sent in table.sent:
-        table.respond(sent)
-    table.sent.clear()
-    table.start("put")
-    table.wait(1_600 * MS)
-    assert len(table.sent) == 2
+        client.start("put", 60 * SECOND, value=bytes(1 << 20))
+    client.wait(3 * SECOND)
+    # With the normal timeout, all 15 puts would have been sent twice by now.
+    assert len(client.sent) < 25
+    client.wait(5 * SECOND)
+    assert len(client.sent) >= 30
+    for sent in client.sent:
+        client.respond(sent)
+    client.sent.clear()
+    client.start("put")
+    client.wait(1_600 * MS)
+    assert len(client.sent) == 2
 
 
-def test_a_pipe_that_is_full_is_tried_again() -> None:
-    table = ClientHarness()
-    table.respond(table.put())
-    table.full = True
-    table.start("put")
-    assert table.sent == []
-    table.full = False
-    table.wait(100 * MS)
-    assert table.take("put").sequence_numbers == (7, 2, 2)
+def test_send_is_retried_if_queue_is_full() -> None:
+    client = ClientHarness()
+    client.respond(client.put())
+    client.full = True
+    client.start("put")
+    assert client.sent == []
+    client.full = False
+    client.wait(100 * MS)
+    assert client.take("put").sequence_numbers == (7, 2, 2)
 
 
-# -- outcomes -------------------------------------------------------------------------------------
-def test_a_refusal_is_definite_only_if_every_attempt_was_refused() -> None:
-    table = ClientHarness()
-    sent = table.put()
+# -- Outcomes --------------------------------------------------------------------------------------
+def test_failure_is_definite_if_every_attempt_was_rejected() -> None:
+    client = ClientHarness()
+    sent = client.put()
     while True:
-        table.reject(sent, Code.NO_LEADER)
-        table.wait(600 * MS)
-        if table.outcomes:
+        client.reject(sent, Code.NO_LEADER)
+        client.wait(600 * MS)
+        if client.outcomes:
             break
-        sent = table.take("put")
-    assert isinstance(table.error, Unavailable)
-    assert (table.error.code, table.error.applied) == (Code.NO_LEADER, "no")
+        sent = client.take("put")
+    assert isinstance(client.error, Unavailable)
+    assert (client.error.code, client.error.applied) == (Code.NO_LEADER, "no")
 
 
-def test_one_silence_makes_a_later_refusal_uncertain() -> None:
-    table = ClientHarness()
-    table.put()
-    table.wait(1_600 * MS)
-    table.reject(table.take("put"), Code.TOO_LARGE)
-    assert isinstance(table.error, Uncertain)
-    assert (table.error.code, table.error.applied) == (Code.TOO_LARGE, "unknown")
+def test_rejection_after_timeout_is_uncertain() -> None:
+    client = ClientHarness()
+    client.put()
+    client.wait(1_600 * MS)
+    client.reject(client.take("put"), Code.TOO_LARGE)
+    assert isinstance(client.error, Uncertain)
+    assert (client.error.code, client.error.applied) == (Code.TOO_LARGE, "unknown")
 
 
 def test_one_unknown_attempt_makes_the_outcome_unknown() -> None:
-    table = ClientHarness()
-    table.reject(table.put(), Code.TIMEOUT, "unknown")
-    table.wait(10 * MS)
+    client = ClientHarness()
+    client.reject(client.put(), Code.TIMEOUT, "unknown")
+    client.wait(10 * MS)
     for _ in range(40):
-        if table.outcomes:
+        if client.outcomes:
             break
-        if table.sent:
-            table.reject(table.take("put"), Code.NO_LEADER)
-        table.wait(600 * MS)
-    assert isinstance(table.error, Uncertain)
-    assert (table.error.code, table.error.applied) == (Code.TIMEOUT, "unknown")
+        if client.sent:
+            client.reject(client.take("put"), Code.NO_LEADER)
+        client.wait(600 * MS)
+    assert isinstance(client.error, Uncertain)
+    assert (client.error.code, client.error.applied) == (Code.TIMEOUT, "unknown")
 
 
-def test_an_answer_of_the_state_machine_settles_earlier_attempts_too() -> None:
-    table = ClientHarness()
-    table.put()
-    table.wait(1_600 * MS)
-    table.respond(table.take("put"), Code.CONDITION_FAILED)
-    assert isinstance(table.error, ConditionFailed)
+def test_state_machine_error_is_definite_despite_earlier_timeout() -> None:
+    client = ClientHarness()
+    client.put()
+    client.wait(1_600 * MS)
+    client.respond(client.take("put"), Code.CONDITION_FAILED)
+    assert isinstance(client.error, ConditionFailed)
 
 
-def test_a_result_after_an_unknown_is_a_result() -> None:
-    table = ClientHarness()
-    table.reject(table.put(), Code.TIMEOUT, "unknown")
-    table.wait(10 * MS)
-    table.respond(table.take("put"))
-    assert table.outcomes[0][1] is None
+def test_successful_retry_resolves_unknown_outcome() -> None:
+    client = ClientHarness()
+    client.reject(client.put(), Code.TIMEOUT, "unknown")
+    client.wait(10 * MS)
+    client.respond(client.take("put"))
+    assert_succeeded(client)
 
 
-def test_a_write_that_reached_no_node_is_definitely_not_applied() -> None:
-    table = ClientHarness()
-    table.respond(table.put())
+def test_write_that_reached_no_node_is_definitely_not_applied() -> None:
+    client = ClientHarness()
+    client.respond(client.put())
     for endpoint in range(3):
-        table.disconnect(endpoint, "nothing answers there")
-    table.start("put")
-    table.wait(6 * SECOND)
-    assert isinstance(table.error, Unavailable)
-    assert "nothing answers there" in str(table.error)
+        client.disconnect(endpoint, "nothing answers there")
+    client.start("put")
+    client.wait(6 * SECOND)
+    assert isinstance(client.error, Unavailable)
+    assert "nothing answers there" in str(client.error)
 
 
-def test_a_change_without_a_session_is_sent_again_only_after_a_definite_refusal() -> None:
-    table = ClientHarness()
-    table.start("leader_transfer")
-    first = table.take("leader_transfer")
+def test_sessionless_write_is_retried_only_after_definite_rejection() -> None:
+    client = ClientHarness()
+    client.start("leader_transfer")
+    first = client.take("leader_transfer")
     assert first.sequence_numbers[:2] == (0, 0)
-    table.reject(first, Code.NO_LEADER)
-    table.wait(600 * MS)
-    table.disconnect(table.take("leader_transfer").endpoint)
-    assert isinstance(table.error, Uncertain)
-    table.wait(60 * SECOND)
-    assert table.sent == []
+    client.reject(first, Code.NO_LEADER)
+    client.wait(600 * MS)
+    client.disconnect(client.take("leader_transfer").endpoint)
+    assert isinstance(client.error, Uncertain)
+    client.wait(60 * SECOND)
+    assert client.sent == []
 
 
-def test_a_change_without_a_session_is_not_sent_again_after_an_unknown() -> None:
-    table = ClientHarness()
-    table.start("leader_transfer")
-    table.reject(table.take("leader_transfer"), Code.TIMEOUT, "unknown")
-    assert isinstance(table.error, Uncertain)
-    table.wait(60 * SECOND)
-    assert table.sent == []
+def test_sessionless_write_is_not_retried_after_unknown_outcome() -> None:
+    client = ClientHarness()
+    client.start("leader_transfer")
+    client.reject(client.take("leader_transfer"), Code.TIMEOUT, "unknown")
+    assert isinstance(client.error, Uncertain)
+    client.wait(60 * SECOND)
+    assert client.sent == []
 
 
-def test_a_read_may_be_repeated_and_is_never_uncertain() -> None:
-    table = ClientHarness()
-    table.start("get")
-    table.wait(60 * SECOND)
-    assert len(table.sent) >= 2
-    assert isinstance(table.error, Unavailable)
+def test_read_is_retried_and_never_uncertain() -> None:
+    client = ClientHarness()
+    client.start("get")
+    client.wait(60 * SECOND)
+    assert len(client.sent) >= 2
+    assert isinstance(client.error, Unavailable)
 
 
-# -- the session ---------------------------------------------------------------------------------
-def test_a_first_attempt_that_a_lost_session_refused_is_repeated_in_a_new_session() -> None:
-    """This happens after the machine was suspended: the client's clock stood still meanwhile."""
-    table = ClientHarness()
-    table.reject(table.put(), Code.SESSION_LOST)
-    table.open_session(session=8)
-    again = table.take("put")
-    assert again.sequence_numbers == (8, 1, 1)
-    table.respond(again)
-    assert table.outcomes[0][0] is not None
+# -- Sessions --------------------------------------------------------------------------------------
+def test_session_lost_on_first_attempt_retries_in_new_session() -> None:
+    """A session can expire unnoticed, because the client's clock stops during a system suspend."""
+    client = ClientHarness()
+    client.reject(client.put(), Code.SESSION_LOST)
+    client.open_session(session=8)
+    retry = client.take("put")
+    assert retry.sequence_numbers == (8, 1, 1)
+    client.respond(retry)
+    assert_succeeded(client)
 
 
-def test_a_write_that_loses_session_after_session_is_refused_in_the_end() -> None:
-    table = ClientHarness()
-    sent = table.put()
+def test_write_fails_after_losing_five_sessions() -> None:
+    client = ClientHarness()
+    sent = client.put()
     for session in range(8, 12):
-        table.reject(sent, Code.SESSION_LOST)
-        table.open_session(session)
-        sent = table.take("put")
-    table.reject(sent, Code.SESSION_LOST)
-    assert (table.error.code, table.error.applied) == (Code.SESSION_LOST, "no")
-    assert table.sent == []
+        client.reject(sent, Code.SESSION_LOST)
+        client.open_session(session)
+        sent = client.take("put")
+    client.reject(sent, Code.SESSION_LOST)
+    assert (client.error.code, client.error.applied) == (Code.SESSION_LOST, "no")
+    assert client.sent == []
 
 
-def test_a_write_that_gets_no_session_in_time_is_definitely_not_applied() -> None:
-    table = ClientHarness()
-    table.reject(table.put(), Code.SESSION_LOST)
-    table.wait(60 * SECOND)
-    assert table.error.applied == "no"
+def test_write_that_gets_no_session_in_time_is_definitely_not_applied() -> None:
+    client = ClientHarness()
+    client.reject(client.put(), Code.SESSION_LOST)
+    client.wait(60 * SECOND)
+    assert client.error.applied == "no"
 
 
-def test_too_many_sessions_is_reported_at_once() -> None:
-    """Each attempt would cost an entry in every log, and only a person can help."""
-    table = ClientHarness()
-    table.start("put")
-    table.reject(table.take("open_session"), Code.SESSIONS_FULL)
-    assert (table.error.code, table.sent) == (Code.SESSIONS_FULL, [])
+def test_sessions_full_is_not_retried() -> None:
+    """Each attempt would cost a log entry, and only an operator can fix the cause."""
+    client = ClientHarness()
+    client.start("put")
+    client.reject(client.take("open_session"), Code.SESSIONS_FULL)
+    assert (client.error.code, client.sent) == (Code.SESSIONS_FULL, [])
 
 
 @pytest.mark.parametrize("code", [Code.DISK_LOW, Code.QUOTA])
-def test_a_lack_of_space_is_reported_after_five_tries_not_at_the_deadline(code: Code) -> None:
-    table = ClientHarness()
-    table.reject(table.put(), code)
+def test_out_of_space_error_is_reported_after_five_attempts(code: Code) -> None:
+    client = ClientHarness()
+    client.reject(client.put(), code)
     for _ in range(4):
-        table.wait(500 * MS)
-        table.reject(table.take("put"), code)
-    assert (table.error.code, table.error.applied, table.sent) == (code, "no", [])
+        client.wait(500 * MS)
+        client.reject(client.take("put"), code)
+    assert (client.error.code, client.error.applied, client.sent) == (code, "no", [])
 
 
-def test_a_lost_session_leaves_a_retry_unknown() -> None:
-    table = ClientHarness()
-    table.put()
-    table.wait(1_600 * MS)
-    table.reject(table.take("put"), Code.SESSION_LOST)
-    assert isinstance(table.error, Uncertain)
-    assert table.error.code is Code.SESSION_LOST
+def test_session_lost_on_retry_is_uncertain() -> None:
+    client = ClientHarness()
+    client.put()
+    client.wait(1_600 * MS)
+    client.reject(client.take("put"), Code.SESSION_LOST)
+    assert isinstance(client.error, Uncertain)
+    assert client.error.code is Code.SESSION_LOST
 
 
-def test_a_write_that_may_have_arrived_is_never_sent_in_a_second_session() -> None:
-    """Two writes are under way.
-
-    One of them hears that the session is lost; the other one goes on.
-    """
-    table = ClientHarness()
-    lost = table.put()
-    silent = table.put()
-    table.reject(lost, Code.SESSION_LOST)
-    table.open_session(session=8)
-    assert table.take("put").sequence_numbers == (8, 1, 1)
-    table.wait(1_600 * MS)
-    again = [s for s in table.sent if s.name == "put"]
-    assert {s.sequence_numbers[:2] for s in again} == {silent.sequence_numbers[:2], (8, 1)}
-    table.reject(
-        next(s for s in again if s.sequence_numbers[:2] == silent.sequence_numbers[:2]),
+def test_possibly_applied_write_never_moves_to_new_session() -> None:
+    """Of two in-flight writes, only the one that is definitely rejected changes its session."""
+    client = ClientHarness()
+    rejected_put = client.put()
+    pending_put = client.put()
+    client.reject(rejected_put, Code.SESSION_LOST)
+    client.open_session(session=8)
+    assert client.take("put").sequence_numbers == (8, 1, 1)
+    client.wait(1_600 * MS)
+    retries = [op for op in client.sent if op.name == "put"]
+    assert {op.sequence_numbers[:2] for op in retries} == {pending_put.sequence_numbers[:2], (8, 1)}
+    client.reject(
+        next(op for op in retries if op.sequence_numbers[:2] == pending_put.sequence_numbers[:2]),
         Code.SESSION_LOST,
     )
-    assert isinstance(table.error, Uncertain)
+    assert isinstance(client.error, Uncertain)
 
 
-def test_an_answer_of_an_old_session_settles_nothing_in_the_new_one() -> None:
-    table = ClientHarness()
-    lost = table.put()
-    late = table.put()
-    table.reject(lost, Code.SESSION_LOST)
-    table.open_session(session=8)
-    assert [table.take("put").sequence_numbers, table.put().sequence_numbers] == [
+def test_response_from_old_session_does_not_affect_new_session() -> None:
+    client = ClientHarness()
+    rejected_put = client.put()
+    delayed_put = client.put()
+    client.reject(rejected_put, Code.SESSION_LOST)
+    client.open_session(session=8)
+    assert [client.take("put").sequence_numbers, client.put().sequence_numbers] == [
         (8, 1, 1),
         (8, 2, 1),
     ]
-    table.respond(late)
-    assert table.put().sequence_numbers == (8, 3, 1)
+    client.respond(delayed_put)
+    assert client.put().sequence_numbers == (8, 3, 1)
 
 
-def test_an_idle_session_is_not_trusted_after_half_its_life() -> None:
-    table = ClientHarness()
-    table.respond(table.put())
-    table.wait(299 * SECOND)
-    table.start("put")
-    table.respond(table.take("put"))
-    table.wait(301 * SECOND)
-    table.start("put")
-    assert table.take().name == "open_session"
+def test_idle_session_is_replaced_after_half_its_ttl() -> None:
+    client = ClientHarness()
+    client.respond(client.put())
+    client.wait(299 * SECOND)
+    client.start("put")
+    client.respond(client.take("put"))
+    client.wait(301 * SECOND)
+    client.start("put")
+    assert client.take().name == "open_session"
 
 
-def test_writes_that_wait_in_vain_for_a_session_are_definitely_not_applied() -> None:
-    table = ClientHarness()
-    table.start("put")
-    table.start("put")
-    table.wait(60 * SECOND)
-    assert len(table.outcomes) == 2
-    assert {type(error) for _answer, error in table.outcomes} == {Unavailable}
+def test_writes_that_time_out_waiting_for_session_are_unavailable() -> None:
+    client = ClientHarness()
+    client.start("put")
+    client.start("put")
+    client.wait(60 * SECOND)
+    assert len(client.outcomes) == 2
+    assert {type(error) for _result, error in client.outcomes} == {Unavailable}
 
 
-# -- the choice of a node -------------------------------------------------------------------------
-def test_a_hint_sends_the_next_attempt_to_the_leader() -> None:
-    table = ClientHarness()
-    table.reject(table.put(), Code.NOT_LEADER, leader="n2")
-    table.wait(600 * MS)
-    assert NODES[table.take("put").endpoint] == "n2"
+# -- Node selection --------------------------------------------------------------------------------
+def test_leader_hint_redirects_writes() -> None:
+    client = ClientHarness()
+    client.reject(client.put(), Code.NOT_LEADER, leader="n2")
+    client.wait(600 * MS)
+    assert NODES[client.take("put").endpoint] == "n2"
     for _ in range(3):
-        sent = table.put()
+        sent = client.put()
         assert NODES[sent.endpoint] == "n2"
-        table.respond(sent)
+        client.respond(sent)
 
 
 def test_reads_are_spread_over_the_nodes() -> None:
-    table = ClientHarness()
+    client = ClientHarness()
     for _ in range(6):
-        table.start("get")
-    assert sorted(s.endpoint for s in table.sent) == [0, 0, 1, 1, 2, 2]
+        client.start("get")
+    assert sorted(op.endpoint for op in client.sent) == [0, 0, 1, 1, 2, 2]
 
 
 @pytest.mark.parametrize(("is_serializable", "nodes"), [(False, {"n2"}), (True, set(NODES))])
 def test_only_a_linearizable_get_prefers_the_leader(is_serializable: bool, nodes: set[str]) -> None:
-    table = ClientHarness()
-    table.retries.nodes.leader = "n2"
+    client = ClientHarness()
+    client.retries.nodes.leader = "n2"
     for _ in range(6):
-        table.retries.start(("get", b"k", is_serializable), lambda *_: None, 5 * SECOND)
-        table.flush()
-    assert {NODES[sent.endpoint] for sent in table.sent} == nodes
+        client.retries.start(("get", b"k", is_serializable), lambda *_: None, 5 * SECOND)
+        client.flush()
+    assert {NODES[sent.endpoint] for sent in client.sent} == nodes
 
 
-def test_a_leader_that_gave_no_answer_is_not_preferred() -> None:
-    table = ClientHarness()
-    table.retries.nodes.leader = "n2"
-    table.start("get")
-    assert NODES[table.take("get").endpoint] == "n2"
-    table.wait(2 * SECOND)
-    table.respond(table.take("get"), None)
+def test_reads_avoid_unresponsive_leader() -> None:
+    client = ClientHarness()
+    client.retries.nodes.leader = "n2"
+    client.start("get")
+    assert NODES[client.take("get").endpoint] == "n2"
+    client.wait(2 * SECOND)
+    client.respond(client.take("get"), None)
     for _ in range(3):
-        table.start("get")
-    assert {NODES[sent.endpoint] for sent in table.sent} == set(NODES) - {"n2"}
+        client.start("get")
+    assert {NODES[sent.endpoint] for sent in client.sent} == set(NODES) - {"n2"}
 
 
 def test_writes_avoid_a_leader_for_a_while_after_it_timed_out() -> None:
-    table = ClientHarness()
-    table.leader = "n2"
-    table.retries.nodes.leader = "n2"
-    assert NODES[table.put().endpoint] == "n2"
-    table.wait(2 * SECOND)
-    table.respond(table.take("put"))
-    table.retries.nodes.leader = "n2"  # the other nodes still name it
+    client = ClientHarness()
+    client.leader = "n2"
+    client.retries.nodes.leader = "n2"
+    assert NODES[client.put().endpoint] == "n2"
+    client.wait(2 * SECOND)
+    client.respond(client.take("put"))
+    # The other nodes still report n2 as the leader.
+    client.retries.nodes.leader = "n2"
     for _ in NODES:
-        sent = table.put()
+        sent = client.put()
         assert NODES[sent.endpoint] != "n2"
-        table.respond(sent)
-    table.wait(6 * SECOND)
-    assert NODES[table.put().endpoint] == "n2"
+        client.respond(sent)
+    client.wait(6 * SECOND)
+    assert NODES[client.put().endpoint] == "n2"
 
 
-def test_a_request_for_one_node_goes_only_there() -> None:
-    table = ClientHarness()
-    table.disconnect(1)
-    table.start("status", only=1)
-    assert table.sent == []
-    table.connect(1)
-    assert table.take("status").endpoint == 1
-    table.wait(2 * SECOND)
-    assert {s.endpoint for s in table.sent} == {1}
+def test_pinned_request_never_fails_over() -> None:
+    client = ClientHarness()
+    client.disconnect(1)
+    client.start("status", only=1)
+    assert client.sent == []
+    client.connect(1)
+    assert client.take("status").endpoint == 1
+    client.wait(2 * SECOND)
+    assert {op.endpoint for op in client.sent} == {1}
 
 
-def test_each_new_connection_is_asked_for_the_members() -> None:
-    table = ClientHarness(2, silent=True)
-    assert [(s.name, s.endpoint) for s in table.sent] == [("members", 0), ("members", 1)]
+def test_new_connection_requests_member_list() -> None:
+    client = ClientHarness(nodes=2, silent=True)
+    assert [(op.name, op.endpoint) for op in client.sent] == [("members", 0), ("members", 1)]
     members = [{"name": n, "client_address": f"{n}:3000"} for n in NODES]
-    table.respond(table.take("members"), {"node": "n1", "leader": "n2", "members": members})
-    assert table.retries.nodes.leader == "n2"
-    assert table.retries.discovered_addresses == ["n1:3000", "n2:3000", "n3:3000"]
-    table.respond(table.take("members"), {"node": "n2", "leader": "n2", "members": members})
-    assert [table.put().endpoint for _ in range(4)] == [1] * 4
+    client.respond(client.take("members"), {"node": "n1", "leader": "n2", "members": members})
+    assert client.retries.nodes.leader == "n2"
+    assert client.retries.discovered_addresses == ["n1:3000", "n2:3000", "n3:3000"]
+    client.respond(client.take("members"), {"node": "n2", "leader": "n2", "members": members})
+    assert [client.put().endpoint for _ in range(4)] == [1] * 4
 
 
-def test_another_node_may_answer_after_a_connection_has_ended() -> None:
-    table = ClientHarness(1, silent=True)
-    table.respond(table.take("members"), {"node": "n1", "leader": "", "members": ()})
-    table.respond(table.put())
-    table.disconnect(0)
-    table.connect(0)
-    asked = table.take("members")
-    table.respond(table.put())
-    table.respond(asked, {"node": "n9", "leader": "", "members": ()})
-    table.respond(table.put())
-    assert [answer and answer[2] for answer, _error in table.outcomes] == ["n1", "", "n9"]
+def test_node_name_is_rediscovered_after_reconnect() -> None:
+    client = ClientHarness(nodes=1, silent=True)
+    client.respond(client.take("members"), {"node": "n1", "leader": "", "members": ()})
+    client.respond(client.put())
+    client.disconnect(0)
+    client.connect(0)
+    request = client.take("members")
+    client.respond(client.put())
+    client.respond(request, {"node": "n9", "leader": "", "members": ()})
+    client.respond(client.put())
+    assert [response and response.node for response, _error in client.outcomes] == ["n1", "", "n9"]
 
 
-def test_a_node_that_did_not_tell_its_name_is_asked_again_first() -> None:
-    table = ClientHarness(silent=True)
+def test_member_list_refresh_prefers_node_with_unknown_name() -> None:
+    client = ClientHarness(silent=True)
     for _ in range(3):
-        asked = table.take("members")
-        if asked.endpoint != 1:
-            told = {"node": NODES[asked.endpoint], "leader": "", "members": ()}
-            table.respond(asked, told)
+        request = client.take("members")
+        if request.endpoint != 1:
+            fields = {"node": NODES[request.endpoint], "leader": "", "members": ()}
+            client.respond(request, fields)
     for _ in range(5):
-        table.wait(6 * SECOND)
-        table.sent.clear()
-        table.start("get")
-        assert {s.endpoint for s in table.sent if s.name == "members"} == {1}
+        client.wait(6 * SECOND)
+        client.sent.clear()
+        client.start("get")
+        assert {op.endpoint for op in client.sent if op.name == "members"} == {1}
 
 
-def test_a_client_in_use_asks_for_the_leader_now_and_then() -> None:
-    table = ClientHarness()
-    table.leader = "n3"
-    assert table.retries.nodes.leader == ""
-    table.respond(table.put())
-    table.wait(6 * SECOND)
-    table.respond(table.put())
-    assert table.retries.nodes.leader == "n3"
+def test_active_client_refreshes_leader_periodically() -> None:
+    client = ClientHarness()
+    client.leader = "n3"
+    assert client.retries.nodes.leader == ""
+    client.respond(client.put())
+    client.wait(6 * SECOND)
+    client.respond(client.put())
+    assert client.retries.nodes.leader == "n3"
 
 
-# -- certificates --------------------------------------------------------------------------------
-def test_a_certificate_is_shown_before_the_first_request_of_a_connection() -> None:
-    table = ClientHarness(1, certificate=b"text")
-    table.start("get")
-    shown = table.take("present")
-    assert (shown.op, len(shown.message.ops)) == (("present", b"text"), 1)
-    table.respond(table.take("get"), None)
-    table.start("get")
-    table.respond(table.take("get"), None)
-    table.disconnect(0)
-    table.connect(0)
-    table.start("get")
-    assert [s.name for s in table.sent] == ["present", "get"]
+# -- Certificates ----------------------------------------------------------------------------------
+def test_certificate_is_presented_first_on_each_connection() -> None:
+    client = ClientHarness(nodes=1, certificate=b"text")
+    client.start("get")
+    present = client.take("present")
+    assert (present.op, len(present.message.ops)) == (("present", b"text"), 1)
+    client.respond(client.take("get"), None)
+    client.start("get")
+    client.respond(client.take("get"), None)
+    client.disconnect(0)
+    client.connect(0)
+    client.start("get")
+    assert [op.name for op in client.sent] == ["present", "get"]
 
 
-def test_a_certificate_is_shown_again_on_request_and_the_call_succeeds() -> None:
-    table = ClientHarness(1, certificate=b"text")
-    table.start("put")
-    assert table.take("present").name == "present"
-    table.open_session()
-    table.reject(table.take("put"), Code.CERTIFICATE_NEEDED)
-    assert [s.name for s in table.sent] == ["present", "put"]
-    table.take()
-    again = table.take("put")
-    assert again.sequence_numbers == (7, 1, 1)
-    table.respond(again)
-    assert table.outcomes[-1][1] is None
+def test_certificate_is_presented_again_on_demand() -> None:
+    client = ClientHarness(nodes=1, certificate=b"text")
+    client.start("put")
+    assert client.take("present").name == "present"
+    client.open_session()
+    client.reject(client.take("put"), Code.CERTIFICATE_NEEDED)
+    assert [op.name for op in client.sent] == ["present", "put"]
+    client.take()
+    retry = client.take("put")
+    assert retry.sequence_numbers == (7, 1, 1)
+    client.respond(retry)
+    assert_succeeded(client)
 
 
-def test_a_node_that_keeps_asking_for_the_certificate_is_given_up() -> None:
-    table = ClientHarness(1, certificate=b"text")
-    table.start("get")
+def test_call_fails_if_node_keeps_demanding_certificate() -> None:
+    client = ClientHarness(nodes=1, certificate=b"text")
+    client.start("get")
     for _ in range(50):
-        asked = [s for s in table.sent if s.name == "get"]
-        table.sent.clear()
-        for sent in asked:
-            table.reject(sent, Code.CERTIFICATE_NEEDED)
-        table.wait(600 * MS)
-    assert isinstance(table.error, Denied)
+        gets = [op for op in client.sent if op.name == "get"]
+        client.sent.clear()
+        for sent in gets:
+            client.reject(sent, Code.CERTIFICATE_NEEDED)
+        client.wait(600 * MS)
+    assert isinstance(client.error, Denied)
 
 
 @pytest.mark.parametrize("calls", [1, 2, 3, 8])
-def test_all_calls_under_way_learn_that_the_certificate_has_expired(calls: int) -> None:
-    """The node answers in order, and the client may send after each answer."""
-    table = ClientHarness(1, certificate=b"text")
-    table.respond(table.take("present"), {})
+def test_expired_certificate_fails_all_in_flight_calls(calls: int) -> None:
+    """The node replies in order, and the client may send after each reply."""
+    client = ClientHarness(nodes=1, certificate=b"text")
+    client.respond(client.take("present"), {})
     for _ in range(calls):
-        table.start("get")
-    presented = 0
-    while table.sent:
-        sent = table.take()
+        client.start("get")
+    present_count = 0
+    while client.sent:
+        sent = client.take()
         is_present = sent.name == "present"
-        presented += is_present
-        table.reject(sent, Code.CERTIFICATE_EXPIRED if is_present else Code.CERTIFICATE_NEEDED)
-    codes = [error and error.code for _answer, error in table.outcomes]
-    assert (codes, presented) == ([Code.CERTIFICATE_EXPIRED] * calls, 1)
+        present_count += is_present
+        client.reject(sent, Code.CERTIFICATE_EXPIRED if is_present else Code.CERTIFICATE_NEEDED)
+    codes = [error and error.code for _result, error in client.outcomes]
+    assert (codes, present_count) == ([Code.CERTIFICATE_EXPIRED] * calls, 1)
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("seed", range(20))
-def test_steady_calls_learn_without_a_pause_that_the_certificate_has_expired(
-    nodes: int, seed: int
-) -> None:
-    """Each node answers in order. Calls begin, and nodes take turns, at random."""
-    table = ClientHarness(nodes, certificate=b"text")
+def test_expired_certificate_fails_continuous_calls_without_delay(nodes: int, seed: int) -> None:
+    """Each node replies in order, but new calls and the nodes' replies interleave randomly."""
+    client = ClientHarness(nodes, certificate=b"text")
     rng = Random(seed)
-    while table.sent:
-        table.respond(table.take("present"), {})
-    table.respond(table.put())
-    table.outcomes.clear()
-    begun = 0
-    while begun < 100 or table.sent:
-        if begun < 100 and (not table.sent or rng.random() < 0.3):
-            table.start(rng.choice(("get", "put")))
-            begun += 1
+    while client.sent:
+        client.respond(client.take("present"), {})
+    client.respond(client.put())
+    client.outcomes.clear()
+    call_count = 0
+    while call_count < 100 or client.sent:
+        if call_count < 100 and (not client.sent or rng.random() < 0.3):
+            client.start(rng.choice(("get", "put")))
+            call_count += 1
             continue
-        endpoint = rng.choice(table.sent).endpoint
-        sent = next(each for each in table.sent if each.endpoint == endpoint)
-        table.sent.remove(sent)
+        endpoint = rng.choice(client.sent).endpoint
+        sent = next(op for op in client.sent if op.endpoint == endpoint)
+        client.sent.remove(sent)
         is_present = sent.name == "present"
-        table.reject(sent, Code.CERTIFICATE_EXPIRED if is_present else Code.CERTIFICATE_NEEDED)
-    told = [error and (error.code, error.applied) for _answer, error in table.outcomes]
-    assert told == [(Code.CERTIFICATE_EXPIRED, "no")] * begun
+        client.reject(sent, Code.CERTIFICATE_EXPIRED if is_present else Code.CERTIFICATE_NEEDED)
+    errors = [error and (error.code, error.applied) for _result, error in client.outcomes]
+    assert errors == [(Code.CERTIFICATE_EXPIRED, "no")] * call_count
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 3])
-@pytest.mark.parametrize("mend", ["the files are renewed", "the nodes' clocks are set"])
-def test_calls_succeed_again_once_the_certificate_is_valid(nodes: int, mend: str) -> None:
-    """Busy nodes answer in any order, and sometimes have no room for a `present`."""
+@pytest.mark.parametrize("fix", ["the files are renewed", "the nodes' clocks are set"])
+def test_calls_succeed_again_once_the_certificate_is_valid(nodes: int, fix: str) -> None:
+    """Busy nodes reply in any order, and sometimes reject a `present` with BUSY."""
     for seed in range(50):
-        table = ClientHarness(nodes, certificate=b"old")
+        client = ClientHarness(nodes, certificate=b"old")
         rng = Random(seed)
-        while table.sent:
-            table.respond(table.take("present"), {})
-        table.respond(table.put())
-        assert outcomes_at_busy_nodes(table, rng, valid=b"") == {Code.CERTIFICATE_EXPIRED}, seed
-        if mend == "the files are renewed":
-            table.renewed_certificate = valid = b"new"
+        while client.sent:
+            client.respond(client.take("present"), {})
+        client.respond(client.put())
+        assert call_busy_nodes(client, rng, valid_certificate=b"") == {Code.CERTIFICATE_EXPIRED}, (
+            seed
+        )
+        if fix == "the files are renewed":
+            valid_certificate = b"new"
+            client.renewed_certificate = valid_certificate
         else:
-            valid = b"old"
-            table.wait(SECOND)
-        assert outcomes_at_busy_nodes(table, rng, valid) == {None}, seed
+            valid_certificate = b"old"
+            client.wait(SECOND)
+        assert call_busy_nodes(client, rng, valid_certificate) == {None}, seed
 
 
-def outcomes_at_busy_nodes(table: ClientHarness, rng: Random, valid: bytes) -> set[Code | None]:
-    """Make five calls at nodes that accept only the certificate `valid`; return their errors."""
-    table.outcomes.clear()
+def call_busy_nodes(
+    client: ClientHarness, rng: Random, valid_certificate: bytes
+) -> set[Code | None]:
+    """Make five calls to nodes that accept only one certificate, and return the error codes."""
+    client.outcomes.clear()
     for _ in range(5):
-        table.start(rng.choice(("get", "put")), timeout_us=60 * SECOND)
-    knowing = set()
-    while table.sent or len(table.outcomes) < 5:
-        if not table.sent:
-            table.wait(10 * MS)
+        client.start(rng.choice(("get", "put")), timeout_us=60 * SECOND)
+    authenticated_endpoints = set()
+    while client.sent or len(client.outcomes) < 5:
+        if not client.sent:
+            client.wait(10 * MS)
             continue
-        sent = table.sent.pop(rng.randrange(len(table.sent)))
-        if sent.name != "present" and sent.endpoint in knowing:
-            table.respond(sent)
+        sent = client.sent.pop(rng.randrange(len(client.sent)))
+        if sent.name != "present" and sent.endpoint in authenticated_endpoints:
+            client.respond(sent)
         elif sent.name != "present":
-            table.reject(sent, Code.CERTIFICATE_NEEDED)
+            client.reject(sent, Code.CERTIFICATE_NEEDED)
         elif rng.random() < 0.2:
-            table.reject(sent, Code.BUSY)
-        elif sent.op[1] == valid:
-            knowing.add(sent.endpoint)
-            table.respond(sent, {})
+            client.reject(sent, Code.BUSY)
+        elif sent.op == ("present", valid_certificate):
+            authenticated_endpoints.add(sent.endpoint)
+            client.respond(sent, {})
         else:
-            table.reject(sent, Code.CERTIFICATE_EXPIRED)
-    return {error and error.code for _answer, error in table.outcomes}
+            client.reject(sent, Code.CERTIFICATE_EXPIRED)
+    return {error and error.code for _result, error in client.outcomes}
 
 
 @pytest.mark.parametrize("code", [Code.CERTIFICATE_EXPIRED, Code.DENIED])
-def test_a_refused_certificate_is_presented_once_a_second(code: Code) -> None:
-    table = ClientHarness(1, certificate=b"text")
-    presented = 0
+def test_rejected_certificate_is_presented_once_per_second(code: Code) -> None:
+    client = ClientHarness(nodes=1, certificate=b"text")
+    present_count = 0
     for _ in range(30):
-        table.start("get")
-        while table.sent:
-            sent = table.take()
-            presented += sent.name == "present"
-            is_told_why = sent.name == "present" or code is Code.DENIED
-            table.reject(sent, code if is_told_why else Code.CERTIFICATE_NEEDED)
-        assert table.error.code is code
-        table.wait(100 * MS)
-    assert presented == 3
+        client.start("get")
+        while client.sent:
+            sent = client.take()
+            present_count += sent.name == "present"
+            reports_cause = sent.name == "present" or code is Code.DENIED
+            client.reject(sent, code if reports_cause else Code.CERTIFICATE_NEEDED)
+        assert client.error.code is code
+        client.wait(100 * MS)
+    assert present_count == 3
 
 
 @pytest.mark.parametrize("nodes", [1, 2])
-def test_a_write_that_follows_a_refused_certificate_may_still_be_executed(nodes: int) -> None:
-    """Another program has the same key, and shows a renewed certificate between the two."""
-    table = ClientHarness(nodes, certificate=b"text")
-    shown = [table.take("present") for _ in range(nodes)]
-    write = table.put()
-    table.reject(shown[write.endpoint], Code.CERTIFICATE_EXPIRED)
-    assert (table.outcomes, table.sent) == ([], [])
-    table.respond(write)
-    assert [error for _answer, error in table.outcomes] == [None]
+def test_write_sent_after_rejected_certificate_may_still_succeed(nodes: int) -> None:
+    """Another process with the same key may present a renewed certificate in between."""
+    client = ClientHarness(nodes, certificate=b"text")
+    present_requests = [client.take("present") for _ in range(nodes)]
+    write = client.put()
+    client.reject(present_requests[write.endpoint], Code.CERTIFICATE_EXPIRED)
+    assert (client.outcomes, client.sent) == ([], [])
+    client.respond(write)
+    assert [error for _result, error in client.outcomes] == [None]
 
 
 @pytest.mark.parametrize("calls", [1, 2, 8])
-@pytest.mark.parametrize("times", range(8))
-def test_calls_succeed_however_often_a_node_forgets_the_certificate(calls: int, times: int) -> None:
-    table = ClientHarness(1, certificate=b"text")
-    table.respond(table.take("present"), {})
+@pytest.mark.parametrize("forget_count", range(8))
+def test_calls_succeed_however_often_a_node_forgets_the_certificate(
+    calls: int, forget_count: int
+) -> None:
+    client = ClientHarness(nodes=1, certificate=b"text")
+    client.respond(client.take("present"), {})
     for _ in range(calls):
-        table.start("get")
-    presented = 0
-    while len(table.outcomes) < calls:
-        if not table.sent:
-            table.wait(10 * MS)
-        elif (sent := table.take()).name == "present":
-            presented += 1
-            table.respond(sent, {})
-        elif presented <= times:
-            table.reject(sent, Code.CERTIFICATE_NEEDED)
+        client.start("get")
+    present_count = 0
+    while len(client.outcomes) < calls:
+        if not client.sent:
+            client.wait(10 * MS)
+        elif (sent := client.take()).name == "present":
+            present_count += 1
+            client.respond(sent, {})
+        elif present_count <= forget_count:
+            client.reject(sent, Code.CERTIFICATE_NEEDED)
         else:
-            table.respond(sent, None)
-    assert [error for _answer, error in table.outcomes] == [None] * calls
-    assert presented == times + 1
+            client.respond(sent, None)
+    assert [error for _result, error in client.outcomes] == [None] * calls
+    assert present_count == forget_count + 1
 
 
-def test_a_refused_certificate_ends_the_calls_sent_with_it() -> None:
-    table = ClientHarness(1, certificate=b"text")
-    table.start("get")
-    table.reject(table.take("present"), Code.CERTIFICATE_EXPIRED)
-    assert isinstance(table.error, Denied)
-    assert table.error.code is Code.CERTIFICATE_EXPIRED
+def test_rejected_certificate_fails_calls_sent_with_it() -> None:
+    client = ClientHarness(nodes=1, certificate=b"text")
+    client.start("get")
+    client.reject(client.take("present"), Code.CERTIFICATE_EXPIRED)
+    assert isinstance(client.error, Denied)
+    assert client.error.code is Code.CERTIFICATE_EXPIRED
 
 
 @pytest.mark.parametrize("code", [Code.CERTIFICATE_NEEDED, Code.DENIED])
-def test_a_write_without_an_answer_stays_uncertain_if_its_retry_is_denied(code: Code) -> None:
-    table = ClientHarness(1, certificate=b"text")
-    table.respond(table.take("present"), {})
-    table.put()
-    table.disconnect(0)
-    table.connect(0)
-    table.reject(table.take("present"), Code.DENIED)
-    table.reject(table.take("put"), code)
-    assert (type(table.error), table.error.code) == (Uncertain, Code.DENIED)
+def test_write_without_response_stays_uncertain_if_retry_is_denied(code: Code) -> None:
+    client = ClientHarness(nodes=1, certificate=b"text")
+    client.respond(client.take("present"), {})
+    client.put()
+    client.disconnect(0)
+    client.connect(0)
+    client.reject(client.take("present"), Code.DENIED)
+    client.reject(client.take("put"), code)
+    assert (type(client.error), client.error.code) == (Uncertain, Code.DENIED)
 
 
-def test_a_node_whose_clock_is_wrong_does_not_speak_for_the_others() -> None:
-    table = ClientHarness(2, certificate=b"text")
-    shown = [table.take("present"), table.take("present")]
-    table.start("get")
-    asked = table.take("get")
-    table.reject(shown[asked.endpoint], Code.CERTIFICATE_EXPIRED)
-    table.reject(asked, Code.CERTIFICATE_NEEDED)
-    again = table.take("get")
-    assert again.endpoint != asked.endpoint
-    table.respond(again, None)
-    assert table.outcomes[0][0] is not None
+def test_call_fails_over_if_one_node_considers_certificate_expired() -> None:
+    """That node's clock may be wrong."""
+    client = ClientHarness(nodes=2, certificate=b"text")
+    present_requests = [client.take("present"), client.take("present")]
+    client.start("get")
+    request = client.take("get")
+    client.reject(present_requests[request.endpoint], Code.CERTIFICATE_EXPIRED)
+    client.reject(request, Code.CERTIFICATE_NEEDED)
+    retry = client.take("get")
+    assert retry.endpoint != request.endpoint
+    client.respond(retry, None)
+    assert_succeeded(client)
 
 
-def test_a_certificate_that_expires_ends_no_call_that_was_sent_before() -> None:
-    table = ClientHarness(1, certificate=b"text")
-    table.respond(table.take("present"), {})
-    early = table.put()
-    table.start("get")
-    table.reject(table.take("get"), Code.CERTIFICATE_NEEDED)
-    table.reject(table.take("present"), Code.CERTIFICATE_EXPIRED)
-    assert [type(error) for _answer, error in table.outcomes] == [Denied]
-    table.respond(early)
-    assert len(table.outcomes) == 2
+def test_certificate_expiry_does_not_fail_earlier_calls() -> None:
+    client = ClientHarness(nodes=1, certificate=b"text")
+    client.respond(client.take("present"), {})
+    earlier_put = client.put()
+    client.start("get")
+    client.reject(client.take("get"), Code.CERTIFICATE_NEEDED)
+    client.reject(client.take("present"), Code.CERTIFICATE_EXPIRED)
+    assert [type(error) for _result, error in client.outcomes] == [Denied]
+    client.respond(earlier_put)
+    assert len(client.outcomes) == 2
 
 
-def test_a_renewed_certificate_is_used_once_the_old_one_is_refused() -> None:
-    table = ClientHarness(1, certificate=b"old")
-    table.start("get")
-    table.renewed_certificate = b"new"
-    table.reject(table.take("present"), Code.CERTIFICATE_EXPIRED)
-    table.reject(table.take("get"), Code.CERTIFICATE_NEEDED)
-    assert table.take("present").op[1] == b"new"
-    table.respond(table.take("get"), None)
-    assert table.outcomes[0][0] is not None
+def test_renewed_certificate_is_loaded_after_rejection() -> None:
+    client = ClientHarness(nodes=1, certificate=b"old")
+    client.start("get")
+    client.renewed_certificate = b"new"
+    client.reject(client.take("present"), Code.CERTIFICATE_EXPIRED)
+    client.reject(client.take("get"), Code.CERTIFICATE_NEEDED)
+    assert client.take("present").op == ("present", b"new")
+    client.respond(client.take("get"), None)
+    assert_succeeded(client)
 
 
-def test_all_calls_that_were_denied_go_on_with_a_certificate_that_has_replaced_theirs() -> None:
-    table = ClientHarness(1, certificate=b"old")
-    table.respond(table.take("present"), {})
-    table.start("get")
-    table.start("status")
-    sent = [table.take("get"), table.take("status")]
-    table.renewed_certificate = b"new"
-    for each in sent:
-        table.reject(each, Code.DENIED)
-    assert table.take("present").op[1] == b"new"
-    table.respond(table.take("get"), None)
-    table.reject(table.take("status"), Code.DENIED)
-    assert [type(error) for _answer, error in table.outcomes] == [type(None), Denied]
+def test_all_denied_calls_are_retried_with_renewed_certificate() -> None:
+    client = ClientHarness(nodes=1, certificate=b"old")
+    client.respond(client.take("present"), {})
+    client.start("get")
+    client.start("status")
+    sent = [client.take("get"), client.take("status")]
+    client.renewed_certificate = b"new"
+    for op in sent:
+        client.reject(op, Code.DENIED)
+    assert client.take("present").op == ("present", b"new")
+    client.respond(client.take("get"), None)
+    client.reject(client.take("status"), Code.DENIED)
+    assert [type(error) for _result, error in client.outcomes] == [type(None), Denied]
 
 
-def test_a_write_that_was_denied_with_an_unknown_outcome_stays_in_doubt() -> None:
-    table = ClientHarness(1, certificate=b"old")
-    table.respond(table.take("present"), {})
-    sent = table.put()
-    table.renewed_certificate = b"new"
-    table.reject(sent, Code.DENIED, "unknown")
-    table.respond(table.take("present"), {})
-    table.reject(table.take("put"), Code.SESSION_LOST)
-    assert (table.error.applied, table.sent) == ("unknown", [])
+def test_write_denied_with_unknown_outcome_stays_uncertain() -> None:
+    client = ClientHarness(nodes=1, certificate=b"old")
+    client.respond(client.take("present"), {})
+    sent = client.put()
+    client.renewed_certificate = b"new"
+    client.reject(sent, Code.DENIED, "unknown")
+    client.respond(client.take("present"), {})
+    client.reject(client.take("put"), Code.SESSION_LOST)
+    assert (client.error.applied, client.sent) == ("unknown", [])
 
 
-def test_a_stopping_node_has_not_refused_the_certificate() -> None:
-    """A stopping node refuses every request so. The call goes to another node."""
-    table = ClientHarness(2, certificate=b"text")
-    shown = [table.take("present"), table.take("present")]
-    table.start("get")
-    asked = table.take("get")
-    table.reject(shown[asked.endpoint], Code.STOPPING)
-    table.reject(asked, Code.STOPPING)
-    assert table.outcomes == []
-    table.wait(SECOND)
-    again = table.take("get")
-    assert again.endpoint != asked.endpoint
-    table.respond(again, None)
-    assert table.outcomes[0][0] is not None
+def test_stopping_error_is_not_a_certificate_rejection() -> None:
+    """A stopping node rejects every request, including `present`, so the call fails over."""
+    client = ClientHarness(nodes=2, certificate=b"text")
+    present_requests = [client.take("present"), client.take("present")]
+    client.start("get")
+    request = client.take("get")
+    client.reject(present_requests[request.endpoint], Code.STOPPING)
+    client.reject(request, Code.STOPPING)
+    assert client.outcomes == []
+    client.wait(SECOND)
+    retry = client.take("get")
+    assert retry.endpoint != request.endpoint
+    client.respond(retry, None)
+    assert_succeeded(client)
 
 
-def test_a_node_that_refused_the_certificate_is_not_preferred() -> None:
-    table = ClientHarness(2, certificate=b"text")
-    table.start("get")
-    refused = table.take("present")
-    table.reject(refused, Code.CERTIFICATE_REFUSED)
-    table.sent.clear()
+def test_node_that_rejected_certificate_is_avoided() -> None:
+    client = ClientHarness(nodes=2, certificate=b"text")
+    client.start("get")
+    present = client.take("present")
+    client.reject(present, Code.CERTIFICATE_REFUSED)
+    client.sent.clear()
     for _ in range(4):
-        table.start("get")
-    assert {s.endpoint for s in table.sent if s.name == "get"} == {1 - refused.endpoint}
+        client.start("get")
+    assert {op.endpoint for op in client.sent if op.name == "get"} == {1 - present.endpoint}
 
 
-# -- replies of a newer node ----------------------------------------------------------------------
-def test_an_unknown_error_code_is_handled_by_its_retry_field() -> None:
-    table = ClientHarness()
-    sent = table.put()
-    novel = build_error(Code.BUSY) | {"code": "novel", "retry": "later"}
-    table.send_replies(sent.endpoint, (sent.message.id, 0, (novel,), 1, ()))
-    table.wait(1 * SECOND)
-    again = table.take("put")
-    assert again.sequence_numbers == sent.sequence_numbers
-    table.send_replies(again.endpoint, (again.message.id, 0, (novel | {"retry": "never"},), 1, ()))
-    assert (table.error.name, table.error.applied) == ("novel", "no")
-    assert table.sent == []
+# -- Unknown errors and unavailable leaders --------------------------------------------------------
+def test_unknown_error_code_is_handled_by_its_retry_field() -> None:
+    client = ClientHarness()
+    sent = client.put()
+    unknown_error = build_error(Code.BUSY) | {"code": "novel", "retry": "later"}
+    client.send_replies(sent.endpoint, (sent.message.id, 0, (unknown_error,), 1, ()))
+    client.wait(1 * SECOND)
+    retry = client.take("put")
+    assert retry.sequence_numbers == sent.sequence_numbers
+    client.send_replies(
+        retry.endpoint, (retry.message.id, 0, (unknown_error | {"retry": "never"},), 1, ())
+    )
+    assert (client.error.name, client.error.applied) == ("novel", "no")
+    assert client.sent == []
 
 
-def test_an_error_that_makes_no_sense_leaves_the_outcome_unknown() -> None:
-    table = ClientHarness()
-    sent = table.put()
+def test_malformed_error_is_uncertain() -> None:
+    client = ClientHarness()
+    sent = client.put()
     error: dict[str, Any] = {"code": [7], "applied": {}, "retry": None}
-    table.send_replies(sent.endpoint, (sent.message.id, 0, (error,), 1, ()))
-    assert isinstance(table.error, Uncertain)
+    client.send_replies(sent.endpoint, (sent.message.id, 0, (error,), 1, ()))
+    assert isinstance(client.error, Uncertain)
 
 
-def test_a_stopping_leader_is_not_asked_next() -> None:
-    table = ClientHarness()
-    sent = table.put()
-    table.reject(sent, Code.STOPPING, leader=NODES[sent.endpoint])
-    table.wait(1 * SECOND)
-    assert table.take("put").endpoint != sent.endpoint
+def test_retry_avoids_stopping_leader() -> None:
+    client = ClientHarness()
+    sent = client.put()
+    client.reject(sent, Code.STOPPING, leader=NODES[sent.endpoint])
+    client.wait(1 * SECOND)
+    assert client.take("put").endpoint != sent.endpoint
 
 
 @pytest.mark.parametrize("code", [Code.NOT_READY, Code.FORMING, Code.NO_LEADER])
-def test_a_former_leader_that_has_restarted_does_not_get_every_write_first(code: Code) -> None:
-    table = ClientHarness()
-    table.retries.nodes.leader = NODES[1]
-    first = table.put()
+def test_restarted_leader_is_no_longer_preferred(code: Code) -> None:
+    client = ClientHarness()
+    client.retries.nodes.leader = NODES[1]
+    first = client.put()
     assert first.endpoint == 1
-    table.reject(first, code)
-    assert len({table.put().endpoint for _ in NODES}) > 1
+    client.reject(first, code)
+    assert len({client.put().endpoint for _ in NODES}) > 1
 
 
-# -- calls that end early ------------------------------------------------------------------------
-def test_a_core_that_ends_says_of_each_call_whether_it_may_have_happened() -> None:
-    table = ClientHarness()
-    table.put()
-    table.start("get")
-    table.take("get")
-    table.reject(
-        table.put(), Code.NO_LEADER
-    )  # definitely refused, and waiting for its next attempt
-    table.outcomes.clear()
-    table.retries.fail_all("closed", permanent=True)
-    errors = [error for _answer, error in table.outcomes]
+# -- Aborted and cancelled calls -------------------------------------------------------------------
+def test_fail_all_reports_whether_each_call_may_have_been_applied() -> None:
+    client = ClientHarness()
+    client.put()
+    client.start("get")
+    client.take("get")
+    # This write is definitely rejected, and waits for its next attempt.
+    client.reject(client.put(), Code.NO_LEADER)
+    client.outcomes.clear()
+    client.retries.fail_all("closed", permanent=True)
+    errors = [error for _result, error in client.outcomes]
     assert [type(error) for error in errors] == [Uncertain, Rejected, Rejected]
     assert {(e.code, e.retry) for e in errors if e is not None} == {(Code.LOST, "never")}
-    table.wait(60 * SECOND)
-    assert (len(table.outcomes), table.retries.wake_us) == (3, None)
+    client.wait(60 * SECOND)
+    assert (len(client.outcomes), client.retries.wake_us) == (3, None)
 
 
-def test_a_core_that_has_ended_its_calls_can_be_used_again() -> None:
-    table = ClientHarness()
-    table.put()
-    table.retries.fail_all("the event loop has ended")
-    assert table.put().sequence_numbers == (7, 2, 2)
-    assert len(table.outcomes) == 1
+def test_engine_is_reusable_after_fail_all() -> None:
+    client = ClientHarness()
+    client.put()
+    client.retries.fail_all("the event loop has ended")
+    assert client.put().sequence_numbers == (7, 2, 2)
+    assert len(client.outcomes) == 1
 
 
-def test_a_write_that_waits_for_a_session_is_not_applied_when_its_core_ends() -> None:
-    table = ClientHarness()
-    call = table.start("put")
-    table.retries.fail_all("interrupted")
-    assert isinstance(table.error, Unavailable)
-    table.retries.begin(call)  # as if an interruption came before the call was known to have begun
-    table.open_session()
-    assert (table.sent, len(table.outcomes)) == ([], 1)
+def test_fail_all_drops_write_waiting_for_session() -> None:
+    client = ClientHarness()
+    call = client.start("put")
+    client.retries.fail_all("interrupted")
+    assert isinstance(client.error, Unavailable)
+    # A caller that was interrupted may not know that the call has started, and begin it again.
+    client.retries.begin(call)
+    client.open_session()
+    assert (client.sent, len(client.outcomes)) == ([], 1)
 
 
-def test_a_call_whose_callback_was_interrupted_is_told_when_its_core_ends() -> None:
-    """Ctrl-C, just before the application learns the outcome."""
-    table = ClientHarness()
-    told: list[RequestError | None] = []
+def test_fail_all_repeats_interrupted_callback() -> None:
+    """Ctrl-C arrives just before the application receives the result."""
+    client = ClientHarness()
+    errors: list[RequestError | None] = []
 
-    def interrupt(_answer: CallResult | None, error: RequestError | None) -> None:
-        told.append(error)
-        if len(told) == 1:
+    def interrupt(_result: CallResult | None, error: RequestError | None) -> None:
+        errors.append(error)
+        if len(errors) == 1:
             raise KeyboardInterrupt
 
-    table.retries.start(("get", b"k"), interrupt, 5 * SECOND)
-    table.flush()
+    client.retries.start(("get", b"k"), interrupt, 5 * SECOND)
+    client.flush()
     with pytest.raises(KeyboardInterrupt):
-        table.respond(table.take("get"), None)
-    table.retries.fail_all("interrupted")
-    assert [type(error) for error in told] == [type(None), Unavailable]
+        client.respond(client.take("get"), None)
+    client.retries.fail_all("interrupted")
+    assert [type(error) for error in errors] == [type(None), Unavailable]
 
 
-def test_a_write_ends_in_time_although_one_before_it_was_cancelled_while_it_waited() -> None:
-    table = ClientHarness()
-    table.retries.cancel(table.start("put"))
-    table.start("put")
-    table.open_session()
-    table.wait(60 * SECOND)
-    assert isinstance(table.error, Uncertain)
+def test_write_times_out_after_earlier_queued_write_was_cancelled() -> None:
+    client = ClientHarness()
+    client.retries.cancel(client.start("put"))
+    client.start("put")
+    client.open_session()
+    client.wait(60 * SECOND)
+    assert isinstance(client.error, Uncertain)
 
 
-def test_a_cancelled_call_is_not_sent_again_and_frees_its_sequence() -> None:
-    table = ClientHarness()
-    waiting = table.put()
-    sent = table.start("put")
-    table.take("put")
-    table.retries.cancel(sent)
-    table.respond(waiting)
-    assert table.put().sequence_numbers == (7, 3, 3)
-    table.defer_flush = True
-    table.retries.cancel(table.start("put"))
-    table.flush()
-    table.wait(1_600 * MS)
-    assert {s.sequence_numbers[1] for s in table.sent} == {3}
-    assert len(table.outcomes) == 1
+def test_cancelled_call_is_not_retried_and_releases_its_sequence_number() -> None:
+    client = ClientHarness()
+    pending_put = client.put()
+    call = client.start("put")
+    client.take("put")
+    client.retries.cancel(call)
+    client.respond(pending_put)
+    assert client.put().sequence_numbers == (7, 3, 3)
+    client.defer_flush = True
+    client.retries.cancel(client.start("put"))
+    client.flush()
+    client.wait(1_600 * MS)
+    assert {op.sequence_numbers[1] for op in client.sent} == {3}
+    assert len(client.outcomes) == 1
 
 
-def test_a_certificate_is_shown_again_also_after_many_tries_for_other_reasons() -> None:
-    table = ClientHarness(1, certificate=b"text")
-    table.take("present")
-    table.start("get")
+def test_certificate_is_presented_again_after_many_unrelated_retries() -> None:
+    client = ClientHarness(nodes=1, certificate=b"text")
+    client.take("present")
+    client.start("get")
     for _ in range(6):
-        table.reject(table.take("get"), Code.NO_LEADER)
-        table.wait(500 * MS)
-    table.reject(table.take("get"), Code.CERTIFICATE_NEEDED)
-    assert [s.name for s in table.sent] == ["present", "get"]
+        client.reject(client.take("get"), Code.NO_LEADER)
+        client.wait(500 * MS)
+    client.reject(client.take("get"), Code.CERTIFICATE_NEEDED)
+    assert [op.name for op in client.sent] == ["present", "get"]
 
 
-def test_a_write_ends_although_the_one_before_it_gave_up_waiting_for_the_session() -> None:
-    table = ClientHarness(1)
-    table.retries.cancel(table.start("put"))
-    opening = table.take("open_session")
-    table.start("get")
-    table.respond(table.take("get"), None)
-    table.reject(opening, Code.SESSIONS_FULL)
-    table.start("put")
-    table.wait(6 * SECOND)
-    assert len(table.outcomes) == 2
+def test_write_times_out_after_session_for_cancelled_write_failed_to_open() -> None:
+    client = ClientHarness(nodes=1)
+    client.retries.cancel(client.start("put"))
+    open_request = client.take("open_session")
+    client.start("get")
+    client.respond(client.take("get"), None)
+    client.reject(open_request, Code.SESSIONS_FULL)
+    client.start("put")
+    client.wait(6 * SECOND)
+    assert len(client.outcomes) == 2

@@ -1,4 +1,8 @@
-"""Which cluster and credentials `dkvctl` and `Client()` use. `a` and `b` are two clusters."""
+"""How `dkvctl` and `Client()` choose their endpoints and credentials.
+
+The sources are arguments, `DKVCTL_*` environment variables, saved contexts (as in kubectl), and
+bundles, which hold credentials and optionally endpoints in one file. `a` and `b` are two clusters.
+"""
 
 import json
 import os
@@ -19,8 +23,8 @@ from tests.support.processes.cluster import make_certificates
 
 
 @pytest.fixture(autouse=True)
-def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each cluster has a context, a writer's bundle, and a reader's without endpoints."""
+def config_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give each cluster a context, a `full` bundle with endpoints, and a `bare` bundle without."""
     for name in VARIABLES.values():
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
@@ -39,21 +43,21 @@ def set_variables(monkeypatch: pytest.MonkeyPatch, pairs: str) -> None:
         monkeypatch.setenv(*f"DKVCTL_{pair}".split("="))
 
 
-def in_words(target: Context) -> str:
+def describe_target(target: Context) -> str:
     files = (target.bundle, target.cert, target.key, target.cacert)
     return " ".join([*target.endpoints, *(os.path.relpath(file) for file in files if file)])
 
 
-def used_by(kind: type[Client | AsyncClient] = Client, **arguments: Any) -> str:
-    """The endpoints of a client, and the name in its certificate."""
-    engine = kind(**arguments)._engine
+def describe_client(client_type: type[Client | AsyncClient] = Client, **arguments: Any) -> str:
+    """Create a client, and return its endpoints followed by the name in its certificate."""
+    engine = client_type(**arguments)._engine
     name = engine._files.loaded.certificate.partition(b"# name ")[2].partition(b",")[0]
     return " ".join([*engine._addresses, name.decode() or "nobody"])
 
 
-@pytest.mark.parametrize("kind", [Client, AsyncClient])
+@pytest.mark.parametrize("client_type", [Client, AsyncClient])
 @pytest.mark.parametrize(
-    ("variables", "used"),
+    ("variables", "expected"),
     [
         ("", "a-context:1 admin"),
         ("CONTEXT=b", "b-context:1 admin"),
@@ -65,16 +69,19 @@ def used_by(kind: type[Client | AsyncClient] = Client, **arguments: Any) -> str:
         ("INSECURE=true ENDPOINT=x:1", "x:1 nobody"),
     ],
 )
-def test_a_client_without_arguments_uses_variables_and_then_the_context(
-    monkeypatch: pytest.MonkeyPatch, kind: type[Client | AsyncClient], variables: str, used: str
+def test_client_without_arguments_prefers_environment_over_context(
+    monkeypatch: pytest.MonkeyPatch,
+    client_type: type[Client | AsyncClient],
+    variables: str,
+    expected: str,
 ) -> None:
     use_context("a")
     set_variables(monkeypatch, variables)
-    assert used_by(kind) == used
+    assert describe_client(client_type) == expected
 
 
 @pytest.mark.parametrize(
-    ("variables", "why"),
+    ("variables", "message"),
     [
         ("", "no cluster is named: .*DKVCTL_BUNDLE.*dkvctl context save"),
         ("BUNDLE=a/bare", "a/bare names no node: set DKVCTL_ENDPOINT"),
@@ -87,22 +94,26 @@ def test_a_client_without_arguments_uses_variables_and_then_the_context(
         ("INSECURE=perhaps", "set it to 1 or 0"),
     ],
 )
-def test_a_client_without_arguments_says_what_is_wrong(
-    monkeypatch: pytest.MonkeyPatch, variables: str, why: str
+def test_client_without_arguments_reports_misconfiguration(
+    monkeypatch: pytest.MonkeyPatch, variables: str, message: str
 ) -> None:
     set_variables(monkeypatch, variables)
-    with pytest.raises(Misconfigured, match=why):
+    with pytest.raises(Misconfigured, match=message):
         Client()
 
 
-def test_arguments_are_never_completed_from_variables_or_contexts(
+def test_explicit_arguments_ignore_environment_and_context(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     use_context("a")
     set_variables(monkeypatch, "ENDPOINT=variable:1")
-    assert used_by(bundle="b/full") == used_by(AsyncClient, bundle="b/full") == "b-bundle:1 writer"
-    assert used_by(endpoints="x:1", bundle="b/full") == "x:1 writer"
-    for arguments, why in (
+    assert (
+        describe_client(bundle="b/full")
+        == describe_client(AsyncClient, bundle="b/full")
+        == "b-bundle:1 writer"
+    )
+    assert describe_client(endpoints="x:1", bundle="b/full") == "x:1 writer"
+    for arguments, message in (
         ({"endpoints": "x:1"}, "are needed"),
         ({"endpoints": ""}, "no endpoint"),
         ({"insecure": True}, "no endpoint"),
@@ -111,19 +122,19 @@ def test_arguments_are_never_completed_from_variables_or_contexts(
         ({"bundle": ""}, "cannot be read"),
         ({"bundle": "a/full", "insecure": True}, "bundle excludes"),
     ):
-        with pytest.raises(Misconfigured, match=why):
+        with pytest.raises(Misconfigured, match=message):
             Client(**arguments)
 
 
-def test_a_variable_has_the_passphrase(monkeypatch: pytest.MonkeyPatch) -> None:
-    make = "certs client web --dir=a --lock --bundle=locked --endpoint=x:1"
-    CliRunner().invoke(cli, make, input="sesame\nsesame\n")
+def test_passphrase_is_read_from_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    command = "certs client web --dir=a --lock --bundle=locked --endpoint=x:1"
+    CliRunner().invoke(cli, command, input="sesame\nsesame\n")
     set_variables(monkeypatch, "BUNDLE=locked PASSPHRASE=sesame")
-    assert used_by() == used_by(**GlobalOptions().client_options()) == "x:1 web"
+    assert describe_client() == describe_client(**GlobalOptions().client_options()) == "x:1 web"
 
 
 @pytest.mark.parametrize(
-    ("typed", "variables", "used"),
+    ("options", "variables", "expected"),
     [
         (TargetOptions(bundle="b/full"), "ENDPOINT=x:1 CERTS=a", "b-bundle:1 b/full"),
         (TargetOptions(bundle="b/bare"), "ENDPOINT=x:1 INSECURE=1", "x:1 b/bare"),
@@ -136,30 +147,30 @@ def test_a_variable_has_the_passphrase(monkeypatch: pytest.MonkeyPatch) -> None:
         ),
     ],
 )
-def test_options_win_over_variables(
-    monkeypatch: pytest.MonkeyPatch, typed: TargetOptions, variables: str, used: str
+def test_options_override_environment(
+    monkeypatch: pytest.MonkeyPatch, options: TargetOptions, variables: str, expected: str
 ) -> None:
     use_context("a")
     set_variables(monkeypatch, variables)
-    assert in_words(find_target(typed)) == used
+    assert describe_target(find_target(options)) == expected
 
 
-def test_a_saved_bundle_brings_the_endpoints_that_it_has_later() -> None:
+def test_context_follows_updated_bundle_unless_it_has_own_endpoints() -> None:
     CliRunner().invoke(cli, "context save app --bundle=a/full")
     write_bundle(Path("a/full"), Path("a"), "writer", TargetOptions(("moved:1",)))
-    assert used_by() == "moved:1 writer"
+    assert describe_client() == "moved:1 writer"
     CliRunner().invoke(cli, "context save app --bundle=a/full --endpoint=tunnel:1")
-    assert used_by() == "tunnel:1 writer"
-    shown = json.loads(CliRunner().invoke(cli, "context show -o json").stdout)
-    assert shown["bundle"] == os.path.abspath("a/full")
+    assert describe_client() == "tunnel:1 writer"
+    context = json.loads(CliRunner().invoke(cli, "context show -o json").stdout)
+    assert context["bundle"] == os.path.abspath("a/full")
 
 
-def test_a_bundle_may_come_through_a_pipe() -> None:
-    source, sink = os.pipe()
-    os.write(sink, Path("a/full").read_bytes())
-    os.close(sink)
-    run = GlobalOptions()
-    run.bundle = Path(f"/dev/fd/{source}")
-    used = [used_by(**run.client_options()) for _ in range(2)]
-    os.close(source)
-    assert used == ["a-bundle:1 writer"] * 2
+def test_bundle_can_be_read_from_pipe() -> None:
+    read_fd, write_fd = os.pipe()
+    os.write(write_fd, Path("a/full").read_bytes())
+    os.close(write_fd)
+    options = GlobalOptions()
+    options.bundle = Path(f"/dev/fd/{read_fd}")
+    descriptions = [describe_client(**options.client_options()) for _ in range(2)]
+    os.close(read_fd)
+    assert descriptions == ["a-bundle:1 writer"] * 2

@@ -1,4 +1,8 @@
-"""The peer filter judges an envelope once, and again after a change of the configuration."""
+"""The peer filter, which authenticates frames from other nodes before Raft sees them.
+
+A frame's envelope identifies the sender by name, disk id (its data directory) and boot id (its
+process). The filter caches its decision for an envelope, so the tests send each frame twice.
+"""
 
 from dataclasses import replace
 from typing import Any
@@ -22,106 +26,119 @@ from dkv.messages.messages import (
 from dkv.raft.configuration import Configuration, ConfigurationHistory, MemberRecord
 from tests.support.raft_harness import BOOTSTRAP_CHECKSUM, CONFIG, N2, RaftHarness
 
-CLUSTER = b"c" * 16
-GENESIS = b"g" * 8
-FOUNDING = ClusterSeed(b"", "", ("n1", "n2", "n3"))
-UNFORMED = bytes(8)
-LETTER = PreVoteResponse(1, 2, True)
+CLUSTER_ID = b"c" * 16
+GENESIS_CHECKSUM = b"g" * 8
+SEED = ClusterSeed(b"", "", ("n1", "n2", "n3"))
+NO_BOOTSTRAP_CHECKSUM = bytes(8)
+MESSAGE = PreVoteResponse(term=1, requested_term=2, granted=True)
 
 
-def peer_filter_of(desk: RaftHarness) -> PeerFilter:
-    book = AddressBook("n1", 11, desk.raft.config, PeerList(()), no_serial)
+def create_filter(harness: RaftHarness) -> PeerFilter:
+    address_book = AddressBook("n1", 11, harness.raft.config, PeerList(()), no_serial)
     return PeerFilter(
-        desk.raft, book, ClusterIdentity(FOUNDING, ClusterLimits(), CLUSTER, GENESIS, "/data/n1")
+        harness.raft,
+        address_book,
+        ClusterIdentity(SEED, ClusterLimits(), CLUSTER_ID, GENESIS_CHECKSUM, "/data/n1"),
     )
 
 
-def envelope(sender: Peer, formed: bytes = BOOTSTRAP_CHECKSUM, to_boot: int = 101) -> Envelope:
+def build_envelope(
+    sender: Peer, bootstrap_checksum: bytes = BOOTSTRAP_CHECKSUM, to_boot_id: int = 101
+) -> Envelope:
     return Envelope(
-        CLUSTER, GENESIS, sender.name, sender.disk_id, sender.boot_id, 11, to_boot, formed
+        CLUSTER_ID,
+        GENESIS_CHECKSUM,
+        sender.name,
+        sender.disk_id,
+        sender.boot_id,
+        to_disk_id=11,
+        to_boot_id=to_boot_id,
+        bootstrap_checksum=bootstrap_checksum,
     )
 
 
-def admitted(peer_filter: PeerFilter, envelope: Envelope, letters: list[Any]) -> list[Any]:
-    """The letters that the filter admits on a connection without security."""
-    return peer_filter.receive(b"", encode_frame(envelope, letters))[1]
+def filter_messages(peer_filter: PeerFilter, envelope: Envelope, messages: list[Any]) -> list[Any]:
+    """Return the messages that the filter accepts on an insecure connection."""
+    _sender, accepted_messages = peer_filter.receive(b"", encode_frame(envelope, messages))
+    return accepted_messages
 
 
-def configure(desk: RaftHarness, config: Configuration) -> None:
-    desk.raft.config_history = ConfigurationHistory([config])
-    desk.raft.config = config
+def configure(harness: RaftHarness, config: Configuration) -> None:
+    harness.raft.config_history = ConfigurationHistory([config])
+    harness.raft.config = config
 
 
-def answers(desk: RaftHarness) -> list[Any]:
-    out = desk.raft.outbox
-    desk.raft.outbox = []
-    return [msg for to, msg in out if isinstance(to, Peer)]
+def take_responses(harness: RaftHarness) -> list[Any]:
+    outbox = harness.raft.outbox
+    harness.raft.outbox = []
+    return [msg for destination, msg in outbox if isinstance(destination, Peer)]
 
 
-def test_a_disk_that_the_new_configuration_does_not_name_is_refused() -> None:
-    """The very same envelope was admitted before."""
-    desk = RaftHarness(1, bootstrapped=False)
-    peer_filter = peer_filter_of(desk)
-    stranger = envelope(Peer("n2", 99, 1), UNFORMED)
+def test_configuration_change_rejects_previously_accepted_disk_id() -> None:
+    """The cached decision must not outlive the configuration."""
+    harness = RaftHarness(1, bootstrapped=False)
+    peer_filter = create_filter(harness)
+    unknown_sender = build_envelope(Peer("n2", disk_id=99, boot_id=1), NO_BOOTSTRAP_CHECKSUM)
     for _ in range(2):
-        assert admitted(peer_filter, stranger, [LETTER]) == [LETTER]
-    configure(desk, replace(CONFIG, initial_config_index=2, bootstrapped_index=0))
+        assert filter_messages(peer_filter, unknown_sender, [MESSAGE]) == [MESSAGE]
+    configure(harness, replace(CONFIG, initial_config_index=2, bootstrapped_index=0))
     for _ in range(2):
-        assert admitted(peer_filter, stranger, [LETTER]) == []
-    assert answers(desk) == [DiskReplaced(False)]
-    assert admitted(peer_filter, envelope(N2), [LETTER]) == [LETTER]
+        assert filter_messages(peer_filter, unknown_sender, [MESSAGE]) == []
+    assert take_responses(harness) == [DiskReplaced(is_bootstrapped=False)]
+    assert filter_messages(peer_filter, build_envelope(N2), [MESSAGE]) == [MESSAGE]
 
 
-def test_a_candidate_must_know_our_formation_once_the_cluster_is_open() -> None:
-    desk = RaftHarness(1)
-    configure(desk, replace(desk.raft.config, bootstrapped_index=0))
-    peer_filter = peer_filter_of(desk)
-    other = envelope(N2, b"another!")
-    vote = RequestVote(2, 2, 1)
+def test_candidate_needs_matching_bootstrap_checksum_after_bootstrap() -> None:
+    harness = RaftHarness(1)
+    configure(harness, replace(harness.raft.config, bootstrapped_index=0))
+    peer_filter = create_filter(harness)
+    other_sender = build_envelope(N2, b"another!")
+    vote = RequestVote(term=2, last_index=2, last_term=1)
     for _ in range(2):
-        assert admitted(peer_filter, other, [vote]) == [vote]
-    configure(desk, replace(desk.raft.config, bootstrapped_index=2))
+        assert filter_messages(peer_filter, other_sender, [vote]) == [vote]
+    configure(harness, replace(harness.raft.config, bootstrapped_index=2))
     for _ in range(2):
-        assert admitted(peer_filter, other, [vote, LETTER]) == [LETTER]
+        assert filter_messages(peer_filter, other_sender, [vote, MESSAGE]) == [MESSAGE]
 
 
-def test_answers_go_to_the_run_of_a_node_that_was_heard_last() -> None:
-    desk = RaftHarness(1)
-    peer_filter = peer_filter_of(desk)
-    lives = [envelope(N2._replace(boot_id=boot)) for boot in (102, 103)]
-    for life, other in ((*lives,), (*reversed(lives),)):
+def test_only_one_process_per_disk_id_is_accepted_at_a_time() -> None:
+    harness = RaftHarness(1)
+    peer_filter = create_filter(harness)
+    first = build_envelope(N2._replace(boot_id=102))
+    second = build_envelope(N2._replace(boot_id=103))
+    for active_sender, other_sender in ((first, second), (second, first)):
         for _ in range(2):
-            assert admitted(peer_filter, life, [LETTER]) == [LETTER]
-            assert admitted(peer_filter, other, [LETTER]) == []  # two at a time: one is a copy
-            assert desk.raft.peer("n2").boot_id == life.boot_id
-        now = desk.raft.now
-        desk.raft.now = Instant(now.us + desk.raft.timing.election_us_min, now.wall_ms)
+            assert filter_messages(peer_filter, active_sender, [MESSAGE]) == [MESSAGE]
+            # If two processes are active at once, one runs on a copy of the data directory.
+            assert filter_messages(peer_filter, other_sender, [MESSAGE]) == []
+            assert harness.raft.peer("n2").boot_id == active_sender.boot_id
+        now = harness.raft.now
+        harness.raft.now = Instant(now.us + harness.raft.timing.election_us_min, now.wall_ms)
 
 
-def test_letters_for_an_earlier_run_of_this_node_are_never_admitted() -> None:
-    desk = RaftHarness(1)
-    peer_filter = peer_filter_of(desk)
-    late = envelope(N2, to_boot=100)
-    assert admitted(peer_filter, envelope(N2), [LETTER]) == [LETTER]
+def test_messages_for_previous_boot_id_are_dropped() -> None:
+    harness = RaftHarness(1)
+    peer_filter = create_filter(harness)
+    stale_envelope = build_envelope(N2, to_boot_id=100)
+    assert filter_messages(peer_filter, build_envelope(N2), [MESSAGE]) == [MESSAGE]
     for _ in range(2):
-        assert admitted(peer_filter, late, [LETTER]) == []
-    assert admitted(peer_filter, envelope(N2), [LETTER]) == [LETTER]
+        assert filter_messages(peer_filter, stale_envelope, [MESSAGE]) == []
+    assert filter_messages(peer_filter, build_envelope(N2), [MESSAGE]) == [MESSAGE]
 
 
-def test_a_removed_member_is_told_once_and_never_if_its_name_is_a_member_again() -> None:
-    """This node's own name is such a case.
-
-    The node may have joined again, with another certificate.
-    """
-    desk = RaftHarness(1)
-    peer_filter = peer_filter_of(desk)
+def test_removed_member_is_notified_once_unless_its_name_is_in_use() -> None:
+    """This node's own name counts as in use: it may have rejoined with a new certificate."""
+    harness = RaftHarness(1)
+    peer_filter = create_filter(harness)
     keys = {name: name.encode() * 16 for name in ("n1", "n2", "n4")}
-    gone = tuple(MemberRecord(name, 90, key=key) for name, key in keys.items())
-    without_us = tuple(record for record in CONFIG.records if record.name != "n1")
-    configure(desk, replace(CONFIG, records=without_us, removed=gone, index=7))
+    removed_members = tuple(MemberRecord(name, 90, key=key) for name, key in keys.items())
+    other_members = tuple(record for record in CONFIG.records if record.name != "n1")
+    configure(harness, replace(CONFIG, records=other_members, removed=removed_members, index=7))
     for _ in range(2):
         for key in keys.values():
             peer_filter.receive(key, b"not decoded")
-    assert desk.raft.outbox == [(Peer("n4", 0, 0), Removed(7, 90))]
+    assert harness.raft.outbox == [(Peer("n4", disk_id=0, boot_id=0), Removed(index=7, disk_id=90))]
     peer_filter.receive(b"n3" * 16, b"decoded")
-    assert [desk.counters.get(x) for x in ("peer_was_removed", "peer_frame_malformed")] == [6, 1]
+    assert [
+        harness.counters.get(counter) for counter in ("peer_was_removed", "peer_frame_malformed")
+    ] == [6, 1]

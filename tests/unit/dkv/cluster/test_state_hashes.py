@@ -1,11 +1,19 @@
-"""State hashes of members: the majority of all voters decides, and is announced once."""
+"""How the leader compares the state hashes that voters report, to detect diverged replicas.
+
+`ReportedHashes` takes the index of the leader's first entry, and `add` takes a log index, a voter
+and that voter's hash at the index.
+"""
 
 from dkv.cluster.state_hashes import ReportedHashes
 
-VOTERS = N1, N2, N3 = ("n1", 1), ("n2", 2), ("n3", 3)
+# A voter is identified by its name and the id of its data directory.
+N1 = ("n1", 1)
+N2 = ("n2", 2)
+N3 = ("n3", 3)
+VOTERS = (N1, N2, N3)
 
 
-def test_a_majority_of_all_voters_decides_not_of_those_that_reported() -> None:
+def test_hash_needs_majority_of_all_voters() -> None:
     hashes = ReportedHashes(1)
     hashes.add(10, N1, 5)
     assert hashes.take_majority_hash(10, VOTERS) is None
@@ -15,17 +23,15 @@ def test_a_majority_of_all_voters_decides_not_of_those_that_reported() -> None:
     assert hashes.take_majority_hash(10, VOTERS) == 6
 
 
-def test_a_majority_is_announced_once() -> None:
+def test_majority_hash_is_returned_once() -> None:
     hashes = ReportedHashes(1)
     for voter in (N1, N2):
         hashes.add(10, voter, 5)
-    assert (hashes.take_majority_hash(10, VOTERS), hashes.take_majority_hash(10, VOTERS)) == (
-        5,
-        None,
-    )
+    assert hashes.take_majority_hash(10, VOTERS) == 5
+    assert hashes.take_majority_hash(10, VOTERS) is None
 
 
-def test_the_hash_at_a_leaders_first_entry_is_announced_only_if_a_voter_differs() -> None:
+def test_hash_at_first_entry_of_term_is_returned_only_on_mismatch() -> None:
     hashes = ReportedHashes(10)
     for voter in (N1, N2):
         hashes.add(10, voter, 5)
@@ -34,14 +40,14 @@ def test_the_hash_at_a_leaders_first_entry_is_announced_only_if_a_voter_differs(
     assert hashes.take_majority_hash(10, VOTERS) == 5
 
 
-def test_a_member_that_repeats_itself_counts_once() -> None:
+def test_duplicate_reports_count_once() -> None:
     hashes = ReportedHashes(1)
     for _ in range(3):
         hashes.add(10, N1, 5)
     assert hashes.take_majority_hash(10, VOTERS) is None
 
 
-def test_a_split_lasts_until_a_majority_agrees_or_a_disk_no_longer_votes() -> None:
+def test_divergence_is_reported_until_majority_agrees_or_voter_is_replaced() -> None:
     hashes = ReportedHashes(1)
     hashes.add(10, N1, 1)
     assert hashes.find_diverged(VOTERS) == ()
@@ -53,7 +59,7 @@ def test_a_split_lasts_until_a_majority_agrees_or_a_disk_no_longer_votes() -> No
     assert hashes.find_diverged(VOTERS) == ()
 
 
-def test_only_the_last_indexes_are_kept() -> None:
+def test_only_recent_indexes_are_kept() -> None:
     hashes = ReportedHashes(0)
     for index in range(20):
         hashes.add(index, N1, 1)

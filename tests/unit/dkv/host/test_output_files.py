@@ -1,4 +1,4 @@
-"""Writing files: a new file is whole or absent, whatever happens and whoever else writes."""
+"""Output files are written atomically, despite failures and concurrent writers."""
 
 import os
 import stat
@@ -13,12 +13,12 @@ from dkv.host.files import FileError, input_name, open_input
 from dkv.host.output_files import _move_into_place, is_stdout, open_output
 
 
-def _write(path: Path, content: bytes, **how: bool) -> None:
-    with open_output(path, **how) as file:
+def _write(path: Path, content: bytes, **options: bool) -> None:
+    with open_output(path, **options) as file:
         file.write(content)
 
 
-def _names(directory: Path) -> list[str]:
+def _list_names(directory: Path) -> list[str]:
     return sorted(os.listdir(directory))
 
 
@@ -26,8 +26,8 @@ def _mode(path: Path) -> int:
     return stat.S_IMODE(path.stat().st_mode)
 
 
-# -- one writer ------------------------------------------------------------------------------------
-def test_a_file_gets_its_name_once_it_is_whole(tmp_path: Path) -> None:
+# -- A single writer -------------------------------------------------------------------------------
+def test_file_appears_only_when_complete(tmp_path: Path) -> None:
     path = tmp_path / "a"
     with open_output(path) as file:
         file.write(b"new")
@@ -35,50 +35,52 @@ def test_a_file_gets_its_name_once_it_is_whole(tmp_path: Path) -> None:
         assert not path.exists()
     assert path.read_bytes() == b"new"
     assert _mode(path) == 0o600
-    assert _names(tmp_path) == ["a"]
+    assert _list_names(tmp_path) == ["a"]
 
 
 @pytest.mark.parametrize("error", [ValueError, KeyboardInterrupt, OSError(28, "no space")])
-def test_a_failure_leaves_only_the_old_file(tmp_path: Path, error: type[BaseException]) -> None:
+def test_failure_leaves_only_the_old_file(tmp_path: Path, error: type[BaseException]) -> None:
     path = tmp_path / "a"
     path.write_bytes(b"old")
-    for place in (path, tmp_path / "new"):
-        with pytest.raises(BaseException), open_output(place, replace=True) as file:  # noqa: B017, PT011, PT012
+    for target in (path, tmp_path / "new"):
+        with pytest.raises(BaseException), open_output(target, replace=True) as file:  # noqa: B017, PT011, PT012
             file.write(b"half")
             raise error
     assert path.read_bytes() == b"old"
-    assert _names(tmp_path) == ["a"]
+    assert _list_names(tmp_path) == ["a"]
 
 
-def test_an_older_file_is_replaced_only_on_request(tmp_path: Path) -> None:
+def test_existing_file_is_replaced_only_on_request(tmp_path: Path) -> None:
     path = tmp_path / "a"
     path.write_bytes(b"old")
     path.chmod(0o640)
     with pytest.raises(FileError, match=r"a exists already: .* or move it away"), open_output(path):
-        pytest.fail("it must be refused before the work")
+        pytest.fail("opening must fail before anything is written")
     _write(path, b"new", replace=True)
     assert path.read_bytes() == b"new"
     assert _mode(path) == 0o640
 
 
-def test_a_link_stays_a_link(tmp_path: Path) -> None:
+def test_symlink_is_followed_and_preserved(tmp_path: Path) -> None:
     (tmp_path / "disk").mkdir()
     (tmp_path / "link").symlink_to("disk/a")
     for content in (b"first", b"second"):
         _write(tmp_path / "link", content, replace=True)
         assert (tmp_path / "disk" / "a").read_bytes() == content
     assert (tmp_path / "link").is_symlink()
-    assert _names(tmp_path / "disk") == ["a"]
+    assert _list_names(tmp_path / "disk") == ["a"]
 
 
-def test_the_longest_file_name_leaves_room_for_its_draft(tmp_path: Path) -> None:
-    name = "ж" * (os.pathconf(tmp_path, "PC_NAME_MAX") // 2)  # 251 bytes on fuse-overlayfs
+def test_longest_file_name_leaves_room_for_its_temporary(tmp_path: Path) -> None:
+    """The name of the temporary file must not exceed the limit either."""
+    # The character takes two bytes. The limit varies: fuse-overlayfs allows only 251 bytes.
+    name = "ж" * (os.pathconf(tmp_path, "PC_NAME_MAX") // 2)
     _write(tmp_path / name, b"new")
-    assert _names(tmp_path) == [name]
+    assert _list_names(tmp_path) == [name]
 
 
-# -- several writers -------------------------------------------------------------------------------
-def test_two_writers_at_once_do_not_harm_each_other(tmp_path: Path) -> None:
+# -- Concurrent writers ----------------------------------------------------------------------------
+def test_concurrent_writers_do_not_interfere(tmp_path: Path) -> None:
     path = tmp_path / "a"
     path.write_bytes(b"old")
     with open_output(path, replace=True) as first:
@@ -90,58 +92,60 @@ def test_two_writers_at_once_do_not_harm_each_other(tmp_path: Path) -> None:
         _write(path, b"third", replace=True)
         first.write(b"st")
     assert path.read_bytes() == b"first"
-    assert _names(tmp_path) == ["a"]
+    assert _list_names(tmp_path) == ["a"]
 
 
-def test_the_first_of_two_writers_that_replace_nothing_wins(tmp_path: Path) -> None:
+def test_first_writer_to_finish_wins_without_replace(tmp_path: Path) -> None:
     path = tmp_path / "a"
-    with pytest.raises(FileError, match="exists already"), open_output(path) as slow:  # noqa: PT012
-        slow.write(b"slow")
+    with pytest.raises(FileError, match="exists already"), open_output(path) as slow_writer:  # noqa: PT012
+        slow_writer.write(b"slow")
         _write(path, b"quick")
     assert path.read_bytes() == b"quick"
-    assert _names(tmp_path) == ["a"]
+    assert _list_names(tmp_path) == ["a"]
 
 
-def test_nothing_is_replaced_without_hard_links_either(tmp_path: Path) -> None:
-    """A folder cannot be linked, so it stands for a file on a file system without hard links."""
-    draft = tmp_path / "draft"
+def test_existing_file_is_protected_without_hard_link_support(tmp_path: Path) -> None:
+    """A directory cannot be hard-linked, so it simulates a file system without hard links."""
+    temporary = tmp_path / "temporary"
     target = tmp_path / "target"
-    draft.mkdir()
+    temporary.mkdir()
     target.write_bytes(b"old")
     with pytest.raises(FileExistsError):
-        _move_into_place(str(draft), str(target), replace=False)
+        _move_into_place(str(temporary), str(target), replace=False)
     target.unlink()
-    _move_into_place(str(draft), str(target), replace=False)
-    assert _names(tmp_path) == ["target"]
+    _move_into_place(str(temporary), str(target), replace=False)
+    assert _list_names(tmp_path) == ["target"]
 
 
-def test_the_draft_of_a_killed_run_is_removed_by_the_next(tmp_path: Path) -> None:
-    for left in ("a.0123abcd.partial", "a.partial", "a.01234567x.partial", "ab.0123abcd.partial"):
-        (tmp_path / left).write_bytes(b"half")
+def test_temporary_of_a_killed_run_is_removed_by_the_next(tmp_path: Path) -> None:
+    for leftover in (
+        "a.0123abcd.partial",
+        "a.partial",
+        "a.01234567x.partial",
+        "ab.0123abcd.partial",
+    ):
+        (tmp_path / leftover).write_bytes(b"half")
     _write(tmp_path / "a", b"new")
-    assert _names(tmp_path) == ["a", "a.01234567x.partial", "a.partial", "ab.0123abcd.partial"]
+    assert _list_names(tmp_path) == ["a", "a.01234567x.partial", "a.partial", "ab.0123abcd.partial"]
 
 
-# -- streams and devices -------------------------------------------------------------------------
+# -- Streams and devices ---------------------------------------------------------------------------
 def test_devices_and_pipes_are_written_directly(tmp_path: Path) -> None:
     _write(Path("/dev/null"), b"gone")
     assert Path("/dev/null").is_char_device()
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
-    got: list[bytes] = []
-    reader = threading.Thread(target=lambda: got.append(pipe.read_bytes()))
+    contents: list[bytes] = []
+    reader = threading.Thread(target=lambda: contents.append(pipe.read_bytes()))
     reader.start()
     _write(pipe, b"through")
     reader.join()
-    assert got == [b"through"]
-    assert _names(tmp_path) == ["pipe"]
+    assert contents == [b"through"]
+    assert _list_names(tmp_path) == ["pipe"]
 
 
-def test_an_open_file_is_written_at_its_current_position(tmp_path: Path) -> None:
-    """A shell hands it over as /dev/fd/7.
-
-    If it were opened anew, it would be written from its beginning.
-    """
+def test_open_file_is_written_at_its_current_position(tmp_path: Path) -> None:
+    """A shell passes such a file as /dev/fd/N. Reopening it would overwrite its beginning."""
     with (tmp_path / "a").open("wb", buffering=0) as file:
         file.write(b"before ")
         _write(Path(f"/dev/fd/{file.fileno()}"), b"new")
@@ -155,30 +159,30 @@ def test_standard_streams_have_several_names() -> None:
     assert input_name(Path("-")) == input_name(Path("/dev/stdin")) == "standard input"
 
 
-# -- messages --------------------------------------------------------------------------------------
-def test_a_file_that_cannot_be_read_or_written_is_reported_in_a_sentence(tmp_path: Path) -> None:
-    for path, words in (
+# -- Error messages --------------------------------------------------------------------------------
+def test_io_errors_have_descriptive_messages(tmp_path: Path) -> None:
+    for path, message in (
         (tmp_path / "none", "none does not exist"),
         (tmp_path, "cannot be read: Is a directory"),
     ):
-        with pytest.raises(Misconfigured, match=words), open_input(path):
-            pytest.fail("there is nothing to read")
+        with pytest.raises(Misconfigured, match=message), open_input(path):
+            pytest.fail("opening must fail")
     for path in (tmp_path, tmp_path / "none" / "a"):
         with (
             pytest.raises(Misconfigured, match="cannot be written"),
             open_output(path, replace=True),
         ):
-            pytest.fail("there is no place to write")
+            pytest.fail("opening must fail")
 
 
-def test_an_error_of_another_file_is_not_attributed_to_this_one(tmp_path: Path) -> None:
+def test_error_of_another_file_is_not_attributed_to_this_one(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(b"")
     with pytest.raises(FileNotFoundError), open_input(tmp_path / "a"):
         (tmp_path / "other").read_bytes()
 
 
-def test_the_error_for_a_file_that_can_only_be_written_in_place_names_a_way_out() -> None:
-    """Its folder belongs to another user, or the file is a mount of its own, as in containers."""
+def test_error_for_irreplaceable_file_suggests_redirection() -> None:
+    """This happens if the directory belongs to another user, or the file is a bind mount."""
     with TemporaryDirectory() as directory:
         path = Path(directory, "a")
         path.write_bytes(b"old")
@@ -186,7 +190,7 @@ def test_the_error_for_a_file_that_can_only_be_written_in_place_names_a_way_out(
         os.chmod(directory, 0o555)
         try:
             if os.access(directory, os.W_OK, effective_ids=True):
-                pytest.skip("root may write everywhere, because it tests another user's checkout")
+                pytest.skip("root can write to a read-only directory")
             with pytest.raises(FileError, match="use - and redirect the output there"):
                 _write(path, b"new", replace=True)
         finally:

@@ -1,4 +1,8 @@
-"""Grants and revocations as a value: which ranges they cover, their limits, and their record."""
+"""Access control rules: prefix grants, certificate revocations, users, and their limits.
+
+A revocation applies to a principal's certificates up to a serial number, which is the time of issue
+in milliseconds, and optionally to a public key. It expires at `until`, in Unix seconds.
+"""
 
 import pytest
 from hypothesis import given
@@ -21,108 +25,150 @@ from dkv.release import FEATURE_LEVEL_3
 from tests.support.replica import Replica, write_as
 
 _BYTES = (b"\0", b"\1", b"\2", b"\xfe", b"\xff")
-_TEXTS = st.lists(st.sampled_from((b"\0", b"\1", b"\xff")), max_size=2).map(b"".join)
+_SHORT_KEYS = st.lists(st.sampled_from((b"\0", b"\1", b"\xff")), max_size=2).map(b"".join)
 _KEYS = [b"", *(a + b + c for a in _BYTES for b in (b"", *_BYTES) for c in (b"", *_BYTES))]
 
 
-@given(st.lists(st.tuples(_TEXTS, st.booleans()), max_size=5), _TEXTS, _TEXTS, st.booleans())
-def test_a_range_is_covered_only_if_each_of_its_keys_has_a_granted_prefix(
+@given(
+    st.lists(st.tuples(_SHORT_KEYS, st.booleans()), max_size=5),
+    _SHORT_KEYS,
+    _SHORT_KEYS,
+    st.booleans(),
+)
+def test_range_is_covered_only_if_each_of_its_keys_has_a_granted_prefix(
     grants: list[tuple[bytes, bool]], start: bytes, end: bytes, write: bool
 ) -> None:
     keys = [key for key in _KEYS if start <= key and (not end or key < end)]
     prefixes = tuple(prefix for prefix, may_write in grants if may_write or not write)
-    rights = Permissions(Grant(*each, "admin", 0) for each in grants)
+    permissions = Permissions(
+        Grant(prefix, may_write, "admin", wall=0) for prefix, may_write in grants
+    )
     if keys:
-        assert rights.covers(start, end, write) == all(key.startswith(prefixes) for key in keys)
+        assert permissions.covers(start, end, write) == all(
+            key.startswith(prefixes) for key in keys
+        )
 
 
-def test_grants_have_a_limit_and_revocations_have_room_beside_them() -> None:
+def test_grant_size_limit_does_not_block_revocations() -> None:
     access = UNRESTRICTED
-    fitting = MAX_GRANT_BYTES // (4 * KIB)
-    grants = [Grant(b"%4071d" % n, True, "admin", 0) for n in range(fitting)]
+    grant_count = MAX_GRANT_BYTES // (4 * KIB)
+    grants = [Grant(b"%4071d" % n, write=True, author="admin", wall=0) for n in range(grant_count)]
     for grant in grants[1:]:
         access = access.grant("web", grant)
-    with pytest.raises(OperationRejectedError) as caught:
+    with pytest.raises(OperationRejectedError) as raised:
         access.grant("web", grants[0])
-    assert caught.value.code is Code.TOO_LARGE
-    assert access.revoke(_revocation("web", 1, 9)).is_revoked(Caller("web"))
+    assert raised.value.code is Code.TOO_LARGE
+    assert access.revoke(_revocation("web", now_s=1, until=9)).is_revoked(Caller("web"))
     assert access.remove("web", grants[1].prefix, True).grant("web", grants[0])
 
 
 def _revocation(name: str, now_s: int, until: int, wall_s: int | None = None) -> Revocation:
+    """Build a revocation. `now_s` is the admin's clock, and `wall_s` is the leader's."""
     return Revocation(name, now_s * 1_000, until, b"", "admin", (wall_s or now_s) * 1_000)
 
 
-def test_a_revocation_is_dropped_only_if_both_clocks_say_that_it_has_ended() -> None:
-    full = Access(False, {}, tuple(_revocation(f"n{n}", 1, 100) for n in range(MAX_REVOCATIONS)))
+def test_revocation_expires_only_when_admin_and_leader_clocks_agree() -> None:
+    full_access = Access(
+        required=False,
+        principals={},
+        revoked=tuple(_revocation(f"n{n}", now_s=1, until=100) for n in range(MAX_REVOCATIONS)),
+    )
     for admin_s, leader_s in ((100, 100), (101, 99), (99, 101)):
-        with pytest.raises(OperationRejectedError) as caught:
-            full.revoke_at_level_3(_revocation("web", admin_s, 200, leader_s))
-        assert full.revoke(_revocation("web", admin_s, 200, leader_s)).revoked[:-1] == full.revoked
-        assert caught.value.code is Code.TOO_LARGE
-    assert [each.name for each in full.revoke(_revocation("web", 101, 200)).revoked] == ["web"]
+        with pytest.raises(OperationRejectedError) as raised:
+            full_access.revoke_at_level_3(_revocation("web", admin_s, until=200, wall_s=leader_s))
+        assert (
+            full_access.revoke(_revocation("web", admin_s, until=200, wall_s=leader_s)).revoked[:-1]
+            == full_access.revoked
+        )
+        assert raised.value.code is Code.TOO_LARGE
+    assert [
+        revocation.name
+        for revocation in full_access.revoke(_revocation("web", now_s=101, until=200)).revoked
+    ] == ["web"]
 
 
-def test_an_attacker_that_has_filled_the_list_can_be_revoked() -> None:
-    attacker = Caller("anna", True, 5, b"a" * 32)
+def test_attacker_who_filled_revocation_list_can_be_revoked() -> None:
+    attacker = Caller("anna", is_admin=True, serial=5, key=b"a" * 32)
     count = MAX_REVOCATIONS + MAX_RESERVED_REVOCATIONS
-    *junk, extra = (Revocation(f"x{n}", 1, INT_MAX, b"", "anna", 6) for n in range(count + 1))
-    full = Access(False, {}, tuple(junk))
+    *junk, extra = (
+        Revocation(f"x{n}", serial=1, until=INT_MAX, key=b"", author="anna", wall=6)
+        for n in range(count + 1)
+    )
+    full_access = Access(required=False, principals={}, revoked=tuple(junk))
     with pytest.raises(OperationRejectedError):
-        full.revoke(extra, attacker)
-    for owner in (Caller("root", True, 5), attacker):
-        revocation = Revocation("anna", 7, 99, attacker.key, owner.name, 7)
-        assert full.revoke(revocation, owner).is_revoked(attacker)
+        full_access.revoke(extra, attacker)
+    for revoker in (Caller("root", is_admin=True, serial=5), attacker):
+        revocation = Revocation(
+            "anna", serial=7, until=99, key=attacker.key, author=revoker.name, wall=7
+        )
+        assert full_access.revoke(revocation, revoker).is_revoked(attacker)
 
 
-def test_only_a_newer_certificate_deletes_a_revocation_and_only_that_one() -> None:
-    genuine = Revocation("web", 7, 99, b"", "admin", 7)
-    junk = Revocation("web", 2**62, INT_MAX, b"", "admin", 8)
+def test_unrevoke_needs_newer_certificate_and_removes_only_one_revocation() -> None:
+    genuine = Revocation("web", serial=7, until=99, key=b"", author="admin", wall=7)
+    junk = Revocation("web", 2**62, INT_MAX, b"", "admin", wall=8)
     for access in (
         UNRESTRICTED.revoke(genuine).revoke(junk),
         UNRESTRICTED.revoke(junk).revoke(genuine),
     ):
-        with pytest.raises(OperationRejectedError) as caught:
-            access.unrevoke(junk.identity, Caller("root", True, 8))
-        assert caught.value.code is Code.DENIED
-        assert access.unrevoke(junk.identity, Caller("root", True, 9)).revoked == (genuine,)
+        with pytest.raises(OperationRejectedError) as raised:
+            access.unrevoke(junk.identity, Caller("root", is_admin=True, serial=8))
+        assert raised.value.code is Code.DENIED
+        assert access.unrevoke(junk.identity, Caller("root", is_admin=True, serial=9)).revoked == (
+            genuine,
+        )
 
 
-def test_a_revocation_reaches_older_certificates_of_the_name_and_all_of_the_key() -> None:
-    stolen = b"s" * 32
-    new = b"n" * 32
-    access = UNRESTRICTED.revoke(Revocation("web", 50, 99, stolen, "admin", 0))
-    access = access.revoke(Revocation("web", 40, 99, b"", "admin", 0))  # a late one lowers nothing
-    for each in (access, unpack_access(access.pack())):
-        assert each.is_revoked(Caller("web", False, 50, new))
-        assert each.is_revoked(Caller("other", True, 51, stolen))
-        assert not each.is_revoked(Caller("web", False, 51, new))
-        assert not each.is_revoked(Caller("other", False, 1, new))
+def test_revocation_matches_by_principal_and_serial_or_by_key() -> None:
+    stolen_key = b"s" * 32
+    new_key = b"n" * 32
+    access = UNRESTRICTED.revoke(
+        Revocation("web", serial=50, until=99, key=stolen_key, author="admin", wall=0)
+    )
+    # A later revocation with a lower serial does not weaken the first revocation.
+    access = access.revoke(Revocation("web", serial=40, until=99, key=b"", author="admin", wall=0))
+    for rules in (access, unpack_access(access.pack())):
+        assert rules.is_revoked(Caller("web", is_admin=False, serial=50, key=new_key))
+        assert rules.is_revoked(Caller("other", is_admin=True, serial=51, key=stolen_key))
+        assert not rules.is_revoked(Caller("web", is_admin=False, serial=51, key=new_key))
+        assert not rules.is_revoked(Caller("other", is_admin=False, serial=1, key=new_key))
 
 
 def test_nobody_is_locked_out_of_a_cluster_without_security() -> None:
-    revoked = UNRESTRICTED.revoke(Revocation(NO_CERTIFICATE.name, INT_MAX - 1, INT_MAX, b"", "", 0))
-    assert not revoked.require(True).denial_reason(NO_CERTIFICATE, Put(b"k", b""))
+    access = UNRESTRICTED.revoke(
+        Revocation(NO_CERTIFICATE.name, INT_MAX - 1, INT_MAX, b"", "", wall=0)
+    )
+    assert not access.require(True).denial_reason(NO_CERTIFICATE, Put(b"k", b""))
 
 
-def test_users_have_a_limit_and_can_be_changed_at_it() -> None:
-    full = Access(False, {}, (), [User(f"u{n}", "reader", "", 1, "", 1) for n in range(MAX_USERS)])
-    with pytest.raises(OperationRejectedError) as caught:
-        full.set_user("pg", "reader", None, "admin", 2)
-    assert caught.value.code is Code.TOO_LARGE
-    assert full.set_user("u1", "writer", None, "admin", 2).user_role("u1") == "writer"
+def test_user_limit_blocks_new_users_but_not_updates() -> None:
+    full_access = Access(
+        required=False,
+        principals={},
+        revoked=(),
+        users=[User(f"u{n}", "reader", "", serial=1, author="", wall=1) for n in range(MAX_USERS)],
+    )
+    with pytest.raises(OperationRejectedError) as raised:
+        full_access.set_user("pg", "reader", None, "admin", 2)
+    assert raised.value.code is Code.TOO_LARGE
+    assert full_access.set_user("u1", "writer", None, "admin", 2).user_role("u1") == "writer"
 
 
-def test_a_new_password_outlasts_a_revocation_from_a_clock_that_is_ahead() -> None:
+def test_new_password_overrides_revocation_dated_in_future() -> None:
     access = UNRESTRICTED.set_user("pg", "writer", "old", "admin", 5).revoke(
-        _revocation("pg", 100, 999)
+        _revocation("pg", now_s=100, until=999)
     )
     for password, is_revoked in ((None, True), ("new", False)):
         user = access.set_user("pg", "writer", password, "admin", 6).users["pg"]
-        assert access.is_revoked(Caller("pg", False, user.serial, b"", "writer")) == is_revoked
+        assert (
+            access.is_revoked(
+                Caller("pg", is_admin=False, serial=user.serial, key=b"", user_role="writer")
+            )
+            == is_revoked
+        )
 
 
-def test_only_admins_see_hashes_and_the_record_keeps_them() -> None:
+def test_password_hashes_are_persisted_and_visible_only_to_admins() -> None:
     access = unpack_access(
         UNRESTRICTED.set_user("pg", "writer", "hash", "admin", 5).require(True).pack()
     )
@@ -131,12 +177,12 @@ def test_only_admins_see_hashes_and_the_record_keeps_them() -> None:
     assert access.to_dict(Caller("web"))["users"] == []
 
 
-def test_level_3_treats_a_password_id_as_version_0_4_does() -> None:
-    """That version takes it for a certificate's key: it matters only if it is revoked."""
+def test_feature_level_3_treats_password_id_as_certificate_key() -> None:
+    """Version 0.4 checks only whether `Caller.key` is revoked, and all replicas must agree."""
     replica = Replica()
     replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3, b"a nonce."))
-    admin = Caller("root", True)
-    user = Caller("pg", False, 5, b"p" * 32, "writer")
+    admin = Caller("root", is_admin=True)
+    user = Caller("pg", is_admin=False, serial=5, key=b"p" * 32, user_role="writer")
     write_as(replica, admin, ("access_user", "pg", "writer"))
     assert write_as(replica, user, ("put", b"k", b"1"))[0].code is Code.OK
     write_as(replica, admin, ("access_revoke", "other", 1, INT_MAX, user.key))

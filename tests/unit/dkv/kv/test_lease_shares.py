@@ -1,4 +1,4 @@
-"""One certificate name cannot take all leases."""
+"""The per-principal lease limit, which stops one client identity from taking all leases."""
 
 from dkv.errors import Code
 from dkv.ids import INSECURE_PRINCIPAL
@@ -10,46 +10,54 @@ from dkv.protocol.txn import TxnBody, pack_txn
 from dkv.release import FEATURE_LEVEL_3
 from tests.support.replica import Replica
 
-HALF = MAX_LEASES // 2
+HALF_OF_LEASES = MAX_LEASES // 2
 
 
-def replica_at(level: int) -> Replica:
+def create_replica(feature_level: int) -> Replica:
     replica = Replica()
-    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(level, b"nonce"))
+    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(feature_level, b"nonce"))
     return replica
 
 
-def granted(replica: Replica, author: str, count: int = 1) -> int:
-    """Ask for so many new leases, and return how many were granted."""
-    first = max(replica.state.leases.by_id, default=0) + 1
-    grants = [("grant", lease, 5_000) for lease in range(first, first + count)]
-    codes = [answer.code for answer in replica.request(*grants, author=author)]
+def grant_leases(replica: Replica, author: str, count: int = 1) -> int:
+    """Request `count` new leases, and return how many were granted."""
+    first_id = max(replica.state.leases.by_id, default=0) + 1
+    grants = [("grant", lease, 5_000) for lease in range(first_id, first_id + count)]
+    codes = [response.code for response in replica.request(*grants, author=author)]
     assert set(codes) <= {Code.OK, Code.LEASES_FULL}
     return codes.count(Code.OK)
 
 
-def test_a_name_gets_half_of_the_leases_that_others_have_left() -> None:
-    replica = replica_at(FEATURE_LEVEL_3)
-    assert granted(replica, "greedy", HALF - 1) == HALF - 1
-    two = pack_txn(
-        TxnBody((), (ops.Grant(MAX_LEASES, 5_000), ops.Grant(MAX_LEASES + 1, 5_000)), ())
+def test_principal_gets_half_of_leases_not_held_by_others() -> None:
+    replica = create_replica(FEATURE_LEVEL_3)
+    assert grant_leases(replica, "greedy", HALF_OF_LEASES - 1) == HALF_OF_LEASES - 1
+    two_grants = pack_txn(
+        TxnBody(
+            (), (ops.Grant(MAX_LEASES, write=5_000), ops.Grant(MAX_LEASES + 1, write=5_000)), ()
+        )
     )
-    assert replica.request(operation("txn", body=two), author="greedy")[0].code == Code.LEASES_FULL
-    assert granted(replica, "greedy", 2) == 1
+    assert (
+        replica.request(operation("txn", body=two_grants), author="greedy")[0].code
+        == Code.LEASES_FULL
+    )
+    assert grant_leases(replica, "greedy", 2) == 1
     replica.request(("renew", 1), author="greedy")
     replica.state.commit()
     replica.state.store.poll_commit(wait=True)
     replica = replica.restart()
-    assert granted(replica, "greedy") == 0
+    assert grant_leases(replica, "greedy") == 0
     replica.request(("revoke", 1), author="greedy")
-    assert granted(replica, "greedy", 2) == 1
-    assert granted(replica, "second", HALF // 2 + 1) == HALF // 2
-    assert granted(replica, "anna") == 1
+    assert grant_leases(replica, "greedy", 2) == 1
+    assert grant_leases(replica, "second", HALF_OF_LEASES // 2 + 1) == HALF_OF_LEASES // 2
+    assert grant_leases(replica, "anna") == 1
     replica.cluster_time_ms = 5_000
     while replica.state.leases.by_id:
         replica.apply_entry(EntryKind.EXPIRE)
     assert replica.state.leases.count_owned_by("greedy") == 0
 
 
-def test_without_certificates_the_only_name_gets_all_leases() -> None:
-    assert granted(replica_at(FEATURE_LEVEL_3), INSECURE_PRINCIPAL, MAX_LEASES + 1) == MAX_LEASES
+def test_insecure_cluster_has_no_per_principal_limit() -> None:
+    assert (
+        grant_leases(create_replica(FEATURE_LEVEL_3), INSECURE_PRINCIPAL, MAX_LEASES + 1)
+        == MAX_LEASES
+    )

@@ -1,4 +1,4 @@
-"""A sorted set: it always equals a sorted list, whatever is added and removed."""
+"""`SortedSet`, checked against a plain sorted list."""
 
 import gc
 from bisect import bisect_right
@@ -11,27 +11,27 @@ from dkv.kv.sorted_set import SortedSet
 
 
 @pytest.mark.parametrize("seed", range(6))
-@pytest.mark.parametrize("share", [0.3, 0.5, 0.9], ids=["shrinks", "stays", "grows"])
-def test_a_sorted_set_holds_the_same_as_a_sorted_list(seed: int, share: float) -> None:
-    dice = Random(seed)
-    held = sorted(Random(seed).sample(range(1, 100_000), 700))
-    found = SortedSet(0)
-    found.extend(iter(held))
+@pytest.mark.parametrize("add_probability", [0.3, 0.5, 0.9], ids=["shrinks", "stays", "grows"])
+def test_sorted_set_matches_sorted_list(seed: int, add_probability: float) -> None:
+    rng = Random(seed)
+    model = sorted(Random(seed).sample(range(1, 100_000), 700))
+    sorted_set = SortedSet(0)
+    sorted_set.extend(iter(model))
     for _ in range(1_500):
-        value = dice.randrange(1, 100_000)
-        if dice.random() < share and value not in held:
-            found.add(value)
-            held.insert(bisect_right(held, value), value)
-        elif held:
-            found.remove(held.pop(dice.randrange(len(held))))
-        value = dice.choice((0, 100_000, dice.randrange(100_000), *held[:1], *held[-1:]))
-        place = bisect_right(held, value)
-        assert found.floor(value) == (held[place - 1] if place else None)
-        assert [*islice(found.iter_from(value + 1), 5)] == held[place : place + 5]
-    assert [*found.iter_from(0)] == held
+        value = rng.randrange(1, 100_000)
+        if rng.random() < add_probability and value not in model:
+            sorted_set.add(value)
+            model.insert(bisect_right(model, value), value)
+        elif model:
+            sorted_set.remove(model.pop(rng.randrange(len(model))))
+        value = rng.choice((0, 100_000, rng.randrange(100_000), *model[:1], *model[-1:]))
+        index = bisect_right(model, value)
+        assert sorted_set.floor(value) == (model[index - 1] if index else None)
+        assert [*islice(sorted_set.iter_from(value + 1), 5)] == model[index : index + 5]
+    assert [*sorted_set.iter_from(0)] == model
 
 
-def test_a_sorted_set_can_become_empty_again() -> None:
+def test_sorted_set_can_become_empty_again() -> None:
     keys = SortedSet(b"")
     assert (list(keys.iter_from(b"")), keys.floor(b"z")) == ([], None)
     for number in range(300):
@@ -43,10 +43,12 @@ def test_a_sorted_set_can_become_empty_again() -> None:
     assert list(keys.iter_from(b"")) == [b""]
 
 
-def test_the_garbage_collector_never_has_many_blocks_to_look_into() -> None:
+def test_garbage_collector_tracks_few_elements() -> None:
+    """The set stores its elements in blocks. Tracked blocks would lengthen every collection."""
     values = SortedSet(0)
     thresholds = gc.get_threshold()
-    gc.set_threshold(0)  # it does not run by itself
+    # Disable automatic collections.
+    gc.set_threshold(0)
     try:
         values.extend(range(0, 1_000_000, 4))
         for value in range(1, 1_000_000, 128):

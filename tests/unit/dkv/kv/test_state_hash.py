@@ -1,104 +1,108 @@
-"""State hashes: which ones a replica remembers, how they are requested and compared."""
+"""Reading a replica's state hash at a log index, and comparing the hashes of several nodes."""
 
 import pytest
 
 from dkv.errors import Code
+from dkv.kv.results import HashResult
 from dkv.kv.state import MAX_RECENT_HASHES
+from dkv.messages.entries import EntryKind
 from dkv.monitoring.state_hashes import NodeHash, compare_with_majority, require_agreement
 from dkv.tool_errors import ToolError
 from dkv_cli.exit_codes import Exit, exit_code_for
 from tests.support.replica import OpResponse, Replica
 
 
-def ask(replica: Replica, index: int = 0) -> OpResponse:
+def request_hash(replica: Replica, index: int = 0) -> OpResponse:
     return replica.read("hash", index=index)
 
 
-def test_replicas_with_the_same_entries_have_the_same_hash_at_each() -> None:
-    one = Replica()
-    other = Replica()
+def hash_at(replica: Replica, index: int) -> int:
+    return HashResult(*request_hash(replica, index).result).state_hash
+
+
+def test_equal_logs_give_equal_hashes_at_every_index() -> None:
+    first = Replica()
+    second = Replica()
     for n in range(5):
-        one.put(b"k%d" % n, b"v")
-        other.put(b"k%d" % n, b"v")
-    one.put(b"later", b"v")
-    hashes = [ask(one, index).result[1] for index in range(1, 6)]
-    assert hashes == [ask(other, index).result[1] for index in range(1, 6)]
+        first.put(b"k%d" % n, b"v")
+        second.put(b"k%d" % n, b"v")
+    first.put(b"later", b"v")
+    hashes = [hash_at(first, index) for index in range(1, 6)]
+    assert hashes == [hash_at(second, index) for index in range(1, 6)]
     assert len(set(hashes)) == 5
-    assert ask(other).result == (5, hashes[-1])
+    assert request_hash(second).result == (5, hashes[-1])
 
 
-def test_a_different_value_changes_the_hash_from_its_entry_on() -> None:
-    one = Replica()
-    other = Replica()
-    one.put(b"a", b"v")
-    other.put(b"a", b"v")
-    one.put(b"k", b"right")
-    other.put(b"k", b"wrong")
-    one.execute("delete", key=b"k")
-    other.execute("delete", key=b"k")
-    same = [ask(one, n).result[1] == ask(other, n).result[1] for n in (1, 2, 3)]
-    assert same == [True, False, False]
+def test_different_value_changes_the_hash_from_its_entry_on() -> None:
+    first = Replica()
+    second = Replica()
+    first.put(b"a", b"v")
+    second.put(b"a", b"v")
+    first.put(b"k", b"right")
+    second.put(b"k", b"wrong")
+    first.execute("delete", key=b"k")
+    second.execute("delete", key=b"k")
+    matches = [hash_at(first, n) == hash_at(second, n) for n in (1, 2, 3)]
+    assert matches == [True, False, False]
 
 
-def test_hashes_of_future_and_forgotten_entries_are_refused() -> None:
+def test_future_and_evicted_indexes_are_rejected() -> None:
     replica = Replica()
     replica.put(b"k", b"v")
-    assert ask(replica, 2).code is Code.FUTURE_REVISION
+    assert request_hash(replica, 2).code is Code.FUTURE_REVISION
     for _ in range(MAX_RECENT_HASHES):
-        replica.apply_entry(1)
-    assert ask(replica, 1).code is Code.COMPACTED
-    assert ask(replica, 2).code is Code.OK
+        replica.apply_entry(EntryKind.NOOP)
+    assert request_hash(replica, 1).code is Code.COMPACTED
+    assert request_hash(replica, 2).code is Code.OK
 
 
-def test_a_replica_knows_the_hash_of_the_entry_it_starts_from() -> None:
+def test_restarted_replica_has_hashes_from_its_last_commit_on() -> None:
     replica = Replica()
     for _ in range(3):
         replica.put(b"k", b"v")
     replica.state.commit()
-    again = replica.restart()
-    again.put(b"k", b"v")
-    assert ask(again, 3).result == ask(replica, 3).result
-    codes = [ask(again, index).code for index in (2, 4, 5)]
+    restarted_replica = replica.restart()
+    restarted_replica.put(b"k", b"v")
+    assert request_hash(restarted_replica, 3).result == request_hash(replica, 3).result
+    codes = [request_hash(restarted_replica, index).code for index in (2, 4, 5)]
     assert codes == [Code.COMPACTED, Code.OK, Code.FUTURE_REVISION]
 
 
-def rows(*hashes: str | None) -> list[NodeHash]:
-    return [NodeHash(f"n{n}", "", state_hash=h) for n, h in enumerate(hashes, 1)]
+def build_node_hashes(*hashes: str | None) -> list[NodeHash]:
+    """Return one result per node. None stands for an unreachable node."""
+    return [NodeHash(f"n{n}", "", state_hash=state_hash) for n, state_hash in enumerate(hashes, 1)]
 
 
 @pytest.mark.parametrize(
-    ("hashes", "verdicts"),
+    ("hashes", "expected"),
     [
-        (("a", "a", "a"), "equal equal equal"),
-        (("a", "b", "a"), "equal differs equal"),
-        (("a", None, "b"), "differs, not asked, differs"),
-        (("a", None, "a"), "equal, not asked, equal"),
-        (("a", "b", "c"), "differs differs differs"),
-        ((None, None, "a"), "not asked, not asked, equal"),
-        ((None,), "not asked,"),
+        (("a", "a", "a"), ["equal", "equal", "equal"]),
+        (("a", "b", "a"), ["equal", "differs", "equal"]),
+        (("a", None, "b"), ["differs", "not asked", "differs"]),
+        (("a", None, "a"), ["equal", "not asked", "equal"]),
+        (("a", "b", "c"), ["differs", "differs", "differs"]),
+        ((None, None, "a"), ["not asked", "not asked", "equal"]),
+        ((None,), ["not asked"]),
     ],
 )
-def test_the_majority_decides_which_replica_differs(
-    hashes: tuple[str | None, ...], verdicts: str
+def test_majority_decides_which_replica_differs(
+    hashes: tuple[str | None, ...], expected: list[str]
 ) -> None:
-    expected = verdicts.split(", ") if "," in verdicts else verdicts.split()
-    nodes = rows(*hashes)
-    assert [compare_with_majority(node, nodes) for node in nodes] == [
-        e.strip(",") for e in expected
-    ]
+    nodes = build_node_hashes(*hashes)
+    assert [compare_with_majority(node, nodes) for node in nodes] == expected
 
 
 @pytest.mark.parametrize(
-    ("hashes", "code", "words"),
+    ("hashes", "code", "message"),
     [
         (("a", "b", "a"), Exit.UNHEALTHY, "the state of n2 differs"),
         (("a", None, "b"), Exit.UNHEALTHY, "the states of n1, n3 differ"),
         (("a", None, "a"), Exit.UNAVAILABLE, "1 of 3 nodes could not be asked"),
     ],
 )
-def test_the_exit_code_of_a_comparison_names_the_problem(
-    hashes: tuple[str | None, ...], code: Exit, words: str
+def test_exit_code_distinguishes_divergence_from_unreachable_nodes(
+    hashes: tuple[str | None, ...], code: Exit, message: str
 ) -> None:
-    with pytest.raises(ToolError, match=words) as ended:
-        require_agreement(rows(*hashes))
-    assert exit_code_for(ended.value) == code
+    with pytest.raises(ToolError, match=message) as raised:
+        require_agreement(build_node_hashes(*hashes))
+    assert exit_code_for(raised.value) == code

@@ -1,8 +1,8 @@
-"""A state answers and writes what a naive interpreter does, for random transactions."""
+"""Random transactions give the same results in the state machine and in a reference model."""
 
 from collections import Counter
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -37,23 +37,31 @@ OUTCOMES = {
 }
 
 
-class Pair:
-    """A state and the model. Each public method is one random step."""
+class ExecutedTxn(NamedTuple):
+    """A packed transaction, the replica's packed response, and the model's result."""
+
+    body: bytes
+    response: bytes
+    model_result: Any
+
+
+class ModelChecker:
+    """Runs a replica and the model side by side. Each public method is one random step."""
 
     def __init__(self, seed: int) -> None:
-        self.dice = Random(seed)
+        self.rng = Random(seed)
         self.replica = Replica()
         self.comparison = Comparison()
         self.model = self.comparison.model
-        self.drawing = TxnGenerator(self.dice, self.model)
-        self.seen: Counter[str] = Counter()
-        self._executed: list[tuple[bytes, bytes, Any]] = []  # body, answer, the model's result
-        self._enter(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3))
+        self.generator = TxnGenerator(self.rng, self.model)
+        self.outcome_counts: Counter[str] = Counter()
+        self._executed: list[ExecutedTxn] = []
+        self._apply(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3))
 
-    def _enter(self, kind: EntryKind, payload: bytes = b"") -> tuple[bytes, ...]:
+    def _apply(self, kind: EntryKind, payload: bytes = b"") -> tuple[bytes, ...]:
         replica = self.replica
         state = self.replica.state
-        replica.cluster_time_ms += self.dice.randint(0, 100)
+        replica.cluster_time_ms += self.rng.randint(0, 100)
         entry = create_entry(
             state.checksum,
             index=state.applied_index + 1,
@@ -69,50 +77,66 @@ class Pair:
 
     def _request(self, *ops: Any) -> bytes:
         request = pack_request("anna", 0, 0, 0, ops)
-        return self._enter(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (request,)))[0]
+        return self._apply(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (request,)))[0]
 
-    def _read_for(self, body: bytes, answer: bytes, result: Any, *, may_drop: bool) -> None:
-        reading = SteppedRead(self.replica.state, ((FILL, body, answer),))
-        while (packed := reading.step()) is None:
+    def _check_reads(
+        self, body: bytes, packed_response: bytes, result: Any, *, may_drop: bool
+    ) -> None:
+        """Execute the reads of an applied transaction, and compare the result with the model's.
+
+        Applying a transaction leaves placeholders for its reads, which FILL resolves from the
+        history. With `may_drop`, that history may already have been compacted.
+        """
+        stepped_read = SteppedRead(self.replica.state, ((FILL, body, packed_response),))
+        while (packed := stepped_read.step()) is None:
             pass
-        (told,) = unpack_op_responses(packed)
-        assert (may_drop and told.code is Code.ANSWER_DROPPED) or results_match(result, told.result)
+        (response,) = unpack_op_responses(packed)
+        assert (may_drop and response.code is Code.ANSWER_DROPPED) or results_match(
+            result, response.result
+        )
 
     def transact(self) -> None:
-        body = self.drawing.body()
-        answer = self._request(("txn", body))
+        body = self.generator.body()
+        packed_response = self._request(("txn", body))
         ((_op, result),) = self.comparison.executed
         if isinstance(result, RejectedError):
-            self.seen[result.code] += 1
+            self.outcome_counts[result.code] += 1
             return
-        self.seen["then" if result[0] else "else"] += 1
-        self._read_for(body, answer, result, may_drop=False)
-        self._executed.append((body, answer, result))
+        succeeded, *_rest = result
+        self.outcome_counts["then" if succeeded else "else"] += 1
+        self._check_reads(body, packed_response, result, may_drop=False)
+        self._executed.append(ExecutedTxn(body, packed_response, result))
 
     def retry(self) -> None:
-        """Read for an earlier transaction. It has named no revision more than 9 before its own."""
-        for body, answer, result in self._executed[-self.dice.randint(1, 10) :][:1]:
-            self._read_for(body, answer, result, may_drop=result[2] - 9 < self.model.compacted)
+        """Repeat the reads of a recent transaction, as a node does when a client retries."""
+        recent_txns = self._executed[-self.rng.randint(1, 10) :]
+        if not recent_txns:
+            return
+        txn = recent_txns[0]
+        _succeeded, _results, revision, *_rest = txn.model_result
+        # A generated transaction reads at most 9 revisions into the past.
+        may_drop = revision - 9 < self.model.compacted
+        self._check_reads(txn.body, txn.response, txn.model_result, may_drop=may_drop)
 
     def write(self) -> None:
-        self._request(*[self.drawing.single() for _ in range(self.dice.randint(1, 3))])
+        self._request(*[self.generator.single() for _ in range(self.rng.randint(1, 3))])
 
     def read(self) -> None:
-        body = self.drawing.body(writes=False)
+        body = self.generator.body(writes=False)
         result = self.model.read(body, self.model.revision, self.model.compacted)
-        told = self.replica.read("read", body=body)
+        response = self.replica.read("read", body=body)
         if isinstance(result, RejectedError):
-            self.seen[result.code] += 1
-            assert told.code.name.lower() == result.code
+            self.outcome_counts[result.code] += 1
+            assert response.code.name.lower() == result.code
         else:
-            assert results_match(result, told.result)
+            assert results_match(result, response.result)
 
     def expire(self) -> None:
-        self._enter(EntryKind.EXPIRE)
-        self.seen.update("expired" for _ in self.comparison.expired)
+        self._apply(EntryKind.EXPIRE)
+        self.outcome_counts.update("expired" for _ in self.comparison.expired)
 
     def compact(self) -> None:
-        self._request(("compact", None, self.dice.choice((0, 0, 3))))
+        self._request(("compact", None, self.rng.choice((0, 0, 3))))
 
     def run_compaction(self) -> None:
         self.replica.run_compaction()
@@ -123,11 +147,17 @@ class Pair:
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_a_state_does_what_the_model_does(seed: int) -> None:
-    pair = Pair(seed)
-    steps = {pair.transact: 25, pair.write: 6, pair.read: 4, pair.retry: 4, pair.expire: 3}
-    steps |= dict.fromkeys((pair.compact, pair.run_compaction, pair.restart), 1)
-    for step in pair.dice.choices([*steps], [*steps.values()], k=1_500):
+def test_state_machine_matches_model(seed: int) -> None:
+    checker = ModelChecker(seed)
+    step_weights = {
+        checker.transact: 25,
+        checker.write: 6,
+        checker.read: 4,
+        checker.retry: 4,
+        checker.expire: 3,
+    }
+    step_weights |= dict.fromkeys((checker.compact, checker.run_compaction, checker.restart), 1)
+    for step in checker.rng.choices([*step_weights], [*step_weights.values()], k=1_500):
         step()
-    assert set(pair.seen) == OUTCOMES
-    assert pair.seen["then"] + pair.seen["else"] > 300
+    assert set(checker.outcome_counts) == OUTCOMES
+    assert checker.outcome_counts["then"] + checker.outcome_counts["else"] > 300

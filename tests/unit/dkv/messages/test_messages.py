@@ -1,4 +1,8 @@
-"""Every letter has its own tag, and is unchanged after encoding and decoding."""
+"""Encoding and decoding of peer messages: round trips, compatibility and malformed frames.
+
+A frame is the msgpack array (protocol version, envelope, messages). The envelope identifies the
+sender and the recipient. Each message is an array that starts with the numeric tag of its type.
+"""
 
 import tracemalloc
 import types
@@ -31,13 +35,24 @@ from dkv.messages.messages import (
     VoteResponse,
 )
 
-SEALED: list[Any] = sorted(PEER_MESSAGE_TYPES.values(), key=lambda msg: TAGS[msg])
-ENVELOPE = Envelope(bytes(CLUSTER_ID_BYTES), bytes(CHECKSUM_BYTES), "n1", 7, 8, 0, 0, bytes(8))
-VOTE = VoteResponse(3, True)
+MESSAGE_TYPES: list[Any] = sorted(
+    PEER_MESSAGE_TYPES.values(), key=lambda message_type: TAGS[message_type]
+)
+ENVELOPE = Envelope(
+    bytes(CLUSTER_ID_BYTES),
+    bytes(CHECKSUM_BYTES),
+    "n1",
+    disk_id=7,
+    boot_id=8,
+    to_disk_id=0,
+    to_boot_id=0,
+    bootstrap_checksum=bytes(8),
+)
+VOTE = VoteResponse(term=3, granted=True)
 
 
-def values(hint: Any) -> st.SearchStrategy[Any]:
-    """Generates any value that a field of this type may have."""
+def strategy_for(hint: Any) -> st.SearchStrategy[Any]:
+    """Return a strategy that generates valid values for a type hint."""
     if hint is int:
         return st.integers(0, INT_MAX)
     if hint is bool:
@@ -51,86 +66,101 @@ def values(hint: Any) -> st.SearchStrategy[Any]:
     if get_origin(hint) is tuple:
         first, *rest = get_args(hint)
         if rest and isinstance(rest[0], types.EllipsisType):
-            return st.lists(values(first), max_size=3).map(tuple)
-        return st.tuples(*map(values, (first, *rest)))
-    return st.tuples(*map(values, get_type_hints(hint).values())).map(lambda v: hint(*v))
+            return st.lists(strategy_for(first), max_size=3).map(tuple)
+        return st.tuples(*map(strategy_for, (first, *rest)))
+    return st.tuples(*map(strategy_for, get_type_hints(hint).values())).map(lambda v: hint(*v))
 
 
-def test_every_letter_between_nodes_has_its_own_tag() -> None:
+def test_every_peer_message_type_has_a_tag() -> None:
     assert len(TAGS) == len(PEER_MESSAGE_TYPES)
 
 
-@pytest.mark.parametrize("msg", SEALED, ids=lambda msg: msg.__name__)
-def test_a_letter_is_unchanged_between_nodes(msg: type) -> None:
+@pytest.mark.parametrize(
+    "message_type", MESSAGE_TYPES, ids=lambda message_type: message_type.__name__
+)
+def test_message_round_trips(message_type: type) -> None:
     @settings(max_examples=25)
-    @given(values(msg))
-    def check(sent: Any) -> None:
-        envelope, received = decode_frame(encode_frame(ENVELOPE, [sent, VOTE]))
+    @given(strategy_for(message_type))
+    def check(msg: Any) -> None:
+        envelope, messages = decode_frame(encode_frame(ENVELOPE, [msg, VOTE]))
         assert envelope == ENVELOPE
-        assert repr(received) == repr([sent, VOTE])
+        assert repr(messages) == repr([msg, VOTE])
 
     check()
 
 
-@pytest.mark.parametrize("msg", SEALED, ids=lambda msg: msg.__name__)
-def test_a_field_of_another_type_is_refused(msg: type) -> None:
-    wrong: tuple[Any, ...] = (None, -1, 1.0, 2**63, {}, ("x", 0.5))
+@pytest.mark.parametrize(
+    "message_type", MESSAGE_TYPES, ids=lambda message_type: message_type.__name__
+)
+def test_field_of_wrong_type_is_rejected(message_type: type) -> None:
+    invalid_values: tuple[Any, ...] = (None, -1, 1.0, 2**63, {}, ("x", 0.5))
 
     @settings(max_examples=25)
-    @given(values(msg), st.data())
-    def check(sent: Any, data: st.DataObject) -> None:
-        place = data.draw(st.integers(0, len(astuple(sent)) - 1))
-        fields = list(astuple(sent))
-        fields[place] = data.draw(st.sampled_from(wrong))
+    @given(strategy_for(message_type), st.data())
+    def check(msg: Any, data: st.DataObject) -> None:
+        index = data.draw(st.integers(0, len(astuple(msg)) - 1))
+        fields = list(astuple(msg))
+        fields[index] = data.draw(st.sampled_from(invalid_values))
         with pytest.raises(DecodeError):
             decode_frame(
-                msgpack.packb((PEER_PROTOCOL_VERSION, astuple(ENVELOPE), [(TAGS[msg], *fields)]))
+                msgpack.packb(
+                    (PEER_PROTOCOL_VERSION, astuple(ENVELOPE), [(TAGS[message_type], *fields)])
+                )
             )
 
     check()
 
 
 @pytest.mark.parametrize("tag", [0, 22, 200, 255])
-def test_an_unknown_tag_is_refused(tag: int) -> None:
+def test_unknown_tag_is_rejected(tag: int) -> None:
     with pytest.raises(DecodeError):
         decode_frame(msgpack.packb((PEER_PROTOCOL_VERSION, astuple(ENVELOPE), [(tag,)])))
 
 
-@pytest.mark.parametrize("more", [(), (1,), (1, 2), (1, 2, 3)])
-def test_a_letter_without_a_required_field_is_refused(more: tuple[int, ...]) -> None:
+@pytest.mark.parametrize("fields", [(), (1,), (1, 2), (1, 2, 3)])
+def test_message_with_missing_or_invalid_fields_is_rejected(fields: tuple[int, ...]) -> None:
     with pytest.raises(DecodeError):
         decode_frame(
-            msgpack.packb((PEER_PROTOCOL_VERSION, astuple(ENVELOPE), [(TAGS[VoteResponse], *more)]))
+            msgpack.packb(
+                (PEER_PROTOCOL_VERSION, astuple(ENVELOPE), [(TAGS[VoteResponse], *fields)])
+            )
         )
 
 
-@pytest.mark.parametrize("msg", SEALED, ids=lambda msg: msg.__name__)
-def test_fields_that_a_newer_version_adds_are_ignored(msg: type) -> None:
+@pytest.mark.parametrize(
+    "message_type", MESSAGE_TYPES, ids=lambda message_type: message_type.__name__
+)
+def test_fields_that_a_newer_version_adds_are_ignored(message_type: type) -> None:
     @settings(max_examples=25)
-    @given(values(msg), st.sampled_from([(7,), ("x", None, 0.5), ((1, (b"y",)),)]))
-    def check(sent: Any, added: tuple[Any, ...]) -> None:
-        body = [(TAGS[msg], *astuple(sent), *added), (TAGS[VoteResponse], *astuple(VOTE))]
-        _envelope, received = decode_frame(
+    @given(strategy_for(message_type), st.sampled_from([(7,), ("x", None, 0.5), ((1, (b"y",)),)]))
+    def check(msg: Any, extra_fields: tuple[Any, ...]) -> None:
+        body = [
+            (TAGS[message_type], *astuple(msg), *extra_fields),
+            (TAGS[VoteResponse], *astuple(VOTE)),
+        ]
+        _envelope, messages = decode_frame(
             msgpack.packb((PEER_PROTOCOL_VERSION, astuple(ENVELOPE), body))
         )
-        assert repr(received) == repr([sent, VOTE])
+        assert repr(messages) == repr([msg, VOTE])
 
     check()
 
 
 @pytest.mark.parametrize(
-    "msg", [x for x in SEALED if x.__struct_defaults__], ids=lambda msg: msg.__name__
+    "message_type",
+    [cls for cls in MESSAGE_TYPES if cls.__struct_defaults__],
+    ids=lambda message_type: message_type.__name__,
 )
-def test_fields_that_an_older_version_does_not_send_have_their_default(msg: Any) -> None:
+def test_fields_that_an_older_version_does_not_send_have_their_default(message_type: Any) -> None:
     @settings(max_examples=25)
-    @given(values(msg))
-    def check(sent: Any) -> None:
-        older = astuple(sent)[: -len(msg.__struct_defaults__)]
-        body = [(TAGS[msg], *older)]
-        _envelope, received = decode_frame(
+    @given(strategy_for(message_type))
+    def check(msg: Any) -> None:
+        required_fields = astuple(msg)[: -len(message_type.__struct_defaults__)]
+        body = [(TAGS[message_type], *required_fields)]
+        _envelope, messages = decode_frame(
             msgpack.packb((PEER_PROTOCOL_VERSION, astuple(ENVELOPE), body))
         )
-        assert repr(received) == repr([msg(*older)])
+        assert repr(messages) == repr([message_type(*required_fields)])
 
     check()
 
@@ -151,73 +181,90 @@ def test_fields_that_an_older_version_does_not_send_have_their_default(msg: Any)
         ("bootstrap_checksum", b""),
     ],
 )
-def test_an_envelope_without_a_valid_sender_is_refused(field: str, value: Any) -> None:
+def test_invalid_envelope_is_rejected(field: str, value: Any) -> None:
     with pytest.raises(DecodeError):
         decode_frame(encode_frame(replace(ENVELOPE, **{field: value}), [VOTE]))
 
 
-def frame_of(*letters: bytes) -> bytes:
-    """A frame with these packed letters."""
-    start: bytes = msgpack.packb((PEER_PROTOCOL_VERSION, astuple(ENVELOPE), [None] * len(letters)))
-    return start[: -len(letters)] + b"".join(letters)
-
-
-VOTED = msgpack.packb((TAGS[VoteResponse], *astuple(VOTE)))
-VOTED_AND = b"\x94" + VOTED[1:]  # an unknown field follows
-PROPOSE = msgpack.packb((TAGS[Propose], 1, 1, 1, True, None))[:-1]  # the requests follow
-HUGE = b"\xff\xff\xff\xff"
-
-
-def test_a_frame_may_reach_the_limits() -> None:
-    assert (
-        len(decode_frame(frame_of(*[VOTED] * MAX_MESSAGES_PER_FRAME))[1]) == MAX_MESSAGES_PER_FRAME
+def build_frame(*messages: bytes) -> bytes:
+    """Build a frame from messages that are already packed."""
+    # Each None is a one-byte placeholder, so that the array header has the right length.
+    template: bytes = msgpack.packb(
+        (PEER_PROTOCOL_VERSION, astuple(ENVELOPE), [None] * len(messages))
     )
-    assert decode_frame(frame_of(PROPOSE + msgpack.packb([b""] * MAX_ARRAY_ITEMS)))
+    return template[: -len(messages)] + b"".join(messages)
 
 
-HOSTILE = {
-    "bool for int": frame_of(msgpack.packb((TAGS[VoteResponse], True, True))),
-    "int for bool": frame_of(msgpack.packb((TAGS[VoteResponse], 1, 1))),
-    "str for bytes": frame_of(PROPOSE + msgpack.packb(["AAAA"])),
-    "bytes after the end": frame_of(VOTED) + b"\x00",
-    "many letters": frame_of(*[VOTED] * (MAX_MESSAGES_PER_FRAME + 1)),
-    "long array": frame_of(PROPOSE + msgpack.packb([b""] * (MAX_ARRAY_ITEMS + 1))),
-    "claims items": frame_of(PROPOSE + b"\xdd" + HUGE),
-    "claims bytes": frame_of(PROPOSE + b"\x91\xc6" + HUGE),
-    "claims fields": frame_of(b"\xdd" + HUGE + VOTED[1:]),
-    "unknown map": frame_of(VOTED_AND + msgpack.packb({"a": 1})),
-    "unknown ext": frame_of(VOTED_AND + msgpack.packb(msgpack.ExtType(1, b"x"))),
-    "unknown long array": frame_of(VOTED_AND + msgpack.packb([0] * (MAX_ARRAY_ITEMS + 1))),
-    "unknown deep array": frame_of(VOTED_AND + b"\x91" * 100_000 + b"\x00"),
+PACKED_VOTE = msgpack.packb((TAGS[VoteResponse], *astuple(VOTE)))
+# The array header announces a fourth element, which the test appends as an unknown field.
+EXTENDED_VOTE_PREFIX = b"\x94" + PACKED_VOTE[1:]
+# The last field, the list of requests, is cut off for the test to append.
+PROPOSE_PREFIX = msgpack.packb((TAGS[Propose], 1, 1, 1, True, None))[:-1]
+HUGE_LENGTH = b"\xff\xff\xff\xff"
+
+
+def test_frame_may_reach_the_limits() -> None:
+    _envelope, messages = decode_frame(build_frame(*[PACKED_VOTE] * MAX_MESSAGES_PER_FRAME))
+    assert len(messages) == MAX_MESSAGES_PER_FRAME
+    assert decode_frame(build_frame(PROPOSE_PREFIX + msgpack.packb([b""] * MAX_ARRAY_ITEMS)))
+
+
+MALICIOUS_FRAMES = {
+    "bool for int": build_frame(msgpack.packb((TAGS[VoteResponse], True, True))),
+    "int for bool": build_frame(msgpack.packb((TAGS[VoteResponse], 1, 1))),
+    "str for bytes": build_frame(PROPOSE_PREFIX + msgpack.packb(["AAAA"])),
+    "bytes after the end": build_frame(PACKED_VOTE) + b"\x00",
+    "too many messages": build_frame(*[PACKED_VOTE] * (MAX_MESSAGES_PER_FRAME + 1)),
+    "long array": build_frame(PROPOSE_PREFIX + msgpack.packb([b""] * (MAX_ARRAY_ITEMS + 1))),
+    "huge declared number of items": build_frame(PROPOSE_PREFIX + b"\xdd" + HUGE_LENGTH),
+    "huge declared number of bytes": build_frame(PROPOSE_PREFIX + b"\x91\xc6" + HUGE_LENGTH),
+    "huge declared number of fields": build_frame(b"\xdd" + HUGE_LENGTH + PACKED_VOTE[1:]),
+    "unknown map": build_frame(EXTENDED_VOTE_PREFIX + msgpack.packb({"a": 1})),
+    "unknown ext": build_frame(EXTENDED_VOTE_PREFIX + msgpack.packb(msgpack.ExtType(1, b"x"))),
+    "unknown long array": build_frame(
+        EXTENDED_VOTE_PREFIX + msgpack.packb([0] * (MAX_ARRAY_ITEMS + 1))
+    ),
+    "unknown deep array": build_frame(EXTENDED_VOTE_PREFIX + b"\x91" * 100_000 + b"\x00"),
 }
 
 
-@pytest.mark.parametrize("name", HOSTILE)
-def test_a_hostile_frame_is_refused_with_little_memory(name: str) -> None:
+@pytest.mark.parametrize("name", MALICIOUS_FRAMES)
+def test_malicious_frame_is_rejected_with_bounded_memory(name: str) -> None:
     tracemalloc.start()
     try:
         with pytest.raises(DecodeError):
-            decode_frame(HOSTILE[name])
+            decode_frame(MALICIOUS_FRAMES[name])
         assert tracemalloc.get_traced_memory()[1] < 2**20
     finally:
         tracemalloc.stop()
 
 
-def test_a_frame_of_another_letter_version_is_refused() -> None:
+def test_other_protocol_version_is_rejected() -> None:
     with pytest.raises(DecodeError):
         decode_frame(msgpack.packb((PEER_PROTOCOL_VERSION + 1, astuple(ENVELOPE), [])))
 
 
 @given(st.data())
-def test_a_garbled_frame_is_refused_or_is_another_frame(data: st.DataObject) -> None:
-    """After any cut, insertion or flip: `DecodeError`, or letters with valid fields."""
-    append = AppendEntries(3, 4, 2, bytes(8), (ReplicatedEntry(3, 4, 5, 6, b"payload"),), 4, 0, 0)
+def test_corrupt_frame_is_rejected_or_decodes_to_valid_messages(data: st.DataObject) -> None:
+    """Up to three bytes are deleted, inserted or replaced."""
+    append = AppendEntries(
+        term=3,
+        prev_index=4,
+        prev_term=2,
+        prev_checksum=bytes(8),
+        entries=(
+            ReplicatedEntry(term=3, kind=4, cluster_time_ms=5, wall_ms=6, payload=b"payload"),
+        ),
+        commit_index=4,
+        match_index=0,
+        min_match_index=0,
+    )
     frame = bytearray(encode_frame(ENVELOPE, [append, VOTE]))
-    place = data.draw(st.integers(0, len(frame) - 1))
-    frame[place : place + data.draw(st.integers(0, 3))] = data.draw(st.binary(max_size=3))
+    index = data.draw(st.integers(0, len(frame) - 1))
+    frame[index : index + data.draw(st.integers(0, 3))] = data.draw(st.binary(max_size=3))
     try:
-        _envelope, letters = decode_frame(bytes(frame))
+        _envelope, messages = decode_frame(bytes(frame))
     except DecodeError:
         return
-    for msg in letters:
-        assert decode_frame(encode_frame(ENVELOPE, [msg]))[1] == [msg]
+    for message in messages:
+        assert decode_frame(encode_frame(ENVELOPE, [message])) == (ENVELOPE, [message])

@@ -1,4 +1,4 @@
-"""Frames between clients and nodes: what is read from them, and that their memory is bounded."""
+"""Encoding and decoding of client requests and replies, including malformed frames."""
 
 import tracemalloc
 from typing import Any
@@ -25,21 +25,30 @@ from dkv.protocol.frames import (
 )
 
 OP = ("get", b"k")
-SOUND = [2, 7, 1, 2, 3, 4, [["get", b"k"]]]
+# Protocol version, request id, session, first and lowest sequence number, TTL in ms, operations.
+VALID_REQUEST = [2, 7, 1, 2, 3, 4, [["get", b"k"]]]
 
-numbers = st.sampled_from((0, 1, 127, 128, 255, 256, 65_535, 65_536, 2**32 - 1, 2**32, INT_MAX))
+BOUNDARY_INTEGERS = st.sampled_from(
+    (0, 1, 127, 128, 255, 256, 65_535, 65_536, 2**32 - 1, 2**32, INT_MAX)
+)
 
 
-@given(numbers, numbers, numbers, numbers, st.integers(0, MAX_REQUEST_TTL_MS))
-def test_a_message_is_read_as_it_was_packed(
-    number: int, session: int, first: int, lowest: int, ttl_ms: int
+@given(
+    BOUNDARY_INTEGERS,
+    BOUNDARY_INTEGERS,
+    BOUNDARY_INTEGERS,
+    BOUNDARY_INTEGERS,
+    st.integers(0, MAX_REQUEST_TTL_MS),
+)
+def test_request_round_trips(
+    request_id: int, session: int, first: int, lowest: int, ttl_ms: int
 ) -> None:
-    frame = pack_message(number, (OP,), session, first, lowest, ttl_ms)
+    frame = pack_message(request_id, (OP,), session, first, lowest, ttl_ms)
     assert read_message(frame) == (
-        number,
-        RequestMessage(number, session, first, lowest, ttl_ms, (OP,)),
+        request_id,
+        RequestMessage(request_id, session, first, lowest, ttl_ms, (OP,)),
     )
-    assert read_id(frame) == number
+    assert read_id(frame) == request_id
 
 
 @pytest.mark.parametrize(
@@ -51,11 +60,17 @@ def test_a_message_is_read_as_it_was_packed(
         b"\x92\x02",
         b"\xdd\xff\xff\xff\xff",
         b"\x91" * 5_000,
-        *map(msgpack.packb, (2, [], [2], [1, *SOUND[1:]], [2, -1, *SOUND[2:]], {2: 7})),
-        *map(msgpack.packb, ([2, "7", *SOUND[2:]], [2, 2**63, *SOUND[2:]], [2, None], ["2", 7])),
+        *map(
+            msgpack.packb,
+            (2, [], [2], [1, *VALID_REQUEST[1:]], [2, -1, *VALID_REQUEST[2:]], {2: 7}),
+        ),
+        *map(
+            msgpack.packb,
+            ([2, "7", *VALID_REQUEST[2:]], [2, 2**63, *VALID_REQUEST[2:]], [2, None], ["2", 7]),
+        ),
     ],
 )
-def test_a_frame_without_a_readable_id_gets_no_answer(frame: bytes) -> None:
+def test_frame_without_valid_version_and_id_is_unreadable(frame: bytes) -> None:
     with pytest.raises(UnreadableFrameError):
         read_message(frame)
 
@@ -63,61 +78,70 @@ def test_a_frame_without_a_readable_id_gets_no_answer(frame: bytes) -> None:
 @pytest.mark.parametrize(
     "frame",
     [
-        msgpack.packb(SOUND) + b"\0",
-        msgpack.packb(SOUND)[:-1],
+        msgpack.packb(VALID_REQUEST) + b"\0",
+        msgpack.packb(VALID_REQUEST)[:-1],
         msgpack.packb([2, 7, 0, 0, 0, 4, [["put", b"k", msgpack.ExtType(5, b"")]]]),
         msgpack.packb([2, 7, 0, 0, 0, 4, [["put", b"k", {"a": 1}]]]),
         msgpack.packb([2, 7, 0, 0, 0, 4, [OP] * (MAX_OPERATIONS_PER_MESSAGE + 1)]),
     ],
 )
-def test_a_frame_that_begins_like_a_message_is_refused_under_its_id(frame: bytes) -> None:
-    number, found = read_message(frame)
-    assert number == 7
-    assert isinstance(found, InvalidRequestError)
-    assert found.code is Code.BAD_REQUEST
+def test_malformed_request_is_rejected_with_its_id(frame: bytes) -> None:
+    request_id, error = read_message(frame)
+    assert request_id == 7
+    assert isinstance(error, InvalidRequestError)
+    assert error.code is Code.BAD_REQUEST
 
 
-@pytest.mark.parametrize("place", range(2, 7))
-@pytest.mark.parametrize("wrong", [None, -1, 2**63, True, "1", b"1", 1.0, []])
-def test_a_message_with_a_wrong_field_is_refused_under_its_id(place: int, wrong: Any) -> None:
-    number, found = read_message(msgpack.packb([*SOUND[:place], wrong, *SOUND[place + 1 :]]))
-    assert number == 7
-    assert isinstance(found, InvalidRequestError)
-    assert found.code is Code.BAD_REQUEST
+@pytest.mark.parametrize("index", range(2, 7))
+@pytest.mark.parametrize("invalid_value", [None, -1, 2**63, True, "1", b"1", 1.0, []])
+def test_request_with_invalid_field_is_rejected_with_its_id(index: int, invalid_value: Any) -> None:
+    request_id, error = read_message(
+        msgpack.packb([*VALID_REQUEST[:index], invalid_value, *VALID_REQUEST[index + 1 :]])
+    )
+    assert request_id == 7
+    assert isinstance(error, InvalidRequestError)
+    assert error.code is Code.BAD_REQUEST
 
 
 @pytest.mark.parametrize("count", [*range(2, 7), 8])
-def test_a_message_has_seven_elements(count: int) -> None:
-    _number, found = read_message(msgpack.packb([*SOUND, 9][:count]))
-    assert isinstance(found, InvalidRequestError)
+def test_request_with_wrong_field_count_is_rejected(count: int) -> None:
+    _request_id, error = read_message(msgpack.packb([*VALID_REQUEST, 9][:count]))
+    assert isinstance(error, InvalidRequestError)
 
 
 @pytest.mark.parametrize("item", [b"\x90", b"\x91\x90", b"\x91\xc0", b"\x92\xc0\xc0"])
-def test_megabytes_of_small_arrays_are_refused_without_memory(item: bytes) -> None:
+def test_many_small_arrays_are_rejected_with_bounded_memory(item: bytes) -> None:
+    # The frame has a valid header, followed by 1,024 arrays of 1,024 items each.
     inner = b"\xdc\x04\x00" + item * 1_024
     frame = b"\x97\x02\x07\0\0\0\x04\xdc\x04\x00" + inner * 1_024
     tracemalloc.start()
     try:
-        number, found = read_message(frame)
-        assert (number, type(found)) == (7, InvalidRequestError)
+        request_id, error = read_message(frame)
+        assert (request_id, type(error)) == (7, InvalidRequestError)
         assert tracemalloc.get_traced_memory()[1] < MIB
     finally:
         tracemalloc.stop()
 
 
-# -- replies -------------------------------------------------------------------------------------
-results = st.lists(st.none() | numbers | st.tuples(st.binary(), numbers), max_size=4).map(tuple)
+# -- Replies ---------------------------------------------------------------------------------------
+RESULTS = st.lists(
+    st.none() | BOUNDARY_INTEGERS | st.tuples(st.binary(), BOUNDARY_INTEGERS), max_size=4
+).map(tuple)
 
 
-@given(numbers, st.integers(0, 300), numbers, results)
-def test_a_reply_made_of_a_packed_answer_reads_like_any_other(
-    number: int, place: int, revision: int, answers: tuple[Any, ...]
+@given(BOUNDARY_INTEGERS, st.integers(0, 300), BOUNDARY_INTEGERS, RESULTS)
+def test_reply_round_trips_with_and_without_lag(
+    request_id: int, index: int, revision: int, results: tuple[Any, ...]
 ) -> None:
-    packed = pack_response(revision, answers)
-    plain = pack_reply(number, place, packed)
-    old = append_lag(plain, 7)
-    expected = Reply(number, place, None, revision, answers)
-    assert [*read_replies(b"\x93\x02" + plain + old)] == [expected, expected._replace(lag_ms=7)]
+    packed = pack_response(revision, results)
+    reply = pack_reply(request_id, index, packed)
+    reply_with_lag = append_lag(reply, 7)
+    expected = Reply(request_id, index, None, revision, results)
+    # The prefix is the header of a three-element array, followed by the protocol version.
+    assert [*read_replies(b"\x93\x02" + reply + reply_with_lag)] == [
+        expected,
+        expected._replace(lag_ms=7),
+    ]
 
 
 @pytest.mark.parametrize(
@@ -128,11 +152,11 @@ def test_a_reply_made_of_a_packed_answer_reads_like_any_other(
         *map(msgpack.packb, (2, [], [1, [7, 0, None, 5, []]], {2: [7, 0, None, 5, []]})),
     ],
 )
-def test_what_is_no_frame_of_a_node_has_no_replies(frame: bytes) -> None:
+def test_malformed_frame_yields_no_replies(frame: bytes) -> None:
     assert [*read_replies(frame)] == []
 
 
-def test_later_elements_of_a_reply_are_ignored_and_what_is_no_reply_is_left_out() -> None:
+def test_extra_fields_and_malformed_replies_are_ignored() -> None:
     frame = [
         2,
         7,

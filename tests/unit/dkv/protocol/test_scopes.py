@@ -1,9 +1,8 @@
-"""Every operation, argument and part of a transaction declares what it touches.
+"""Every operation and argument declares its scope: the keys or leases that it accesses.
 
-An argument that names neither a key nor a lease is listed here, so somebody has thought about it.
+Permission checks rely on these declarations. An argument without a scope must be listed here, so
+that a new argument cannot bypass the checks unnoticed.
 """
-
-from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -14,33 +13,43 @@ from dkv.protocol.ops import OPERATIONS, from_wire
 from dkv.protocol.schema import Argument, OperationKind, Role, Scope
 from dkv.protocol.txn import _ALLOWED, TARGETS, Compare, TxnBody
 
-_HARMLESS = {
+_UNSCOPED_ARGUMENTS = {
     *("value", "by", "ttl_ms", "session", "id", "certificate"),
-    *("expected", "keep_lease", "keep_value", "stamp"),  # of the key beside them
-    *("token", "cursor", "limit", "depth"),  # within the range beside them
+    # These apply to the operation's key, which has a scope.
+    *("expected", "keep_lease", "keep_value", "stamp"),
+    # These select within the operation's range, which has a scope.
+    *("token", "cursor", "limit", "depth"),
     *("revision", "index", "serializable", "wait_ms"),
     *("keys_only", "count_only", "full", "total", "only", "previous", "access"),
 }
-_SECOND_HALVES = {Scope.RANGE: "end", Scope.SOURCE: "move"}
-_FILTERED = {("leases", "lease")}  # its answer has only what the caller may see
+# These scopes also cover a second argument.
+_COMPANION_ARGUMENTS = {Scope.RANGE: "end", Scope.SOURCE: "move"}
+# For these (operation, argument) pairs, the response is filtered by the caller's permissions.
+_FILTERED_ARGUMENTS = {("leases", "lease")}
 
 
-def undeclared(kind: OperationKind) -> list[str]:
-    """Return the row's name if it declares nothing, and the arguments that do not."""
-    declared = {each.scope for each in kind.arguments} - {None, Scope.NOTHING}
-    known = _HARMLESS | {name for touch, name in _SECOND_HALVES.items() if touch in declared}
+def find_undeclared(kind: OperationKind) -> list[str]:
+    """Return the names of the arguments, and of the operation itself, that lack a needed scope."""
+    scopes = {argument.scope for argument in kind.arguments} - {None, Scope.NOTHING}
+    exempt_names = _UNSCOPED_ARGUMENTS | {
+        name for scope, name in _COMPANION_ARGUMENTS.items() if scope in scopes
+    }
     is_for_admins = kind.role is Role.ADMIN or kind.allows_nodes
-    found = [] if kind.scope or declared else [kind.name]
-    for each in kind.arguments:
-        is_harmless = each.name in known or (kind.name, each.name) in _FILTERED
-        is_silent = each.type is bytes and each.scope is None
-        if is_silent or not (each.scope in declared or is_harmless or is_for_admins):
-            found.append(each.name)
-    return found
+    names = [] if kind.scope or scopes else [kind.name]
+    for argument in kind.arguments:
+        is_exempt = (
+            argument.name in exempt_names or (kind.name, argument.name) in _FILTERED_ARGUMENTS
+        )
+        is_unscoped_bytes = argument.type is bytes and argument.scope is None
+        if is_unscoped_bytes or not (argument.scope in scopes or is_exempt or is_for_admins):
+            names.append(argument.name)
+    return names
 
 
-def test_every_row_and_argument_declares_what_it_touches() -> None:
-    assert [(name, what) for name, row in OPERATIONS.items() for what in undeclared(row)] == []
+def test_every_operation_and_argument_declares_its_scope() -> None:
+    assert [
+        (name, culprit) for name, kind in OPERATIONS.items() for culprit in find_undeclared(kind)
+    ] == []
 
 
 @pytest.mark.parametrize(
@@ -53,41 +62,43 @@ def test_every_row_and_argument_declares_what_it_touches() -> None:
         Argument("with_children", bool),
     ],
 )
-def test_a_new_argument_is_noticed(argument: Argument) -> None:
+def test_new_argument_without_scope_is_detected(argument: Argument) -> None:
     put = OPERATIONS["put"]
-    assert undeclared(replace(put, arguments=(*put.arguments, argument))) == [argument.name]
+    assert find_undeclared(replace(put, arguments=(*put.arguments, argument))) == [argument.name]
 
 
-def test_a_new_row_is_noticed_and_needs_all_keys_meanwhile() -> None:
-    row = OperationKind("read", Role.READER, "array", name="dump")
-    assert undeclared(row) == ["dump"]
-    assert _argument_scopes(row) == (("", Scope.ALL),)
+def test_new_operation_without_scope_is_detected_and_requires_access_to_all_keys() -> None:
+    kind = OperationKind("read", Role.READER, "array", name="dump")
+    assert find_undeclared(kind) == ["dump"]
+    assert _argument_scopes(kind) == (("", Scope.ALL),)
 
 
-def parts() -> list[tuple[str, Any]]:
-    """One of each compare and operation that a transaction can have, in each of its places."""
-    found: list[tuple[str, Any]] = []
-    for target, kind in TARGETS.items():
-        found += [
-            ("compares", Compare(target, "=", kind(), *keys)) for keys in ((b"k",), (b"k", b"l"))
-        ]
+def build_minimal_txns() -> list[TxnBody]:
+    """Return one transaction for each kind of compare, and for each operation in each branch."""
+    empty = TxnBody((), (), ())
+    txns = []
+    for target, operand_type in TARGETS.items():
+        for keys in ((b"k",), (b"k", b"l")):
+            compare = Compare(target, "=", operand_type(), *keys)
+            txns.append(replace(empty, compares=(compare,)))
+    branches = [field for field in TxnBody.__struct_fields__ if field != "compares"]
     for name in sorted(_ALLOWED - {"txn"}):
-        values = [b"k" if x.type is bytes else 1 for x in OPERATIONS[name].arguments if x.required]
-        found += [
-            (field, from_wire((name, *values)))
-            for field in TxnBody.__struct_fields__
-            if field != "compares"
+        values = [
+            b"k" if argument.type is bytes else 1
+            for argument in OPERATIONS[name].arguments
+            if argument.required
         ]
-    return found
+        op = from_wire((name, *values))
+        txns += [replace(empty, **{branch: (op,)}) for branch in branches]
+    return txns
 
 
-def test_no_part_of_a_transaction_is_open_to_a_name_without_grants() -> None:
+def test_every_part_of_transaction_is_denied_without_grants() -> None:
     access = UNRESTRICTED.require(True)
     caller = Caller("web")
     empty = TxnBody((), (), ())
     assert not access.denial_reason(caller, empty)
-    for field, part in parts():
-        alone = replace(empty, **{field: (part,)})
-        nested = (alone,)
-        for body in (alone, replace(empty, then=nested), replace(empty, otherwise=nested)):
+    for txn in build_minimal_txns():
+        nested = (txn,)
+        for body in (txn, replace(empty, then=nested), replace(empty, otherwise=nested)):
             assert access.denial_reason(caller, body), body

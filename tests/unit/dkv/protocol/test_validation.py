@@ -1,4 +1,7 @@
-"""The table of operations: which ones are sound, with the exact limits and at which level."""
+"""Validation of operations: argument types, limits, defaults and feature levels.
+
+The feature level is the cluster-wide version that enables new operations; see `dkv.release`.
+"""
 
 from typing import Any
 
@@ -18,13 +21,13 @@ from dkv.protocol.validation import Validator, _build_schema
 from dkv.release import CURRENT_RELEASE
 
 LIMITS = ClusterLimits()
-CHECKER = Validator(LIMITS, CURRENT_RELEASE.level)
+VALIDATOR = Validator(LIMITS, CURRENT_RELEASE.level)
 
 
-def refusal(*op: Any, checker: Validator = CHECKER) -> Code | None:
-    """The code with which this operation is refused, or None."""
+def error_code(*op: Any, validator: Validator = VALIDATOR) -> Code | None:
+    """Return the code with which the operation is rejected, or None if it is valid."""
     try:
-        assert checker.parse(op).kind is OPERATIONS[op[0]]
+        assert validator.parse(op).kind is OPERATIONS[op[0]]
     except InvalidRequestError as error:
         return error.code
     return None
@@ -34,107 +37,117 @@ def refusal(*op: Any, checker: Validator = CHECKER) -> Code | None:
     ("size", "code"),
     [(0, Code.BAD_REQUEST), (1, None), (4_096, None), (4_097, Code.TOO_LARGE)],
 )
-def test_a_key_has_one_byte_to_4096(size: int, code: Code | None) -> None:
+def test_key_length_is_1_to_4096_bytes(size: int, code: Code | None) -> None:
     key = b"k" * size
-    assert refusal("put", key, b"") == refusal("get", key) == refusal("delete", key) == code
+    assert (
+        error_code("put", key, b"") == error_code("get", key) == error_code("delete", key) == code
+    )
 
 
-@pytest.mark.parametrize(("more", "code"), [(0, None), (1, Code.TOO_LARGE)])
-def test_a_value_has_a_limit(more: int, code: Code | None) -> None:
-    assert refusal("put", b"k" * 4_096, bytes(LIMITS.value_bytes_max + more)) == code
+@pytest.mark.parametrize(("excess", "code"), [(0, None), (1, Code.TOO_LARGE)])
+def test_value_size_is_limited(excess: int, code: Code | None) -> None:
+    assert error_code("put", b"k" * 4_096, bytes(LIMITS.value_bytes_max + excess)) == code
 
 
-def test_a_value_may_be_empty_but_not_absent() -> None:
-    assert refusal("put", b"k", b"") is None
-    assert refusal("put", b"k") is refusal("put", b"k", None) is Code.BAD_REQUEST
+def test_value_may_be_empty_but_not_absent() -> None:
+    assert error_code("put", b"k", b"") is None
+    assert error_code("put", b"k") is error_code("put", b"k", None) is Code.BAD_REQUEST
 
 
 @pytest.mark.parametrize(
-    ("op", "least", "most"),
+    ("op", "minimum", "maximum"),
     [
         (("put", b"k", b""), 0, INT_MAX),
         (("list", b"", b""), 1, MAX_LIST_LIMIT),
         (("delete_range", b"", b""), 1, MAX_RANGE_DELETE_KEYS),
     ],
 )
-def test_each_number_has_its_range(op: tuple[Any, ...], least: int, most: int) -> None:
-    codes = [refusal(*op, value) for value in (least, most, least - 1, most + 1)]
+def test_integer_arguments_are_range_checked(
+    op: tuple[Any, ...], minimum: int, maximum: int
+) -> None:
+    codes = [error_code(*op, value) for value in (minimum, maximum, minimum - 1, maximum + 1)]
     assert codes == [None, None, Code.BAD_REQUEST, Code.BAD_REQUEST]
 
 
-def test_what_is_not_known_is_unsupported_and_never_ignored() -> None:
-    assert refusal("fly", b"k") is Code.UNSUPPORTED
-    assert refusal("get", b"k", None, None, None) is Code.UNSUPPORTED
+def test_unknown_operation_or_argument_is_unsupported() -> None:
+    assert error_code("fly", b"k") is Code.UNSUPPORTED
+    assert error_code("get", b"k", None, None, None) is Code.UNSUPPORTED
 
 
 @pytest.mark.parametrize("op", sorted(OPERATIONS))
-def test_an_argument_of_another_type_is_refused_by_name(op: str) -> None:
-    good = {bytes: b"x", int: 1, str: "x", bool: True}
+def test_type_error_names_the_argument(op: str) -> None:
+    sample_by_type = {bytes: b"x", int: 1, str: "x", bool: True}
     arguments = OPERATIONS[op].arguments
-    sound = [b"x" * a.minimum if a.minimum > 1 else good[a.type] for a in arguments]
-    assert refusal(op, *sound) is None
-    for place, argument in enumerate(arguments):
-        for value in (*good.values(), 1.0, (), {}):
+    valid_values = [
+        b"x" * arg.minimum if arg.minimum > 1 else sample_by_type[arg.type] for arg in arguments
+    ]
+    assert error_code(op, *valid_values) is None
+    for index, argument in enumerate(arguments):
+        for value in (*sample_by_type.values(), 1.0, (), {}):
             if type(value) is not argument.type:
-                wrong = (op, *sound[:place], value, *sound[place + 1 :])
+                invalid_op = (op, *valid_values[:index], value, *valid_values[index + 1 :])
                 with pytest.raises(InvalidRequestError, match=f"`{argument.name}` must be"):
-                    CHECKER.parse(wrong)
+                    VALIDATOR.parse(invalid_op)
 
 
 @pytest.mark.parametrize("op", sorted(OPERATIONS))
-def test_nil_and_what_is_left_out_have_the_default(op: str) -> None:
+def test_nil_and_omitted_arguments_get_defaults(op: str) -> None:
     arguments = OPERATIONS[op].arguments
-    good = {bytes: b"x", int: 1, str: "x", bool: True}
-    given_ = {a.name: good[a.type] for a in arguments if a.required}
-    given_ |= {a.name: bytes(a.minimum) for a in arguments if a.required and a.minimum > 1}
-    short = operation(op, **given_)
-    full = (*short, *[None] * (1 + len(arguments) - len(short)))
-    assert refusal(*short) is refusal(*full) is None
-    expected = {argument.name: argument.default for argument in arguments} | given_
-    assert named_arguments(short) == named_arguments(full) == expected
+    sample_by_type = {bytes: b"x", int: 1, str: "x", bool: True}
+    values = {arg.name: sample_by_type[arg.type] for arg in arguments if arg.required}
+    values |= {
+        arg.name: bytes(arg.minimum) for arg in arguments if arg.required and arg.minimum > 1
+    }
+    minimal_op = operation(op, **values)
+    padded_op = (*minimal_op, *[None] * (1 + len(arguments) - len(minimal_op)))
+    assert error_code(*minimal_op) is error_code(*padded_op) is None
+    expected = {argument.name: argument.default for argument in arguments} | values
+    assert named_arguments(minimal_op) == named_arguments(padded_op) == expected
 
 
-def test_operations_and_arguments_of_a_later_level_do_not_exist_before() -> None:
-    old = Validator(LIMITS, 1)
-    new = Validator(LIMITS, 2)
-    old.parse(("put", b"k", b"v"))
+def test_features_above_current_level_are_unsupported() -> None:
+    old_validator = Validator(LIMITS, 1)
+    new_validator = Validator(LIMITS, 2)
+    old_validator.parse(("put", b"k", b"v"))
     for op in (("put", b"k", b"v", None, 7), ("renew", 7)):
-        with pytest.raises(InvalidRequestError) as refused:
-            old.parse(op)
-        assert refused.value.code is Code.UNSUPPORTED
-        assert new.check(op).name == op[0]
-        assert "until every member's software knows it" in refused.value.message
+        with pytest.raises(InvalidRequestError) as raised:
+            old_validator.parse(op)
+        assert raised.value.code is Code.UNSUPPORTED
+        assert new_validator.check(op).name == op[0]
+        assert "until every member's software knows it" in raised.value.message
 
 
 def test_arguments_of_a_later_level_come_last() -> None:
-    """So an argument has the same place at every level."""
-    for row in OPERATIONS.values():
-        levels = [argument.level for argument in row.arguments]
-        assert levels == sorted(levels), row.name
+    """This keeps each argument at the same position at every feature level."""
+    for kind in OPERATIONS.values():
+        levels = [argument.level for argument in kind.arguments]
+        assert levels == sorted(levels), kind.name
 
 
-values = st.one_of(
+SCALARS = st.one_of(
     st.none(), st.booleans(), st.integers(-2, 2**63), st.text(max_size=3), st.binary(max_size=3)
 )
 
 
-@given(st.sampled_from(sorted(OPERATIONS)), st.lists(values, max_size=5))
-def test_the_fast_check_accepts_exactly_what_the_slow_one_does(op: str, given_: list[Any]) -> None:
-    raw = (op, *given_)
-    schema = _build_schema(op, LIMITS, CHECKER.level)
+@given(st.sampled_from(sorted(OPERATIONS)), st.lists(SCALARS, max_size=5))
+def test_msgspec_schema_and_detailed_check_accept_same_operations(
+    op: str, values: list[Any]
+) -> None:
+    raw = (op, *values)
+    schema = _build_schema(op, LIMITS, VALIDATOR.level)
     try:
-        CHECKER.check(raw)
+        VALIDATOR.check(raw)
     except InvalidRequestError:
         with pytest.raises(ValidationError):
             convert(raw, schema, builtin_types=(bytes,))
     else:
         convert(raw, schema, builtin_types=(bytes,))
-        assert CHECKER.parse(CHECKER.parse(raw).to_wire()) == CHECKER.parse(raw)
+        assert VALIDATOR.parse(VALIDATOR.parse(raw).to_wire()) == VALIDATOR.parse(raw)
 
 
 def test_base64_text_is_not_accepted_as_bytes() -> None:
-    assert refusal("get", b"AAAA", True) is None
-    assert refusal("get", "AAAA") is Code.BAD_REQUEST
+    assert error_code("get", b"AAAA", True) is None
+    assert error_code("get", "AAAA") is Code.BAD_REQUEST
 
 
 def test_trailing_defaults_are_not_sent() -> None:
@@ -144,28 +157,39 @@ def test_trailing_defaults_are_not_sent() -> None:
 
 
 @given(st.binary(max_size=4), st.binary(max_size=6))
-def test_a_prefix_ends_at_the_first_key_after_it(prefix: bytes, key: bytes) -> None:
+def test_prefix_range_contains_exactly_the_keys_with_that_prefix(prefix: bytes, key: bytes) -> None:
     end = end_of_prefix(prefix)
     assert key.startswith(prefix) == (prefix <= key and (not end or key < end))
 
 
 @pytest.mark.parametrize("op", [None, 7, "put", b"put", [], (), {}, (7,), (None, b"k"), ["get"]])
-def test_an_operation_is_an_array_that_begins_with_a_name(op: Any) -> None:
-    with pytest.raises(InvalidRequestError) as refused:
-        CHECKER.parse(op)
-    assert refused.value.code is Code.BAD_REQUEST
+def test_operation_is_an_array_that_begins_with_a_name(op: Any) -> None:
+    with pytest.raises(InvalidRequestError) as raised:
+        VALIDATOR.parse(op)
+    assert raised.value.code is Code.BAD_REQUEST
 
 
 @pytest.mark.parametrize("op", sorted(OPERATIONS))
 def test_every_argument_may_reach_its_limit_and_no_more(op: str) -> None:
-    def of_size(argument: Argument, size: int) -> Any:
+    def build_value(argument: Argument, size: int) -> Any:
         return {int: 1, bytes: b"x", str: "x"}[argument.type] * size
 
-    arguments = [each for each in OPERATIONS[op].arguments if each.type is not bool]
+    arguments = [argument for argument in OPERATIONS[op].arguments if argument.type is not bool]
     required = {
-        each.name: of_size(each, max(each.minimum, 1)) for each in arguments if each.required
+        argument.name: build_value(argument, max(argument.minimum, 1))
+        for argument in arguments
+        if argument.required
     }
-    for each in arguments:
-        most = getattr(LIMITS, each.maximum) if isinstance(each.maximum, str) else each.maximum
-        assert refusal(*operation(op, **required | {each.name: of_size(each, most)})) is None
-        assert refusal(*operation(op, **required | {each.name: of_size(each, most + 1)}))
+    for argument in arguments:
+        maximum = (
+            getattr(LIMITS, argument.maximum)
+            if isinstance(argument.maximum, str)
+            else argument.maximum
+        )
+        assert (
+            error_code(*operation(op, **required | {argument.name: build_value(argument, maximum)}))
+            is None
+        )
+        assert error_code(
+            *operation(op, **required | {argument.name: build_value(argument, maximum + 1)})
+        )

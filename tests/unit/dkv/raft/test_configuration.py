@@ -1,4 +1,8 @@
-"""The configuration: names vote until FORMED, disks afterwards, as far as the log goes."""
+"""How log entries change the cluster configuration, and how truncation undoes the changes.
+
+A new cluster knows only its members' names. The INITIAL_CONFIG entry binds each name to a disk id,
+the random id of a data directory, and the BOOTSTRAPPED entry completes the bootstrap.
+"""
 
 from dataclasses import replace
 
@@ -13,18 +17,18 @@ from dkv.raft.configuration import (
     pack_members,
 )
 
-DISKS = {"n1": 11, "n2": 12, "n3": 13}
-FORMED = create_entry(
+DISK_IDS = {"n1": 11, "n2": 12, "n3": 13}
+INITIAL_CONFIG_ENTRY = create_entry(
     NO_CHECKSUM,
     index=2,
     term=1,
     kind=EntryKind.INITIAL_CONFIG,
     cluster_time_ms=0,
     wall_ms=0,
-    payload=pack_members(DISKS.items()),
+    payload=pack_members(DISK_IDS.items()),
 )
-OPENED = create_entry(
-    FORMED.checksum,
+BOOTSTRAPPED_ENTRY = create_entry(
+    INITIAL_CONFIG_ENTRY.checksum,
     index=3,
     term=1,
     kind=EntryKind.BOOTSTRAPPED,
@@ -32,8 +36,8 @@ OPENED = create_entry(
     wall_ms=0,
     payload=b"",
 )
-UNFORMED = initial_configuration(("n3", "n1", "n2"))
-RECORDS = tuple(MemberRecord(name, disk) for name, disk in DISKS.items())
+NAMES_ONLY_CONFIG = initial_configuration(("n3", "n1", "n2"))
+RECORDS = tuple(MemberRecord(name, disk_id) for name, disk_id in DISK_IDS.items())
 LEARNER = MemberRecord(
     "n4",
     14,
@@ -46,9 +50,11 @@ LEARNER = MemberRecord(
 )
 
 
-def members(index: int, *records: MemberRecord, removed: tuple[MemberRecord, ...] = ()) -> Entry:
+def build_config_change(
+    index: int, *records: MemberRecord, removed: tuple[MemberRecord, ...] = ()
+) -> Entry:
     return create_entry(
-        OPENED.checksum,
+        BOOTSTRAPPED_ENTRY.checksum,
         index=index,
         term=1,
         kind=EntryKind.CONFIG_CHANGE,
@@ -58,31 +64,32 @@ def members(index: int, *records: MemberRecord, removed: tuple[MemberRecord, ...
     )
 
 
-def opened() -> Configuration:
-    return apply_entry(OPENED, apply_entry(FORMED, UNFORMED))
+def bootstrapped_config() -> Configuration:
+    return apply_entry(BOOTSTRAPPED_ENTRY, apply_entry(INITIAL_CONFIG_ENTRY, NAMES_ONLY_CONFIG))
 
 
-def test_the_first_election_is_unanimous_and_later_ones_are_not() -> None:
-    assert UNFORMED.votes_needed == 3
-    assert apply_entry(FORMED, UNFORMED).votes_needed == 2
+def test_first_election_is_unanimous_and_later_ones_are_not() -> None:
+    assert NAMES_ONLY_CONFIG.votes_needed == 3
+    assert apply_entry(INITIAL_CONFIG_ENTRY, NAMES_ONLY_CONFIG).votes_needed == 2
 
 
-def test_before_formed_any_disk_of_a_member_counts_and_afterwards_only_its_own() -> None:
-    assert UNFORMED.is_voter("n2", 99)
-    assert not UNFORMED.is_voter("n4", 99)
-    formed = apply_entry(FORMED, UNFORMED)
-    assert formed.is_voter("n2", 12)
-    assert not formed.is_voter("n2", 99)
-    assert (UNFORMED.get_disk_id("n2"), formed.get_disk_id("n2"), formed.get_disk_id("n4")) == (
-        0,
-        12,
-        0,
+def test_initial_config_entry_binds_voters_to_disk_ids() -> None:
+    assert NAMES_ONLY_CONFIG.is_voter("n2", 99)
+    assert not NAMES_ONLY_CONFIG.is_voter("n4", 99)
+    config = apply_entry(INITIAL_CONFIG_ENTRY, NAMES_ONLY_CONFIG)
+    assert config.is_voter("n2", 12)
+    assert not config.is_voter("n2", 99)
+    assert NAMES_ONLY_CONFIG.get_disk_id("n2") == 0
+    assert config.get_disk_id("n2") == 12
+    assert config.get_disk_id("n4") == 0
+
+
+def test_learner_is_non_voting_member_and_invited_node_is_no_member() -> None:
+    """An invited node has been added by an operator, but has not joined yet."""
+    invited_node = LEARNER._replace(name="n5", disk_id=0)
+    config = apply_entry(
+        build_config_change(4, *RECORDS, LEARNER, invited_node), bootstrapped_config()
     )
-
-
-def test_a_learner_is_a_member_without_a_vote_and_an_invited_node_is_not_a_member() -> None:
-    invited = LEARNER._replace(name="n5", disk_id=0)
-    config = apply_entry(members(4, *RECORDS, LEARNER, invited), opened())
     assert config.is_member("n4", 14)
     assert not config.is_voter("n4", 14)
     assert not config.is_member("n4", 15)
@@ -91,38 +98,40 @@ def test_a_learner_is_a_member_without_a_vote_and_an_invited_node_is_not_a_membe
     assert config.record("n4") == LEARNER
 
 
-def test_a_change_keeps_the_formation_and_lists_removed_members() -> None:
-    config = apply_entry(members(4, *RECORDS[:2], removed=RECORDS[2:]), opened())
-    assert (config.initial_config_checksum, config.bootstrapped_index, config.index) == (
-        FORMED.checksum,
-        3,
-        4,
+def test_change_keeps_bootstrap_fields_and_records_removed_members() -> None:
+    config = apply_entry(
+        build_config_change(4, *RECORDS[:2], removed=RECORDS[2:]), bootstrapped_config()
     )
+    assert config.initial_config_checksum == INITIAL_CONFIG_ENTRY.checksum
+    assert config.bootstrapped_index == 3
+    assert config.index == 4
     assert config.has_removed(13)
     assert not config.has_removed(12)
     assert config.votes_needed == 2
 
 
-def test_a_configuration_holds_from_its_entry_until_that_is_truncated() -> None:
-    assert opened() == Configuration(RECORDS, 2, FORMED.checksum, 3, 3)
-    config_history = ConfigurationHistory([UNFORMED])
-    for entry in (FORMED, OPENED, members(4, *RECORDS[:2])):
+def test_truncation_restores_previous_configuration() -> None:
+    assert bootstrapped_config() == Configuration(RECORDS, 2, INITIAL_CONFIG_ENTRY.checksum, 3, 3)
+    config_history = ConfigurationHistory([NAMES_ONLY_CONFIG])
+    for entry in (INITIAL_CONFIG_ENTRY, BOOTSTRAPPED_ENTRY, build_config_change(4, *RECORDS[:2])):
         config_history.add(entry)
     assert config_history.latest.names == ("n1", "n2")
     assert config_history.truncate(5).index == 4
-    assert config_history.truncate(4) == opened()
-    assert config_history.truncate(3) == replace(opened(), bootstrapped_index=0, index=2)
-    assert config_history.truncate(1) == UNFORMED
+    assert config_history.truncate(4) == bootstrapped_config()
+    assert config_history.truncate(3) == replace(
+        bootstrapped_config(), bootstrapped_index=0, index=2
+    )
+    assert config_history.truncate(1) == NAMES_ONLY_CONFIG
 
 
-def test_a_committed_configuration_is_settled() -> None:
-    config_history = ConfigurationHistory([UNFORMED])
-    for entry in (FORMED, OPENED, members(4, *RECORDS[:2])):
+def test_committed_configuration_follows_commit_index() -> None:
+    config_history = ConfigurationHistory([NAMES_ONLY_CONFIG])
+    for entry in (INITIAL_CONFIG_ENTRY, BOOTSTRAPPED_ENTRY, build_config_change(4, *RECORDS[:2])):
         config_history.add(entry)
     config_history.commit_to(1)
-    assert config_history.committed == UNFORMED
+    assert config_history.committed == NAMES_ONLY_CONFIG
     config_history.commit_to(3)
-    assert config_history.committed == opened()
+    assert config_history.committed == bootstrapped_config()
     assert config_history.latest.index == 4
     config_history.commit_to(9)
     assert config_history.committed is config_history.latest
@@ -130,18 +139,13 @@ def test_a_committed_configuration_is_settled() -> None:
 
 def test_other_entries_change_nothing() -> None:
     for kind in (EntryKind.NOOP, EntryKind.COMMANDS, EntryKind.EXPIRE, EntryKind.STATE_HASH):
-        assert (
-            apply_entry(
-                create_entry(
-                    OPENED.checksum,
-                    index=4,
-                    term=1,
-                    kind=kind,
-                    cluster_time_ms=0,
-                    wall_ms=0,
-                    payload=b"",
-                ),
-                opened(),
-            )
-            == opened()
+        entry = create_entry(
+            BOOTSTRAPPED_ENTRY.checksum,
+            index=4,
+            term=1,
+            kind=kind,
+            cluster_time_ms=0,
+            wall_ms=0,
+            payload=b"",
         )
+        assert apply_entry(entry, bootstrapped_config()) == bootstrapped_config()

@@ -1,4 +1,4 @@
-"""The table (role, letter) → handler is complete: every role can handle every letter."""
+"""Raft's handler table covers every combination of role and message type."""
 
 import pytest
 
@@ -25,9 +25,10 @@ from dkv.messages.messages import (
 from dkv.raft.handlers import HANDLERS, MESSAGES_WITH_TERM, ROLES
 from dkv_actors.consensus.consensus import NON_RAFT_MESSAGES
 
-READ_BY_THE_ACTOR = {FromPeer, *NON_RAFT_MESSAGES}  # the actor around Raft reads them
-READ_BY_THE_FILTER = {Hello, ClusterMismatched, DiskReplaced, Removed}  # the peer filter reads them
-OF_THIS_NODE = {
+# The consensus actor and its peer filter handle these messages before they reach Raft.
+CONSENSUS_ACTOR_MESSAGES = {FromPeer, *NON_RAFT_MESSAGES}
+PEER_FILTER_MESSAGES = {Hello, ClusterMismatched, DiskReplaced, Removed}
+LOCAL_RAFT_MESSAGES = {
     Propose,
     ReadIndex,
     Persisted,
@@ -40,8 +41,11 @@ OF_THIS_NODE = {
     ChunkRead,
     Installed,
 }
-OF_OTHERS = frozenset(PEER_MESSAGE_TYPES.values()) - READ_BY_THE_FILTER - READ_BY_THE_ACTOR
-ELSEWHERE = {  # other actors or event loops read them
+PEER_RAFT_MESSAGES = (
+    frozenset(PEER_MESSAGE_TYPES.values()) - PEER_FILTER_MESSAGES - CONSENSUS_ACTOR_MESSAGES
+)
+# Other actors or the event loop handle these messages.
+OTHER_MESSAGE_NAMES = {
     "CatchUpTo",
     "AwaitChanges",
     "CloseConnections",
@@ -64,28 +68,39 @@ ELSEWHERE = {  # other actors or event loops read them
     "LogLine",
     "StateCommitted",
     "Identified",
+    "AwaitApplied",
+    "AppliedUpTo",
+    "TailQuery",
+    "TailResponse",
+    "Backpressure",
 }
 
 
 @pytest.mark.parametrize("role", ROLES, ids=lambda role: role.__name__)
-def test_every_role_has_a_handler_for_every_letter_that_raft_can_meet(role: type) -> None:
-    handled = {msg for r, msg in HANDLERS if r is role}
-    assert handled == OF_THIS_NODE | OF_OTHERS
+def test_every_role_handles_every_raft_message(role: type) -> None:
+    handled_types = {
+        message_type for handler_role, message_type in HANDLERS if handler_role is role
+    }
+    assert handled_types == LOCAL_RAFT_MESSAGES | PEER_RAFT_MESSAGES
 
 
-def test_every_letter_of_the_catalogue_has_its_reader() -> None:
-    """Add a new letter to one of the sets above, after deciding whether Raft can receive it."""
-    known = OF_THIS_NODE | OF_OTHERS | READ_BY_THE_ACTOR | READ_BY_THE_FILTER
-    letters = {*messages.LocalMessage.__subclasses__(), *PEER_MESSAGE_TYPES.values()}
-    assert {x for x in letters if x.__name__ not in ELSEWHERE} == known
+def test_every_message_type_is_classified() -> None:
+    """Add a new message type to one of the sets above, depending on who receives it."""
+    consensus_types = (
+        LOCAL_RAFT_MESSAGES | PEER_RAFT_MESSAGES | CONSENSUS_ACTOR_MESSAGES | PEER_FILTER_MESSAGES
+    )
+    all_types = {*messages.LocalMessage.__subclasses__(), *PEER_MESSAGE_TYPES.values()}
+    assert {cls for cls in all_types if cls.__name__ not in OTHER_MESSAGE_NAMES} == consensus_types
 
 
-def test_every_letter_with_its_senders_term_passes_the_check_of_terms() -> None:
-    """PreVote names a term that has not begun, and PreVoteResponse names two. A ReadIndex is served
-    whatever its term is. Their handlers check terms themselves.
+def test_messages_with_term_go_through_common_term_check() -> None:
+    """The three exceptions check terms in their own handlers.
+
+    PreVote carries a term that has not started, PreVoteResponse carries two terms, and ReadIndex is
+    served regardless of its term.
     """
-    stating = {x for x in OF_OTHERS if "term" in x.__struct_fields__}
-    assert {x.__name__ for x in stating - set(MESSAGES_WITH_TERM)} == {
+    types_with_term = {cls for cls in PEER_RAFT_MESSAGES if "term" in cls.__struct_fields__}
+    assert {cls.__name__ for cls in types_with_term - set(MESSAGES_WITH_TERM)} == {
         "PreVote",
         "PreVoteResponse",
         "ReadIndex",

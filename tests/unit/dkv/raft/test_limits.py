@@ -1,4 +1,4 @@
-"""The limits of the membership, and of what a leader remembers."""
+"""Limits on cluster membership and on the state that a leader keeps."""
 
 from dataclasses import replace
 
@@ -13,7 +13,7 @@ from dkv.raft.roles import HEARTBEAT_HISTORY_LENGTH, Leader
 from tests.support.raft_harness import CONFIG, N2, RaftHarness
 
 
-def leading() -> tuple[RaftHarness, Leader]:
+def create_leader() -> tuple[RaftHarness, Leader]:
     harness = RaftHarness(1)
     harness.become_leader()
     harness.persist()
@@ -21,23 +21,23 @@ def leading() -> tuple[RaftHarness, Leader]:
     return harness, harness.raft.role
 
 
-def test_a_full_cluster_invites_nobody() -> None:
+def test_full_cluster_rejects_new_member() -> None:
     nearly_full = Configuration(tuple(MemberRecord(f"n{n}") for n in range(1, MAX_MEMBERS)))
     full = Configuration(membership.invite(nearly_full, MemberRecord("last")).records)
-    with pytest.raises(membership.MembershipError) as refusal:
+    with pytest.raises(membership.MembershipError) as raised:
         membership.invite(full, MemberRecord("more"))
-    assert refusal.value.code is Code.MEMBERS_FULL
+    assert raised.value.code is Code.MEMBERS_FULL
 
 
-def test_a_removal_forgets_the_oldest_of_too_many_removed_members() -> None:
-    former = tuple(MemberRecord(f"old{n}", 100 + n) for n in range(MAX_REMOVED_MEMBERS))
-    change = membership.remove(replace(CONFIG, removed=former), "n3")
-    assert change.removed == (*former[1:], CONFIG.record("n3"))
+def test_removed_member_list_drops_oldest_when_full() -> None:
+    removed_members = tuple(MemberRecord(f"old{n}", 100 + n) for n in range(MAX_REMOVED_MEMBERS))
+    change = membership.remove(replace(CONFIG, removed=removed_members), "n3")
+    assert change.removed == (*removed_members[1:], CONFIG.record("n3"))
 
 
-def test_a_member_is_close_up_to_the_gap() -> None:
-    harness, lead = leading()
-    progress = lead.progress["n2"]
+def test_learner_is_promotable_up_to_maximum_lag() -> None:
+    harness, leader = create_leader()
+    progress = leader.progress["n2"]
     progress.match_index = 1
     harness.raft.commit_index = 1 + MAX_PROMOTION_LAG_ENTRIES
     assert membership.is_learner_ready(harness.raft, progress)
@@ -45,20 +45,28 @@ def test_a_member_is_close_up_to_the_gap() -> None:
     assert not membership.is_learner_ready(harness.raft, progress)
 
 
-def test_a_leader_cuts_a_long_version() -> None:
-    harness, lead = leading()
-    harness.receive(N2, HeartbeatResponse(harness.raft.term, 1, 0, 2, "9" * 65))
-    assert lead.progress["n2"].status.release == (2, "9" * 64)
+def test_leader_truncates_long_version_string() -> None:
+    harness, leader = create_leader()
+    harness.receive(
+        N2,
+        HeartbeatResponse(
+            term=harness.raft.term, round=1, disk_pressure=0, feature_level=2, version="9" * 65
+        ),
+    )
+    assert leader.progress["n2"].status.release == (2, "9" * 64)
 
 
-def test_a_very_old_letter_is_as_old_as_the_oldest_heartbeat_that_the_leader_remembers() -> None:
-    harness, lead = leading()
+def test_request_age_is_capped_by_heartbeat_history() -> None:
+    """The leader dates a forwarded request by the last heartbeat round that its sender had seen."""
+    harness, leader = create_leader()
     heartbeat_us = harness.raft.timing.heartbeat_us
     for _ in range(HEARTBEAT_HISTORY_LENGTH + 10):
         harness.wait(heartbeat_us)
-        harness.receive(N2, HeartbeatResponse(harness.raft.term, lead.round, 0))
+        harness.receive(
+            N2, HeartbeatResponse(term=harness.raft.term, round=leader.round, disk_pressure=0)
+        )
         harness.persist()
     assert (
-        lead.request_age_us(harness.raft.now.us, sender_round=0)
+        leader.request_age_us(harness.raft.now.us, sender_round=0)
         == (HEARTBEAT_HISTORY_LENGTH - 1) * heartbeat_us
     )

@@ -1,10 +1,22 @@
-"""Trimming the log: entries that every member has are deleted, unless the node keeps its log."""
+"""Log compaction: which entries a node trims from the start of its log.
+
+The state machine reports with `Durable` how far its database is on disk. Raft then sends
+`AdvanceBase` to the log actor to delete entries. `min_match_index` is the index that all members
+have reached.
+"""
 
 import pytest
 
 from dkv.limits import MIB, RETENTION, LogRetention
 from dkv.messages.address import Local
-from dkv.messages.messages import AdvanceBase, AppendAccepted, DiskSpaceChanged, Durable, Heartbeat
+from dkv.messages.messages import (
+    AdvanceBase,
+    AppendAccepted,
+    DiskPressure,
+    DiskSpaceChanged,
+    Durable,
+    Heartbeat,
+)
 from tests.support.raft_harness import (
     N1,
     N2,
@@ -15,84 +27,115 @@ from tests.support.raft_harness import (
     sent_to,
 )
 
-LONG = RETENTION.tail + RETENTION.step + 1
+LOG_LENGTH = RETENTION.tail + RETENTION.step + 1
 
 
-def cuts(*, keep_log: bool) -> list[AdvanceBase]:
-    """The trims of a long log that is complete on every disk and in state.db."""
+def trim_replicated_log(*, keep_log: bool) -> list[AdvanceBase]:
+    """Return the trim requests for a long, applied log that all members have."""
     retention = None if keep_log else RETENTION
-    desk = RaftHarness(*[1] * LONG, term=1, commit=LONG, retention=retention)
-    out = desk.receive(N2, Heartbeat(1, 1, LONG, 0, LONG))
-    out += desk.receive(N1, Durable(LONG))
-    return [msg for msg in sent_to(Local.LOG, out) if isinstance(msg, AdvanceBase)]
+    harness = RaftHarness(*[1] * LOG_LENGTH, term=1, commit=LOG_LENGTH, retention=retention)
+    outbox = harness.receive(
+        N2,
+        Heartbeat(
+            term=1, round=1, commit_index=LOG_LENGTH, match_index=0, min_match_index=LOG_LENGTH
+        ),
+    )
+    outbox += harness.receive(N1, Durable(LOG_LENGTH))
+    return [msg for msg in sent_to(Local.LOG, outbox) if isinstance(msg, AdvanceBase)]
 
 
 def test_entries_that_every_member_has_are_trimmed_except_the_newest() -> None:
-    assert cuts(keep_log=False) == [AdvanceBase(LONG - RETENTION.tail)]
+    assert trim_replicated_log(keep_log=False) == [AdvanceBase(LOG_LENGTH - RETENTION.tail)]
 
 
-def lagging(retention: LogRetention) -> list[AdvanceBase]:
-    """The trims of the same log if one member has almost nothing of it."""
-    desk = RaftHarness(*[1] * LONG, term=1, commit=LONG, retention=retention)
-    for entry in build_log(*[1] * LONG):
-        desk.raft.log_size.add(entry.index, 1_000_000)
-    out = desk.receive(N2, Heartbeat(1, 1, LONG, 0, 3))
-    out += desk.receive(N1, Durable(LONG))
-    return [msg for msg in sent_to(Local.LOG, out) if isinstance(msg, AdvanceBase)]
+def trim_with_lagging_member(retention: LogRetention) -> list[AdvanceBase]:
+    """Return the trim requests for a log of 1 MB entries, of which one member has only three."""
+    harness = RaftHarness(*[1] * LOG_LENGTH, term=1, commit=LOG_LENGTH, retention=retention)
+    for entry in build_log(*[1] * LOG_LENGTH):
+        harness.raft.log_size.add(entry.index, 1_000_000)
+    outbox = harness.receive(
+        N2, Heartbeat(term=1, round=1, commit_index=LOG_LENGTH, match_index=0, min_match_index=3)
+    )
+    outbox += harness.receive(N1, Durable(LOG_LENGTH))
+    return [msg for msg in sent_to(Local.LOG, outbox) if isinstance(msg, AdvanceBase)]
 
 
 def test_entries_that_a_member_lacks_are_kept_within_limits() -> None:
-    assert lagging(RETENTION._replace(entries=LONG, bytes=10**12))[-1] == AdvanceBase(3)
-    assert lagging(LogRetention(10, 100, 1, 10**12))[-1] == AdvanceBase(LONG + 1 - 100)
-    kept = LogRetention(10, LONG, 1, 50_000_000)
-    cut = lagging(kept)[-1]
-    assert LONG - 52 <= cut.through <= LONG - 44
+    assert trim_with_lagging_member(RETENTION._replace(entries=LOG_LENGTH, bytes=10**12))[
+        -1
+    ] == AdvanceBase(through=3)
+    assert trim_with_lagging_member(LogRetention(tail=10, entries=100, step=1, bytes=10**12))[
+        -1
+    ] == AdvanceBase(LOG_LENGTH + 1 - 100)
+    byte_limit = LogRetention(tail=10, entries=LOG_LENGTH, step=1, bytes=50_000_000)
+    trim = trim_with_lagging_member(byte_limit)[-1]
+    assert LOG_LENGTH - 52 <= trim.through <= LOG_LENGTH - 44
 
 
-def heavy(count: int, retention: LogRetention = RETENTION) -> RaftHarness:
-    """A follower with so many committed entries, which count as one MiB each."""
-    desk = RaftHarness(*[1] * (count - 1), term=1, commit=count, retention=retention)
+def create_follower_with_large_entries(
+    count: int, retention: LogRetention = RETENTION
+) -> RaftHarness:
+    """Return a follower with `count` committed entries that are accounted as 1 MiB each."""
+    harness = RaftHarness(*[1] * (count - 1), term=1, commit=count, retention=retention)
     for index in range(1, count + 1):
-        desk.raft.log_size.add(index, MIB)
-    return desk
+        harness.raft.log_size.add(index, MIB)
+    return harness
 
 
-@pytest.mark.parametrize(("space", "kept"), [(0, 16), (1, 1)])
-def test_few_large_entries_that_every_member_has_are_trimmed(space: int, kept: int) -> None:
-    desk = heavy(100)
-    desk.receive(N2, Heartbeat(1, 1, 100, 0, 100))
-    out = desk.receive(N1, DiskSpaceChanged(space), Durable(100))
-    assert [x for x in sent_to(Local.LOG, out) if isinstance(x, AdvanceBase)] == [
-        AdvanceBase(100 - kept)
+@pytest.mark.parametrize(
+    ("disk_pressure", "retained_count"), [(DiskPressure.NONE, 16), (DiskPressure.LOW, 1)]
+)
+def test_short_log_of_large_entries_is_trimmed(
+    disk_pressure: DiskPressure, retained_count: int
+) -> None:
+    harness = create_follower_with_large_entries(100)
+    harness.receive(
+        N2, Heartbeat(term=1, round=1, commit_index=100, match_index=0, min_match_index=100)
+    )
+    outbox = harness.receive(N1, DiskSpaceChanged(disk_pressure), Durable(index=100))
+    assert [msg for msg in sent_to(Local.LOG, outbox) if isinstance(msg, AdvanceBase)] == [
+        AdvanceBase(100 - retained_count)
     ]
 
 
-def test_a_follower_takes_no_entries_while_unapplied_ones_fill_its_log() -> None:
-    desk = heavy(150, RETENTION._replace(bytes=8 * MIB))
-    desk.raft.state_machine.dispatched_index = 17  # its window is full
-    append = desk.append(1, prev=150, term=1)
-    assert not any(write.entries for write in persist_requests(desk.receive(N2, append)))
-    desk.receive(N1, Durable(30))
-    assert any(write.entries for write in persist_requests(desk.receive(N2, append)))
+def test_follower_accepts_no_entries_while_log_is_full_of_unapplied_entries() -> None:
+    harness = create_follower_with_large_entries(150, RETENTION._replace(bytes=8 * MIB))
+    # The state machine already has as many entries in flight as it may.
+    harness.raft.state_machine.dispatched_index = 17
+    append = harness.append(1, prev=150, term=1)
+    assert not any(write.entries for write in persist_requests(harness.receive(N2, append)))
+    harness.receive(N1, Durable(index=30))
+    assert any(write.entries for write in persist_requests(harness.receive(N2, append)))
 
 
-def test_entries_that_are_not_in_state_db_are_never_trimmed() -> None:
-    desk = RaftHarness(*[1] * LONG, term=1, commit=LONG, retention=LogRetention(10, 20, 1))
-    desk.receive(N2, Heartbeat(1, 1, LONG, 0, 3))
-    out = desk.receive(N1, Durable(50))
-    assert [x for x in sent_to(Local.LOG, out) if isinstance(x, AdvanceBase)] == [AdvanceBase(40)]
+def test_entries_beyond_durable_index_are_never_trimmed() -> None:
+    harness = RaftHarness(
+        *[1] * LOG_LENGTH,
+        term=1,
+        commit=LOG_LENGTH,
+        retention=LogRetention(tail=10, entries=20, step=1),
+    )
+    harness.receive(
+        N2, Heartbeat(term=1, round=1, commit_index=LOG_LENGTH, match_index=0, min_match_index=3)
+    )
+    outbox = harness.receive(N1, Durable(index=50))
+    assert [msg for msg in sent_to(Local.LOG, outbox) if isinstance(msg, AdvanceBase)] == [
+        AdvanceBase(through=40)
+    ]
 
 
-def test_a_node_that_keeps_its_log_trims_nothing() -> None:
-    assert cuts(keep_log=True) == []
+def test_nothing_is_trimmed_without_retention_policy() -> None:
+    assert trim_replicated_log(keep_log=True) == []
 
 
 @pytest.mark.parametrize("count", [0, 2])
-def test_entries_that_left_the_memory_are_acknowledged_with_a_true_checksum(count: int) -> None:
-    desk = RaftHarness(*[1] * 9, term=1, commit=8)
-    checks = {index: desk.raft.tail.checksum_at(index) for index in range(1, 11)}
-    repeated = desk.append(*[1] * count, prev=4, term=1)
-    desk.raft.tail.evict(0, 8)
-    ((_leader, answer),) = sent_after_sync(desk.receive(N2, repeated))
-    assert answer == AppendAccepted(1, answer.index, checks[answer.index])
-    assert answer.index >= 4 + count
+def test_duplicate_of_evicted_entries_is_acknowledged_with_correct_checksum(count: int) -> None:
+    harness = RaftHarness(*[1] * 9, term=1, commit=8)
+    checksums = {index: harness.raft.tail.checksum_at(index) for index in range(1, 11)}
+    duplicate = harness.append(*[1] * count, prev=4, term=1)
+    harness.raft.tail.evict(0, 8)
+    ((_leader, response),) = sent_after_sync(harness.receive(N2, duplicate))
+    assert response == AppendAccepted(
+        term=1, index=response.index, checksum=checksums[response.index]
+    )
+    assert response.index >= 4 + count

@@ -1,72 +1,74 @@
-"""Replication progress of a member at its leader: its match never falls, and it has a window."""
+"""The leader's view of a follower's replication: probing, match index and in-flight window."""
 
 import pytest
 
 from dkv.messages.entries import WINDOW_BYTES
 from dkv.raft.progress import MAX_INFLIGHT_MESSAGES, Progress
 
-DISK = 7
+# The id of the follower's data directory.
+DISK_ID = 7
 
 
-def replicating(match: int = 10) -> Progress:
-    progress = Progress("n2", match + 1, 0)
-    progress.record_ack(DISK, match)
+def create_progress(match_index: int = 10) -> Progress:
+    """Return the progress of a follower that has left the probe state."""
+    progress = Progress("n2", match_index + 1, now_us=0)
+    progress.record_ack(DISK_ID, match_index)
     return progress
 
 
-def test_only_one_probe_is_under_way() -> None:
-    progress = Progress("n2", 11, 0)
+def test_only_one_probe_is_in_flight() -> None:
+    progress = Progress("n2", next_index=11, now_us=0)
     assert progress.can_send
-    progress.record_sent(15, 100, 0)
+    progress.record_sent(last_index=15, size=100, now_us=0)
     assert (progress.can_send, progress.has_inflight, progress.next_index) == (False, True, 11)
-    assert progress.record_ack(DISK, 15) == 0
+    assert progress.record_ack(DISK_ID, 15) == 0
     assert (progress.can_send, progress.has_inflight, progress.next_index) == (True, False, 16)
 
 
-def test_match_never_falls() -> None:
-    progress = replicating(10)
-    progress.record_ack(DISK, 4)
-    progress.record_ack(DISK, 10)
+def test_match_index_never_decreases() -> None:
+    progress = create_progress(10)
+    progress.record_ack(DISK_ID, 4)
+    progress.record_ack(DISK_ID, 10)
     assert (progress.match_index, progress.next_index) == (10, 11)
     progress.probe_from(3)
     assert (progress.match_index, progress.next_index) == (10, 11)
 
 
-def test_the_window_closes_by_letters_and_opens_with_acknowledgements() -> None:
-    progress = replicating(10)
+def test_window_limits_in_flight_messages() -> None:
+    progress = create_progress(10)
     for index in range(11, 11 + MAX_INFLIGHT_MESSAGES):
         assert progress.can_send
-        progress.record_sent(index, 1, 0)
+        progress.record_sent(index, size=1, now_us=0)
     assert not progress.can_send
-    progress.record_ack(DISK, 11)
+    progress.record_ack(DISK_ID, 11)
     assert progress.can_send
 
 
-def test_the_window_closes_by_bytes_however_few_letters() -> None:
-    progress = replicating(10)
-    progress.record_sent(11, WINDOW_BYTES - 1, 0)
+def test_window_limits_in_flight_bytes() -> None:
+    progress = create_progress(10)
+    progress.record_sent(last_index=11, size=WINDOW_BYTES - 1, now_us=0)
     states = [progress.can_send]
-    progress.record_sent(12, 1, 0)
+    progress.record_sent(last_index=12, size=1, now_us=0)
     states.append(progress.can_send)
-    progress.record_ack(DISK, 12)
+    progress.record_ack(DISK_ID, 12)
     assert [*states, progress.can_send] == [True, False, True]
 
 
-def test_probing_again_forgets_the_letters_in_flight() -> None:
-    progress = replicating(10)
+def test_probing_resets_in_flight_window() -> None:
+    progress = create_progress(10)
     for index in range(11, 20):
-        progress.record_sent(index, WINDOW_BYTES, 0)
+        progress.record_sent(index, WINDOW_BYTES, now_us=0)
     assert (progress.can_send, progress.next_index) == (False, 20)
     progress.probe_from(15)
     assert (progress.can_send, progress.has_inflight, progress.next_index) == (True, False, 15)
 
 
 def test_nothing_is_sent_while_older_entries_are_being_fetched() -> None:
-    progress = replicating(10)
+    progress = create_progress(10)
     progress.fetch_index = 11
     assert not progress.can_send
 
 
-def test_a_new_disk_does_not_inherit_the_acknowledgements_of_the_old_one() -> None:
+def test_acknowledgement_from_different_disk_id_fails_assertion() -> None:
     with pytest.raises(AssertionError):
-        replicating(10).record_ack(DISK + 1, 11)
+        create_progress(10).record_ack(DISK_ID + 1, 11)
