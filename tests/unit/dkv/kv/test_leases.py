@@ -33,7 +33,7 @@ def test_principal_gets_half_of_leases_not_held_by_others() -> None:
     assert grant_leases(replica, "greedy", HALF_OF_LEASES - 1) == HALF_OF_LEASES - 1
     two_grants = pack_txn(
         TxnBody(
-            (), (ops.Grant(MAX_LEASES, write=5_000), ops.Grant(MAX_LEASES + 1, write=5_000)), ()
+            (), (ops.Grant(MAX_LEASES, ttl_ms=5_000), ops.Grant(MAX_LEASES + 1, ttl_ms=5_000)), ()
         )
     )
     assert (

@@ -88,7 +88,8 @@ def test_page_token_pins_the_first_pages_revision() -> None:
     replica.put(b"d", b"new")
     second = replica.read("list", token=ListResult(*first.result).token)
     assert second.revision == first.revision == 3
-    assert [item[:3] for item in ListResult(*second.result).items] == [
+    items, _count, _token = second.result
+    assert [(key, value, revision) for key, value, revision, *_fields in items] == [
         (b"b", b"of b", 2),
         (b"c", b"of c", 3),
     ]
