@@ -42,6 +42,12 @@ class Outcome(NamedTuple):
         return "ok" if self.error is None else self.error["code"]
 
     @property
+    def error_message(self) -> str:
+        """The text of the error, whose key on the wire is "words"."""
+        assert self.error is not None
+        return str(self.error["words"])
+
+    @property
     def applied(self) -> str:
         """Whether the operation took effect: "yes", "no" or "unknown"."""
         return "yes" if self.error is None else self.error["applied"]

@@ -1,6 +1,7 @@
-"""Bytes that connections have not taken yet.
+"""Tests for the accounting of responses that clients have not read yet.
 
-They are counted with marks: messages whose release ZeroMQ reports.
+ZeroMQ does not report the size of a send queue. `UnsentResponses` estimates it by tracking when
+ZeroMQ releases an occasional message.
 """
 
 from dkv.limits import KIB, MAX_UNSENT_BYTES, MAX_UNSENT_BYTES_PER_CONNECTION, MIB
@@ -8,18 +9,17 @@ from dkv_actors.unsent import TRACKING_INTERVAL_BYTES, UnsentResponses
 from tests.support.pipes import FakeTracker, Pipe
 
 
-def test_one_message_per_64_kib_is_marked() -> None:
+def test_one_message_per_64_kib_is_tracked() -> None:
     unsent = UnsentResponses()
     unsent.principals[b"c"] = ""
-    marks = []
     for number in range(100):
-        marks.append(unsent.add(b"c", 8 * KIB))
-        if marks[-1]:
+        needs_tracking = unsent.add(b"c", 8 * KIB)
+        if needs_tracking:
             unsent.track(b"c", FakeTracker())
-        assert marks[-1] == (number % 8 == 7)
+        assert needs_tracking == (number % 8 == 7)
 
 
-def test_small_replies_to_many_connections_are_no_marks() -> None:
+def test_small_responses_to_many_connections_are_not_tracked() -> None:
     unsent = UnsentResponses()
     pipes = [Pipe(unsent, b"%d" % number) for number in range(10_000)]
     for pipe in pipes:
@@ -28,52 +28,54 @@ def test_small_replies_to_many_connections_are_no_marks() -> None:
     assert not any(unsent.add(b"%d" % number, 100) for number in range(10_000))
 
 
-def test_a_connection_is_full_until_it_has_taken_something() -> None:
+def test_connection_is_full_until_client_reads() -> None:
     unsent = UnsentResponses()
     slow = Pipe(unsent, b"slow")
-    quick = Pipe(unsent, b"quick")
+    fast = Pipe(unsent, b"fast")
     while not unsent.is_full(b"slow"):
         slow.send(100 * KIB)
-        quick.send(100 * KIB)
-        quick.take(1)
-    assert not unsent.is_full(b"quick")
-    assert (
-        abs(slow.size - MAX_UNSENT_BYTES_PER_CONNECTION) <= 2 * TRACKING_INTERVAL_BYTES + 100 * KIB
-    )
+        fast.send(100 * KIB)
+        fast.take(1)
+    assert not unsent.is_full(b"fast")
+    tolerance = 2 * TRACKING_INTERVAL_BYTES + 100 * KIB
+    assert abs(slow.size - MAX_UNSENT_BYTES_PER_CONNECTION) <= tolerance
     slow.take(2)
     assert not unsent.is_full(b"slow")
 
 
-def test_small_replies_fill_a_connection_too() -> None:
+def test_small_responses_also_fill_connection() -> None:
     unsent = UnsentResponses()
     pipe = Pipe(unsent, b"c")
-    for _ in range(MAX_UNSENT_BYTES_PER_CONNECTION // 256 + TRACKING_INTERVAL_BYTES // 256):
+    overhead_bytes = 256  # Even an empty message counts as this size.
+    for _ in range((MAX_UNSENT_BYTES_PER_CONNECTION + TRACKING_INTERVAL_BYTES) // overhead_bytes):
         pipe.send(0)
     assert unsent.is_full(b"c")
 
 
-def crowd(unsent: UnsentResponses, name: str) -> list[Pipe]:
-    """Connections of a name that get a MiB each, until they may get no more."""
+def fill_principal_limit(unsent: UnsentResponses, principal: str) -> list[Pipe]:
+    """Open connections with 1 MiB of unsent data each, until the principal reaches a limit."""
     pipes: list[Pipe] = []
     while True:
-        client = f"{name} {len(pipes)}".encode()
-        unsent.principals[client] = name
+        client = f"{principal} {len(pipes)}".encode()
+        unsent.principals[client] = principal
         if unsent.is_full(client):
             return pipes
         pipes.append(Pipe(unsent, client))
         pipes[-1].send(MIB)
 
 
-def test_a_name_has_a_quarter_of_what_the_node_may_have_unsent() -> None:
+def test_principal_is_limited_to_quarter_of_node_limit() -> None:
+    """Once four principals have filled the node, a fifth still gets a small allowance."""
     unsent = UnsentResponses()
     quarter = MAX_UNSENT_BYTES // 4 // MIB
-    assert [len(crowd(unsent, name)) for name in "abcde"] == [quarter] * 4 + [quarter // 16]
+    accepted_mib = [len(fill_principal_limit(unsent, principal)) for principal in "abcde"]
+    assert accepted_mib == [quarter] * 4 + [quarter // 16]
 
 
-def test_a_user_far_beyond_its_limit_loses_the_connections_that_hold_most() -> None:
+def test_most_backlogged_connections_are_evicted_when_principal_far_exceeds_limit() -> None:
     unsent = UnsentResponses()
-    pipes = crowd(unsent, "anna")
-    crowd(unsent, "bert")[0].send(30 * MIB)
+    pipes = fill_principal_limit(unsent, "anna")
+    fill_principal_limit(unsent, "bert")[0].send(30 * MIB)
     pipes[3].send(20 * MIB)
     assert unsent.evict("anna") == []
     pipes[5].send(15 * MIB)
@@ -81,24 +83,25 @@ def test_a_user_far_beyond_its_limit_loses_the_connections_that_hold_most() -> N
     assert not unsent.is_full(b"anna 0")
 
 
-def test_a_name_has_room_again_when_its_other_connections_have_taken_their_replies() -> None:
+def test_principal_regains_capacity_when_its_connections_drain() -> None:
     unsent = UnsentResponses()
-    for pipe in crowd(unsent, "anna"):
+    for pipe in fill_principal_limit(unsent, "anna"):
         pipe.take_all()
     unsent.refresh()
     unsent.principals[b"new"] = "anna"
     assert not unsent.is_full(b"new")
 
 
-def test_many_connections_of_a_full_name_get_fewer_small_replies() -> None:
+def test_connection_is_blocked_below_its_own_limit_when_principal_is_full() -> None:
+    """A full connection still gets small responses, but a blocked connection does not."""
     unsent = UnsentResponses()
-    pipes = crowd(unsent, "anna")
+    pipes = fill_principal_limit(unsent, "anna")
     assert not unsent.is_blocked(b"anna 0")
     pipes[0].send(MIB)
     assert unsent.is_blocked(b"anna 0")
 
 
-def test_a_closed_connection_is_not_full() -> None:
+def test_closed_connection_is_not_full() -> None:
     unsent = UnsentResponses()
     Pipe(unsent, b"c").send(MAX_UNSENT_BYTES_PER_CONNECTION)
     assert unsent.is_full(b"c")

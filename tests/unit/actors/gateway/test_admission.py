@@ -1,4 +1,4 @@
-"""A connection keeps its rights for exactly as long as its certificate would be accepted."""
+"""Tests that an open connection loses its permissions when its certificate expires."""
 
 import pytest
 
@@ -13,19 +13,22 @@ from dkv_actors.gateway.admission import Admission, RejectedRequest
 from dkv_actors.gateway.principal import Principal
 
 NOT_AFTER = 1_700_000_000
-CERTIFICATE = Certificate("anna", bytes(32), "writer", 0, NOT_AFTER, 1, b"")
+CERTIFICATE = Certificate(
+    "anna", bytes(32), "writer", not_before=0, not_after=NOT_AFTER, serial=1, blob=b""
+)
 
 
-@pytest.mark.parametrize("after_ms", [-1_000, -1, 0, 1, 500, 999, 1_000, 1_001, 2_000])
-def test_a_connection_has_its_rights_while_its_certificate_is_valid(after_ms: int) -> None:
-    owner = Principal(CERTIFICATE.name, Role.WRITER, CERTIFICATE.not_after)
-    admission = Admission(ClusterLimits(), lambda _text, _user, _wall_s: owner, Counters())
+@pytest.mark.parametrize("offset_ms", [-1_000, -1, 0, 1, 500, 999, 1_000, 1_001, 2_000])
+def test_connection_is_authorized_exactly_while_certificate_is_valid(offset_ms: int) -> None:
+    principal = Principal(CERTIFICATE.name, Role.WRITER, CERTIFICATE.not_after)
+    admission = Admission(ClusterLimits(), lambda _text, _user, _wall_s: principal, Counters())
 
     def is_admitted(op: RawOp, wall_ms: int) -> bool:
         msg = FromClient(b"c1", "key", pack_message(1, (op,)))
-        (verdict,) = admission.admit(msg, Instant(0, wall_ms))
-        return not isinstance(verdict, RejectedRequest)
+        (request,) = admission.admit(msg, Instant(0, wall_ms))
+        return not isinstance(request, RejectedRequest)
 
+    # The `present` operation authenticates the connection, here a minute before the expiry.
     assert is_admitted(("present", CERTIFICATE.text), (NOT_AFTER - 60) * 1_000)
-    wall_ms = NOT_AFTER * 1_000 + after_ms
+    wall_ms = NOT_AFTER * 1_000 + offset_ms
     assert is_admitted(("get", b"k"), wall_ms) == CERTIFICATE.is_valid(wall_ms // 1_000)

@@ -1,6 +1,8 @@
-"""The gateway: which answer belongs to which client, and when a refusal is definite."""
+"""Tests for how the gateway batches and retries requests, and routes responses to clients.
 
-from typing import Any
+A session deduplicates retried writes by their sequence numbers. `harness.error()` returns an error
+code and whether the write was applied: "no" if it certainly was not, and otherwise "unknown".
+"""
 
 import pytest
 
@@ -19,259 +21,273 @@ from dkv.messages.messages import (
     ReadResponse,
     Refused,
     Stop,
+    Stopped,
 )
 from dkv.packing import pack
 from dkv.protocol.frames import pack_message
+from dkv.protocol.ops import operation
+from dkv.protocol.schema import RawOp
 from tests.support.gateway_harness import OK_RESPONSE, TTL_US, GatewayHarness
+from tests.support.requests import session_header
 
-PLACE = {"session": 3, "first": 1, "lowest": 1}
+SESSION_HEADER = session_header(session=3, sequence=1)
 PUT = ("put", b"k", b"v")
 GET = ("get", b"k")
-OLD_GET = ("get", b"k", True)
+SERIALIZABLE_GET = operation("get", key=b"k", serializable=True)
 
 
-def messages(*all_ops: tuple[Any, ...]) -> list[FromClient]:
-    """Return a message with each operation, to be handled in one turn."""
-    frames = (pack_message(number, (op,)) for number, op in enumerate(all_ops))
+def build_messages(*ops: RawOp) -> list[FromClient]:
+    """Return one client message per operation."""
+    frames = (pack_message(number, (op,)) for number, op in enumerate(ops))
     return [FromClient(b"c1", "insecure", frame) for frame in frames]
 
 
-def test_all_waiting_writes_become_one_proposal() -> None:
-    front = GatewayHarness()
-    front.handle(*messages(*[PUT] * 5))
-    assert len(front.take_actor_message().requests) == 5
+def test_writes_that_arrive_together_share_one_proposal() -> None:
+    harness = GatewayHarness()
+    harness.handle(*build_messages(*[PUT] * 5))
+    assert len(harness.take_actor_message().requests) == 5
 
 
-def test_writes_that_grow_the_store_are_proposed_apart_from_others() -> None:
-    front = GatewayHarness()
-    front.handle(*messages(PUT, ("delete", b"k")))
-    assert [(x.needs_space, len(x.requests)) for x in front.actor_messages] == [
+def test_writes_that_need_disk_space_are_proposed_separately() -> None:
+    harness = GatewayHarness()
+    harness.handle(*build_messages(PUT, ("delete", b"k")))
+    assert [(msg.needs_space, len(msg.requests)) for msg in harness.actor_messages] == [
         (True, 1),
         (False, 1),
     ]
 
 
-def test_the_writes_of_a_message_stay_together() -> None:
-    front = GatewayHarness()
-    front.send(PUT, ("delete", b"k"), PUT, **PLACE)
-    msg = front.take_actor_message()
+def test_writes_of_one_message_stay_together() -> None:
+    harness = GatewayHarness()
+    harness.send(PUT, ("delete", b"k"), PUT, **SESSION_HEADER)
+    msg = harness.take_actor_message()
     assert (msg.needs_space, len(msg.requests)) == (True, 1)
-    front.handle(Applied(msg.batch, (pack_response(7, (5, 6, 7)),)))
-    assert [(x.op_index, x.outcome.result) for x in front.responses] == [(0, 5), (1, 6), (2, 7)]
+    harness.handle(Applied(msg.batch, (pack_response(7, (5, 6, 7)),)))
+    results = [(response.op_index, response.outcome.result) for response in harness.responses]
+    assert results == [(0, 5), (1, 6), (2, 7)]
 
 
-def test_an_answer_ends_every_request_for_the_same_command_and_place() -> None:
-    front = GatewayHarness()
-    front.send(PUT, **PLACE, client=b"c1")
-    first = front.take_actor_message()
-    front.send(PUT, **PLACE, client=b"c2")
-    front.take_actor_message()
-    front.apply(first.batch)
-    assert sorted(told.client for told in front.responses) == [b"c1", b"c2"]
-    assert all(told.outcome.ok for told in front.responses)
+def test_response_completes_all_duplicates_of_request() -> None:
+    harness = GatewayHarness()
+    harness.send(PUT, **SESSION_HEADER, client=b"c1")
+    first = harness.take_actor_message()
+    harness.send(PUT, **SESSION_HEADER, client=b"c2")
+    harness.take_actor_message()
+    harness.apply(first.batch)
+    assert sorted(response.client for response in harness.responses) == [b"c1", b"c2"]
+    assert all(response.outcome.ok for response in harness.responses)
 
 
-def test_another_command_under_the_same_place_is_not_answered_by_it() -> None:
-    front = GatewayHarness()
-    front.send(PUT, **PLACE, client=b"c1")
-    first = front.take_actor_message()
-    front.send(("put", b"k", b"other"), **PLACE, client=b"c2")
-    second = front.take_actor_message()
-    front.apply(first.batch)
-    assert [told.client for told in front.responses] == [b"c1"]
-    front.apply(second.batch, Code.SEQUENCE_REUSED)
-    assert front.responses[1].outcome.code == "sequence_reused"
+def test_response_does_not_complete_different_write_with_same_sequence_number() -> None:
+    harness = GatewayHarness()
+    harness.send(PUT, **SESSION_HEADER, client=b"c1")
+    first = harness.take_actor_message()
+    harness.send(("put", b"k", b"other"), **SESSION_HEADER, client=b"c2")
+    second = harness.take_actor_message()
+    harness.apply(first.batch)
+    assert [response.client for response in harness.responses] == [b"c1"]
+    harness.apply(second.batch, Code.SEQUENCE_REUSED)
+    assert harness.responses[1].outcome.code == "sequence_reused"
 
 
-def test_the_refusal_of_a_request_is_not_that_of_its_retry() -> None:
-    front = GatewayHarness()
-    front.send(PUT, **PLACE, client=b"c1")
-    first = front.take_actor_message()
-    front.send(PUT, **PLACE, client=b"c2")
-    second = front.take_actor_message()
-    front.apply(first.batch, Code.SEQUENCE_WINDOW)
-    assert [told.client for told in front.responses] == [b"c1"]
-    front.apply(second.batch)
-    assert front.responses[1].outcome.ok
+def test_rejection_of_request_does_not_apply_to_its_retry() -> None:
+    harness = GatewayHarness()
+    harness.send(PUT, **SESSION_HEADER, client=b"c1")
+    first = harness.take_actor_message()
+    harness.send(PUT, **SESSION_HEADER, client=b"c2")
+    second = harness.take_actor_message()
+    harness.apply(first.batch, Code.SEQUENCE_WINDOW)
+    assert [response.client for response in harness.responses] == [b"c1"]
+    harness.apply(second.batch)
+    assert harness.responses[1].outcome.ok
 
 
-def test_an_answer_to_a_stranger_in_a_session_does_not_reach_its_owner() -> None:
-    """Bert uses Anna's session and is denied; Anna's write of the same bytes is still under way."""
-    front = GatewayHarness(secure=True)
-    front.present("anna", "writer", "key-a")
-    front.present("bert", "writer", "key-b")
-    front.send(PUT, **PLACE, user="key-b", client=b"bert")
-    denied = front.take_actor_message()
-    front.send(PUT, **PLACE, user="key-a", client=b"anna")
-    own = front.take_actor_message()
-    front.apply(denied.batch, Code.DENIED)
-    assert [told.client for told in front.responses] == [b"bert"]
-    front.apply(own.batch)
-    assert front.responses[1].outcome.ok
+def test_denial_of_other_principal_does_not_reach_session_owner() -> None:
+    """Bert uses Anna's session and is denied, while Anna's identical write is in flight."""
+    harness = GatewayHarness(secure=True)
+    harness.present("anna", "writer", "key-a")
+    harness.present("bert", "writer", "key-b")
+    harness.send(PUT, **SESSION_HEADER, user="key-b", client=b"bert")
+    bert_proposal = harness.take_actor_message()
+    harness.send(PUT, **SESSION_HEADER, user="key-a", client=b"anna")
+    anna_proposal = harness.take_actor_message()
+    harness.apply(bert_proposal.batch, Code.DENIED)
+    assert [response.client for response in harness.responses] == [b"bert"]
+    harness.apply(anna_proposal.batch)
+    assert harness.responses[1].outcome.ok
 
 
-def test_a_retry_that_was_answered_while_no_leader_was_known_is_not_answered_again() -> None:
-    """A retry waits for a leader; the answer of the first attempt serves both."""
-    front = GatewayHarness()
-    front.send(PUT, **PLACE, client=b"c1")
-    first = front.take_actor_message()
-    front.set_leader("")
-    front.send(PUT, **PLACE, client=b"c2")
-    front.apply(first.batch)
-    assert len(front.responses) == 2
-    front.wait(2 * TTL_US)
-    front.set_leader("n2", 2)
-    assert (len(front.responses), front.actor_messages) == (2, [])
+def test_retry_completed_while_leaderless_gets_no_second_response() -> None:
+    """The response to the first attempt also completes a retry that is waiting for a leader."""
+    harness = GatewayHarness()
+    harness.send(PUT, **SESSION_HEADER, client=b"c1")
+    first = harness.take_actor_message()
+    harness.set_leader("")
+    harness.send(PUT, **SESSION_HEADER, client=b"c2")
+    harness.apply(first.batch)
+    assert len(harness.responses) == 2
+    harness.wait(2 * TTL_US)
+    harness.set_leader("n2", 2)
+    assert (len(harness.responses), harness.actor_messages) == (2, [])
 
 
-def test_opening_a_session_is_proposed_again_to_a_new_leader() -> None:
-    """It may be lost with the old one. Another write without a session may not be repeated."""
-    front = GatewayHarness()
+def test_open_session_is_reproposed_to_new_leader() -> None:
+    """Both proposals may be lost with the old leader, but the put is not safe to repeat."""
+    harness = GatewayHarness()
     for op in (("open_session",), PUT):
-        front.send(op)
-        front.take_actor_message()
-    front.set_leader("n2", 2)
-    assert [x.requests for x in front.actor_messages if isinstance(x, Propose)] == [
-        (pack(Request("insecure", 0, 0, 0, 0, (("open_session",),), NO_CERTIFICATE[1:])),)
-    ]
+        harness.send(op)
+        harness.take_actor_message()
+    harness.set_leader("n2", 2)
+    _name, *credentials = NO_CERTIFICATE
+    expected = Request(
+        author="insecure",
+        session=0,
+        first=0,
+        lowest=0,
+        digest=0,
+        ops=(("open_session",),),
+        caller=tuple(credentials),
+    )
+    (proposal,) = [msg for msg in harness.actor_messages if isinstance(msg, Propose)]
+    assert proposal.requests == (pack(expected),)
 
 
-def test_a_message_opens_few_sessions() -> None:
-    front = GatewayHarness()
-    front.send(*[("open_session",)] * 16)
-    assert front.codes() == []
-    front.send(PUT, *[("open_session",)] * 17)
-    assert front.codes() == ["bad_request"]
+def test_sessions_opened_per_message_are_limited() -> None:
+    harness = GatewayHarness()
+    harness.send(*[("open_session",)] * 16)
+    assert harness.codes() == []
+    harness.send(PUT, *[("open_session",)] * 17)
+    assert harness.codes() == ["bad_request"]
 
 
 @pytest.mark.parametrize("code", [Code.SESSION_LOST, Code.STALE])
-def test_a_lost_session_is_definite_for_the_first_attempt(code: Code) -> None:
-    front = GatewayHarness()
-    front.send(PUT, **PLACE)
-    front.apply(front.take_actor_message().batch, code)
-    assert front.error() == (code.name.lower(), "no")
+def test_session_error_on_first_attempt_means_not_applied(code: Code) -> None:
+    harness = GatewayHarness()
+    harness.send(PUT, **SESSION_HEADER)
+    harness.apply(harness.take_actor_message().batch, code)
+    assert harness.error() == (code.name.lower(), "no")
 
 
-def test_a_lost_session_is_unknown_after_the_gateways_own_second_attempt() -> None:
-    front = GatewayHarness()
-    front.send(PUT, **PLACE)
-    front.take_actor_message()
-    front.wait(600 * MS)
-    front.apply(front.take_actor_message().batch, Code.SESSION_LOST)
-    assert front.error() == ("session_lost", "unknown")
+def test_lost_session_after_gateway_retry_means_unknown_outcome() -> None:
+    harness = GatewayHarness()
+    harness.send(PUT, **SESSION_HEADER)
+    harness.take_actor_message()
+    harness.wait(600 * MS)
+    harness.apply(harness.take_actor_message().batch, Code.SESSION_LOST)
+    assert harness.error() == ("session_lost", "unknown")
 
 
-def test_an_unsound_operation_among_others_needs_the_rights_for_it() -> None:
-    """It goes into the log, where it is sound if the feature level has risen before."""
-    front = GatewayHarness(secure=True)
-    front.present("anna", "writer", "k1")
+def test_invalid_operation_among_valid_writes_is_still_authorized() -> None:
+    """The operation enters the log, and a cluster upgrade may make it valid before it applies."""
+    harness = GatewayHarness(secure=True)
+    harness.present("anna", "writer", "k1")
     ops = ("put", b"k", b"v"), ("compact", None, None, 7)
-    front.send(*ops, user="k1", **PLACE)
-    assert front.error() == ("denied", "no")
-    front.present("root", "admin", "k2")
-    front.send(*ops, user="k2", **PLACE)
-    front.take_actor_message()
+    harness.send(*ops, user="k1", **SESSION_HEADER)
+    assert harness.error() == ("denied", "no")
+    harness.present("root", "admin", "k2")
+    harness.send(*ops, user="k2", **SESSION_HEADER)
+    harness.take_actor_message()
 
 
-def test_a_write_of_a_session_is_proposed_again_under_the_same_place() -> None:
-    front = GatewayHarness()
-    front.send(PUT, **PLACE)
-    first = front.take_actor_message()
-    front.set_leader("n2", 2)
-    assert front.take_actor_message().requests == first.requests
+def test_write_in_session_is_reproposed_with_same_sequence_number() -> None:
+    harness = GatewayHarness()
+    harness.send(PUT, **SESSION_HEADER)
+    first = harness.take_actor_message()
+    harness.set_leader("n2", 2)
+    assert harness.take_actor_message().requests == first.requests
 
 
-def test_a_write_without_a_session_is_proposed_once() -> None:
-    front = GatewayHarness()
-    front.send(PUT)
-    front.take_actor_message()
-    front.set_leader("n2", 2)
-    front.wait(2 * TTL_US)
-    assert front.error() == ("timeout", "unknown")
+def test_write_without_session_is_proposed_once() -> None:
+    harness = GatewayHarness()
+    harness.send(PUT)
+    harness.take_actor_message()
+    harness.set_leader("n2", 2)
+    harness.wait(2 * TTL_US)
+    assert harness.error() == ("timeout", "unknown")
 
 
-def test_a_write_that_was_only_refused_is_definitely_refused() -> None:
-    front = GatewayHarness()
-    front.send(PUT, **PLACE)
-    while front.actor_messages:
-        front.handle(Refused(front.take_actor_message().batch, Code.NOT_LEADER))
-        front.wait(60 * MS)
-    front.wait(TTL_US)
-    while front.actor_messages:
-        front.handle(Refused(front.actor_messages.pop().batch, Code.NOT_LEADER))
-    assert front.responses[0].outcome.applied == "no"
+def test_write_is_not_applied_if_all_proposals_were_rejected() -> None:
+    harness = GatewayHarness()
+    harness.send(PUT, **SESSION_HEADER)
+    while harness.actor_messages:
+        harness.handle(Refused(harness.take_actor_message().batch, Code.NOT_LEADER))
+        harness.wait(60 * MS)
+    harness.wait(TTL_US)
+    while harness.actor_messages:
+        harness.handle(Refused(harness.actor_messages.pop().batch, Code.NOT_LEADER))
+    assert harness.responses[0].outcome.applied == "no"
 
 
-def test_one_silent_proposal_makes_a_later_refusal_unknown() -> None:
-    front = GatewayHarness()
-    front.send(PUT, **PLACE)
-    front.take_actor_message()
-    front.set_leader("n2", 2)
-    front.handle(Refused(front.take_actor_message().batch, Code.BUSY))
-    front.actor_messages.clear()
-    front.set_leader("", 3)
-    front.wait(2 * TTL_US)
-    assert front.error() == ("timeout", "unknown")
+def test_outcome_is_unknown_if_any_proposal_got_no_response() -> None:
+    harness = GatewayHarness()
+    harness.send(PUT, **SESSION_HEADER)
+    harness.take_actor_message()
+    harness.set_leader("n2", 2)
+    harness.handle(Refused(harness.take_actor_message().batch, Code.BUSY))
+    harness.actor_messages.clear()
+    harness.set_leader("", 3)
+    harness.wait(2 * TTL_US)
+    assert harness.error() == ("timeout", "unknown")
 
 
-def test_a_full_gateway_refuses_definitely_and_has_room_again_after_answers() -> None:
-    front = GatewayHarness()
+def test_full_gateway_rejects_requests_until_one_completes() -> None:
+    harness = GatewayHarness()
     for number in range(MAX_REQUESTS_IN_FLIGHT):
-        front.send(OLD_GET, client=b"%d" % (number // 1_024))
-    assert front.responses == []
-    lookups = [x.batch for x in front.actor_messages]
-    front.actor_messages.clear()
-    front.send(OLD_GET)
-    assert front.error() == ("busy", "no")
-    front.handle(ReadResponse(lookups[0], (0,), (OK_RESPONSE,)))
-    front.responses.clear()
-    front.send(OLD_GET)
-    assert front.responses == []
+        harness.send(SERIALIZABLE_GET, client=b"%d" % (number // 1_024))
+    assert harness.responses == []
+    batches = [msg.batch for msg in harness.actor_messages]
+    harness.actor_messages.clear()
+    harness.send(SERIALIZABLE_GET)
+    assert harness.error() == ("busy", "no")
+    harness.handle(ReadResponse(batches[0], (0,), (OK_RESPONSE,)))
+    harness.responses.clear()
+    harness.send(SERIALIZABLE_GET)
+    assert harness.responses == []
 
 
-def test_a_refusal_before_the_cluster_opens_names_the_missing_members() -> None:
-    front = GatewayHarness()
-    front.handle(LeaderChanged(1, "n1", False, ("n2", "n3")))
-    front.send(PUT)
-    assert "it waits for n2, n3" in front.responses[0].outcome.error["words"]  # type: ignore[index]
-    assert front.error() == ("forming", "no")
+def test_rejection_before_bootstrap_lists_missing_members() -> None:
+    harness = GatewayHarness()
+    harness.handle(LeaderChanged(1, "n1", False, ("n2", "n3")))
+    harness.send(PUT)
+    assert "it waits for n2, n3" in harness.responses[0].outcome.error_message
+    assert harness.error() == ("forming", "no")
 
 
-def test_a_serializable_read_asks_no_other_node_and_says_how_old_it_may_be() -> None:
-    front = GatewayHarness()
-    front.send(OLD_GET)
-    found = front.take_actor_message()
-    assert (found.index, type(found)) == (0, Read)
-    front.handle(LeaderAlive(1))
-    front.now_us += 7 * MS
-    front.handle(ReadResponse(found.batch, (0,), (OK_RESPONSE,)))
-    assert front.responses[0].outcome.lag_ms == 7
+def test_serializable_read_is_local_and_reports_staleness() -> None:
+    harness = GatewayHarness()
+    harness.send(SERIALIZABLE_GET)
+    read = harness.take_actor_message()
+    assert (read.index, type(read)) == (0, Read)
+    harness.handle(LeaderAlive(1))
+    harness.now_us += 7 * MS
+    harness.handle(ReadResponse(read.batch, (0,), (OK_RESPONSE,)))
+    assert harness.responses[0].outcome.lag_ms == 7
 
 
-def test_an_answer_to_an_unknown_batch_is_dropped() -> None:
-    front = GatewayHarness()
-    front.handle(
+def test_response_to_unknown_batch_is_dropped() -> None:
+    harness = GatewayHarness()
+    harness.handle(
         Applied(99, (OK_RESPONSE,)),
         ReadResponse(99, (0,), (b"",)),
         ReadIndexResponse(99, 1),
         Refused(99, Code.BUSY),
     )
-    assert (front.responses, front.actor_messages) == ([], [])
-    front.handle(ReadIndexResponse(99, 2**60))
-    front.set_leader("n2", 2)
-    front.send(GET)
-    front.handle(ReadIndexResponse(front.take_actor_message().batch, 7))
-    assert front.take_actor_message().index == 7
+    assert (harness.responses, harness.actor_messages) == ([], [])
+    harness.handle(ReadIndexResponse(99, 2**60))
+    harness.set_leader("n2", 2)
+    harness.send(GET)
+    harness.handle(ReadIndexResponse(harness.take_actor_message().batch, 7))
+    assert harness.take_actor_message().index == 7
 
 
-def test_a_stopping_node_refuses_new_requests_and_finishes_the_old_ones() -> None:
-    front = GatewayHarness()
-    front.send(PUT, **PLACE)
-    proposed = front.take_actor_message()
-    front.handle(Stop())
-    front.send(("put", b"l", b"v"))
-    assert front.error() == ("stopping", "no")
-    front.apply(proposed.batch)
-    assert front.responses[0].outcome.ok
-    assert [type(x).__name__ for x in front.actor_messages] == ["Stopped"]
-    assert not any(isinstance(x, Propose) for x in front.actor_messages)
+def test_stopping_gateway_rejects_new_requests_and_completes_pending_ones() -> None:
+    harness = GatewayHarness()
+    harness.send(PUT, **SESSION_HEADER)
+    proposal = harness.take_actor_message()
+    harness.handle(Stop())
+    harness.send(("put", b"l", b"v"))
+    assert harness.error() == ("stopping", "no")
+    harness.apply(proposal.batch)
+    assert harness.responses[0].outcome.ok
+    assert [type(msg) for msg in harness.actor_messages] == [Stopped]
+    assert not any(isinstance(msg, Propose) for msg in harness.actor_messages)

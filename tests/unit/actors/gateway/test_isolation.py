@@ -1,4 +1,8 @@
-"""Whatever a user sends counts against its own share, and against nobody else's."""
+"""Tests that a user's load counts against that user's limits, and nobody else's.
+
+The proposal window limits the writes that are proposed but not yet applied. The etcd port is the
+process that serves the etcd API, and forwards its users' requests to the gateway.
+"""
 
 import gc
 import sys
@@ -16,15 +20,23 @@ from dkv_actors.gateway.principal import ETCD_PORT
 from dkv_actors.gateway.writes import MAX_WINDOW
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.pipes import Pipe
-from tests.unit.actors.gateway.test_intake import GENTLE, LARGE, PUT, apply, messages, proposed
+from tests.unit.actors.gateway.helpers import (
+    LARGE_PUT,
+    LIGHT_CLIENT,
+    PUT,
+    apply_proposal,
+    build_messages,
+    take_proposals,
+    take_proposed_requests,
+)
 
 RENEW = ("renew", 7)
-BATCH = 1_024
+OPS_PER_MESSAGE = 1_024
 
 
 @pytest.fixture
-def front() -> GatewayHarness:
-    """A gateway with three writers, who are also users of the etcd port."""
+def harness() -> GatewayHarness:
+    """Return a gateway with three writers, who are also users of the etcd API."""
     harness = GatewayHarness(secure=True)
     harness.present(ETCD_PORT.name, "admin", "port")
     access = UNRESTRICTED
@@ -35,94 +47,106 @@ def front() -> GatewayHarness:
     return harness
 
 
-def flood(front: GatewayHarness, user: str, op: RawOp) -> None:
-    """Send a full batch on each of so many connections that the user's share overflows."""
+def send_flood(harness: GatewayHarness, user: str, op: RawOp) -> None:
+    """Send enough operations, over many connections, to exceed the user's limit."""
     for number in range(30):
-        front.send(*[op] * BATCH, user=user, client=f"{user} {number}".encode())
-    front.wait(300 * MS)
+        harness.send(*[op] * OPS_PER_MESSAGE, user=user, client=f"{user} {number}".encode())
+    harness.wait(300 * MS)
 
 
-def through_port(user: str, client: bytes, op: RawOp) -> FromClient:
-    return FromClient(client, "port", pack((PROTOCOL_VERSION, 1, 0, 0, 0, 5_000, [op], user, 1)))
+def build_etcd_message(user: str, client: bytes, op: RawOp) -> FromClient:
+    """Return a message that the etcd port sends on behalf of `user`."""
+    # On the wire, the user's identity follows the fields of an ordinary message.
+    frame = pack((PROTOCOL_VERSION, 1, 0, 0, 0, 5_000, [op], user, 1))
+    return FromClient(client, "port", frame)
 
 
-def test_renewals_stay_within_the_window(front: GatewayHarness) -> None:
-    flood(front, "anna", RENEW)
-    assert sum(len(each.requests) for each in proposed(front)) * BATCH < MAX_WINDOW + BATCH
+def test_lease_renewals_stay_within_proposal_window(harness: GatewayHarness) -> None:
+    send_flood(harness, "anna", RENEW)
+    assert len(take_proposed_requests(harness)) * OPS_PER_MESSAGE < MAX_WINDOW + OPS_PER_MESSAGE
 
 
-@pytest.mark.parametrize("holder", ["anna", "bert"])
+@pytest.mark.parametrize("lease_owner", ["anna", "bert"])
 @pytest.mark.parametrize("op", [PUT, RENEW], ids=["put", "renew"])
-def test_a_renewal_overtakes_a_flood(front: GatewayHarness, op: RawOp, holder: str) -> None:
-    flood(front, "anna", op)
-    under_way = proposed(front)
-    front.send(("renew", 123_456), user=holder, client=GENTLE)
-    front.wait(250 * MS)
-    for batch in under_way:
-        apply(front, batch)
-    front.wait(10 * MS)
-    assert any(pack(123_456) in request for each in proposed(front) for request in each.requests)
+def test_lease_renewal_overtakes_flood(
+    harness: GatewayHarness, op: RawOp, lease_owner: str
+) -> None:
+    send_flood(harness, "anna", op)
+    in_flight = take_proposals(harness)
+    harness.send(("renew", 123_456), user=lease_owner, client=LIGHT_CLIENT)
+    harness.wait(250 * MS)
+    for proposal in in_flight:
+        apply_proposal(harness, proposal)
+    harness.wait(10 * MS)
+    assert any(pack(123_456) in request for request in take_proposed_requests(harness))
 
 
-def test_two_users_that_fill_the_node_do_not_lock_out_a_third(front: GatewayHarness) -> None:
-    flood(front, "anna", PUT)
-    flood(front, "bert", PUT)
-    assert "busy" in front.codes()
-    front.send(PUT, user="cleo")
-    assert front.codes() == []
+def test_two_flooding_users_do_not_lock_out_third(harness: GatewayHarness) -> None:
+    send_flood(harness, "anna", PUT)
+    send_flood(harness, "bert", PUT)
+    assert "busy" in harness.codes()
+    harness.send(PUT, user="cleo")
+    assert harness.codes() == []
 
 
-def test_small_messages_on_many_connections_take_bounded_memory(front: GatewayHarness) -> None:
-    (message,) = messages(("put", b"k", bytes(19 * KIB)), user="anna")
+def test_small_messages_on_many_connections_use_bounded_memory(harness: GatewayHarness) -> None:
+    (message,) = build_messages(("put", b"k", bytes(19 * KIB)), user="anna")
     count = MAX_WAITING_BYTES // len(message.frame)
-    front.handle(*[replace(message, client=b"%d" % number) for number in range(count)])
-    assert front.codes().count("busy") > count // 5
+    harness.handle(*[replace(message, client=b"%d" % number) for number in range(count)])
+    assert harness.codes().count("busy") > count // 5
 
 
-def test_an_unauthenticated_request_is_rejected_before_it_is_decoded(front: GatewayHarness) -> None:
-    """Decoding would find that the frame is cut short, and answer `bad_request`."""
-    (message,) = messages(*[PUT] * 100)
-    front.send_frame(message.frame[:-1], user="unknown")
-    assert front.codes() == ["certificate_needed"]
+def test_unauthenticated_request_is_rejected_before_decoding(harness: GatewayHarness) -> None:
+    """The frame is truncated, so decoding it would result in `bad_request`."""
+    (message,) = build_messages(*[PUT] * 100)
+    harness.send_frame(message.frame[:-1], user="unknown")
+    assert harness.codes() == ["certificate_needed"]
 
 
-def test_users_of_the_etcd_port_wait_in_separate_shares(front: GatewayHarness) -> None:
-    message = through_port("anna", b"", LARGE)
-    many = [replace(message, client=b"%d" % number) for number in range(MAX_WAITING_BYTES // MIB)]
-    front.handle(*many, through_port("bert", GENTLE, LARGE))
-    assert GENTLE not in [told.client for told in front.responses]
-    assert "busy" in front.codes()
+def test_etcd_users_have_separate_queue_limits(harness: GatewayHarness) -> None:
+    message = build_etcd_message("anna", b"", LARGE_PUT)
+    messages = [
+        replace(message, client=b"%d" % number) for number in range(MAX_WAITING_BYTES // MIB)
+    ]
+    harness.handle(*messages, build_etcd_message("bert", LIGHT_CLIENT, LARGE_PUT))
+    assert LIGHT_CLIENT not in [response.client for response in harness.responses]
+    assert "busy" in harness.codes()
 
 
-def test_users_of_the_etcd_port_pay_for_their_own_unsent_responses(front: GatewayHarness) -> None:
-    front.handle(through_port("anna", b"slow", PUT), through_port("bert", GENTLE, PUT))
-    Pipe(front.gateway.unsent, b"slow").send(MAX_UNSENT_BYTES // 4)
-    assert not front.gateway.unsent.is_full(GENTLE)
+def test_etcd_users_have_separate_limits_on_unsent_responses(harness: GatewayHarness) -> None:
+    harness.handle(
+        build_etcd_message("anna", b"slow", PUT), build_etcd_message("bert", LIGHT_CLIENT, PUT)
+    )
+    Pipe(harness.gateway.unsent, b"slow").send(MAX_UNSENT_BYTES // 4)
+    assert not harness.gateway.unsent.is_full(LIGHT_CLIENT)
 
 
-def test_only_the_etcd_port_can_charge_another_user(front: GatewayHarness) -> None:
-    assert front.admission.find_account("anna", through_port("bert", b"", PUT).frame) == "anna"
+def test_only_etcd_port_can_charge_another_user(harness: GatewayHarness) -> None:
+    forged_message = build_etcd_message("bert", b"", PUT)
+    assert harness.admission.find_account("anna", forged_message.frame) == "anna"
 
 
 @pytest.mark.parametrize("user", ["unknown", "anna"])
 @pytest.mark.parametrize("ops", [[("begin",)], [("begin",), ()], [{}] * 2_000, [("txn", b"\xc1")]])
-def test_a_rejected_message_is_freed_at_once(
-    front: GatewayHarness, user: str, ops: list[RawOp]
+def test_rejected_message_is_freed_without_garbage_collection(
+    harness: GatewayHarness, user: str, ops: list[RawOp]
 ) -> None:
-    """No limit counts what waits for the garbage collector, which runs rarely in a node."""
-    (message,) = messages(*ops, user=user)
-    before = sys.getrefcount(message)
+    """A node rarely collects garbage, so messages in reference cycles would evade all limits."""
+    (message,) = build_messages(*ops, user=user)
+    refcount_before = sys.getrefcount(message)
     gc.disable()
     try:
-        front.handle(message)
-        after = sys.getrefcount(message)
+        harness.handle(message)
+        refcount_after = sys.getrefcount(message)
     finally:
         gc.enable()
-    assert after == before
+    assert refcount_after == refcount_before
 
 
 @pytest.mark.parametrize("op", [("revoke", 7), ("delete_range",)], ids=["revoke", "delete_range"])
-def test_bulk_deletes_take_more_of_the_window_than_puts(front: GatewayHarness, op: RawOp) -> None:
-    front.handle(*messages(op, count=MAX_WINDOW, user="anna"))
-    front.wait(100 * MS)
-    assert sum(len(each.requests) for each in proposed(front)) <= MAX_WINDOW // 4
+def test_bulk_deletes_use_more_of_proposal_window_than_puts(
+    harness: GatewayHarness, op: RawOp
+) -> None:
+    harness.handle(*build_messages(op, count=MAX_WINDOW, user="anna"))
+    harness.wait(100 * MS)
+    assert len(take_proposed_requests(harness)) <= MAX_WINDOW // 4

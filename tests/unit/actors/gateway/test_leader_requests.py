@@ -1,4 +1,7 @@
-"""Requests for the leader at a gateway: rights, retries, and what an answer means."""
+"""Tests for administrative requests, which the gateway forwards to the leader.
+
+`harness.error()` returns an error code and whether the request was applied: "no" or "unknown".
+"""
 
 from typing import Any
 
@@ -25,70 +28,84 @@ from dkv.protocol.schema import RawOp, Role
 from dkv_actors.gateway.principal import Principal
 from tests.support.gateway_harness import OK_RESPONSE, TTL_US, GatewayHarness
 
-LEAD = [op for op, row in OPERATIONS.items() if row.route == "lead"]
-REMOVE = ("member_remove", "n2")
-LIST = ("member_list",)
+LEADER_OPERATIONS = [op for op, kind in OPERATIONS.items() if kind.route == "lead"]
+MEMBER_REMOVE = ("member_remove", "n2")
+MEMBER_LIST = ("member_list",)
 
 
-def verify(text: bytes, user: str, _wall_s: int) -> Principal:
-    """Read a certificate, which is `name:role:key` here.
-
-    A node's principal is a guest that is a node.
-    """
+def verify_fake_certificate(text: bytes, user: str, _wall_s: int) -> Principal:
+    """Parse a fake certificate of the form `name:role:key`, where the role may be "node"."""
     name, role, key = text.decode().split(":")
     assert key == user
     if role == "node":
-        return Principal(name, Role.GUEST, 2**40, True, b"curve", text)
-    return Principal(name, Role[role.upper()], 2**40)
+        # Nodes get the lowest role, which has no access to the data.
+        return Principal(
+            name, Role.GUEST, not_after=2**40, is_node=True, key=b"curve", certificate=text
+        )
+    return Principal(name, Role[role.upper()], not_after=2**40)
 
 
-class Confirming(GatewayHarness):
-    """The reads that confirm an admin's requests are answered at once."""
+class AutoReadHarness(GatewayHarness):
+    """Completes reads immediately.
 
-    def handle(self, *letters: Any) -> None:
-        super().handle(*letters)
+    The gateway performs a linearizable read before a membership change, so that it authorizes the
+    change against current access rules.
+    """
+
+    def handle(self, *messages: Any) -> None:
+        super().handle(*messages)
         if self.actor_messages and isinstance(self.actor_messages[-1], ReadIndex):
             self.handle(ReadIndexResponse(self.actor_messages.pop().batch, 1))
         elif self.actor_messages and isinstance(self.actor_messages[-1], Read):
             self.handle(ReadResponse(self.actor_messages.pop().batch, (0,), (OK_RESPONSE,), 1))
 
 
-def front(role: str, name: str = "n4") -> GatewayHarness:
-    """A secured gateway, to which a client of this role has presented itself with the key `k`."""
-    made = Confirming(secure=True)
-    made.admission._verify = verify
-    made.present(name, role, "k")
-    return made
+def create_gateway(role: str, name: str = "n4") -> GatewayHarness:
+    """Return a gateway at which the connection key "k" is authenticated with the given role."""
+    harness = AutoReadHarness(secure=True)
+    harness.admission._verify = verify_fake_certificate
+    harness.present(name, role, "k")
+    return harness
 
 
-def ask(made: GatewayHarness, op: RawOp) -> AdminCall:
-    made.send(op, user="k")
-    (msg,) = made.actor_messages
-    made.actor_messages.clear()
+def send_admin_op(harness: GatewayHarness, op: RawOp) -> AdminCall:
+    """Send an operation, and return the message that the gateway forwards to the leader."""
+    harness.send(op, user="k")
+    (msg,) = harness.actor_messages
+    harness.actor_messages.clear()
     assert isinstance(msg, AdminCall)
     return msg
 
 
-def question(made: GatewayHarness, op: RawOp) -> AdminRequest:
-    return read_request(ask(made, op).request)
+def capture_admin_request(harness: GatewayHarness, op: RawOp) -> AdminRequest:
+    """Send an operation, and return the request as the leader would decode it."""
+    return read_request(send_admin_op(harness, op).request)
 
 
-def told(made: GatewayHarness, batch: int, code: Code, answer: Any, applied: str = "no") -> None:
-    made.handle(AdminResponse(batch, code, msgpack.packb(answer), applied))
+def respond(
+    harness: GatewayHarness, batch: int, code: Code, response: Any, applied: str = "no"
+) -> None:
+    """Deliver the leader's response, which is a result or an error message."""
+    harness.handle(AdminResponse(batch, code, msgpack.packb(response), applied))
 
 
-# -- rights --------------------------------------------------------------------------------------
-@pytest.mark.parametrize("op", LEAD)
+# -- Authorization ---------------------------------------------------------------------------------
+@pytest.mark.parametrize("op", LEADER_OPERATIONS)
 @pytest.mark.parametrize("role", ["reader", "writer", "admin", "node"])
-def test_readers_may_look_admins_change_and_nodes_join(op: str, role: str) -> None:
-    made = front(role)
-    values = {a.name: {str: "n4", int: 7}[a.type] for a in OPERATIONS[op].arguments if a.required}
-    made.send(operation(op, **values), user="k")
-    allowed = {"member_list": ("reader", "writer", "admin"), "join": ("node", "admin")}
-    if role in allowed.get(op, ("admin",)):
-        assert [type(msg) for msg in made.actor_messages] == [AdminCall]
+def test_operation_requires_matching_role(op: str, role: str) -> None:
+    harness = create_gateway(role)
+    sample_values = {str: "n4", int: 7}
+    arguments = {
+        argument.name: sample_values[argument.type]
+        for argument in OPERATIONS[op].arguments
+        if argument.required
+    }
+    harness.send(operation(op, **arguments), user="k")
+    allowed_roles = {"member_list": ("reader", "writer", "admin"), "join": ("node", "admin")}
+    if role in allowed_roles.get(op, ("admin",)):
+        assert [type(msg) for msg in harness.actor_messages] == [AdminCall]
     else:
-        assert made.error() == ("denied", "no")
+        assert harness.error() == ("denied", "no")
 
 
 @pytest.mark.parametrize(
@@ -102,55 +119,62 @@ def test_readers_may_look_admins_change_and_nodes_join(op: str, role: str) -> No
         ("join", "n5", 7),
     ],
 )
-def test_a_nodes_certificate_allows_nothing_but_joining_under_its_own_name(op: RawOp) -> None:
-    made = front("node")
-    made.send(op, user="k")
-    assert "only" in made.responses[0].outcome.error["words"]  # type: ignore[index]
-    assert made.error() == ("denied", "no")
+def test_node_certificate_only_allows_joining_under_its_own_name(op: RawOp) -> None:
+    harness = create_gateway("node")
+    harness.send(op, user="k")
+    assert "only" in harness.responses[0].outcome.error_message
+    assert harness.error() == ("denied", "no")
 
 
-@pytest.mark.parametrize(("role", "given"), [("node", True), ("admin", True), ("writer", False)])
-def test_the_address_book_is_for_nodes_and_admins(role: str, given: bool) -> None:
-    made = front(role)
+@pytest.mark.parametrize(
+    ("role", "is_allowed"), [("node", True), ("admin", True), ("writer", False)]
+)
+def test_only_nodes_and_admins_can_fetch_join_information(role: str, is_allowed: bool) -> None:
+    """The `introduce` operation returns the settings and addresses that a joining node needs."""
+    harness = create_gateway(role)
     members = (MemberAddress("n1", "h:1", b"K1", "h:2"), MemberAddress("n9", "h:9", b"K9", ""))
-    made.handle(PeerList(members, ("n9",)))
-    made.send(("introduce",), user="k")
-    if not given:
-        assert made.error() == ("denied", "no")
+    harness.handle(PeerList(members, ("n9",)))
+    harness.send(("introduce",), user="k")
+    if not is_allowed:
+        assert harness.error() == ("denied", "no")
         return
-    (told_,) = made.responses
-    found = told_.outcome.result
-    assert (found["authority"], found["names"]) == (b"authority", ("n1", "n2", "n3"))
-    assert found["limits"] == made.limits._asdict()
-    assert found["members"] == (
+    (response,) = harness.responses
+    result = response.outcome.result
+    assert (result["authority"], result["names"]) == (b"authority", ("n1", "n2", "n3"))
+    assert result["limits"] == harness.limits._asdict()
+    assert result["members"] == (
         {"name": "n1", "peer_address": "h:1", "client_address": "h:2", "key": b"K1"},
     )
 
 
-# -- what the leader is asked ---------------------------------------------------------------------
-def test_a_node_joins_with_the_key_and_certificate_of_its_connection() -> None:
-    asked = question(front("node"), operation("join", name="n4", disk=7, peer_address="h:1"))
-    assert (asked.op, asked.principal, asked.key) == ("join", "n4", b"curve")
-    assert asked.certificate == b"n4:node:k"
-    where = {"peer_address": "h:1", "client_address": ""}
-    assert asked.fields == {"name": "n4", "disk": 7, "level": 1, **where}
+# -- Forwarded requests ----------------------------------------------------------------------------
+def test_join_carries_key_and_certificate_of_connection() -> None:
+    request = capture_admin_request(
+        create_gateway("node"), operation("join", name="n4", disk=7, peer_address="h:1")
+    )
+    assert (request.op, request.principal, request.key) == ("join", "n4", b"curve")
+    assert request.certificate == b"n4:node:k"
+    addresses = {"peer_address": "h:1", "client_address": ""}
+    assert request.fields == {"name": "n4", "disk": 7, "level": 1, **addresses}
 
 
-def test_an_update_carries_the_key_of_the_certificate_that_it_names() -> None:
-    made = front("admin", "ann")
-    asked = question(made, operation("member_update", name="n2", certificate=b"text"))
-    assert (asked.principal, asked.key, asked.certificate) == ("ann", b"n2", b"text")
+def test_member_update_carries_key_of_new_certificate() -> None:
+    harness = create_gateway("admin", "ann")
+    request = capture_admin_request(
+        harness, operation("member_update", name="n2", certificate=b"text")
+    )
+    assert (request.principal, request.key, request.certificate) == ("ann", b"n2", b"text")
 
 
-def test_a_damaged_certificate_is_refused_before_the_leader_is_asked() -> None:
-    made = front("admin")
+def test_invalid_certificate_is_rejected_without_contacting_leader() -> None:
+    harness = create_gateway("admin")
 
-    def refuse(_text: bytes, name: str, _wall_s: int) -> bytes:
+    def reject_certificate(_text: bytes, name: str, _wall_s: int) -> bytes:
         raise InvalidRequestError(Code.CERTIFICATE_REFUSED, f"not {name}'s")
 
-    made.gateway._leader_requests._read_key = refuse
-    made.send(operation("member_update", name="n2", certificate=b"text"), user="k")
-    assert made.error() == ("certificate_refused", "no")
+    harness.gateway._leader_requests._read_key = reject_certificate
+    harness.send(operation("member_update", name="n2", certificate=b"text"), user="k")
+    assert harness.error() == ("certificate_refused", "no")
 
 
 @pytest.mark.parametrize("op", ["member_add", "member_update", "join"])
@@ -158,158 +182,164 @@ def test_a_damaged_certificate_is_refused_before_the_leader_is_asked() -> None:
 @pytest.mark.parametrize(
     "address", ["nonsense", "h:0", "h:65536", ":1", "a b:1", "::1:5", "$HOST:1", "ü:1", "-h:1"]
 )
-def test_an_address_that_members_cannot_read_is_never_proposed(
-    op: str, field: str, address: str
-) -> None:
-    made = front("admin")
+def test_invalid_address_is_not_forwarded(op: str, field: str, address: str) -> None:
+    harness = create_gateway("admin")
     fields: dict[str, Any] = {"name": "n4", field: address}
-    fields |= {"disk": 7} if op == "join" else {}
-    made.send(operation(op, **fields), user="k")
-    assert made.error() == ("bad_request", "no")
+    if op == "join":
+        fields["disk"] = 7
+    harness.send(operation(op, **fields), user="k")
+    assert harness.error() == ("bad_request", "no")
 
 
-def test_an_address_is_proposed_as_members_write_it() -> None:
-    asked = question(front("admin"), operation("member_add", name="n4", peer_address="tcp://h:1"))
-    assert asked.fields["peer_address"] == "h:1"
+def test_address_is_normalized() -> None:
+    request = capture_admin_request(
+        create_gateway("admin"), operation("member_add", name="n4", peer_address="tcp://h:1")
+    )
+    assert request.fields["peer_address"] == "h:1"
 
 
-# -- retries, and what an answer means -------------------------------------------------------------
+# -- Responses and retries -------------------------------------------------------------------------
 @pytest.mark.parametrize("code", [Code.NO_LEADER, Code.NOT_LEADER, Code.CHANGE_PENDING])
-def test_a_passing_refusal_is_retried_until_the_deadline_and_then_means_no(
+def test_transient_rejection_is_retried_until_deadline(
     code: Code,
 ) -> None:
-    made = front("admin")
-    msg = ask(made, REMOVE)
-    rounds = 0
-    while made.now_us < 2 * TTL_US and not made.responses:
-        told(made, msg.batch, code, "not now")
-        made.wait(60_000)
-        if made.actor_messages:
-            (msg,) = made.actor_messages
-            made.actor_messages.clear()
-            rounds += 1
-    assert rounds > 10
-    assert "not now" in made.responses[0].outcome.error["words"]  # type: ignore[index]
-    assert made.error() == (code.name.lower(), "no")
+    harness = create_gateway("admin")
+    msg = send_admin_op(harness, MEMBER_REMOVE)
+    retries = 0
+    while harness.now_us < 2 * TTL_US and not harness.responses:
+        respond(harness, msg.batch, code, "not now")
+        harness.wait(60_000)
+        if harness.actor_messages:
+            (msg,) = harness.actor_messages
+            harness.actor_messages.clear()
+            retries += 1
+    assert retries > 10
+    assert "not now" in harness.responses[0].outcome.error_message
+    assert harness.error() == (code.name.lower(), "no")
 
 
-def test_a_retry_says_how_much_time_is_left() -> None:
-    made = front("admin")
-    first = ask(made, REMOVE)
-    told(made, first.batch, Code.NOT_LEADER, "")
-    made.wait(60_000)
-    (again,) = made.actor_messages
-    assert (first.ttl_ms, again.request) == (5_000, first.request)
-    assert 4_900 <= again.ttl_ms < 5_000
+def test_retry_carries_remaining_time() -> None:
+    harness = create_gateway("admin")
+    first = send_admin_op(harness, MEMBER_REMOVE)
+    respond(harness, first.batch, Code.NOT_LEADER, "")
+    harness.wait(60_000)
+    (retry,) = harness.actor_messages
+    assert (first.ttl_ms, retry.request) == (5_000, first.request)
+    assert 4_900 <= retry.ttl_ms < 5_000
 
 
-def test_a_request_waits_while_no_leader_is_known() -> None:
-    made = front("admin")
-    told(made, ask(made, REMOVE).batch, Code.NO_LEADER, "")
-    made.set_leader("")
-    made.wait(1_000_000)
-    assert (made.actor_messages, made.responses) == ([], [])
-    made.set_leader("n2", 2)
-    made.wait(60_000)
-    assert [type(msg) for msg in made.actor_messages] == [AdminCall]
+def test_request_waits_while_no_leader_is_known() -> None:
+    harness = create_gateway("admin")
+    respond(harness, send_admin_op(harness, MEMBER_REMOVE).batch, Code.NO_LEADER, "")
+    harness.set_leader("")
+    harness.wait(1_000_000)
+    assert (harness.actor_messages, harness.responses) == ([], [])
+    harness.set_leader("n2", 2)
+    harness.wait(60_000)
+    assert [type(msg) for msg in harness.actor_messages] == [AdminCall]
 
 
 @pytest.mark.parametrize(
     ("code", "applied"), [(Code.NO_SUCH_MEMBER, "no"), (Code.QUORUM_AT_RISK, "no")]
 )
-def test_a_lasting_refusal_is_passed_on_at_once(code: Code, applied: str) -> None:
-    made = front("admin")
-    told(made, ask(made, REMOVE).batch, code, "words", applied)
-    assert "words" in made.responses[0].outcome.error["words"]  # type: ignore[index]
-    assert made.error() == (code.name.lower(), applied)
-    made.wait(2 * TTL_US)
-    assert (made.responses, made.actor_messages) == ([], [])
+def test_permanent_rejection_is_returned_immediately(code: Code, applied: str) -> None:
+    harness = create_gateway("admin")
+    respond(harness, send_admin_op(harness, MEMBER_REMOVE).batch, code, "the reason", applied)
+    assert "the reason" in harness.responses[0].outcome.error_message
+    assert harness.error() == (code.name.lower(), applied)
+    harness.wait(2 * TTL_US)
+    assert (harness.responses, harness.actor_messages) == ([], [])
 
 
-def test_a_change_that_may_have_been_made_is_not_retried() -> None:
-    made = front("admin")
-    told(made, ask(made, REMOVE).batch, Code.NOT_LEADER, "", "unknown")
-    made.wait(TTL_US)
-    assert made.error() == ("not_leader", "unknown")
+def test_change_with_unknown_outcome_is_not_retried() -> None:
+    harness = create_gateway("admin")
+    respond(harness, send_admin_op(harness, MEMBER_REMOVE).batch, Code.NOT_LEADER, "", "unknown")
+    harness.wait(TTL_US)
+    assert harness.error() == ("not_leader", "unknown")
 
 
-@pytest.mark.parametrize(("op", "applied"), [(REMOVE, "unknown"), (LIST, "no")])
-def test_a_lost_answer_leaves_a_change_unknown_and_a_query_undone(op: RawOp, applied: str) -> None:
-    made = front("admin")
-    ask(made, op)
-    made.wait(2 * TTL_US)
-    assert made.error()[1] == applied
+@pytest.mark.parametrize(("op", "applied"), [(MEMBER_REMOVE, "unknown"), (MEMBER_LIST, "no")])
+def test_lost_response_means_unknown_outcome_only_for_changes(op: RawOp, applied: str) -> None:
+    harness = create_gateway("admin")
+    send_admin_op(harness, op)
+    harness.wait(2 * TTL_US)
+    _code, actual_applied = harness.error()
+    assert actual_applied == applied
 
 
-def test_an_answer_is_given_once_and_late_ones_are_dropped() -> None:
-    made = front("admin")
-    msg = ask(made, LIST)
-    told(made, msg.batch, Code.OK, {"leader": "n1"}, "yes")
-    told(made, msg.batch, Code.OK, {"leader": "n2"}, "yes")
-    told(made, 99, Code.OK, {}, "yes")
-    (answer,) = made.responses
-    assert (answer.outcome.result, answer.outcome.revision) == ({"leader": "n1"}, 0)
+def test_duplicate_and_unsolicited_responses_are_dropped() -> None:
+    harness = create_gateway("admin")
+    msg = send_admin_op(harness, MEMBER_LIST)
+    respond(harness, msg.batch, Code.OK, {"leader": "n1"}, "yes")
+    respond(harness, msg.batch, Code.OK, {"leader": "n2"}, "yes")
+    respond(harness, 99, Code.OK, {}, "yes")
+    (response,) = harness.responses
+    assert (response.outcome.result, response.outcome.revision) == ({"leader": "n1"}, 0)
 
 
-@pytest.mark.parametrize("junk", [b"", b"\xc1", b"\x01", b"\x93\x01", b"\xa1x", b"\x90"])
+@pytest.mark.parametrize("payload", [b"", b"\xc1", b"\x01", b"\x93\x01", b"\xa1x", b"\x90"])
 @pytest.mark.parametrize("code", [Code.OK, Code.NO_SUCH_MEMBER, 9_999])
-def test_an_unreadable_answer_harms_nothing(junk: bytes, code: int) -> None:
-    made = front("admin")
-    made.handle(AdminResponse(ask(made, REMOVE).batch, code, junk, "yes"))
-    assert made.error()[1] == "unknown"
+def test_malformed_response_means_unknown_outcome(payload: bytes, code: int) -> None:
+    harness = create_gateway("admin")
+    harness.handle(AdminResponse(send_admin_op(harness, MEMBER_REMOVE).batch, code, payload, "yes"))
+    _code, applied = harness.error()
+    assert applied == "unknown"
 
 
-def test_an_answer_that_names_a_batch_of_writes_changes_nothing() -> None:
-    """A member's letter may name any batch. It must not end the writes that wait in that batch."""
-    made = GatewayHarness()
-    made.send(("put", b"k", b"v"))
-    (batch,) = (msg.batch for msg in made.actor_messages if isinstance(msg, Propose))
-    told(made, batch, Code.OK, {})
-    told(made, batch, Code.BAD_REQUEST, "no")
-    told(made, 2**40, Code.OK, {})
-    assert made.responses == []
+def test_admin_response_for_write_batch_is_ignored() -> None:
+    """A faulty peer can send any batch number, which must not complete unrelated writes."""
+    harness = GatewayHarness()
+    harness.send(("put", b"k", b"v"))
+    (batch,) = (msg.batch for msg in harness.actor_messages if isinstance(msg, Propose))
+    respond(harness, batch, Code.OK, {})
+    respond(harness, batch, Code.BAD_REQUEST, "no")
+    respond(harness, 2**40, Code.OK, {})
+    assert harness.responses == []
 
 
-@pytest.mark.parametrize("op", [("put", b"k", b"v"), LIST])
-def test_a_read_index_for_another_kind_of_batch_starts_no_read(op: RawOp) -> None:
-    made = GatewayHarness()
-    made.send(op)
-    made.handle(ReadIndexResponse(made.actor_messages.pop().batch, 1))
-    assert made.actor_messages == []
-    made.wait(2 * TTL_US)
-    assert len(made.responses) == 1
+@pytest.mark.parametrize("op", [("put", b"k", b"v"), MEMBER_LIST])
+def test_read_index_for_other_kind_of_batch_starts_no_read(op: RawOp) -> None:
+    harness = GatewayHarness()
+    harness.send(op)
+    harness.handle(ReadIndexResponse(harness.actor_messages.pop().batch, 1))
+    assert harness.actor_messages == []
+    harness.wait(2 * TTL_US)
+    assert len(harness.responses) == 1
 
 
 @pytest.mark.parametrize("op", [("put", b"k", b"v"), ("get", b"k")])
 @pytest.mark.parametrize("code", [Code.OK, 9_999])
-def test_a_refusal_without_a_known_error_means_no_leader(op: RawOp, code: int) -> None:
-    made = GatewayHarness()
-    made.send(op, ttl_ms=10)
-    made.handle(Refused(made.actor_messages[0].batch, code))
-    made.wait(TTL_US)
-    assert made.codes() == ["no_leader"]
+def test_rejection_without_known_error_code_means_no_leader(op: RawOp, code: int) -> None:
+    harness = GatewayHarness()
+    harness.send(op, ttl_ms=10)
+    harness.handle(Refused(harness.actor_messages[0].batch, code))
+    harness.wait(TTL_US)
+    assert harness.codes() == ["no_leader"]
 
 
-def test_an_answer_that_is_too_deep_to_pass_on_is_unreadable() -> None:
-    made = GatewayHarness()
-    deep = b"\x81\xa1k" + b"\x91" * 1_022 + b"\x01"
-    made.handle(AdminResponse(ask(made, REMOVE).batch, Code.OK, deep, "yes"))
-    assert made.error() == ("timeout", "unknown")
+def test_too_deeply_nested_response_is_treated_as_malformed() -> None:
+    harness = GatewayHarness()
+    # This is msgpack for {"k": [[...[1]...]]}.
+    nested_payload = b"\x81\xa1k" + b"\x91" * 1_022 + b"\x01"
+    harness.handle(
+        AdminResponse(send_admin_op(harness, MEMBER_REMOVE).batch, Code.OK, nested_payload, "yes")
+    )
+    assert harness.error() == ("timeout", "unknown")
 
 
-def test_only_what_changes_nothing_is_sent_again_to_a_new_leader() -> None:
-    made = front("admin")
-    ask(made, LIST)
-    ask(made, REMOVE)
-    made.set_leader("n2", 2)
-    assert [
-        read_request(x.request).op for x in made.actor_messages if isinstance(x, AdminCall)
-    ] == ["member_list"]
+def test_only_read_only_requests_are_resent_to_new_leader() -> None:
+    harness = create_gateway("admin")
+    send_admin_op(harness, MEMBER_LIST)
+    send_admin_op(harness, MEMBER_REMOVE)
+    harness.set_leader("n2", 2)
+    calls = [msg for msg in harness.actor_messages if isinstance(msg, AdminCall)]
+    assert [read_request(call.request).op for call in calls] == ["member_list"]
 
 
-def test_a_refusal_that_no_leader_would_send_does_not_end_the_node() -> None:
-    made = GatewayHarness()
-    made.handle(Refused(ask(made, ("member_list",)).batch, Code.NOT_LEADER))
-    made.actor_messages.clear()
-    made.wait(100_000)
-    assert [type(msg) for msg in made.actor_messages] == [AdminCall]
+def test_unexpected_rejection_type_causes_retry() -> None:
+    """A correct leader rejects an `AdminCall` with `AdminResponse`, never with `Refused`."""
+    harness = GatewayHarness()
+    harness.handle(Refused(send_admin_op(harness, ("member_list",)).batch, Code.NOT_LEADER))
+    harness.actor_messages.clear()
+    harness.wait(100_000)
+    assert [type(msg) for msg in harness.actor_messages] == [AdminCall]

@@ -1,4 +1,4 @@
-"""Limits of the gateway that no other test reaches."""
+"""Tests for the gateway's limits on replies, authentication and shutdown time."""
 
 import pytest
 
@@ -13,42 +13,47 @@ from tests.support.gateway_harness import GatewayHarness
 PUT = ("put", b"k", b"v")
 
 
-def test_a_frame_has_a_thousand_replies_at_most() -> None:
-    front = GatewayHarness()
-    front.send(*[("nope",)] * 1_001)
-    assert [len(read_replies(frame)) for _client, frame in front.frames] == [1_000, 1]
+def test_frame_holds_at_most_1000_replies() -> None:
+    harness = GatewayHarness()
+    harness.send(*[("nope",)] * 1_001)
+    assert [len(read_replies(frame)) for _client, frame in harness.frames] == [1_000, 1]
 
 
-def test_only_the_first_errors_of_a_message_are_explained() -> None:
-    front = GatewayHarness()
-    front.send(*[PUT] * 17)
-    errors = [OperationFailure(place, Code.TOO_LARGE) for place in range(17)]
-    front.handle(Applied(front.take_actor_message().batch, (pack((errors, 5, (None,) * 17)),)))
-    (reply,) = read_replies(front.frames[0][1])
-    assert ["too long" in error["words"] for error in reply.errors or ()] == [True] * 16 + [False]
+def test_only_first_errors_of_request_have_detailed_messages() -> None:
+    harness = GatewayHarness()
+    harness.send(*[PUT] * 17)
+    errors = [OperationFailure(op_index, Code.TOO_LARGE) for op_index in range(17)]
+    packed_response = pack((errors, 5, (None,) * 17))
+    harness.handle(Applied(harness.take_actor_message().batch, (packed_response,)))
+    ((_client, frame),) = harness.frames
+    assert len(read_replies(frame)) == 1
+    is_detailed = ["too long" in response.outcome.error_message for response in harness.responses]
+    assert is_detailed == [True] * 16 + [False]
 
 
-def test_a_large_message_of_a_guest_is_not_read() -> None:
-    front = GatewayHarness(secure=True)
-    front.send(("present", b"anna:writer:" + b"k" * MAX_UNAUTHENTICATED_MESSAGE_BYTES), user="key")
-    assert front.error() == ("certificate_needed", "no")
+def test_large_unauthenticated_message_is_not_decoded() -> None:
+    harness = GatewayHarness(secure=True)
+    harness.send(
+        ("present", b"anna:writer:" + b"k" * MAX_UNAUTHENTICATED_MESSAGE_BYTES), user="key"
+    )
+    assert harness.error() == ("certificate_needed", "no")
 
 
 @pytest.mark.slow
-def test_the_key_that_was_silent_longest_must_show_its_certificate_again() -> None:
-    front = GatewayHarness(secure=True)
+def test_least_recently_used_key_is_evicted_from_authentication_cache() -> None:
+    harness = GatewayHarness(secure=True)
     for number in range(MAX_CONNECTIONS + 1):
-        front.present("anna", "writer", f"key{number}")
-    assert front.admission.find_principal("key0") is None
-    assert front.admission.find_principal("key1") is not None
+        harness.present("anna", "writer", f"key{number}")
+    assert harness.admission.find_principal("key0") is None
+    assert harness.admission.find_principal("key1") is not None
 
 
-def test_a_stopping_gateway_waits_two_seconds_for_its_requests() -> None:
-    front = GatewayHarness()
-    front.send(PUT)
-    front.take_actor_message()
-    front.handle(Stop())
-    front.wait(2 * SECOND - 1)
-    assert front.actor_messages == []
-    front.wait(1)
-    assert front.actor_messages == [Stopped("gateway")]
+def test_stopping_gateway_waits_two_seconds_for_pending_requests() -> None:
+    harness = GatewayHarness()
+    harness.send(PUT)
+    harness.take_actor_message()
+    harness.handle(Stop())
+    harness.wait(2 * SECOND - 1)
+    assert harness.actor_messages == []
+    harness.wait(1)
+    assert harness.actor_messages == [Stopped("gateway")]

@@ -1,4 +1,7 @@
-"""A node's places: what a request counts, what one name may hold, and when places become free."""
+"""Tests for the limits on requests in flight, per connection and per principal.
+
+A large or expensive request counts as several ordinary requests.
+"""
 
 import pytest
 
@@ -13,141 +16,152 @@ from dkv.limits import (
 from dkv.messages.messages import Propose
 from dkv.protocol.ops import OPERATIONS, operation
 from dkv.protocol.schema import RawOp
+from dkv_actors.gateway.pending import BYTES_PER_COST_UNIT
 from dkv_actors.gateway.writes import MAX_WINDOW
 from tests.support.gateway_harness import GatewayHarness
 
 GET = ("get", b"k")
 PUT = ("put", b"k", b"v")
-LARGE = ("put", b"k", bytes(512 * KIB))
+LARGE_PUT = ("put", b"k", bytes(512 * KIB))
+LARGE_PUT_COST = 1 + 512 * KIB // BYTES_PER_COST_UNIT
 STATUS = ("status",)
-LIST = ("member_list",)
-COUNT = operation("list", count_only=True, serializable=True)
-LONG = 600_000  # ms
-PER_CONNECTION = MAX_REQUESTS_PER_CONNECTION // (1 + OPERATIONS["status"].weight)
+MEMBER_LIST = ("member_list",)
+COUNT_KEYS = operation("list", count_only=True, serializable=True)
+LONG_TTL_MS = 600_000
+MAX_EXPENSIVE_REQUESTS_PER_CONNECTION = MAX_REQUESTS_PER_CONNECTION // (
+    1 + OPERATIONS["status"].weight
+)
 
 
-def secured() -> GatewayHarness:
-    front = GatewayHarness(secure=True)
-    front.present("anna", "writer", "a")
-    front.present("bert", "writer", "b")
-    return front
+def create_secure_gateway() -> GatewayHarness:
+    """Return a gateway with two writers, whose connection keys are "a" and "b"."""
+    harness = GatewayHarness(secure=True)
+    harness.present("anna", "writer", "a")
+    harness.present("bert", "writer", "b")
+    return harness
 
 
-def in_flight(front: GatewayHarness) -> int:
-    return front.gateway.status()["in_flight"]
+def count_in_flight(harness: GatewayHarness) -> int:
+    return harness.gateway.status()["in_flight"]
 
 
-def end(front: GatewayHarness, client: bytes) -> None:
-    front.gateway.notify_connection_closed(client)
-    front.handle()
+def close_connection(harness: GatewayHarness, client: bytes) -> None:
+    harness.gateway.notify_connection_closed(client)
+    harness.handle()
 
 
-# -- shares ----------------------------------------------------------------------------------------
+# -- Limits ----------------------------------------------------------------------------------------
 @pytest.mark.parametrize(
     ("op", "count"),
-    [(GET, MAX_REQUESTS_PER_PRINCIPAL), (LARGE, MAX_REQUESTS_PER_PRINCIPAL // 129 + 1)],
+    [
+        (GET, MAX_REQUESTS_PER_PRINCIPAL),
+        (LARGE_PUT, MAX_REQUESTS_PER_PRINCIPAL // LARGE_PUT_COST + 1),
+    ],
     ids=["requests", "bytes"],
 )
-def test_the_connections_of_one_name_leave_places_to_others(op: RawOp, count: int) -> None:
-    front = secured()
+def test_principal_at_its_limit_leaves_capacity_for_others(op: RawOp, count: int) -> None:
+    harness = create_secure_gateway()
     for number in range(count):
-        front.send(op, user="a", client=b"%d" % (number % 8), ttl_ms=LONG)
-    assert front.codes() == []
-    front.send(op, user="a", client=b"another")
-    assert "anna has too many" in front.responses[0].outcome.error["words"]  # type: ignore[index]
-    assert front.codes() == ["busy"]
-    front.send(op, user="b", client=b"bert")
-    assert front.codes() == []
+        harness.send(op, user="a", client=b"%d" % (number % 8), ttl_ms=LONG_TTL_MS)
+    assert harness.codes() == []
+    harness.send(op, user="a", client=b"another")
+    assert "anna has too many" in harness.responses[0].outcome.error_message
+    assert harness.codes() == ["busy"]
+    harness.send(op, user="b", client=b"bert")
+    assert harness.codes() == []
 
 
 @pytest.mark.parametrize("op", [GET, PUT])
-def test_every_operation_of_a_message_counts(op: RawOp) -> None:
-    front = secured()
+def test_every_operation_of_message_counts_toward_limit(op: RawOp) -> None:
+    harness = create_secure_gateway()
     for _ in range(MAX_REQUESTS_PER_CONNECTION // MAX_OPERATIONS_PER_MESSAGE):
-        front.send(*[op] * MAX_OPERATIONS_PER_MESSAGE, user="a", ttl_ms=1_000)
-    assert in_flight(front) == MAX_REQUESTS_PER_CONNECTION
-    assert front.codes() == []
-    front.send(op, user="a")
-    assert front.codes() == ["busy"]
-    front.wait(2 * SECOND)
-    assert in_flight(front) == 0
+        harness.send(*[op] * MAX_OPERATIONS_PER_MESSAGE, user="a", ttl_ms=1_000)
+    assert count_in_flight(harness) == MAX_REQUESTS_PER_CONNECTION
+    assert harness.codes() == []
+    harness.send(op, user="a")
+    assert harness.codes() == ["busy"]
+    harness.wait(2 * SECOND)
+    assert count_in_flight(harness) == 0
 
 
-@pytest.mark.parametrize("op", [STATUS, LIST, ("tail", 0, 0, 0, 1, 1_000)])
-def test_few_costly_requests_of_a_connection_are_under_way(op: RawOp) -> None:
-    front = secured()
-    front.present("anna", "admin", "root")
-    front.send(*[op] * 1_000, user="root")
-    assert front.codes().count("busy") == 1_000 - PER_CONNECTION
-    front.send(op, user="root", client=b"other")
-    assert "busy" not in front.codes()
+@pytest.mark.parametrize("op", [STATUS, MEMBER_LIST, ("tail", 0, 0, 0, 1, 1_000)])
+def test_connection_can_have_few_expensive_requests_in_flight(op: RawOp) -> None:
+    harness = create_secure_gateway()
+    harness.present("anna", "admin", "root")
+    harness.send(*[op] * 1_000, user="root")
+    assert harness.codes().count("busy") == 1_000 - MAX_EXPENSIVE_REQUESTS_PER_CONNECTION
+    harness.send(op, user="root", client=b"other")
+    assert "busy" not in harness.codes()
 
 
-def test_joins_of_a_connection_are_fewer_still() -> None:
-    front = secured()
-    front.present("anna", "admin", "root")
-    front.send(*[operation("join", name="n1", disk=5, level=1)] * 1_000, user="root")
-    assert 0 < 1_000 - front.codes().count("busy") < PER_CONNECTION
+def test_join_costs_more_than_other_expensive_requests() -> None:
+    harness = create_secure_gateway()
+    harness.present("anna", "admin", "root")
+    harness.send(*[operation("join", name="n1", disk=5, level=1)] * 1_000, user="root")
+    assert 0 < 1_000 - harness.codes().count("busy") < MAX_EXPENSIVE_REQUESTS_PER_CONNECTION
 
 
-def test_what_costs_little_is_answered_on_a_full_connection() -> None:
-    front = secured()
+def test_cheap_requests_are_served_on_full_connection() -> None:
+    harness = create_secure_gateway()
     for _ in range(MAX_REQUESTS_PER_CONNECTION):
-        front.send(GET, user="a")
-    front.send(("members",), ("members",), user="a")
-    assert front.codes() == ["ok", "ok"]
+        harness.send(GET, user="a")
+    harness.send(("members",), ("members",), user="a")
+    assert harness.codes() == ["ok", "ok"]
 
 
-# -- status ----------------------------------------------------------------------------------------
-def test_a_status_is_answered_in_its_turn() -> None:
-    front = secured()
-    front.send(STATUS, STATUS, user="a")
-    assert (front.codes(), in_flight(front), front.actor_messages) == (["ok", "ok"], 0, [])
+def test_status_is_served_immediately() -> None:
+    harness = create_secure_gateway()
+    harness.send(STATUS, STATUS, user="a")
+    assert harness.codes() == ["ok", "ok"]
+    assert count_in_flight(harness) == 0
+    assert harness.actor_messages == []
 
 
-# -- connections that have ended -------------------------------------------------------------------
+# -- Closed connections ----------------------------------------------------------------------------
 @pytest.mark.parametrize("leader", ["n1", ""])
-@pytest.mark.parametrize("op", [GET, PUT, LARGE, LIST, STATUS, COUNT])
-def test_an_ended_connection_holds_no_places(op: RawOp, leader: str) -> None:
-    front = secured()
-    front.set_leader(leader, 2)
+@pytest.mark.parametrize("op", [GET, PUT, LARGE_PUT, MEMBER_LIST, STATUS, COUNT_KEYS])
+def test_closing_connection_releases_its_capacity(op: RawOp, leader: str) -> None:
+    harness = create_secure_gateway()
+    harness.set_leader(leader, 2)
     for _ in range(10):
-        front.send(op, user="a", client=b"gone", ttl_ms=LONG)
-    front.send(GET, user="b", client=b"stays", ttl_ms=LONG)
-    end(front, b"gone")
-    front.wait(50 * MS)
-    assert in_flight(front) == 1
-    assert {told.client for told in front.responses} <= {b"gone"}
-    assert [b for b in front.gateway._tracker.batches.values() if len(b.requests) > 1] == []
+        harness.send(op, user="a", client=b"closed", ttl_ms=LONG_TTL_MS)
+    harness.send(GET, user="b", client=b"open", ttl_ms=LONG_TTL_MS)
+    close_connection(harness, b"closed")
+    harness.wait(50 * MS)
+    assert count_in_flight(harness) == 1
+    assert {response.client for response in harness.responses} <= {b"closed"}
+    assert all(len(batch.requests) <= 1 for batch in harness.gateway._tracker.batches.values())
 
 
-def test_a_client_has_no_more_writes_proposed_by_connecting_again_and_again() -> None:
-    front = secured()
+def test_reconnecting_does_not_bypass_limit_on_proposed_writes() -> None:
+    harness = create_secure_gateway()
     for number in range(10):
-        front.send(*[PUT] * (MAX_WINDOW // 4), user="a", client=b"%d" % number, ttl_ms=LONG)
-        end(front, b"%d" % number)
-        front.wait(50 * MS)
-    assert len([x for x in front.actor_messages if isinstance(x, Propose)]) == 4
-    assert in_flight(front) == 0
+        harness.send(
+            *[PUT] * (MAX_WINDOW // 4), user="a", client=b"%d" % number, ttl_ms=LONG_TTL_MS
+        )
+        close_connection(harness, b"%d" % number)
+        harness.wait(50 * MS)
+    assert len([msg for msg in harness.actor_messages if isinstance(msg, Propose)]) == 4
+    assert count_in_flight(harness) == 0
 
 
-def test_queued_writes_of_an_ended_connection_are_not_proposed() -> None:
-    front = secured()
-    front.set_leader("", 2)
+def test_queued_writes_of_closed_connection_are_not_proposed() -> None:
+    harness = create_secure_gateway()
+    harness.set_leader("", 2)
     for _ in range(10):
-        front.send(PUT, user="a", client=b"gone", ttl_ms=LONG)
-    end(front, b"gone")
-    front.set_leader("n2", 3)
-    assert [x for x in front.actor_messages if isinstance(x, Propose)] == []
+        harness.send(PUT, user="a", client=b"closed", ttl_ms=LONG_TTL_MS)
+    close_connection(harness, b"closed")
+    harness.set_leader("n2", 3)
+    assert [msg for msg in harness.actor_messages if isinstance(msg, Propose)] == []
 
 
-def test_connections_that_come_and_go_are_looked_at_twenty_times_a_second() -> None:
-    front = secured()
-    front.set_leader("", 2)
+def test_closed_connections_are_cleaned_up_at_most_every_50_ms() -> None:
+    harness = create_secure_gateway()
+    harness.set_leader("", 2)
     for client in (b"first", b"second"):
         for _ in range(10):
-            front.send(PUT, user="a", client=client, ttl_ms=LONG)
-        end(front, client)
-    assert in_flight(front) == 10
-    front.wait(50 * MS)
-    assert in_flight(front) == 0
+            harness.send(PUT, user="a", client=client, ttl_ms=LONG_TTL_MS)
+        close_connection(harness, client)
+    assert count_in_flight(harness) == 10
+    harness.wait(50 * MS)
+    assert count_in_flight(harness) == 0

@@ -1,4 +1,4 @@
-"""The state machine goes on while state.db is written, and reports what is durable, not more."""
+"""Tests that state.db is committed in the background, and that durability is reported correctly."""
 
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -24,6 +24,7 @@ from dkv.messages.entries import (
     pack_request,
 )
 from dkv.messages.messages import (
+    AccessChanged,
     Apply,
     ChunkRequest,
     ClientRead,
@@ -48,30 +49,33 @@ from tests.support.stores import MemoryStateStore, MemoryStores, SimDisk
 from tests.support.stores.disk import STATE
 
 
-class Running:
-    """A state machine whose commits end when the test says so."""
+class CommitHarness:
+    """A state machine whose background commits finish only when the test lets them."""
 
     def __init__(self) -> None:
         self.disk = SimDisk()
         self.now_us = SECOND
-        self.ends: list[Callable[[], None]] = []
+        self.commit_callbacks: list[Callable[[], None]] = []
         replica = Replica(disk=self.disk)
-        replica.state.store = MemoryStateStore(self.disk, 1, schedule_commit=self.ends.append)
+        replica.state.store = MemoryStateStore(
+            self.disk, 1, schedule_commit=self.commit_callbacks.append
+        )
         self.state = replica.state
-        stores = MemoryStores(self.disk, schedule_commit=self.ends.append)
+        stores = MemoryStores(self.disk, schedule_commit=self.commit_callbacks.append)
         self.machine = StateMachine(self.state, stores, "n1", 1, Counters())
         self.checksum = NO_CHECKSUM
         self.index = 0
 
-    def entries(self, puts: Iterable[int]) -> tuple[Entry, ...]:
-        """Return one entry for each number, with as many puts."""
-        return tuple(self.entry(*[("put", b"k", b"v")] * count) for count in puts)
+    def build_puts(self, put_counts: Iterable[int]) -> tuple[Entry, ...]:
+        """Return the next log entries, given the number of puts in each."""
+        return tuple(self.build_commands(*[("put", b"k", b"v")] * count) for count in put_counts)
 
-    def entry(self, *ops: RawOp) -> Entry:
+    def build_commands(self, *ops: RawOp) -> Entry:
+        """Return the next log entry, which contains one request with these operations."""
         request = pack_request("", 0, 0, 0, ops)
-        return self.entry_of(EntryKind.COMMANDS, pack_batch("n2", 1, 1, (request,)))
+        return self.build_entry(EntryKind.COMMANDS, pack_batch("n2", 1, 1, (request,)))
 
-    def entry_of(self, kind: EntryKind, payload: bytes) -> Entry:
+    def build_entry(self, kind: EntryKind, payload: bytes) -> Entry:
         self.index += 1
         entry = create_entry(
             self.checksum,
@@ -85,147 +89,157 @@ class Running:
         self.checksum = entry.checksum
         return entry
 
-    def turn(self, *letters: Any, after_us: int = 0) -> list[Any]:
-        """Run a turn and those that follow from it. Returns all letters."""
+    def run(self, *messages: Any, after_us: int = 0) -> list[Any]:
+        """Advance the clock, deliver messages, and return the actor's output once it is idle."""
         self.now_us += after_us
-        batch = [*letters]
-        found = list[Any]()
+        batch = list(messages)
+        output: list[Any] = []
         for _ in range(50):
-            out = [x for _to, x in self.machine.handle(batch, Instant(self.now_us, 0))]
-            found += out
+            outbox = self.machine.handle(batch, Instant(self.now_us, 0))
+            output += [msg for _destination, msg in outbox]
             batch = []
             if self.machine.deadline > self.now_us:
-                return found
-        raise AssertionError("it is never idle")
+                return output
+        raise AssertionError("the state machine did not become idle")
 
-    def end_commit(self) -> list[int]:
-        """End the commit that goes on. Returns what is reported as durable."""
-        self.ends[-1]()
-        return durable(self.turn(StateCommitted()))
-
-
-def durable(letters: list[Any]) -> list[int]:
-    return [x.index for x in letters if isinstance(x, Durable)]
+    def finish_commit(self) -> list[int]:
+        """Finish the commit in progress, and return the indexes that are reported as durable."""
+        self.commit_callbacks[-1]()
+        return durable_indexes(self.run(StateCommitted()))
 
 
-def test_an_entry_is_durable_when_the_commit_that_has_it_has_ended() -> None:
-    running = Running()
-    running.turn(Apply(running.entries([1, 1])))
-    assert not running.ends
-    assert durable(running.turn(after_us=STATE_COMMIT_US)) == []
-    assert durable(running.turn(Apply(running.entries([1, 1, 1])), after_us=STATE_COMMIT_US)) == []
-    assert (running.state.applied_index, len(running.ends)) == (5, 1)
-    running.turn(after_us=STATE_COMMIT_US)
-    assert running.machine.deadline == NEVER_US  # the end of the commit brings the next turn
-    assert running.end_commit() == [2]
-    assert durable(running.turn(after_us=STATE_COMMIT_US)) == []
-    assert running.end_commit() == [5]
+def durable_indexes(messages: list[Any]) -> list[int]:
+    return [msg.index for msg in messages if isinstance(msg, Durable)]
 
 
-def test_entries_wait_for_a_slow_disk_and_reads_do_not() -> None:
-    running = Running()
-    half = STATE_COMMIT_COMMANDS // 2
-    running.turn(Apply(running.entries([half] * 10)))
-    assert (running.state.applied_index, len(running.ends)) == (4, 1)
-    read = Read(1, 4, (ClientRead(b"", NEVER_US, pack([("get", b"k")]), NO_CERTIFICATE),))
-    assert [type(x) for x in running.turn(read)] == [ReadResponse]
-    assert running.machine.deadline == NEVER_US
-    assert running.end_commit() == [2]
-    assert running.state.applied_index == 6
-    reported = []
-    while running.state.applied_index < 10 or running.machine._commits.in_flight_index:
-        reported += running.end_commit()
-    assert reported == [4, 6, 8, 10]
-
-
-def test_small_entries_that_write_much_wait_for_a_slow_disk() -> None:
-    """The window of consensus counts the bytes of entries, so it would let all of these pass."""
-    running = Running()
-    Applier(running.state).apply(
-        running.entry_of(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3))
+def test_entry_is_durable_only_after_its_commit_finishes() -> None:
+    harness = CommitHarness()
+    harness.run(Apply(harness.build_puts([1, 1])))
+    assert not harness.commit_callbacks
+    assert durable_indexes(harness.run(after_us=STATE_COMMIT_US)) == []
+    assert (
+        durable_indexes(harness.run(Apply(harness.build_puts([1, 1, 1])), after_us=STATE_COMMIT_US))
+        == []
     )
-    running.turn(Apply((running.entry(("put", b"k", bytes(MIB))),)))
-    copies = [running.entry(("copy", b"k", b"%d" % number)) for number in range(100)]
-    running.turn(Apply(tuple(copies)))
-    assert running.state.revision == 2 * STATE_COMMIT_BYTES // MIB
+    assert (harness.state.applied_index, len(harness.commit_callbacks)) == (5, 1)
+    harness.run(after_us=STATE_COMMIT_US)
+    # No timer is needed, because the actor is woken when the commit finishes.
+    assert harness.machine.deadline == NEVER_US
+    assert harness.finish_commit() == [2]
+    assert durable_indexes(harness.run(after_us=STATE_COMMIT_US)) == []
+    assert harness.finish_commit() == [5]
 
 
-@pytest.mark.parametrize("begun", [False, True])
-def test_an_orderly_stop_waits_until_everything_is_durable(begun: bool) -> None:
-    running = Running()
-    running.turn(Apply(running.entries([1])), after_us=0)
-    if begun:
-        running.turn(after_us=STATE_COMMIT_US)
-        running.turn(Apply(running.entries([1])))
-    out = running.turn(Stop())
-    assert durable(out) == ([1, 2] if begun else [1])
-    assert isinstance(out[-1], Stopped)
-    running.disk.lose_unsynced()
-    assert running.disk.meta.applied_index == running.index
+def test_slow_disk_delays_entries_but_not_reads() -> None:
+    harness = CommitHarness()
+    half_commit = STATE_COMMIT_COMMANDS // 2
+    harness.run(Apply(harness.build_puts([half_commit] * 10)))
+    assert (harness.state.applied_index, len(harness.commit_callbacks)) == (4, 1)
+    read = Read(1, 4, (ClientRead(b"", NEVER_US, pack([("get", b"k")]), NO_CERTIFICATE),))
+    assert [type(msg) for msg in harness.run(read)] == [ReadResponse]
+    assert harness.machine.deadline == NEVER_US
+    assert harness.finish_commit() == [2]
+    assert harness.state.applied_index == 6
+    reported_indexes = []
+    while harness.state.applied_index < 10 or harness.machine._commits.in_flight_index:
+        reported_indexes += harness.finish_commit()
+    assert reported_indexes == [4, 6, 8, 10]
 
 
-def installing() -> Running:
-    """Entry 1 is applied but not committed, a snapshot of entry 3 is being committed, and entries
-    2 to 4 have come meanwhile."""
-    running = Running()
+def test_slow_disk_delays_small_entries_that_write_much_data() -> None:
+    """Raft's flow control counts only the size of entries, so it would not delay these copies."""
+    harness = CommitHarness()
+    Applier(harness.state).apply(
+        harness.build_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3))
+    )
+    harness.run(Apply((harness.build_commands(("put", b"k", bytes(MIB))),)))
+    copies = [harness.build_commands(("copy", b"k", b"%d" % number)) for number in range(100)]
+    harness.run(Apply(tuple(copies)))
+    assert harness.state.revision == 2 * STATE_COMMIT_BYTES // MIB
+
+
+@pytest.mark.parametrize("is_committing", [False, True])
+def test_graceful_stop_waits_until_everything_is_durable(is_committing: bool) -> None:
+    harness = CommitHarness()
+    harness.run(Apply(harness.build_puts([1])), after_us=0)
+    if is_committing:
+        harness.run(after_us=STATE_COMMIT_US)
+        harness.run(Apply(harness.build_puts([1])))
+    outbox = harness.run(Stop())
+    assert durable_indexes(outbox) == ([1, 2] if is_committing else [1])
+    assert isinstance(outbox[-1], Stopped)
+    harness.disk.lose_unsynced()
+    assert harness.disk.meta.applied_index == harness.index
+
+
+def start_snapshot_commit() -> CommitHarness:
+    """Return a state machine that is committing a snapshot of entries 1 to 3.
+
+    Entry 1 is applied but not yet durable. Entries 2 to 4 have arrived during the commit.
+    """
+    harness = CommitHarness()
     source = Replica().state
-    entries = running.entries([1] * 4)
+    entries = harness.build_puts([1] * 4)
     for entry in entries[:3]:
         Applier(source).apply(entry)
-    running.turn(Apply(entries[:1]))
-    (ask,) = [x for x in running.turn(InstallSnapshot(1, 3)) if isinstance(x, ChunkRequest)]
-    read = SnapshotSender(MIB).read_chunk(source, ReadChunk("n1", b"", *astuple(ask)), 0)
+    harness.run(Apply(entries[:1]))
+    (request,) = [
+        msg for msg in harness.run(InstallSnapshot(1, 3)) if isinstance(msg, ChunkRequest)
+    ]
+    read = SnapshotSender(MIB).read_chunk(source, ReadChunk("n1", b"", *astuple(request)), 0)
     assert read is not None
-    running.turn(read.chunk)
-    running.turn(Apply(entries[1:]), after_us=STATE_COMMIT_US)
-    return running
+    harness.run(read.chunk)
+    harness.run(Apply(entries[1:]), after_us=STATE_COMMIT_US)
+    return harness
 
 
-def test_entries_wait_while_a_snapshot_is_committed_and_then_go_on() -> None:
-    running = installing()
-    assert (running.state.applied_index, len(running.ends)) == (1, 1)
-    running.ends[0]()
-    out = running.turn(StateCommitted(), after_us=SECOND)
-    assert {x.index for x in out if isinstance(x, Installed)} == {3}
-    running.turn(after_us=STATE_COMMIT_US)
-    assert running.end_commit() == [4]
+def test_entries_wait_until_snapshot_is_committed() -> None:
+    harness = start_snapshot_commit()
+    assert (harness.state.applied_index, len(harness.commit_callbacks)) == (1, 1)
+    harness.commit_callbacks[0]()
+    outbox = harness.run(StateCommitted(), after_us=SECOND)
+    assert {msg.index for msg in outbox if isinstance(msg, Installed)} == {3}
+    harness.run(after_us=STATE_COMMIT_US)
+    assert harness.finish_commit() == [4]
 
 
-def test_a_stop_while_a_snapshot_is_committed_reports_nothing_that_a_restart_lacks() -> None:
-    running = installing()
-    out = running.turn(Stop())
-    running.disk.lose_unsynced()
-    assert isinstance(out[-1], Stopped)
-    assert max(durable(out), default=0) == running.disk.meta.applied_index
+def test_stop_during_snapshot_commit_reports_only_durable_entries() -> None:
+    harness = start_snapshot_commit()
+    outbox = harness.run(Stop())
+    harness.disk.lose_unsynced()
+    assert isinstance(outbox[-1], Stopped)
+    assert max(durable_indexes(outbox), default=0) == harness.disk.meta.applied_index
 
 
-def test_a_failed_commit_ends_the_node_at_the_next_turn() -> None:
-    running = Running()
-    running.turn(Apply(running.entries([1])))
-    running.turn(after_us=STATE_COMMIT_US)
-    running.disk.fail_sync(STATE)
-    with pytest.raises(FatalError) as caught:
-        running.end_commit()
-    assert caught.value.exit_code is ExitCode.DISK_UNWRITABLE
+def test_failed_commit_is_fatal() -> None:
+    harness = CommitHarness()
+    harness.run(Apply(harness.build_puts([1])))
+    harness.run(after_us=STATE_COMMIT_US)
+    harness.disk.fail_sync(STATE)
+    with pytest.raises(FatalError) as exc_info:
+        harness.finish_commit()
+    assert exc_info.value.exit_code is ExitCode.DISK_UNWRITABLE
 
 
-def test_a_long_entry_takes_several_turns_and_no_read_or_commit_sees_a_part_of_it() -> None:
-    running = Running()
+def test_reads_and_commits_never_see_partially_applied_entry() -> None:
+    harness = CommitHarness()
     read = Read(1, 0, (ClientRead(b"client", NEVER_US, pack((("get", b"k"),)), NO_CERTIFICATE),))
-    out = running.machine.handle([Apply(running.entries([5_000, 1])), read], Instant(SECOND, 0))
-    assert (out[1:], running.state.applied_index, running.machine.deadline) == (
-        [],
-        0,
-        0,
-    )  # AccessChanged
-    assert 0 < running.state.revision < 5_000
-    (found,) = [x for x in running.turn(after_us=STATE_COMMIT_US) if isinstance(x, ReadResponse)]
-    assert unpack_response(found.responses[0]).revision == 5_000
-    assert running.end_commit() == [1]
+    outbox = harness.machine.handle(
+        [Apply(harness.build_puts([5_000, 1])), read], Instant(SECOND, 0)
+    )
+    # The actor always announces its access rules at startup. The read has no response yet.
+    assert [type(msg) for _destination, msg in outbox] == [AccessChanged]
+    assert harness.state.applied_index == 0
+    assert harness.machine.deadline == 0
+    assert 0 < harness.state.revision < 5_000
+    output = harness.run(after_us=STATE_COMMIT_US)
+    (read_response,) = [msg for msg in output if isinstance(msg, ReadResponse)]
+    assert unpack_response(read_response.responses[0]).revision == 5_000
+    assert harness.finish_commit() == [1]
 
 
-def test_a_stop_in_the_middle_of_an_entry_commits_none_of_it() -> None:
-    running = Running()
-    running.machine.handle([Apply(running.entries([5_000]))], Instant(SECOND, 0))
-    assert durable(running.turn(Stop())) == []
-    assert running.state.store.meta().revision == 0
+def test_stop_does_not_commit_partially_applied_entry() -> None:
+    harness = CommitHarness()
+    harness.machine.handle([Apply(harness.build_puts([5_000]))], Instant(SECOND, 0))
+    assert durable_indexes(harness.run(Stop())) == []
+    assert harness.state.store.meta().revision == 0

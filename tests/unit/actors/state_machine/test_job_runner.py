@@ -1,4 +1,4 @@
-"""The runner serves all jobs in turn, within the work of one turn."""
+"""Tests for the cooperative scheduler of the state machine's background jobs."""
 
 from functools import partial
 
@@ -9,18 +9,19 @@ from dkv_actors.state_machine.job_runner import Job, JobRunner
 from tests.support.replica import Replica
 
 
-def working(steps: list[str], name: str, count: int, state: State) -> Job:
+def record_steps(steps: list[str], name: str, count: int, state: State) -> Job:
+    """Run `count` steps, each of which uses a third of the budget of one `JobRunner.run` call."""
     for _ in range(count):
         state.budget.charge(TURN_WORK_US // 3)
         steps.append(name)
         yield None
 
 
-def test_jobs_take_turns_and_the_next_turn_goes_on_where_this_one_ended() -> None:
+def test_jobs_run_round_robin_within_work_budget() -> None:
     runner = JobRunner(Replica().state)
     steps = list[str]()
     for name in "ab":
-        runner.start(name, partial(working, steps, name, 4))
+        runner.start(name, partial(record_steps, steps, name, 4))
     runner.run()
     assert ("".join(steps), runner.deadline) == ("aba", 0)
     runner.cancel("a")
@@ -29,21 +30,21 @@ def test_jobs_take_turns_and_the_next_turn_goes_on_where_this_one_ended() -> Non
     assert ("".join(steps), runner.deadline, len(runner)) == ("ababbb", NEVER_US, 0)
 
 
-def test_a_job_sleeps_and_begins_again_with_the_state_of_a_snapshot() -> None:
-    first = Replica().state
-    second = Replica().state
-    seen = list[State]()
+def test_sleeping_job_restarts_when_snapshot_replaces_state() -> None:
+    old_state = Replica().state
+    snapshot_state = Replica().state
+    job_states = list[State]()
 
-    def sleeping(state: State) -> Job:
-        seen.append(state)
-        yield 500
+    def sleep_once(state: State) -> Job:
+        job_states.append(state)
+        yield 500  # Sleep until the clock reaches 500 µs.
 
-    runner = JobRunner(first)
-    runner.start("sleeper", sleeping)
+    runner = JobRunner(old_state)
+    runner.start("sleeper", sleep_once)
     runner.run()
-    runner.replace_state(second)
+    runner.replace_state(snapshot_state)
     runner.run()
-    assert (seen, runner.deadline) == ([first, second], 500)
+    assert (job_states, runner.deadline) == ([old_state, snapshot_state], 500)
     runner.now_us = 500
     runner.run()
     assert "sleeper" not in runner

@@ -1,4 +1,8 @@
-"""What a restricted name cannot get from a state machine: its time, ids of leases, or rights."""
+"""Tests that a principal who is restricted to a key prefix cannot abuse the state machine.
+
+The principal must not learn others' lease ids, gain permissions, or stall the node by prolonging a
+turn, which is one call of `StateMachine.handle`.
+"""
 
 from typing import Any
 
@@ -34,39 +38,46 @@ from tests.support.replica import (
 )
 from tests.support.stores import MemoryStores
 
-WEB = Caller("web", False, 1, b"w" * 32)
+WEB = Caller("web", is_admin=False, serial=1, key=b"w" * 32)
 
 
-def restricted() -> Replica:
+def create_restricted_replica() -> Replica:
+    """Return a replica on which the principal "web" can access only the prefix "web/"."""
     replica = create_bootstrapped_replica()
     write_as(replica, NO_CERTIFICATE, ("access_grant", "web", b"web/", True))
     return replica
 
 
-def machine_of(replica: Replica) -> StateMachine:
+def create_state_machine(replica: Replica) -> StateMachine:
     return StateMachine(replica.state, MemoryStores(replica.disk), "n1", 1, Counters())
 
 
-def turn(machine: StateMachine, letters: list[Any], now_us: int = 1) -> list[Code]:
-    """Return the codes of the reads that one turn answers."""
-    out = machine.handle(letters, Instant(now_us, 1))
+def run_turn(machine: StateMachine, messages: list[Any], now_us: int = 1) -> list[Code]:
+    """Run one turn, and return the codes of the reads that it completes."""
+    outbox = machine.handle(messages, Instant(now_us, 1))
     return [
-        unpack_op_responses(x)[0].code for _to, msg in out for x in getattr(msg, "responses", ())
+        unpack_op_responses(response)[0].code
+        for _destination, msg in outbox
+        for response in getattr(msg, "responses", ())
     ]
 
 
-@pytest.mark.parametrize("meanwhile", ["nothing", "a put", "time"])
-def test_thousands_of_polls_that_lose_their_grant_end_in_short_turns(meanwhile: str) -> None:
-    """Else a thief could make every node stall at the moment when its rights are taken."""
-    replica = restricted()
+@pytest.mark.parametrize("concurrent_event", ["nothing", "a put", "timeout"])
+def test_denial_of_thousands_of_watches_is_spread_over_short_turns(concurrent_event: str) -> None:
+    """Otherwise an attacker could stall every node at the moment when its access is revoked."""
+    replica = create_restricted_replica()
     count = 2_000
-    machine = machine_of(replica)
+    machine = create_state_machine(replica)
     poll = pack([operation("watch", start=b"web/", end=b"web0", revision=1)])
-    assert not turn(machine, [AwaitChanges(n, 500, poll, WEB, 60_000) for n in range(1, count + 1)])
+    polls = [
+        AwaitChanges(batch, wait_ms=500, read=poll, caller=WEB, ttl_ms=60_000)
+        for batch in range(1, count + 1)
+    ]
+    assert not run_turn(machine, polls)
     write_as(replica, NO_CERTIFICATE, ("access_remove", "web"))
-    turns = [turn(machine, [])]
+    codes_per_turn = [run_turn(machine, [])]
     state = replica.state
-    if meanwhile == "a put":
+    if concurrent_event == "a put":
         put = pack_batch("n2", 1, 1, (pack_request("anna", 0, 0, 0, (("put", b"web/a", b""),)),))
         entry = create_entry(
             state.checksum,
@@ -77,58 +88,62 @@ def test_thousands_of_polls_that_lose_their_grant_end_in_short_turns(meanwhile: 
             wall_ms=0,
             payload=put,
         )
-        turns.append(turn(machine, [Apply((entry,))]))
-    turns += [turn(machine, [], SECOND if meanwhile == "time" else 1) for _ in range(100)]
-    assert [code for codes in turns for code in codes] == [Code.DENIED] * count
-    assert max(map(len, turns)) < 100
+        codes_per_turn.append(run_turn(machine, [Apply((entry,))]))
+    now_us = SECOND if concurrent_event == "timeout" else 1
+    codes_per_turn += [run_turn(machine, [], now_us) for _ in range(100)]
+    assert [code for codes in codes_per_turn for code in codes] == [Code.DENIED] * count
+    assert max(map(len, codes_per_turn)) < 100
 
 
-def test_a_turn_ends_after_a_few_searches_through_thousands_of_names() -> None:
+def test_turn_scans_large_access_table_only_few_times() -> None:
     replica = create_bootstrapped_replica()
     replica.state.access = Access(False, {f"n{n}": Permissions(()) for n in range(20_000)}, ())
     reads = Read(1, 0, (ClientRead(b"c", 2, pack([("access",)]), WEB),) * 100)
-    assert 0 < len(turn(machine_of(replica), [reads])) < 10
+    assert 0 < len(run_turn(create_state_machine(replica), [reads])) < 10
 
 
-def test_the_token_of_a_page_of_leases_is_no_lease_of_another_name() -> None:
-    replica = restricted()
+def test_page_token_does_not_leak_lease_id_of_other_principal() -> None:
+    replica = create_restricted_replica()
     write_as(replica, WEB, ("grant", 1, 60_000), ("grant", 3, 60_000))
-    write_as(
-        replica, WEB, *[("put", b"web/%d" % n, b"", None, 1) for n in range(MAX_KEYS_PER_LEASE)]
-    )
+    # The keys of lease 1 fill the first page.
+    keys = [b"web/%d" % number for number in range(MAX_KEYS_PER_LEASE)]
+    write_as(replica, WEB, *[operation("put", key=key, value=b"", lease=1) for key in keys])
     write_as(replica, Caller("other"), ("grant", 2, 60_000))
     (page,) = unpack_op_responses(run_to_completion(execute_read(replica.state, Leases(), WEB)))
-    assert int.from_bytes(page.result[1][:8]) == 3
+    _leases, token = page.result
+    next_lease_id = int.from_bytes(token[:8])
+    assert next_lease_id == 3
 
 
-def test_a_writer_cannot_change_access_through_a_gateway_that_does_not_know_the_operation() -> None:
+def test_writer_cannot_change_access_through_older_gateway() -> None:
     """A gateway of an older version forwards unknown operations unchecked."""
-    replica = restricted()
-    before = replica.state.access
+    replica = create_restricted_replica()
+    original_access = replica.state.access
     ops = ("put", b"web/a", b""), ("access_forget", "web"), ("access_revoke", "admin", 2**62, 2**62)
-    answers = replica.request(*ops, author="web", session=replica.session("web"), first=1)
-    assert [answer.code for answer in answers] == [Code.OK, Code.DENIED, Code.DENIED]
-    assert replica.state.access is before
+    responses = replica.request(*ops, author="web", session=replica.session("web"), first=1)
+    assert [response.code for response in responses] == [Code.OK, Code.DENIED, Code.DENIED]
+    assert replica.state.access is original_access
 
 
 @pytest.mark.parametrize("op", [("get", b"web/a"), ("list", b"web/", b"web0")], ids=["get", "list"])
-def test_many_connections_give_a_user_no_more_turns_to_read(op: RawOp) -> None:
-    replica = restricted()
+def test_many_connections_do_not_increase_share_of_reads(op: RawOp) -> None:
+    replica = create_restricted_replica()
     write_as(replica, WEB, ("put", b"web/a", bytes(MIB)))
-    machine = machine_of(replica)
+    machine = create_state_machine(replica)
     clients = [b"%d" % number for number in range(50)]
-    turn(
-        machine,
-        [Read(1, 0, tuple(ClientRead(each, SECOND, pack([op]), WEB, "web") for each in clients))],
-    )
+    reads = tuple(ClientRead(client, SECOND, pack([op]), WEB, "web") for client in clients)
+    run_turn(machine, [Read(1, 0, reads)])
 
-    other = Read(2, 0, (ClientRead(b"other", SECOND, pack([op]), Caller("other"), "other"),))
-    out = [each for batch in ([other], [], []) for each in machine.handle(batch, Instant(1, 1))]
-    assert 2 in [getattr(msg, "batch", 0) for _to, msg in out]
+    other_read = Read(2, 0, (ClientRead(b"other", SECOND, pack([op]), Caller("other"), "other"),))
+    outbox = []
+    for messages in ([other_read], [], []):
+        outbox += machine.handle(messages, Instant(1, 1))
+    assert 2 in [getattr(msg, "batch", 0) for _destination, msg in outbox]
 
 
-def test_only_the_first_denied_gets_are_explained() -> None:
-    answer, _left = get(restricted().state, (Get(b"secret"),) * 100, WEB, NEVER_US)
-    errors = unpack_response(answer)[0]
+def test_only_first_denied_gets_have_error_messages() -> None:
+    state = create_restricted_replica().state
+    response, _remaining = get(state, (Get(b"secret"),) * 100, WEB, NEVER_US)
+    errors = unpack_response(response).errors
     assert [error.code for error in errors] == [Code.DENIED] * 100
     assert sum(bool(error.message) for error in errors) == MAX_DETAILED_ERRORS

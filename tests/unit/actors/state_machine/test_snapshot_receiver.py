@@ -1,4 +1,8 @@
-"""Receiving a snapshot in chunks, into SQLite's stores and into those in memory."""
+"""Tests for receiving a snapshot in chunks, with both SQLite and in-memory stores.
+
+The key versions are transferred first. The metadata and the client sessions follow, from a copy
+that the sender makes for each receiver.
+"""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -23,167 +27,169 @@ from dkv_actors.storage.data_dir import DataDirectory
 from tests.support.replica import Replica
 from tests.support.stores import MemoryStores, SimDisk
 
-DISK = 9
-# small, so that a few values need many chunks
+DISK_ID = 9
+# These sizes are tiny, so that a small state needs many chunks and commits.
 CHUNK_BYTES = 150
 STAGED_BYTES = 300
 AUTHORS = ("anna", "boris", "clara", "dora", "emil", "fritz", "gustav", "hans", "ida")
 
 
-class Opened(NamedTuple):
+class NodeStorage(NamedTuple):
+    """The factory for a node's stores, and the node's active state store."""
+
     stores: Stores
-    table: Store
+    state_store: Store
 
 
 @pytest.fixture(params=["memory", "sqlite"])
-def reopen(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Callable[[], Opened]]:
-    """Opens the stores of a node that was killed. Each call kills it and starts it again."""
+def reopen(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Callable[[], NodeStorage]]:
+    """Yield a function that simulates a crash of the receiving node and reopens its storage."""
     if request.param == "memory":
         disk = SimDisk()
 
-        def open_memory() -> Opened:
+        def open_memory() -> NodeStorage:
             disk.lose_unsynced()
             stores = MemoryStores(disk)
-            return Opened(stores, stores.state_store(DISK))
+            return NodeStorage(stores, stores.state_store(DISK_ID))
 
         yield open_memory
         return
-    opened: list[DataDirectory] = []
+    directories: list[DataDirectory] = []
 
     def close() -> None:
-        for directory in opened:
-            for table in directory._stores:
-                table.close(orderly=False)  # type: ignore[call-arg]
+        for directory in directories:
+            for store in directory._stores:
+                store.close(orderly=False)  # type: ignore[call-arg]
             directory.close()
-        opened.clear()
+        directories.clear()
 
-    def open_folder() -> Opened:
+    def open_sqlite() -> NodeStorage:
         close()
-        opened.append(DataDirectory(tmp_path / "n9"))
-        return Opened(opened[0], opened[0].state_store(DISK))
+        directories.append(DataDirectory(tmp_path / "n9"))
+        return NodeStorage(directories[0], directories[0].state_store(DISK_ID))
 
-    yield open_folder
+    yield open_sqlite
     close()
 
 
 @pytest.fixture
 def source() -> Replica:
-    """A state with overwritten and deleted keys, and with sessions that hold answers."""
+    """Return a replica with overwritten and deleted keys, and sessions with cached responses."""
     replica = Replica()
     for number in range(40):
         replica.put(b"%d" % (number % 25), b"value %d" % number)
     replica.execute("delete", key=b"3")
     for author in AUTHORS:
         session = replica.session(author)
-        place = {"author": author, "session": session, "first": 1}
-        replica.execute("put", place, key=author.encode(), value=b"1")
+        header = {"author": author, "session": session, "first": 1}
+        replica.execute("put", header, key=author.encode(), value=b"1")
     return replica
 
 
-class Receiver:
+class Transfer:
+    """A snapshot transfer from `replica` into `stores`, which a test advances chunk by chunk."""
+
     def __init__(self, replica: Replica, stores: Stores) -> None:
         self.replica = replica
         self.counters = Counters()
         self.runner = JobRunner(Replica(replica.limits).state)
-        self.runner.state._committed_meta = Meta(DISK)
-        self.staging = SnapshotReceiver(self.runner, stores, self.counters, STAGED_BYTES)
-        self.copying = SnapshotSender(CHUNK_BYTES)
+        self.runner.state._committed_meta = Meta(DISK_ID)
+        self.receiver = SnapshotReceiver(self.runner, stores, self.counters, STAGED_BYTES)
+        self.sender = SnapshotSender(CHUNK_BYTES)
 
     def run(self) -> None:
+        """Run the receiver's background jobs to completion."""
         while len(self.runner):
             self.runner.now_us += STEP_US
             self.runner.run()
 
-    def chunk(self) -> Chunk:
+    def fetch_chunk(self) -> Chunk:
+        """Return the chunk that the receiver requests next, without delivering it."""
         self.run()
-        self.staging.accept_offer(5)
+        self.receiver.accept_offer(5)
         self.run()
-        _to, ask = self.runner.out.pop()
-        assert isinstance(ask, ChunkRequest)
-        copied = self.copying.read_chunk(
-            self.replica.state, ReadChunk("n9", b"config", *astuple(ask)), 1
+        _destination, request = self.runner.out.pop()
+        assert isinstance(request, ChunkRequest)
+        response = self.sender.read_chunk(
+            self.replica.state, ReadChunk("n9", b"config", *astuple(request)), 1
         )
-        assert copied is not None
-        return copied.chunk
+        assert response is not None
+        return response.chunk
 
-    def go_on(self, chunks: int = 1_000) -> Meta | None:
-        for _ in range(chunks):
-            meta = self.staging.receive(self.chunk())
+    def copy_chunks(self, limit: int = 1_000) -> Meta | None:
+        """Deliver up to `limit` chunks, and return the snapshot's metadata if it is complete."""
+        for _ in range(limit):
+            meta = self.receiver.receive(self.fetch_chunk())
             if meta is not None:
                 return meta
         return None
 
 
-def is_like(state: State, other: State) -> bool:
-    def facts(s: State) -> Any:
-        index = dict(s.key_index.items())
-        return s.applied_index, s.checksum, s.id_sum, s.state_hash, index, s.records.packed()
+def assert_same_state(actual: State, expected: State) -> None:
+    assert actual.applied_index == expected.applied_index
+    assert actual.checksum == expected.checksum
+    assert actual.id_sum == expected.id_sum
+    assert actual.state_hash == expected.state_hash
+    assert dict(actual.key_index.items()) == dict(expected.key_index.items())
+    assert actual.records.packed() == expected.records.packed()
 
-    return bool(facts(state) == facts(other))
 
-
-def test_a_received_state_equals_the_original(
-    source: Replica, reopen: Callable[[], Opened]
-) -> None:
-    receiver = Receiver(source, reopen().stores)
-    meta = receiver.go_on()
+def test_received_state_equals_source(source: Replica, reopen: Callable[[], NodeStorage]) -> None:
+    transfer = Transfer(source, reopen().stores)
+    meta = transfer.copy_chunks()
     assert meta is not None
-    assert (meta.disk_id, meta.snapshot_index, meta.configuration) == (
-        DISK,
-        source.state.applied_index,
-        b"config",
-    )
-    keys = receiver.staging.keys
-    state = run_to_completion(receiver.staging.install(meta))  # type: ignore[arg-type]
-    assert is_like(state, source.state)
-    again = reopen()
-    assert again.stores.staged() is None
-    state = State(again.table, source.limits, keys=keys)
-    assert is_like(state, source.state)
+    assert meta.disk_id == DISK_ID
+    assert meta.snapshot_index == source.state.applied_index
+    assert meta.configuration == b"config"
+    keys = transfer.receiver.keys
+    state = run_to_completion(transfer.receiver.install(meta))  # type: ignore[arg-type]
+    assert_same_state(state, source.state)
+    storage = reopen()
+    assert storage.stores.staged() is None
+    state = State(storage.state_store, source.limits, keys=keys)
+    assert_same_state(state, source.state)
 
 
-def test_chunks_received_before_a_restart_are_not_asked_for_again(
-    source: Replica, reopen: Callable[[], Opened]
-) -> None:
-    receiver = Receiver(source, reopen().stores)
-    assert receiver.go_on(6) is None
-    row = receiver.staging.last_id
-    again = Receiver(source, reopen().stores)
-    again.run()
-    assert 0 < again.staging.last_id <= row
+def test_transfer_resumes_after_restart(source: Replica, reopen: Callable[[], NodeStorage]) -> None:
+    transfer = Transfer(source, reopen().stores)
+    assert transfer.copy_chunks(6) is None
+    last_id = transfer.receiver.last_id
+    resumed_transfer = Transfer(source, reopen().stores)
+    resumed_transfer.run()
+    assert 0 < resumed_transfer.receiver.last_id <= last_id
     source.put(b"meanwhile", b"")
-    meta = again.go_on()
+    meta = resumed_transfer.copy_chunks()
     assert meta is not None
     assert meta.applied_index == source.state.applied_index
 
 
-def test_an_unfinished_snapshot_does_not_count_as_state(
-    source: Replica, reopen: Callable[[], Opened]
+def test_incomplete_snapshot_is_not_used_as_state(
+    source: Replica, reopen: Callable[[], NodeStorage]
 ) -> None:
-    receiver = Receiver(source, reopen().stores)
-    receiver.go_on(6)
-    again = reopen()
-    assert again.stores.staged() is not None
-    assert again.table.meta().applied_index == 0
+    transfer = Transfer(source, reopen().stores)
+    transfer.copy_chunks(6)
+    storage = reopen()
+    assert storage.stores.staged() is not None
+    assert storage.state_store.meta().applied_index == 0
 
 
-def test_a_state_that_changes_during_the_last_chunks_makes_them_start_again(
-    source: Replica, reopen: Callable[[], Opened]
+def test_session_transfer_restarts_if_source_state_changes(
+    source: Replica, reopen: Callable[[], NodeStorage]
 ) -> None:
-    """The sessions need several chunks. The sender has lost its copy, so the head differs."""
-    receiver = Receiver(source, reopen().stores)
-    while not receiver.staging.records:
-        assert receiver.go_on(1) is None
-    receiver.copying = SnapshotSender(CHUNK_BYTES)
+    """The sessions span several chunks, and a new sender copies them from a later state."""
+    transfer = Transfer(source, reopen().stores)
+    while not transfer.receiver.records:
+        assert transfer.copy_chunks(1) is None
+    transfer.sender = SnapshotSender(CHUNK_BYTES)
     source.put(b"one more", b"")
-    meta = receiver.go_on()
+    meta = transfer.copy_chunks()
     assert meta is not None
     assert meta.applied_index == source.state.applied_index
-    assert len(receiver.staging.records) == len(AUTHORS)
+    assert len(transfer.receiver.records) == len(AUTHORS)
 
 
-def damaged(chunk: Chunk) -> Iterator[Chunk]:
-    """Chunks that do not fit their checksum, or that were not asked for."""
+def generate_bad_chunks(chunk: Chunk) -> Iterator[Chunk]:
+    """Yield variants of a chunk that fail their checksum, or are not at the requested position."""
     yield replace(chunk, versions=bytes([chunk.versions[0] ^ 1, *chunk.versions[1:]]))
     yield replace(chunk, versions=chunk.versions[1:])
     yield replace(chunk, versions=b"")
@@ -192,20 +198,20 @@ def damaged(chunk: Chunk) -> Iterator[Chunk]:
     yield replace(chunk, session_offset=1)
 
 
-def test_a_damaged_or_foreign_chunk_changes_nothing(
-    source: Replica, reopen: Callable[[], Opened]
+def test_corrupt_or_unrequested_chunk_is_ignored(
+    source: Replica, reopen: Callable[[], NodeStorage]
 ) -> None:
-    receiver = Receiver(source, reopen().stores)
-    receiver.go_on(3)
-    row = receiver.staging.last_id
-    chunk = receiver.chunk()
-    for wrong in damaged(chunk):
-        assert receiver.staging.receive(wrong) is None
-        assert receiver.staging.last_id == row
-    assert receiver.go_on() is not None
+    transfer = Transfer(source, reopen().stores)
+    transfer.copy_chunks(3)
+    last_id = transfer.receiver.last_id
+    chunk = transfer.fetch_chunk()
+    for bad_chunk in generate_bad_chunks(chunk):
+        assert transfer.receiver.receive(bad_chunk) is None
+        assert transfer.receiver.last_id == last_id
+    assert transfer.copy_chunks() is not None
 
 
-JUNK: list[dict[str, Any]] = [
+MALFORMED_FIELDS: list[dict[str, Any]] = [
     {"versions": b"\xc1"},
     {"versions": msgpack.packb(())},
     {"versions": msgpack.packb(7)},
@@ -223,41 +229,44 @@ JUNK: list[dict[str, Any]] = [
 ]
 
 
-@pytest.mark.parametrize("junk", JUNK)
-def test_nonsense_with_a_valid_checksum_discards_only_the_received_part(
-    source: Replica, reopen: Callable[[], Opened], junk: dict[str, Any]
+@pytest.mark.parametrize("fields", MALFORMED_FIELDS)
+def test_malformed_chunk_with_valid_checksum_restarts_transfer(
+    source: Replica, reopen: Callable[[], NodeStorage], fields: dict[str, Any]
 ) -> None:
-    receiver = Receiver(source, reopen().stores)
-    receiver.go_on(3)
-    chunk = replace(receiver.chunk(), has_more=False, **junk)
+    transfer = Transfer(source, reopen().stores)
+    transfer.copy_chunks(3)
+    chunk = replace(transfer.fetch_chunk(), has_more=False, **fields)
     parts = (chunk.version_id, chunk.versions, chunk.sessions, chunk.meta)
-    chunk = replace(chunk, checksum=running_checksum(receiver.staging._checksum, *parts))
-    assert receiver.staging.receive(chunk) is None
-    assert receiver.counters.get("snapshots_damaged") == 1
-    assert receiver.staging.store is None
-    assert receiver.go_on() is not None
+    chunk = replace(chunk, checksum=running_checksum(transfer.receiver._checksum, *parts))
+    assert transfer.receiver.receive(chunk) is None
+    assert transfer.counters.get("snapshots_damaged") == 1
+    assert transfer.receiver.store is None
+    assert transfer.copy_chunks() is not None
 
 
-def test_a_replica_that_has_less_than_the_member_does_not_answer(source: Replica) -> None:
-    asked = ReadChunk("n9", b"", (source.state.revision + 1) * MAX_SUB_REVISIONS, 0, 0, bytes(8))
-    assert SnapshotSender(CHUNK_BYTES).read_chunk(source.state, asked, 1) is None
-    assert (
-        SnapshotSender(CHUNK_BYTES).read_chunk(source.state, replace(asked, version_id=0), 1)
-        is not None
+def build_chunk_request(member: str, version_id: int) -> ReadChunk:
+    """Return the request of a member that has received all versions up to `version_id`."""
+    return ReadChunk(
+        member=member,
+        configuration=b"",
+        version_id=version_id,
+        copy_index=0,
+        session_offset=0,
+        checksum=bytes(8),
     )
 
 
-def test_copies_of_sessions_do_not_last(source: Replica) -> None:
-    copier = SnapshotSender(CHUNK_BYTES)
+def test_sender_that_is_behind_receiver_does_not_respond(source: Replica) -> None:
+    request = build_chunk_request("n9", (source.state.revision + 1) * MAX_SUB_REVISIONS)
+    assert SnapshotSender(CHUNK_BYTES).read_chunk(source.state, request, 1) is None
+    request = build_chunk_request("n9", 0)
+    assert SnapshotSender(CHUNK_BYTES).read_chunk(source.state, request, 1) is not None
 
-    def ask(member: str, now_us: int) -> bool:
-        last = id_at(source.state.revision, MAX_SUB_REVISIONS - 1)
-        return (
-            copier.read_chunk(source.state, ReadChunk(member, b"", last, 0, 0, bytes(8)), now_us)
-            is not None
-        )
 
-    assert ask("n0", 1)
-    assert ask("n1", 2)
-    assert ask("n7", TRANSFER_TIMEOUT_US + 1)
-    assert [*copier._copies_by_member] == ["n1", "n7"]
+def test_sender_discards_session_copies_of_timed_out_transfers(source: Replica) -> None:
+    sender = SnapshotSender(CHUNK_BYTES)
+    last_id = id_at(source.state.revision, MAX_SUB_REVISIONS - 1)
+    for member, now_us in (("n0", 1), ("n1", 2), ("n7", TRANSFER_TIMEOUT_US + 1)):
+        request = build_chunk_request(member, last_id)
+        assert sender.read_chunk(source.state, request, now_us) is not None
+    assert [*sender._copies_by_member] == ["n1", "n7"]

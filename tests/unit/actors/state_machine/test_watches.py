@@ -1,6 +1,7 @@
-"""Polls of any range, near and far behind, are told exactly the changes of their range."""
+"""Compares the long polls of watches, with random ranges and cursors, to the history of writes."""
 
 from random import Random
+from typing import NamedTuple
 
 import pytest
 
@@ -17,58 +18,93 @@ from dkv_actors.state_machine.job_runner import JobRunner
 from dkv_actors.state_machine.watches import Watches
 from tests.support.replica import create_bootstrapped_replica
 from tests.support.requests import txn
+from tests.support.results import WatchEvent
 
 
-def draw_key(dice: Random, busy: int) -> bytes:
-    """Most changes are under one prefix, so that the others have many keys but are quiet."""
-    return b"%d/%03d" % (busy if dice.random() < 0.999 else dice.randrange(4), dice.randrange(400))
+class Change(NamedTuple):
+    """A write to a key. `version_id` combines the revision and the sub-revision."""
+
+    version_id: int
+    key: bytes
 
 
-def draw_range(dice: Random) -> KeyRange:
-    key = draw_key(dice, dice.randrange(4))
-    start = key[: dice.choice((0, 2, 2, 2, 4))]
-    return dice.choice([(key, key + b"\0"), (start, end_of_prefix(start)), (key, key[:1] + b"0")])
+class Poll(NamedTuple):
+    """A request for the changes in [start, end) after a version id. An empty `end` is unbounded."""
+
+    start: bytes
+    end: bytes
+    after_id: int
+
+    def matches(self, change: Change) -> bool:
+        is_in_range = self.start <= change.key and (not self.end or change.key < self.end)
+        return is_in_range and change.version_id > self.after_id
+
+
+def generate_key(rng: Random, hot_prefix: int) -> bytes:
+    """Return a key that almost always has the hot prefix, so that other prefixes rarely change."""
+    prefix = hot_prefix if rng.random() < 0.999 else rng.randrange(4)
+    return b"%d/%03d" % (prefix, rng.randrange(400))
+
+
+def generate_range(rng: Random) -> KeyRange:
+    """Return a single key, a whole prefix, or the range from a key to the end of its prefix."""
+    key = generate_key(rng, rng.randrange(4))
+    start = key[: rng.choice((0, 2, 2, 2, 4))]
+    return rng.choice([(key, key + b"\0"), (start, end_of_prefix(start)), (key, key[:1] + b"0")])
+
+
+def check_response(response: bytes, poll: Poll, history: list[Change]) -> None:
+    """Assert that a response has exactly the poll's changes, up to the cursor that it returns."""
+    ((raw_events, cursor, *_progress),) = unpack_response(response).results
+    events = [WatchEvent(*fields) for fields in raw_events]
+    last_id = read_cursor(cursor).version_id
+    actual = [
+        Change(event.revision * MAX_SUB_REVISIONS + event.sub_revision, event.key)
+        for event in events
+    ]
+    expected = [
+        change for change in history if change.version_id <= last_id and poll.matches(change)
+    ]
+    assert actual == expected
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_each_poll_is_told_exactly_the_changes_of_its_range(seed: int) -> None:
-    dice = Random(seed)
+def test_each_poll_receives_exactly_the_changes_in_its_range(seed: int) -> None:
+    rng = Random(seed)
     replica = create_bootstrapped_replica()
     state = replica.state
     runner = JobRunner(replica.state)
     watches = Watches(runner)
     batch = 0
-    history: list[tuple[int, bytes]] = []
-    asked: dict[int, tuple[KeyRange, int]] = {}
-    for turn in range(150):
-        if turn < 120:
-            keys = sorted({draw_key(dice, turn // 30) for _ in range(dice.choice((1, 120, 120)))})
+    history: list[Change] = []
+    polls: dict[int, Poll] = {}  # The pending polls, by the batch number that identifies them.
+    # The first 60 steps only build up history, and the last 30 let the remaining polls complete.
+    for step in range(150):
+        if step < 120:
+            keys = sorted({generate_key(rng, step // 30) for _ in range(rng.choice((1, 120, 120)))})
             replica.request(txn(*[("put", key, bytes(100)) for key in keys]))
-            history += enumerate(keys, state.revision * MAX_SUB_REVISIONS)
+            for version_id, key in enumerate(keys, state.revision * MAX_SUB_REVISIONS):
+                history.append(Change(version_id, key))
             watches.wake()
-        for _ in range(dice.randrange(20) if 60 < turn < 120 else 0):
+        for _ in range(rng.randrange(20) if 60 < step < 120 else 0):
             batch += 1
-            (start, end), after = asked[batch] = draw_range(dice), dice.choice(history)[0]
-            cursor = Cursor(state.incarnation.cluster, after).pack()
-            limit = dice.choice((1, 99))
+            start, end = generate_range(rng)
+            after_id = rng.choice(history).version_id
+            polls[batch] = Poll(start, end, after_id)
+            cursor = Cursor(state.incarnation.cluster, after_id).pack()
+            limit = rng.choice((1, 99))
             op = operation("watch", start=start, end=end, cursor=cursor, limit=limit)
-            wait_ms = dice.choice((0, 50, 1_000))
-            watches.add(AwaitChanges(batch, wait_ms, pack([op]), Caller(dice.choice("ab")), 60_000))
-        if asked and dice.random() < 0.5:
-            watches.remove(forgotten := dice.choice([*asked]))
-            del asked[forgotten]
+            wait_ms = rng.choice((0, 50, 1_000))
+            watches.add(AwaitChanges(batch, wait_ms, pack([op]), Caller(rng.choice("ab")), 60_000))
+        if polls and rng.random() < 0.5:
+            cancelled_batch = rng.choice(list(polls))
+            watches.remove(cancelled_batch)
+            del polls[cancelled_batch]
         runner.now_us += 50 * MS
         for _ in range(10):
             runner.run()
-        for _to, msg in runner.out:
-            number = msg.batch
-            [answer] = msg.responses
-            ((events, cursor, *_progress),) = unpack_response(answer)[2]
-            ((start, end), after), reached = asked.pop(number), read_cursor(cursor).version_id
-            passed = [(row, key) for row, key in history if after < row <= reached]
-            wanted = [(row, key) for row, key in passed if start <= key and (not end or key < end)]
-            assert [
-                (event[2] * MAX_SUB_REVISIONS + event[8], event[0]) for event in events
-            ] == wanted
+        for _destination, msg in runner.out:
+            (response,) = msg.responses
+            check_response(response, polls.pop(msg.batch), history)
         runner.out.clear()
-    assert (asked, len(watches), len(runner), watches._groups) == ({}, 0, 0, {})
+    assert (polls, len(watches), len(runner), watches._groups) == ({}, 0, 0, {})
