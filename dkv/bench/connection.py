@@ -311,7 +311,7 @@ class LoadConnection:
             self._counts.errors["wrong_answer"] += len(results) - succeeded
         latencies = self._counts.puts if pending.is_put else self._counts.gets
         latencies.add(now_us() - pending.sent_us, succeeded)
-        self._complete(reply.id, pending, reply.place, len(results))
+        self._complete(reply.id, pending, reply.op_index, len(results))
 
     def _complete(self, message_id: int, pending: PendingMessage, index: int, count: int) -> None:
         """Mark `count` operations of a message as complete, starting at `index`."""
@@ -344,7 +344,7 @@ class LoadConnection:
             latencies = self._counts.puts if pending.is_put else self._counts.gets
             succeeded = len(reply.results) - len(reply.errors or ())
             latencies.add(now_us() - pending.sent_us, succeeded)
-        self._complete(reply.id, pending, reply.place, len(reply.results) or pending.remaining)
+        self._complete(reply.id, pending, reply.op_index, len(reply.results) or pending.remaining)
 
     def _recover(self, error: RequestError, session: SessionSequence | None) -> None:
         """React to an error: authenticate again, replace the session, back off, or stop the run."""

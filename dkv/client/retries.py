@@ -563,10 +563,10 @@ class RetryEngine:
         group = attempt.group
         message_id = reply.id
         results = reply.results
-        if not 0 <= reply.place <= len(attempt.calls) - len(results):
+        if not 0 <= reply.op_index <= len(attempt.calls) - len(results):
             return
         node = self.nodes.endpoints[endpoint].node
-        for index, result in enumerate(results, reply.place):
+        for index, result in enumerate(results, reply.op_index):
             call = attempt.calls[index]
             if call.done is None:
                 continue

@@ -43,13 +43,13 @@ class Grant(NamedTuple):
         prefix: The key prefix.
         write: Whether the grant allows writes in addition to reads.
         author: The admin who added the grant.
-        wall: When the grant was added, in Unix milliseconds.
+        wall_ms: When the grant was added, in Unix milliseconds.
     """
 
     prefix: bytes
     write: bool
     author: str
-    wall: int
+    wall_ms: int
 
 
 class RevocationId(NamedTuple):
@@ -70,7 +70,7 @@ class Revocation(NamedTuple):
         until: When all the revoked certificates will have expired, in Unix seconds.
         key: A public key whose certificates are revoked regardless of their serial, or empty.
         author: The admin who added the revocation.
-        wall: When the revocation was added, in Unix milliseconds.
+        wall_ms: When the revocation was added, in Unix milliseconds.
     """
 
     name: str
@@ -78,7 +78,7 @@ class Revocation(NamedTuple):
     until: int
     key: bytes
     author: str
-    wall: int
+    wall_ms: int
 
     @property
     def identity(self) -> RevocationId:
@@ -96,7 +96,7 @@ class User(NamedTuple):
         serial: When the password was set, in Unix milliseconds. Revocations treat it like a
             certificate's serial number.
         author: The admin who last changed the user.
-        wall: When the user was last changed, in Unix milliseconds.
+        wall_ms: When the user was last changed, in Unix milliseconds.
     """
 
     name: str
@@ -104,7 +104,7 @@ class User(NamedTuple):
     password: str
     serial: int
     author: str
-    wall: int
+    wall_ms: int
 
     @property
     def password_id(self) -> bytes:
@@ -409,7 +409,7 @@ class Access:
         revocation = next((old for old in self.revoked if old.identity == identity), None)
         if revocation is None:
             return self
-        if caller.serial <= revocation.wall:
+        if caller.serial <= revocation.wall_ms:
             raise OperationRejectedError(Code.DENIED)
         return self._replace(revoked=tuple(old for old in self.revoked if old.identity != identity))
 
@@ -436,7 +436,7 @@ class Access:
         return self._replace(revoked=(*remaining, new))
 
     def set_user(
-        self, name: str, role: str, password: str | None, author: str, wall: int
+        self, name: str, role: str, password: str | None, author: str, wall_ms: int
     ) -> "Access":
         """Add, change or remove an etcd user.
 
@@ -445,7 +445,7 @@ class Access:
             role: The new role, or empty to remove the user.
             password: The new password hash, or None to keep the current password.
             author: The admin who makes the change.
-            wall: The time of the change, in Unix milliseconds.
+            wall_ms: The time of the change, in Unix milliseconds.
         """
         if not is_valid_name(name) or (role and role not in CLIENT_ROLES):
             raise OperationRejectedError(Code.INVALID)
@@ -456,12 +456,12 @@ class Access:
         if len(users) >= MAX_USERS and role:
             raise OperationRejectedError(Code.TOO_LARGE)
         # A new password must not be covered by an existing revocation, even if clocks are skewed.
-        serial = max(wall, self._revoked_serials.get(name, 0) + 1)
+        serial = max(wall_ms, self._revoked_serials.get(name, 0) + 1)
         if old is not None and password is None:
             password = old.password
             serial = old.serial
         if role:
-            users[name] = User(name, role, password or "", serial, author, wall)
+            users[name] = User(name, role, password or "", serial, author, wall_ms)
         token_keys = self.token_keys.copy()
         keeps_password = role and old and users[name].password_id == old.password_id
         if not keeps_password:
@@ -554,7 +554,7 @@ def _earlier_clock_s(revocation: Revocation) -> int:
 
     A single fast clock must not expire other revocations, which would let an attacker back in.
     """
-    return min(revocation.serial, revocation.wall) // 1_000
+    return min(revocation.serial, revocation.wall_ms) // 1_000
 
 
 def access_from_dict(data: Mapping[str, Any], previous: Access = UNRESTRICTED) -> Access:

@@ -187,7 +187,7 @@ class Store(Protocol):
 class Stores(Protocol):
     """A data directory's active store, and at most one staging store for an incoming snapshot."""
 
-    def state_store(self, disk: int) -> Store:
+    def state_store(self, disk_id: int) -> Store:
         """Open the complete store with the highest applied index, and delete older stores."""
 
     def staged(self) -> Store | None:

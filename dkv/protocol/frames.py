@@ -2,9 +2,9 @@
 
     client → node      [2, id, session, first, lowest, ttl_ms, [operation, …]]
     etcd port → node   the same, followed by user, serial, password_id
-    node → client      [2, [id, place, errors, revision, results], …]
+    node → client      [2, [id, op_index, errors, revision, results], …]
 
-The etcd port is the node's child process that serves the etcd API. Field names are those of
+The etcd port is the node's child process that serves the etcd API. The fields are specified in
 docs/protocol.md. A request may come from an attacker, so decoding it must use bounded memory: maps
 are forbidden, and a large frame may contain only a few arrays.
 """
@@ -248,7 +248,8 @@ class Reply(NamedTuple):
 
     Attributes:
         id: The message id.
-        place: The index of the first of these operations in the message.
+        op_index: The index of the first of these operations in the message. docs/protocol.md
+            calls such an index "place".
         errors: The errors, or None. An error with the key "place" belongs to the operation at that
             index, and any other error to the whole message.
         revision: The store's revision when the operations were executed.
@@ -257,7 +258,7 @@ class Reply(NamedTuple):
     """
 
     id: int
-    place: int
+    op_index: int
     errors: tuple[ErrorMap, ...] | None
     revision: int
     results: tuple[Any, ...]
@@ -290,7 +291,7 @@ def pack_reply(message_id: int, op_index: int, response: bytes) -> bytes:
 
     Args:
         message_id: See `Reply.id`.
-        op_index: See `Reply.place`.
+        op_index: See `Reply.op_index`.
         response: The packed array [errors, revision, results].
     """
     # Short msgpack arrays can be concatenated by replacing their one-byte headers.
@@ -321,6 +322,6 @@ def read_replies(frame: bytes) -> list[Reply]:
         if type(fields) is not tuple or len(fields) < field_count - 1:  # `lag_ms` is optional.
             continue
         reply = Reply(*fields[:field_count])
-        if type(reply.id) is int and type(reply.place) is int and type(reply.results) is tuple:
+        if type(reply.id) is int and type(reply.op_index) is int and type(reply.results) is tuple:
             replies.append(reply)
     return replies

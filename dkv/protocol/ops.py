@@ -85,9 +85,9 @@ _SESSION = OperationKind("write", Role.WRITER, returns="nil", scope=Scope.NOTHIN
 _ADMIN_WRITE = replace(_WRITE, role=Role.ADMIN, scope=Scope.NOTHING)
 _ACCESS = replace(_ADMIN_WRITE, returns="bool", level=FEATURE_LEVEL_3)
 _READ = OperationKind("read", Role.READER, returns="nil")
-_LOCAL = OperationKind("here", Role.READER, returns="nil", scope=Scope.NOTHING)
+_LOCAL = OperationKind("local", Role.READER, returns="nil", scope=Scope.NOTHING)
 _LEADER = OperationKind(
-    "lead", Role.ADMIN, _MEMBER_LIST_RESULT, weight=_HEAVY_WEIGHT, scope=Scope.NOTHING
+    "leader", Role.ADMIN, _MEMBER_LIST_RESULT, weight=_HEAVY_WEIGHT, scope=Scope.NOTHING
 )
 
 
@@ -646,7 +646,7 @@ class Join(Operation, frozen=True):
     The weight is very high because even a node that was never added may send this request.
     """
 
-    kind = replace(_LEADER, role=Role.GUEST, allows_nodes=True, weight=16 * _HEAVY_WEIGHT)
+    kind = replace(_LEADER, role=Role.NONE, allows_nodes=True, weight=16 * _HEAVY_WEIGHT)
 
     name: _Name
     disk: _PositiveInt
@@ -663,7 +663,7 @@ class Introduce(Operation, frozen=True):
         _LOCAL,
         returns="{authority bin, token str, names array, salt bin, limits map, members array, "
         "open bool, backup bin}",
-        role=Role.GUEST,
+        role=Role.NONE,
         allows_nodes=True,
     )
 
@@ -673,7 +673,7 @@ class Present(Operation, frozen=True):
     """Authenticate by presenting a certificate. The weight pays for verifying its signature."""
 
     kind = replace(
-        _LOCAL, returns="{name str, role str, not_after int}", role=Role.GUEST, weight=31
+        _LOCAL, returns="{name str, role str, not_after int}", role=Role.NONE, weight=31
     )
 
     certificate: Annotated[bytes, Rules(1, 4096, scope=Scope.NOTHING)]

@@ -17,17 +17,22 @@ from dkv.release import BOOTSTRAP_LEVEL
 RawOp = tuple[Any, ...]
 
 # Where an operation is executed. "write": on every replica, through the Raft log. "read": in one
-# node's state machine. "here": in the gateway that received it. "lead": on the Raft leader.
-Route = Literal["write", "read", "here", "lead"]
+# node's state machine. "local": in the gateway that received it. "leader": on the Raft leader.
+Route = Literal["write", "read", "local", "leader"]
 
 
 class Role(IntEnum):
     """The role in a client's certificate. Each role has the permissions of all lower roles."""
 
-    GUEST = 0  # No access to keys: an unauthenticated client, or a node that wants to join.
+    NONE = 0  # No access to keys: an unauthenticated client, or a node that wants to join.
     READER = 1
     WRITER = 2
     ADMIN = 3
+
+    @property
+    def label(self) -> str:
+        """The role's name in the client protocol and in error messages."""
+        return "guest" if self is Role.NONE else self.name.lower()
 
 
 class Scope(Enum):
@@ -114,7 +119,7 @@ class OperationKind(Struct, frozen=True):
     @property
     def is_mutation(self) -> bool:
         """Whether it may change state, so that a lost response leaves the outcome unknown."""
-        return self.route == "write" or (self.route == "lead" and self.name != "member_list")
+        return self.route == "write" or (self.route == "leader" and self.name != "member_list")
 
 
 def to_snake_case(class_name: str) -> str:

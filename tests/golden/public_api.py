@@ -73,7 +73,7 @@ def describe_log_lines() -> Iterator[str]:
 def describe_protocol() -> Iterator[str]:
     """Yield the operations, with arguments and results in their order, and the error codes."""
     for name, operation in OPERATIONS.items():
-        yield f"{name}, for {'node' if operation.allows_nodes else operation.role.name.lower()}"
+        yield f"{name}, for {'node' if operation.allows_nodes else operation.role.label}"
         for position, argument in enumerate(operation.arguments, 1):
             default = "required" if argument.required else f"default {argument.default!r}"
             yield f"{name} argument {position}: {argument.name} {argument.type.__name__}, {default}"

@@ -69,6 +69,6 @@ def parse_outcomes(frame: bytes) -> Iterator[tuple[int, int | None, Outcome]]:
         if None in errors:
             yield reply.id, None, Outcome(None, errors[None], reply.revision, reply.lag_ms)
             continue
-        for index, result in enumerate(reply.results, reply.place):
+        for index, result in enumerate(reply.results, reply.op_index):
             error = errors.get(index)
             yield reply.id, index, Outcome(result, error, reply.revision, reply.lag_ms)

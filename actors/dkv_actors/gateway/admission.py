@@ -416,8 +416,8 @@ def _check_role(principal: Principal, kind: OperationKind) -> None:
         raise InvalidRequestError(Code.DENIED, reason)
     if principal.role < kind.role:
         reason = (
-            f"{principal.name} has the role {principal.role.name.lower()}; "
-            f"{kind.name} needs {kind.role.name.lower()}"
+            f"{principal.name} has the role {principal.role.label}; "
+            f"{kind.name} needs {kind.role.label}"
         )
         raise InvalidRequestError(Code.DENIED, reason)
 

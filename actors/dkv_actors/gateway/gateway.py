@@ -280,9 +280,9 @@ class Gateway:
             self._reads.add_linearizable(request.create_barrier(self._turn.now.us))
         elif isinstance(request.op, ops.Withdraw):
             self._watches.withdraw(request, request.op)
-        elif request.kind.route == "here":
+        elif request.kind.route == "local":
             self._local_requests.add(request)
-        elif request.kind.route == "lead":
+        elif request.kind.route == "leader":
             self._leader_requests.add(request)
         else:
             self._watches.add(request)
@@ -292,7 +292,7 @@ class Gateway:
         if self._shutdown_rejection:
             return self._shutdown_rejection
         kind = request.kind
-        if kind.route != "here" and not self._turn.cluster.is_bootstrapped:
+        if kind.route != "local" and not self._turn.cluster.is_bootstrapped:
             return self._availability.rejection
         # Requests normally wait for an election. But a node that has just started may simply not
         # have heard from the leader yet, and then the client is better off with another node.
@@ -313,7 +313,7 @@ class Gateway:
             is_busy = limiter.connection_usage(request.client) >= MAX_REQUESTS_PER_CONNECTION
         else:
             # A request that gets an immediate reply takes no capacity.
-            is_busy = kind.route != "here" or kind.is_long_poll
+            is_busy = kind.route != "local" or kind.is_long_poll
         return Rejection(Code.BUSY, reason) if is_busy else None
 
     # -- Timers. A method that returns an int returns when it must be called again. ----------------

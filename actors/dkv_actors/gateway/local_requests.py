@@ -95,7 +95,7 @@ class LocalRequests:
             case ops.Tail():
                 self._add_tail(request, request.op)
             case ops.Present():
-                role = principal.role.name.lower()
+                role = principal.role.label
                 result = {"name": principal.name, "role": role, "not_after": principal.not_after}
                 self._replies.reply(request, pack_response(0, (result,)))
             case ops.Introduce() if not self._turn.cluster.is_bootstrapped:

@@ -13,7 +13,8 @@ from dkv.protocol.ops import OPERATIONS, UNKNOWN
 from dkv_actors.gateway.pending import PendingRequest
 from dkv_actors.gateway.turn import Turn
 
-ROUTES = ("write", "read", "lead", "here")  # See `dkv.protocol.schema.Route`.
+# The name under which the metrics and the node status report each `dkv.protocol.schema.Route`.
+ROUTE_LABELS = {"write": "write", "read": "read", "leader": "lead", "local": "here"}
 
 
 class RequestStats:
@@ -23,12 +24,12 @@ class RequestStats:
         slow_us: Log requests that take longer than this, at most one per second. 0 disables this.
 
     Attributes:
-        durations: The latency histograms, by route.
+        durations: The latency histograms, by route label.
         slow_count: The number of slow requests, whether they were logged or not.
     """
 
     def __init__(self, slow_us: int) -> None:
-        self.durations = {route: Histogram() for route in ROUTES}
+        self.durations = {label: Histogram() for label in ROUTE_LABELS.values()}
         self.slow_count = 0
         # Operations of fully successful requests, by operation name.
         self._success_counts = dict.fromkeys((*OPERATIONS, UNKNOWN), 0)
@@ -63,7 +64,7 @@ class RequestStats:
         if request.kind.is_long_poll:
             return
         duration_us = turn.now.us - request.received_us
-        self.durations[request.kind.route].add(duration_us)
+        self.durations[ROUTE_LABELS[request.kind.route]].add(duration_us)
         if duration_us > self._slow_us:
             self._log_slow_request(request, code, turn)
 
@@ -77,7 +78,7 @@ class RequestStats:
 
     def duration_buckets(self) -> dict[str, list[int]]:
         """Return the bucket counts of each route's latency histogram."""
-        return {route: histogram.trimmed_counts for route, histogram in self.durations.items()}
+        return {label: histogram.trimmed_counts for label, histogram in self.durations.items()}
 
     def _log_slow_request(self, request: PendingRequest, code: Code, turn: Turn) -> None:
         now_us = turn.now.us

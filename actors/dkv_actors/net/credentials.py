@@ -209,7 +209,7 @@ class NodeCredentials:
             name = certificate.name
             key = certificate.curve_key
             return Principal(
-                name, Role.GUEST, certificate.not_after, True, key, text, certificate.serial
+                name, Role.NONE, certificate.not_after, True, key, text, certificate.serial
             )
         if certificate.role not in CLIENT_ROLES:
             message = (

@@ -37,7 +37,7 @@ LOCAL_REQUESTS = (
 def verify_all(text: bytes, user: str, wall_s: int) -> Principal:
     """Authenticate ordinary clients, a joining node and the node's own etcd API server."""
     if user == JOINING_NODE:
-        return Principal(JOINING_NODE, Role.GUEST, wall_s + 1_000, is_node=True)
+        return Principal(JOINING_NODE, Role.NONE, wall_s + 1_000, is_node=True)
     return ETCD_PORT if user == ETCD_SERVER else parse_certificate(text, user, wall_s)
 
 

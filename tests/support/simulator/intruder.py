@@ -43,8 +43,8 @@ def verify(certificate: bytes, _user: str, _wall_s: int) -> Principal:
     fields = certificate.decode(errors="replace").split(":")
     name, role, serial, key_name = (fields + [""] * 3)[:4]
     if role == "node":
-        return Principal(name, Role.GUEST, INT_MAX, True, fake_key(name))
-    parsed_role = Role.__members__.get(role.upper(), Role.GUEST)
+        return Principal(name, Role.NONE, INT_MAX, True, fake_key(name))
+    parsed_role = Role.__members__.get(role.upper(), Role.NONE)
     serial_number = int(serial) if serial.isdecimal() else 0
     return Principal(
         name, parsed_role, INT_MAX, key=fake_key(key_name or name), serial=serial_number

@@ -240,7 +240,7 @@ def test_the_role_is_checked_for_each_operation_of_a_message(cluster: Cluster) -
         ops = operation("get", key=b"role"), operation("put", key=b"role", value=b"x")
         client.send(*ops)
         replies = [client.receive() for _ in ops]
-        assert {reply.place: reply_code(reply) for reply in replies} == {0: "ok", 1: "denied"}
+        assert {reply.op_index: reply_code(reply) for reply in replies} == {0: "ok", 1: "denied"}
 
 
 @pytest.mark.smoke

@@ -17,14 +17,14 @@ DOCS = Path(__file__).parents[3] / "docs"
 PAGE = (DOCS / "protocol.md").read_text()
 TYPE_NAMES = {bytes: "bin", int: "int", str: "str", bool: "bool"}
 # The page omits an operation's required role if that is the default for the operation's route.
-DEFAULT_ROLES = {"write": Role.WRITER, "read": Role.READER, "here": Role.READER, "lead": Role.ADMIN}
+DEFAULT_ROLES = {"write": Role.WRITER, "read": Role.READER, "local": Role.READER, "leader": Role.ADMIN}
 
 
 # -- operations ----------------------------------------------------------------------------------
 def format_row_start(name: str) -> str:
     """Return the first three cells of an operation's table row: name, arguments and result."""
     operation = OPERATIONS[name]
-    role = "node" if operation.allows_nodes else operation.role.name.lower()
+    role = "node" if operation.allows_nodes else operation.role.label
     role_suffix = (
         f" ({role})"
         if operation.allows_nodes or operation.role != DEFAULT_ROLES[operation.route]

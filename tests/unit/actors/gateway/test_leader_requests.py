@@ -28,7 +28,7 @@ from dkv.protocol.schema import RawOp, Role
 from dkv_actors.gateway.principal import Principal
 from tests.support.gateway_harness import OK_RESPONSE, TTL_US, GatewayHarness
 
-LEADER_OPERATIONS = [op for op, kind in OPERATIONS.items() if kind.route == "lead"]
+LEADER_OPERATIONS = [op for op, kind in OPERATIONS.items() if kind.route == "leader"]
 MEMBER_REMOVE = ("member_remove", "n2")
 MEMBER_LIST = ("member_list",)
 
@@ -40,7 +40,7 @@ def verify_fake_certificate(text: bytes, user: str, _wall_s: int) -> Principal:
     if role == "node":
         # Nodes get the lowest role, which has no access to the data.
         return Principal(
-            name, Role.GUEST, not_after=2**40, is_node=True, key=b"curve", certificate=text
+            name, Role.NONE, not_after=2**40, is_node=True, key=b"curve", certificate=text
         )
     return Principal(name, Role[role.upper()], not_after=2**40)
 

@@ -7,7 +7,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from dkv.counters import Counters, Histogram
 from dkv.messages.messages import Applied
-from dkv_actors.gateway.request_stats import ROUTES
+from dkv_actors.gateway.request_stats import ROUTE_LABELS
 from dkv_actors.process.metrics import METRICS, MetricsCollector, MetricSources
 from tests.support.gateway_harness import OK_RESPONSE, GatewayHarness, fake_actor_status
 
@@ -104,7 +104,7 @@ def test_requests_are_counted_by_op_and_outcome(tmp_path: Path) -> None:
     assert b"secret-value" not in text
 
 
-@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize("route", ROUTE_LABELS.values())
 def test_each_request_kind_has_latency_histogram(tmp_path: Path, route: str) -> None:
     samples = parse_samples(MetricsCollector(build_sources(tmp_path)).text())
     assert ("dkv_gateway_request_seconds_count", (("kind", route),)) in samples
