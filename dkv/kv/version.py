@@ -6,7 +6,7 @@ and are numbered by sub-revision, as in etcd. A *version id* combines both numbe
 
 Groups of versions are serialized by column in state.db, backups and snapshots. The format is a
 msgpack array with one element per field of `Version`: the array of that field's values, or a single
-value if all versions agree. New fields must go last and have a default.
+value if all versions agree. Readers reject extra fields, so adding a field changes the format.
 """
 
 from collections.abc import Iterable

@@ -672,9 +672,7 @@ class Introduce(Operation, frozen=True):
 class Present(Operation, frozen=True):
     """Authenticate by presenting a certificate. The weight pays for verifying its signature."""
 
-    kind = replace(
-        _LOCAL, returns="{name str, role str, not_after int}", role=Role.NONE, weight=31
-    )
+    kind = replace(_LOCAL, returns="{name str, role str, not_after int}", role=Role.NONE, weight=31)
 
     certificate: Annotated[bytes, Rules(1, 4096, scope=Scope.NOTHING)]
 

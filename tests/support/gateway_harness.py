@@ -12,6 +12,7 @@ from dkv.kv.access import UNRESTRICTED
 from dkv.kv.response import pack_rejection, pack_response
 from dkv.limits import MS, ClusterLimits
 from dkv.messages.address import ClientConnection, Instant, Local
+from dkv.messages.codec import decode_batch, encode_batch
 from dkv.messages.messages import (
     AccessChanged,
     Applied,
@@ -110,7 +111,8 @@ class GatewayHarness:
                 self.log_lines.append(msg)
             else:
                 assert isinstance(destination, Local)
-                self.actor_messages.append(msg)
+                # As in a real node, decoding checks the type of every field.
+                self.actor_messages += decode_batch(encode_batch([msg]))
 
     def set_leader(self, leader: str, term: int = 1) -> None:
         self.handle(LeaderChanged(term, leader, True, (), CURRENT_RELEASE.level))

@@ -95,8 +95,8 @@ class LeaderRequests:
         try:
             result = unpack(msg.result)
             response = pack_response(0, (result,))
-        except (ValueError, RecursionError):
-            # The result is not msgpack, or is nested too deeply to be repacked.
+        except (ValueError, TypeError, RecursionError):
+            # The result is not msgpack, contains an unsupported type, or is nested too deeply.
             result = None
             response = b""
         code = parse_leader_code(msg.code)

@@ -25,9 +25,5 @@ class Turn:
 
     def log(self, severity: str, reason: Reason, message: str, request_id: bytes = b"") -> None:
         """Queue a line for the node's log output. See `LogLine` for the arguments."""
-        self.outbox.append(
-            (
-                Local.EVENT_LOOP,
-                LogLine(severity=severity, reason=reason, message=message, request_id=request_id),
-            )
-        )
+        line = LogLine(severity=severity, reason=reason, message=message, request_id=request_id)
+        self.outbox.append((Local.EVENT_LOOP, line))

@@ -195,6 +195,9 @@ class EventLoop:
                 self._dispatch(outbox)
             if unsent.has_changed and (backpressure := unsent.update_backpressure()):
                 self._machine.mailbox.send([backpressure])
+                # The gateway polls full connections until they drain. It chose its deadline before
+                # its replies were sent, so it needs another turn to start polling.
+                self._gateway.deadline_us = 0
             if slot.turn_duration_us > _LONG_TURN_US:
                 self._consensus.from_port += self._peers.drain(_PEER_BUDGET)
             now_us = time.monotonic_ns() // 1_000

@@ -34,7 +34,7 @@ from dkv.protocol.ops import Get, Snapshot
 from dkv.protocol.schema import Operation
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 
-# How often all queues are swept for expired reads and for connections that have drained.
+# How often all queues are swept for expired reads.
 _SWEEP_INTERVAL_US = 20 * MS
 # The fixed cost of a response, most of which is incurred in the gateway.
 _REQUEST_US = 10
@@ -95,7 +95,7 @@ class ReadQueue:
         self._pause_compaction = pause_compaction
         self.queues: defaultdict[_QueueId, deque[_PendingRead]] = defaultdict(deque)
         # The queues that `serve` examines, in round-robin order. The queues of congested
-        # connections are left out until the next sweep.
+        # connections are left out until their backpressure is lifted, or until the next sweep.
         self._active: dict[_QueueId, deque[_PendingRead]] = {}
         # The user of each queue that holds a slot for a long read.
         self._long_reads: dict[_QueueId, str] = {}
@@ -310,15 +310,8 @@ class ReadQueue:
             if not queue:
                 del self.queues[queue_id]
         for batch, indexes in expired_by_batch.items():
-            runner.out.append(
-                (
-                    GATEWAY,
-                    ReadResponse(
-                        batch=batch,
-                        indexes=tuple(indexes),
-                        responses=(),
-                        applied_index=applied_index,
-                    ),
-                )
+            msg = ReadResponse(
+                batch=batch, indexes=tuple(indexes), responses=(), applied_index=applied_index
             )
+            runner.out.append((GATEWAY, msg))
         return capacity > 0

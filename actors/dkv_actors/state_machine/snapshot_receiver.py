@@ -127,14 +127,10 @@ class SnapshotReceiver:
         else:
             self._counters.add("snapshot_waits_for_space")
             if not self.waits_for_space:
-                out.append(
-                    (
-                        Local.EVENT_LOOP,
-                        LogLine(
-                            severity="warning", reason="snapshot_waits", message=_NO_SPACE_MESSAGE
-                        ),
-                    )
+                line = LogLine(
+                    severity="warning", reason="snapshot_waits", message=_NO_SPACE_MESSAGE
                 )
+                out.append((Local.EVENT_LOOP, line))
         self.waits_for_space = not has_space
 
     def receive(self, chunk: Chunk) -> Meta | None:
@@ -176,7 +172,7 @@ class SnapshotReceiver:
         self._checksum = chunk.checksum
         self._packed_meta = chunk.meta
         self.records.extend(chunk.sessions)
-        # Values that this node copies into its own messages must have the types that those declare.
+        # `convert` validates the values that this node will copy into its own typed messages.
         convert(self.last_id, Uint)
         if not chunk.meta:
             return None

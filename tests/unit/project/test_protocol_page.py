@@ -17,7 +17,12 @@ DOCS = Path(__file__).parents[3] / "docs"
 PAGE = (DOCS / "protocol.md").read_text()
 TYPE_NAMES = {bytes: "bin", int: "int", str: "str", bool: "bool"}
 # The page omits an operation's required role if that is the default for the operation's route.
-DEFAULT_ROLES = {"write": Role.WRITER, "read": Role.READER, "local": Role.READER, "leader": Role.ADMIN}
+DEFAULT_ROLES = {
+    "write": Role.WRITER,
+    "read": Role.READER,
+    "local": Role.READER,
+    "leader": Role.ADMIN,
+}
 
 
 # -- operations ----------------------------------------------------------------------------------

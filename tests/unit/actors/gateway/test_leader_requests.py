@@ -317,6 +317,15 @@ def test_rejection_without_known_error_code_means_no_leader(op: RawOp, code: int
     assert harness.codes() == ["no_leader"]
 
 
+def test_response_with_a_msgpack_timestamp_is_treated_as_malformed() -> None:
+    harness = GatewayHarness()
+    # This is msgpack for {"k": Timestamp(0)}.
+    payload = b"\x81\xa1k\xd6\xff" + bytes(4)
+    batch = send_admin_op(harness, MEMBER_REMOVE).batch
+    harness.handle(AdminResponse(batch, Code.OK, payload, "yes"))
+    assert harness.error() == ("timeout", "unknown")
+
+
 def test_too_deeply_nested_response_is_treated_as_malformed() -> None:
     harness = GatewayHarness()
     # This is msgpack for {"k": [[...[1]...]]}.

@@ -31,6 +31,7 @@ from dkv_actors.net.mailbox import Budget, Context, Mailbox
 from dkv_actors.process.event_loop import ActorFailed, EventLoop
 from dkv_actors.unsent import UnsentResponses
 from tests.support.pipes import Pipe
+from tests.support.waiting import wait_until
 
 WAIT_TIMEOUT_S = 10
 
@@ -178,6 +179,22 @@ def test_the_state_machine_is_notified_when_a_connection_fills_and_drains(harnes
     assert harness.next_events(2) == ["fill", Backpressure(clients=frozenset([b"slow"]))]
     harness.loop.send(GATEWAY, message("disconnect"))
     assert harness.next_events(2) == ["disconnect", Backpressure()]
+
+
+def test_gateway_gets_a_turn_after_its_replies_fill_a_connection(harness: Harness) -> None:
+    """Otherwise an idle gateway would not notice when the connection drains."""
+
+    def fill() -> Outbox:
+        Pipe(harness.clients.unsent, b"slow").send(MAX_UNSENT_BYTES_PER_CONNECTION)
+        return []
+
+    counters = harness.actors[GATEWAY].counters
+    harness.on(GATEWAY, "fill", fill)
+    harness.loop.send(GATEWAY, message("start"))
+    wait_until(lambda: counters.messages == 1, "the first turn")
+    turns_before = counters.turns
+    harness.loop.send(GATEWAY, message("fill"))
+    wait_until(lambda: counters.turns >= turns_before + 2, "a turn without messages")
 
 
 def test_entries_are_sent_to_peers_before_the_local_write(harness: Harness) -> None:

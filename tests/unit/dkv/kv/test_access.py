@@ -52,7 +52,9 @@ def test_range_is_covered_only_if_each_of_its_keys_has_a_granted_prefix(
 def test_grant_size_limit_does_not_block_revocations() -> None:
     access = UNRESTRICTED
     grant_count = MAX_GRANT_BYTES // (4 * KIB)
-    grants = [Grant(b"%4071d" % n, write=True, author="admin", wall_ms=0) for n in range(grant_count)]
+    grants = [
+        Grant(b"%4071d" % n, write=True, author="admin", wall_ms=0) for n in range(grant_count)
+    ]
     for grant in grants[1:]:
         access = access.grant("web", grant)
     with pytest.raises(OperationRejectedError) as raised:
@@ -126,7 +128,9 @@ def test_revocation_matches_by_principal_and_serial_or_by_key() -> None:
         Revocation("web", serial=50, until=99, key=stolen_key, author="admin", wall_ms=0)
     )
     # A later revocation with a lower serial does not weaken the first revocation.
-    access = access.revoke(Revocation("web", serial=40, until=99, key=b"", author="admin", wall_ms=0))
+    access = access.revoke(
+        Revocation("web", serial=40, until=99, key=b"", author="admin", wall_ms=0)
+    )
     for rules in (access, unpack_access(access.pack())):
         assert rules.is_revoked(Caller("web", is_admin=False, serial=50, key=new_key))
         assert rules.is_revoked(Caller("other", is_admin=True, serial=51, key=stolen_key))
@@ -146,7 +150,9 @@ def test_user_limit_blocks_new_users_but_not_updates() -> None:
         required=False,
         principals={},
         revoked=(),
-        users=[User(f"u{n}", "reader", "", serial=1, author="", wall_ms=1) for n in range(MAX_USERS)],
+        users=[
+            User(f"u{n}", "reader", "", serial=1, author="", wall_ms=1) for n in range(MAX_USERS)
+        ],
     )
     with pytest.raises(OperationRejectedError) as raised:
         full_access.set_user("pg", "reader", None, "admin", 2)
