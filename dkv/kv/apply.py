@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any, get_args
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dkv.errors import Code, ExitCode, FatalError
 from dkv.kv.access import Access, Grant, Revocation, RevocationId
@@ -268,9 +269,9 @@ class Applier:
         if caller.user_role and self._state.feature_level < FEATURE_LEVEL_4:
             # Members that run dkv 0.4 treat an etcd user's password id as a certificate key, and so
             # ignore it unless that key is revoked. This replica must reach the same decision.
-            as_certificate = caller._replace(user_role="")
+            as_certificate = replace(caller, user_role="")
             if not self._state.access.is_revoked(as_certificate):
-                return caller._replace(key=b"")
+                return replace(caller, key=b"")
         return caller
 
     def _execute(self, raw_ops: tuple[RawOp, ...]) -> Steps[bytes]:

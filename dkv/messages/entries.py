@@ -7,9 +7,11 @@ flipped bits and missing rows, which SQLite's own `integrity_check` does not.
 
 from enum import IntEnum
 from hashlib import blake2b, sha256
+from itertools import starmap
 from typing import Any, NamedTuple
 
 from msgspec import Struct
+from msgspec.msgpack import encode
 
 from dkv.ids import INSECURE_PRINCIPAL, ClusterSeed
 from dkv.limits import INT_MAX, MIB, ClusterLimits
@@ -180,7 +182,7 @@ def read_genesis(entry: Entry) -> tuple[ClusterSeed, ClusterLimits]:
     return ClusterSeed(*identity, *backup[:1]), ClusterLimits(*limits)
 
 
-class Caller(NamedTuple):
+class Caller(Struct, frozen=True, array_like=True, gc=False):
     """The authenticated identity behind a request: a dkv certificate or a user of the etcd port.
 
     A caller with only a name gets the fewest permissions possible for that name, and counts as
@@ -202,12 +204,17 @@ class Caller(NamedTuple):
     key: bytes = b""
     user_role: str = ""
 
+    @property
+    def credentials(self) -> tuple[bool, int, bytes, str]:
+        """The fields other than the name, as stored in `Request.caller`."""
+        return (self.is_admin, self.serial, self.key, self.user_role)
+
 
 # The node itself, and every client in insecure mode. The serial is too high to be revoked.
 NO_CERTIFICATE = Caller(INSECURE_PRINCIPAL, is_admin=True, serial=INT_MAX)
 
 
-class Request(NamedTuple):
+class Request(Struct, frozen=True, array_like=True, gc=False):
     """The writes of one client message, as stored in a COMMANDS entry.
 
     Attributes:
@@ -264,12 +271,12 @@ def join_request(
 ) -> bytes:
     """Pack a `Request` whose `ops` and `caller` are already packed. An empty caller is omitted."""
     # Appending fields only requires replacing the array's one-byte header.
-    fields = pack((author, session, first, lowest, digest))[1:]
+    fields = encode((author, session, first, lowest, digest))[1:]
     field_count = 7 if caller else 6
     return b"".join((pack_array_header(field_count), fields, packed_ops, caller))
 
 
-class Batch(NamedTuple):
+class Batch(Struct, frozen=True, array_like=True, gc=False):
     """The payload of a COMMANDS entry.
 
     Attributes:
@@ -288,14 +295,14 @@ class Batch(NamedTuple):
 def pack_batch(node: str, boot_id: int, number: int, requests: tuple[bytes, ...]) -> bytes:
     """Pack a `Batch` whose requests are already packed."""
     # The last byte is the empty array, which the requests replace.
-    prefix = pack((node, boot_id, number, ()))[:-1]
+    prefix = encode((node, boot_id, number, ()))[:-1]
     return b"".join((prefix, pack_array_header(len(requests)), *requests))
 
 
 def read_batch(payload: bytes) -> Batch:
     """Unpack the payload of a COMMANDS entry."""
     node, boot_id, number, requests = unpack_fast(payload, use_list=False)
-    return Batch(node, boot_id, number, tuple([Request(*fields) for fields in requests]))
+    return Batch(node, boot_id, number, tuple(starmap(Request, requests)))
 
 
 def read_level(payload: bytes) -> int:

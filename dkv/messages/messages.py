@@ -65,7 +65,7 @@ class DiskPressure(IntEnum):
     CRITICAL = 2  # The log accepts no entries.
 
 
-class ReplicatedEntry(NamedTuple):
+class ReplicatedEntry(Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """An `Entry` without its index and checksum, which the follower computes itself."""
 
     term: Uint
@@ -114,21 +114,21 @@ class DiskAck(NamedTuple):
     index: Uint
 
 
-class EntryTimes(NamedTuple):
+class EntryTimes(Struct, frozen=True, array_like=True, gc=False):
     """When this node received and persisted an entry, on the monotonic clock. 0 if unknown."""
 
     received_us: int = 0
     persisted_us: int = 0
 
 
-class OutgoingFrame(NamedTuple):
+class OutgoingFrame(Struct, frozen=True, array_like=True, gc=False):
     """An encoded peer frame and the name of the member to send it to."""
 
     member: str
     frame: bytes
 
 
-class ClientRead(NamedTuple):
+class ClientRead(Struct, frozen=True, array_like=True, gc=False):
     """A client's read request.
 
     Attributes:

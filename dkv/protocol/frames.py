@@ -12,6 +12,7 @@ are forbidden, and a large frame may contain only a few arrays.
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from msgspec import Struct
 from msgspec.msgpack import encode
 
 from dkv.errors import RULES, Applied, Code
@@ -51,7 +52,7 @@ _REPLY_WITH_LAG_HEADER = pack_array_header(6)
 
 
 # -- Requests --------------------------------------------------------------------------------------
-class RequestMessage(NamedTuple):
+class RequestMessage(Struct, frozen=True, array_like=True, gc=False):
     """A client's message.
 
     Attributes:

@@ -1,13 +1,14 @@
 """Self-contained parts of a leader's state. `roles.Leader` has one instance of each class."""
 
 from collections import deque
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from dkv.limits import NEVER_US
 from dkv.messages.address import Destination
 
 
-class PendingRead(NamedTuple):
+class PendingRead(Struct, frozen=True):
     """A batch of linearizable reads that waits for the leader to confirm its leadership.
 
     Attributes:

@@ -10,6 +10,9 @@ import time
 from collections import deque
 from typing import Any, NamedTuple
 
+from msgspec.msgpack import encode
+from msgspec.structs import replace
+
 from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.ids import NONCE_BYTES, ClusterSeed
@@ -150,21 +153,17 @@ class MemoryNode:
 
     def write(self, *operations: ops.Operation, user: str = "") -> None:
         """Apply operations directly, on behalf of a user id or by default of the node itself."""
-        caller = self.certificates.owners[user].caller if user else NO_CERTIFICATE._replace(name="")
-        raw_ops = tuple(op.to_wire() for op in operations)
-        author, *credentials = caller
-        request = pack(
-            Request(
-                author,
-                session=0,
-                first=0,
-                lowest=0,
-                digest=0,
-                ops=raw_ops,
-                caller=tuple(credentials),
-            )
+        caller = self.certificates.owners[user].caller if user else replace(NO_CERTIFICATE, name="")
+        request = Request(
+            author=caller.name,
+            session=0,
+            first=0,
+            lowest=0,
+            digest=0,
+            ops=tuple(op.to_wire() for op in operations),
+            caller=caller.credentials,
         )
-        self._append(EntryKind.COMMANDS, pack_batch("", 0, 0, (request,)))
+        self._append(EntryKind.COMMANDS, pack_batch("", 0, 0, (encode(request),)))
         self.run()
 
     def expire(self) -> None:

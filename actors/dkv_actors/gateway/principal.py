@@ -44,8 +44,7 @@ class Principal:
     @cached_property
     def packed_caller(self) -> bytes:
         """The encoded `Request.caller` for log entries, which store the name separately."""
-        caller = self.caller
-        return pack((caller.is_admin, caller.serial, caller.key, caller.user_role))
+        return pack(self.caller.credentials)
 
 
 class KeyHolder(NamedTuple):

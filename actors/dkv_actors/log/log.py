@@ -235,8 +235,8 @@ class Log:
             self._write_watermark()
         if self._last_sequence > previous_sequence:
             outbox.append((CONSENSUS, Persisted(self._last_sequence)))
-        for member, frame in send_after_sync:
-            outbox.append((PeerConnection(member), frame))
+        for outgoing in send_after_sync:
+            outbox.append((PeerConnection(outgoing.member), outgoing.frame))
 
         if is_stopping:
             self._stop(outbox)
