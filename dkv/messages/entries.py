@@ -7,7 +7,6 @@ flipped bits and missing rows, which SQLite's own `integrity_check` does not.
 
 from enum import IntEnum
 from hashlib import blake2b, sha256
-from itertools import starmap
 from typing import Any, NamedTuple
 
 from msgspec import Struct
@@ -302,7 +301,10 @@ def pack_batch(node: str, boot_id: int, number: int, requests: tuple[bytes, ...]
 def read_batch(payload: bytes) -> Batch:
     """Unpack the payload of a COMMANDS entry."""
     node, boot_id, number, requests = unpack_fast(payload, use_list=False)
-    return Batch(node, boot_id, number, tuple(starmap(Request, requests)))
+    # Fields that a newer release has appended to a request are ignored.
+    field_count = len(Request.__struct_fields__)
+    known_requests = [Request(*fields[:field_count]) for fields in requests]
+    return Batch(node, boot_id, number, tuple(known_requests))
 
 
 def read_level(payload: bytes) -> int:

@@ -2,6 +2,8 @@
 
 from typing import Any, NamedTuple
 
+from msgspec.msgpack import encode
+
 from dkv.errors import Code
 from dkv.kv.apply import Applier, EntryResults
 from dkv.kv.compaction import compact
@@ -174,8 +176,7 @@ def create_bootstrapped_replica(limits: ClusterLimits | None = None) -> Replica:
 
 def write_as(replica: Replica, caller: Caller, *ops: RawOp) -> list[OpResponse]:
     """Apply a request without a session, with the identity and permissions of `caller`."""
-    _name, *credentials = caller
-    request = pack(Request(caller.name, 0, 0, 0, 0, ops, tuple(credentials)))
+    request = encode(Request(caller.name, 0, 0, 0, 0, ops, caller.credentials))
     outcome = replica.apply_entry(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (request,)))
     (response,) = outcome.responses
     return unpack_op_responses(response)

@@ -6,6 +6,7 @@ gets the cached response to a different request, which must not harm the node or
 
 from typing import Any
 
+from msgspec.msgpack import encode
 from msgspec.structs import replace
 
 from dkv.errors import Code
@@ -13,7 +14,7 @@ from dkv.limits import INT_MAX
 from dkv.messages.address import Local
 from dkv.messages.entries import Request
 from dkv.messages.messages import Propose
-from dkv.packing import pack, unpack
+from dkv.packing import unpack
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import RawOp
 from dkv.release import FEATURE_LEVEL_3
@@ -72,7 +73,7 @@ def force_collisions(world: World) -> None:
         if not isinstance(msg, Propose):
             return True
         requests = tuple(
-            pack(Request(*unpack(packed))._replace(digest=7)) for packed in msg.requests
+            encode(replace(Request(*unpack(packed)), digest=7)) for packed in msg.requests
         )
         if requests != msg.requests:
             world.deliver(node, actor, replace(msg, requests=requests))

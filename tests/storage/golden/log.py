@@ -8,6 +8,8 @@ current code, so that the results can be compared. In a record, "about" describe
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from dkv.ids import ClusterSeed
 from dkv.kv.apply import Applier, EntryResults
 from dkv.kv.response import OperationFailure, unpack_response
@@ -170,7 +172,7 @@ def _request_from(caller: Caller, *ops: RawOp, session: int = 0, sequence: int =
     request = _request(
         *ops, author=caller.name, session=session, sequence=sequence, level=FEATURE_LEVEL_3
     )
-    return pack((*unpack(request)[:6], caller[1:]))
+    return pack((*unpack(request)[:6], caller.credentials))
 
 
 def _put(key: bytes, value: bytes = b"v", expected: int | None = None) -> RawOp:
@@ -434,7 +436,7 @@ def _add_users(log: _LogBuilder) -> None:
         _request_from(NO_CERTIFICATE, store, stale),
     )
     logins = [
-        _request_from(user._replace(key=key), _put(b"pg")) for key in (password_id, bytes(32))
+        _request_from(replace(user, key=key), _put(b"pg")) for key in (password_id, bytes(32))
     ]
     log.write("only the current password writes", *logins)
     log.write(
@@ -447,9 +449,9 @@ def _add_users(log: _LogBuilder) -> None:
 
 def _revoke_certificates(log: _LogBuilder) -> None:
     revoke = ("access_revoke", "web", WEB.serial, 1, WEB.key)
-    renewed = WEB._replace(serial=6)
-    rekeyed = WEB._replace(serial=6, key=b"n" * 32)
-    callers = WEB, renewed, rekeyed._replace(serial=4), rekeyed, OTHER
+    renewed = replace(WEB, serial=6)
+    rekeyed = replace(WEB, serial=6, key=b"n" * 32)
+    callers = WEB, renewed, replace(rekeyed, serial=4), rekeyed, OTHER
     attempts = [_request_from(caller, _put(b"w/a")) for caller in callers]
     log.write(
         "a revocation covers a key and older serials",
@@ -462,7 +464,7 @@ def _revoke_certificates(log: _LogBuilder) -> None:
         *attempts,
     )
     delete = ("access_unrevoke", "x", 9_000, ADMIN.name)
-    newer = ADMIN._replace(serial=2**62)
+    newer = replace(ADMIN, serial=2**62)
     log.write(
         "only a newer certificate deletes a revocation",
         _request_from(ADMIN, delete),

@@ -15,6 +15,7 @@ from typing import Any
 
 import msgpack
 import pytest
+from msgspec.msgpack import encode
 
 from dkv.errors import Code
 from dkv.kv import access, apply, sessions, state, txn
@@ -178,7 +179,7 @@ def read_message_records(release: Path) -> Any:
 def test_recorded_frame_decodes_to_the_same_message(release: Path) -> None:
     for record in read_message_records(release):
         envelope, messages = decode_frame(bytes.fromhex(record["frame"]))
-        assert messages == [build_message(record)]
+        assert encode(messages) == encode([build_message(record)])
         assert envelope == peer_messages.ENVELOPE
 
 

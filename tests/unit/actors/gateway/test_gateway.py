@@ -5,6 +5,7 @@ code and whether the write was applied: "no" if it certainly was not, and otherw
 """
 
 import pytest
+from msgspec.msgpack import encode
 
 from dkv.errors import Code
 from dkv.kv.response import pack_response
@@ -23,7 +24,6 @@ from dkv.messages.messages import (
     Stop,
     Stopped,
 )
-from dkv.packing import pack
 from dkv.protocol.frames import pack_message
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
@@ -138,7 +138,6 @@ def test_open_session_is_reproposed_to_new_leader() -> None:
         harness.send(op)
         harness.take_actor_message()
     harness.set_leader("n2", 2)
-    _name, *credentials = NO_CERTIFICATE
     expected = Request(
         author="insecure",
         session=0,
@@ -146,10 +145,10 @@ def test_open_session_is_reproposed_to_new_leader() -> None:
         lowest=0,
         digest=0,
         ops=(("open_session",),),
-        caller=tuple(credentials),
+        caller=NO_CERTIFICATE.credentials,
     )
     (proposal,) = [msg for msg in harness.actor_messages if isinstance(msg, Propose)]
-    assert proposal.requests == (pack(expected),)
+    assert proposal.requests == (encode(expected),)
 
 
 def test_sessions_opened_per_message_are_limited() -> None:

@@ -124,7 +124,7 @@ class ReadHarness(GatewayHarness):
         index_responses = []
         for msg in self.actor_messages:
             if isinstance(msg, Read):
-                reads = tuple(read._replace(principal=self.principal) for read in msg.reads)
+                reads = tuple(replace(read, principal=self.principal) for read in msg.reads)
                 inbox.append(replace(msg, reads=reads))
             elif isinstance(msg, CancelReads):
                 inbox.append(msg)

@@ -92,7 +92,7 @@ class Log(NamedTuple):
                 )
             )
         if self.admin_ops:
-            request = pack(("admin", 0, 0, 0, 0, self.admin_ops, NO_CERTIFICATE[1:]))
+            request = pack(("admin", 0, 0, 0, 0, self.admin_ops, NO_CERTIFICATE.credentials))
             payload = pack_batch("n1", 1, 1, (request,))
             entries.append(
                 create_entry(

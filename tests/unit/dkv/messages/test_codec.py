@@ -12,6 +12,7 @@ import msgpack
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.msgpack import encode
 from msgspec.structs import astuple, replace
 
 from dkv.ids import CLUSTER_ID_BYTES
@@ -103,9 +104,7 @@ def test_field_of_wrong_type_is_rejected(message_type: type) -> None:
         fields[index] = data.draw(st.sampled_from(invalid_values))
         with pytest.raises(DecodeError):
             decode_frame(
-                msgpack.packb(
-                    (PEER_PROTOCOL_VERSION, astuple(ENVELOPE), [(TAGS[message_type], *fields)])
-                )
+                encode((PEER_PROTOCOL_VERSION, astuple(ENVELOPE), [(TAGS[message_type], *fields)]))
             )
 
     check()
@@ -114,16 +113,14 @@ def test_field_of_wrong_type_is_rejected(message_type: type) -> None:
 @pytest.mark.parametrize("tag", [0, 22, 200, 255])
 def test_unknown_tag_is_rejected(tag: int) -> None:
     with pytest.raises(DecodeError):
-        decode_frame(msgpack.packb((PEER_PROTOCOL_VERSION, astuple(ENVELOPE), [(tag,)])))
+        decode_frame(encode((PEER_PROTOCOL_VERSION, astuple(ENVELOPE), [(tag,)])))
 
 
 @pytest.mark.parametrize("fields", [(), (1,), (1, 2), (1, 2, 3)])
 def test_message_with_missing_or_invalid_fields_is_rejected(fields: tuple[int, ...]) -> None:
     with pytest.raises(DecodeError):
         decode_frame(
-            msgpack.packb(
-                (PEER_PROTOCOL_VERSION, astuple(ENVELOPE), [(TAGS[VoteResponse], *fields)])
-            )
+            encode((PEER_PROTOCOL_VERSION, astuple(ENVELOPE), [(TAGS[VoteResponse], *fields)]))
         )
 
 
@@ -138,9 +135,7 @@ def test_fields_that_a_newer_version_adds_are_ignored(message_type: type) -> Non
             (TAGS[message_type], *astuple(msg), *extra_fields),
             (TAGS[VoteResponse], *astuple(VOTE)),
         ]
-        _envelope, messages = decode_frame(
-            msgpack.packb((PEER_PROTOCOL_VERSION, astuple(ENVELOPE), body))
-        )
+        _envelope, messages = decode_frame(encode((PEER_PROTOCOL_VERSION, astuple(ENVELOPE), body)))
         assert repr(messages) == repr([msg, VOTE])
 
     check()
@@ -157,9 +152,7 @@ def test_fields_that_an_older_version_does_not_send_have_their_default(message_t
     def check(msg: Any) -> None:
         required_fields = astuple(msg)[: -len(message_type.__struct_defaults__)]
         body = [(TAGS[message_type], *required_fields)]
-        _envelope, messages = decode_frame(
-            msgpack.packb((PEER_PROTOCOL_VERSION, astuple(ENVELOPE), body))
-        )
+        _envelope, messages = decode_frame(encode((PEER_PROTOCOL_VERSION, astuple(ENVELOPE), body)))
         assert repr(messages) == repr([message_type(*required_fields)])
 
     check()
@@ -189,41 +182,37 @@ def test_invalid_envelope_is_rejected(field: str, value: Any) -> None:
 def build_frame(*messages: bytes) -> bytes:
     """Build a frame from messages that are already packed."""
     # Each None is a one-byte placeholder, so that the array header has the right length.
-    template: bytes = msgpack.packb(
-        (PEER_PROTOCOL_VERSION, astuple(ENVELOPE), [None] * len(messages))
-    )
+    template: bytes = encode((PEER_PROTOCOL_VERSION, astuple(ENVELOPE), [None] * len(messages)))
     return template[: -len(messages)] + b"".join(messages)
 
 
-PACKED_VOTE = msgpack.packb((TAGS[VoteResponse], *astuple(VOTE)))
+PACKED_VOTE = encode((TAGS[VoteResponse], *astuple(VOTE)))
 # The array header announces a fourth element, which the test appends as an unknown field.
 EXTENDED_VOTE_PREFIX = b"\x94" + PACKED_VOTE[1:]
 # The last field, the list of requests, is cut off for the test to append.
-PROPOSE_PREFIX = msgpack.packb((TAGS[Propose], 1, 1, 1, True, None))[:-1]
+PROPOSE_PREFIX = encode((TAGS[Propose], 1, 1, 1, True, None))[:-1]
 HUGE_LENGTH = b"\xff\xff\xff\xff"
 
 
 def test_frame_may_reach_the_limits() -> None:
     _envelope, messages = decode_frame(build_frame(*[PACKED_VOTE] * MAX_MESSAGES_PER_FRAME))
     assert len(messages) == MAX_MESSAGES_PER_FRAME
-    assert decode_frame(build_frame(PROPOSE_PREFIX + msgpack.packb([b""] * MAX_ARRAY_ITEMS)))
+    assert decode_frame(build_frame(PROPOSE_PREFIX + encode([b""] * MAX_ARRAY_ITEMS)))
 
 
 MALICIOUS_FRAMES = {
-    "bool for int": build_frame(msgpack.packb((TAGS[VoteResponse], True, True))),
-    "int for bool": build_frame(msgpack.packb((TAGS[VoteResponse], 1, 1))),
-    "str for bytes": build_frame(PROPOSE_PREFIX + msgpack.packb(["AAAA"])),
+    "bool for int": build_frame(encode((TAGS[VoteResponse], True, True))),
+    "int for bool": build_frame(encode((TAGS[VoteResponse], 1, 1))),
+    "str for bytes": build_frame(PROPOSE_PREFIX + encode(["AAAA"])),
     "bytes after the end": build_frame(PACKED_VOTE) + b"\x00",
     "too many messages": build_frame(*[PACKED_VOTE] * (MAX_MESSAGES_PER_FRAME + 1)),
-    "long array": build_frame(PROPOSE_PREFIX + msgpack.packb([b""] * (MAX_ARRAY_ITEMS + 1))),
+    "long array": build_frame(PROPOSE_PREFIX + encode([b""] * (MAX_ARRAY_ITEMS + 1))),
     "huge declared number of items": build_frame(PROPOSE_PREFIX + b"\xdd" + HUGE_LENGTH),
     "huge declared number of bytes": build_frame(PROPOSE_PREFIX + b"\x91\xc6" + HUGE_LENGTH),
     "huge declared number of fields": build_frame(b"\xdd" + HUGE_LENGTH + PACKED_VOTE[1:]),
-    "unknown map": build_frame(EXTENDED_VOTE_PREFIX + msgpack.packb({"a": 1})),
-    "unknown ext": build_frame(EXTENDED_VOTE_PREFIX + msgpack.packb(msgpack.ExtType(1, b"x"))),
-    "unknown long array": build_frame(
-        EXTENDED_VOTE_PREFIX + msgpack.packb([0] * (MAX_ARRAY_ITEMS + 1))
-    ),
+    "unknown map": build_frame(EXTENDED_VOTE_PREFIX + encode({"a": 1})),
+    "unknown ext": build_frame(EXTENDED_VOTE_PREFIX + encode(msgpack.ExtType(1, b"x"))),
+    "unknown long array": build_frame(EXTENDED_VOTE_PREFIX + encode([0] * (MAX_ARRAY_ITEMS + 1))),
     "unknown deep array": build_frame(EXTENDED_VOTE_PREFIX + b"\x91" * 100_000 + b"\x00"),
 }
 
@@ -241,7 +230,7 @@ def test_malicious_frame_is_rejected_with_bounded_memory(name: str) -> None:
 
 def test_other_protocol_version_is_rejected() -> None:
     with pytest.raises(DecodeError):
-        decode_frame(msgpack.packb((PEER_PROTOCOL_VERSION + 1, astuple(ENVELOPE), [])))
+        decode_frame(encode((PEER_PROTOCOL_VERSION + 1, astuple(ENVELOPE), [])))
 
 
 @given(st.data())
