@@ -23,7 +23,13 @@ from benchmarks.harness.processes import StartupError
 from benchmarks.harness.workloads import Workload
 from benchmarks.systems.dkv import Dkv
 
-WORKLOADS = (Workload("put", 64), Workload("put", 256), Workload("get", 64))
+WORKLOADS = (
+    Workload("put", 1),
+    Workload("get", 1),
+    Workload("put", 64),
+    Workload("put", 256),
+    Workload("get", 64),
+)
 _EXIT_REGRESSION = 1
 _EXIT_NOT_MEASURED = 2
 _PACKAGES = ("dkv", "actors", "cli")

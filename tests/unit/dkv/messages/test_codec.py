@@ -8,11 +8,10 @@ import tracemalloc
 import types
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
-import msgpack
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from msgspec.msgpack import encode
+from msgspec.msgpack import Ext, encode
 from msgspec.structs import astuple, replace
 
 from dkv.ids import CLUSTER_ID_BYTES
@@ -211,7 +210,7 @@ MALICIOUS_FRAMES = {
     "huge declared number of bytes": build_frame(PROPOSE_PREFIX + b"\x91\xc6" + HUGE_LENGTH),
     "huge declared number of fields": build_frame(b"\xdd" + HUGE_LENGTH + PACKED_VOTE[1:]),
     "unknown map": build_frame(EXTENDED_VOTE_PREFIX + encode({"a": 1})),
-    "unknown ext": build_frame(EXTENDED_VOTE_PREFIX + encode(msgpack.ExtType(1, b"x"))),
+    "unknown ext": build_frame(EXTENDED_VOTE_PREFIX + encode(Ext(1, b"x"))),
     "unknown long array": build_frame(EXTENDED_VOTE_PREFIX + encode([0] * (MAX_ARRAY_ITEMS + 1))),
     "unknown deep array": build_frame(EXTENDED_VOTE_PREFIX + b"\x91" * 100_000 + b"\x00"),
 }
