@@ -179,7 +179,6 @@ class Account:
     """The memory of one connection or call, and the `scheduler.Owner` of its tasks.
 
     Args:
-    Args:
         budget: The budget to charge, until `move_to` is called.
         on_evict: Called with the reason for an eviction. Must close the connection or call.
 

@@ -7,7 +7,7 @@ from google.protobuf.message import Message
 
 from dkv.etcd.proto import etcd_pb2 as pb
 
-_ARENA_BYTES = 300  # Approximate overhead of a top-level message.
+_ARENA_BYTES = 1_000  # Protobuf allocates a memory pool (arena) for each top-level message.
 _CONTAINER_BYTES = 200  # Generous estimate for a nested message or a repeated field.
 _SCALAR_BYTES = 8
 

@@ -146,7 +146,8 @@ async def observe(call: Call, request: pb.LeaderRequest) -> AsyncGenerator[pb.Le
             yield unsent.pop()
         async with aclosing(_watch_prefix(call, prefix, revision + 1)) as events:
             async for event in events:
-                leader_key = leader_key or event.kv.key  # The first candidate wins a vacant seat.
+                # If there is no leader, the first candidate becomes the leader.
+                leader_key = leader_key or event.kv.key
                 is_leader = event.kv.key == leader_key
                 is_deletion = event.type == pb.Event.DELETE
                 if is_leader and not is_deletion:

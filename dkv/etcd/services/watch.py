@@ -75,9 +75,16 @@ async def watch(
 
 
 class _QueuedResponse(NamedTuple):
-    """A response whose events are only added when it is sent, because protobuf copies them."""
+    """A response whose events are only added when it is sent, because protobuf copies them.
 
-    response: pb.WatchResponse
+    Attributes:
+        encoded: The serialized response without events. A message object would take over a KiB.
+        changes: The changes to send as events.
+        prev_kv: Whether the events include the previous values.
+        size: The bytes that are charged to the user's memory budget.
+    """
+
+    encoded: bytes
     changes: list[KeyChange]
     prev_kv: bool
     size: int
@@ -205,7 +212,8 @@ class _Stream:
         response.header.CopyFrom(self.call.header(revision))
         size = event_bytes + OVERHEAD_BYTES
         self._charge(size)
-        self._queue.append(_QueuedResponse(response, list(changes), prev_kv, size))
+        encoded = response.SerializeToString()
+        self._queue.append(_QueuedResponse(encoded, list(changes), prev_kv, size))
         self._highest_revision = max(self._highest_revision, revision)
         self._has_work.set()
 
@@ -244,6 +252,7 @@ class _Stream:
         """Dequeue a response and add its events. It stays charged until `mark_sent`."""
         entry = self._queue.popleft()
         self._sending_bytes = entry.size
+        response = pb.WatchResponse.FromString(entry.encoded)
         # Drop each change once it is copied, so that a large revision is not in memory twice.
         entry.changes.reverse()
         step_bytes = 0
@@ -252,8 +261,8 @@ class _Stream:
                 step_bytes = 0
                 await asyncio.sleep(0)
             step_bytes += entry.changes[-1].size(entry.prev_kv)
-            entry.response.events.append(entry.changes.pop().to_event(entry.prev_kv))
-        return entry.response
+            response.events.append(entry.changes.pop().to_event(entry.prev_kv))
+        return response
 
     def mark_sent(self) -> None:
         self._charge(-self._sending_bytes)

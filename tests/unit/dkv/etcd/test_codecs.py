@@ -44,6 +44,19 @@ def test_unknown_protobuf_fields_are_dropped() -> None:
     assert decode_request(pb.UnlockRequest, data).SerializeToString() == b"\x0a\x01k"
 
 
+@pytest.mark.parametrize("branch", ["success", "failure"])
+def test_unknown_fields_are_dropped_from_deeply_nested_transactions(branch: str) -> None:
+    request = pb.TxnRequest()
+    innermost = request
+    for _ in range(49):
+        innermost = getattr(innermost, branch).add().request_txn
+    innermost.SetInParent()
+    expected = request.SerializeToString()
+    innermost.MergeFromString(pb.Compare(range_end=bytes(1_000)).SerializeToString())
+    decoded = decode_request(pb.TxnRequest, request.SerializeToString())
+    assert decoded.SerializeToString() == expected
+
+
 def test_json_encodes_int64_and_enums_as_strings() -> None:
     events = [pb.Event(type=pb.Event.DELETE, kv=pb.KeyValue(key=b"\xff")), pb.Event()]
     response = pb.WatchResponse(header=pb.ResponseHeader(), watch_id=-1, events=events)

@@ -8,7 +8,10 @@ import asyncio
 import pytest
 
 from dkv.client import Do
+from dkv.etcd.call import Call
 from dkv.etcd.errors import UNAVAILABLE, EtcdError
+from dkv.etcd.proto import etcd_pb2 as pb
+from dkv.etcd.services.watch import _Stream
 from dkv.kv.revision_gaps import Gap, RevisionGaps
 from dkv.testing import MemoryCluster
 from tests.support.etcd.watch_streams import (
@@ -506,3 +509,14 @@ async def test_empty_first_revision_can_be_watched_and_compacted(port: WatchFixt
     await stream.create(b"k", start_revision=1, prev_kv=True)
     await port.kv.put("k", "v")
     assert event_revisions(await stream.read_until_progress()) == [(b"k", 2)] * 2
+
+
+@with_watch_port
+async def test_queued_response_holds_no_protobuf_arena(port: WatchFixture) -> None:
+    """An arena takes about three times the memory that is charged for a queued response."""
+    stream = _Stream(Call(port.node, port.kv))
+    stream.enqueue(7, pb.WatchResponse(watch_id=1))
+    (entry,) = stream._queue
+    assert not any(isinstance(field, pb.WatchResponse) for field in entry)
+    assert await stream.pop_response() == pb.WatchResponse(header=port.node.header(7), watch_id=1)
+    stream.close()
