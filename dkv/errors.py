@@ -185,9 +185,9 @@ class Misconfigured(DkvError):
 
     exit_code = ExitCode.MISCONFIGURED
 
-    def __init__(self, message: str) -> None:
+    def __init__(self, *args: object) -> None:
         # These messages quote user input, which may be a secret passed to the wrong option.
-        super().__init__(redact(message))
+        super().__init__(*(redact(arg) if isinstance(arg, str) else arg for arg in args))
 
 
 class FatalError(DkvError):

@@ -29,10 +29,10 @@ Only the names that this module exports are public. The implementation, from top
 
 from typing import TYPE_CHECKING
 
-from dkv.client.deprecation import warn_renamed
 from dkv.client.pipeline import PendingResult, Pipeline
 from dkv.client.results import (
     AccessList,
+    Answer,
     ClusterInfo,
     Deleted,
     Difference,
@@ -79,6 +79,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AccessList",
+    "Answer",  # The deprecated name of `Response`.
     "AsyncClient",
     "AsyncElection",
     "AsyncLease",
@@ -132,10 +133,7 @@ __all__ = [
 if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:
-        """Resolve deprecated names, and import the async classes lazily (asyncio loads slowly)."""
-        if name == "Answer":
-            warn_renamed(name, "Response")
-            return Response
+        """Import the async classes lazily, because asyncio loads slowly."""
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from dkv.client import async_client

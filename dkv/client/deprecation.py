@@ -48,6 +48,10 @@ class DeprecatedWritableAlias(DeprecatedAlias):
         warn_renamed(self._old, self._new)
         setattr(instance, self._new, value)
 
+    def __delete__(self, instance: object) -> None:
+        # `unittest.mock.patch.object` deletes the attribute before it restores the original value.
+        delattr(instance, self._new)
+
 
 def deprecated_keyword(old: str, new: str) -> Callable[[FunctionT], FunctionT]:
     """Return a decorator that accepts the keyword argument `old` in place of `new`.

@@ -204,5 +204,6 @@ class Pipeline:
         return pending
 
     def _send(self, max_in_flight: int) -> None:
-        self._buffered_calls = self._buffered_bytes = 0
+        self._buffered_calls = 0
+        self._buffered_bytes = 0
         self._run(lambda: len(self._results) - self._completed_count <= max_in_flight)

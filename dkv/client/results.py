@@ -205,6 +205,10 @@ class Response(NamedTuple):
     revision: int
 
 
+# The deprecated name of `Response`. It cannot warn, because `import *` would trigger the warning.
+Answer = Response
+
+
 class AccessList(NamedTuple):
     """The cluster's access control rules. Admins are never restricted.
 

@@ -85,7 +85,7 @@ def build_grants(
         raise Misconfigured("an admin is never restricted: give a name, and another role")
     grants: list[ops.Operation] = []
     for prefixes, is_write in ((read, False), (write, True)):
-        if prefixes is not None:
+        if prefixes or isinstance(prefixes, str | bytes):  # An empty prefix covers all keys.
             grants += [
                 ops.AccessGrant(owner.name, _validate_prefix(prefix), is_write)
                 for prefix in list_prefixes(prefixes)

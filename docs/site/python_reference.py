@@ -12,6 +12,7 @@ EXPORTS = {
     f"{module.__name__}.{name}": getattr(module, name)
     for module in (dkv.client, dkv.testing)
     for name in module.__all__
+    if name != "Answer"  # A deprecated alias.
 }
 DEPRECATED_NAMES = {
     name

@@ -6,7 +6,6 @@ lines, while a breaking change makes a line disappear. JSON output is covered by
 
 import inspect
 import json
-import warnings
 from collections.abc import Callable, Iterator
 from contextlib import redirect_stderr
 from io import StringIO
@@ -89,8 +88,6 @@ def describe_python_client() -> Iterator[str]:
     """Yield the exports of `dkv.client` and `dkv.testing`, with parameters, fields and bases."""
     modules = dkv.client, dkv.testing
     exports = {name: getattr(module, name) for module in modules for name in module.__all__}
-    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-        exports["Answer"] = dkv.client.Response
     for name, cls in exports.items():
         yield name
         if issubclass(cls, DkvError):

@@ -1,14 +1,16 @@
-"""The public names of version 0.4 still work, and emit a deprecation warning."""
+"""Programs written for version 0.4 still work. Renamed methods and keywords emit a warning."""
 
 import asyncio
 import inspect
 import json
+import pickle
 from collections.abc import Iterator
+from unittest import mock
 
 import pytest
 
 import dkv.client
-from dkv.client import AsyncClient, Client, Invalid
+from dkv.client import AsyncClient, Client, Invalid, Misconfigured
 from dkv.testing import MemoryCluster
 
 
@@ -67,8 +69,6 @@ def test_old_names_of_the_sync_client(cluster: MemoryCluster) -> None:
         assert kv.ask("add", b"key", by=2) == 2
     with kv.lease() as lease, pytest.deprecated_call():
         assert lease.left > 0
-    with pytest.deprecated_call():
-        assert dkv.client.Answer is dkv.client.Response
 
 
 def test_old_names_of_the_async_client(cluster: MemoryCluster) -> None:
@@ -105,3 +105,31 @@ def test_typed_results_are_still_dictionaries(cluster: MemoryCluster) -> None:
     for result_type, result in results.items():
         assert type(result) is dict
         assert result.keys() >= result_type.__required_keys__
+
+
+def test_star_import_includes_old_name_of_response() -> None:
+    assert "Answer" in dkv.client.__all__
+    assert dkv.client.Answer is dkv.client.Response
+
+
+def test_response_pickled_under_its_old_name_can_be_loaded() -> None:
+    data = b"cdkv.client.results\nAnswer\n(I1\nI2\ntR."
+    assert pickle.loads(data) == dkv.client.Response(result=1, revision=2)
+
+
+def test_read_level_can_be_patched(cluster: MemoryCluster) -> None:
+    kv = cluster.client()
+    with pytest.deprecated_call(), mock.patch.object(kv, "read_level", "serializable"):
+        assert kv.consistency == "serializable"
+    assert kv.consistency == "linearizable"
+
+
+def test_misconfigured_accepts_the_arguments_of_any_exception() -> None:
+    cause = OSError()
+    assert Misconfigured().args == ()
+    assert Misconfigured("text", cause).args == ("text", cause)
+
+
+def test_memory_cluster_treats_false_as_no_prefixes(cluster: MemoryCluster) -> None:
+    kv = cluster.client(name="app", read="", write=False)
+    assert [grant.write for grant in kv.access().names["app"]] == [False]
