@@ -1,0 +1,1 @@
+"""Code that several test directories share. It imports nothing from those directories."""

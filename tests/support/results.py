@@ -82,3 +82,10 @@ def parse_watch(outcome: Outcome) -> WatchPage:
     assert outcome.ok, outcome.error
     events, *position = outcome.result
     return WatchPage([WatchEvent(*fields) for fields in events], *position)
+
+
+def parse_result_type(returns: str) -> list[tuple[str, str]]:
+    """Split `OperationKind.returns` into (name, type) pairs. A scalar has an empty name."""
+    if returns[0] not in "[{":
+        return [("", returns)]
+    return [(part.split()[0], part.split()[1]) for part in returns[1:-1].split(", ")]

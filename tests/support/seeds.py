@@ -3,7 +3,7 @@
 The seeds are fixed, unless an environment variable overrides them:
 
     DKV_SEED=71 pytest ...      Run only seed 71, for example to reproduce a failure.
-    DKV_SEEDS=500 pytest ...    Run seeds 1 to 500.
+    DKV_SEEDS=500 pytest ...    Run seeds 1 to 500, in tests that use `seeds`.
 """
 
 import os
@@ -26,4 +26,27 @@ def seeds(count: int) -> list[Any]:
     return [
         1,
         *(pytest.param(seed, marks=slow if seed <= count else scalable) for seed in extra_seeds),
+    ]
+
+
+def seed_ranges(quick: int, slow: int, long: int) -> list[Any]:
+    """Return three consecutive ranges of seeds, for `pytest.mark.parametrize`.
+
+    If DKV_SEED is set, the result is a single range that contains only that seed.
+
+    Args:
+        quick: The last seed that `make test` runs. The first is 1.
+        slow: The last seed that `make test-system` runs.
+        long: The last seed that `make test-long` runs.
+    """
+    if "DKV_SEED" in os.environ:
+        seed = int(os.environ["DKV_SEED"])
+        return [pytest.param(range(seed, seed + 1), id=str(seed))]
+    return [
+        pytest.param(range(first, last + 1), id=f"{first} to {last}", marks=marks)
+        for first, last, marks in (
+            (1, quick, ()),
+            (quick + 1, slow, pytest.mark.slow),
+            (slow + 1, long, pytest.mark.long),
+        )
     ]

@@ -4,9 +4,9 @@ A passing simulation is meaningful only if it would have caught these bugs. A mu
 fragment of a function's source, compiles the result, and temporarily swaps it in. If the fragment
 no longer exists, applying the mutant raises `StaleEditError`.
 
-`catalogue` lists the mutants, and `profiles` defines the faults that expose them. `make mutants`
-searches for a seed that detects each mutant, and records it with the expected failure in
-detections.json. test_mutants.py replays the recorded seeds.
+`catalogue` lists the mutants, and `tests.support.simulator.fault_profiles` defines the faults that
+expose them. `make mutants` searches for a seed that detects each mutant, and records it with the
+expected failure in detections.json. test_mutants.py replays the recorded seeds.
 """
 
 import inspect
@@ -17,9 +17,9 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
 from dkv.raft.handlers import HANDLERS
-from tests.simulation.mutants.focus import Focus
-from tests.simulation.mutants.generator import Profile
 from tests.simulation.mutants.matching import replace_fragment
+from tests.support.simulator.randomized.focus import Focus
+from tests.support.simulator.scripting.generator import Profile
 
 MAX_SEEDS = 2_000
 

@@ -26,10 +26,10 @@ from rich.table import Table
 from tests.simulation.mutants import MAX_SEEDS, apply_mutant
 from tests.simulation.mutants.catalogue import BY_NAME
 from tests.simulation.mutants.detections import Detection, read_detections, write_detections
-from tests.simulation.mutants.focus import Focus
-from tests.simulation.mutants.generator import ScheduleGenerator
 from tests.simulation.mutants.runner import run_mutant, run_mutant_wide, run_profile
-from tests.simulation.scripts.explain import explain
+from tests.support.simulator.randomized.focus import Focus
+from tests.support.simulator.scripting.explain import explain
+from tests.support.simulator.scripting.generator import ScheduleGenerator
 
 
 class SearchResult(NamedTuple):

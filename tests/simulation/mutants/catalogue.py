@@ -32,7 +32,7 @@ from dkv_actors.state_machine import snapshot_receiver, snapshot_sender, state_m
 from dkv_actors.state_machine.commit_scheduler import CommitScheduler
 from dkv_actors.state_machine.entry_queue import EntryQueue
 from dkv_actors.storage import start_checks
-from tests.simulation.mutants import Edit, Mutant, profiles
+from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.mutants.data_model import DATA_MODEL, EXPIRY_FORGOTTEN
 from tests.simulation.mutants.health import HEALTH
 from tests.simulation.mutants.joining import JOINING
@@ -41,6 +41,7 @@ from tests.simulation.mutants.permissions import PERMISSIONS
 from tests.simulation.mutants.recreated_cluster import RECREATED_CLUSTER
 from tests.simulation.mutants.space import SPACE
 from tests.simulation.scenarios import test_reads
+from tests.support.simulator import fault_profiles
 
 # Members normally record the highest index that each disk has acknowledged, to detect rollbacks.
 _DISABLE_ROLLBACK_DETECTION = (
@@ -55,7 +56,7 @@ CATALOGUE = (
     Mutant(
         "ack_before_fsync",
         "The log releases acknowledgements and votes before they are durable (§5, thesis 10.2.1).",
-        profiles.CRASHES,
+        fault_profiles.CRASHES,
         (
             Edit(
                 log.Log,
@@ -69,19 +70,19 @@ CATALOGUE = (
     Mutant(
         "vote_not_persisted",
         "A vote is not written with its term, so the node can vote again after a restart (§5.2).",
-        profiles.SPLIT_VOTES,
+        fault_profiles.SPLIT_VOTES,
         (Edit(log.Log, "_write", "voted_for=msg.voted_for", "voted_for=0"),),
     ),
     Mutant(
         "vote_before_its_watermark",
         "A vote is sent before the watermark records it, so a rolled-back node can vote again.",
-        profiles.SPLIT_VOTES,
+        fault_profiles.SPLIT_VOTES,
         (Edit(log.Log, "_handle_batch", "self._has_new_term_or_vote() or ", ""),),
     ),
     Mutant(
         "vote_request_before_sync",
         "A candidate requests votes before its own term and vote are durable.",
-        profiles.SPLIT_VOTES,
+        fault_profiles.SPLIT_VOTES,
         (
             Edit(
                 election,
@@ -96,7 +97,7 @@ CATALOGUE = (
     Mutant(
         "empty_append_acked_before_sync",
         "An empty AppendEntries is acknowledged while earlier entries are still being synced.",
-        profiles.SLOW_SYNCS,
+        fault_profiles.SLOW_SYNCS,
         (
             Edit(
                 follower,
@@ -113,20 +114,20 @@ CATALOGUE = (
         "replaced_write_counts_as_persisted",
         "A completed write counts for the entries that have since replaced its entries (the ABA "
         "race of asynchronous storage).",
-        profiles.SLOW_SYNCS,
+        fault_profiles.SLOW_SYNCS,
         (Edit(core.Raft, "truncate", "self.log_writer.invalidate_after(index - 1)", "pass"),),
     ),
     Mutant(
         "applied_before_persisted",
         "The state machine applies committed entries that the local log has not persisted.",
-        profiles.SLOW_SYNCS,
+        fault_profiles.SLOW_SYNCS,
         (Edit(turn, "finish", "raft.applicable_index", "raft.commit_index"),),
     ),
     Mutant(
         "watermark_ignored",
         "A log that ends before its watermark is accepted, which loses acknowledged entries. "
         "Rollback detection by peers is disabled too, because it would mask the bug.",
-        profiles.LOG_CORRUPTION,
+        fault_profiles.LOG_CORRUPTION,
         (
             Edit(
                 start_checks,
@@ -140,13 +141,13 @@ CATALOGUE = (
     Mutant(
         "corrupt_entry_accepted",
         "The checksum chain is not verified: a flipped bit in the log is applied and sent on.",
-        profiles.LOG_CORRUPTION,
+        fault_profiles.LOG_CORRUPTION,
         (Edit(start_checks._LogReader, "read", "or not is_intact(entry, self.last.checksum)", ""),),
     ),
     Mutant(
         "corrupt_last_entry_truncated",
         "A corrupt last entry is truncated as a torn write, although it was acknowledged.",
-        profiles.LOG_CORRUPTION,
+        fault_profiles.LOG_CORRUPTION,
         (
             Edit(
                 start_checks,
@@ -167,7 +168,7 @@ CATALOGUE = (
         "applied_index_not_atomic",
         "The applied index is committed one transaction later than the state: entries are applied "
         "again after a crash.",
-        profiles.CRASHES,
+        fault_profiles.CRASHES,
         (
             Edit(
                 state.State,
@@ -183,13 +184,13 @@ CATALOGUE = (
         "commit_reported_durable_early",
         "A state.db commit is reported as durable while still in progress, so the log trims "
         "entries that are needed after a crash.",
-        profiles.SHORT_LOG,
+        fault_profiles.SHORT_LOG,
         (Edit(CommitScheduler, "poll", "not state.store.poll_commit(wait=wait)", "False"),),
     ),
     Mutant(
         "apply_continues_after_rollback",
         "A failed statement rolls back the open transaction, and the state machine continues.",
-        profiles.FULL_DISK,
+        fault_profiles.FULL_DISK,
         (
             Edit(
                 state_machine.StateMachine,
@@ -205,13 +206,13 @@ CATALOGUE = (
     Mutant(
         "half_is_a_majority",
         "The quorum is one too small: two of four, or one of three (§5.2, §5.3).",
-        profiles.GENERAL,
+        fault_profiles.GENERAL,
         (Edit(quorum, "majority", "size // 2 + 1", "max(size // 2, 1)"),),
     ),
     Mutant(
         "two_votes_per_term",
         "A follower votes for every candidate, even if it has voted in this term (§5.2).",
-        profiles.SPLIT_VOTES,
+        fault_profiles.SPLIT_VOTES,
         (
             Edit(
                 election,
@@ -225,7 +226,7 @@ CATALOGUE = (
         "vote_for_a_shorter_log",
         "A vote goes to a candidate whose log lacks entries that this node may have acknowledged "
         "(§5.4.1).",
-        profiles.GENERAL,
+        fault_profiles.GENERAL,
         (
             Edit(
                 election,
@@ -238,7 +239,7 @@ CATALOGUE = (
     Mutant(
         "disk_id_ignored",
         "Members are identified by name only, so a wiped node votes and acknowledges as before.",
-        profiles.WIPES,
+        fault_profiles.WIPES,
         (
             Edit(
                 configuration.Configuration,
@@ -267,7 +268,7 @@ CATALOGUE = (
     Mutant(
         "first_election_by_majority",
         "Bootstrap needs only a majority, so a wiped node can help to bootstrap a second cluster.",
-        profiles.BOOTSTRAP,
+        fault_profiles.BOOTSTRAP,
         (
             Edit(
                 configuration.Configuration,
@@ -281,7 +282,7 @@ CATALOGUE = (
     Mutant(
         "stale_append_truncates",
         "A stale, duplicated or short AppendEntries truncates later entries (§5.3).",
-        profiles.DELAYED_MESSAGES,
+        fault_profiles.DELAYED_MESSAGES,
         (
             Edit(
                 follower,
@@ -297,14 +298,14 @@ CATALOGUE = (
     Mutant(
         "commit_of_old_terms",
         "A leader commits entries of older terms by counting replicas (Figure 8, §5.4.2).",
-        profiles.FIGURE_8,
+        fault_profiles.FIGURE_8,
         (Edit(commit, "_maybe_commit", "index < leader.first_index or ", ""),),
     ),
     Mutant(
         "commit_beyond_the_append",
         "A follower commits beyond the entries that it has verified in this term (§5.3). To "
         "expose this, the leader probes further back than usual, which Raft allows.",
-        profiles.SMALL_APPENDS,
+        fault_profiles.SMALL_APPENDS,
         (
             Edit(
                 replication,
@@ -323,7 +324,7 @@ CATALOGUE = (
     Mutant(
         "heartbeat_commit_unbounded",
         "A follower commits up to the index in a Commit or heartbeat, whatever entry it has there.",
-        profiles.DIVERGENT_LOGS,
+        fault_profiles.DIVERGENT_LOGS,
         (
             Edit(
                 follower,
@@ -342,7 +343,7 @@ CATALOGUE = (
     Mutant(
         "uncommitted_index_announced",
         "The leader announces its last index as the commit index to members with waiting clients.",
-        profiles.SLOW_SYNCS,
+        fault_profiles.SLOW_SYNCS,
         (
             Edit(
                 replication,
@@ -355,7 +356,7 @@ CATALOGUE = (
     Mutant(
         "old_acknowledgements_count",
         "An acknowledgement of an older term counts in this one, though its entries may be gone.",
-        profiles.STALE_ACKS,
+        fault_profiles.STALE_ACKS,
         (
             Edit(
                 handlers,
@@ -375,13 +376,13 @@ CATALOGUE = (
     Mutant(
         "match_index_decreases",
         "A late acknowledgement lowers a member's match index.",
-        profiles.DELAYED_MESSAGES,
+        fault_profiles.DELAYED_MESSAGES,
         (Edit(progress.Progress, "record_ack", "max(self.match_index, index)", "index"),),
     ),
     Mutant(
         "leader_counts_itself_early",
         "A leader counts its own entries before its own disk has them (thesis 10.2.1).",
-        profiles.CRASHES,
+        fault_profiles.CRASHES,
         (
             Edit(
                 replication,
@@ -410,7 +411,7 @@ CATALOGUE = (
     Mutant(
         "read_without_heartbeat_round",
         "A leader serves reads without confirming its leadership.",
-        profiles.READS,
+        fault_profiles.READS,
         (
             Edit(
                 read_index,
@@ -423,7 +424,7 @@ CATALOGUE = (
     Mutant(
         "read_joins_round_in_progress",
         "A read is confirmed by a round of heartbeats that began before the read.",
-        profiles.STALE_HEARTBEATS,
+        fault_profiles.STALE_HEARTBEATS,
         (Edit(read_index, "handle_read_index", "leader.round + 1", "leader.round"),),
     ),
     Mutant(
@@ -460,7 +461,7 @@ CATALOGUE = (
     Mutant(
         "old_round_counts",
         "A response to an earlier heartbeat round confirms the latest round (etcd #20418).",
-        profiles.READS,
+        fault_profiles.READS,
         (
             Edit(
                 replication,
@@ -473,19 +474,19 @@ CATALOGUE = (
     Mutant(
         "read_before_applied",
         "A read is served before the state machine has applied the read index.",
-        profiles.DELAYED_MESSAGES,
+        fault_profiles.DELAYED_MESSAGES,
         (Edit(ClientReads, "handle_read_index", "requests, msg.index)", "requests, 0)"),),
     ),
     Mutant(
         "speculative_read_unconfirmed",
         "A leader returns a speculatively executed read before confirming its leadership.",
-        profiles.READS,
+        fault_profiles.READS,
         (Edit(ClientReads, "_execute_speculatively", "read_index=None", "read_index=0"),),
     ),
     Mutant(
         "speculative_read_stale",
         "A speculative read is returned although it ran before the read index was applied.",
-        profiles.SLOW_READS,
+        fault_profiles.SLOW_READS,
         (
             Edit(
                 ClientReads,
@@ -498,7 +499,7 @@ CATALOGUE = (
     Mutant(
         "speculative_read_after_step_down",
         "A deposed leader returns the result of a speculative read.",
-        profiles.READS,
+        fault_profiles.READS,
         (
             Edit(
                 ClientReads,
@@ -516,7 +517,7 @@ CATALOGUE = (
     Mutant(
         "read_joins_an_earlier_batch",
         "A read takes the index of a batch that began before the read arrived.",
-        profiles.SLOW_READS,
+        fault_profiles.SLOW_READS,
         (
             Edit(
                 ClientReads,
@@ -535,7 +536,7 @@ CATALOGUE = (
     Mutant(
         "session_responses_not_durable",
         "Cached session responses are not persisted, so a retry after a restart executes again.",
-        profiles.RETRIES,
+        fault_profiles.RETRIES,
         (
             Edit(
                 sessions.Session,
@@ -548,7 +549,7 @@ CATALOGUE = (
     Mutant(
         "key_index_forgotten",
         "The key index is not rebuilt after a restart, so existing keys appear to be absent.",
-        profiles.CRASHES,
+        fault_profiles.CRASHES,
         (
             Edit(
                 state_machine.StateMachine,
@@ -561,7 +562,7 @@ CATALOGUE = (
     Mutant(
         "only_last_response_cached",
         "A session caches only its last response, so a retry of an earlier request executes again.",
-        profiles.RETRIES,
+        fault_profiles.RETRIES,
         (
             Edit(
                 sessions.Session,
@@ -574,7 +575,7 @@ CATALOGUE = (
     Mutant(
         "only_single_writes_cached",
         "A session caches only single-write requests, so a retried batch executes again.",
-        profiles.RETRIES,
+        fault_profiles.RETRIES,
         (
             Edit(
                 Applier,
@@ -587,7 +588,7 @@ CATALOGUE = (
     Mutant(
         "rejection_aborts_request",
         "A rejected write prevents the later writes of the same request from executing.",
-        profiles.RETRIES,
+        fault_profiles.RETRIES,
         (
             Edit(
                 Applier,
@@ -600,7 +601,7 @@ CATALOGUE = (
     Mutant(
         "overlap_accepted",
         "A request is executed although its sequence numbers overlap an earlier request's.",
-        profiles.RETRIES,
+        fault_profiles.RETRIES,
         (
             Edit(
                 sessions.Session,
@@ -613,7 +614,7 @@ CATALOGUE = (
     Mutant(
         "different_request_treated_as_retry",
         "A different request with the same sequence numbers gets the cached response.",
-        profiles.RETRIES,
+        fault_profiles.RETRIES,
         (
             Edit(
                 sessions.Session, "deduplicate", " and is_same_digest(response.digest, digest)", ""
@@ -623,7 +624,7 @@ CATALOGUE = (
     Mutant(
         "response_sent_to_wrong_request",
         "The gateway sends a response to every pending request with the same sequence numbers.",
-        profiles.RETRIES,
+        fault_profiles.RETRIES,
         (
             Edit(
                 pending.PendingRequest,
@@ -636,7 +637,7 @@ CATALOGUE = (
     Mutant(
         "unknown_operations_skip_authorization",
         "A session request with only unknown operations enters the log without authorization.",
-        profiles.INTRUDERS,
+        fault_profiles.INTRUDERS,
         (
             Edit(
                 admission.Admission,
@@ -656,13 +657,13 @@ CATALOGUE = (
     Mutant(
         "results_reordered",
         "The results of a request are not in the order of its operations.",
-        profiles.RETRIES,
+        fault_profiles.RETRIES,
         (Edit(Applier, "_execute", "state.revision, results,", "state.revision, results[::-1],"),),
     ),
     Mutant(
         "expired_session_executes",
         "A command of an expired session is executed as if it were a first attempt.",
-        profiles.EXPIRY,
+        fault_profiles.EXPIRY,
         (
             Edit(
                 sessions.Sessions,
@@ -677,13 +678,13 @@ CATALOGUE = (
         "expiry_proposed_once",
         "A leader proposes an EXPIRE entry only once. If that entry is lost, sessions never "
         "expire.",
-        profiles.IDLE_SESSIONS,
+        fault_profiles.IDLE_SESSIONS,
         (EXPIRY_FORGOTTEN,),
     ),
     Mutant(
         "results_ignore_boot_id",
         "Results for requests from before a restart are matched to the node's new requests.",
-        profiles.RESTARTS,
+        fault_profiles.RESTARTS,
         (
             Edit(
                 EntryQueue,
@@ -696,7 +697,7 @@ CATALOGUE = (
     Mutant(
         "unknown_outcome_reported_as_rejected",
         "A forwarded write with an unknown outcome is reported as definitely not applied.",
-        profiles.RETRIES,
+        fault_profiles.RETRIES,
         (
             Edit(
                 pending.PendingRequest,
@@ -711,7 +712,7 @@ CATALOGUE = (
         "change_before_own_term",
         "A leader changes the members before it has committed an entry of its own term (raft-dev, "
         "10 July 2015).",
-        profiles.TWO_ADDS,
+        fault_profiles.TWO_ADDS,
         (
             Edit(
                 membership,
@@ -724,7 +725,7 @@ CATALOGUE = (
     Mutant(
         "two_changes_at_once",
         "A second membership change begins before the first is committed (thesis §4.1).",
-        profiles.CONCURRENT_PROMOTIONS,
+        fault_profiles.CONCURRENT_PROMOTIONS,
         (
             Edit(
                 membership,
@@ -737,7 +738,7 @@ CATALOGUE = (
     Mutant(
         "learner_counted",
         "The acknowledgements of a learner count towards a majority (§4.2.1).",
-        profiles.CHURN,
+        fault_profiles.CHURN,
         (
             Edit(
                 roles.Leader,
@@ -750,7 +751,7 @@ CATALOGUE = (
     Mutant(
         "removed_leader_counts_itself",
         "A leader that the newest configuration removes counts its own disk (§4.2.2).",
-        profiles.LEADER_REMOVAL,
+        fault_profiles.LEADER_REMOVAL,
         (
             Edit(
                 roles.Leader,
@@ -772,7 +773,7 @@ CATALOGUE = (
     Mutant(
         "change_kept_after_truncation",
         "A configuration stays in force although its entry was replaced (§4.1).",
-        profiles.TRUNCATED_CONFIG,
+        fault_profiles.TRUNCATED_CONFIG,
         (
             Edit(
                 core.Raft,
@@ -787,7 +788,7 @@ CATALOGUE = (
         "any_disk_of_a_known_key",
         "A member is only its name and key: after its disk was replaced, a copy of the old key is "
         "accepted.",
-        profiles.STOLEN_KEYS,
+        fault_profiles.STOLEN_KEYS,
         (
             Edit(
                 peer_filter.SenderClassifier,
@@ -800,7 +801,7 @@ CATALOGUE = (
     Mutant(
         "unknown_sender_accepted",
         "Any sender that knows the bootstrap checksum is accepted as a possible new member.",
-        profiles.STOLEN_KEYS,
+        fault_profiles.STOLEN_KEYS,
         (
             Edit(
                 peer_filter.SenderClassifier,
@@ -821,7 +822,7 @@ CATALOGUE = (
     Mutant(
         "removed_leader_skips_disk_check",
         "A removed node acts as if it were bootstrapping, and so stops checking disk ids.",
-        profiles.COPIED_KEY,
+        fault_profiles.COPIED_KEY,
         (
             Edit(
                 address_book.AddressBook,
@@ -835,7 +836,7 @@ CATALOGUE = (
         "newer_config_not_shared",
         "Members do not share newer configurations, so a node that was down never accepts a "
         "leader that joined in the meantime.",
-        profiles.UNKNOWN_LEADER,
+        fault_profiles.UNKNOWN_LEADER,
         (
             Edit(
                 peer_filter.PeerFilter,
@@ -849,13 +850,13 @@ CATALOGUE = (
     Mutant(
         "acknowledged_indexes_ignored",
         "A rollback is detected only by the leader to which the lost entries were acknowledged.",
-        profiles.ROLLED_BACK,
+        fault_profiles.ROLLED_BACK,
         _DISABLE_ROLLBACK_DETECTION,
     ),
     Mutant(
         "acknowledged_indexes_forgotten",
         "A node loses its record of the other members' acknowledged indexes when it restarts.",
-        profiles.ROLLED_BACK,
+        fault_profiles.ROLLED_BACK,
         (
             Edit(
                 start_checks._LogReader,
@@ -868,7 +869,7 @@ CATALOGUE = (
     Mutant(
         "acks_shared_only_in_heartbeats",
         "Acknowledged indexes are exchanged only in heartbeats, and not during elections.",
-        profiles.ROLLED_BACK_MAJORITY,
+        fault_profiles.ROLLED_BACK_MAJORITY,
         (Edit(handlers, "receive", "_has_acks(msg)", "isinstance(msg, Heartbeat)"),),
     ),
     # -- snapshots -------------------------------------------------------------------------------
@@ -876,7 +877,7 @@ CATALOGUE = (
         "snapshot_without_sessions",
         "Snapshots silently omit sessions, so a retry executes again or gets a different "
         "response than on other nodes.",
-        profiles.SNAPSHOTS,
+        fault_profiles.SNAPSHOTS,
         (
             Edit(
                 snapshot_sender.SnapshotSender,
@@ -895,7 +896,7 @@ CATALOGUE = (
     Mutant(
         "log_kept_after_snapshot",
         "Consensus keeps its old log although state.db was replaced by a snapshot.",
-        profiles.SNAPSHOTS,
+        fault_profiles.SNAPSHOTS,
         (
             Edit(
                 snapshots,
@@ -912,13 +913,13 @@ CATALOGUE = (
     Mutant(
         "tombstone_purged_first",
         "A tombstone is purged before the versions that it hides, so a crash resurrects them.",
-        profiles.COMPACTION,
+        fault_profiles.COMPACTION,
         (Edit(compaction, "_purge_round", ", reverse=True", ""),),
     ),
     Mutant(
         "list_truncated_by_compaction",
         "A list that is overtaken by a compaction ends as if there were no more keys.",
-        profiles.COMPACTION,
+        fault_profiles.COMPACTION,
         (
             Edit(
                 listing,
@@ -934,14 +935,14 @@ CATALOGUE = (
         "version_depends_on_purge_progress",
         "A new version links to a compacted tombstone only if that has not been purged yet, so "
         "replicas diverge.",
-        profiles.COMPACTION,
+        fault_profiles.COMPACTION,
         (Edit(state.State, "add_version", "previous_id <= self.compacted_id", "False"),),
     ),
     Mutant(
         "purge_progress_saved_early",
         "Compaction saves its progress before it has deleted the versions: after a crash the rest "
         "stays for ever.",
-        profiles.COMPACTION,
+        fault_profiles.COMPACTION,
         (
             Edit(
                 compaction,

@@ -12,9 +12,10 @@ from dkv.kv.state import State
 from dkv.kv.txn import TxnEvaluator
 from dkv.raft import lease_timer, proposals
 from dkv_actors.state_machine.watches import Watches
-from tests.simulation.mutants import Edit, Mutant, profiles
+from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios.test_lease_share import check_lease_fair_share
 from tests.simulation.scenarios.test_reads_change_nothing import read_at_one_replica
+from tests.support.simulator import fault_profiles
 
 EXPIRY_FORGOTTEN = Edit(
     proposals,
@@ -28,7 +29,7 @@ DATA_MODEL = (
     Mutant(
         "compare_sees_an_operation",
         "A nested compare sees that an earlier operation of its transaction has deleted a key.",
-        profiles.TRANSACTIONS,
+        fault_profiles.TRANSACTIONS,
         (
             Edit(
                 TxnEvaluator,
@@ -42,7 +43,7 @@ DATA_MODEL = (
     Mutant(
         "rejected_transaction_writes",
         "A rejected transaction keeps the writes that preceded the failing operation.",
-        profiles.TRANSACTIONS,
+        fault_profiles.TRANSACTIONS,
         (
             Edit(
                 Applier,
@@ -57,7 +58,7 @@ DATA_MODEL = (
     Mutant(
         "level_not_checked_at_apply",
         "A replica executes an operation that the cluster's feature level does not allow yet.",
-        profiles.UPGRADE,
+        fault_profiles.UPGRADE,
         (
             Edit(
                 Applier,
@@ -78,19 +79,19 @@ DATA_MODEL = (
         "expiry_deadline_cleared_at_append",
         "A leader clears its expiry deadline when it appends an EXPIRE entry. If that entry is "
         "lost and the node is reelected, leases never expire.",
-        profiles.NEW_LEADERS,
+        fault_profiles.NEW_LEADERS,
         (EXPIRY_FORGOTTEN,),
     ),
     Mutant(
         "no_grace_period_after_election",
         "A new leader lets leases expire before their holders have had time to find it.",
-        profiles.NEW_LEADERS,
+        fault_profiles.NEW_LEADERS,
         (Edit(lease_timer.LeaseTimer, "__init__", "now_us + EXPIRY_GRACE_US", "0"),),
     ),
     Mutant(
         "lease_keys_in_set_order",
         "A lease's keys are deleted in hash order (etcd #6558). CRC32 keeps the run deterministic.",
-        profiles.LEASES,
+        fault_profiles.LEASES,
         (
             Edit(
                 LeasedKeys, "keys", "tuple(", "(lambda k: sorted(k, key=__import__('zlib').crc32))("
@@ -100,13 +101,13 @@ DATA_MODEL = (
     Mutant(
         "plain_put_keeps_the_lease",
         "A put without a lease leaves its key attached, so the key is deleted with the old lease.",
-        profiles.LEASES,
+        fault_profiles.LEASES,
         (Edit(State, "add_version", "self.leased_keys.lease_by_key", "not put_count"),),
     ),
     Mutant(
         "ttl_counted_from_response",
         "A holder counts the TTL from the renewal's response instead of from its request.",
-        profiles.LEASES,
+        fault_profiles.LEASES,
         (Edit(AsyncLease, "_renew", "self._renewed_at = sent_at", "self._renewed_at = clock()"),),
     ),
     Mutant(
@@ -127,7 +128,7 @@ DATA_MODEL = (
     Mutant(
         "recent_changes_survive_a_snapshot",
         "Watches trust the changes in memory after a snapshot was installed, and miss its changes.",
-        profiles.WATCHES_WITH_SNAPSHOTS,
+        fault_profiles.WATCHES_WITH_SNAPSHOTS,
         (
             Edit(
                 Watches, "replace_state", "self._begin_recording(state)", "state.start_recording()"
@@ -137,7 +138,7 @@ DATA_MODEL = (
     Mutant(
         "deletion_at_compacted_dropped",
         "Compaction deletes the tombstones of the revision where a watch may begin (etcd #18089).",
-        profiles.WATCHES,
+        fault_profiles.WATCHES,
         (
             Edit(
                 compaction,
@@ -150,7 +151,7 @@ DATA_MODEL = (
     Mutant(
         "watch_progress_before_apply",
         "A watch reports progress to a revision that the node has not applied (etcd #15220).",
-        profiles.WATCHES,
+        fault_profiles.WATCHES,
         (
             Edit(
                 WatchPoll,
@@ -164,7 +165,7 @@ DATA_MODEL = (
     Mutant(
         "cursor_skips_the_rest",
         "A response that ends in the middle of a revision has a cursor that skips the rest of it.",
-        profiles.WATCHES,
+        fault_profiles.WATCHES,
         (
             Edit(
                 WatchPoll,
@@ -178,7 +179,7 @@ DATA_MODEL = (
     Mutant(
         "no_list_after_waiting",
         "A waiter takes the lock when its predecessor leaves, without listing the queue again.",
-        profiles.LOCKS,
+        fault_profiles.LOCKS,
         (
             Edit(
                 _Contender,
@@ -192,7 +193,7 @@ DATA_MODEL = (
     Mutant(
         "fence_ignores_the_lease",
         "The fencing condition stays true after a put detaches the holder's key from its lease.",
-        profiles.LOCK_TAMPERING,
+        fault_profiles.LOCK_TAMPERING,
         (
             Edit(
                 QueuePosition, "_parts", 'ProtocolCompare("lease", "=", self.lease, self.key),', ""
@@ -202,7 +203,7 @@ DATA_MODEL = (
     Mutant(
         "fence_valid_after_reattach",
         "A former holder's fencing condition becomes true again when its key is reattached.",
-        profiles.LOCK_TAMPERING,
+        fault_profiles.LOCK_TAMPERING,
         (
             Edit(
                 QueuePosition,
@@ -215,7 +216,7 @@ DATA_MODEL = (
     Mutant(
         "holder_watches_only_deletes",
         "A holder is not notified when a put detaches its key from its lease.",
-        profiles.LOCK_TAMPERING,
+        fault_profiles.LOCK_TAMPERING,
         (
             Edit(
                 QueuePosition, "survives", " and bool(parse_lock_name(event.key, event.lease))", ""
@@ -225,13 +226,13 @@ DATA_MODEL = (
     Mutant(
         "holder_not_notified",
         "A holder whose key has left the queue goes on renewing its lease.",
-        profiles.LOCK_TAMPERING,
+        fault_profiles.LOCK_TAMPERING,
         (Edit(_Contender, "_guard", "lease._mark_lost(reason)", "await lease.lost.wait()"),),
     ),
     Mutant(
         "waiter_watches_only_deletes",
         "A waiter keeps waiting after a put detaches its predecessor's key from its lease.",
-        profiles.LOCK_TAMPERING,
+        fault_profiles.LOCK_TAMPERING,
         (
             Edit(
                 _Contender,

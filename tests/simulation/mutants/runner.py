@@ -6,11 +6,11 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from tests.simulation.mutants import Mutant, apply_mutant
-from tests.simulation.mutants.focus import Focus
-from tests.simulation.mutants.generator import ScheduleGenerator
-from tests.simulation.random import generate_plan
-from tests.simulation.random.runner import SeedRun
-from tests.simulation.scripts.schedule import replay
+from tests.support.simulator.randomized.focus import Focus
+from tests.support.simulator.randomized.plan import generate_plan
+from tests.support.simulator.randomized.runner import SeedRun
+from tests.support.simulator.scripting.generator import ScheduleGenerator
+from tests.support.simulator.scripting.schedule import replay
 
 _STALE_EDIT_ERRORS = re.compile(r"\b(Type|Name|Attribute|UnboundLocal|Import)Error\b")
 

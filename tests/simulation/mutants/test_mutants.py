@@ -14,9 +14,9 @@ from tests.simulation.mutants import Edit, Mutant, apply_mutant
 from tests.simulation.mutants.catalogue import BY_NAME, CATALOGUE
 from tests.simulation.mutants.detections import PATH, as_text, read_detections
 from tests.simulation.mutants.matching import replace_fragment
-from tests.simulation.mutants.profiles import GENERAL
 from tests.simulation.mutants.runner import run_mutant, run_profile
 from tests.simulation.mutants.stale import project_identifiers, stale_edits
+from tests.support.simulator.fault_profiles import GENERAL
 
 DETECTIONS = read_detections()
 # `make test` runs these mutants of the core guarantees, and `make test-system` runs the rest.

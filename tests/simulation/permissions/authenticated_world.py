@@ -6,9 +6,9 @@ from dkv.messages.address import Local
 from dkv.messages.messages import FromClient
 from dkv.protocol.frames import pack_message
 from dkv.protocol.schema import RawOp
-from tests.simulation.random.seed_world import SeedWorld
 from tests.support.model.permissions import Identity
 from tests.support.outcome import Outcome
+from tests.support.simulator.randomized.seed_world import SeedWorld
 
 ROOT = Identity("root", "admin")
 

@@ -18,11 +18,11 @@ from dkv.protocol.ops import OPERATIONS, named_arguments
 from dkv.protocol.schema import RawOp
 from tests.simulation.permissions.authenticated_world import AuthenticatedWorld
 from tests.simulation.permissions.read_model import ModelState, ReadModel
-from tests.simulation.random.checks.transactions import CallRecord
-from tests.simulation.random.checks.watches import check_poll
 from tests.support.model.interpreter import CONFLICT, RejectedError, results_match
 from tests.support.model.permissions import AccessControlledStore, Identity
 from tests.support.outcome import Outcome
+from tests.support.simulator.randomized.checks.transactions import CallRecord
+from tests.support.simulator.randomized.checks.watches import check_poll
 
 _UNAVAILABLE_CODES = ("busy", "forming", "no_leader", "not_leader", "not_ready", "timeout")
 # The number of entries by which a gateway may lag behind its node's state machine.

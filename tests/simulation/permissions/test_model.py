@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from tests.simulation.permissions.workload import find_coverage_gaps, run_workload
-from tests.support.sizes import seed_ranges
+from tests.support.seeds import seed_ranges
 
 
 @pytest.mark.parametrize("seeds", seed_ranges(3, 20, 300))

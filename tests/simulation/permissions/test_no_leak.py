@@ -20,7 +20,7 @@ from tests.support.model.generator import KEYS, PREFIXES
 from tests.support.model.generator import ROOT as KEY_ROOT
 from tests.support.model.permissions import Identity
 from tests.support.outcome import Outcome, parse_outcomes
-from tests.support.sizes import seed_ranges
+from tests.support.seeds import seed_ranges
 
 SPY = Identity("spy")
 # Hidden keys that sort before, between and after the two visible prefixes.

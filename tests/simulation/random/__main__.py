@@ -12,9 +12,10 @@ from pathlib import Path
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-from tests.simulation.random.pool import Failure, count_cores, run_all
-from tests.simulation.random.report import Totals
-from tests.simulation.scripts.seeds import explain_seed
+from tests.simulation.random.pool import Failure, run_all
+from tests.support.cores import count_cores
+from tests.support.simulator.randomized.report import Totals
+from tests.support.simulator.scripting.seeds import explain_seed
 
 MAX_FAILURES = 20  # Further failures would most likely be duplicates.
 

@@ -1,13 +1,13 @@
 """Runs simulation seeds in a pool of processes."""
 
 import gc
-import os
 import traceback
 from collections.abc import Callable, Iterable, Iterator
 from multiprocessing import Pool
 from typing import NamedTuple
 
-from tests.simulation.random import Report, run_seed
+from tests.support.simulator.randomized.report import Report
+from tests.support.simulator.randomized.runner import run_seed
 
 
 class Failure(NamedTuple):
@@ -24,10 +24,6 @@ def run_one(seed: int, run: Callable[[int], Report] = run_seed) -> Report | Fail
         return Failure(seed, traceback.format_exc(limit=-3))
     finally:
         gc.collect(0 if seed % 100 else 2)  # Nearly all garbage is in the youngest generation.
-
-
-def count_cores() -> int:
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 def run_all(seeds: Iterable[int], processes: int) -> Iterator[Report | Failure]:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.simulation.random import run_seed
+from tests.support.simulator.randomized.runner import run_seed
 
 _QUICK_SEEDS = range(1, 7)
 _SLOW_SEEDS = [pytest.param(seed, marks=pytest.mark.slow) for seed in range(7, 21)]

@@ -8,10 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from dkv.linearizability import Operation
-from tests.simulation.random import generate_plan, run_seed
-from tests.simulation.random.history_check import ClientHistory, SerializableRead
 from tests.simulation.random.pool import Failure, run_one
-from tests.simulation.random.report import MUST_BE_CHECKED, MUST_OCCUR, Report, Totals
+from tests.support.simulator.randomized.history_check import ClientHistory, SerializableRead
+from tests.support.simulator.randomized.plan import generate_plan
+from tests.support.simulator.randomized.report import MUST_BE_CHECKED, MUST_OCCUR, Report, Totals
+from tests.support.simulator.randomized.runner import run_seed
 from tests.support.simulator.world import World
 from tests.support.stores import SimDisk
 
@@ -38,7 +39,8 @@ def test_the_trace_does_not_depend_on_hash_seeds(hash_seed: str) -> None:
         [
             sys.executable,
             "-c",
-            "from tests.simulation.random import run_seed; print(run_seed(3, traced=True).trace)",
+            "from tests.support.simulator.randomized.runner import run_seed\n"
+            "print(run_seed(3, traced=True).trace)",
         ],
         env={**os.environ, "PYTHONHASHSEED": hash_seed},
         capture_output=True,

@@ -11,11 +11,11 @@ import pytest
 
 from dkv.client import Do, LeaseLost
 from dkv.limits import MS, SECOND
-from tests.simulation.mutants.profiles import LOCK_TAMPERING
-from tests.simulation.random.runner import SeedRun
 from tests.simulation.scenarios.backups import restore_node, take_backup
 from tests.support.seeds import seeds
 from tests.support.simulator.client_process import ClientProcess
+from tests.support.simulator.fault_profiles import LOCK_TAMPERING
+from tests.support.simulator.randomized.runner import SeedRun
 from tests.support.simulator.world import World
 
 

@@ -18,13 +18,13 @@ from dkv.messages.address import Local
 from dkv.messages.messages import DiskPressure, DiskSpaceChanged, Durable
 from dkv.protocol.schema import RawOp
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
-from tests.simulation.random.seed_world import SeedWorld
 from tests.support.outcome import parse_outcomes
 from tests.support.requests import execute_op, pick_follower, session_header, txn
 from tests.support.seeds import seeds
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.forgery import send_forged_messages
 from tests.support.simulator.intruder import INTRUDERS, send_unauthorized_requests
+from tests.support.simulator.randomized.seed_world import SeedWorld
 from tests.support.simulator.world import World
 
 RELEASE_0_4 = Release(FEATURE_LEVEL_3, "0.4.0")

@@ -1,1 +1,4 @@
-"""Data-driven Raft tests, written as text scripts. `language` describes the format."""
+"""Data-driven Raft tests, written as text scripts.
+
+`tests.support.simulator.scripting.language` describes the format.
+"""

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulation.scripts.runner import ScriptAssertionError, run_script
+from tests.support.simulator.scripting.runner import ScriptAssertionError, run_script
 
 SCRIPTS = sorted(Path(__file__).parent.glob("*.txt"))
 

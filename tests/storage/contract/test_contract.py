@@ -16,11 +16,11 @@ from dkv.kv.version import Version
 from dkv_actors.storage.interfaces import HardState
 from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.state_db import SqliteStateStore
-from tests.simulation.random.pool import count_cores
 from tests.storage.contract.log import LogPair
 from tests.storage.contract.state import StatePair
 from tests.storage.contract.steps import PairFactory, check_seed
-from tests.support.sizes import seed_ranges
+from tests.support.cores import count_cores
+from tests.support.seeds import seed_ranges
 from tests.support.stores import MemoryLogStore, MemoryStateStore
 
 STEPS_PER_SEED = 100

@@ -14,9 +14,9 @@ from typing import NamedTuple
 from dkv.limits import MS
 from dkv.messages.messages import Apply, Persist, Stop
 from dkv_actors.log.log import MAINTENANCE_INTERVAL_US
-from tests.storage.crash.history import History
-from tests.storage.crash.marks import ApplyStarted, read_marks
-from tests.storage.crash.workload import Workload
+from tests.support.storage_workload.history import History
+from tests.support.storage_workload.marks import ApplyStarted, read_marks
+from tests.support.storage_workload.workload import Workload
 
 SHUTDOWN_MODES = ("stopped", "idle", "busy")
 FILES = ("log.db", "log.db-wal", "state.db", "state.db-wal", "watermark")

@@ -31,10 +31,10 @@ from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.state_db import SqliteStateStore
 from tests.storage.corruption.baseline import Baseline, Files, write_files
-from tests.storage.crash.history import live_data
-from tests.storage.crash.marks import LogState
-from tests.storage.crash.workload import build_plan
 from tests.support.replica import SteppedRead
+from tests.support.storage_workload.history import live_data
+from tests.support.storage_workload.marks import LogState
+from tests.support.storage_workload.workload import build_plan
 from tests.support.stores import MemoryDiskSpace, SimDisk
 
 STARTED = "started"

@@ -23,7 +23,7 @@ from tests.storage.corruption.checker import (
 )
 from tests.storage.corruption.injection import corrupt_directory
 from tests.support.scratch import scratch_directory
-from tests.support.sizes import seed_ranges
+from tests.support.seeds import seed_ranges
 
 BASELINES_PER_MODE = 8
 CONTROL_RUNS = 100

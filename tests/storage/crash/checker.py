@@ -12,9 +12,9 @@ from dkv.messages.entries import Entry, entry_position
 from dkv_actors.assembly import assemble
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.state_db import SqliteStateStore
-from tests.storage.crash.history import History, live_data
-from tests.storage.crash.marks import LogState
-from tests.storage.crash.workload import WAL_BYTES, build_plan
+from tests.support.storage_workload.history import History, live_data
+from tests.support.storage_workload.marks import LogState
+from tests.support.storage_workload.workload import WAL_BYTES, build_plan
 from tests.support.stores import MemoryDiskSpace, SimDisk
 
 _NOW = Instant(1_000_000, 0)

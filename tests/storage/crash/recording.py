@@ -1,4 +1,4 @@
-"""Builds recorder.c, runs workload.py under it, and parses the trace of system calls."""
+"""Builds recorder.c, runs the storage workload under it, and parses the trace of system calls."""
 
 import os
 import struct
@@ -64,13 +64,13 @@ class Recording:
         """Run the workload once more, and return whether it shut down cleanly.
 
         Args:
-            mode: One of the modes described in workload.py.
+            mode: One of the modes described in `tests.support.storage_workload.workload`.
             **faults: `fail_sync`, `fail_write` or `kill_sync`, as described in recorder.c.
         """
         self._runs += 1
         args = (str(self.directory), str(self._seed), str(self._runs), mode)
         result = subprocess.run(
-            [sys.executable, "-m", "tests.storage.crash.workload", *args],
+            [sys.executable, "-m", "tests.support.storage_workload.workload", *args],
             env={
                 **os.environ,
                 "LD_PRELOAD": str(self._recorder),

@@ -6,9 +6,9 @@ from random import Random
 
 from tests.storage.crash.checker import check_recovery
 from tests.storage.crash.disk import Disk
-from tests.storage.crash.history import History
-from tests.storage.crash.marks import unpack
 from tests.storage.crash.recording import Event, EventKind
+from tests.support.storage_workload.history import History
+from tests.support.storage_workload.marks import unpack
 
 
 def replay_event(event: Event, disk: Disk, history: History) -> None:

@@ -6,11 +6,16 @@ from random import Random
 import pytest
 
 from tests.storage.crash.disk import Disk
-from tests.storage.crash.history import History
-from tests.storage.crash.marks import FatalErrorRaised, PersistCompleted, StateDurable, unpack
 from tests.storage.crash.recording import Event, EventKind, Recording, build_recorder
 from tests.storage.crash.replay import check_crash_image, replay_event
 from tests.support.c_compiler import find_c_compiler
+from tests.support.storage_workload.history import History
+from tests.support.storage_workload.marks import (
+    FatalErrorRaised,
+    PersistCompleted,
+    StateDurable,
+    unpack,
+)
 
 SEED = 5
 FILES = ("watermark", "log.db", "log.db-wal", "state.db", "state.db-wal")

@@ -17,14 +17,14 @@ import pytest
 from dkv.messages.messages import StateCommitted
 from dkv_actors.storage.sqlite import PAGE_BYTES
 from tests.storage.crash.disk import CRASH_MODES, Disk
-from tests.storage.crash.history import History
-from tests.storage.crash.marks import PersistCompleted, unpack
 from tests.storage.crash.recording import Event, EventKind, Recording, build_recorder
 from tests.storage.crash.replay import check_crash_image, replay_event
-from tests.storage.crash.workload import WAL_BYTES, Workload
 from tests.support.c_compiler import find_c_compiler
 from tests.support.scratch import scratch_directory
 from tests.support.sizes import IS_LONG
+from tests.support.storage_workload.history import History
+from tests.support.storage_workload.marks import PersistCompleted, unpack
+from tests.support.storage_workload.workload import WAL_BYTES, Workload
 
 SEED = int(os.environ.get("DKV_SEED") or 0) or Random().randrange(1, 2**32)
 IMAGES = int(os.environ.get("DKV_IMAGES") or (20_000 if IS_LONG else 5_000))

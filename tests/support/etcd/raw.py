@@ -1,8 +1,7 @@
-"""Tools for tests with hostile clients: raw HTTP/2 frames, and a monitor of process memory."""
+"""Builds and reads raw HTTP/2 frames, for tests with hostile clients."""
 
 import socket
 from collections.abc import Iterator
-from pathlib import Path
 from typing import NamedTuple
 
 from hpack import Decoder, Encoder, NeverIndexedHeaderTuple
@@ -111,20 +110,3 @@ def is_closed(connection: socket.socket) -> bool:
     finally:
         connection.settimeout(WAIT_TIMEOUT_S)
     return True
-
-
-class MemoryMonitor:
-    """Measures a process's peak memory growth since this object was created."""
-
-    def __init__(self, process: int) -> None:
-        self._directory = Path(f"/proc/{process}")
-        (self._directory / "clear_refs").write_text("5")  # Resets the peak RSS.
-        self._baseline_kib = self._read_kib("VmRSS")
-
-    @property
-    def growth_mib(self) -> int:
-        return (self._read_kib("VmHWM") - self._baseline_kib) // 1_024
-
-    def _read_kib(self, field: str) -> int:
-        lines = (self._directory / "status").read_text().splitlines()
-        return next(int(line.split()[1]) for line in lines if line.startswith(field))

@@ -25,7 +25,7 @@ from tests.support.raw_client import (
     open_session,
 )
 from tests.support.requests import txn
-from tests.support.result_types import parse_result_type
+from tests.support.results import parse_result_type
 
 _TYPES = {"int": int, "bool": bool, "str": str, "bin": bytes, "map": dict, "array": list}
 _WRONG_TYPE_VALUES = {bytes: 7, int: b"7", str: 7, bool: 1}

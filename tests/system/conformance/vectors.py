@@ -17,7 +17,7 @@ import msgpack
 from dkv.errors import Code
 from dkv.protocol.frames import PROTOCOL_VERSION, build_error
 from dkv.protocol.ops import OPERATIONS
-from tests.support.result_types import parse_result_type
+from tests.support.results import parse_result_type
 
 DIRECTORY = Path(__file__).parents[3] / "docs" / "vectors"
 _SAMPLE_ARGUMENTS: dict[Any, Any] = {bytes: b"\x00key\xff", int: 255, str: "n4", bool: True}

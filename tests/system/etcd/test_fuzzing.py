@@ -19,6 +19,7 @@ from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.transport.json_codec import to_json
 from tests.support.etcd import raw
 from tests.support.etcd.cluster import EtcdCluster
+from tests.support.processes.memory import MemoryMonitor
 
 _PUT = {"key": b"k/1", "value": b"value", "prev_kv": True}
 _RANGE = {"key": b"k/", "range_end": b"k0", "limit": 3, "sort_order": 2, "sort_target": 3}
@@ -191,7 +192,7 @@ def test_port_survives_fuzzing_and_idle_connections(fresh_node: EtcdCluster, cou
     etcd_pid = fresh_node.etcd_pid()
     counts = Counter()
     latencies_s = []
-    memory = raw.MemoryMonitor(etcd_pid)
+    memory = MemoryMonitor(etcd_pid)
 
     async def run() -> None:
         async with fresh_node.async_client() as kv, asyncio.TaskGroup() as group:
@@ -208,10 +209,10 @@ def test_port_survives_fuzzing_and_idle_connections(fresh_node: EtcdCluster, cou
         assert not any(map(raw.is_closed, idle))
         with fresh_node.grpc() as etcd:
             etcd("KV.Put", key=b"after", value=b"all")
-    print(f"\n{dict(counts)}; the port grew by {memory.growth_mib} MiB")
+    print(f"\n{dict(counts)}; the port grew by {memory.peak_growth_mib} MiB")
     print(f"{len(latencies_s):,} native puts and gets, the slowest in {max(latencies_s):.2f} s")
     # Enough mutated requests must have been valid to reach the handlers.
     assert min(counts["gRPC replies"], counts["JSON replies"]) > count // 50
     assert fresh_node.etcd_pid() == etcd_pid
-    assert memory.growth_mib < 100
+    assert memory.peak_growth_mib < 100
     assert not re.findall(".*(?:Traceback|unexpected|a bug).*", fresh_node.read_log("n1"))

@@ -27,6 +27,7 @@ from tests.support.etcd import raw
 from tests.support.etcd.clients import JsonClient
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.etcd.raw import PREFACE, frame
+from tests.support.processes.memory import MemoryMonitor
 from tests.support.waiting import wait_until
 
 RANGE_HEADERS = raw.header_block("KV.Range")
@@ -73,7 +74,7 @@ def flood(connection: socket.socket, frames: bytes, times: int) -> bool:
 
 # -- one request ----------------------------------------------------------------------------------
 def test_oversized_request_is_rejected_without_buffering(node: EtcdCluster) -> None:
-    memory = raw.MemoryMonitor(node.etcd_pid())
+    memory = MemoryMonitor(node.etcd_pid())
     with node.grpc() as etcd, node.json() as gateway:
         for size in (ETCD_MAX_REQUEST_BYTES, 64 * MIB):
             with pytest.raises(EtcdError, match="larger than max") as raised:
@@ -81,7 +82,7 @@ def test_oversized_request_is_rejected_without_buffering(node: EtcdCluster) -> N
             assert raised.value.code == 8
         assert gateway("/v3/kv/put", b" " * (64 * MIB))[0] == 429
         assert gateway("/v3/kv/range", b'{"key": "aw=="}'.rjust(3 * MIB))[0] == 200
-    assert memory.growth_mib < 32
+    assert memory.peak_growth_mib < 32
 
 
 def test_remaining_data_of_rejected_request_keeps_connection_open(node: EtcdCluster) -> None:
@@ -266,14 +267,14 @@ def test_request_trailers_are_not_retained(fresh_node: EtcdCluster) -> None:
     """One byte of HPACK repeats a header, and each decoded copy would be a Python object."""
     trailers = b"\x40\2aa\2bb" + b"\xbe" * 440
     headers = raw.header_block("Cluster.MemberList")
-    memory = raw.MemoryMonitor(fresh_node.etcd_pid())
+    memory = MemoryMonitor(fresh_node.etcd_pid())
     with raw.connect(fresh_node.address(), PREFACE + raw.ZERO_STREAM_WINDOW) as connection:
         frames = raw.read_frames(connection)
         for stream in range(1, 1_000, 2):
             last = frame(raw.HEADERS, raw.END_HEADERS | raw.END_STREAM, stream, trailers)
             connection.sendall(raw.call(stream, headers, bytes(5), 0) + last)
             assert any(kind == raw.HEADERS for kind, *_ in frames)
-        assert memory.growth_mib < 16
+        assert memory.peak_growth_mib < 16
 
 
 def test_unread_response_is_retained_only_in_encoded_form(fresh_node: EtcdCluster) -> None:
@@ -282,29 +283,29 @@ def test_unread_response_is_retained_only_in_encoded_form(fresh_node: EtcdCluste
         for start in range(0, 2_000, 100):
             kv.txn(then=[Do.put(b"%d" % key, b"") for key in range(start, start + 100)])
     body = raw.encode_request("KV.Range", {"key": b"0", "range_end": b"a"})
-    memory = raw.MemoryMonitor(fresh_node.etcd_pid())
+    memory = MemoryMonitor(fresh_node.etcd_pid())
     with raw.connect(fresh_node.address(), PREFACE + raw.ZERO_STREAM_WINDOW) as connection:
         frames = raw.read_frames(connection)
         for stream in range(1, 100, 2):
             connection.sendall(raw.call(stream, RANGE_HEADERS, body))
             assert any(kind == raw.HEADERS for kind, *_ in frames)
-        assert memory.growth_mib < 16
+        assert memory.peak_growth_mib < 16
 
 
 def test_json_stream_does_not_retain_served_requests(fresh_node: EtcdCluster) -> None:
     body = b"{}" * (ETCD_MAX_REQUEST_PARTS - 2) + b'{"create_request": {"key": "aw=="}}'
-    memory = raw.MemoryMonitor(fresh_node.etcd_pid())
+    memory = MemoryMonitor(fresh_node.etcd_pid())
     with ExitStack() as stack:
         for _ in range(50):
             assert (
                 b"created"
                 in stack.enter_context(fresh_node.json()).open("/v3/watch", body).readline()
             )
-        assert memory.growth_mib < 16
+        assert memory.peak_growth_mib < 16
 
 
 def test_partial_requests_use_bounded_memory_and_block_no_client(node: EtcdCluster) -> None:
-    memory = raw.MemoryMonitor(node.etcd_pid())
+    memory = MemoryMonitor(node.etcd_pid())
     partial_grpc = PREFACE + raw.call(1, PUT_HEADERS, (2 * MIB).to_bytes(5) + bytes(MIB), 0)
     partial_json = b"POST /v3/kv/put HTTP/1.1\r\nHost: h\r\nContent-Length: 2000000\r\n\r\n"
     with ExitStack() as stack, node.json() as bystander:
@@ -316,7 +317,7 @@ def test_partial_requests_use_bounded_memory_and_block_no_client(node: EtcdClust
             assert any(reply.kind == raw.PING for reply in raw.read_frames(last))
         largest = {"key": "bGFyZ2U=", "value": "A" * 1_360_000}
         assert bystander("/v3/kv/put", largest)[0] == 200
-    assert memory.growth_mib < 1.4 * ETCD_MAX_USER_BYTES / MIB
+    assert memory.peak_growth_mib < 1.4 * ETCD_MAX_USER_BYTES / MIB
     # Hundreds of connections were closed, but the log message is rate-limited.
     wait_until(lambda: "closed a connection" in node.read_log("n1"), "a warning is logged")
     assert node.read_log("n1").count("closed a connection") < 30
@@ -391,13 +392,13 @@ def test_idle_connections_are_evicted_at_file_limit(tmp_path: Path, has_tls: boo
 
         established_client = client()
         assert established_client("/v3/kv/put", {"key": "aw=="})[0] == 200
-        memory = raw.MemoryMonitor(cluster.etcd_pid())
+        memory = MemoryMonitor(cluster.etcd_pid())
         openings = [b"\x16\3\1"] if has_tls else [b"", b"P", b"POST /", PREFACE]
         for opening in 200 // len(openings) * openings:
             stack.enter_context(raw.connect(cluster.address(), opening))
         assert client()("/v3/kv/put", {"key": "aw=="})[0] == 200
         assert established_client("/v3/kv/put", {"key": "aw=="})[0] == 200
-        assert memory.growth_mib < 16
+        assert memory.peak_growth_mib < 16
 
         # A user's new connection does not displace its own busy ones.
         watches = [

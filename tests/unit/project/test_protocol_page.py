@@ -11,7 +11,7 @@ from dkv.conformance import rules
 from dkv.limits import INT_MAX, MIB, ClusterLimits
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import Argument, OperationKind, Role
-from tests.support.result_types import parse_result_type
+from tests.support.results import parse_result_type
 
 DOCS = Path(__file__).parents[3] / "docs"
 PAGE = (DOCS / "protocol.md").read_text()

@@ -15,7 +15,7 @@ from dkv.client import Do
 from dkv.etcd.proto import etcd_pb2 as pb
 from tests.support.etcd.messages import MessageDict
 from tests.support.etcd.watch_streams import WatchFixture, with_watch_port
-from tests.support.sizes import seed_ranges
+from tests.support.seeds import seed_ranges
 
 PREFIXES = b"a", b"b", b"c"
 KEYS = [b"%s%d" % (prefix, number) for prefix in PREFIXES for number in range(4)]

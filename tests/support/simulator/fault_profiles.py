@@ -1,0 +1,145 @@
+"""Fault profiles, each tuned to expose certain bugs (see tests/simulation/mutants).
+
+`scripting.generator` defines the faults of a `Profile`, and `randomized.faults` those of a `Focus`.
+"""
+
+from dkv.limits import LogRetention
+from tests.support.simulator.randomized.focus import Focus
+from tests.support.simulator.scripting.generator import GENERAL_FAULTS, Profile
+
+GENERAL = Profile(GENERAL_FAULTS)
+SLOW_SYNCS = Profile(("partition", "slow_disk", "crash", "pause"), slow_syncs=True)
+DIVERGENT_LOGS = Profile(("partition", "block", "pause"), reads=0.1, gap_ms=(200, 1_500))
+SMALL_APPENDS = Profile(
+    ("partition", "block", "pause"),
+    settings="append_bytes=100",
+    reads=0.1,
+    gap_ms=(200, 1_500),
+    requests_per_second=30,
+)
+# An interval longer than the run, so that a scripted fault sequence occurs exactly once.
+ONCE = (10_000, 10_000)
+FIGURE_8 = Profile(
+    ("figure_8",),
+    first="n1",
+    sizes=(5,),
+    seconds=4,
+    settings="append_bytes=100",
+    reads=0.0,
+    gap_ms=ONCE,
+    requests_per_second=30,
+    delays=("5ms 20ms",),
+    loss=0.0,
+)
+STALE_ACKS = Profile(
+    ("stale_acks",), first="n1", sizes=(5,), seconds=5, gap_ms=ONCE, requests_per_second=5, loss=0.0
+)
+STALE_HEARTBEATS = Profile(
+    ("stale_heartbeats",),
+    first="n1",
+    sizes=(5,),
+    seconds=4,
+    gap_ms=ONCE,
+    settings="no_step_down",
+    loss=0.0,
+    delays=("30us 300us",),
+)
+READS = Profile(("paused_leader", "isolated_leader"), reads=0.6)
+SLOW_READS = Profile(("hold", "slow_disk", "crash", "pause"), reads=0.6, slow_syncs=True)
+DELAYED_MESSAGES = Profile(("hold", "partition", "crash", "pause"), reads=0.3)
+CRASHES = Profile(("crash", "power_cut", "crash_during_write"), gap_ms=(100, 700))
+SHORT_LOG = Profile(("crash", "power_cut"), gap_ms=(100, 700), settings="log_entries=4")
+RESTARTS = Profile(("quick_restart",), reads=0.2)
+RETRIES = Profile(("crash", "partition", "block"), reads=0.0, gap_ms=(300, 900))
+EXPIRY = Profile(("crash", "pause"), reads=0.2, settings="session_ttl=1s", requests_per_second=20)
+IDLE_SESSIONS = Profile(
+    ("partition", "pause"),
+    sizes=(3,),
+    settings="session_ttl=1s",
+    requests_per_second=3,
+    gap_ms=(300, 900),
+)
+SPLIT_VOTES = Profile(("split_vote", "split_vote", "crash"), sizes=(5,), gap_ms=(400, 1_200))
+BOOTSTRAP = Profile(("pause",), sizes=(3,), during_bootstrap=True, gap_ms=(500, 2_000), reads=0.1)
+LOG_CORRUPTION = Profile(("corrupt_log", "crash"))
+WIPES = Profile(("wipe",), sizes=(3,), gap_ms=(1_500, 3_000))
+SNAPSHOTS = Profile(
+    ("long_outage", "long_outage", "crash"),
+    sizes=(3,),
+    settings="log_entries=4 chunk_bytes=300",
+    reads=0.1,
+    gap_ms=(400, 1_500),
+)
+CHURN = Profile(
+    ("change", "change", "partition", "crash"), sizes=(3,), gap_ms=(150, 700), seconds=9
+)
+STOLEN_KEYS = Profile(("change", "attack", "crash"), sizes=(3,), gap_ms=(150, 700), seconds=9)
+ROLLED_BACK = Profile(
+    ("roll_back", "partition", "crash"), sizes=(3, 5), gap_ms=(700, 2_000), seconds=9
+)
+ROLLED_BACK_MAJORITY = Profile(
+    ("rolled_back_majority",), sizes=(5,), seconds=8, gap_ms=ONCE, loss=0.0
+)
+TWO_ADDS = Profile(
+    ("two_adds",), first="n1", sizes=(4,), seconds=4, gap_ms=ONCE, requests_per_second=10, loss=0.0
+)
+CONCURRENT_PROMOTIONS = Profile(
+    ("concurrent_promotions",),
+    first="n1",
+    sizes=(3,),
+    seconds=4,
+    gap_ms=ONCE,
+    requests_per_second=60,
+    loss=0.0,
+)
+TRUNCATED_CONFIG = Profile(
+    ("truncated_config",),
+    first="n1",
+    sizes=(4,),
+    seconds=4,
+    gap_ms=ONCE,
+    requests_per_second=30,
+    loss=0.0,
+)
+UNKNOWN_LEADER = Profile(
+    ("unknown_leader",),
+    first="n1",
+    sizes=(3,),
+    seconds=4,
+    gap_ms=ONCE,
+    requests_per_second=10,
+    loss=0.0,
+)
+LEADER_REMOVAL = Profile(
+    ("leader_removal",),
+    first="n1",
+    sizes=(3,),
+    seconds=4,
+    gap_ms=ONCE,
+    requests_per_second=30,
+    loss=0.0,
+)
+COPIED_KEY = Profile(
+    ("copied_key",),
+    first="n1",
+    sizes=(3,),
+    seconds=4,
+    gap_ms=ONCE,
+    requests_per_second=30,
+    loss=0.0,
+)
+COMPACTION = Profile(("compaction",), settings="compaction_drops=1", gap_ms=(200, 900))
+FULL_DISK = Profile(("full_disk", "crash"))
+
+# -- profiles that run applications against the reference model ------------------------------------
+TRANSACTIONS = Focus(("transactor",) * 2, size=1)
+INTRUDERS = Focus((), ("attack",), size=1, seconds=4)
+UPGRADE = Focus((), seconds=0, upgrades=True)
+LEASES = Focus(("registrant",) * 3, size=1)
+NEW_LEADERS = Focus(("transactor", "registrant"), ("reelect_leader",))
+WATCHES = Focus(("transactor", "registrant", "watcher", "watcher"), size=1, compacts=True)
+WATCHES_WITH_SNAPSHOTS = Focus(
+    ("transactor", "transactor", "watcher"), ("partition",), retention=LogRetention(2, 4, 1)
+)
+LOCKS = Focus(("contender",) * 4, size=1)
+LOCK_TAMPERING = Focus((*["contender"] * 4, "meddler"), size=1)

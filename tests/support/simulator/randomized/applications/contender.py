@@ -1,0 +1,43 @@
+"""An application that acquires a lock and writes to a resource, relying only on fencing.
+
+Some attempts time out early, and some first tamper with the lock's keys as an operator might. If
+its own key leaves the lock's queue, the application waits for the library to report the loss, so a
+missing notification fails the run.
+"""
+
+from contextlib import suppress
+
+from dkv.client import Do, LeaseLost
+from tests.support.simulator.randomized.applications.application import Application
+from tests.support.simulator.randomized.applications.meddler import meddle
+from tests.support.simulator.randomized.checks.locks import LOCK, RESOURCE
+
+
+class Contender(Application):
+    async def work(self) -> bool:
+        rng = self.rng
+        check = self.oracle.locks
+        await self.random_sleep(3.0)
+        if rng.random() < 0.1:
+            await meddle(self)
+        lock = self.kv.election(LOCK, ttl=rng.choice((2, 3)))
+        is_taken = bool(check.queue())
+        timeout = None if self.is_finishing else rng.choice((None, None, 0, 0.5, 1.5))
+        token = await lock.campaign(b"", timeout)
+        if not token:
+            return False
+        check.acquired(lock, token)
+        self.counts.update(locks=1, locks_awaited=int(is_taken))
+        try:
+            await self.random_sleep(2.0)
+            with suppress(LeaseLost):
+                while rng.random() < 0.2:
+                    await lock.proclaim(self.unique_value())
+            put = Do.put(RESOURCE, b"%d %b" % (token, self.unique_value()))
+            if not await self.kv.txn([lock.held], [put]):
+                self.counts["writes_fenced"] += 1
+            if token not in check.queue():
+                await lock.lost.wait()
+        finally:
+            await lock.resign()
+        return True

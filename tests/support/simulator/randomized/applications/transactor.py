@@ -1,0 +1,25 @@
+"""An application that sends random transactions and writes, which the `Oracle` checks."""
+
+from contextlib import suppress
+
+from dkv.errors import Rejected
+from tests.support.model.generator import TxnGenerator
+from tests.support.simulator.randomized.applications.application import Application
+
+
+class Transactor(Application):
+    tasks = 2
+
+    async def work(self) -> bool:
+        await self.random_sleep(0.7)
+        generator = TxnGenerator(self.rng, self.model)
+        roll = self.rng.random()
+        with suppress(Rejected):
+            if roll < 0.65:
+                await self.kv.execute("txn", generator.body(tag=self.unique_value()))
+                return True
+            if roll < 0.8:
+                await self.kv.execute("read", generator.body(writes=False))
+            else:
+                await self.kv.execute(*generator.single())
+        return False

@@ -1,0 +1,64 @@
+"""The test oracle, which checks applications against a reference model of the store."""
+
+from collections import Counter
+from typing import Any
+
+from dkv.errors import RequestError
+from dkv.kv.apply import Applier
+from dkv.messages.entries import Entry
+from dkv.protocol.schema import RawOp
+from tests.support.model.comparison import Comparison
+from tests.support.replica import Replica
+from tests.support.simulator.randomized.checks.leases import LeaseCheck
+from tests.support.simulator.randomized.checks.locks import LockCheck
+from tests.support.simulator.randomized.checks.transactions import CallRecord, TransactionCheck
+from tests.support.simulator.randomized.checks.watches import check_poll
+from tests.support.simulator.randomized.seed_world import SeedWorld
+
+
+class Oracle:
+    """Feeds each committed entry to the model before any node applies it, and runs the checks.
+
+    `counts` records how often each kind of event was checked, for the coverage report.
+    """
+
+    def __init__(self, world: SeedWorld) -> None:
+        self.world = world
+        self._replica = Replica(world.limits)
+        self._comparison = Comparison()
+        self.model = self._comparison.model
+        self.counts: Counter[str] = Counter()
+        self.transactions = TransactionCheck(self.model, self.counts)
+        self.leases = LeaseCheck(world, self.model, self.counts)
+        self.locks = LockCheck(self.model, self.leases.exempt_leases)
+        world.invariants.on_commit = self._on_commit
+        world.invariants.on_election = self.leases.on_election
+
+    def _on_commit(self, entry: Entry) -> None:
+        self._comparison.check_entry(
+            entry, self._replica, Applier(self._replica.state).apply(entry)
+        )
+        self.transactions.record_executions(self._comparison.executed, self.world.now_us)
+        self.leases.on_commit(entry, self._comparison.expired)
+        self.locks.on_commit()
+
+    def record_call(self, op: RawOp) -> CallRecord:
+        return CallRecord(op, self.world.now_us, self.world.fastest_us, self.model.revision)
+
+    def check_result(self, call: CallRecord, result: Any) -> None:
+        """Check a call's raw result, or its error."""
+        if call.op[0] == "watch":
+            check_poll(self.model, call, result, self.counts)
+        elif isinstance(result, RequestError):
+            self.transactions.check_error(call, result)
+        else:
+            self.transactions.check_result(call, result)
+            self.leases.check_result(call, result)
+
+    def finish(self) -> None:
+        assert self.world.all_versions == self._replica.disk.all_versions, (
+            "the nodes' versions are not the model's"
+        )
+        self.transactions.finish()
+        self.leases.finish()
+        self.locks.finish()

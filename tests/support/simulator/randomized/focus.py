@@ -1,0 +1,31 @@
+"""Short runs of the randomized simulation, limited to selected applications and faults."""
+
+from random import Random
+from typing import NamedTuple
+
+from dkv.limits import RETENTION, LogRetention
+from dkv.messages.messages import CHUNK_BYTES
+from tests.support.simulator.randomized.plan import Plan, generate_faults, generate_plan
+
+
+class Focus(NamedTuple):
+    """Overrides for the fields of a `Plan`. `faults` names the kinds of fault to choose from."""
+
+    applications: tuple[str, ...]
+    faults: tuple[str, ...] = ("crash", "partition")
+    size: int = 3
+    seconds: int = 8
+    compacts: bool = False
+    retention: LogRetention = RETENTION
+    upgrades: bool = False
+
+    def plan(self, seed: int) -> Plan:
+        rng = Random(f"focus {seed}")
+        fields = self._asdict()
+        times_ms = sorted(rng.randrange(self.seconds * 1_000) for _ in range(self.seconds // 4))
+        names = rng.choices(fields.pop("faults"), k=len(times_ms))
+        steps = tuple(generate_faults(rng, self.size, times_ms, names))
+        clients = 2 if self.compacts else 0  # Only protocol-level clients request compactions.
+        return generate_plan(seed)._replace(
+            steps=steps, clients=clients, churns=False, chunk_bytes=CHUNK_BYTES, **fields
+        )

@@ -1,0 +1,1 @@
+"""A random workload on the real stores, shared by the crash tests and the corruption tests."""
