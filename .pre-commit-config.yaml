@@ -1,5 +1,5 @@
-# The quick parts of `make check`, with the tools that it has put into .venv.
-# Turn them on: make check && .venv/bin/pre-commit install
+# The fast parts of `make check`, using the tools that it installs in .venv.
+# To enable the hooks: make check && .venv/bin/pre-commit install
 repos:
   - repo: local
     hooks:

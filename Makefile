@@ -1,5 +1,5 @@
 # Every target sets up what it needs. Run `make` to list the targets.
-# PYTHON=...: an interpreter other than the system's, which tools/venv.sh prefers.
+# Set PYTHON=... to choose the interpreter. By default, tools/venv.sh prefers the system Python.
 .DEFAULT_GOAL := help
 SHELL := /bin/sh
 PYTHON ?=
@@ -21,7 +21,7 @@ GROUPS := test docs dev plots release build
 FROM ?= 1
 SEEDS ?= 300
 
-help:  ## Show this.
+help:  ## List the targets.
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
 
 run: $(INSTALLED)-runtime  ## Start a secured three-node cluster on this machine (Ctrl-C stops it).
@@ -66,7 +66,7 @@ chaos: $(INSTALLED)-dev  ## Inject faults into real processes: RUNS=5 SECONDS=30
 	@$(BIN)/python -m tests.system.chaos --runs $(RUNS) --seconds $(SECONDS) \
 		$(if $(SEED),--seed $(SEED)) $(if $(KIND),--kind $(KIND))
 
-bench: $(INSTALLED)-test  ## dkv and its etcd port beside etcd (8 minutes): ROUNDS=5 BENCH="--only dkv zookeeper …".
+bench: $(INSTALLED)-test  ## Benchmark dkv and its etcd port against etcd (8 minutes): ROUNDS=5 BENCH="--only dkv zookeeper …".
 	@$(BIN)/python -m benchmarks.compare --rounds $(ROUNDS) $(BENCH)
 
 ROUNDS ?= 5
@@ -74,10 +74,10 @@ bench-check: $(INSTALLED)-test  ## Compare CPU per operation with the commit BAS
 	@test -n "$(BASE)" || { echo "say against which commit: make bench-check BASE=…"; exit 2; }
 	@$(BIN)/python -m benchmarks.check --rounds $(ROUNDS) $(BENCH) "$(BASE)"
 
-bench-scale: $(INSTALLED)-runtime  ## dkv against keys, value size, nodes, connections (BENCH="--most-keys …").
+bench-scale: $(INSTALLED)-runtime  ## Measure scaling with keys, value size, nodes and connections (BENCH="--most-keys …").
 	@$(BIN)/python -m benchmarks.scale $(BENCH)
 
-bench-tail: $(INSTALLED)-runtime  ## Longest stall of a steady load; small puts beside large ones.
+bench-tail: $(INSTALLED)-runtime  ## Measure tail latency under steady load, and with mixed value sizes.
 	@$(BIN)/python -m benchmarks.tail $(BENCH)
 
 bench-plots: $(INSTALLED)-plots  ## Plot build/bench*.json into docs/plots/.
@@ -85,27 +85,27 @@ bench-plots: $(INSTALLED)-plots  ## Plot build/bench*.json into docs/plots/.
 
 COMPOSE = $(shell docker compose version >/dev/null 2>&1 && echo docker compose || echo docker-compose)
 
-compose-up:  ## Three secured nodes in containers; all knobs are in compose/.env (BASE_IMAGE=…).
+compose-up:  ## Start three secured nodes in containers; settings are in compose/.env (BASE_IMAGE=…).
 	@base=$$(sh compose/base.sh "$(BASE_IMAGE)") && cd compose \
 		&& DKV_BASE_IMAGE=$$base $(COMPOSE) up --detach --build
 
 compose-test: $(INSTALLED)-dev  ## Test a separate compose cluster under faults (needs a Docker engine).
 	@BASE_IMAGE="$(BASE_IMAGE)" $(PYTEST) tests/system/compose -s -rs --timeout 1200
 
-compose-down:  ## Remove the containers of compose-up; VOLUMES=1 its data and certificates, too.
+compose-down:  ## Remove the containers of compose-up; VOLUMES=1 also deletes data and certificates.
 	@cd compose && $(COMPOSE) down --remove-orphans $(if $(VOLUMES),--volumes)
 
-kubernetes-yaml:  ## Render kubernetes/dkv.yaml from the chart, and give the chart compose's alerts (needs Helm).
+kubernetes-yaml:  ## Render kubernetes/dkv.yaml from the chart, and copy the alert rules into the chart (needs Helm).
 	@cp compose/alerts.yml kubernetes/dkv/alerts.yml
 	@plain=$$(helm template dkv kubernetes/dkv --no-hooks) && printf '%s\n' \
 		'# Three nodes of dkv, for any namespace: see docs/kubernetes.md. `make kubernetes-yaml` writes this file.' \
 		"$$plain" >kubernetes/dkv.yaml
 
-kubernetes-test: $(INSTALLED)-dev  ## The chart on a real Kubernetes, under load (15 minutes): TESTS=word.
+kubernetes-test: $(INSTALLED)-dev  ## Test the chart on real Kubernetes under load (15 minutes): TESTS=word.
 	@test -n "$(KUBE_CLUSTER)" || sh tests/support/kubernetes/cluster.sh check
 	@$(PYTEST) tests/system/kubernetes -vv -s -rsf --tb short --timeout 1200 -k "$(TESTS)"
 
-etcd-test: $(INSTALLED)-dev  ## The etcd port under Kubernetes, Patroni, kills and junk (30 minutes): TESTS=word.
+etcd-test: $(INSTALLED)-dev  ## Test the etcd port with Kubernetes, Patroni, crashes and fuzzing (30 minutes): TESTS=word.
 	@$(PYTEST) --suite etcd tests/system/etcd -vv -s -rsf --tb short \
 		--timeout 1800 -k "$(TESTS)"
 
@@ -116,10 +116,10 @@ docs: $(INSTALLED)-docs  ## Build the documentation site, with search, into buil
 	@$(SITE)
 	@echo "Open build/site/index.html, or serve it: $(BIN)/python -m http.server -b localhost -d build/site"
 
-docs-tables: $(INSTALLED)-runtime  ## Write the documents' tables of metrics, log reasons and codes.
+docs-tables: $(INSTALLED)-runtime  ## Regenerate the documentation's tables of metrics, log reasons and codes.
 	@$(BIN)/python -m tools.docs_tables
 
-check: $(INSTALLED)-dev check-workflows  ## Format, lint, types, import directions, links, the site and the chart.
+check: $(INSTALLED)-dev check-workflows  ## Check formatting, lint, types, import rules, links, the site and the chart.
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
@@ -137,7 +137,7 @@ check-workflows: $(INSTALLED)-dev
 bindings: $(INSTALLED)-runtime  ## Build and test the clients in other languages: NAMES="cpp ruby rust".
 	@nice sh bindings/run.sh $(NAMES)
 
-certs: $(INSTALLED)-runtime  ## Make an authority and certificates for n1, n2, n3 and an admin in certs/.
+certs: $(INSTALLED)-runtime  ## Create a CA and certificates for n1, n2, n3 and an admin in certs/.
 	@$(BIN)/dkvctl certs cluster n1 n2 n3
 
 wheel: $(INSTALLED)-runtime  ## Build dist/*.whl: dkv and its dependencies, including those of the etcd port.
@@ -172,7 +172,7 @@ proto: $(INSTALLED)-release  ## Regenerate the etcd port's classes from etcd.pro
 	$(BIN)/uv pip install --quiet --python build/proto --requirement requirements/proto.txt
 	build/proto/bin/python tools/generate_proto.py
 
-clean:  ## Remove what was built; data of `make run` (.local) and certs/ stay.
+clean:  ## Remove build artifacts. Keeps certs/ and the data of `make run` (.local).
 	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 

@@ -1,8 +1,8 @@
-# For the audit of the workflows in `make check`.
+# Configures zizmor, which audits the workflows in `make check`.
 rules:
   unpinned-uses:
     config:
-      policies: # these owners may be named by a tag, all others only by a commit
+      policies: # Trusted actions may be pinned to a tag. All others need a commit hash.
         actions/*: ref-pin
         azure/setup-helm: ref-pin
         "*": hash-pin

@@ -1,8 +1,8 @@
-# A node of dkv, and its command line. Build from the project's folder:
+# An image with dkv and dkvctl. Build it from the repository root:
 #   docker build -f compose/Dockerfile -t dkv .
-# Any base of the Debian family with python3 (3.11 or newer) will do. The packages come from an index,
-# in the versions of requirements/runtime.txt.
-# No BuildKit is needed. The image has no init of its own: run it with --init.
+# Any Debian-based image with Python 3.11 or newer works as the base. Dependencies are installed
+# at the versions pinned in requirements/runtime.txt.
+# BuildKit is not required. The image has no init process, so run it with --init.
 ARG BASE_IMAGE=python:3.12.15-slim-bookworm
 
 FROM ${BASE_IMAGE} AS build
@@ -17,7 +17,7 @@ COPY pyproject.toml README.md LICENSE /src/
 COPY dkv /src/dkv
 COPY actors /src/actors
 COPY cli /src/cli
-# Compiled files must not depend on the time of their source: a layer may change it by a second.
+# Use hash-based .pyc files, because storing a layer can shift source timestamps by a second.
 RUN /opt/dkv/bin/pip install --no-cache-dir --index-url "$PIP_INDEX_URL" --no-deps /src \
     && /opt/dkv/bin/pip uninstall --yes --quiet setuptools pip \
     && python3 -m compileall -q -f --invalidation-mode checked-hash /opt/dkv/lib \
@@ -28,24 +28,24 @@ FROM ${BASE_IMAGE}
 LABEL org.opencontainers.image.title="dkv" \
       org.opencontainers.image.description="A replicated key-value store" \
       org.opencontainers.image.licenses="MIT"
-# An image of Python may leave out what its library is compiled to, and with a root that is read-only
-# every start would compile it again.
+# Python images may omit the standard library's bytecode. With a read-only root file system,
+# every start would then recompile the library.
 RUN python3 -m compileall -q -x '/(test|tests|idlelib|lib2to3|tkinter|turtledemo)/' \
     "$(python3 -c "import sysconfig; print(sysconfig.get_path('stdlib'))")"
 COPY --from=build /opt/dkv /opt/dkv
 COPY compose/certs.sh /opt/dkv/bin/dkv-certs
-# A new volume takes owner and mode from the folder that it covers.
+# A new volume inherits the owner and mode of its mount point.
 RUN groupadd --system --gid 10001 dkv \
     && useradd --system --uid 10001 --gid dkv --home-dir /data --no-log-init dkv \
     && mkdir -m 0700 /data /authority /certs \
     && chown dkv:dkv /data /authority /certs
 ENV PATH=/opt/dkv/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1 \
     DKV_METRICS_ADDRESS=127.0.0.1:9464
-# Kubernetes can verify runAsNonRoot only for a number.
+# Kubernetes can verify runAsNonRoot only for a numeric user id.
 USER 10001
 WORKDIR /data
 EXPOSE 2379 2380 3000
-# Ready is who answers a linearizable read. (By a bare socket: it costs half of what urllib does.)
+# A node is ready if it can serve a linearizable read. A plain socket costs half as much as urllib.
 HEALTHCHECK --interval=5s --timeout=5s --start-period=20s --retries=3 \
     CMD ["python3", "-ISc", "from socket import create_connection; s = create_connection(('127.0.0.1', 9464), 4); s.sendall(b'GET /readyz HTTP/1.0\\r\\n\\r\\n'); raise SystemExit(b' 200 ' not in s.recv(99))"]
 ENTRYPOINT ["dkv"]

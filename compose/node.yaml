@@ -17,7 +17,7 @@ services:
     environment:
       DKV_DATA_DIR: /data/node
       DKV_CERTS: /certs
-      DKV_INITIAL_CLUSTER: n1,n2,n3 # the founders; any other node waits for its invitation
+      DKV_INITIAL_CLUSTER: n1,n2,n3 # the initial members; other nodes wait to be added
       DKV_INITIAL_CLUSTER_TOKEN: ${DKV_INITIAL_CLUSTER_TOKEN}
       DKV_KEY_BYTES_MAX: ${DKV_KEY_BYTES_MAX}
       DKV_VALUE_BYTES_MAX: ${DKV_VALUE_BYTES_MAX}

@@ -1,4 +1,4 @@
-# What must be green before anything lands or is released.
+# The checks that must pass before a merge or a release.
 name: CI
 
 on:
@@ -26,13 +26,13 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14"] # all of pyproject.toml: one between may fail alone
-    # .ci/run installs Debian's packages, and the tests under faults make namespaces as root.
+        python: ["3.11", "3.12", "3.13", "3.14"] # all supported versions, as any one may break
+    # .ci/run installs Debian packages, and the chaos tests need root to create namespaces.
     container:
       image: python:${{ matrix.python }}-bookworm
       options: --privileged --init
     steps:
-      - name: Install the linters of the workflows
+      - name: Install the workflow linters
         run: |
           apt-get update -qq
           apt-get install -y -qq --no-install-recommends shellcheck
@@ -47,14 +47,14 @@ jobs:
           version: v4.2.0
       - run: .ci/run
         env:
-          PYTHON: /usr/local/bin/python3 # the image's; make would prefer Debian's
+          PYTHON: /usr/local/bin/python3 # make would otherwise use Debian's Python
 
   bindings:
     name: C++, Ruby and Rust
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container:
-      image: rust:1.91-bookworm # rust-version of bindings/rust/Cargo.toml
+      image: rust:1.91-bookworm # matches rust-version in bindings/rust/Cargo.toml
       options: --init
     steps:
       - uses: actions/checkout@v6

@@ -1,5 +1,5 @@
-# The tag vX.Y.Z publishes that version: the image and the chart in the repository's registry, then
-# a release with the wheel, the source archive and the chart. CONTRIBUTING.md has the steps before.
+# Pushing a tag vX.Y.Z publishes the image and the chart to the repository's registry, and creates
+# a release with the wheel, the source archive and the chart. See CONTRIBUTING.md for the checklist.
 name: Release
 
 on:
@@ -22,7 +22,7 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - name: Refuse a tag that is not the version
+      - name: Check that the tag matches the version
         run: |
           version=$(sed -n 's/^version = "\(.*\)"$/\1/p' pyproject.toml)
           if [[ $GITHUB_REF_NAME != "v$version" || $version == *dev* ]]; then
@@ -67,7 +67,7 @@ jobs:
             --label "org.opencontainers.image.version=${GITHUB_REF_NAME#v}" \
             --label "org.opencontainers.image.revision=$GITHUB_SHA" .
           docker run --rm dkv --version | grep -F "${GITHUB_REF_NAME#v}"
-      - name: Push both
+      - name: Push the image and the chart
         env:
           TOKEN: ${{ github.token }}
         run: |
@@ -89,7 +89,7 @@ jobs:
       - uses: actions/download-artifact@v8
         with:
           name: packages
-      - name: Create it, with checksums
+      - name: Create the release with checksums
         env:
           GH_TOKEN: ${{ github.token }}
         run: |

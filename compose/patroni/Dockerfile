@@ -2,7 +2,7 @@
 ARG BASE_IMAGE=python:3.12.15-slim-bookworm
 FROM ${BASE_IMAGE}
 ARG PIP_INDEX_URL=https://pypi.org/simple
-# The user has the number of dkv's, because that owns the certificates. Patroni creates the database.
+# Reuse the uid of the dkv user, which owns the certificates. Patroni creates the database.
 RUN groupadd --system --gid 10001 postgres \
     && useradd --system --uid 10001 --gid postgres --home-dir /tmp --no-log-init postgres \
     && mkdir -p /etc/postgresql-common/createcluster.d \

@@ -139,7 +139,8 @@ def _describe_error(outcome: Fields) -> str:
         classes = ", ".join(_ERROR_CLASSES)
         return f"an error whose class is {error.get('class')!r}, not one of {classes}"
     details = f"{error['class']}, {error.get('code')}, applied {error.get('applied')}"
-    return f"{details} ({str(error.get('words')).strip()[:_MAX_ERROR_CHARS]})"
+    message = str(error.get("words"))  # The protocol calls the error message "words".
+    return f"{details} ({message.strip()[:_MAX_ERROR_CHARS]})"
 
 
 # -- Fault injection -----------------------------------------------------------------------------

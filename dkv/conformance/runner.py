@@ -193,9 +193,9 @@ def _find_violations(harness: Harness) -> Iterator[Violation]:
             continue
         original = first_attempts.setdefault((message.session, request.sequence), request)
         subject = f"sequence {request.sequence} of session {message.session}"
+        same_start = original.message.first == message.first
+        same_length = len(original.message.ops) == len(message.ops)
         if original.op != request.op:
             yield Violation("C5", f"{subject} came with two operations")
-        elif original.message.first != message.first or len(original.message.ops) != len(
-            message.ops
-        ):
+        elif not (same_start and same_length):
             yield Violation("C7", f"{subject} came in two messages that are not the same")

@@ -65,7 +65,7 @@ class Feed:
             update["access"] = self._access
         if self._is_first_update:
             self._is_first_update = False
-            update["whole"] = True
+            update["whole"] = True  # The browser discards its previous state.
             update["token"] = self._csrf_token
             update.pop("skipped", None)  # Rows that predate the stream do not count as skipped.
         if update:

@@ -58,8 +58,14 @@ def check(
     for operation in operations:
         by_key[operation.key].append(operation)
     outcomes = {key: search(history, (), max_states) for key, history in by_key.items()}
-    failed = {k: op for k, op in outcomes.items() if op.verdict is KeyVerdict.NOT_LINEARIZABLE}
-    undecided = tuple(k for k, op in outcomes.items() if op.verdict is KeyVerdict.GAVE_UP)
+    failed = {
+        key: outcome
+        for key, outcome in outcomes.items()
+        if outcome.verdict is KeyVerdict.NOT_LINEARIZABLE
+    }
+    undecided = tuple(
+        key for key, outcome in outcomes.items() if outcome.verdict is KeyVerdict.GAVE_UP
+    )
     window = find_revision_violation(operations)
     if explain and window is None and failed:
         key = min(failed, key=lambda k: failed[k].blocked_at)
@@ -70,5 +76,5 @@ def check(
     if failed or window is not None:
         verdict = KeyVerdict.NOT_LINEARIZABLE
     unknown = sum(not op.is_known for op in operations)
-    states = sum(op.states for op in outcomes.values())
+    states = sum(outcome.states for outcome in outcomes.values())
     return Report(verdict, len(operations), len(by_key), unknown, states, window, undecided)

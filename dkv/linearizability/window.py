@@ -47,12 +47,14 @@ def minimize(operations: Sequence[Operation], blocked_at: int) -> Window:
         sorted(relevant, key=lambda op: (op.call, op.ret or 0))
     )
     minimal = _Reduction(remaining, initial_states).reduce()
-    optional = sum(not op.is_read_only for op in remaining) - sum(
-        not op.is_read_only for op in minimal
-    )
+    omitted_writes = _count_writes(remaining) - _count_writes(minimal)
     return Window(
-        "No order of these explains every answer:", tuple(minimal), optional, initial_states
+        "No order of these explains every answer:", tuple(minimal), omitted_writes, initial_states
     )
+
+
+def _count_writes(operations: Sequence[Operation]) -> int:
+    return sum(not op.is_read_only for op in operations)
 
 
 def _drop_prefix(operations: list[Operation]) -> tuple[list[Operation], tuple[KeyState, ...]]:

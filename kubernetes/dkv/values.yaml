@@ -3,7 +3,7 @@
 # The number of members, from 1 to 9. `helm upgrade` adds and removes members to match it.
 replicas: 3
 # How many of the first pods form the cluster. This never changes after the first install.
-# A cluster with one founder cannot grow.
+# A cluster with one initial member cannot grow.
 founders: 3
 # How long scaling waits for a leader, and then for the members. Keep Helm's --timeout above twice this.
 scaleWaitSeconds: 120
@@ -68,8 +68,8 @@ backup: # a CronJob saves to a volume, which the admin's pod shows in /backups
   className: ""
 
 restore:
-  # Until this time, such as 2030-01-31T12:00:00Z and at most a day ahead, each founder with an empty
-  # volume waits for a backup on its standard input. While this is set, no empty cluster is formed.
+  # Until this time, such as 2030-01-31T12:00:00Z and at most a day ahead, each initial member with
+  # an empty volume waits for a backup on stdin. While this is set, no empty cluster is bootstrapped.
   until: ""
 
 networkPolicy: # only members reach the peer port; each list is a NetworkPolicy's `from`

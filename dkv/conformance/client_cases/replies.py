@@ -207,7 +207,7 @@ def malformed_replies_are_ignored(harness: Harness) -> None:
         item = expect_ok(
             harness, harness.call("get", key=b"k"), "a get after messages that are none"
         )
-        expect(item.get("value") == b"right".hex(), f"a stranger's reply was taken: {item}")
+        expect(item.get("value") == b"right".hex(), f"an invalid reply was accepted: {item}")
 
 
 @client_case("C17")

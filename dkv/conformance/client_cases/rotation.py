@@ -103,6 +103,7 @@ def key_rotation_during_watch(harness: Harness) -> None:
         rotation.write(harness.credentials.replaced)
         rotation.require_certificate(harness.credentials.replaced, "denied")
         harness.store.execute("put", b"w/a", b"")
+        # On the wire, "place" is the index of the operation that an error belongs to.
         return [FakeReply((None,), (build_error("denied", place=request.op_index),))]
 
     harness.handler = on_first("watch", 1, revoke)

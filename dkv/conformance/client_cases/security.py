@@ -189,7 +189,8 @@ def _get_error_message(harness: Harness, address: str) -> str:
     error = expect_rejected(
         harness, harness.call("get", key=b"k", timeout_ms=2_000), f"a get of {address}"
     )
-    return re.sub(r"\d+", "", str(error.get("words")))
+    message = str(error.get("words"))  # The protocol calls the error message "words".
+    return re.sub(r"\d+", "", message)
 
 
 @client_case("C37")

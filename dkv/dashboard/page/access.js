@@ -41,6 +41,7 @@ function userCells ({ name, role, has_password: hasPassword, author, wall: chang
 }
 
 function revokedCells ({ name, serial, has_key: hasKey, author, wall: changedAt }) {
+  // A certificate's serial number is its issue time in Unix milliseconds.
   const descriptions = [serial && `certificates made until ${formatDateTime(serial)}`, hasKey && 'a key']
   return [[name], [descriptions.filter(Boolean).join(', and ') || '–'], [`${author}, ${formatDateTime(changedAt)}`]]
 }

@@ -34,7 +34,7 @@ export async function renderKey () {
     if (loadingSelection === selection) showError(error)
     if (!(error.status < 500)) setTimeout(reload, RETRY_DELAY_MS)
   }
-  Object.assign(loadingSelection, { signature: signature, revision: findRevision(route.key) ?? loadingSelection.revision })
+  Object.assign(loadingSelection, { signature, revision: findRevision(route.key) ?? loadingSelection.revision })
   isLoading = false
   renderKey() // The route or the key may have changed during the request.
 }

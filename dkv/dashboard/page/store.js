@@ -22,7 +22,7 @@ export const store = {
 }
 
 export function applyUpdate (update) {
-  if (update.whole) {
+  if (update.whole) { // The first update of a stream replaces the previous state.
     Object.assign(store, { rows: [], samples: [], skipped: 0, leases: {}, access: {}, isLogLoaded: false })
     store.token = update.token
   }

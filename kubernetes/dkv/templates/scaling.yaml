@@ -23,7 +23,7 @@ spec:
   backoffLimit: 0
   activeDeadlineSeconds: {{ mul $seconds 2 | add 40 }}
   {{- else }}
-  backoffLimit: 100 # the founders may still wait for their volumes, or for a backup
+  backoffLimit: 100 # the initial members may still wait for their volumes, or for a backup
   {{- end }}
   template:
     metadata:
