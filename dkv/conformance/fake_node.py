@@ -287,12 +287,13 @@ class FakeNode:
     def _group_operations(self, message: RequestMessage) -> list[tuple[int, int]]:
         """Return the index and `group_size` of each operation, grouping adjacent writes or gets."""
 
-        def group_key(op_index: int) -> Any:
+        def group_key(op_index: int) -> str | int:
             op = message.ops[op_index]
             if OPERATIONS[op[0]].route == "write":
                 return "write"
-            is_grouped = op[0] == "get" and not self.splits_reads
-            return named_arguments(op)["serializable"] if is_grouped else op_index
+            if op[0] == "get" and not self.splits_reads:
+                return "serializable" if named_arguments(op)["serializable"] else "linearizable"
+            return op_index
 
         groups = []
         for _key, indexes in groupby(range(len(message.ops)), group_key):
