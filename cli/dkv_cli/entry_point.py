@@ -120,7 +120,11 @@ def _describe_value_source(error: click.ClickException) -> str:
         return ""
     source = ctx.get_parameter_source(param.name)
     if source is ParameterSource.ENVIRONMENT:
-        name = param.envvar or f"{ctx.auto_envvar_prefix}_{param.name.upper()}"
+        # Click tries the explicit variable first, then the variable named after the parameter.
+        if param.envvar and os.environ.get(param.envvar):
+            name = param.envvar
+        else:
+            name = f"{ctx.auto_envvar_prefix}_{param.name.upper()}"
         return f"; it comes from the variable {name}"
     if source is ParameterSource.DEFAULT_MAP:
         return "; it comes from the file of variables (.env or --env-file)"

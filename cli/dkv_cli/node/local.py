@@ -20,6 +20,7 @@ _NODE_COMMAND = (sys.executable, "-P", "-m", "dkv_cli.node.main", "--env-file=/d
 @click.option(
     "--dir",
     "directory",
+    envvar="DKV_LOCAL_FOLDER",  # A compatibility alias for DKV_LOCAL_DIRECTORY.
     type=DIRECTORY,
     default=Path(".local"),
     show_default=True,

@@ -37,6 +37,7 @@ from dkv_cli.parameter_types import DIRECTORY, FILE
 @click.option(
     "--make",
     "new_directory",
+    envvar="DKV_RECOVER_MADE",  # A compatibility alias for DKV_RECOVER_NEW_DIRECTORY.
     type=DIRECTORY,
     help="Make the data directory of a new cluster's first node here. Needs --name and "
     "--initial-cluster.",
