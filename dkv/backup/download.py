@@ -35,7 +35,7 @@ def fetch_versions(
     kv: Client, first_part: SnapshotPart, on_progress: ProgressCallback
 ) -> Iterator[list[Version]]:
     """Yield the versions of the first part, then request and yield each remaining part."""
-    metadata = first_part["of"]
+    metadata = first_part["of"]  # This field describes the snapshot that the part belongs to.
     # Every request identifies the snapshot, so any node can serve the next part.
     snapshot_id = {name: metadata[name] for name in ("cluster", "index", "revision", "compacted")}
     # Revisions that an earlier restore skipped do not count as progress.

@@ -96,7 +96,7 @@ def check_may_stop(member_list: MemberList, names: Set[str]) -> ClusterHealth:
 
 
 def check_cluster(member_list: MemberList, client_options: dict[str, Any]) -> ClusterHealth:
-    """Check the leader's report on every member, then the own status of the healthy members.
+    """Check the leader's report on every member, then the status of each healthy member.
 
     Args:
         member_list: The leader's member list.

@@ -27,6 +27,7 @@ def problem_seen_by_leader(member: MemberReport) -> str:
     if member["role"] == "invited":
         return "was invited and has not joined"
     if not member["alive"]:
+        # On a voter, "promote" means that the member may rejoin with an empty data directory.
         is_replaceable = member["role"] == "voter" and member["promote"]
         message = "; a new disk may take its place" if is_replaceable else ""
         return f"is silent for {(member['heard_ms'] or 0) / 1000:.0f} s{message}"

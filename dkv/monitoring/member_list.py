@@ -60,7 +60,7 @@ class MemberList(TypedDict):
         index: The log index of the latest membership change.
         pending: Whether that change is still uncommitted.
         commit: The commit index.
-        level: The cluster's feature level.
+        level: The cluster's feature level, which gates new features like etcd's cluster version.
         members: The members.
         removed: The names of former members.
         cannot_grow: Why a single-node cluster does not accept more members, or "".

@@ -88,6 +88,7 @@ def compute_rates(previous: Sample | None, current: Sample) -> Rates:
         }
 
     commands = delta("machine", "counters", "commands")
+    # The "took" section holds a latency histogram for each kind of request.
     old_buckets = previous.status["gateway"].get("took", {}).get("write", ())
     new_buckets = current.status["gateway"].get("took", {}).get("write", ())
     write_histogram = [new - old for old, new in zip_longest(old_buckets, new_buckets, fillvalue=0)]

@@ -43,7 +43,10 @@ def report_to_json(plan: dict[str, Any], measurement: Measurement) -> JsonObject
             "thread": _per_operation(result.thread_us, operations),
             "process": _per_operation(result.process_us, operations),
         },
-        "nodes": {n: None if c is None else _cost_to_json(c) for n, c in measurement.costs.items()},
+        "nodes": {
+            name: None if cost is None else _cost_to_json(cost)
+            for name, cost in measurement.costs.items()
+        },
     }
 
 
@@ -143,8 +146,8 @@ def _cpu_table(report: JsonObject) -> Table:
         thread = f"{client['thread']:.1f}"
         table.add_row("this client", f"{client['process']:.1f}", thread, f"{io_us:.1f}")
     for name, cost in report["nodes"].items():
-        us = cost and cost["us"]
-        cells = [f"{us[s]:.1f}" for s in ("process", *STAGES)] if us else ["?"] * 3
+        cpu_us = cost and cost["us"]
+        cells = [f"{cpu_us[stage]:.1f}" for stage in ("process", *STAGES)] if cpu_us else ["?"] * 3
         table.add_row(f"{name} {cost['role']}" if cost else name, *cells)
     return table
 
@@ -154,13 +157,13 @@ def _stage_table(report: JsonObject) -> Table:
     costs = {name: cost for name, cost in report["nodes"].items() if cost is not None}
     table = _create_table("stages", *(f"{name} {cost['role']}" for name, cost in costs.items()))
     rows: list[tuple[str, list[float | None]]] = [
-        ("entries", [c["entries"] for c in costs.values()]),
-        ("commands per entry", [c["commands_per_entry"] for c in costs.values()]),
-        ("syncs per entry", [c["syncs_per_entry"] for c in costs.values()]),
-        ("us per sync", [c["us_per_sync"] for c in costs.values()]),
+        ("entries", [cost["entries"] for cost in costs.values()]),
+        ("commands per entry", [cost["commands_per_entry"] for cost in costs.values()]),
+        ("syncs per entry", [cost["syncs_per_entry"] for cost in costs.values()]),
+        ("us per sync", [cost["us_per_sync"] for cost in costs.values()]),
     ]
     for actor in ACTOR_NAMES:
-        turns = [(c["turns_per_entry"] or {}).get(actor) for c in costs.values()]
+        turns = [(cost["turns_per_entry"] or {}).get(actor) for cost in costs.values()]
         rows.append((f"{actor} turns per entry", turns))
     for heading, values in rows:
         table.add_row(heading, *map(_format_number, values))

@@ -51,10 +51,13 @@ def build_child_spec(params: dict[str, Any], settings: Settings) -> ChildSpec:
 
     def encode_config(credentials: NodeCredentials) -> bytes:
         server = credentials.keys.server
-        child = credentials.etcd_port_keys
+        child_keys = credentials.etcd_port_keys
         if server is None:
             return port_settings.to_line()
-        keys = CurveKeys(child.public.decode(), child.secret.decode(), server.public.decode())
+        keys = CurveKeys(
+            child_keys.public.decode(), child_keys.secret.decode(), server.public.decode()
+        )
+        # All nodes share the server key, so they derive the same key for etcd auth tokens.
         token_key = blake2b(key=server.secret, person=b"etcd tokens", digest_size=32).hexdigest()
         return port_settings._replace(keys=keys, token_key=token_key).to_line()
 

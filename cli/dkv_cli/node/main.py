@@ -63,8 +63,6 @@ _LIMIT_HELP = {
     "session_ttl_ms": "A client's session ends when it was not used for this long.",
     "sessions_max": "How many clients may have a session at the same time.",
     "sessions_per_name_max": "How many sessions one certificate name may have at the same time.",
-    "answer_bytes_max": "The largest answer that is stored in case a client repeats the write.",
-    "session_answers_bytes_max": "How many bytes of answers are stored per session.",
     "state_hash_entries": "The members compare their state after every N log entries.",
 }
 

@@ -163,13 +163,12 @@ def _resolve_topology(
         for member, address in members.items()
         if member != name
     ]
+    joins_existing = bool(join_addresses) or params["initial_cluster_state"] == "existing"
     return _Topology(
         members=members,
         advertised=clients,
         contacts=join_addresses or tuple(dict.fromkeys(others)),
-        joining=is_unlisted
-        or bool(join_addresses)
-        or params["initial_cluster_state"] == "existing",
+        joining=is_unlisted or joins_existing,
     )
 
 

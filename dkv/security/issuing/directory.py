@@ -354,9 +354,8 @@ class CertificateDirectory:
     def _write_trust(self, trust: Trust, servers: Iterable[Certificate]) -> None:
         """Write the trust file, with the newest certificate of each of the newest server keys."""
         newest = {cert.curve_key: cert for cert in sorted(servers, key=lambda cert: cert.serial)}
-        trusted_servers = sorted(newest.values(), key=lambda cert: -cert.serial)[
-            :_MAX_TRUSTED_SERVER_KEYS
-        ]
+        newest_first = sorted(newest.values(), key=lambda cert: -cert.serial)
+        trusted_servers = newest_first[:_MAX_TRUSTED_SERVER_KEYS]
         text = trust._replace(server_certificates=tuple(trusted_servers)).text
         replace_file(self.path / _TRUST_FILE, text, 0o644)
 

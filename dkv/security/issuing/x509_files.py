@@ -72,9 +72,8 @@ class X509Issuer:
         action = "unchanged"
         if old is None or self._needs_renewal(old):
             if old is not None:
-                self._matching_authority_key(
-                    old
-                )  # Raises rather than overwriting another CA's certificate.
+                # This call raises if the certificate belongs to another CA.
+                self._matching_authority_key(old)
             key = self._authority_key()
             name = _subject_name(f"dkv authority {_key_id(key).digest.hex()[:16]}")
             start = self._now_s - BACKDATE_S

@@ -88,7 +88,7 @@ def _print_report(output_format: str, verdicts: Iterable[Verdict], verbose: bool
             _COLUMNS,
         )
     broken = sorted(
-        {verdict.rule for verdict in results if verdict.outcome == BROKEN}, key=lambda r: int(r[1:])
+        {verdict.rule for verdict in results if verdict.outcome == BROKEN}, key=_parse_rule_number
     )
     tested = {verdict.rule for verdict in results if verdict.outcome != SKIPPED}
     if not tested:
@@ -105,10 +105,14 @@ def _print_report(output_format: str, verdicts: Iterable[Verdict], verbose: bool
         )
 
 
+def _parse_rule_number(rule: str) -> int:
+    return int(rule.removeprefix("C"))
+
+
 def _format_summary(tested: set[str], advisory: set[str]) -> str:
     passed = len(tested - advisory)
     message = "1 rule is kept" if passed == 1 else f"{passed} rules are kept"
-    ignored = ", ".join(sorted(advisory, key=lambda r: int(r[1:])))
+    ignored = ", ".join(sorted(advisory, key=_parse_rule_number))
     return f"{message}; these recommendations (SHOULD) are not: {ignored}" if ignored else message
 
 

@@ -53,7 +53,7 @@ def keep_alive(global_options: GlobalOptions, lease_id: int, once: bool) -> None
         _print_ttl(global_options.output_format, lease_id, ttl)
         if renewing_lease:
             renewing_lease.lost.wait()
-            renewing_lease.check()
+            renewing_lease.check()  # Raises LeaseLost with the reason.
 
 
 @lease.command()

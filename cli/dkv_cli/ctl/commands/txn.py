@@ -140,7 +140,7 @@ def _make_rejection_error(
         f"`{_format_operation(branch[index])}`" for branch in branches if index < len(branch)
     )
     code = exit_code_for(error)
-    # Exit code 4 would tell a script that the operations of --else were done.
+    # Exit code 4 would tell a script that the --else branch ran.
     return CommandError(
         f"nothing was changed, because {candidates} was refused: {error}",
         Exit.USAGE if code is Exit.UNMET else code,
