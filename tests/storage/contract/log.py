@@ -16,6 +16,7 @@ from dkv.messages.entries import (
     entry_position,
     genesis,
 )
+from dkv.messages.messages import DiskAck
 from dkv.raft.configuration import pack_members
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState, Watermark
 from dkv_actors.storage.log_db import CHECKPOINT_PAGES, SqliteLogStore
@@ -171,7 +172,7 @@ class LogPair:
     def _watermark(self, rng: Random) -> None:
         position = rng.randint(0, 2**60), rng.randint(0, 9), rng.randbytes(8)
         acknowledged = tuple(
-            (rng.randint(1, 2**63 - 1), index) for index in range(rng.randint(0, 9))
+            DiskAck(rng.randint(1, 2**63 - 1), index) for index in range(rng.randint(0, 9))
         )
         watermark = Watermark(*position, rng.randint(0, 9), 7, acknowledged)
         for watermark_store in self.watermark_stores:

@@ -77,8 +77,8 @@ class _DurableTrimLogStore(MemoryLogStore):
 class _NoCommitLogStore(SqliteLogStore):
     """Does not commit."""
 
-    def commit(self) -> None:
-        pass
+    def commit(self) -> int:
+        return 0
 
 
 class _DurableAddStateStore(MemoryStateStore):
@@ -103,7 +103,7 @@ class _NoBufferReadStateStore(SqliteStateStore):
     """Cannot read versions that are not written yet."""
 
     def version(self, version_id: int) -> Version:
-        return self._find(version_id)
+        return self._read_version(version_id)
 
 
 class _NoPartialDropStateStore(SqliteStateStore):

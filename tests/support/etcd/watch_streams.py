@@ -137,12 +137,6 @@ def with_watch_port(test: Callable[[WatchFixture], Awaitable[None]]) -> Callable
     return wrapped
 
 
-async def poll_until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(WAIT_TIMEOUT_S):
-        while not condition():
-            await asyncio.sleep(0.001)
-
-
 def event_revisions(messages: list[MessageDict]) -> list[tuple[bytes, int]]:
     """Return the key and mod revision of every event in the responses."""
     events = [event for message in messages for event in message.get("events", ())]

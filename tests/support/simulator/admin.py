@@ -14,7 +14,13 @@ from dkv.cluster.admin_requests import AdminRequest, pack_request
 from dkv.errors import Code
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
-from dkv.messages.messages import AdminCall, AdminResponse, MemberAddress, PeerList
+from dkv.messages.messages import (
+    AdminCall,
+    AdminResponse,
+    MemberAddress,
+    MemberCertificate,
+    PeerList,
+)
 from dkv.release import CURRENT_RELEASE, Release
 from dkv_actors.assembly import assemble
 from tests.support import next_release
@@ -74,7 +80,10 @@ class AdminMixin:
         members = tuple(
             MemberAddress(peer, f"{peer}:2380", key, f"{peer}:3000") for peer, key in keys.items()
         )
-        peer_list = PeerList(members, certificates=tuple(certificates.items()))
+        member_certificates = tuple(
+            MemberCertificate(peer, text) for peer, text in certificates.items()
+        )
+        peer_list = PeerList(members, certificates=member_certificates)
         plan = next(iter(self.nodes.values())).plan
         plan = update_plan(
             plan, name=name, peer_list=peer_list, data_dir=Path("/data", name), joining=True

@@ -30,7 +30,7 @@ class HistoryEntry(TypedDict, total=False):
     call: int
     ret: int | None
     ok: bool
-    failed_nodes: str | None
+    out: str | None
     found: bool
     revision: int
     store: int

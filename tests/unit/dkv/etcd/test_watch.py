@@ -18,9 +18,9 @@ from tests.support.etcd.watch_streams import (
     WAIT_TIMEOUT_S,
     WatchFixture,
     event_revisions,
-    poll_until,
     with_watch_port,
 )
+from tests.support.waiting import async_wait_until
 
 DENIED = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
 ALL_KEYS = {"range_end": b"\0"}
@@ -146,7 +146,7 @@ async def test_progress_reports_store_revision_even_without_watches(port: WatchF
     await port.kv.put("other", "v")
     await port.kv.put("other", "v")
     stream.send(progress_request={})
-    await poll_until(lambda: not stream.unread_requests())
+    await async_wait_until(lambda: not stream.unread_requests(), "all requests are read")
     port.cluster.reconnect(port.node.kv)
     assert await stream.read() == {"revision": 4, "watch_id": -1}
 
@@ -164,7 +164,7 @@ async def test_later_progress_requests_do_not_delay_earlier_responses(port: Watc
         await port.kv.put("other", "v")  # The first put completes the feed's poll.
         stream.send(progress_request={})
         stream.send(cancel_request={"watch_id": 9})  # Only read after the progress request.
-        await poll_until(lambda: not stream.unread_requests())
+        await async_wait_until(lambda: not stream.unread_requests(), "all requests are read")
     port.cluster.disconnect(port.kv)  # Delays the feed's next poll too.
     port.cluster.reconnect(late)
     assert await stream.read() == {"revision": 2, "watch_id": -1}
@@ -348,7 +348,7 @@ async def test_a_slow_reader_is_cancelled_when_its_events_are_compacted(port: Wa
     await stream.create(b"k")
     for _ in range(3):
         await port.kv.put("k", "v")
-    await poll_until(lambda: port.feed.position.revision == 4)
+    await async_wait_until(lambda: port.feed.position.revision == 4, "the feed catches up")
     port.cluster.compact()
     await port.kv.put("k", "v")
     port.cluster.compact()
@@ -381,7 +381,7 @@ async def test_concurrent_history_reads_stay_within_memory_limit(port: WatchFixt
     streams = [port.stream() for _ in range(40)]
     await asyncio.gather(*[message.create(b"k", start_revision=2) for message in streams])
     await asyncio.gather(*[message.read_within(0.2) for message in streams])
-    await poll_until(lambda: port.budgets.used_bytes > 100_000)
+    await async_wait_until(lambda: port.budgets.used_bytes > 100_000, "events are buffered")
     assert port.budgets.used_bytes < 600_000  # At most 3 reads are in flight.
 
 
@@ -446,7 +446,7 @@ async def test_unread_responses_apply_backpressure_to_requests(port: WatchFixtur
     for _ in range(20):
         stream.send(create_request={"key": b"k"})
     await stream.read()
-    await poll_until(lambda: port.budgets.used_bytes >= 1_000)
+    await async_wait_until(lambda: port.budgets.used_bytes >= 1_000, "events are buffered")
     for _ in range(20):
         await port.node.kv.get("k")
     assert stream.unread_requests() > 10
