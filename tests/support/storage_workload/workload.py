@@ -95,7 +95,6 @@ class Workload:
         self, directory: Path, seed: int, run_number: int, mode: str = "sequential"
     ) -> None:
         self.rng = Random(f"{seed}/{run_number}")
-        self.run_number = run_number
         self.now_us = 1_000_000 * (run_number + 1)
         self._marks_path = directory / "marks"
         self._marks = os.open(self._marks_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)

@@ -1,7 +1,9 @@
-"""Checks what importing the client loads. The static dependency rules are in .importlinter."""
+"""Import rules that the contracts in .importlinter cannot express."""
 
 import subprocess
 import sys
+
+import grimp
 
 
 def test_importing_the_client_loads_no_server_or_cli_code() -> None:
@@ -17,3 +19,15 @@ def test_importing_the_client_loads_no_server_or_cli_code() -> None:
         "click",
     }
     assert unwanted_modules.isdisjoint(loaded_modules)
+
+
+def test_only_mutants_import_test_modules() -> None:
+    graph = grimp.build_graph("tests", cache_dir=None)
+    violations = [
+        f"{importer} imports {module}"
+        for module in graph.modules
+        if ".test_" in module or module.endswith(".conftest")
+        for importer in graph.find_modules_that_directly_import(module)
+        if not importer.startswith("tests.simulation.mutants.")
+    ]
+    assert not violations, "move the shared code to tests/support"

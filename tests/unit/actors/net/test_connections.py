@@ -201,7 +201,7 @@ def test_oldest_silent_connection_is_evicted_after_300_ms() -> None:
 def test_every_completed_handshake_can_evict_silent_connection() -> None:
     """Neither the two-second grace period nor the rate limit protects silent connections."""
     connections = Connections(
-        ConnectionLimits(2, 2), set[str]().__contains__, traffic=FakeTraffic(3)
+        ConnectionLimits(2, 2), lambda _key: None, traffic=FakeTraffic(3)
     )
     for number in range(4):
         connections.add(number, 0)
