@@ -200,9 +200,7 @@ def test_oldest_silent_connection_is_evicted_after_300_ms() -> None:
 
 def test_every_completed_handshake_can_evict_silent_connection() -> None:
     """Neither the two-second grace period nor the rate limit protects silent connections."""
-    connections = Connections(
-        ConnectionLimits(2, 2), lambda _key: None, traffic=FakeTraffic(3)
-    )
+    connections = Connections(ConnectionLimits(2, 2), lambda _key: None, traffic=FakeTraffic(3))
     for number in range(4):
         connections.add(number, 0)
     assert connections.admit("new", 300 * MS)

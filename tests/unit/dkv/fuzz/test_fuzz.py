@@ -26,7 +26,7 @@ from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.replica import create_bootstrapped_replica, unpack_op_responses
-from tests.unit.dkv.fuzzing import execute_read
+from tests.unit.dkv.fuzz.reads import execute_read
 
 LIMITS = ClusterLimits(key_bytes_max=8, value_bytes_max=16, request_bytes_max=2_000)
 VALIDATOR = Validator(LIMITS, CURRENT_RELEASE.level)

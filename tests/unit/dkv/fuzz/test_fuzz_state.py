@@ -29,7 +29,7 @@ from dkv.protocol.schema import RawOp
 from tests.support.random_operations import WRITES, RandomOperations
 from tests.support.replica import Replica, create_bootstrapped_replica
 from tests.support.sizes import IS_LONG
-from tests.unit.dkv.fuzzing import execute_read
+from tests.unit.dkv.fuzz.reads import execute_read
 
 SEEDS = 100 if IS_LONG else 2
 STEPS = 2_000

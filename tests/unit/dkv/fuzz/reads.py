@@ -1,4 +1,4 @@
-"""Code shared by the fuzz tests."""
+"""Runs read operations on a replica, for the fuzz tests."""
 
 from dkv.messages.entries import Caller
 from dkv.messages.messages import AwaitChanges
