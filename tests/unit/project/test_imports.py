@@ -1,9 +1,12 @@
 """Import rules that the contracts in .importlinter cannot express."""
 
+import ast
 import subprocess
 import sys
+from collections.abc import Iterator
+from pathlib import Path
 
-import grimp
+TESTS = Path(__file__).parents[2]
 
 
 def test_importing_the_client_loads_no_server_or_cli_code() -> None:
@@ -21,13 +24,21 @@ def test_importing_the_client_loads_no_server_or_cli_code() -> None:
     assert unwanted_modules.isdisjoint(loaded_modules)
 
 
+def find_imports(path: Path) -> Iterator[str]:
+    """Yield the dotted name of everything that a file imports."""
+    for node in ast.walk(ast.parse(path.read_bytes())):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            yield from (f"{node.module}.{alias.name}" for alias in node.names)
+
+
 def test_only_mutants_import_test_modules() -> None:
-    graph = grimp.build_graph("tests", cache_dir=None)
     violations = [
-        f"{importer} imports {module}"
-        for module in graph.modules
-        if ".test_" in module or module.endswith(".conftest")
-        for importer in graph.find_modules_that_directly_import(module)
-        if not importer.startswith("tests.simulation.mutants.")
+        f"{path} imports {name}"
+        for path in TESTS.rglob("*.py")
+        if path.parent != TESTS / "simulation" / "mutants"
+        for name in find_imports(path)
+        if name.startswith("tests.") and (".test_" in name or ".conftest" in name)
     ]
     assert not violations, "move the shared code to tests/support"
