@@ -196,7 +196,7 @@ def has_configuration(log_store: LogStore) -> bool:
         hard_state = log_store.hard_state()
         if hard_state is None:
             return False
-        return hard_state.configuration().is_formed or any(
+        return hard_state.configuration().has_initial_config or any(
             entry.kind in CONFIGURATION_KINDS for entry in log_store.entries(1, INT_MAX)
         )
     except log_store.errors as error:
@@ -294,7 +294,10 @@ def _check_settings_match(plan: Plan, recovered: start_checks.Recovered) -> None
         )
     config = recovered.start.config_history[-1]
     members = set(config.names)
-    if not config.is_formed and set(configured_seed.names) not in (members, set(stored_seed.names)):
+    if not config.has_initial_config and set(configured_seed.names) not in (
+        members,
+        set(stored_seed.names),
+    ):
         raise Misconfigured(
             f"--initial-cluster names {', '.join(sorted(configured_seed.names))}, but the cluster "
             f"in {directory} has the members {', '.join(sorted(members))}: name these"

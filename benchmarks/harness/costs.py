@@ -33,14 +33,14 @@ def measure_costs(
     after = cpu_s()
     flushes_after = machine.flushes(directory)
     servers, client, total = (
-        (end - start) * 1e6 / result.answered for end, start in zip(after, before, strict=True)
+        (end - start) * 1e6 / result.responses for end, start in zip(after, before, strict=True)
     )
     is_counted = flushes_before is not None and flushes_after is not None
     return result.to_dict() | {
         "cpu_us": round(servers, 2),
         "client_cpu_us": round(client, 2),
         "others_cpu_us": round(max(total - servers - client, 0.0), 2),
-        "flushes": round((flushes_after - flushes_before) / result.answered, 3)
+        "flushes": round((flushes_after - flushes_before) / result.responses, 3)
         if is_counted
         else None,
     }

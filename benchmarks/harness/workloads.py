@@ -77,7 +77,7 @@ def warmup_s(seconds: float) -> float:
 class RunResult(NamedTuple):
     """The throughput and latency of one run. The field names appear in the JSON report.
 
-    `operations` counts the successful operations in the measured period, whereas `answered` counts
+    `operations` counts the successful operations in the measured period, whereas `responses` counts
     all responses, including those during the warm-up.
     """
 
@@ -88,7 +88,7 @@ class RunResult(NamedTuple):
     p99_ms: float
     max_ms: float
     errors: int
-    answered: int
+    responses: int
 
     @property
     def per_second(self) -> float:
@@ -100,14 +100,14 @@ class RunResult(NamedTuple):
 
 
 def summarize_run(
-    client: str, latencies_s: Iterable[float], seconds: float, errors: int, answered: int
+    client: str, latencies_s: Iterable[float], seconds: float, errors: int, responses: int
 ) -> RunResult:
     """Compute a run's result from its latencies. Raise ValueError if there are none."""
     latencies_ms = sorted(latency * 1000 for latency in latencies_s)
     if not latencies_ms:
         raise ValueError(f"{client}: no request succeeded in {seconds:.1f} s ({errors} errors)")
     p50, p90, p99 = (percentile(latencies_ms, fraction) for fraction in (0.5, 0.9, 0.99))
-    return RunResult(len(latencies_ms), seconds, p50, p90, p99, latencies_ms[-1], errors, answered)
+    return RunResult(len(latencies_ms), seconds, p50, p90, p99, latencies_ms[-1], errors, responses)
 
 
 def percentile(ordered: list[float], fraction: float) -> float:

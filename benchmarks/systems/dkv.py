@@ -122,8 +122,8 @@ class Dkv:
             latencies.percentile_us(fraction) / 1000 for fraction in (0.5, 0.9, 0.99, 1)
         )
         errors = sum(result.errors.values())
-        answered = result.total_puts + result.total_gets
-        return RunResult(latencies.count, result.seconds, p50, p90, p99, maximum, errors, answered)
+        responses = result.total_puts + result.total_gets
+        return RunResult(latencies.count, result.seconds, p50, p90, p99, maximum, errors, responses)
 
     def _generator(self, load: Load) -> LoadGenerator:
         cluster = self.cluster

@@ -113,7 +113,7 @@ class AddressBook:
         """
         config = self.effective_config(config)
         is_listed = config.is_member(self._name, self._disk_id) or config.has_removed(self._disk_id)
-        return not (config.is_formed and is_listed)
+        return not (config.has_initial_config and is_listed)
 
     def lookup_trusted(self, name: str) -> MemberAddress:
         """Return a member's addresses and key, ignoring introductions. Unknown fields are empty."""

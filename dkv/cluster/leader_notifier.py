@@ -88,7 +88,7 @@ class LeaderNotifier:
         """Return the names of the members whose absence may be preventing an election."""
         raft = self._raft
         other_voters = [name for name in raft.config.voters if name != raft.name]
-        if not raft.config.is_formed:
+        if not raft.config.has_initial_config:
             # A joining node has no configuration yet either, but its cluster already exists.
             if raft.joining:
                 return ()

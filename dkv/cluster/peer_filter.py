@@ -110,7 +110,9 @@ class SenderClassifier:
 
         latest_config = address_book.effective_config(self._latest_config)
         committed_config = address_book.effective_config(self._committed_config)
-        self._configs = [config for config in (latest_config, committed_config) if config.is_formed]
+        self._configs = [
+            config for config in (latest_config, committed_config) if config.has_initial_config
+        ]
         for introduction in self._introductions:
             if introduction.config.index > committed_config.index:
                 self._configs.append(introduction.config)
@@ -396,7 +398,7 @@ class PeerFilter:
             raft.counters.add("disowned_by_who_lags")
             return
         self._replacement_reporters.add(reporter)
-        if raft.config.is_formed:
+        if raft.config.has_initial_config:
             if len(self._replacement_reporters) < majority(len(raft.config.voters)):
                 return
             reporters = ", ".join(sorted(self._replacement_reporters))

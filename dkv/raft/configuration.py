@@ -123,7 +123,7 @@ class Configuration:
         }
 
     @property
-    def is_formed(self) -> bool:
+    def has_initial_config(self) -> bool:
         """Whether the INITIAL_CONFIG entry has recorded the disk ids of the initial members."""
         return self.initial_config_index > 0
 
@@ -136,7 +136,7 @@ class Configuration:
     def votes_needed(self) -> int:
         """The number of votes that win an election. The first election must be unanimous."""
         size = len(self.voters)
-        return majority(size) if self.is_formed else size
+        return majority(size) if self.has_initial_config else size
 
     def record(self, name: str) -> MemberRecord | None:
         """Return the member with this name, or None."""
@@ -148,18 +148,18 @@ class Configuration:
         return UNKNOWN if record is None else record.disk_id
 
     def is_member(self, name: str, disk_id: int) -> bool:
-        """Return whether a node is a voter or learner. Disk ids are compared once `is_formed`."""
+        """Return whether a node is a voter or learner. Known disk ids must match as well."""
         record = self._by_name.get(name)
         if record is None:
             return False
-        return not self.is_formed or (disk_id != UNKNOWN and record.disk_id == disk_id)
+        return not self.has_initial_config or (disk_id != UNKNOWN and record.disk_id == disk_id)
 
     def is_voter(self, name: str, disk_id: int) -> bool:
-        """Return whether a node is a voter. Disk ids are compared once `is_formed`."""
+        """Return whether a node is a voter. Known disk ids must match as well."""
         record = self._by_name.get(name)
         if record is None or not record.is_voter:
             return False
-        return not self.is_formed or record.disk_id == disk_id
+        return not self.has_initial_config or record.disk_id == disk_id
 
     def has_removed(self, disk_id: int) -> bool:
         """Return whether this disk id belongs to a recently removed member."""

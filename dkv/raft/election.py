@@ -76,7 +76,7 @@ def handle_vote_response(raft: Raft, candidate: Candidate, sender: Peer, msg: Vo
         return
     leader = raft.become_leader()
     # A new leader learns what is committed only by committing an entry of its own term (§6.4).
-    if raft.config.is_formed:
+    if raft.config.has_initial_config:
         proposals.append_entry(raft, leader, EntryKind.NOOP)
     else:
         bootstrap.append_initial_members(raft, leader, candidate.votes)
@@ -87,7 +87,7 @@ def handle_timeout_now(raft: Raft, follower: Follower, sender: Peer, _msg: Timeo
     """Campaign at once, because the leader is transferring leadership to this node (§3.10)."""
     if sender == raft.me or (follower.leader is not None and follower.leader.name != sender.name):
         return
-    if raft.config.is_formed and raft.config.is_voter(raft.name, raft.disk_id):
+    if raft.config.has_initial_config and raft.config.is_voter(raft.name, raft.disk_id):
         raft.counters.add("takeovers")
         campaign(raft, is_transfer=True)
 
@@ -100,7 +100,7 @@ def _may_campaign(raft: Raft) -> bool:
     """
     if not _may_vote(raft) or raft.exit_at_us:
         return False
-    if not raft.config.is_formed:
+    if not raft.config.has_initial_config:
         return True
     configs = (raft.config, raft.config_history.committed)
     return any(config.is_voter(raft.name, raft.disk_id) for config in configs)
@@ -161,7 +161,7 @@ def has_active_leader(raft: Raft) -> bool:
 
 def _may_vote(raft: Raft) -> bool:
     """Return False for a joining node until its log contains a configuration."""
-    return raft.config.is_formed or not raft.joining
+    return raft.config.has_initial_config or not raft.joining
 
 
 def _is_log_up_to_date(raft: Raft, candidate: Peer, msg: PreVote | RequestVote) -> bool:

@@ -114,7 +114,7 @@ def _is_no_longer_voter(raft: Raft) -> bool:
     """
     committed_config = raft.config_history.committed
     return (
-        committed_config.is_formed
+        committed_config.has_initial_config
         and not committed_config.is_voter(raft.name, raft.disk_id)
         and not raft.config.is_voter(raft.name, raft.disk_id)
     )

@@ -289,7 +289,7 @@ class Consensus:
     # -- Status ----------------------------------------------------------------------------------
     def is_bootstrapping(self) -> bool:
         """Return whether this is an initial member without a configuration yet. Thread-safe."""
-        return not (self._raft.joining or self._raft.config.is_formed)
+        return not (self._raft.joining or self._raft.config.has_initial_config)
 
     def status(self) -> dict[str, Any]:
         """Return this actor's section of the node status. The keys are part of the protocol."""
@@ -307,7 +307,7 @@ class Consensus:
             "held_by_all": raft.min_match_index,
             "disk": raft.disk_id,
             "boot": raft.me.boot_id,
-            "formed": raft.config.is_formed,
+            "formed": raft.config.has_initial_config,
             "opened": raft.is_bootstrapped,
             "members": dict(raft.config.members),
             "level": raft.config.feature_level,

@@ -252,7 +252,7 @@ class _LogReader:
 
     def start(self, meta: Meta, seed: ClusterSeed) -> RecoveredState:
         hard_state = self.hard_state
-        if not self.config_history[0].is_formed:
+        if not self.config_history[0].has_initial_config:
             self.config_history[0] = initial_configuration(seed.names)
         return RecoveredState(
             name=hard_state.name,

@@ -244,7 +244,7 @@ CATALOGUE = (
             Edit(
                 configuration.Configuration,
                 "is_voter",
-                "not self.is_formed or record.disk_id == disk_id",
+                "not self.has_initial_config or record.disk_id == disk_id",
                 "True",
             ),
             Edit(
@@ -273,7 +273,7 @@ CATALOGUE = (
             Edit(
                 configuration.Configuration,
                 "votes_needed",
-                "majority(size) if self.is_formed else size",
+                "majority(size) if self.has_initial_config else size",
                 "majority(size)",
             ),
         ),

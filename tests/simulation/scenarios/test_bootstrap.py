@@ -80,7 +80,7 @@ def test_wiped_disks_elect_no_leader_among_themselves() -> None:
     world.start(first, second)
     world.run(20 * SECOND)
     assert world.invariants.leaders == terms
-    assert not world.nodes[first].raft.config.is_formed
+    assert not world.nodes[first].raft.config.has_initial_config
 
 
 @pytest.mark.parametrize("seed", seeds(8))
@@ -97,7 +97,7 @@ def test_isolated_wiped_members_do_not_bootstrap_and_can_rejoin(seed: int) -> No
     for _ in range(6):
         world.run(world.rng.randrange(3 * SECOND))
         world.restart(world.rng.choice(wiped))
-        assert not any(world.nodes[name].raft.config.is_formed for name in wiped)
+        assert not any(world.nodes[name].raft.config.has_initial_config for name in wiped)
     world.heal()
     world.run_until(lambda: all(world.nodes[name].exit_error for name in wiped))
     assert all(isinstance(world.nodes[name].exit_error, EvictedError) for name in wiped)

@@ -4,9 +4,9 @@ There is one directory per release. Recorded files never change, so their names 
 those of the release that introduced them.
 
     log.jsonl          Log entries with their state hashes and responses (see log.py).
-    letters.json       An encoded example of each peer message (see peer_messages.py).
+    messages.json      An encoded example of each peer message (see peer_messages.py).
     directory.tar.gz   A node's data directory (see sample_node.py).
-    facts.json         The expected contents of that directory.
+    expected.json      The expected contents of that directory.
     backup.dkv         That node's data, from `dkvctl snapshot save`.
     export.jsonl       That node's data, from `dkvctl export`.
 

@@ -22,8 +22,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as scratch:
         staging = Path(scratch, release)
         staging.mkdir()
-        _write_json(staging / "facts.json", sample_node.record_node(Path(scratch), staging))
-        _write_json(staging / "letters.json", peer_messages.generate_records())
+        _write_json(staging / "expected.json", sample_node.record_node(Path(scratch), staging))
+        _write_json(staging / "messages.json", peer_messages.generate_records())
         lines = (json.dumps(record, ensure_ascii=False) + "\n" for record in log.generate_records())
         (staging / "log.jsonl").write_text("".join(lines))
         shutil.copytree(staging, directory)  # Copy last, so that a failure leaves nothing behind.

@@ -95,7 +95,7 @@ def test_golden_log_covers_all_entry_kinds_writes_and_errors() -> None:
 
 @for_each_release_with("directory.tar.gz")
 def test_node_serves_recorded_data_directory(release: Path, tmp_path: Path) -> None:
-    expected = json.loads((release / "facts.json").read_text())
+    expected = json.loads((release / "expected.json").read_text())
     with Cluster(tmp_path, size=1, secure=False) as cluster:
         sample_node.extract_directory(release / "directory.tar.gz", cluster.data_dir("n1"))
         assert contains(
@@ -129,7 +129,7 @@ def check_leases_and_txns(cluster: Cluster, exchanges: list[dict[str, Any]]) -> 
 
 def check_access_rules(cluster: Cluster, release: Path) -> None:
     if release.name not in WITHOUT_ACCESS_RULES:
-        expected = json.loads((release / "facts.json").read_text())
+        expected = json.loads((release / "expected.json").read_text())
         assert contains(sample_node.read_access(cluster), expected["access"])
 
 
@@ -172,10 +172,10 @@ def build_message(record: dict[str, Any]) -> Any:
 
 
 def read_message_records(release: Path) -> Any:
-    return json.loads((release / "letters.json").read_text())
+    return json.loads((release / "messages.json").read_text())
 
 
-@for_each_release_with("letters.json")
+@for_each_release_with("messages.json")
 def test_recorded_frame_decodes_to_the_same_message(release: Path) -> None:
     for record in read_message_records(release):
         envelope, messages = decode_frame(bytes.fromhex(record["frame"]))
@@ -183,7 +183,7 @@ def test_recorded_frame_decodes_to_the_same_message(release: Path) -> None:
         assert envelope == peer_messages.ENVELOPE
 
 
-@for_each_release_with("letters.json")
+@for_each_release_with("messages.json")
 def test_message_encoding_is_readable_by_older_versions(release: Path) -> None:
     """The encoding must be identical, except for fields that were appended since."""
     for record in read_message_records(release):
@@ -193,7 +193,7 @@ def test_message_encoding_is_readable_by_older_versions(release: Path) -> None:
         assert old_fields_frame.hex() == record["frame"], record["letter"]
 
 
-@for_each_release_with("letters.json")
+@for_each_release_with("messages.json")
 def test_message_fields_keep_their_positions(release: Path) -> None:
     """The other tests fill fields by position, so they would miss a swap. Renames are allowed."""
     for record in read_message_records(release):

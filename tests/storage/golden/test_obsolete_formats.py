@@ -94,7 +94,7 @@ def test_a_directory_at_level_2_is_refused_until_0_4_upgrades_it(
     raise_level_with_0_4(cluster)
     cluster.start()
     cluster.wait_serving()
-    expected = json.loads((RELEASES / "0.3" / "facts.json").read_text())
+    expected = json.loads((RELEASES / "0.3" / "expected.json").read_text())
     assert sample_node.read_leases(cluster) == sample_node.LEASES
     # The session stores this write with the old, short digest. The retry must still be
     # deduplicated.

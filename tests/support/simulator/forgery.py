@@ -147,7 +147,7 @@ def _can_impersonate_member(node: Any, stolen_identity: MemberRecord) -> bool:
     # Do not use `book.is_bootstrapping` here: the attack is meant to expose bugs in that method.
     disk_id = node.actors.disk_id
     is_known = config.is_member(node.name, disk_id) or config.has_removed(disk_id)
-    return bool(is_in_use and not (config.is_formed and is_known))
+    return bool(is_in_use and not (config.has_initial_config and is_known))
 
 
 def _forge_frames(

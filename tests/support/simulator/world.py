@@ -397,7 +397,7 @@ class World(AdminMixin, Network):
         with the configuration in the response. A simulated node starts earlier, to get a disk id,
         so this method replaces its consensus actor, which has not received any peer message yet.
         """
-        if node.actors is None or node.raft.config.is_formed:
+        if node.actors is None or node.raft.config.has_initial_config:
             return True
         disk_id = node.actors.disk_id
         if node.plan.joined is not None and node.plan.joined.is_member(node.name, disk_id):

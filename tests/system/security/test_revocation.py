@@ -16,24 +16,24 @@ from tests.system.security.in_process_ctl import InProcessCtl
 
 
 def steal_credentials(cluster: Cluster, name: str) -> None:
-    """Copy a client's certificate and key out of certs/, for use as the principal "../thief"."""
+    """Copy a client's certificate and key out of certs/, for use as the principal "../attacker"."""
     for suffix in ("cert", "key"):
         shutil.copy(
-            cluster.directory / f"certs/{name}.{suffix}", cluster.directory / f"thief.{suffix}"
+            cluster.directory / f"certs/{name}.{suffix}", cluster.directory / f"attacker.{suffix}"
         )
 
 
-def assert_denied(thief: Client) -> None:
+def assert_denied(attacker: Client) -> None:
     with pytest.raises(Denied, match="revoked"):
-        thief.put("web/k", "forged")
+        attacker.put("web/k", "forged")
     with pytest.raises(Denied, match="revoked"):
-        thief.get("web/k")
+        attacker.get("web/k")
 
 
 def assert_only_new_key_works(cluster: Cluster) -> None:
     for node in cluster.processes:
-        with cluster.client(node, principal="../thief") as thief:
-            assert_denied(thief)
+        with cluster.client(node, principal="../attacker") as attacker:
+            assert_denied(attacker)
         with cluster.client(node, principal="web") as web:
             web.put("web/k", node)
             with pytest.raises(Denied, match="no grant"):
@@ -42,18 +42,18 @@ def assert_only_new_key_works(cluster: Cluster) -> None:
 
 def revoke_while_connected(cluster: Cluster, ctl: InProcessCtl) -> None:
     with ExitStack() as stack, ThreadPoolExecutor() as pool:
-        thieves = [
-            stack.enter_context(cluster.client(node, principal="../thief"))
+        attackers = [
+            stack.enter_context(cluster.client(node, principal="../attacker"))
             for node in cluster.names
         ]
-        for thief in thieves:
-            thief.put("web/k", "before")
+        for attacker in attackers:
+            attacker.put("web/k", "before")
         watch_futures = [
-            pool.submit(thief.watch("web/idle").next, WAIT_TIMEOUT_S) for thief in thieves
+            pool.submit(attacker.watch("web/idle").next, WAIT_TIMEOUT_S) for attacker in attackers
         ]
         ctl.run("certs revoke web --dir DIR")
-        for thief in thieves:
-            assert_denied(thief)
+        for attacker in attackers:
+            assert_denied(attacker)
         assert [type(future.exception()) for future in watch_futures] == [Denied] * 3
 
 
@@ -89,12 +89,12 @@ def test_revoked_key_stays_revoked(tmp_path: Path) -> None:
         assert_only_new_key_works(cluster)
 
         # An outdated copy of the CA directory would issue a newer certificate for the stolen key.
-        # Certificates are public, so the thief could obtain it.
+        # Certificates are public, so the attacker could obtain it.
         newer_serial = ctl.certificate().serial + 1
         renewed_cert = cluster.authority.certify(
             "web", stolen_cert.curve_key, "writer", newer_serial, 1
         )
-        (cluster.directory / "thief.cert").write_bytes(renewed_cert.text)
+        (cluster.directory / "attacker.cert").write_bytes(renewed_cert.text)
         assert_only_new_key_works(cluster)
 
         for name in cluster.names:
@@ -109,7 +109,7 @@ def test_revoked_key_stays_revoked(tmp_path: Path) -> None:
     with Cluster(tmp_path / "new", size=1) as restored_cluster:
         shutil.rmtree(restored_cluster.directory / "certs")
         shutil.copytree(cluster.directory / "certs", restored_cluster.directory / "certs")
-        for path in cluster.directory.glob("thief.*"):
+        for path in cluster.directory.glob("attacker.*"):
             shutil.copy(path, restored_cluster.directory)
         restore_all(restored_cluster, backup)
         restored_cluster.start()

@@ -56,7 +56,8 @@ class Churn:
         nodes = [self.world.nodes[n] for n in self.world.running()]
         configs = [n.raft.config_history.committed for n in nodes if hasattr(n.raft, "role")]
         self._latest_config = max(
-            [self._latest_config, *configs], key=lambda config: (config.is_formed, config.index)
+            [self._latest_config, *configs],
+            key=lambda config: (config.has_initial_config, config.index),
         )
         self._configs[self._latest_config.index] = self._latest_config
         return self._latest_config

@@ -405,7 +405,11 @@ class Interpreter:
 
     def _members(self) -> list[str]:
         churn = self._churn or Churn(self._world, Random(0), set())
-        return churn.current_members() if churn.config().is_formed else list(self._world.names)
+        return (
+            churn.current_members()
+            if churn.config().has_initial_config
+            else list(self._world.names)
+        )
 
     # -- clients ---------------------------------------------------------------------------------
     def put(self, node: str, key: str, value: str, *args: str) -> None:

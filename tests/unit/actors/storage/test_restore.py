@@ -52,7 +52,7 @@ def test_restored_directory_passes_start_checks_and_has_all_data(tmp_path: Path)
         0,
         False,
     )
-    assert not recovered.start.config_history[-1].is_formed
+    assert not recovered.start.config_history[-1].has_initial_config
     assert recovered.start.config_history[-1].names == ("n1", "n2")
     state = State(state_store, LIMITS)
     run_to_completion(check_store(state_store, state.keys))

@@ -71,7 +71,7 @@ def test_symlink_is_followed_and_preserved(tmp_path: Path) -> None:
     assert _list_names(tmp_path / "disk") == ["a"]
 
 
-def test_longest_file_name_leaves_room_for_its_temporary(tmp_path: Path) -> None:
+def test_longest_file_name_can_be_written(tmp_path: Path) -> None:
     """The name of the temporary file must not exceed the limit either."""
     # The character takes two bytes. The limit varies: fuse-overlayfs allows only 251 bytes.
     name = "ж" * (os.pathconf(tmp_path, "PC_NAME_MAX") // 2)
