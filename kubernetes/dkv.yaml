@@ -243,7 +243,7 @@ spec:
       metadata:
         name: data
         annotations:
-          dkv/founders: "3" # Kubernetes refuses a change here
+          dkv/founders: "3" # initialMembers; the key and the value are immutable
       spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 8Gi}}

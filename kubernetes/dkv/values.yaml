@@ -2,9 +2,9 @@
 
 # The number of members, from 1 to 9. `helm upgrade` adds and removes members to match it.
 replicas: 3
-# How many of the first pods form the cluster. This never changes after the first install.
+# How many of the first pods bootstrap the cluster. This never changes after the first install.
 # A cluster with one initial member cannot grow.
-founders: 3
+initialMembers: 3
 # How long scaling waits for a leader, and then for the members. Keep Helm's --timeout above twice this.
 scaleWaitSeconds: 120
 

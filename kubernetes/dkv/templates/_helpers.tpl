@@ -5,6 +5,14 @@ app.kubernetes.io/instance: {{ (first .).Release.Name }}
 app.kubernetes.io/component: {{ last . }}
 {{- end }}
 
+{{/*
+The number of initial members. The deprecated alias `founders` takes precedence, because `initialMembers`
+may merely hold its default. After `helm upgrade --reuse-values` from 0.4, `initialMembers` is missing altogether.
+*/}}
+{{- define "dkv.initialMembers" -}}
+{{ .Values.founders | default .Values.initialMembers | int }}
+{{- end }}
+
 {{/* The comma-separated names of the StatefulSet's first N pods. Argument: (list $ N). */}}
 {{- define "dkv.podNames" -}}
 {{- $release := (first .).Release.Name }}
@@ -55,7 +63,7 @@ env:
   - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
   - {name: DKV_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
   - {name: DKV_HOST, value: "{name}.{{ .Release.Name }}-peers.$(NAMESPACE).svc"}
-  - {name: DKV_INITIAL_CLUSTER, value: "{{ include "dkv.podNames" (list . .Values.founders) }}"}
+  - {name: DKV_INITIAL_CLUSTER, value: "{{ include "dkv.podNames" (list . (include "dkv.initialMembers" .)) }}"}
   - {name: DKV_DATA_DIR, value: /data/node}
   - {name: DKV_CERTS, value: /certs}
   - {name: DKV_PEER_KEY_FILE, value: /key/node.key}
@@ -100,7 +108,7 @@ env:
   - {name: DKVCTL_CERTS, value: /certs}
   - name: DKVCTL_ENDPOINT
     value: >-
-      {{- range include "dkv.podNames" (list . .Values.founders) | splitList "," }}
+      {{- range include "dkv.podNames" (list . (include "dkv.initialMembers" .)) | splitList "," }}
       {{ . }}.{{ $.Release.Name }}-peers.$(NAMESPACE).svc:3000
       {{- end }}
 volumeMounts:

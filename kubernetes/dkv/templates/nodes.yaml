@@ -87,7 +87,7 @@ spec:
       metadata:
         name: data
         annotations:
-          dkv/founders: "{{ .Values.founders }}" # Kubernetes refuses a change here
+          dkv/founders: "{{ include "dkv.initialMembers" . }}" # initialMembers; the key and the value are immutable
       spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: {{ .Values.storage.size }}}}

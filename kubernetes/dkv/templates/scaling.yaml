@@ -60,6 +60,6 @@ An install cannot use a hook: `helm --wait` would first wait for pods that canno
 A new cluster has only its initial members, and volumes from an earlier install may have any membership.
 */}}
 {{- $existingClaim := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" .Release.Name) }}
-{{- if and .Release.IsInstall (or $existingClaim (gt (int .Values.replicas) (int .Values.founders))) }}
+{{- if and .Release.IsInstall (or $existingClaim (gt (int .Values.replicas) (int (include "dkv.initialMembers" .)))) }}
 {{- include "dkv.membershipJob" (dict "root" . "name" "invite") }}
 {{- end }}

@@ -1,7 +1,4 @@
-"""Chart behaviour that depends on the live cluster's state, so `helm template` cannot test it.
-
-The chart's value `founders` is the number of initial members, 3 by default.
-"""
+"""Chart behaviour that depends on the live cluster's state, so `helm template` cannot test it."""
 
 import json
 
@@ -31,11 +28,11 @@ def test_install_adds_extra_replicas_and_rollback_restores_them(dkv: Namespace) 
 
 
 def test_initial_members_cannot_change_by_upgrade_or_reinstall(dkv: Namespace) -> None:
-    dkv.install("founders=1", "replicas=1")
-    with pytest.raises(AssertionError, match="installed with founders=1"):
-        dkv.upgrade("founders=3", "replicas=3")
+    dkv.install("initialMembers=1", "replicas=1")
+    with pytest.raises(AssertionError, match="installed with initialMembers=1"):
+        dkv.upgrade("initialMembers=3", "replicas=3")
     dkv.helm("uninstall", "dkv", "--wait")
-    with pytest.raises(AssertionError, match="installed with founders=1"):
+    with pytest.raises(AssertionError, match="installed with initialMembers=1"):
         dkv.install_chart()
 
 

@@ -260,6 +260,33 @@ def test_zero_removes_the_feature_level_cap() -> None:
     assert _render("featureLevelMax=0") == _render() != _render("featureLevelMax=3")
 
 
+@pytest.mark.parametrize("count", [1, 3, 5])
+def test_deprecated_alias_sets_initial_members(count: int) -> None:
+    values = (*ALL_FEATURES, f"replicas={count}")
+    expected = _render(*values, f"initialMembers={count}")
+    assert _render(*values, f"founders={count}") == expected
+    assert _render(*values, f"founders={count}", f"initialMembers={count}") == expected
+
+
+def test_upgrade_can_reuse_values_that_have_only_the_alias(tmp_path: Path) -> None:
+    """`helm upgrade --reuse-values` replaces the chart's defaults with the release's values."""
+    chart = shutil.copytree(CHART, tmp_path / "dkv")
+    values = yaml.safe_load((chart / "values.yaml").read_text())
+    del values["initialMembers"]
+    values["founders"] = 5
+    (chart / "values.yaml").write_text(yaml.safe_dump(values))
+    result = _template("dkv", str(chart), "--is-upgrade")
+    assert result.returncode == 0, result.stderr
+    assert _parse(result.stdout) == _render("initialMembers=5", options=("--is-upgrade",))
+
+
+def test_volume_claim_metadata_is_stable() -> None:
+    """Kubernetes rejects an upgrade that changes a StatefulSet's volumeClaimTemplates."""
+    stateful_set = _render("initialMembers=5,replicas=5")["StatefulSet/dkv"]
+    [claim] = stateful_set["spec"]["volumeClaimTemplates"]
+    assert claim["metadata"] == {"name": "data", "annotations": {"dkv/founders": "5"}}
+
+
 def test_large_number_in_env_keeps_its_notation(tmp_path: Path) -> None:
     (tmp_path / "values.yaml").write_text("env: {DKV_LOG_KEEP_ENTRIES: 20000000}")
     pod = _pods(_render(options=(f"--values={tmp_path}/values.yaml",)))["StatefulSet/dkv"]
@@ -269,9 +296,12 @@ def test_large_number_in_env_keeps_its_notation(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "values", "message"),
     [
-        ("dkv", "replicas=2", "needs all 3 founders"),
-        ("dkv", "founders=1,replicas=2", "one founder cannot grow"),
+        ("dkv", "replicas=2", "needs all 3 initial members"),
+        ("dkv", "initialMembers=1,replicas=2", "one initial member cannot grow"),
         ("dkv", "backup.enabled=true,admin.enabled=false", "need admin.enabled"),
+        ("dkv", "founders=1,replicas=2", "one initial member cannot grow"),
+        ("dkv", "founders=3,initialMembers=5,replicas=5", "conflicts with its deprecated alias"),
+        ("dkv", "initialMembers=null", "initialMembers"),
         ("dkv", "replicas=10", "replicas"),
         ("dkv", "replicas=0", "replicas"),
         ("dkv", "replica=5", "replica"),
