@@ -74,7 +74,7 @@ bench-check: $(INSTALLED)-test  ## Compare CPU per operation with the commit BAS
 	@test -n "$(BASE)" || { echo "say against which commit: make bench-check BASE=…"; exit 2; }
 	@$(BIN)/python -m benchmarks.check --rounds $(ROUNDS) $(BENCH) "$(BASE)"
 
-bench-scale: $(INSTALLED)-runtime  ## Measure scaling with keys, value size, nodes and connections (BENCH="--most-keys …").
+bench-scale: $(INSTALLED)-runtime  ## Measure scaling with keys, value size, nodes and connections (BENCH="--max-keys …").
 	@$(BIN)/python -m benchmarks.scale $(BENCH)
 
 bench-tail: $(INSTALLED)-runtime  ## Measure tail latency under steady load, and with mixed value sizes.

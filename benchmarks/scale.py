@@ -1,6 +1,6 @@
 """`make bench-scale`: measure how cost varies with keys, value size, nodes and connections.
 
-    python -m benchmarks.scale [--rounds 3] [--seconds 4] [--most-keys 1000000]
+    python -m benchmarks.scale [--rounds 3] [--seconds 4] [--max-keys 1000000]
         [--series keys values nodes connections]
 
 Each series varies one parameter and uses fresh clusters. If a data point fails, the failure is
@@ -151,7 +151,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=4.0, help="duration of each run")
     parser.add_argument("--series", nargs="+", choices=series, default=series)
     parser.add_argument(
-        "--most-keys", type=int, default=1_000_000, help="10000000 takes an hour and 20 GB"
+        "--max-keys", type=int, default=1_000_000, help="10000000 takes an hour and 20 GB"
     )
     parser.add_argument("--out", type=Path, default=machine.ROOT / "build" / "bench-scale.json")
     args = parser.parse_args()
@@ -165,7 +165,7 @@ def main() -> None:
         machine_info = machine.describe(directory)
         benchmark = ScaleBenchmark(directory, args.rounds, args.seconds)
         runners = {
-            "keys": lambda: benchmark.vary_keys(args.most_keys),
+            "keys": lambda: benchmark.vary_keys(args.max_keys),
             "values": benchmark.vary_value_size,
             "nodes": benchmark.vary_nodes,
             "connections": benchmark.vary_connections,

@@ -662,44 +662,44 @@ class StallChanged(LocalMessage, frozen=True):
 
 # The `reason` field of a log line. `make docs-tables` copies these comments to the documentation.
 Reason = Literal[
-    "admin",  # an admin asks for a change of access or members, a compaction or a snapshot
+    "admin",  # an admin requested an access or membership change, a compaction or a snapshot
     "bootstrap",  # this node would bootstrap a second cluster if it lost its data directory
-    "certificate",  # a certificate is renewed or ends, a file is not used, or the clock is late
-    "connections_full",  # so many clients are connected that new ones are refused
+    "certificate",  # a certificate is renewed, expiring or unusable, or the clock is behind
+    "connections_full",  # the connection limit is reached, so new clients are rejected
     "denied",  # a client's role, grants or revoked certificate did not allow an operation
-    "disk_replaced",  # a member came with another disk; `QUORUM LOST` if a majority is now lost
+    "disk_replaced",  # a member returned with a new disk; `QUORUM LOST` if no majority remains
     "disk_stalled",  # this node gave up leadership, because its disk or another part is stalled
-    "disowned",  # the cluster does not count this disk, so the node starts again to join
-    "ended",  # why the run ended; as text, this is the last line, `dkv: …`
-    "etcd",  # the etcd port serves, is open to anybody, has ended, or has something else to say
-    "file_damaged",  # a file that the node does not need was damaged, and was renamed
-    "forming",  # the cluster waits for the members that are named
+    "disowned",  # the cluster does not recognize this node's disk id, so it restarts to rejoin
+    "ended",  # why the process exited; in the text format, this is the last line, `dkv: …`
+    "etcd",  # an event at the etcd port, such as its start, its exit or a security warning
+    "file_damaged",  # a nonessential file was corrupt and has been renamed
+    "forming",  # bootstrap is waiting for the listed members
     "insecure",  # the node runs without certificates
-    "joining",  # this node became a member, or waits to be taken in; the line says what to type
-    "leader",  # which node leads, or that no leader is known
-    "level",  # all members are upgraded: new features are used, and older versions are refused
-    "level_held",  # --feature-level-max keeps the feature level from rising, or came too late
+    "joining",  # this node has joined, or is waiting to be added by the command shown
+    "leader",  # the current leader, or that no leader is known
+    "level",  # the feature level rose: new features are enabled, and older versions are rejected
+    "level_held",  # --feature-level-max caps the feature level, or was set after the level rose
     "listening",  # the ports are open
-    "local_settings",  # addresses are not remembered, or local_settings.db was damaged
-    "misfit",  # a node belongs to another cluster: names, token, authority, limits or salt differ
-    "open",  # clients are served
+    "local_settings",  # peer addresses cannot be saved, or local_settings.db was corrupt
+    "misfit",  # cluster mismatch: a peer's initial members, token, CA, limits or salt differ
+    "open",  # the node is serving clients
     "quota",  # this node's data has reached --quota, or is below it again
-    "reached",  # this node reaches a member again
-    "reload",  # certificates were read again, or could not be read
-    "removed",  # a member says that this node was removed; it believes a majority
+    "reached",  # a member is reachable again
+    "reload",  # certificates were reloaded, or the reload failed
+    "removed",  # a member reports that this node was removed; a majority must confirm that
     "replicas_agree",  # the states of the voters no longer differ
     "replicas_differ",  # the states of voters differ, and no majority agrees
-    "set_aside",  # the data of an earlier membership was moved into the folder `former`
+    "set_aside",  # data from an earlier membership was moved to the directory `former`
     "slow_request",  # a request took longer than --slow-request-ms
-    "snapshot_damaged",  # the state that this node was receiving was damaged; it begins again
-    "snapshot_waits",  # this node's disk has no room for the state that it must receive
+    "snapshot_damaged",  # an incoming snapshot was corrupt, so the transfer restarts
+    "snapshot_waits",  # there is not enough disk space for an incoming snapshot
     "stalled",  # a part of this node has made no progress for 3 s, or has recovered
     "stopped",  # the node has stopped
-    "stopping",  # the node begins to stop
-    "unprotected",  # a protection does not work on this system; the line says what to do
-    "unreachable",  # this node cannot reach a member; the line has the address and the cause
-    "unread",  # a connection had sent too much that was not read yet, and was ended
-    "waiting",  # clients have not been served for some time; the line says what is missing
+    "stopping",  # the node is shutting down
+    "unprotected",  # a protection is unavailable on this system; the message gives the remedy
+    "unreachable",  # a member is unreachable; the message gives the address and the cause
+    "unread",  # a connection was closed because its backlog of unread input was too large
+    "waiting",  # the node has been unavailable for some time; the message gives the cause
 ]
 
 

@@ -148,14 +148,14 @@ class Configuration:
         return UNKNOWN if record is None else record.disk_id
 
     def is_member(self, name: str, disk_id: int) -> bool:
-        """Return whether a node is a voter or learner. Known disk ids must match as well."""
+        """Return whether a node is a member. After INITIAL_CONFIG, disk ids must match."""
         record = self._by_name.get(name)
         if record is None:
             return False
         return not self.has_initial_config or (disk_id != UNKNOWN and record.disk_id == disk_id)
 
     def is_voter(self, name: str, disk_id: int) -> bool:
-        """Return whether a node is a voter. Known disk ids must match as well."""
+        """Return whether a node is a voter. After INITIAL_CONFIG, disk ids must match."""
         record = self._by_name.get(name)
         if record is None or not record.is_voter:
             return False

@@ -104,7 +104,7 @@ METRICS = (
     ),
     # actors
     MetricDescription(
-        "dkv_actor_letters_total", "counter", "Letters that an actor has handled.", ("actor",)
+        "dkv_actor_letters_total", "counter", "Messages that an actor has handled.", ("actor",)
     ),
     MetricDescription("dkv_actor_turns_total", "counter", "Turns it had.", ("actor",)),
     MetricDescription("dkv_actor_busy_seconds_total", "counter", "Time in its turns.", ("actor",)),

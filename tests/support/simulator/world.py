@@ -337,7 +337,8 @@ class World(AdminMixin, Network):
         """
         self.crash(name)
         node = self.nodes[name]
-        self.new_addresses[name] = addresses[name] = f"{name}-moved:2380"
+        addresses[name] = f"{name}-moved:2380"
+        self.new_addresses[name] = addresses[name]
         members = tuple(
             MemberAddress(n, addresses.get(n, peer), key, client)
             for n, peer, key, client in node.plan.peer_list.members

@@ -87,7 +87,7 @@ def test_top_shows_node_progress_and_actor_load(cluster: Cluster, tmp_path: Path
     assert max(node["commands_per_s"] for node in live_nodes) > 0
     assert " leads, term " in table
     assert " does not answer: " in table
-    for header in ("role", "cmd/s", "p99", "sync", "busy", "letters"):
+    for header in ("role", "cmd/s", "p99", "sync", "busy", "messages"):
         assert header in table
 
 

@@ -51,7 +51,7 @@ def top(global_options: GlobalOptions, nodes: tuple[str, ...], interval: float, 
     The first table shows each node's role, lag in log entries, and write rate. The second shows
     each node's four components (actors), which process messages in batches called turns:
     utilization (BUSY), turn rate (TURNS/S), average duration (PER TURN), messages per turn
-    (LETTERS), and the LONGEST turn since startup.
+    (MESSAGES), and the LONGEST turn since startup.
 
     When the output is redirected, the tables are printed once per interval. With -o json or jsonl,
     each line is one sample of all nodes.
@@ -141,7 +141,7 @@ def _render_nodes(loads: list[NodeLoad]) -> Table:
 
 
 def _render_actors(loads: list[NodeLoad]) -> Table:
-    table = _create_table("node", "actor", "busy", "", "turns/s", "per turn", "letters", "longest")
+    table = _create_table("node", "actor", "busy", "", "turns/s", "per turn", "messages", "longest")
     table.columns[3].justify = "left"  # The bar.
     for load in loads:
         for actor, rates in load["actors"].items():
