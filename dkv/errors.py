@@ -296,12 +296,23 @@ class Uncertain(RequestError):
     """
 
 
-_DENIED = (Code.CERTIFICATE_NEEDED, Code.CERTIFICATE_REFUSED, Code.CERTIFICATE_EXPIRED, Code.DENIED)
-_INVALID = (Code.INVALID, Code.TOO_LARGE, Code.BAD_REQUEST, Code.UNSUPPORTED, Code.SEQUENCE_REUSED)
+_DENIED_CODES = (
+    Code.CERTIFICATE_NEEDED,
+    Code.CERTIFICATE_REFUSED,
+    Code.CERTIFICATE_EXPIRED,
+    Code.DENIED,
+)
+_INVALID_CODES = (
+    Code.INVALID,
+    Code.TOO_LARGE,
+    Code.BAD_REQUEST,
+    Code.UNSUPPORTED,
+    Code.SEQUENCE_REUSED,
+)
 _CLASS_BY_CODE: dict[Code, type[Rejected]] = {
     **{code: Unavailable for code, rule in RULES.items() if rule.retry != "never"},
-    **dict.fromkeys(_DENIED, Denied),
-    **dict.fromkeys(_INVALID, Invalid),
+    **dict.fromkeys(_DENIED_CODES, Denied),
+    **dict.fromkeys(_INVALID_CODES, Invalid),
     Code.TXN_TOO_LARGE: Invalid,
     Code.CONDITION_FAILED: ConditionFailed,
     Code.COMPACTED: Compacted,

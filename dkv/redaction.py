@@ -16,8 +16,8 @@ SECRET_KEY_ERROR = (
 )
 
 _KEY_MARKERS = (
-    "SECRET KEY-----",  # the BEGIN and END lines of dkv's key files
-    "PRIVATE KEY-----",  # those of PEM files
+    "SECRET KEY-----",  # The BEGIN and END lines of dkv's key files.
+    "PRIVATE KEY-----",  # The BEGIN and END lines of PEM files.
     # The base64 between those lines has a fixed header, too.
     "lgGlY3Vydm",  # a Curve key
     "lgGpYXV0aG9yaXR5",  # the CA's key

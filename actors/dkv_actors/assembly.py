@@ -218,17 +218,15 @@ def lacks_own_entry(log_store: LogStore) -> bool:
         config = hard_state.configuration()
         checksum = hard_state.base.checksum
         for entry in log_store.entries(hard_state.base.index + 1, INT_MAX):
-            if config.get_disk_id(hard_state.name) == hard_state.disk_id or not is_intact(
-                entry, checksum
-            ):
+            is_member = config.get_disk_id(hard_state.name) == hard_state.disk_id
+            if is_member or not is_intact(entry, checksum):
                 return False
             config = apply_entry(entry, config)
             checksum = entry.checksum
     except log_store.errors as error:
         raise log_store.to_fatal_error(error) from error
-    return config.get_disk_id(hard_state.name) != hard_state.disk_id and not config.has_removed(
-        hard_state.disk_id
-    )
+    is_member = config.get_disk_id(hard_state.name) == hard_state.disk_id
+    return not is_member and not config.has_removed(hard_state.disk_id)
 
 
 def open_log(

@@ -6,7 +6,7 @@ A write takes this path:
                          consensus --AppendEntries--> followers --AppendAccepted--> consensus
                          consensus --Apply--> state machine --Applied--> gateway
 
-Messages are always serialized, even inside a node, and decoding enforces the annotations in this
+Messages to actors are serialized even inside a node, and decoding enforces the annotations in this
 file (see `dkv.messages.codec`). Section numbers refer to Ongaro's Raft thesis.
 
 Terms used throughout:

@@ -152,7 +152,8 @@ class Leader(Role):
 
     Attributes:
         first_index: The index of the first entry of this term.
-        progress: The replication state of every member that has joined, by name.
+        progress: The replication state of every member that has joined, by name. The dict is
+            replaced instead of modified, because the metrics thread iterates over it.
         own_progress: The leader's own element of `progress`, or None if the latest configuration
             removes the leader.
         followers: All members other than the leader, including learners.

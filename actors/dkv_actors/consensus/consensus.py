@@ -317,6 +317,7 @@ class Consensus:
             "counters": self.counters.as_dict(),
         }
         if isinstance(role, Leader):
+            # This is safe on any thread, because the leader replaces `progress` as a whole.
             status["match"] = {
                 name: progress.match_index for name, progress in role.progress.items()
             }

@@ -59,7 +59,7 @@ _CHECK_PAUSE_FACTOR = 20
 _CHECK_PAGES = 16 * MIB // resource.getpagesize()
 _BUSY_POLL_MS = 10  # The poll timeout directly after a check.
 _IDLE_POLL_MS = 50
-_NOT_COUNTED = (
+_NO_TRAFFIC_COUNTERS_WARNING = (
     "this system does not count the bytes of a TCP connection (tried on 127.0.0.1), so whoever "
     "reaches a port can fill this node's memory; run it on Linux 4.1 or later, without a sandbox"
 )
@@ -164,7 +164,11 @@ class ZapHandler(threading.Thread):
         # ZAP requests for keys that are temporarily blocked; see `Connections.is_blocked`.
         self._deferred_requests: list[list[bytes]] = []
         if log is not None and not is_traffic_counted():
-            log(LogLine(severity="warning", reason="unprotected", message=_NOT_COUNTED))
+            log(
+                LogLine(
+                    severity="warning", reason="unprotected", message=_NO_TRAFFIC_COUNTERS_WARNING
+                )
+            )
         self.incoming_peers: dict[str, str] = {}
         self._socket = context.socket(zmq.ROUTER)
         self._socket.set(zmq.LINGER, 0)

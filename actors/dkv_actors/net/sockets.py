@@ -39,7 +39,7 @@ _CURVE_OVERHEAD_BYTES = 33  # Added to each frame by encryption.
 # Multipart messages are discarded in batches, so that a huge one cannot stall the event loop.
 _SKIP_BATCH_FRAMES = 32
 _ZERO_COPY_RECV = 10  # A libzmq context option for which pyzmq has no constant.
-_NO_MESSAGES = "a program accepts connections at this address, but takes no messages"
+_NO_HANDSHAKE_REASON = "a program accepts connections at this address, but takes no messages"
 _LOOKUP_INTERVAL_US = 1 * SECOND  # The time between DNS lookups while a link is down.
 # For this long after a sign that a member may have moved, every `Link.check` does a DNS lookup.
 _EAGER_LOOKUP_US = 3 * SECOND
@@ -589,8 +589,12 @@ class Link:
         if ip != self._ip or self._socket is None:
             self._connect(ip)
         if self._is_probing:
-            reason = self._socket_error or route.error or _NO_MESSAGES
-            if self.down_since_us and reason == _NO_MESSAGES and reason != self._failure_reason:
+            reason = self._socket_error or route.error or _NO_HANDSHAKE_REASON
+            if (
+                self.down_since_us
+                and reason == _NO_HANDSHAKE_REASON
+                and reason != self._failure_reason
+            ):
                 # The host has just started accepting connections. Allow time for the handshake.
                 self.down_since_us = now_us
             self._failure_reason = reason

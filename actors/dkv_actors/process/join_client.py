@@ -55,7 +55,7 @@ class NetworkJoinClient:
         members = [
             member for member in response["members"] if member["name"] != self._settings.name
         ]
-        if "open" not in response:
+        if "open" not in response:  # Every supported version sends this field.
             raise JoinPendingError(
                 "the cluster runs a version of dkv before 0.4: upgrade its members"
             )

@@ -327,9 +327,8 @@ class Node:
                 if self._credentials.have_files_changed():
                     self._load_renewed_certificates("warning")
             if time.monotonic() >= next_certificate_check_s:
-                self._load_renewed_certificates(
-                    "error"
-                )  # Repeat any problem that would prevent a restart.
+                # Log again any problem with the files that would prevent a restart.
+                self._load_renewed_certificates("error")
                 self._log_certificate_warnings()
                 next_certificate_check_s = time.monotonic() + _CHECK_CERTIFICATES_S
             self._busy_since_us = 0
@@ -350,6 +349,7 @@ class Node:
         """Handle an event from an actor or another thread. Raises if an actor has failed."""
         match event:
             case LogLine():
+                # The gateway logs the reason "open" when it starts to serve clients.
                 self._has_served = self._has_served or event.reason == "open"
                 log_event(event.severity, event.reason, event.message, event.request_id)
             case Probe():

@@ -53,11 +53,10 @@ def archive_evicted(directory: Path) -> Path | None:
         for staging_dir in directory.glob("former/moving-*"):
             # An operator may have replaced the files since they were marked.
             disk_id = _read_disk_id(directory)
-            if staging_dir.name == f"moving-{disk_id}" or (
-                not disk_id and any(staging_dir.iterdir())
-            ):
+            is_partly_moved = not disk_id and any(staging_dir.iterdir())
+            if staging_dir.name == f"moving-{disk_id}" or is_partly_moved:
                 for path in list_node_files(directory):
-                    if path.name != "reserve":
+                    if path.name != "reserve":  # This file only reserves disk space.
                         path.rename(staging_dir / path.name)
                 sync_directory(staging_dir)
                 sync_directory(directory)

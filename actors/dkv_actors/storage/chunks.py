@@ -41,9 +41,8 @@ def split_into_chunks(
     """
     chunks: list[list[Version]] = []
     min_bytes = max(UNDERFULL_BYTES, full_bytes * UNDERFULL_BYTES // _FULL_BYTES)
-    current_bytes = (
-        full_bytes  # Pretend that a chunk is full, so that the first version starts a new one.
-    )
+    # Pretend that a chunk is full, so that the first version starts a new chunk.
+    current_bytes = full_bytes
     for version in versions:
         size = version_bytes(version)
         if size > _LARGE_BYTES or (

@@ -113,9 +113,8 @@ def rebase_hard_state(
     """
     if hard_state.term < base.term:
         hard_state = hard_state._replace(term=base.term, voted_for=0)
-    return hard_state.with_configuration(
-        configuration.unpack_configuration(packed_config)
-    )._replace(base=base, base_cluster_time_ms=cluster_time_ms)
+    hard_state = hard_state.with_configuration(configuration.unpack_configuration(packed_config))
+    return hard_state._replace(base=base, base_cluster_time_ms=cluster_time_ms)
 
 
 class LogStore(Protocol):

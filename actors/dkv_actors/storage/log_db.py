@@ -73,10 +73,8 @@ class SqliteLogStore:
         """
         if self._db.is_empty():
             return None
-        packed, checksum = self._db.execute("SELECT state, chk FROM hard").fetchone() or (
-            None,
-            None,
-        )
+        row = self._db.execute("SELECT state, chk FROM hard").fetchone()
+        packed, checksum = row or (None, None)
         if not isinstance(packed, bytes) or _hard_state_checksum(packed) != checksum:
             raise FatalError(
                 ExitCode.STORAGE_FAULT,
@@ -241,4 +239,7 @@ class SqliteLogStore:
 
 
 def _hard_state_checksum(packed: bytes) -> bytes:
-    return compute_checksum(b"hard", 0, 0, 0, 0, 0, packed)
+    """Reuse the checksum of log entries, with a prefix that no real entry has."""
+    return compute_checksum(
+        b"hard", index=0, term=0, kind=0, cluster_time_ms=0, wall_ms=0, payload=packed
+    )

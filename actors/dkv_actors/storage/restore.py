@@ -13,7 +13,7 @@ the salt and the backup's hash. Directories from different backups or salts thus
 * The revision jumps ahead, because revisions serve as fencing tokens and the old cluster may have
   issued many since the backup (`dkv.kv.revision_gaps`).
 
-Restoring is idempotent. The marker file `marker` exists while the state is being written, so
+Restoring is idempotent. The marker file `unfinished` exists while the state is being written, so
 that the leftovers of an interrupted restore can be deleted safely.
 """
 
@@ -47,7 +47,7 @@ from dkv_actors.storage.start_checks import EMPTY_WATERMARK
 from dkv_actors.storage.state_db import SqliteStateStore
 from dkv_actors.storage.watermark import FileWatermarkStore
 
-_UNFINISHED = "unfinished"
+_MARKER_FILE = "unfinished"
 
 
 def restore(
@@ -82,7 +82,7 @@ def restore(
         )
     keep_directory = directory.exists()
     with closing(DataDirectory(directory)) as data_directory:
-        if (directory / _UNFINISHED).exists():
+        if (directory / _MARKER_FILE).exists():
             _clear_locked(directory)
         if _is_already_restored(data_directory, name, seed, summary):
             return False
@@ -116,7 +116,7 @@ def _clear_locked(directory: Path) -> bool:
     The marker file permits deleting a state, but never a non-empty log or watermark, because a node
     may have been started in the directory despite the marker.
     """
-    if any(directory.glob("state*.db*")) and not (directory / _UNFINISHED).exists():
+    if any(directory.glob("state*.db*")) and not (directory / _MARKER_FILE).exists():
         return False
     with (
         closing(SqliteLogStore(directory / "log.db")) as log,
@@ -138,7 +138,7 @@ def _undo(directory: Path, *, keep_directory: bool) -> None:
 
 def _discard(directory: Path) -> None:
     """Delete the files of an unfinished restore."""
-    for path in (*list_node_files(directory), directory / _UNFINISHED):
+    for path in (*list_node_files(directory), directory / _MARKER_FILE):
         path.unlink(missing_ok=True)
 
 
@@ -154,9 +154,10 @@ def _is_already_restored(
     except FatalError:
         return False  # A corrupt or incompatible log is not the result of this restore.
     genesis_entry = _genesis(seed, summary)
-    return hard_state is not None and (hard_state.name, hard_state.genesis_checksum) == (
-        name,
-        genesis_entry.checksum,
+    return (
+        hard_state is not None
+        and hard_state.name == name
+        and hard_state.genesis_checksum == genesis_entry.checksum
     )
 
 
@@ -168,7 +169,7 @@ def _fill_directory(
     parts: Iterable[list[Version]],
     disk_id: int,
 ) -> None:
-    marker = data_directory.path / _UNFINISHED
+    marker = data_directory.path / _MARKER_FILE
     marker.touch(mode=0o600)
     sync_directory(data_directory.path)
     with ExitStack() as exit_stack:

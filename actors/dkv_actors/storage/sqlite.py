@@ -197,10 +197,10 @@ class Database:
         Raises:
             FatalError: A length has changed.
         """
-        file = os.lseek(self._file, 0, os.SEEK_END)
-        wal = os.lseek(self._wal, 0, os.SEEK_END)
-        if file != self._file_bytes or wal < self._wal_bytes:
-            changed_path = self.path if file != self._file_bytes else self._wal_path
+        file_bytes = os.lseek(self._file, 0, os.SEEK_END)
+        wal_bytes = os.lseek(self._wal, 0, os.SEEK_END)
+        if file_bytes != self._file_bytes or wal_bytes < self._wal_bytes:
+            changed_path = self.path if file_bytes != self._file_bytes else self._wal_path
             raise FatalError(
                 ExitCode.FILES_CHANGED,
                 f"{changed_path} was shortened or overwritten while the node ran, so the node "

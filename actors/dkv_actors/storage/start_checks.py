@@ -202,10 +202,8 @@ def _check_term_and_vote(hard_state: HardState, watermark: Watermark) -> None:
     if hard_state.term > watermark.current_term:
         # The node crashed between writing the log and the watermark, before it sent any message.
         return
-    if hard_state.term == watermark.current_term and watermark.voted_for in (
-        0,
-        hard_state.voted_for,
-    ):
+    is_vote_preserved = watermark.voted_for in (0, hard_state.voted_for)
+    if hard_state.term == watermark.current_term and is_vote_preserved:
         return
     raise _data_loss_error(
         f"the log's term and vote (term {hard_state.term}) are older than those in the file "
@@ -251,6 +249,7 @@ class _LogReader:
             self.applied_position = self.last
 
     def start(self, meta: Meta, seed: ClusterSeed) -> RecoveredState:
+        """Return the state from which Raft starts, once the whole log has been read."""
         hard_state = self.hard_state
         if not self.config_history[0].has_initial_config:
             self.config_history[0] = initial_configuration(seed.names)

@@ -327,7 +327,7 @@ class SqliteStateStore:
 
     # -- commits ---------------------------------------------------------------------------------
     def commit(
-        self, meta: Meta, changed: Iterable[tuple[int, bytes]], ended: Iterable[int]
+        self, meta: Meta, changed: Iterable[tuple[int, bytes]], deleted: Iterable[int]
     ) -> None:
         """Wait for the previous commit, then pass all buffered changes to the writer thread."""
         self.poll_commit(wait=True)
@@ -337,7 +337,7 @@ class SqliteStateStore:
         self._new_value_bytes = 0
         self._meta = meta
         self._is_committing = True
-        self._writer.submit(Transaction(self._in_flight, _pack_meta(meta), changed, ended))
+        self._writer.submit(Transaction(self._in_flight, _pack_meta(meta), changed, deleted))
 
     def poll_commit(self, *, wait: bool = False) -> bool:
         """Return whether all commits have completed. Raises any error of the writer thread."""

@@ -127,5 +127,5 @@ def _decode_acks(header: bytes, raw: bytes) -> tuple[DiskAck, ...]:
     return tuple(DiskAck(*fields) for fields in _ACK.iter_unpack(packed[1:]))
 
 
-def _digest(header: bytes) -> bytes:
-    return blake2b(header, digest_size=_DIGEST_BYTES, person=b"dkv watermark").digest()
+def _digest(data: bytes) -> bytes:
+    return blake2b(data, digest_size=_DIGEST_BYTES, person=b"dkv watermark").digest()
