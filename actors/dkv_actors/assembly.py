@@ -22,7 +22,7 @@ from dkv.raft.core import Raft
 from dkv_actors.consensus.consensus import Consensus
 from dkv_actors.gateway.admission import Admission, Verifier
 from dkv_actors.gateway.gateway import Gateway
-from dkv_actors.gateway.leader_requests import KeyReader
+from dkv_actors.gateway.leader_requests import MemberVerifier
 from dkv_actors.log.log import Log
 from dkv_actors.settings import Settings
 from dkv_actors.state_machine.state_machine import StateMachine
@@ -37,21 +37,21 @@ from dkv_actors.storage.interfaces import (
 
 
 def no_certificates(_text: bytes, _name: str, _wall_s: int) -> bytes:
-    """Reject any certificate. This is the `KeyReader` of a node in insecure mode."""
+    """Reject any certificate. This is the `MemberVerifier` of a node in insecure mode."""
     raise InvalidRequestError(Code.BAD_REQUEST, "this cluster runs without certificates")
 
 
-class Plan(NamedTuple):
+class NodeSpec(NamedTuple):
     """Everything besides storage that is needed to build a node's actors.
 
     Attributes:
         settings: The node's settings.
         seed: The identity of the cluster that a new data directory will belong to.
         peer_list: The members' addresses and keys, as known at startup.
-        joined: The cluster's configuration, if this node has just joined it.
+        join_config: The cluster's configuration, if this node has just joined it.
         process_status: Returns the process's part of the response to `status`.
         verify: Verifies a client's certificate. None in insecure mode.
-        read_key: Verifies a member's certificate and returns its key.
+        verify_member: Verifies a member's certificate and returns its key.
         read_serial: Returns the serial number of a member's certificate.
         sizes: How much work the state machine does in one step of a long job.
     """
@@ -59,10 +59,10 @@ class Plan(NamedTuple):
     settings: Settings
     seed: ClusterSeed
     peer_list: PeerList
-    joined: Configuration | None = None
+    join_config: Configuration | None = None
     process_status: Callable[[], dict[str, Any]] = dict
     verify: Verifier | None = None
-    read_key: KeyReader = no_certificates
+    verify_member: MemberVerifier = no_certificates
     read_serial: SerialReader = no_serial
     sizes: StepSizes = STEP_SIZES
 
@@ -92,7 +92,7 @@ class Actors(NamedTuple):
 
 
 def assemble(
-    plan: Plan,
+    spec: NodeSpec,
     log_store: LogStore,
     watermark_store: WatermarkStore,
     disk_space: DiskSpace,
@@ -102,7 +102,7 @@ def assemble(
     """Create or verify the data directory, and build the actors.
 
     Args:
-        plan: The node's settings and startup information.
+        spec: The node's settings and startup information.
         log_store: Stores log entries, term and vote.
         watermark_store: Stores a separate record of what the log must at least contain.
         disk_space: Measures free disk space.
@@ -117,25 +117,25 @@ def assemble(
         Misconfigured: A setting contradicts the data directory.
     """
     try:
-        return _assemble(plan, log_store, watermark_store, disk_space, stores, rng)
+        return _assemble(spec, log_store, watermark_store, disk_space, stores, rng)
     except log_store.errors as error:
         raise log_store.to_fatal_error(error) from error
 
 
 def _assemble(
-    plan: Plan,
+    spec: NodeSpec,
     log_store: LogStore,
     watermark_store: WatermarkStore,
     disk_space: DiskSpace,
     stores: Stores,
     rng: Random,
 ) -> Actors:
-    settings = plan.settings
-    peer_list = plan.peer_list
-    hard_state = open_log(plan, log_store, watermark_store, rng)
+    settings = spec.settings
+    peer_list = spec.peer_list
+    hard_state = open_log(spec, log_store, watermark_store, rng)
     store = stores.state_store(hard_state.disk_id)
     recovered = start_checks.verify(log_store, watermark_store, store.meta())
-    _check_settings_match(plan, recovered)
+    _check_settings_match(spec, recovered)
     boot_id = generate_id(rng)
     limits = recovered.limits
     cluster_id = recovered.seed.cluster_id()
@@ -144,7 +144,7 @@ def _assemble(
         recovered.seed, limits, cluster_id, hard_state.genesis_checksum, directory
     )
     raft = Raft(recovered.start, boot_id, settings.raft, rng)
-    consensus = Consensus(raft, identity, peer_list, plan.read_serial, plan.joined)
+    consensus = Consensus(raft, identity, peer_list, spec.read_serial, spec.join_config)
     log = Log(
         log_store,
         watermark_store,
@@ -158,19 +158,19 @@ def _assemble(
     )
     state = State(store, limits, cluster_id, gaps=genesis_gaps(recovered.seed))
     machine = StateMachine(
-        state, stores, settings.name, boot_id, Counters(), settings.policy, plan.sizes
+        state, stores, settings.name, boot_id, Counters(), settings.policy, spec.sizes
     )
     counters = Counters()
     gateway = Gateway(
         settings.name,
         limits,
-        Admission(limits, plan.verify, counters),
+        Admission(limits, spec.verify, counters),
         lambda: {
             "node": {
                 "name": settings.name,
                 "disk": hard_state.disk_id,
                 "boot": boot_id,
-                **plan.process_status(),
+                **spec.process_status(),
             },
             "consensus": consensus.status(),
             "log": log.status(),
@@ -178,7 +178,7 @@ def _assemble(
         },
         counters,
         recovered.seed,
-        plan.read_key,
+        spec.verify_member,
         settings.slow_request_us,
     )
     return Actors(
@@ -230,7 +230,7 @@ def lacks_own_entry(log_store: LogStore) -> bool:
 
 
 def open_log(
-    plan: Plan, log_store: LogStore, watermark_store: WatermarkStore, rng: Random
+    spec: NodeSpec, log_store: LogStore, watermark_store: WatermarkStore, rng: Random
 ) -> HardState:
     """Return the log's hard state, first creating the log if the data directory is new.
 
@@ -239,9 +239,9 @@ def open_log(
     Raises:
         FatalError: The log belongs to another node, or the disk has failed.
     """
-    settings = plan.settings
+    settings = spec.settings
     try:
-        hard_state = log_store.hard_state() or _create_log(plan, log_store, watermark_store, rng)
+        hard_state = log_store.hard_state() or _create_log(spec, log_store, watermark_store, rng)
     except log_store.errors as error:
         raise log_store.to_fatal_error(error) from error
     if hard_state.name != settings.name:
@@ -254,10 +254,10 @@ def open_log(
 
 
 def _create_log(
-    plan: Plan, log_store: LogStore, watermark_store: WatermarkStore, rng: Random
+    spec: NodeSpec, log_store: LogStore, watermark_store: WatermarkStore, rng: Random
 ) -> HardState:
-    settings = plan.settings
-    genesis_entry = genesis(plan.seed, settings.limits)
+    settings = spec.settings
+    genesis_entry = genesis(spec.seed, settings.limits)
     hard_state = HardState(
         DIRECTORY_FORMAT,
         settings.name,
@@ -270,11 +270,11 @@ def _create_log(
     return hard_state
 
 
-def _check_settings_match(plan: Plan, recovered: start_checks.Recovered) -> None:
+def _check_settings_match(spec: NodeSpec, recovered: start_checks.Recovered) -> None:
     """Raise `FatalError` or `Misconfigured` if the settings contradict the data directory."""
-    settings = plan.settings
-    directory = plan.settings.data_dir
-    configured_seed = plan.seed
+    settings = spec.settings
+    directory = spec.settings.data_dir
+    configured_seed = spec.seed
     stored_seed = recovered.seed
     if configured_seed.authority != stored_seed.authority:
         raise FatalError(

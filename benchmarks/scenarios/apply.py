@@ -34,7 +34,7 @@ from dkv.messages.entries import (
 )
 from dkv.protocol.ops import operation
 from dkv.release import CURRENT_RELEASE
-from dkv_actors.state_machine.commit_scheduler import STATE_COMMIT_COMMANDS
+from dkv_actors.state_machine.commit_scheduler import STATE_COMMIT_OPERATIONS
 from dkv_actors.state_machine.state_check import check_store
 from dkv_actors.storage.state_db import SqliteStateStore
 from tests.support.replica import SteppedRead
@@ -106,7 +106,7 @@ class TimedStateMachine:
         outcome = Applier(self.state).apply(entry)
         apply_end = time.thread_time()
         self._uncommitted += outcome.commands
-        if self._uncommitted >= STATE_COMMIT_COMMANDS:
+        if self._uncommitted >= STATE_COMMIT_OPERATIONS:
             self._uncommitted = 0
             self.state.commit()
         self.apply_s += apply_end - start

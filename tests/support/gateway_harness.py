@@ -29,7 +29,7 @@ from dkv.protocol.schema import RawOp, Role
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
-from dkv_actors.gateway.principal import ETCD_PORT, Principal
+from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL, Principal
 from tests.support.outcome import Outcome, parse_outcomes
 
 ROLES = {"reader": Role.READER, "writer": Role.WRITER, "admin": Role.ADMIN}
@@ -42,7 +42,11 @@ def verify(text: bytes, user: str, wall_s: int) -> Principal:
     name, role, key = text.decode().split(":")
     if key != user:
         raise InvalidRequestError(Code.CERTIFICATE_REFUSED, f"at {wall_s} another connection's key")
-    return ETCD_PORT if name == ETCD_PORT.name else Principal(name, ROLES[role], 2**40)
+    return (
+        ETCD_PORT_PRINCIPAL
+        if name == ETCD_PORT_PRINCIPAL.name
+        else Principal(name, ROLES[role], 2**40)
+    )
 
 
 CLUSTER_SEED = ClusterSeed(b"authority", "token", ("n1", "n2", "n3"))

@@ -45,14 +45,14 @@ from dkv.protocol.validation import Validator
 from dkv.protocol.writes import classify_writes
 from dkv.release import BOOTSTRAP_LEVEL
 from dkv_actors.gateway.pending import PendingRequest, ReplyAddress
-from dkv_actors.gateway.principal import ANONYMOUS_ADMIN, ETCD_PORT, Principal
+from dkv_actors.gateway.principal import ANONYMOUS_ADMIN, ETCD_PORT_PRINCIPAL, Principal
 
 # Verifies a certificate, given its text, the connection's CURVE key (Z85) and the Unix time in
 # seconds. It returns the certificate's owner, or raises `InvalidRequestError`.
 Verifier = Callable[[bytes, str, int], Principal]
 
 # All unauthenticated clients share one set of limits. No certificate can have this name.
-UNAUTHENTICATED_ACCOUNT = "the group of guests"
+UNAUTHENTICATED_PRINCIPAL = "the group of guests"
 
 _DEFAULT_FLAGS = WriteFlags()
 # Using a session needs the same role as opening one. The name appears in error messages.
@@ -141,7 +141,7 @@ class Admission:
             return None
         return principal
 
-    def find_account(self, user_id: str, frame: bytes) -> str:
+    def find_charged_principal(self, user_id: str, frame: bytes) -> str:
         """Return the principal name that limits and fair queues charge for a frame.
 
         A frame that the etcd port sends for a user is charged to that user. The port has one
@@ -150,9 +150,9 @@ class Admission:
         if self._verify is None:
             return ""
         principal = self.find_principal(user_id)
-        if principal is ETCD_PORT and (user := peek_user(frame)) in self.access.users:
+        if principal is ETCD_PORT_PRINCIPAL and (user := peek_user(frame)) in self.access.users:
             return user
-        return principal.name if principal else UNAUTHENTICATED_ACCOUNT
+        return principal.name if principal else UNAUTHENTICATED_PRINCIPAL
 
     def admit(self, msg: FromClient, now: Instant) -> Sequence[PendingRequest | RejectedRequest]:
         """Return the requests in a frame. A frame without a readable message id has none."""
@@ -357,7 +357,7 @@ class Admission:
 
     def _impersonate_user(self, sender: Principal, message: RequestMessage) -> Principal:
         """Return the user on whose behalf the etcd port has sent a message."""
-        if sender is not ETCD_PORT:
+        if sender is not ETCD_PORT_PRINCIPAL:
             reason = "only a secured node's own etcd port acts for users"
             raise InvalidRequestError(Code.DENIED, reason)
         role = self.access.user_role(message.user)

@@ -16,8 +16,8 @@ from dkv.messages.messages import Reason
 from dkv.protocol import ops
 from dkv.protocol.ops import OPERATIONS, UNKNOWN, operation_name
 from dkv.protocol.schema import RawOp, Role
+from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import PendingRequest, ReplyAddress
-from dkv_actors.gateway.turn import Turn
 
 # `tail` is exempt: it changes nothing, reveals no values, and a dashboard polls it constantly.
 AUDITED_OPERATIONS = frozenset(
@@ -33,10 +33,10 @@ _MAX_ARGUMENT_LENGTH = 128
 class AuditLog:
     """Logs and counts denials and administrative actions."""
 
-    def __init__(self, turn: Turn, counters: Counters) -> None:
+    def __init__(self, context: GatewayContext, counters: Counters) -> None:
         self._counters = counters
-        self._denials = _RateLimitedLog(turn, "warning", "denied", MAX_DENIED_LINES_PER_S)
-        self._actions = _RateLimitedLog(turn, "info", "admin", MAX_ADMIN_LINES_PER_S)
+        self._denials = _RateLimitedLog(context, "warning", "denied", MAX_DENIED_LINES_PER_S)
+        self._actions = _RateLimitedLog(context, "info", "admin", MAX_ADMIN_LINES_PER_S)
         self._last_snapshot_client = b""
 
     def record_denial(
@@ -64,8 +64,10 @@ class _RateLimitedLog:
     Each sender's first line in a second is always written, so one sender cannot hide another.
     """
 
-    def __init__(self, turn: Turn, severity: str, reason: Reason, lines_per_s: int) -> None:
-        self._turn = turn
+    def __init__(
+        self, context: GatewayContext, severity: str, reason: Reason, lines_per_s: int
+    ) -> None:
+        self._context = context
         self._severity = severity
         self._reason: Reason = reason
         self._lines_per_s = lines_per_s
@@ -77,8 +79,8 @@ class _RateLimitedLog:
     def write(
         self, sender: str, reply_to: ReplyAddress, raw_op: RawOp, explanation: str = ""
     ) -> None:
-        if self._turn.now.us >= self._window_end_us:
-            self._window_end_us = self._turn.now.us + SECOND
+        if self._context.now.us >= self._window_end_us:
+            self._window_end_us = self._context.now.us + SECOND
             self._lines_in_window = 0
             self._senders_in_window.clear()
         if self._lines_in_window >= self._lines_per_s and sender in self._senders_in_window:
@@ -93,7 +95,7 @@ class _RateLimitedLog:
         self._senders_in_window.add(sender)
         self._lines_in_window += 1
         self._suppressed_count = 0
-        self._turn.log(self._severity, self._reason, message)
+        self._context.log(self._severity, self._reason, message)
 
 
 def _format_operation(raw_op: RawOp) -> str:

@@ -7,9 +7,9 @@ too short to be logged as a problem. A longer outage is logged repeatedly, at gr
 from dkv.errors import Code
 from dkv.limits import SECOND
 from dkv.messages.messages import LeaderChanged
+from dkv_actors.backoff_timer import BackoffTimer
+from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import Rejection
-from dkv_actors.gateway.turn import Turn
-from dkv_actors.reminder import Reminder
 
 
 class Availability:
@@ -20,12 +20,12 @@ class Availability:
         is_starting: Whether the node has never been available since it started.
     """
 
-    def __init__(self, turn: Turn) -> None:
+    def __init__(self, context: GatewayContext) -> None:
         self.is_available = False
         self.is_starting = True
-        self._turn = turn
+        self._context = context
         self._outage_start_us = 0
-        self._outage_reminder: Reminder | None = None
+        self._outage_log_backoff: BackoffTimer | None = None
         self._is_logged_as_available = False
 
     @property
@@ -33,8 +33,8 @@ class Availability:
         """Why the node cannot serve requests, or None if it can."""
         if self.is_available:
             return None
-        missing_members = ", ".join(self._turn.cluster.waiting_for)
-        if not self._turn.cluster.is_bootstrapped:
+        missing_members = ", ".join(self._context.cluster.waiting_for)
+        if not self._context.cluster.is_bootstrapped:
             return Rejection(Code.FORMING, f"it waits for {missing_members or 'a leader'}")
         if missing_members:
             message = f"it knows no leader and hears nothing of {missing_members}"
@@ -45,36 +45,36 @@ class Availability:
         return Rejection(Code.NOT_READY if self.is_starting else Code.NO_LEADER, message)
 
     def update(self, previous: LeaderChanged) -> None:
-        """Recompute the availability from `Turn.cluster`, and log what has changed."""
-        cluster = self._turn.cluster
+        """Recompute the availability from `GatewayContext.cluster`, and log what has changed."""
+        cluster = self._context.cluster
         self.is_available = cluster.is_bootstrapped and bool(cluster.leader)
         is_bootstrapping = not cluster.is_bootstrapped and not cluster.leader
         if is_bootstrapping and cluster.waiting_for and cluster.waiting_for != previous.waiting_for:
             message = f"the cluster waits for {', '.join(cluster.waiting_for)}"
-            self._turn.log("info", "forming", message)
+            self._context.log("info", "forming", message)
         if cluster.leader != previous.leader:
             message = f"{cluster.leader} leads" if cluster.leader else "no leader is known"
-            self._turn.log("info", "leader", f"{message}, term {cluster.term}")
+            self._context.log("info", "leader", f"{message}, term {cluster.term}")
         level = cluster.feature_level
         if previous.is_bootstrapped and level > previous.feature_level:
             message = f"all members know feature level {level}: older versions are refused now"
-            self._turn.log("info", "level", message)
+            self._context.log("info", "level", message)
         if self.is_available:
-            self._outage_reminder = None
+            self._outage_log_backoff = None
             self.is_starting = False
             if not self._is_logged_as_available:
                 self._is_logged_as_available = True
-                self._turn.log("info", "open", "the cluster serves clients")
+                self._context.log("info", "open", "the cluster serves clients")
 
     def log_outage(self) -> int:
         """Warn about the current outage if a warning is due, and return when to call again."""
-        now_us = self._turn.now.us
-        if self._outage_reminder is None:
+        now_us = self._context.now.us
+        if self._outage_log_backoff is None:
             self._outage_start_us = now_us
-            self._outage_reminder = Reminder(now_us)
-        if self._outage_reminder.is_due(now_us) and (rejection := self.rejection):
+            self._outage_log_backoff = BackoffTimer(now_us)
+        if self._outage_log_backoff.is_due(now_us) and (rejection := self.rejection):
             self._is_logged_as_available = False
             seconds = (now_us - self._outage_start_us) // SECOND
             message = f"clients have not been served for {seconds} s: {rejection.message}"
-            self._turn.log("warning", "waiting", message)
-        return self._outage_reminder.due_us
+            self._context.log("warning", "waiting", message)
+        return self._outage_log_backoff.due_us

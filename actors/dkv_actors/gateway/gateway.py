@@ -50,8 +50,9 @@ from dkv.protocol.schema import Role
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.audit import AUDITED_OPERATIONS, AuditLog
 from dkv_actors.gateway.availability import Availability
+from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.intake import TURN_BUDGET, Intake
-from dkv_actors.gateway.leader_requests import KeyReader, LeaderRequests
+from dkv_actors.gateway.leader_requests import LeaderRequests, MemberVerifier
 from dkv_actors.gateway.local_requests import LocalRequests
 from dkv_actors.gateway.pending import (
     RECHECK_INTERVAL_US,
@@ -65,7 +66,6 @@ from dkv_actors.gateway.readiness import ReadinessProbe
 from dkv_actors.gateway.reads import ClientReads
 from dkv_actors.gateway.replies import ReplySender
 from dkv_actors.gateway.request_stats import RequestStats
-from dkv_actors.gateway.turn import Turn
 from dkv_actors.gateway.watches import ClientWatches, is_watch_poll
 from dkv_actors.gateway.writes import ClientWrites
 from dkv_actors.unsent import UnsentResponses
@@ -96,7 +96,7 @@ class Gateway:
         get_node_status: Returns the status of the node and of its other actors, by name.
         counters: The gateway's event counters.
         seed: The cluster's bootstrap settings, for joining nodes.
-        read_key: Verifies a member's certificate and returns its key.
+        verify_member: Verifies a member's certificate and returns its key.
         slow_us: Log requests that take longer than this. 0 disables the log.
 
     Attributes:
@@ -116,7 +116,7 @@ class Gateway:
         get_node_status: Callable[[], dict[str, Any]],
         counters: Counters,
         seed: ClusterSeed,
-        read_key: KeyReader,
+        verify_member: MemberVerifier,
         slow_us: int = 0,
     ) -> None:
         self.deadline = NEVER_US
@@ -129,24 +129,26 @@ class Gateway:
         self._admission = admission
         self._get_node_status = get_node_status
 
-        turn = Turn()
+        context = GatewayContext()
         tracker = RequestTracker()
-        self._audit = AuditLog(turn, counters)
-        replies = ReplySender(turn, tracker, admission, self.stats, self._audit)
-        self._turn = turn
+        self._audit = AuditLog(context, counters)
+        replies = ReplySender(context, tracker, admission, self.stats, self._audit)
+        self._context = context
         self._tracker = tracker
         self._replies = replies
-        self._availability = Availability(turn)
-        self._intake = Intake(turn, admission, replies, unsent, self._accept)
-        self._watches = ClientWatches(turn, tracker, replies, unsent, self._dispatch)
+        self._availability = Availability(context)
+        self._intake = Intake(context, admission, replies, unsent, self._accept)
+        self._watches = ClientWatches(context, tracker, replies, unsent, self._dispatch)
         self._reads = ClientReads(
-            node, turn, tracker, replies, self._watches, self.readiness, self._dispatch
+            node, context, tracker, replies, self._watches, self.readiness, self._dispatch
         )
-        self._writes = ClientWrites(turn, tracker, replies, self._reads, counters)
-        self._leader_requests = LeaderRequests(turn, tracker, replies, read_key, self._dispatch)
+        self._writes = ClientWrites(context, tracker, replies, self._reads, counters)
+        self._leader_requests = LeaderRequests(
+            context, tracker, replies, verify_member, self._dispatch
+        )
         self._local_requests = LocalRequests(
             node,
-            turn,
+            context,
             tracker,
             replies,
             admission,
@@ -195,7 +197,7 @@ class Gateway:
 
     def handle(self, batch: list[Any], now: Instant) -> Outbox:
         """Process a batch of messages and all due timers, and return the messages to send."""
-        self._turn.begin(now)
+        self._context.begin(now)
         for msg in batch:
             self._handlers[type(msg)](msg)
 
@@ -226,14 +228,14 @@ class Gateway:
 
         due_us = min(due_us, self._watches.deadline, self._tracker.wake_us)
         self.deadline = 0 if has_backlog else due_us
-        return self._turn.outbox
+        return self._context.outbox
 
     def status(self) -> dict[str, Any]:
         """Return the gateway's section of the node status."""
         access = self._admission.access
         rejection = self._availability.rejection
         return {
-            "now_us": self._turn.now.us,
+            "now_us": self._context.now.us,
             "in_flight": self._tracker.op_count,
             "in_flight_bytes": self._tracker.size,
             "waits": rejection.message if rejection else "",
@@ -276,8 +278,8 @@ class Gateway:
             self._replies.reject(request, Code.DENIED, reason)
         elif rejection := self._shutdown_rejection:
             self._replies.reject(request, rejection.code, rejection.message)
-        elif _needs_barrier(request, has_leader=bool(self._turn.cluster.leader)):
-            self._reads.add_linearizable(request.create_barrier(self._turn.now.us))
+        elif _needs_barrier(request, has_leader=bool(self._context.cluster.leader)):
+            self._reads.add_linearizable(request.create_barrier(self._context.now.us))
         elif isinstance(request.op, ops.Withdraw):
             self._watches.withdraw(request, request.op)
         elif request.kind.route == "local":
@@ -292,7 +294,7 @@ class Gateway:
         if self._shutdown_rejection:
             return self._shutdown_rejection
         kind = request.kind
-        if kind.route != "local" and not self._turn.cluster.is_bootstrapped:
+        if kind.route != "local" and not self._context.cluster.is_bootstrapped:
             return self._availability.rejection
         # Requests normally wait for an election. But a node that has just started may simply not
         # have heard from the leader yet, and then the client is better off with another node.
@@ -302,12 +304,14 @@ class Gateway:
             return _CATCHING_UP
 
         limiter = self._tracker.limiter
-        reason = limiter.rejection_reason(request.client, request.account)
+        reason = limiter.rejection_reason(request.client, request.charged_principal)
         if not reason:
             return None
         if kind.name == "renew":
             # A principal's own overload must not make its leases expire.
-            is_busy = not limiter.fits_reserve(request.client, request.account, request.cost)
+            is_busy = not limiter.fits_reserve(
+                request.client, request.charged_principal, request.cost
+            )
         elif kind.name == "status":
             # Operators need the status most when the node is overloaded.
             is_busy = limiter.connection_usage(request.client) >= MAX_REQUESTS_PER_CONNECTION
@@ -323,7 +327,7 @@ class Gateway:
         This scans all requests in flight. It is rate-limited, so that a client cannot slow down
         the node by reconnecting constantly.
         """
-        now_us = self._turn.now.us
+        now_us = self._context.now.us
         if now_us < self._next_connection_check_us:
             return self._next_connection_check_us
         self._next_connection_check_us = now_us + RECHECK_INTERVAL_US
@@ -340,35 +344,35 @@ class Gateway:
 
     def _refresh_unsent(self) -> int:
         """Deduct the replies that clients have read, so that their paused reads can resume."""
-        now_us = self._turn.now.us
+        now_us = self._context.now.us
         if now_us >= self._next_unsent_refresh_us:
             self._next_unsent_refresh_us = now_us + _UNSENT_REFRESH_INTERVAL_US
             self.unsent.refresh()
         return self._next_unsent_refresh_us if self.unsent.is_congested else NEVER_US
 
     def _disconnect_revoked_keys(self) -> int:
-        while self._disconnects and self._disconnects[0].due_us <= self._turn.now.us:
+        while self._disconnects and self._disconnects[0].due_us <= self._context.now.us:
             msg = CloseConnections(self._disconnects.popleft().user_ids)
-            self._turn.outbox.append((Local.EVENT_LOOP, msg))
+            self._context.outbox.append((Local.EVENT_LOOP, msg))
         return self._disconnects[0].due_us if self._disconnects else NEVER_US
 
     def _continue_shutdown(self) -> int:
         is_drained = not self._tracker.op_count and not self._watches.polls
-        if is_drained or self._turn.now.us >= self._stop_deadline_us:
+        if is_drained or self._context.now.us >= self._stop_deadline_us:
             self._stop_deadline_us = NEVER_US
-            self._turn.outbox.append((Local.NODE, Stopped(self.name.value)))
+            self._context.outbox.append((Local.NODE, Stopped(self.name.value)))
         return self._stop_deadline_us
 
     def _check_batches(self) -> None:
         """Fail expired requests, and retry the batches that are due."""
-        now_us = self._turn.now.us
+        now_us = self._context.now.us
         for number, batch in self._tracker.collect_due_batches(now_us, TURN_BUDGET).items():
             open_requests = self._replies.fail_expired(batch.requests)
             if not open_requests:
                 self._tracker.pop_batch(number)
             elif batch.retry_us > now_us:
                 self._tracker.schedule(batch, batch.retry_us)
-            elif not self._turn.cluster.leader:
+            elif not self._context.cluster.leader:
                 self._tracker.schedule(batch, now_us + RECHECK_INTERVAL_US)
             else:
                 batch.owner.retry(number, batch, open_requests)
@@ -378,20 +382,20 @@ class Gateway:
         self._writes.reset_window()
         for batch in self._tracker.batches.values():
             if batch.retry_us != NEVER_US:
-                self._tracker.schedule(batch, self._turn.now.us)
+                self._tracker.schedule(batch, self._context.now.us)
 
     # -- Messages from other actors ----------------------------------------------------------------
     def _handle_refused(self, msg: Refused) -> None:
         self._writes.release_window(msg.batch)
         batch = self._tracker.pop_batch(msg.batch)
         if batch is None:
-            self.readiness.handle_response(msg, self._turn)
+            self.readiness.handle_response(msg, self._context)
         else:
             batch.owner.handle_rejection(batch, parse_leader_code(msg.code))
 
     def _handle_leader_changed(self, msg: LeaderChanged) -> None:
-        previous = self._turn.cluster
-        self._turn.cluster = msg
+        previous = self._context.cluster
+        self._context.cluster = msg
         is_level_stale = msg.is_level_stale or not msg.is_bootstrapped
         self._admission.set_feature_level(msg.feature_level, is_level_stale)
         self._availability.update(previous)
@@ -412,20 +416,20 @@ class Gateway:
         self._admission.set_access_current(msg.is_current)
         access = unpack_access(msg.access, self._admission.access)
         if access.revoked != self._admission.access.revoked:
-            self._turn.outbox.append((Local.CONSENSUS, msg))
+            self._context.outbox.append((Local.CONSENSUS, msg))
         if user_ids := self._admission.update_access(access):
-            due_us = self._turn.now.us + REVOKED_GRACE_US
+            due_us = self._context.now.us + REVOKED_GRACE_US
             self._disconnects.append(_ScheduledDisconnect(due_us, user_ids))
 
     def _handle_probe(self, msg: Probe) -> None:
         rejection = self._shutdown_rejection or self._availability.rejection
-        self.readiness.start(msg, self._tracker.next_batch_number(), rejection, self._turn)
+        self.readiness.start(msg, self._tracker.next_batch_number(), rejection, self._context)
 
     def _handle_stop(self, _msg: Stop) -> None:
         if self._shutdown_rejection:
             return
         self._shutdown_rejection = Rejection(Code.STOPPING, f"{self._node} is stopping")
-        self._stop_deadline_us = self._turn.now.us + _STOP_GRACE_US
+        self._stop_deadline_us = self._context.now.us + _STOP_GRACE_US
         self._local_requests.cancel_tails(self._shutdown_rejection)
         self._watches.cancel_all(self._shutdown_rejection)
 

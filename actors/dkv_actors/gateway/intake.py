@@ -27,11 +27,11 @@ from dkv.protocol.frames import peek_operations
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.txn import estimate_part_count
 from dkv_actors.client_limiter import ClientLimiter
-from dkv_actors.gateway.admission import UNAUTHENTICATED_ACCOUNT, Admission
+from dkv_actors.gateway.admission import UNAUTHENTICATED_PRINCIPAL, Admission
+from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.fair_queue import FairQueue, Flow
 from dkv_actors.gateway.pending import BYTES_PER_COST_UNIT, TXN_PARTS_PER_COST_UNIT, PendingRequest
 from dkv_actors.gateway.replies import ReplySender
-from dkv_actors.gateway.turn import Turn
 from dkv_actors.unsent import UnsentResponses
 
 # The cost, in small operations, that one turn admits. It amounts to a few milliseconds of work.
@@ -46,7 +46,7 @@ class _QueuedMessage(NamedTuple):
     """A queued message, the principal that is charged for it, and its size in memory."""
 
     msg: FromClient
-    account: str
+    charged_principal: str
     size: int
 
 
@@ -58,13 +58,13 @@ class Intake:
 
     def __init__(
         self,
-        turn: Turn,
+        context: GatewayContext,
         admission: Admission,
         replies: ReplySender,
         unsent: UnsentResponses,
         accept: Callable[[PendingRequest], int],
     ) -> None:
-        self._turn = turn
+        self._context = context
         self._admission = admission
         self._replies = replies
         self._unsent = unsent
@@ -82,27 +82,31 @@ class Intake:
     def receive(self, msg: FromClient) -> None:
         """Process a message immediately, queue it, or reject it."""
         client = msg.client
-        account = self._admission.find_account(msg.user_id, msg.frame)
-        self._unsent.principals[client] = account
+        charged_principal = self._admission.find_charged_principal(msg.user_id, msg.frame)
+        self._unsent.principals[client] = charged_principal
         if self._budget > 0 and not self._queue.flows:
             self._budget -= self._process(msg)
             return
         op_count, first_op_name = peek_operations(msg.frame)
         # An unauthenticated client's renewal must not overtake the certificate sent before it.
-        is_urgent = first_op_name == "renew" and account != UNAUTHENTICATED_ACCOUNT
+        is_urgent = first_op_name == "renew" and charged_principal != UNAUTHENTICATED_PRINCIPAL
         flow = Flow(client, is_urgent)
         size = len(msg.frame) + _MESSAGE_OVERHEAD_BYTES
-        if reason := self._limiter.rejection_reason(client, account):
+        if reason := self._limiter.rejection_reason(client, charged_principal):
             # One small message per flow may use the principal's reserve, so that a flood blocks
             # neither the principal's lease renewals nor its other connections.
             is_small = len(msg.frame) <= _MAX_RENEWAL_FRAME_BYTES
             may_use_reserve = is_small and flow not in self._queue.flows
-            if not (may_use_reserve and self._limiter.fits_reserve(client, account, size)):
+            if not (
+                may_use_reserve and self._limiter.fits_reserve(client, charged_principal, size)
+            ):
                 self._reject_as_busy(msg, reason)
                 return
-        self._limiter.add(client, account, size)
+        self._limiter.add(client, charged_principal, size)
         expected_cost = op_count + len(msg.frame) // BYTES_PER_COST_UNIT
-        self._queue.add(flow, account, _QueuedMessage(msg, account, size), expected_cost)
+        self._queue.add(
+            flow, charged_principal, _QueuedMessage(msg, charged_principal, size), expected_cost
+        )
 
     def finish_turn(self) -> bool:
         """Spend the rest of the turn's budget on queued messages. Return whether any remain."""
@@ -118,11 +122,11 @@ class Intake:
             return
         for item in self._queue.items():
             if item.msg.client in clients:
-                self._limiter.add(item.msg.client, item.account, -item.size)
+                self._limiter.add(item.msg.client, item.charged_principal, -item.size)
         self._queue.retain(lambda item: item.msg.client not in clients)
 
     def _process_queued(self, item: _QueuedMessage) -> int:
-        self._limiter.add(item.msg.client, item.account, -item.size)
+        self._limiter.add(item.msg.client, item.charged_principal, -item.size)
         return self._process(item.msg)
 
     def _process(self, msg: FromClient) -> int:
@@ -134,7 +138,7 @@ class Intake:
             return 1
         cost = 0
         has_rejection = False
-        for request in self._admission.admit(msg, self._turn.now):
+        for request in self._admission.admit(msg, self._context.now):
             if isinstance(request, PendingRequest):
                 cost += self._accept(request)
             else:

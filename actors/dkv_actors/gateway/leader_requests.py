@@ -18,6 +18,7 @@ from dkv.messages.messages import AdminCall, AdminResponse
 from dkv.packing import unpack
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
+from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import (
     RECHECK_INTERVAL_US,
     TRANSIENT_CODES,
@@ -27,11 +28,10 @@ from dkv_actors.gateway.pending import (
     parse_leader_code,
 )
 from dkv_actors.gateway.replies import ReplySender
-from dkv_actors.gateway.turn import Turn
 
 # Verifies a member's certificate and returns its public key. The arguments are the certificate,
 # the member's name, and the Unix time in seconds.
-KeyReader = Callable[[bytes, str, int], bytes]
+MemberVerifier = Callable[[bytes, str, int], bytes]
 
 _RETRYABLE_CODES = TRANSIENT_CODES | {Code.CHANGE_PENDING}
 
@@ -44,16 +44,16 @@ class LeaderRequests:
 
     def __init__(
         self,
-        turn: Turn,
+        context: GatewayContext,
         tracker: RequestTracker,
         replies: ReplySender,
-        read_key: KeyReader,
+        verify_member: MemberVerifier,
         dispatch: Callable[[PendingRequest], None],
     ) -> None:
-        self._turn = turn
+        self._context = context
         self._tracker = tracker
         self._replies = replies
-        self._read_key = read_key
+        self._verify_member = verify_member
         self._dispatch = dispatch
 
     def add(self, request: PendingRequest) -> None:
@@ -68,9 +68,9 @@ class LeaderRequests:
         retry_us = NEVER_US if request.kind.is_mutation else request.deadline_us
         number = self._tracker.add_batch(self, [request], retry_us)
         request.attempts += 1
-        ttl_ms = max((request.deadline_us - self._turn.now.us) // MS, 1)
+        ttl_ms = max((request.deadline_us - self._context.now.us) // MS, 1)
         msg = AdminCall(batch=number, ttl_ms=ttl_ms, round=0, request=payload)
-        self._turn.outbox.append((Local.CONSENSUS, msg))
+        self._context.outbox.append((Local.CONSENSUS, msg))
 
     def retry(self, number: int, _batch: PendingBatch, requests: list[PendingRequest]) -> None:
         """Start over with authorization, because the certificate may have been revoked by now."""
@@ -84,7 +84,7 @@ class LeaderRequests:
         """Schedule a retry after a short delay."""
         (request,) = batch.requests
         request.record_rejected_attempt(code, message)
-        self._tracker.add_batch(self, [request], self._turn.now.us + RECHECK_INTERVAL_US)
+        self._tracker.add_batch(self, [request], self._context.now.us + RECHECK_INTERVAL_US)
 
     def handle_admin_response(self, msg: AdminResponse) -> None:
         """Relay the leader's response to the client, or retry after a transient error."""
@@ -134,7 +134,7 @@ class LeaderRequests:
         certificate = principal.certificate
         if isinstance(op, ops.MemberUpdate) and op.certificate:
             certificate = op.certificate
-            key = self._read_key(certificate, op.name, self._turn.now.wall_ms // 1_000)
+            key = self._verify_member(certificate, op.name, self._context.now.wall_ms // 1_000)
         return pack_request(
             AdminRequest(op.kind.name, asdict(op), principal.name, key, certificate)
         )

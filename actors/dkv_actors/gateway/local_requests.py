@@ -26,9 +26,9 @@ from dkv.messages.messages import (
 from dkv.packing import unpack
 from dkv.protocol import ops
 from dkv_actors.gateway.admission import Admission
+from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import PendingRequest, Rejection, RequestTracker
 from dkv_actors.gateway.replies import SLOW_CLIENT_MESSAGE, ReplySender
-from dkv_actors.gateway.turn import Turn
 from dkv_actors.unsent import UnsentResponses
 
 # These status fields reveal information about all keys, so restricted principals must not see them.
@@ -54,7 +54,7 @@ class LocalRequests:
     def __init__(
         self,
         node: str,
-        turn: Turn,
+        context: GatewayContext,
         tracker: RequestTracker,
         replies: ReplySender,
         admission: Admission,
@@ -66,7 +66,7 @@ class LocalRequests:
         self.peer_list = PeerList(())
         self.due_us = NEVER_US
         self._node = node
-        self._turn = turn
+        self._context = context
         self._tracker = tracker
         self._replies = replies
         self._admission = admission
@@ -98,7 +98,7 @@ class LocalRequests:
                 role = principal.role.label
                 result = {"name": principal.name, "role": role, "not_after": principal.not_after}
                 self._replies.reply(request, pack_response(0, (result,)))
-            case ops.Introduce() if not self._turn.cluster.is_bootstrapped:
+            case ops.Introduce() if not self._context.cluster.is_bootstrapped:
                 # This error makes the joining node try another member.
                 self._replies.reject(request, Code.FORMING, "the cluster has not opened yet")
             case ops.Introduce() if principal.name in self.peer_list.removed:
@@ -148,7 +148,7 @@ class LocalRequests:
             brief=op.brief,
         )
         latest_reply_us = request.deadline_us - WATCH_MARGIN_MS * MS
-        wait_until_us = min(self._turn.now.us + op.wait_ms * MS, latest_reply_us)
+        wait_until_us = min(self._context.now.us + op.wait_ms * MS, latest_reply_us)
         request.rejection = Rejection(Code.TIMEOUT, "this node is too busy")
         self._tracker.open(request)
         self._tail_polls[request] = _TailPoll(query, wait_until_us)
@@ -162,7 +162,7 @@ class LocalRequests:
             has_new_entries = after is not None and after < self._applied_index
             if reason := self._admission.revocation_reason(request.principal):
                 self._replies.fail(request, Code.DENIED, reason)
-            elif not has_new_entries and poll.wait_until_us > self._turn.now.us:
+            elif not has_new_entries and poll.wait_until_us > self._context.now.us:
                 self.due_us = min(self.due_us, poll.wait_until_us)
                 # A poll without a start index first needs to learn the current applied index.
                 awaited_indexes.append(0 if after is None else after + 1)
@@ -172,10 +172,10 @@ class LocalRequests:
                 self.due_us = min(self.due_us, request.deadline_us)
                 if self._queried_tail is None:
                     self._queried_tail = request
-                    self._turn.outbox.append((MACHINE, poll.query))
+                    self._context.outbox.append((MACHINE, poll.query))
         if awaited_indexes and min(awaited_indexes) != self._awaited_index:
             self._awaited_index = min(awaited_indexes)
-            self._turn.outbox.append((MACHINE, AwaitApplied(self._awaited_index)))
+            self._context.outbox.append((MACHINE, AwaitApplied(self._awaited_index)))
         self._tail_polls = {
             request: poll for request, poll in self._tail_polls.items() if not request.done
         }
@@ -233,7 +233,7 @@ class LocalRequests:
         self._replies.reply(request, self._response_cache[name])
 
     def _build_members_result(self) -> dict[str, Any]:
-        cluster = self._turn.cluster
+        cluster = self._context.cluster
         return {
             "node": self._node,
             "leader": cluster.leader,

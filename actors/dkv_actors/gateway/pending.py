@@ -104,7 +104,7 @@ class PendingRequest:
         reply_to: The destination of the reply.
         principal: The sender.
         client: The routing id of the sender's connection.
-        account: The principal name that limits and fair queues charge; "" without security.
+        charged_principal: The principal that limits and fair queues charge; "" without security.
         kind: The description of the first known operation.
         flags: What the writes may do.
         op: The first operation. To save memory, it is None for writes that contain no reads.
@@ -144,7 +144,7 @@ class PendingRequest:
         self.reply_to = reply_to
         self.principal = principal
         self.client = reply_to.client
-        self.account = "" if principal is ANONYMOUS_ADMIN else principal.name
+        self.charged_principal = "" if principal is ANONYMOUS_ADMIN else principal.name
         self.kind = kind
         self.flags = flags
         keeps_op = kind.route != "write" or flags.reads
@@ -316,7 +316,7 @@ class RequestTracker:
         request.done = False
         self.op_count += request.op_count
         self.size += request.size
-        self.limiter.add(request.client, request.account, request.cost)
+        self.limiter.add(request.client, request.charged_principal, request.cost)
         if request.dedup_key is not None:
             self.by_dedup_key.setdefault(request.dedup_key, []).append(request)
 
@@ -326,7 +326,7 @@ class RequestTracker:
         request.done = True
         self.op_count -= request.op_count
         self.size -= request.size
-        self.limiter.add(request.client, request.account, -request.cost)
+        self.limiter.add(request.client, request.charged_principal, -request.cost)
         if request.dedup_key is not None:
             duplicates = self.by_dedup_key[request.dedup_key]
             duplicates.remove(request)

@@ -64,4 +64,6 @@ ANONYMOUS_ADMIN = Principal(
     INSECURE_PRINCIPAL, Role.ADMIN, _NEVER_EXPIRES, serial=NO_CERTIFICATE.serial
 )
 # The node's child process that serves the etcd API. No certificate can have this name.
-ETCD_PORT = Principal("etcd port", Role.ADMIN, _NEVER_EXPIRES, serial=NO_CERTIFICATE.serial)
+ETCD_PORT_PRINCIPAL = Principal(
+    "etcd port", Role.ADMIN, _NEVER_EXPIRES, serial=NO_CERTIFICATE.serial
+)

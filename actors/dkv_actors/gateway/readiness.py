@@ -23,8 +23,8 @@ from dkv.messages.messages import (
 )
 from dkv.packing import pack
 from dkv.protocol import ops
+from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import Rejection, parse_leader_code
-from dkv_actors.gateway.turn import Turn
 
 _READ_TTL_US = 5 * SECOND
 _PACKED_GET = pack((ops.Get(PROBE_KEY).to_wire(),))
@@ -49,27 +49,31 @@ class ReadinessProbe:
         self._batch = 0
         self.result = ProbeResult(number=0, error=None)
 
-    def start(self, msg: Probe, batch: int, rejection: Rejection | None, turn: Turn) -> None:
+    def start(
+        self, msg: Probe, batch: int, rejection: Rejection | None, context: GatewayContext
+    ) -> None:
         """Start a probe, or fail it immediately if a client's read would get `rejection`."""
         self._batch = batch
         if rejection:
             self.result = ProbeResult(msg.number, rejection.message)
         else:
             self.result = ProbeResult(msg.number, error=None)
-            turn.outbox.append((Local.CONSENSUS, ReadIndex(batch)))
+            context.outbox.append((Local.CONSENSUS, ReadIndex(batch)))
 
-    def handle_response(self, msg: ReadIndexResponse | ReadResponse | Refused, turn: Turn) -> None:
+    def handle_response(
+        self, msg: ReadIndexResponse | ReadResponse | Refused, context: GatewayContext
+    ) -> None:
         """Advance the latest probe. Responses to other batches are ignored."""
         if msg.batch != self._batch:
             return
         if isinstance(msg, ReadIndexResponse):
             read = ClientRead(
                 client=b"",
-                deadline_us=turn.now.us + _READ_TTL_US,
+                deadline_us=context.now.us + _READ_TTL_US,
                 ops=_PACKED_GET,
                 caller=NO_CERTIFICATE,
             )
-            turn.outbox.append(
+            context.outbox.append(
                 (Local.MACHINE, Read(batch=msg.batch, index=msg.index, reads=(read,)))
             )
         elif isinstance(msg, Refused):

@@ -28,6 +28,7 @@ from dkv.messages.messages import (
     ReadIndexResponse,
     ReadResponse,
 )
+from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import (
     RECHECK_INTERVAL_US,
     TRANSIENT_CODES,
@@ -38,7 +39,6 @@ from dkv_actors.gateway.pending import (
 )
 from dkv_actors.gateway.readiness import ReadinessProbe
 from dkv_actors.gateway.replies import ReplySender
-from dkv_actors.gateway.turn import Turn
 from dkv_actors.gateway.watches import ClientWatches
 
 _CONNECTION_BUSY = Rejection(
@@ -71,7 +71,7 @@ class ClientReads:
     def __init__(
         self,
         node: str,
-        turn: Turn,
+        context: GatewayContext,
         tracker: RequestTracker,
         replies: ReplySender,
         watches: ClientWatches,
@@ -79,7 +79,7 @@ class ClientReads:
         dispatch: Callable[[PendingRequest], None],
     ) -> None:
         self._node = node
-        self._turn = turn
+        self._context = context
         self._tracker = tracker
         self._replies = replies
         self._watches = watches
@@ -115,7 +115,7 @@ class ClientReads:
             if not execution.requests:
                 del self._executions[number]
         if has_dropped:
-            self._turn.outbox.append((MACHINE, CancelReads(frozenset(clients))))
+            self._context.outbox.append((MACHINE, CancelReads(frozenset(clients))))
 
     def flush(self) -> None:
         """Send the queued reads. The gateway calls this after each batch of messages."""
@@ -125,11 +125,11 @@ class ClientReads:
         requests = self._linearizable_reads
         if not requests:
             return
-        turn = self._turn
-        number = self._tracker.add_sent_batch(self, requests, self._attempt, turn.now.us)
-        turn.outbox.append((CONSENSUS, ReadIndex(number)))
+        context = self._context
+        number = self._tracker.add_sent_batch(self, requests, self._attempt, context.now.us)
+        context.outbox.append((CONSENSUS, ReadIndex(number)))
         is_single_get = len(requests) == 1 and requests[0].op_names == ["get"]
-        if is_single_get and not self._attempt and turn.cluster.leader == self._node:
+        if is_single_get and not self._attempt and context.cluster.leader == self._node:
             self._execute_speculatively(number, requests)
         self._linearizable_reads = []
         self._attempt = 0
@@ -144,10 +144,10 @@ class ClientReads:
         """Execute a batch at its read index, or check its speculative response."""
         batch = self._tracker.pop_batch(msg.batch, self)
         if batch is None:
-            self._probe.handle_response(msg, self._turn)
+            self._probe.handle_response(msg, self._context)
             return
         for request in batch.requests:
-            request.ready_us = self._turn.now.us
+            request.ready_us = self._context.now.us
         execution = self._executions.get(msg.batch)
         if execution is not None:
             execution.read_index = msg.index
@@ -164,7 +164,7 @@ class ClientReads:
             if code not in TRANSIENT_CODES:
                 self._replies.give_up(request)
         if code in TRANSIENT_CODES:
-            retry_us = self._turn.now.us + RECHECK_INTERVAL_US
+            retry_us = self._context.now.us + RECHECK_INTERVAL_US
             self._tracker.add_batch(self, requests, retry_us, batch.attempt + 1)
 
     def handle_read_response(self, msg: ReadResponse) -> None:
@@ -172,7 +172,7 @@ class ClientReads:
         execution = self._executions.get(msg.batch)
         if execution is None:
             self._watches.handle_read_response(msg)
-            self._probe.handle_response(msg, self._turn)
+            self._probe.handle_response(msg, self._context)
             return
         read_index = execution.read_index
         if read_index is None:
@@ -218,10 +218,10 @@ class ClientReads:
                 request.deadline_us,
                 request.payload,
                 request.principal.caller,
-                request.account,
+                request.charged_principal,
             )
             for request in requests
         ]
-        self._turn.outbox.append(
+        self._context.outbox.append(
             (MACHINE, Read(batch=number, index=read_index or 0, reads=tuple(reads)))
         )

@@ -1,4 +1,4 @@
-"""Turn state machine responses and rejections into replies, and send them to clients.
+"""GatewayContext state machine responses and rejections into replies, and send them to clients.
 
 Sending a frame costs about 4 µs, as much as building several replies. Replies are therefore
 buffered, and `flush` combines them into as few frames as possible.
@@ -24,10 +24,10 @@ from dkv.protocol.frames import (
 )
 from dkv_actors.gateway.admission import Admission, RejectedRequest
 from dkv_actors.gateway.audit import AuditLog
+from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.error_messages import explain_write_error
 from dkv_actors.gateway.pending import PendingRequest, ReplyAddress, RequestTracker
 from dkv_actors.gateway.request_stats import RequestStats
-from dkv_actors.gateway.turn import Turn
 
 MAX_REPLY_FRAME_BYTES = 256 * KIB  # A larger reply is sent in a frame of its own.
 _MAX_REPLIES_PER_FRAME = 1_000
@@ -45,13 +45,13 @@ class ReplySender:
 
     def __init__(
         self,
-        turn: Turn,
+        context: GatewayContext,
         tracker: RequestTracker,
         admission: Admission,
         stats: RequestStats,
         audit: AuditLog,
     ) -> None:
-        self._turn = turn
+        self._context = context
         self._tracker = tracker
         self._admission = admission
         self._stats = stats
@@ -61,7 +61,7 @@ class ReplySender:
 
     def record_leader_contact(self) -> None:
         """Reset the staleness that replies to serializable reads report."""
-        self._leader_contact_us = self._turn.now.us
+        self._leader_contact_us = self._context.now.us
 
     def flush(self) -> None:
         """Move the buffered replies to the outbox, keeping their order per connection."""
@@ -71,7 +71,7 @@ class ReplySender:
                 chunk = replies[:_MAX_REPLIES_PER_FRAME]
                 if sum(map(len, chunk)) > MAX_REPLY_FRAME_BYTES:
                     chunk = list(take_within_size(MAX_REPLY_FRAME_BYTES, chunk, len))
-                self._turn.outbox.append((connection, pack_reply_frame(chunk)))
+                self._context.outbox.append((connection, pack_reply_frame(chunk)))
                 del replies[: len(chunk)]
         self._replies_by_client.clear()
 
@@ -95,12 +95,12 @@ class ReplySender:
         if has_errors(response):
             self._reply_with_errors(request, response)
             return
-        self._stats.record(request, self._turn)
+        self._stats.record(request, self._context)
         reply = pack_reply(request.reply_to.message_id, request.reply_to.op_index, response)
         if request.is_serializable:
             lag_ms = None
             if self._leader_contact_us is not None:
-                lag_ms = (self._turn.now.us - self._leader_contact_us) // MS
+                lag_ms = (self._context.now.us - self._leader_contact_us) // MS
             reply = append_lag(reply, lag_ms)
         self._replies_by_client[request.client].append(reply)
 
@@ -110,7 +110,7 @@ class ReplySender:
             self._reply_with_request_error(request, response.errors[0], response.revision)
             return
         codes = {failure.op_index: Code(failure.code) for failure in response.errors}
-        self._stats.record(request, self._turn, Code.OK, codes)
+        self._stats.record(request, self._context, Code.OK, codes)
         admission = self._admission
         writes = request.unpack_writes()
         errors: list[ErrorMap] = []
@@ -132,7 +132,7 @@ class ReplySender:
                 "place": request.reply_to.op_index + failure.op_index,
                 **_error_details(failure),
             }
-            errors.append(build_error(code, message, "no", self._turn.cluster.leader, **details))
+            errors.append(build_error(code, message, "no", self._context.cluster.leader, **details))
         self._buffer_errors(request.reply_to, errors, response.revision, response.results)
 
     def _reply_with_request_error(
@@ -168,11 +168,11 @@ class ReplySender:
         **details: int,
     ) -> None:
         """Reject all operations of a request. See `build_error` for the arguments."""
-        self._stats.record(request, self._turn, code)
+        self._stats.record(request, self._context, code)
         if code is Code.DENIED:
             raw_op = request.raw_op or (request.op_names[0],)
             self._audit.record_denial(request.principal.name, request.reply_to, raw_op, message)
-        error = build_error(code, message, applied, self._turn.cluster.leader)
+        error = build_error(code, message, applied, self._context.cluster.leader)
         self._buffer_rejection(request.reply_to, len(request.op_names), error, revision, **details)
 
     def reject_unadmitted(self, request: RejectedRequest) -> None:
@@ -181,12 +181,12 @@ class ReplySender:
             self._audit.record_denial(
                 request.sender, request.reply_to, request.raw_op, request.message
             )
-        error = build_error(request.code, request.message, "no", self._turn.cluster.leader)
+        error = build_error(request.code, request.message, "no", self._context.cluster.leader)
         self._buffer_rejection(request.reply_to, op_count=1, error=error, revision=0)
 
     def give_up(self, request: PendingRequest) -> None:
         """Fail an open request whose deadline has passed, or that must not be retried."""
-        if request.kind.route == "write" and not request.attempts and self._turn.cluster.leader:
+        if request.kind.route == "write" and not request.attempts and self._context.cluster.leader:
             # The request spent all of its time queued behind other writes.
             self.fail(request, Code.BUSY, "")
         elif not request.kind.is_mutation or request.is_definitely_unapplied:
@@ -196,7 +196,7 @@ class ReplySender:
 
     def fail_expired(self, requests: list[PendingRequest]) -> list[PendingRequest]:
         """Fail the requests whose deadline has passed, and return those that are still open."""
-        now_us = self._turn.now.us
+        now_us = self._context.now.us
         open_requests = []
         for request in requests:
             if request.done:

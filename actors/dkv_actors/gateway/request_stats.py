@@ -10,8 +10,8 @@ from dkv.counters import Histogram
 from dkv.errors import Code
 from dkv.limits import MS, NEVER_US, SECOND
 from dkv.protocol.ops import OPERATIONS, UNKNOWN
+from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import PendingRequest
-from dkv_actors.gateway.turn import Turn
 
 # The name under which the metrics and the node status report each `dkv.protocol.schema.Route`.
 ROUTE_LABELS = {"write": "write", "read": "read", "leader": "lead", "local": "here"}
@@ -42,7 +42,7 @@ class RequestStats:
     def record(
         self,
         request: PendingRequest,
-        turn: Turn,
+        context: GatewayContext,
         code: Code = Code.OK,
         codes_by_index: dict[int | None, Code] | None = None,
     ) -> None:
@@ -50,7 +50,7 @@ class RequestStats:
 
         Args:
             request: The request.
-            turn: Provides the time and the log output.
+            context: Provides the time and the log output.
             code: The outcome of the request.
             codes_by_index: The outcomes of individual operations that differ from `code`.
         """
@@ -63,10 +63,10 @@ class RequestStats:
                 self._outcome_counts[name, outcome.name.lower()] += 1
         if request.kind.is_long_poll:
             return
-        duration_us = turn.now.us - request.received_us
+        duration_us = context.now.us - request.received_us
         self.durations[ROUTE_LABELS[request.kind.route]].add(duration_us)
         if duration_us > self._slow_us:
-            self._log_slow_request(request, code, turn)
+            self._log_slow_request(request, code, context)
 
     def counts(self) -> dict[tuple[str, str], int]:
         """Return the operation counts by name and outcome ("ok" or an error code). Thread-safe."""
@@ -80,8 +80,10 @@ class RequestStats:
         """Return the bucket counts of each route's latency histogram."""
         return {label: histogram.trimmed_counts for label, histogram in self.durations.items()}
 
-    def _log_slow_request(self, request: PendingRequest, code: Code, turn: Turn) -> None:
-        now_us = turn.now.us
+    def _log_slow_request(
+        self, request: PendingRequest, code: Code, context: GatewayContext
+    ) -> None:
+        now_us = context.now.us
         self.slow_count += 1
         if now_us - self._last_logged_us < SECOND:
             self._suppressed_count += 1
@@ -95,7 +97,7 @@ class RequestStats:
             message += f" (and {self._suppressed_count} more since the last such line)"
         self._last_logged_us = now_us
         self._suppressed_count = 0
-        turn.log("warning", "slow_request", message, b"%d" % request.reply_to.message_id)
+        context.log("warning", "slow_request", message, b"%d" % request.reply_to.message_id)
 
 
 def _format_stages(request: PendingRequest, now_us: int) -> str:

@@ -26,9 +26,9 @@ from dkv.messages.address import Local
 from dkv.messages.messages import AwaitChanges, CancelReads, LeaderAlive, ReadResponse
 from dkv.protocol import ops
 from dkv_actors.client_limiter import ClientLimiter
+from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import PendingRequest, Rejection, RequestTracker
 from dkv_actors.gateway.replies import SLOW_CLIENT_MESSAGE, ReplySender
-from dkv_actors.gateway.turn import Turn
 from dkv_actors.unsent import UnsentResponses
 
 _MAX_CANCELLATIONS_PER_CALL = 256
@@ -59,7 +59,7 @@ class ClientWatches:
 
     def __init__(
         self,
-        turn: Turn,
+        context: GatewayContext,
         tracker: RequestTracker,
         replies: ReplySender,
         unsent: UnsentResponses,
@@ -67,7 +67,7 @@ class ClientWatches:
     ) -> None:
         self.polls: dict[int, PendingRequest] = {}
         self.deadline = NEVER_US
-        self._turn = turn
+        self._context = context
         self._tracker = tracker
         self._replies = replies
         self._unsent = unsent
@@ -95,22 +95,22 @@ class ClientWatches:
         applied_index = msg.commit_index - msg.lag
         if applied_index >= min(self._target_index, msg.commit_index):
             self._target_index = msg.commit_index
-            self._stale_at_us = self._turn.now.us + WATCH_LEADERLESS_US
+            self._stale_at_us = self._context.now.us + WATCH_LEADERLESS_US
 
     def add(self, request: PendingRequest) -> None:
         """Send a poll to the state machine, unless this node is stale or has too many polls."""
         assert isinstance(request.op, ops.Watch)
-        now_us = self._turn.now.us
+        now_us = self._context.now.us
         if now_us >= self._stale_at_us:
             self._replies.reject(request, _NODE_IS_STALE.code, _NODE_IS_STALE.message)
             return
-        if reason := self._limiter.rejection_reason(request.client, request.account):
+        if reason := self._limiter.rejection_reason(request.client, request.charged_principal):
             self._replies.reject(request, Code.BUSY, reason)
             return
         batch = self._tracker.next_batch_number()
         self._batch_numbers[request.client, request.reply_to.message_id] = batch
         self.polls[batch] = request
-        self._limiter.add(request.client, request.account, _poll_cost(request))
+        self._limiter.add(request.client, request.charged_principal, _poll_cost(request))
         self.deadline = min(self.deadline, self._stale_at_us)
         ttl_ms = (request.deadline_us - now_us) // MS
         wait_ms = min(request.op.wait_ms, max(ttl_ms - WATCH_MARGIN_MS, 0))
@@ -121,7 +121,7 @@ class ClientWatches:
             caller=request.principal.caller,
             ttl_ms=ttl_ms,
         )
-        self._turn.outbox.append((Local.MACHINE, msg))
+        self._context.outbox.append((Local.MACHINE, msg))
 
     def handle_read_response(self, msg: ReadResponse) -> None:
         """Relay the response to a poll. Responses to other batches are ignored."""
@@ -162,7 +162,7 @@ class ClientWatches:
 
     def process_cancellations(self) -> None:
         """Cancel a limited number of polls, so that the event loop is never blocked for long."""
-        if not self._cancellations and self._turn.now.us >= self._stale_at_us:
+        if not self._cancellations and self._context.now.us >= self._stale_at_us:
             self.cancel_all(_NODE_IS_STALE)
         for _ in range(min(len(self._cancellations), _MAX_CANCELLATIONS_PER_CALL)):
             batch, rejection = self._cancellations.popitem()
@@ -174,7 +174,7 @@ class ClientWatches:
 
     def _cancel(self, batch: int, rejection: Rejection | None) -> None:
         request = self._remove(batch)
-        self._turn.outbox.append((Local.MACHINE, CancelReads(poll=batch)))
+        self._context.outbox.append((Local.MACHINE, CancelReads(poll=batch)))
         if rejection is not None:
             self._replies.reject(request, rejection.code, rejection.message)
 
@@ -182,7 +182,7 @@ class ClientWatches:
         request = self.polls.pop(batch)
         self._cancellations.pop(batch, None)
         self._batch_numbers.pop((request.client, request.reply_to.message_id), None)
-        self._limiter.add(request.client, request.account, -_poll_cost(request))
+        self._limiter.add(request.client, request.charged_principal, -_poll_cost(request))
         return request
 
 

@@ -25,6 +25,7 @@ from dkv.limits import MS, NEVER_US, SECOND
 from dkv.messages.address import CONSENSUS
 from dkv.messages.entries import MAX_COMMANDS_PER_ENTRY, MAX_ENTRY_BYTES
 from dkv.messages.messages import Applied, Propose
+from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.fair_queue import FairQueue, Flow
 from dkv_actors.gateway.pending import (
     RECHECK_INTERVAL_US,
@@ -35,7 +36,6 @@ from dkv_actors.gateway.pending import (
 )
 from dkv_actors.gateway.reads import ClientReads
 from dkv_actors.gateway.replies import ReplySender
-from dkv_actors.gateway.turn import Turn
 
 MIN_WINDOW = 288  # Enough to have two 1 MiB values in flight.
 MAX_WINDOW = 2 * MAX_COMMANDS_PER_ENTRY
@@ -62,14 +62,14 @@ class ClientWrites:
 
     def __init__(
         self,
-        turn: Turn,
+        context: GatewayContext,
         tracker: RequestTracker,
         replies: ReplySender,
         reads: ClientReads,
         counters: Counters,
     ) -> None:
         self.has_unproposed = False
-        self._turn = turn
+        self._context = context
         self._tracker = tracker
         self._replies = replies
         self._reads = reads
@@ -103,7 +103,9 @@ class ClientWrites:
                 self._tracker.close(request)
 
     def _enqueue(self, request: PendingRequest, is_urgent: bool) -> None:
-        self._queue.add(Flow(request.client, is_urgent), request.account, request, request.cost)
+        self._queue.add(
+            Flow(request.client, is_urgent), request.charged_principal, request, request.cost
+        )
 
     def _add_to_batch(self, request: PendingRequest) -> int:
         self._next_batch.append(request)
@@ -116,8 +118,8 @@ class ClientWrites:
     # -- Proposals ---------------------------------------------------------------------------------
     def flush(self) -> int:
         """Propose the writes that are due, and return the latest time for the next call."""
-        now_us = self._turn.now.us
-        has_leader = bool(self._turn.cluster.leader)
+        now_us = self._context.now.us
+        has_leader = bool(self._context.cluster.leader)
         if now_us >= self._next_expiry_check_us:
             self._next_expiry_check_us = now_us + RECHECK_INTERVAL_US
             self._expire()
@@ -178,7 +180,7 @@ class ClientWrites:
             if not request.done:
                 self._add_to_batch(request)
         for number, batch in list(self._in_flight.items()):
-            if self._turn.now.us - batch.proposed_us >= SECOND:
+            if self._context.now.us - batch.proposed_us >= SECOND:
                 self.release_window(number)
 
     def _propose(self, requests: list[PendingRequest], attempt: int) -> None:
@@ -211,7 +213,7 @@ class ClientWrites:
             requests = remainder
 
     def _send_batch(self, requests: list[PendingRequest], cost: int, attempt: int) -> None:
-        now_us = self._turn.now.us
+        now_us = self._context.now.us
         number = self._tracker.add_sent_batch(self, requests, attempt, now_us)
         self._in_flight[number] = _InFlightBatch(cost, now_us)
         self._window_usage += cost
@@ -231,7 +233,7 @@ class ClientWrites:
             needs_space=requests[0].flags.needs_space,
             requests=tuple(payloads),
         )
-        self._turn.outbox.append((CONSENSUS, msg))
+        self._context.outbox.append((CONSENSUS, msg))
 
     # -- Outcomes ----------------------------------------------------------------------------------
     def handle_applied(self, msg: Applied) -> None:
@@ -270,11 +272,11 @@ class ClientWrites:
             else:
                 self._replies.give_up(request)
         if retries:
-            retry_us = self._turn.now.us + RECHECK_INTERVAL_US
+            retry_us = self._context.now.us + RECHECK_INTERVAL_US
             self._tracker.add_batch(self, retries, retry_us, batch.attempt + 1)
 
     def _resize_window(self, applied_batch: _InFlightBatch) -> None:
-        latency_ms = (self._turn.now.us - applied_batch.proposed_us) // MS
+        latency_ms = (self._context.now.us - applied_batch.proposed_us) // MS
         window = max(latency_ms * _WINDOW_PER_MS, MIN_WINDOW)
         # Under load, latency includes queueing. Growing the window then would add more queueing.
         is_idle = not self._in_flight and not self._queue.flows

@@ -24,9 +24,9 @@ from dkv.errors import DkvError, ExitCode, FatalError
 from dkv.security.errors import CertificateError
 from dkv.security.identity import AUTHORITY_KEY_FILE
 from dkv.security.issuing.provisioning import provision_cluster
+from dkv_actors.backoff_timer import BackoffTimer
 from dkv_actors.local.console import Console
 from dkv_actors.local.etcd_ports import LocalEtcd
-from dkv_actors.reminder import Reminder
 
 _NODE_NAMES = ("n1", "n2", "n3")
 _RESTART_DELAY_S = 1.0
@@ -126,7 +126,7 @@ class LocalCluster:
         # When to start each node next, in monotonic seconds. Removed members have no entry.
         self._start_at: dict[str, float] = dict.fromkeys(_NODE_NAMES, 0.0)
         self._is_stopping = False
-        self._reminder = Reminder(_now_us())
+        self._log_backoff = BackoffTimer(_now_us())
 
     def context(self) -> Context:
         """Return the admin's connection settings."""
@@ -249,7 +249,7 @@ class LocalCluster:
 
     def _report_not_ready(self, error: DkvError) -> None:
         """Report why the cluster is not ready yet, at increasing intervals."""
-        if not self._is_stopping and self._reminder.is_due(_now_us()):
+        if not self._is_stopping and self._log_backoff.is_due(_now_us()):
             self._console.warn(f"The cluster is not up yet: {error}")
 
     def _stop_nodes(self) -> None:

@@ -20,9 +20,9 @@ from dkv.host.extras import require_etcd_extra
 from dkv.host.tcp_port import listen
 from dkv.ids import Address
 from dkv.security.issuing.provisioning import provision_cluster
+from dkv_actors.backoff_timer import BackoffTimer
 from dkv_actors.local.console import Console
 from dkv_actors.process.child import CHILD_NAME
-from dkv_actors.reminder import Reminder
 
 _USER = "admin"
 
@@ -50,7 +50,7 @@ class LocalEtcd:
         self._console = console
         self._certs = certs
         self._addresses: dict[str, Address] = {}
-        self._reminder: Reminder | None = None
+        self._log_backoff: BackoffTimer | None = None
         if not first_port:
             return
         candidates = (
@@ -117,8 +117,8 @@ class LocalEtcd:
             return True
         except (OSError, HTTPException, DkvError) as error:
             now_us = time.monotonic_ns() // 1_000
-            self._reminder = self._reminder or Reminder(now_us)
-            if self._reminder.is_due(now_us):
+            self._log_backoff = self._log_backoff or BackoffTimer(now_us)
+            if self._log_backoff.is_due(now_us):
                 self._console.warn(f"The etcd port is not up yet: {error}")
             return False
         url = f"https://{addresses[0]}"

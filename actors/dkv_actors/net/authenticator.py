@@ -76,7 +76,7 @@ class _ZapReply(NamedTuple):
     user_id: bytes = b""
 
 
-def seed_ids() -> None:
+def randomize_routing_ids() -> None:
     """Randomize libzmq's own routing ids. Call this before creating the first context."""
     ctypes.CDLL(None).srand(int.from_bytes(os.urandom(4), "big"))
 

@@ -1,6 +1,6 @@
 """Loads the node's certificates and keys, and verifies those of clients and other nodes.
 
-The contents of all files form one `AllowedKeys` value, which a reload replaces atomically. Ports
+The contents of all files form one `LoadedCredentials` value, which a reload replaces atomically. Ports
 and links read it when they bind or connect, and the gateway whenever a client authenticates.
 
 Expired certificates are rejected for clients and for nodes that are not yet members, but accepted
@@ -25,14 +25,14 @@ from dkv.security.dates import describe_expiry
 from dkv.security.errors import CertificateError
 from dkv.security.identity import Identity, load_identity, load_node_certificates, renewal_hint
 from dkv.security.trust_file import Trust
-from dkv_actors.gateway.principal import ETCD_PORT, Principal
+from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL, Principal
 from dkv_actors.net.sockets import KeyPair
 from dkv_actors.settings import Settings
 
 _MAX_CLOCK_SKEW_S = 3_600
 
 
-class AllowedKeys(NamedTuple):
+class LoadedCredentials(NamedTuple):
     """The contents of the certificate files.
 
     Attributes:
@@ -41,7 +41,7 @@ class AllowedKeys(NamedTuple):
         peers: The names of nodes with a valid certificate, by public key, for the ZAP handler.
         by_name: Public keys by node name, including expired ones, for connecting to members.
         authority: The public key of the certificate authority.
-        clients: Verifies client certificates. None in insecure mode.
+        client_trust: Verifies client certificates. None in insecure mode.
         expiries: When each certificate expires, in Unix seconds, by its description in warnings.
         certificates: The certificate of each node.
         newest_issued_s: When the newest certificate was issued, in Unix seconds.
@@ -53,7 +53,7 @@ class AllowedKeys(NamedTuple):
     peers: dict[bytes, str]
     by_name: dict[str, bytes]
     authority: bytes
-    clients: Trust | None
+    client_trust: Trust | None
     expiries: dict[str, int]
     certificates: tuple[MemberCertificate, ...] = ()
     newest_issued_s: int = 0
@@ -64,8 +64,8 @@ class AllowedKeys(NamedTuple):
         return {member.key: member.name for member in peer_list.members if member.key} | self.peers
 
 
-_NO_KEYS = AllowedKeys(
-    peer=None, server=None, peers={}, by_name={}, authority=b"", clients=None, expiries={}
+_NO_KEYS = LoadedCredentials(
+    peer=None, server=None, peers={}, by_name={}, authority=b"", client_trust=None, expiries={}
 )
 
 
@@ -175,7 +175,7 @@ class NodeCredentials:
     @property
     def is_secure(self) -> bool:
         """Whether the node uses certificates."""
-        return self.keys.clients is not None
+        return self.keys.client_trust is not None
 
     def peer_keys(self) -> KeyPair | None:
         """Return the current keys of the peer port, or None in insecure mode."""
@@ -200,7 +200,7 @@ class NodeCredentials:
             InvalidRequestError: The certificate is invalid, or is for another key or purpose.
         """
         if user_id == self.etcd_port_keys.public.decode():
-            return ETCD_PORT
+            return ETCD_PORT_PRINCIPAL
         certificate = self._read_certificate(text, "your certificate", wall_s, ROLES)
         if z85.encode(certificate.curve_key).decode() != user_id:
             message = "your certificate is not for this connection's key"
@@ -221,7 +221,7 @@ class NodeCredentials:
         serial = certificate.serial
         return Principal(certificate.name, role, certificate.not_after, key=key, serial=serial)
 
-    def read_member(self, text: bytes, name: str, wall_s: int) -> bytes:
+    def verify_member(self, text: bytes, name: str, wall_s: int) -> bytes:
         """Verify the certificate `text` of member `name` at Unix time `wall_s`, and return its key.
 
         Raises:
@@ -236,13 +236,13 @@ class NodeCredentials:
     def _read_certificate(
         self, text: bytes, description: str, wall_s: int, roles: tuple[str, ...]
     ) -> Certificate:
-        assert self.keys.clients is not None
+        assert self.keys.client_trust is not None
         try:
-            return self.keys.clients.verify_certificate(text, description, wall_s, roles)
+            return self.keys.client_trust.verify_certificate(text, description, wall_s, roles)
         except CertificateError as error:
             raise InvalidRequestError(error.code, str(error)) from error
 
-    def _load(self) -> AllowedKeys:
+    def _load(self) -> LoadedCredentials:
         files = self._settings.files
         if files is None:
             return _NO_KEYS
@@ -268,7 +268,7 @@ class NodeCredentials:
         now_s = int(time.time())
         # A certificate's serial number is its time of issue in Unix milliseconds.
         newest_serial = max(cert.serial for cert in (server.certificate, *node_certs.values()))
-        return AllowedKeys(
+        return LoadedCredentials(
             peer=_encode_key_pair(node),
             server=_encode_key_pair(server),
             peers={
@@ -276,7 +276,7 @@ class NodeCredentials:
             },
             by_name={name: cert.curve_key for name, cert in node_certs.items()},
             authority=node.trust.authority,
-            clients=server.trust,
+            client_trust=server.trust,
             expiries=expiries,
             certificates=tuple(
                 MemberCertificate(name, cert.text) for name, cert in node_certs.items()

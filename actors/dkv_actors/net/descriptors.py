@@ -45,7 +45,7 @@ class ConnectionLimits(NamedTuple):
     margin: int
 
 
-def raise_limit() -> int:
+def raise_open_file_limit() -> int:
     """Raise the soft open file limit as far as is allowed and useful, and return the new limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     max_needed = _NODE_DESCRIPTORS + _LINK_DESCRIPTORS + MAX_PEER_CONNECTIONS + MAX_CONNECTIONS

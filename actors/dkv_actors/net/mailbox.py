@@ -34,7 +34,7 @@ def has_more(socket: zmq.Socket[bytes]) -> bool:
     return bool(zmq_poll([(socket, POLLIN)], 0))
 
 
-class Budget(NamedTuple):
+class ReadLimit(NamedTuple):
     """How much to read from a socket at once. The last message may exceed the byte limit."""
 
     messages: int

@@ -24,7 +24,7 @@ from dkv_actors.net.sockets import KeyProvider, Link, LinkTarget
 
 _POLL_US = 10 * MS  # How often to poll a DNS lookup in progress.
 _CHECK_US = 100 * MS  # How often to check whether the links are up.
-_TRUST_US = 1 * SECOND  # The grace period before a removed member's link is distrusted.
+_REMOVAL_GRACE_US = 1 * SECOND  # The grace period before a removed member's link is distrusted.
 
 
 def _now_us() -> int:
@@ -93,7 +93,7 @@ class PeerLinks:
                 self._connect(name, target)
         now_us = _now_us()
         self._trust_until_us = {
-            name: self._trust_until_us.get(name, now_us + _TRUST_US)
+            name: self._trust_until_us.get(name, now_us + _REMOVAL_GRACE_US)
             for name, link in self._links.items()
             if name in self._removed and not link.is_distrusted
         }

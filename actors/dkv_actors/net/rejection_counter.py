@@ -1,7 +1,7 @@
 """Counts rejected connections, and limits how often they are logged."""
 
 from dkv.limits import SECOND
-from dkv_actors.reminder import Reminder
+from dkv_actors.backoff_timer import BackoffTimer
 
 _INTERVAL_US = 10 * SECOND
 
@@ -16,7 +16,7 @@ class RejectionCounter:
     def __init__(self) -> None:
         self.total = 0
         self._last_rejection_us = 0
-        self._reminder = Reminder(0)
+        self._log_backoff = BackoffTimer(0)
 
     def add(self, now_us: int) -> bool:
         """Count a rejection, and return whether to log it.
@@ -27,8 +27,8 @@ class RejectionCounter:
         self.total += 1
         self._last_rejection_us = now_us
         if starts_burst:
-            self._reminder = Reminder(now_us, _INTERVAL_US)
-        return starts_burst or self._reminder.is_due(now_us)
+            self._log_backoff = BackoffTimer(now_us, _INTERVAL_US)
+        return starts_burst or self._log_backoff.is_due(now_us)
 
     def is_recent(self, now_us: int) -> bool:
         """Return whether there was a rejection in the last ten seconds."""

@@ -24,7 +24,7 @@ from dkv.ids import Address
 from dkv.limits import MAX_REQUESTS_PER_CONNECTION, MAX_UNAUTHENTICATED_MESSAGES, SECOND
 from dkv.messages.messages import FromClient, FromPeer
 from dkv_actors.net.connections import Connection, Connections
-from dkv_actors.net.mailbox import NOBLOCK, SNDMORE, Budget, Context, has_more, receive, send
+from dkv_actors.net.mailbox import NOBLOCK, SNDMORE, Context, ReadLimit, has_more, receive, send
 from dkv_actors.unsent import UnsentResponses
 
 PEER_DOMAIN = b"peer"
@@ -311,19 +311,19 @@ def _decode_key(user_id: str) -> bytes:
 class PeerPort(Port):
     """Receives the messages of other nodes, one frame each."""
 
-    def drain(self, budget: Budget) -> list[FromPeer]:
-        """Read the waiting messages, within `budget`."""
+    def drain(self, limit: ReadLimit) -> list[FromPeer]:
+        """Read the waiting messages, within `limit`."""
         batch: list[FromPeer] = []
         size = 0
         try:
-            for _ in range(budget.messages):
+            for _ in range(limit.messages):
                 message = self.receive()
                 if message is None:
                     continue
                 connection, frame = message
                 size += len(frame)
                 batch.append(FromPeer(key=_decode_key(connection.user_id), frame=frame))
-                if size > budget.bytes or not has_more(self.socket):
+                if size > limit.bytes or not has_more(self.socket):
                     break
         except zmq.Again:
             pass
@@ -371,12 +371,12 @@ class ClientPort(Port):
             if connection.user_id in user_ids:
                 self._close_connection(connection)
 
-    def drain(self, budget: Budget) -> list[FromClient]:
-        """Read the waiting messages, within `budget`."""
+    def drain(self, limit: ReadLimit) -> list[FromClient]:
+        """Read the waiting messages, within `limit`."""
         batch: list[FromClient] = []
         size = 0
         try:
-            for count in range(budget.messages):
+            for count in range(limit.messages):
                 if message := self.receive():
                     connection, frame = message
                     size += len(frame)
@@ -389,7 +389,7 @@ class ClientPort(Port):
                         )
                     )
                 # Polling is cheaper than `zmq.Again` after a single request, but not in a burst.
-                if size > budget.bytes or (count == 0 and not has_more(self.socket)):
+                if size > limit.bytes or (count == 0 and not has_more(self.socket)):
                     break
         except zmq.Again:
             pass

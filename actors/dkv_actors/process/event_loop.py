@@ -43,16 +43,16 @@ from dkv.messages.messages import (
 )
 from dkv_actors.actor import Actor
 from dkv_actors.assembly import Actors
-from dkv_actors.net.mailbox import POLLIN, Budget, Context, Mailbox
+from dkv_actors.net.mailbox import POLLIN, Context, Mailbox, ReadLimit
 from dkv_actors.net.peer_links import PeerLinks
 from dkv_actors.net.sockets import ClientPort, PeerPort
 from dkv_actors.process.crash_dump import ActorFailed
 from dkv_actors.process.watchdog import Watchdog
 
-_PEER_BUDGET = Budget(messages=256, bytes=4 * MIB)
+_PEER_READ_LIMIT = ReadLimit(messages=256, bytes=4 * MIB)
 # This is more than the gateway processes per turn, so that a backlog builds up in the gateway's
 # fair queue and not in the socket.
-_CLIENT_BUDGET = Budget(messages=1_024, bytes=16 * MIB)
+_CLIENT_READ_LIMIT = ReadLimit(messages=1_024, bytes=16 * MIB)
 # After a longer turn the peer port is read again. Otherwise consensus might time out on peers whose
 # messages are waiting in the socket.
 _LONG_TURN_US = 10 * MS
@@ -152,9 +152,9 @@ class EventLoop:
         while not (self._log.has_stopped and self._machine.has_stopped):
             for socket, _event in zmq_poll(poll_items, timeout_ms):
                 if socket is self._peers.socket:
-                    self._consensus.from_port += self._peers.drain(_PEER_BUDGET)
+                    self._consensus.from_port += self._peers.drain(_PEER_READ_LIMIT)
                 elif socket is self._clients.socket:
-                    self._gateway.from_port += self._clients.drain(_CLIENT_BUDGET)
+                    self._gateway.from_port += self._clients.drain(_CLIENT_READ_LIMIT)
                 else:
                     self._handle_wakeup()
             now_us = self._run_due_actors()
@@ -199,7 +199,7 @@ class EventLoop:
                 # its replies were sent, so it needs another turn to start polling.
                 self._gateway.deadline_us = 0
             if slot.turn_duration_us > _LONG_TURN_US:
-                self._consensus.from_port += self._peers.drain(_PEER_BUDGET)
+                self._consensus.from_port += self._peers.drain(_PEER_READ_LIMIT)
             now_us = time.monotonic_ns() // 1_000
         return now_us
 

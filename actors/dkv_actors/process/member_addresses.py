@@ -12,7 +12,7 @@ from dkv.host.resolver import Resolver, Route
 from dkv.ids import WILDCARD_HOSTS, Address
 from dkv.messages.messages import MemberAddress, PeerList
 from dkv.raft.configuration import Configuration, pack_configuration, unpack_configuration
-from dkv_actors.net.credentials import AllowedKeys
+from dkv_actors.net.credentials import LoadedCredentials
 from dkv_actors.process.logger import log_event
 from dkv_actors.settings import Settings
 from dkv_actors.storage.local_settings import LocalSettings
@@ -80,15 +80,18 @@ class MemberAddresses:
         }
         self._client_addresses = {record.name: record.client_address for record in config.records}
 
-    def peer_list(self, allowed: AllowedKeys) -> PeerList:
-        """Build the peer list for the consensus actor, with the keys from `allowed`."""
+    def peer_list(self, credentials: LoadedCredentials) -> PeerList:
+        """Build the peer list for the consensus actor, with the keys from `credentials`."""
         members = tuple(
             MemberAddress(
-                name, address, allowed.by_name.get(name, b""), self._client_addresses.get(name, "")
+                name,
+                address,
+                credentials.by_name.get(name, b""),
+                self._client_addresses.get(name, ""),
             )
             for name, address in self.addresses.items()
         )
-        return PeerList(members, certificates=allowed.certificates)
+        return PeerList(members, certificates=credentials.certificates)
 
     def update(self, peer_list: PeerList) -> None:
         """Save the addresses from the consensus actor's peer list, once they are confirmed."""

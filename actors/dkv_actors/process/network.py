@@ -9,9 +9,9 @@ import zmq
 from dkv.limits import client_frame_bytes_max
 from dkv.messages.codec import max_peer_frame_bytes
 from dkv_actors.assembly import Actors
-from dkv_actors.net.authenticator import ZapHandler, seed_ids
+from dkv_actors.net.authenticator import ZapHandler, randomize_routing_ids
 from dkv_actors.net.credentials import NodeCredentials
-from dkv_actors.net.descriptors import raise_limit
+from dkv_actors.net.descriptors import raise_open_file_limit
 from dkv_actors.net.mailbox import Context
 from dkv_actors.net.peer_links import PeerLinks
 from dkv_actors.net.sockets import CLIENT_DOMAIN, PEER_DOMAIN, ClientPort, PeerPort
@@ -49,14 +49,14 @@ class Network:
         actors: Actors,
         report: Callable[[Any], None],
     ) -> None:
-        seed_ids()
+        randomize_routing_ids()
         context: Context = zmq.Context(io_threads=2)
         self._context = context
         self.zap_handler = ZapHandler(
             context,
             credentials.keys.allowed_peer_keys(members.peer_list(credentials.keys)),
             insecure=not credentials.is_secure,
-            max_open_files=raise_limit(),
+            max_open_files=raise_open_file_limit(),
             get_key_holder=actors.gateway.find_key_holder,
             log=report,
         )

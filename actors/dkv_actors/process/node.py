@@ -27,6 +27,7 @@ from dkv.host.tcp_port import listen
 from dkv.messages.address import Local
 from dkv.messages.messages import CheckDisk, LogLine, PeerList, Probe, StateCommitted, Stop, Stopped
 from dkv_actors.assembly import Actors
+from dkv_actors.backoff_timer import BackoffTimer
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.child import CHILD_NAME, ChildSpec, ChildSupervisor
 from dkv_actors.process.crash_dump import ActorCrashError, ActorFailed, write_crash_dump
@@ -37,7 +38,6 @@ from dkv_actors.process.logger import StderrHandler, log_event
 from dkv_actors.process.network import Network
 from dkv_actors.process.signals import SignalThread, exit_with_signal
 from dkv_actors.process.start import detect_existing_cluster, start
-from dkv_actors.reminder import Reminder
 from dkv_actors.settings import Settings, check_settings
 from dkv_actors.storage import archive
 from dkv_actors.storage.data_dir import DataDirectory
@@ -82,7 +82,7 @@ class Node:
         self._is_stopping = False
         self._has_served = False
         self._startup_check = StartupHealthCheck()
-        self._join_reminder = Reminder(0)
+        self._join_log_backoff = BackoffTimer(0)
         self._disk_id = 0  # Set once the actors own the log.
         self._failed_actors: set[str] = set()
         self._gc = GcSettings()
@@ -181,8 +181,8 @@ class Node:
         message = f"this node waits to join: {reason}"
         if message != self._startup_check.reason:
             self._startup_check.reason = message
-            self._join_reminder = Reminder(now_us)
-        elif not self._join_reminder.is_due(now_us):
+            self._join_log_backoff = BackoffTimer(now_us)
+        elif not self._join_log_backoff.is_due(now_us):
             return
         log_event("warning", "joining", message)
 

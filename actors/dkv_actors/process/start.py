@@ -19,7 +19,14 @@ from dkv.messages.entries import genesis
 from dkv.messages.messages import LogLine, PeerList
 from dkv.raft.configuration import Configuration
 from dkv.security.certificate import read_serial
-from dkv_actors.assembly import Actors, Plan, assemble, has_configuration, lacks_own_entry, open_log
+from dkv_actors.assembly import (
+    Actors,
+    NodeSpec,
+    assemble,
+    has_configuration,
+    lacks_own_entry,
+    open_log,
+)
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.joining import ClusterInfo, JoinClient, JoinPendingError
 from dkv_actors.process.logger import log_event
@@ -111,14 +118,16 @@ def start(
         message = f"{settings.name} is a member now, as a learner until it has caught up"
         log_event("info", "joining", message)
 
-    plan = Plan(
+    spec = NodeSpec(
         settings, seed, members.peer_list(credentials.keys), members.join_config, process_status
     )
     if credentials.is_secure:
-        plan = plan._replace(
-            verify=credentials.verify, read_key=credentials.read_member, read_serial=read_serial
+        spec = spec._replace(
+            verify=credentials.verify,
+            verify_member=credentials.verify_member,
+            read_serial=read_serial,
         )
-    actors = assemble(plan, log_store, watermark_store, disk_space, directory, SystemRandom())
+    actors = assemble(spec, log_store, watermark_store, disk_space, directory, SystemRandom())
     log_store.preallocate_wal(disk_space.limit_preallocation(WAL_BYTES))
     return members, actors
 
@@ -135,8 +144,8 @@ def _join(
     seed = cluster.seed
     if seed.authority != authority:
         raise FatalError(ExitCode.NOT_JOINED, "the cluster has certificates of another authority")
-    plan = Plan(settings._replace(limits=cluster.limits), seed, PeerList(()))
-    hard_state = open_log(plan, log_store, watermark_store, SystemRandom())
+    spec = NodeSpec(settings._replace(limits=cluster.limits), seed, PeerList(()))
+    hard_state = open_log(spec, log_store, watermark_store, SystemRandom())
     if hard_state.genesis_checksum != genesis(seed, cluster.limits).checksum:
         raise EvictedError(ExitCode.WRONG_DIRECTORY, "this node had begun to join another cluster")
     return cluster, join_client.join(hard_state.disk_id, cluster)

@@ -11,10 +11,10 @@ from dkv.kv.store import STATE_COMMIT_BYTES
 from dkv.limits import NEVER_US, SECOND
 
 # A commit is due after this many operations or this much time, whichever comes first.
-STATE_COMMIT_COMMANDS = 1_000
+STATE_COMMIT_OPERATIONS = 1_000
 STATE_COMMIT_US = 1 * SECOND
 # The operation limit is enforced by adding this nominal size for each operation.
-COMMAND_BYTES = STATE_COMMIT_BYTES // STATE_COMMIT_COMMANDS
+NOMINAL_OPERATION_BYTES = STATE_COMMIT_BYTES // STATE_COMMIT_OPERATIONS
 
 
 class CommitScheduler:

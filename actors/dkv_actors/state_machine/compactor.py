@@ -7,13 +7,13 @@ from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, TURN_WORK_US
 from dkv.messages.entries import pack_request
 from dkv.protocol.ops import operation
-from dkv_actors.state_machine.commit_scheduler import COMMAND_BYTES, CommitScheduler
+from dkv_actors.state_machine.commit_scheduler import NOMINAL_OPERATION_BYTES, CommitScheduler
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 from dkv_actors.state_machine.snapshot_sender import TRANSFER_TIMEOUT_US
 
 
 class Compactor:
-    """Runs `dkv.kv.compaction` as a background job, with up to `drops` store updates per step."""
+    """Runs `dkv.kv.compaction` as a background job, with up to `updates_per_step` store updates per step."""
 
     def __init__(
         self,
@@ -21,13 +21,13 @@ class Compactor:
         commits: CommitScheduler,
         counters: Counters,
         policy: RetentionPolicy,
-        drops: int,
+        updates_per_step: int,
     ) -> None:
         self._runner = runner
         self._commits = commits
         self._counters = counters
         self._retention = HistoryRetention(policy)
-        self._drops = drops
+        self._updates_per_step = updates_per_step
         self._paused_until_us = 0
 
     def compaction_requests(self, is_full: bool) -> tuple[bytes, ...]:
@@ -65,7 +65,7 @@ class Compactor:
     def _purge(self, state: State) -> Job:
         """Run the compaction, slowing down during writes because every step adds latency."""
         runner = self._runner
-        steps = compact(state, self._drops)
+        steps = compact(state, self._updates_per_step)
         last_applied_index = state.applied_index
         while True:
             while runner.now_us < self._paused_until_us or not self._commits.has_capacity:
@@ -75,8 +75,8 @@ class Compactor:
                 return
             self._counters.add("versions_deleted", deleted_count)
             # A step that deletes nothing may still have rewritten data to defragment the store.
-            changes = max(deleted_count, self._drops)
-            self._commits.add(changes * COMMAND_BYTES // 4, runner.now_us)
+            changes = max(deleted_count, self._updates_per_step)
+            self._commits.add(changes * NOMINAL_OPERATION_BYTES // 4, runner.now_us)
             is_idle = state.applied_index == last_applied_index
             last_applied_index = state.applied_index
             yield runner.now_us + (STEP_US if is_idle else TURN_WORK_US)

@@ -14,7 +14,7 @@ from dkv.limits import NEVER_US
 from dkv.messages.address import GATEWAY, Local, Outbox
 from dkv.messages.entries import Entry, EntryKind
 from dkv.messages.messages import Applied, Apply, EntryTimes, NextExpiry, StateHashed
-from dkv_actors.state_machine.commit_scheduler import COMMAND_BYTES, CommitScheduler
+from dkv_actors.state_machine.commit_scheduler import NOMINAL_OPERATION_BYTES, CommitScheduler
 
 # Maintenance after ordinary writes is delayed, so that one run covers many entries.
 _MAINTENANCE_DELAY_US = 2 * TURN_WORK_US
@@ -93,12 +93,12 @@ class EntryQueue:
         """Return whether an entry is waiting and the state may be modified."""
         return bool(self.waiting) and self._commits.has_capacity and self._state.is_loaded
 
-    def apply(self, now_us: int, out: Outbox) -> int:
+    def apply(self, now_us: int, outbox: Outbox) -> int:
         """Apply entries until the queue is empty or the turn's budget is spent.
 
         Args:
             now_us: The current time.
-            out: Receives the responses to this node's own proposals, and state hashes.
+            outbox: Receives the responses to this node's own proposals, and state hashes.
 
         Returns:
             The time by which the actor needs its next turn, in microseconds.
@@ -124,7 +124,7 @@ class EntryQueue:
             else:
                 return 0
             self.applying = None
-            self._finish_entry(self.waiting.popleft(), results, now_us, out)
+            self._finish_entry(self.waiting.popleft(), results, now_us, outbox)
             if self.waiting or entry.kind != EntryKind.COMMANDS or not self._commits.has_capacity:
                 deadline = 0
             else:
@@ -132,10 +132,10 @@ class EntryQueue:
         return deadline
 
     def _finish_entry(
-        self, item: QueuedEntry, results: EntryResults, now_us: int, out: Outbox
+        self, item: QueuedEntry, results: EntryResults, now_us: int, outbox: Outbox
     ) -> None:
         size = len(item.entry.payload) + self._applier.take_expanded_bytes()
-        self._commits.add(size + (results.commands or 1) * COMMAND_BYTES, now_us)
+        self._commits.add(size + (results.commands or 1) * NOMINAL_OPERATION_BYTES, now_us)
         counts = self._counters.counts
         counts["entries"] += 1
         counts["commands"] += results.commands
@@ -144,11 +144,11 @@ class EntryQueue:
             msg = Applied(
                 batch=results.batch, responses=results.responses, received_us=item.queued_us
             )
-            out.append((GATEWAY, msg))
+            outbox.append((GATEWAY, msg))
         elif results is not NO_RESULTS:
             counts["entries_of_other_origins"] += 1
         elif item.entry.kind == EntryKind.EXPIRE:
             # The leader waits for a fresh report after each EXPIRE entry.
             self.expiry = ExpiryReporter()
         if index_and_hash := self._state.hash_to_compare():
-            out.append((Local.CONSENSUS, StateHashed(*index_and_hash)))
+            outbox.append((Local.CONSENSUS, StateHashed(*index_and_hash)))

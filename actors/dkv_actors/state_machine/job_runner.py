@@ -35,14 +35,14 @@ class JobRunner:
     Attributes:
         state: The replica's current state.
         now_us: The time of the actor's current turn.
-        out: The outbox of the current turn.
+        outbox: The outbox of the current turn.
         deadline: When to call `run` next, in microseconds. It may be earlier than necessary.
     """
 
     def __init__(self, state: State) -> None:
         self.state = state
         self.now_us = 0
-        self.out: Outbox = []
+        self.outbox: Outbox = []
         self.deadline = NEVER_US
         # These dicts are keyed by job name. A job's owner is its user, or else the job itself.
         self._factories: dict[Hashable, JobFactory] = {}

@@ -27,8 +27,8 @@ class Quota:
         self.size = size
         self.is_reached = False
 
-    def measure(self, state: State, out: Outbox) -> None:
-        """Update `is_reached`, and append a log message to `out` if its value changes."""
+    def measure(self, state: State, outbox: Outbox) -> None:
+        """Update `is_reached`, and append a log message to `outbox` if its value changes."""
         if not self.size:
             return
         limit = self.size - self.size // _HYSTERESIS_DIVISOR if self.is_reached else self.size
@@ -36,4 +36,4 @@ class Quota:
         is_reached = used_bytes >= limit and used_bytes - pinned_tombstone_bytes(state) >= limit
         if is_reached != self.is_reached:
             self.is_reached = is_reached
-            out.append((Local.EVENT_LOOP, _QUOTA_REACHED if is_reached else _BELOW_QUOTA))
+            outbox.append((Local.EVENT_LOOP, _QUOTA_REACHED if is_reached else _BELOW_QUOTA))

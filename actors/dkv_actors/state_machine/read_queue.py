@@ -225,7 +225,7 @@ class ReadQueue:
                 # Only the request that exhausted the budget can be incomplete.
                 remaining_gets=remaining_gets if batch == last_batch else 0,
             )
-            self._runner.out.append((GATEWAY, msg))
+            self._runner.outbox.append((GATEWAY, msg))
 
     def _read_in_steps(self, queue_id: _QueueId, state: State) -> Job:
         """Serve a queue's reads in order, until the queue is empty or its next read must wait."""
@@ -261,7 +261,7 @@ class ReadQueue:
                 responses=(response,),
                 applied_index=applied_index,
             )
-            runner.out.append((GATEWAY, msg))
+            runner.outbox.append((GATEWAY, msg))
             queue.popleft()
             if not queue:
                 del self.queues[queue_id]
@@ -313,5 +313,5 @@ class ReadQueue:
             msg = ReadResponse(
                 batch=batch, indexes=tuple(indexes), responses=(), applied_index=applied_index
             )
-            runner.out.append((GATEWAY, msg))
+            runner.outbox.append((GATEWAY, msg))
         return capacity > 0

@@ -115,7 +115,7 @@ class SnapshotReceiver:
             store.commit(Meta(self._disk_id), (), ())
         # The next commit needs space for the versions in both the database and SQLite's WAL.
         has_space = self._stores.has_space_for(3 * self._staged_bytes)
-        out = self._runner.out
+        outbox = self._runner.outbox
         if has_space:
             request = ChunkRequest(
                 version_id=self.last_id,
@@ -123,14 +123,14 @@ class SnapshotReceiver:
                 session_offset=len(self.records),
                 checksum=self._checksum,
             )
-            out.append((Local.CONSENSUS, request))
+            outbox.append((Local.CONSENSUS, request))
         else:
             self._counters.add("snapshot_waits_for_space")
             if not self.waits_for_space:
                 line = LogLine(
                     severity="warning", reason="snapshot_waits", message=_NO_SPACE_MESSAGE
                 )
-                out.append((Local.EVENT_LOOP, line))
+                outbox.append((Local.EVENT_LOOP, line))
         self.waits_for_space = not has_space
 
     def receive(self, chunk: Chunk) -> Meta | None:
@@ -223,7 +223,7 @@ class SnapshotReceiver:
     def _discard_corrupt(self) -> None:
         self._counters.add("snapshots_damaged")
         line = LogLine(severity="warning", reason="snapshot_damaged", message=_CORRUPT_MESSAGE)
-        self._runner.out.append((Local.EVENT_LOOP, line))
+        self._runner.outbox.append((Local.EVENT_LOOP, line))
         self.discard()
 
     def _wait_for_commit(self, store: Store) -> Iterator[int]:

@@ -115,8 +115,8 @@ class StateMachine:
         runner = self._runner
         entries = self._entries
         state = self._runner.state
-        out: Outbox = []
-        runner.out = out
+        outbox: Outbox = []
+        runner.outbox = outbox
         runner.now_us = now.us
         try:
             for msg in batch:
@@ -130,9 +130,9 @@ class StateMachine:
                 elif kind is CancelReads and msg.poll:
                     self._watches.remove(msg.poll)
                 elif kind is TailQuery:
-                    out.append((GATEWAY, self._describe_entries(msg, now)))
+                    outbox.append((GATEWAY, self._describe_entries(msg, now)))
                 elif kind is Stop:
-                    return self._stop(state, out)
+                    return self._stop(state, outbox)
                 else:
                     self._handle_control_message(state, msg)
                     self.deadline = 0
@@ -140,9 +140,9 @@ class StateMachine:
             if needs_maintenance:
                 # Each component below lowers the deadline again if it needs another turn.
                 self.deadline = NEVER_US
-                self._poll_commit(state, out)
+                self._poll_commit(state, outbox)
             if entries.waiting:
-                self.deadline = min(self.deadline, entries.apply(now.us, out))
+                self.deadline = min(self.deadline, entries.apply(now.us, outbox))
                 if state.recorded_changes:
                     self._watches.wake()
             is_current = state.applied_index >= self._catch_up_index
@@ -153,14 +153,14 @@ class StateMachine:
                 self._publish_access(state)
             if self._awaited_index is not None and entries.applied.last >= self._awaited_index:
                 self._awaited_index = None
-                out.append((GATEWAY, AppliedUpTo(entries.applied.last)))
+                outbox.append((GATEWAY, AppliedUpTo(entries.applied.last)))
             if entries.applying is not None:
-                return out
+                return outbox
             if self._reads.queues:
                 applied_index = state.applied_index if state.is_loaded else -1
                 self.deadline = min(self.deadline, self._reads.serve(applied_index))
             if needs_maintenance:
-                self._run_maintenance(state, now.us, out)
+                self._run_maintenance(state, now.us, outbox)
             if now.us >= runner.deadline:
                 runner.run()
                 self.deadline = min(self.deadline, self._commits.deadline)
@@ -168,7 +168,7 @@ class StateMachine:
                 self.deadline = runner.deadline
         except state.store.errors as error:
             raise runner.state.store.to_fatal_error(error) from error
-        return out
+        return outbox
 
     def _describe_entries(self, query: TailQuery, now: Instant) -> TailResponse:
         applied = self._entries.applied
@@ -187,9 +187,9 @@ class StateMachine:
         self._published_is_current = state.applied_index >= self._catch_up_index
         # The gateway must get the new rules before this turn's responses, so the message goes
         # first. An older `AccessChanged` in the outbox would then override it, and is removed.
-        out = self._runner.out
-        others = [(recipient, msg) for recipient, msg in out if type(msg) is not AccessChanged]
-        out[:] = [
+        outbox = self._runner.outbox
+        others = [(recipient, msg) for recipient, msg in outbox if type(msg) is not AccessChanged]
+        outbox[:] = [
             (
                 GATEWAY,
                 AccessChanged(access=state.access.pack(), is_current=self._published_is_current),
@@ -198,15 +198,15 @@ class StateMachine:
         ]
         self._watches.check_access()
 
-    def _run_maintenance(self, state: State, now_us: int, out: Outbox) -> None:
+    def _run_maintenance(self, state: State, now_us: int, outbox: Outbox) -> None:
         """Start any compaction or commit that is due, send pending reports, and set `deadline`."""
         if state.is_loaded:
             self._compactor.start_if_due()
             if expiry := self._entries.expiry.poll(state):
-                out.append((Local.CONSENSUS, expiry))
+                outbox.append((Local.CONSENSUS, expiry))
         if state.is_bootstrapped and not self._has_reported_cluster_id:
             self._has_reported_cluster_id = True
-            out.append((GATEWAY, Identified(state.incarnation.cluster)))
+            outbox.append((GATEWAY, Identified(state.incarnation.cluster)))
         if now_us >= self._commits.deadline:
             self._commits.begin(state)
             self._receiver.discard_if_overtaken()
@@ -214,28 +214,28 @@ class StateMachine:
             0 if self._entries.can_apply() else min(self.deadline, self._commits.deadline)
         )
 
-    def _poll_commit(self, state: State, out: Outbox, *, wait: bool = False) -> None:
+    def _poll_commit(self, state: State, outbox: Outbox, *, wait: bool = False) -> None:
         """Notify consensus if a commit of state.db has completed. `wait` blocks until it has."""
         index = self._commits.poll(state, wait=wait)
         if index is not None:
-            self._quota.measure(state, out)
+            self._quota.measure(state, outbox)
             is_full = self._quota.is_reached
             durable = Durable(
                 index=index,
                 is_full=is_full,
                 compaction=self._compactor.compaction_requests(is_full),
             )
-            out.append((Local.CONSENSUS, durable))
+            outbox.append((Local.CONSENSUS, durable))
 
-    def _stop(self, state: State, out: Outbox) -> Outbox:
-        self._poll_commit(state, out, wait=True)
+    def _stop(self, state: State, outbox: Outbox) -> Outbox:
+        self._poll_commit(state, outbox, wait=True)
         # A partially applied entry must not be committed. The next start replays the log instead.
         if self._entries.applying is None:
             self._commits.begin(state)
-        self._poll_commit(state, out, wait=True)
+        self._poll_commit(state, outbox, wait=True)
         state.store.close()
         self.deadline = NEVER_US
-        return [*out, (Local.NODE, Stopped(self.name.value))]
+        return [*outbox, (Local.NODE, Stopped(self.name.value))]
 
     def _load_state(self, state: State) -> Job:
         """Verify the store and build the key indexes at startup."""
@@ -243,9 +243,9 @@ class StateMachine:
             yield from self._runner.charge_steps(check_store(state.store, state.keys))
             state.mark_loaded()
             self.deadline = 0
-            self._quota.measure(state, self._runner.out)
+            self._quota.measure(state, self._runner.outbox)
             if self._quota.is_reached:
-                self._runner.out.append((Local.CONSENSUS, Durable(0, is_full=True)))
+                self._runner.outbox.append((Local.CONSENSUS, Durable(0, is_full=True)))
 
     def _handle_control_message(self, state: State, msg: Any) -> None:
         match msg:
@@ -279,7 +279,7 @@ class StateMachine:
         self._compactor.pause()
         state.budget.charge(TURN_WORK_US)
         if chunk := self._sender.read_chunk(state, request, runner.now_us):
-            runner.out.append((Local.CONSENSUS, chunk))
+            runner.outbox.append((Local.CONSENSUS, chunk))
 
     def _install_snapshot(self, meta: Meta, old: State) -> Job:
         """Replace the state with the received snapshot, discarding any uncommitted changes."""
@@ -305,7 +305,7 @@ class StateMachine:
             cluster_time_ms=meta.cluster_time_ms,
             configuration=meta.configuration,
         )
-        runner.out += [(Local.CONSENSUS, msg), (GATEWAY, msg)]
+        runner.outbox += [(Local.CONSENSUS, msg), (GATEWAY, msg)]
 
     def status(self) -> dict[str, Any]:
         """Return this actor's section of the node's status report."""

@@ -177,7 +177,7 @@ class Watches:
         self.remove(batch)
         self._runner.state.budget.charge(_RESPONSE_US)
         msg = ReadResponse(batch=batch, indexes=(0,), responses=(response,))
-        self._runner.out.append((Local.GATEWAY, msg))
+        self._runner.outbox.append((Local.GATEWAY, msg))
 
     # -- authorization ---------------------------------------------------------------------------
     def check_access(self) -> None:

@@ -15,7 +15,7 @@ from dkv.errors import ExitCode, FatalError
 
 # After the directory changes, every check compares all files for this long, because a second change
 # may get the same ctime. Its resolution ranges from milliseconds to two seconds.
-_COMPARE_S = 3.0
+_FULL_CHECK_WINDOW_S = 3.0
 
 
 class FileGuard:
@@ -42,7 +42,7 @@ class FileGuard:
         except OSError as error:
             raise _files_changed_error(self._directory) from error
         if ctime_ns != self._ctime_ns:
-            self._compare_until = time.monotonic() + _COMPARE_S
+            self._compare_until = time.monotonic() + _FULL_CHECK_WINDOW_S
             self._ctime_ns = ctime_ns
         if self._compare_until:
             if time.monotonic() > self._compare_until:

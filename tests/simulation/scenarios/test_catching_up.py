@@ -7,7 +7,7 @@ from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import AppendEntries, Apply
 from dkv.protocol.schema import Role
-from dkv_actors.gateway.principal import ETCD_PORT, Principal
+from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL, Principal
 from tests.simulation.scenarios.helpers import replace_disk
 from tests.simulation.scenarios.secured_world import (
     EVE,
@@ -38,7 +38,7 @@ def verify_all(text: bytes, user: str, wall_s: int) -> Principal:
     """Authenticate ordinary clients, a joining node and the node's own etcd API server."""
     if user == JOINING_NODE:
         return Principal(JOINING_NODE, Role.NONE, wall_s + 1_000, is_node=True)
-    return ETCD_PORT if user == ETCD_SERVER else parse_certificate(text, user, wall_s)
+    return ETCD_PORT_PRINCIPAL if user == ETCD_SERVER else parse_certificate(text, user, wall_s)
 
 
 def send_entries_singly(world: World) -> None:

@@ -16,7 +16,7 @@ from dkv.packing import pack
 from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
-from dkv_actors.gateway.principal import ETCD_PORT, Principal
+from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL, Principal
 from tests.simulation.scenarios.secured_world import ROOT, SecuredWorld, parse_certificate
 from tests.support.outcome import Outcome
 from tests.support.results import parse_list
@@ -80,7 +80,7 @@ class EtcdUserWorld(SecuredWorld):
 
 
 def _verify(text: bytes, user: str, wall_s: int) -> Principal:
-    return ETCD_PORT if user == ETCD_SERVER else parse_certificate(text, user, wall_s)
+    return ETCD_PORT_PRINCIPAL if user == ETCD_SERVER else parse_certificate(text, user, wall_s)
 
 
 def test_user_is_recorded_as_author_and_limited_by_role_and_grants() -> None:

@@ -88,7 +88,7 @@ class AdminMixin:
         plan = update_plan(
             plan, name=name, peer_list=peer_list, data_dir=Path("/data", name), joining=True
         )
-        plan = plan._replace(joined=None)
+        plan = plan._replace(join_config=None)
         old_node = self.nodes.get(name)
         self.nodes[name] = type(next(iter(self.nodes.values())))(plan)
         if old_node is not None:

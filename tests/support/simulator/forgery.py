@@ -132,7 +132,7 @@ def send_forged_messages(world: Any, rng: Random, *others: MemberRecord) -> bool
 
 def _get_effective_config(node: Any, config: Any) -> Any:
     """Return `config`, or the configuration that the node received on joining if that is newer."""
-    return max(config, node.plan.joined or config, key=lambda candidate: candidate.index)
+    return max(config, node.plan.join_config or config, key=lambda candidate: candidate.index)
 
 
 def _can_impersonate_member(node: Any, stolen_identity: MemberRecord) -> bool:

@@ -2,10 +2,10 @@
 
 from typing import Any
 
-from dkv_actors.assembly import Plan
+from dkv_actors.assembly import NodeSpec
 
 
-def update_plan(plan: Plan, **changes: Any) -> Plan:
+def update_plan(plan: NodeSpec, **changes: Any) -> NodeSpec:
     """Return a copy with changed fields of the plan, its `Settings` or its `RaftSettings`."""
 
     def pop_changes(fields: tuple[str, ...]) -> dict[str, Any]:

@@ -52,7 +52,7 @@ from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
 from dkv.raft.roles import Leader
 from dkv.raft.settings import RaftSettings
-from dkv_actors.assembly import Actors, Plan, assemble
+from dkv_actors.assembly import Actors, NodeSpec, assemble
 from dkv_actors.settings import Settings
 from tests.support.outcome import Outcome, parse_outcomes
 from tests.support.simulator.admin import (
@@ -109,7 +109,7 @@ class SimulatedActor:
 class Node:
     """A simulated node: its disk, and its actors while it runs."""
 
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: NodeSpec) -> None:
         self.plan = plan
         self.name = plan.settings.name
         self.assemble = assemble  # Builds the actors of the installed release.
@@ -193,7 +193,7 @@ class World(AdminMixin, Network):
         raft = RaftSettings(self.timing, retention, max_append_bytes=append_bytes)
         self.nodes = {
             name: Node(
-                Plan(
+                NodeSpec(
                     Settings(name, Path("/data", name), limits=self.limits, raft=raft),
                     cluster_seed,
                     peer_list,
@@ -258,7 +258,7 @@ class World(AdminMixin, Network):
         for name in names or self.names:
             self.start_node(name)
 
-    def start_node(self, name: str, plan: Plan | None = None) -> None:
+    def start_node(self, name: str, plan: NodeSpec | None = None) -> None:
         node = self.nodes[name]
         node.plan = plan or node.plan
         node.incarnation += 1
@@ -401,12 +401,14 @@ class World(AdminMixin, Network):
         if node.actors is None or node.raft.config.has_initial_config:
             return True
         disk_id = node.actors.disk_id
-        if node.plan.joined is not None and node.plan.joined.is_member(node.name, disk_id):
+        if node.plan.join_config is not None and node.plan.join_config.is_member(
+            node.name, disk_id
+        ):
             return True
         for name in self.running():
             config = self.nodes[name].raft.config_history.committed
             if config.get_disk_id(node.name) == disk_id:
-                plan = node.plan._replace(joined=config)
+                plan = node.plan._replace(join_config=config)
                 old = node.actors.consensus
                 identity = old._peer_filter.identity
                 consensus = type(old)(node.raft, identity, plan.peer_list, plan.read_serial, config)
@@ -655,8 +657,8 @@ class World(AdminMixin, Network):
         leader = self.leader()
         return leader is not None and all(
             node.actors is not None
-            and node.actors.gateway._turn.cluster.is_bootstrapped
-            and node.actors.gateway._turn.cluster.leader == leader
+            and node.actors.gateway._context.cluster.is_bootstrapped
+            and node.actors.gateway._context.cluster.leader == leader
             for node in map(self.nodes.__getitem__, names or self.running())
         )
 

@@ -50,7 +50,7 @@ from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
 from dkv.raft.configuration import pack_members
 from dkv.release import CURRENT_RELEASE
-from dkv_actors.assembly import Plan, assemble
+from dkv_actors.assembly import NodeSpec, assemble
 from dkv_actors.settings import Settings
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.log_db import CHECKPOINT_PAGES
@@ -80,12 +80,12 @@ _LEASES = (1, 2, 3, 4)
 _HANG_TIMEOUT_S = 150
 
 
-def build_plan(directory: Path) -> Plan:
+def build_plan(directory: Path) -> NodeSpec:
     peer_list = PeerList(
         tuple(MemberAddress(name, f"{name}:2380", b"", f"{name}:3000") for name in NAMES)
     )
     seed = ClusterSeed(b"", "crash", NAMES)
-    return Plan(Settings("n1", directory), seed, peer_list)
+    return NodeSpec(Settings("n1", directory), seed, peer_list)
 
 
 class Workload:

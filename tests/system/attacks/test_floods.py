@@ -11,7 +11,7 @@ from dkv.limits import CLIENT_WINDOW_BYTES, KIB, MAX_UNREAD_BYTES_PER_CONNECTION
 from dkv.protocol.frames import pack_message
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
-from dkv_actors.net.descriptors import raise_limit
+from dkv_actors.net.descriptors import raise_open_file_limit
 from tests.support.processes.attackers import (
     Dealer,
     ProtocolClient,
@@ -144,7 +144,7 @@ def test_unauthenticated_connections_share_one_memory_limit(
 
 def test_unfinished_handshakes_use_bounded_memory(node: Cluster, memory: MemoryMonitor) -> None:
     """With this many connections each is checked rarely, and every wave touches new pages."""
-    raise_limit()
+    raise_open_file_limit()
     # The greeting is followed by the header of a 4 MiB handshake command.
     header = greeting(b"CURVE") + b"\6" + (4 * MIB).to_bytes(8, "big")
     part = bytes(MIB // 2)

@@ -21,7 +21,7 @@ from dkv.protocol.frames import pack_message
 from dkv.protocol.ops import operation
 from dkv.security.issuing.writing import generate_curve_pair
 from dkv_actors.net.authenticator import ZapHandler
-from dkv_actors.net.mailbox import Budget, Context
+from dkv_actors.net.mailbox import Context, ReadLimit
 from dkv_actors.net.sockets import CLIENT_DOMAIN, ClientPort, KeyPair
 from dkv_actors.unsent import UnsentResponses
 from tests.support.processes.attackers import (
@@ -201,7 +201,7 @@ def test_connection_with_self_chosen_routing_id_is_closed() -> None:
         assert dealer.handshake_succeeds()
         dealer.socket.send(b"hello")
         assert port.socket.poll(5_000)
-        assert port.drain(Budget(10, 1_000)) == []
+        assert port.drain(ReadLimit(10, 1_000)) == []
         dealer.wait_for_disconnect()
     wait_until(lambda: counters.get("messages_under_a_foreign_id"), "the message is counted")
     shutdown_thread = threading.Thread(target=context.term, daemon=True)

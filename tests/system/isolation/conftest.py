@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from dkv_actors.net.descriptors import raise_limit
+from dkv_actors.net.descriptors import raise_open_file_limit
 from tests.system.isolation.harness import (
     ATTACKER,
     ATTACKER_PREFIX,
@@ -18,7 +18,7 @@ from tests.system.isolation.harness import (
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedNode]:
-    raise_limit()
+    raise_open_file_limit()
     cluster = SharedNode(tmp_path_factory.mktemp("isolation"))
     with cluster:
         cluster.serve()

@@ -22,7 +22,7 @@ from dkv.counters import Counters
 from dkv.ids import Address
 from dkv.limits import MIB
 from dkv_actors.net.authenticator import ZapHandler
-from dkv_actors.net.mailbox import Budget
+from dkv_actors.net.mailbox import ReadLimit
 from dkv_actors.net.sockets import CLIENT_DOMAIN, PEER_DOMAIN, ClientPort, KeyPair, PeerPort, Port
 from dkv_actors.unsent import UnsentResponses
 from tests.support.processes.attackers import greeting
@@ -98,7 +98,7 @@ def reset_after_heartbeats(kind: str) -> int:
     wait_until(lambda: len(server.connections) == 0, "the server notices the reset")
     message_count = 0
     while server.port.socket.poll(200):
-        message_count += len(server.port.drain(Budget(1_000, MIB)))
+        message_count += len(server.port.drain(ReadLimit(1_000, MIB)))
     return message_count + server.port.counters.get("messages_of_ended_connections")
 
 
@@ -124,14 +124,14 @@ def reconnect_with_backlog(kind: str) -> str:
     wait_until(lambda: len(server.connections) <= 1, "the server notices the disconnect")
     # Without certificates, all connections share the identity "insecure".
     while not server.connections.is_blocked("insecure"):
-        port.drain(Budget(100, MIB))
+        port.drain(ReadLimit(100, MIB))
         assert port.socket.poll(0)
     assert bystander.recv(1) == b"", "other connections of the identity must be closed"
     new_connection = server.start_handshake()
     readable, _, _ = select.select([new_connection], [], [], 0.3)
     assert not readable, "the handshake completed before the backlog was drained"
     while port.socket.poll(0):
-        port.drain(Budget(100, MIB))
+        port.drain(ReadLimit(100, MIB))
     assert b"READY" in new_connection.recv(100)
     return "admitted"
 

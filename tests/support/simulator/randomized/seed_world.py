@@ -1,7 +1,7 @@
 """The simulated cluster in which a seed of the randomized simulation runs."""
 
 from dkv.ids import INSECURE_PRINCIPAL
-from dkv_actors.assembly import Plan
+from dkv_actors.assembly import NodeSpec
 from tests.support.simulator.intruder import verify
 from tests.support.simulator.world import World
 
@@ -25,7 +25,7 @@ class SeedWorld(World):
         self._rate_changed_us = self.now_us
         self._max_rate = max(1.0, *[node.clock_rate for node in self.nodes.values()])
 
-    def start_node(self, name: str, plan: Plan | None = None) -> None:
+    def start_node(self, name: str, plan: NodeSpec | None = None) -> None:
         super().start_node(name, (plan or self.nodes[name].plan)._replace(verify=verify))
         # Authenticate the connection that `send` uses.
         self.send(name, ("present", f"{INSECURE_PRINCIPAL}:admin".encode()))

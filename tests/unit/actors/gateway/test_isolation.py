@@ -16,7 +16,7 @@ from dkv.messages.messages import AccessChanged, FromClient
 from dkv.packing import pack
 from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv.protocol.schema import RawOp
-from dkv_actors.gateway.principal import ETCD_PORT
+from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL
 from dkv_actors.gateway.writes import MAX_WINDOW
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.pipes import Pipe
@@ -38,7 +38,7 @@ OPS_PER_MESSAGE = 1_024
 def harness() -> GatewayHarness:
     """Return a gateway with three writers, who are also users of the etcd API."""
     harness = GatewayHarness(secure=True)
-    harness.present(ETCD_PORT.name, "admin", "port")
+    harness.present(ETCD_PORT_PRINCIPAL.name, "admin", "port")
     access = UNRESTRICTED
     for name in ("anna", "bert", "cleo"):
         harness.present(name, "writer", name)
@@ -123,7 +123,7 @@ def test_etcd_users_have_separate_limits_on_unsent_responses(harness: GatewayHar
 
 def test_only_etcd_port_can_charge_another_user(harness: GatewayHarness) -> None:
     forged_message = build_etcd_message("bert", b"", PUT)
-    assert harness.admission.find_account("anna", forged_message.frame) == "anna"
+    assert harness.admission.find_charged_principal("anna", forged_message.frame) == "anna"
 
 
 @pytest.mark.parametrize("user", ["unknown", "anna"])

@@ -8,7 +8,7 @@ import pytest
 from dkv.security.errors import CertificateError
 from dkv.security.issuing.authority import DAY_S
 from dkv.security.issuing.directory import CertificateDirectory, ensure_cluster_certificates
-from dkv_actors.net.credentials import AllowedKeys, NodeCredentials
+from dkv_actors.net.credentials import LoadedCredentials, NodeCredentials
 from dkv_actors.settings import CertificateFiles, Settings
 
 NOW_S = int(time.time())
@@ -42,7 +42,7 @@ def certs(tmp_path: Path) -> NodeCertificates:
     return NodeCertificates(tmp_path / "certs")
 
 
-def key_material(keys: AllowedKeys) -> object:
+def key_material(keys: LoadedCredentials) -> object:
     return keys.peer, keys.server, keys.by_name
 
 

@@ -27,7 +27,7 @@ from dkv.messages.address import (
 )
 from dkv.messages.codec import decode_batch
 from dkv.messages.messages import Backpressure, LogLine, Message, Stop, Stopped
-from dkv_actors.net.mailbox import Budget, Context, Mailbox
+from dkv_actors.net.mailbox import Context, Mailbox, ReadLimit
 from dkv_actors.process.event_loop import ActorFailed, EventLoop
 from dkv_actors.unsent import UnsentResponses
 from tests.support.pipes import Pipe
@@ -47,7 +47,7 @@ class StubPort(Mailbox):
         super().__init__(context, name)
         self.unsent = UnsentResponses()
 
-    def drain(self, _budget: Budget) -> list[Message]:
+    def drain(self, _budget: ReadLimit) -> list[Message]:
         return self.receive()
 
 

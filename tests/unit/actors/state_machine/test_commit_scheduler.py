@@ -41,7 +41,7 @@ from dkv.messages.messages import (
 from dkv.packing import pack
 from dkv.protocol.schema import RawOp
 from dkv.release import FEATURE_LEVEL_3
-from dkv_actors.state_machine.commit_scheduler import STATE_COMMIT_COMMANDS, STATE_COMMIT_US
+from dkv_actors.state_machine.commit_scheduler import STATE_COMMIT_OPERATIONS, STATE_COMMIT_US
 from dkv_actors.state_machine.snapshot_sender import SnapshotSender
 from dkv_actors.state_machine.state_machine import StateMachine
 from tests.support.replica import Replica
@@ -132,7 +132,7 @@ def test_entry_is_durable_only_after_its_commit_finishes() -> None:
 
 def test_slow_disk_delays_entries_but_not_reads() -> None:
     harness = CommitHarness()
-    half_commit = STATE_COMMIT_COMMANDS // 2
+    half_commit = STATE_COMMIT_OPERATIONS // 2
     harness.run(Apply(harness.build_puts([half_commit] * 10)))
     assert (harness.state.applied_index, len(harness.commit_callbacks)) == (4, 1)
     read = Read(1, 4, (ClientRead(b"", NEVER_US, pack([("get", b"k")]), NO_CERTIFICATE),))

@@ -205,10 +205,10 @@ class WatchHarness:
 
     def run_turn(self) -> dict[int, bytes]:
         """Run one turn, and return its responses by batch number."""
-        self.runner.out = []
+        self.runner.outbox = []
         self.watches.wake()
         self.runner.run()
-        return {msg.batch: msg.responses[0] for _destination, msg in self.runner.out}
+        return {msg.batch: msg.responses[0] for _destination, msg in self.runner.outbox}
 
 
 @pytest.mark.parametrize("end", [b"z", b""], ids=["one range", "separate ranges"])

@@ -108,7 +108,7 @@ class Transfer:
         self.run()
         self.receiver.accept_offer(5)
         self.run()
-        _destination, request = self.runner.out.pop()
+        _destination, request = self.runner.outbox.pop()
         assert isinstance(request, ChunkRequest)
         response = self.sender.read_chunk(
             self.replica.state, ReadChunk("n9", b"config", *astuple(request)), 1

@@ -103,8 +103,8 @@ def test_each_poll_receives_exactly_the_changes_in_its_range(seed: int) -> None:
         runner.now_us += 50 * MS
         for _ in range(10):
             runner.run()
-        for _destination, msg in runner.out:
+        for _destination, msg in runner.outbox:
             (response,) = msg.responses
             check_response(response, polls.pop(msg.batch), history)
-        runner.out.clear()
+        runner.outbox.clear()
     assert (polls, len(watches), len(runner), watches._groups) == ({}, 0, 0, {})

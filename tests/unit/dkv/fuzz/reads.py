@@ -29,7 +29,7 @@ def _poll_watch(replica: Replica, op: RawOp) -> bytes:
     runner = JobRunner(replica.state)
     request = AwaitChanges(batch=1, wait_ms=0, read=pack((op,)), caller=Caller(""), ttl_ms=60_000)
     Watches(runner).add(request)
-    while not runner.out:
+    while not runner.outbox:
         runner.run()
-    _destination, msg = runner.out[0]
+    _destination, msg = runner.outbox[0]
     return msg.responses[0]

@@ -6,7 +6,7 @@ _INITIAL_INTERVAL_US = 5 * SECOND
 _MAX_INTERVAL_US = 300 * SECOND
 
 
-class Reminder:
+class BackoffTimer:
     """A timer that is first due after five seconds, and then doubles its interval each time.
 
     Args:

@@ -4,7 +4,7 @@ from dkv.messages.address import Instant, Local, Outbox
 from dkv.messages.messages import LeaderChanged, LogLine, Reason
 
 
-class Turn:
+class GatewayContext:
     """The context of the current turn, which is one call of `Gateway.handle`.
 
     Attributes:
