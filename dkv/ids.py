@@ -12,7 +12,7 @@ from typing import NamedTuple
 from dkv.errors import Misconfigured
 from dkv.limits import INT_MAX, MAX_MEMBERS, MAX_NAME_BYTES
 from dkv.packing import pack
-from dkv.redaction import REDACTED, contains_key
+from dkv.redaction import REDACTED, contains_secret_key
 
 UNKNOWN = 0
 BACKUP_DIGEST_BYTES = 32
@@ -100,7 +100,7 @@ def split_addresses(text: str, label: str) -> list[str]:
 
 
 def _reject_secret(text: str, label: str) -> None:
-    if contains_key(text):
+    if contains_secret_key(text):
         raise Misconfigured(f"{label} contains a secret key: it must be host:port")
     if "@" in text:
         redacted = f"{REDACTED}@{text.rpartition('@')[2]}"

@@ -33,7 +33,7 @@ _PASSWORD_IN_URL = r"(:/{1,2}[^\s/:]{0,128}:)\S{1,256}(?=@)"
 _PASSWORD_IN_ADDRESS = r"(\w:)(?!/)\S{1,256}(?=@[\w.-]{1,253}:\d)"
 
 
-def contains_key(text: str) -> bool:
+def contains_secret_key(text: str) -> bool:
     """Return whether the text contains a secret key: verbatim, in base64 or in hex."""
     normalized = _normalize(text)
     return any(marker in normalized for marker in _encoded_markers())
@@ -41,7 +41,7 @@ def contains_key(text: str) -> bool:
 
 def redact(message: str) -> str:
     """Return the message without secret keys, password hashes, and passwords in addresses."""
-    if contains_key(message):
+    if contains_secret_key(message):
         # Only the first BEGIN is tried: a search from each one would take quadratic time.
         before, _begin, rest = message.partition("-----BEGIN")
         if blocks := re.match(_THROUGH_LAST_END_LINE, rest):

@@ -13,7 +13,7 @@ import click
 
 from dkv.host.text import describe_control_character
 from dkv.limits import INT_MAX, MAX_LEASE_ID, MIN_LEASE_TTL_MS
-from dkv.redaction import SECRET_KEY_ERROR, contains_key, redact
+from dkv.redaction import SECRET_KEY_ERROR, contains_secret_key, redact
 
 _SECONDS_PER_UNIT = {"ms": 0.001, "s": 1, "m": 60, "h": 3_600, "d": 86_400}
 _BYTES_PER_UNIT = {"KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "TiB": 2**40}
@@ -30,7 +30,7 @@ def _find_text_problem(text: str) -> str:
     """
     if not text:
         return "it is empty"
-    if contains_key(text):
+    if contains_secret_key(text):
         return SECRET_KEY_ERROR
     if problem := describe_control_character(text):
         return problem

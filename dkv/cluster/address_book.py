@@ -31,7 +31,7 @@ from dkv.ids import is_valid_address, is_valid_name
 from dkv.kv.access import UNRESTRICTED, Access
 from dkv.limits import MAX_MEMBERS
 from dkv.messages.entries import Caller
-from dkv.messages.messages import DiskMember, Hello, MemberAddress, PeerList
+from dkv.messages.messages import Hello, MemberAddress, MemberWithDiskId, PeerList
 from dkv.raft.configuration import Configuration, ConfigurationHistory, MemberRecord
 
 
@@ -271,7 +271,7 @@ class AddressBook:
             if record.disk_id:
                 address = self.lookup_trusted(record.name)
                 address = address._replace(key=record.key or address.key)
-                members.append(DiskMember(record.disk_id, address))
+                members.append(MemberWithDiskId(record.disk_id, address))
         return Hello(index=committed_config.index, members=tuple(members))
 
     def handle_announcement(self, sender: MemberRecord, msg: Hello, config: Configuration) -> None:

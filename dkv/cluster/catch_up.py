@@ -11,7 +11,7 @@ A new member does that only if it has come as far as the entry that added it.
 """
 
 from dkv.limits import INT_MAX
-from dkv.messages.address import MACHINE
+from dkv.messages.address import STATE_MACHINE
 from dkv.messages.messages import CatchUpTo
 from dkv.raft.core import Raft
 from dkv.raft.roles import Follower
@@ -63,4 +63,4 @@ class CatchUp:
     def _announce_target(self, index: int) -> None:
         if index != self._target_index:
             self._target_index = index
-            self._raft.send(MACHINE, CatchUpTo(index))
+            self._raft.send(STATE_MACHINE, CatchUpTo(index))

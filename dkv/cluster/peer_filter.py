@@ -65,7 +65,7 @@ from dkv.raft.quorum import majority
 # The filter handles these messages itself.
 _CONTROL_TYPES = frozenset({Hello, ClusterMismatched, DiskReplaced, Removed})
 # Only leaders and candidates send these messages.
-_LEADER_TYPES = frozenset(
+_LEADER_OR_CANDIDATE_TYPES = frozenset(
     {AppendEntries, Heartbeat, Commit, InstallSnapshot, Chunk, TimeoutNow, RequestVote, PreVote}
 )
 # These messages count towards a majority.
@@ -336,7 +336,7 @@ class PeerFilter:
         for msg in messages:
             if type(msg) in _CONTROL_TYPES:
                 self._handle_control_message(envelope, key, msg)
-            elif may_lead or type(msg) not in _LEADER_TYPES:
+            elif may_lead or type(msg) not in _LEADER_OR_CANDIDATE_TYPES:
                 accepted_messages.append(msg)
             else:
                 self._raft.counters.add("letter_of_another_formation")

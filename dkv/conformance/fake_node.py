@@ -73,7 +73,7 @@ class ReceivedOp(NamedTuple):
     @property
     def sequence(self) -> int:
         """The operation's sequence number in its session."""
-        return self.message.first + self.op_index
+        return self.message.first_sequence + self.op_index
 
 
 class Violation(NamedTuple):
@@ -275,8 +275,8 @@ class FakeNode:
         if len(message.ops) > 1 and size > MAX_MESSAGE_BYTES:
             reason = f"{len(message.ops)} operations with {size} bytes in one message"
             raise InvalidRequestError(CODE_BY_NAME["too_large"], reason)
-        first = message.first
-        lowest = message.lowest
+        first = message.first_sequence
+        lowest = message.lowest_sequence
         if message.session and not (
             1 <= lowest <= first and first + len(message.ops) - lowest <= SEQUENCE_WINDOW
         ):

@@ -59,20 +59,20 @@ class FakeStore(FakeKeys):
         if not message.session:
             return [self._execute(op, now_s) for op in ops]
         session = self._touch_session(message.session, now_s)
-        session.lowest = max(session.lowest, message.lowest)
-        cached = session.cache.get(message.first)
+        session.lowest = max(session.lowest, message.lowest_sequence)
+        cached = session.cache.get(message.first_sequence)
         if cached is not None and cached.ops == ops:
             return cached.results
-        end = message.first + len(ops)
+        end = message.first_sequence + len(ops)
         for first, other in session.cache.items():
-            if first < end and message.first < first + len(other.ops):
+            if first < end and message.first_sequence < first + len(other.ops):
                 raise MessageRejectedError("sequence_reused")
-        if message.first < session.lowest:
+        if message.first_sequence < session.lowest:
             raise MessageRejectedError("stale")
         if end - session.lowest > SEQUENCE_WINDOW:
             raise MessageRejectedError("sequence_window")
         results = [self._execute(op, now_s) for op in ops]
-        session.cache[message.first] = CachedMessage(ops, results)
+        session.cache[message.first_sequence] = CachedMessage(ops, results)
         return results
 
     def _touch_session(self, session_id: int, now_s: float) -> FakeSession:

@@ -193,7 +193,7 @@ def _find_violations(harness: Harness) -> Iterator[Violation]:
             continue
         original = first_attempts.setdefault((message.session, request.sequence), request)
         subject = f"sequence {request.sequence} of session {message.session}"
-        same_start = original.message.first == message.first
+        same_start = original.message.first_sequence == message.first_sequence
         same_length = len(original.message.ops) == len(message.ops)
         if original.op != request.op:
             yield Violation("C5", f"{subject} came with two operations")

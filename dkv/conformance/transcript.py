@@ -23,8 +23,8 @@ def describe_request(message: RequestMessage, index: int) -> str:
     preview = "".join(f" {_abbreviate(argument)}" for argument in arguments)
     session = ""
     if message.session:
-        sequence = message.first + index
-        session = f" session {message.session} sequence {sequence} lowest {message.lowest}"
+        sequence = message.first_sequence + index
+        session = f" session {message.session} sequence {sequence} lowest {message.lowest_sequence}"
     return f"got id {message.id}[{index}] {name}{preview} ttl {message.ttl_ms} ms{session}"
 
 

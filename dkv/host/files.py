@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import IO
 
 from dkv.errors import Misconfigured
-from dkv.redaction import SECRET_KEY_ERROR, contains_key
+from dkv.redaction import SECRET_KEY_ERROR, contains_secret_key
 
 _STREAMS = {"/dev/stdin": 0, "/dev/stdout": 1, "/dev/stderr": 2}
 _FD_DIRECTORIES = ("/dev/fd/", "/proc/self/fd/")
@@ -24,7 +24,7 @@ def open_input(path: Path) -> Iterator[IO[bytes]]:
     Raises:
         FileError: The file cannot be opened or read.
     """
-    if contains_key(str(path)):  # An OSError would leak the key in its message.
+    if contains_secret_key(str(path)):  # An OSError would leak the key in its message.
         raise FileError(f"a file name cannot be used: {SECRET_KEY_ERROR}")
     fd = inherited_descriptor(path, 0)
     try:

@@ -73,17 +73,17 @@ class EntryResults(Struct, frozen=True, gc=False):
         boot_id: Identifies the run of that node's process.
         batch: That node's number for the proposal.
         responses: The serialized response to each request.
-        commands: The total number of operations in the requests.
+        operation_count: The total number of operations in the requests.
     """
 
     node: str
     boot_id: int
     batch: int
     responses: tuple[bytes, ...]
-    commands: int
+    operation_count: int
 
 
-NO_RESULTS = EntryResults(node="", boot_id=0, batch=0, responses=(), commands=0)
+NO_RESULTS = EntryResults(node="", boot_id=0, batch=0, responses=(), operation_count=0)
 
 
 class Applier:
@@ -253,10 +253,12 @@ class Applier:
         session = state.sessions.use(request.session, request.author, state.cluster_time_ms)
         if isinstance(session, Code):
             return pack_rejection(session, state.revision, count=count)
-        response = session.deduplicate(request.first, count, request.lowest, request.digest)
+        response = session.deduplicate(
+            request.first_sequence, count, request.lowest_sequence, request.digest
+        )
         if response is None:
             response = yield from self._execute(request.ops)
-            cache_entry = CachedResponse(request.first, count, request.digest, response)
+            cache_entry = CachedResponse(request.first_sequence, count, request.digest, response)
             state.sessions.record(request.session, session, cache_entry)
             if state.feature_level >= FEATURE_LEVEL_4:
                 state.sessions.limit_memory(request.author, request.session)

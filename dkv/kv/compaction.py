@@ -56,19 +56,19 @@ def pinned_tombstone_bytes(state: State) -> int:
     return sum(version_bytes(version) for version in versions if version.value is None)
 
 
-def compact(state: State, drops: int = STEP_SIZES.compaction_drops) -> Iterator[int]:
+def compact(state: State, drops_per_step: int = STEP_SIZES.compaction_drops) -> Iterator[int]:
     """Purge unreachable versions and defragment the store, in short steps.
 
     Args:
         state: The replica's state.
-        drops: The maximum number of `Store.drop` calls per step.
+        drops_per_step: The maximum number of `Store.drop` calls per step.
 
     Yields:
         The number of versions that each step deleted.
     """
     while is_compaction_due(state):
         if state.purged_id < state.compacted_id:
-            for deleted_count in _purge_round(state, drops):
+            for deleted_count in _purge_round(state, drops_per_step):
                 state.store.merge()
                 yield deleted_count
         else:
@@ -76,7 +76,7 @@ def compact(state: State, drops: int = STEP_SIZES.compaction_drops) -> Iterator[
             yield 0
 
 
-def _purge_round(state: State, drops: int) -> Iterator[int]:
+def _purge_round(state: State, drops_per_step: int) -> Iterator[int]:
     garbage = yield from _find_garbage(state)
     state.begin_purge(garbage.last_scanned_id)
     # Pop the lowest ids first. If a tombstone were deleted before the older versions of its key, a
@@ -84,7 +84,7 @@ def _purge_round(state: State, drops: int) -> Iterator[int]:
     stack = sorted(garbage.ids, reverse=True)
     while stack:
         deleted_count = 0
-        for _ in range(drops):
+        for _ in range(drops_per_step):
             if not stack:
                 break
             count = state.drop_versions(list(reversed(stack[-_MAX_IDS_PER_DROP:])))

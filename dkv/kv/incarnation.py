@@ -34,6 +34,6 @@ class Incarnation(NamedTuple):
         return self.nonce
 
     @property
-    def cluster(self) -> bytes:
+    def cluster_id(self) -> bytes:
         """The cluster id that clients see."""
         return self.bootstrap_id[: CLUSTER_ID_BYTES - len(self.nonce)] + self.nonce

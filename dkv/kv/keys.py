@@ -165,10 +165,10 @@ class Keys:
             version_id: The point in history, which must not be compacted.
         """
         keys = self.live.iter_from(start)
-        first = bisect_right(self.deletions.ids, version_id)
-        if len(self.deletions.keys) - first > KEYS_PER_STEP:
+        start_index = bisect_right(self.deletions.ids, version_id)
+        if len(self.deletions.keys) - start_index > KEYS_PER_STEP:
             keys = merge(keys, self.deleted.iter_from(start))
-        elif recently_deleted := _filter_range(self.deletions.keys[first:], start, end):
+        elif recently_deleted := _filter_range(self.deletions.keys[start_index:], start, end):
             keys = (key for key, _duplicates in groupby(merge(keys, sorted(recently_deleted))))
         return takewhile(end.__gt__, keys) if end else keys
 
@@ -184,10 +184,12 @@ class Keys:
         for log, sign, last_id in corrections:
             after_id = version_id
             while after_id < last_id:
-                first = bisect_right(log.ids, after_id)
-                stop = min(first + _COUNTED_KEYS_PER_STEP, bisect_right(log.ids, last_id))
-                count += sign * len(_filter_range(log.keys[first:stop], start, end))
-                after_id = log.ids[stop - 1]
+                start_index = bisect_right(log.ids, after_id)
+                stop_index = min(
+                    start_index + _COUNTED_KEYS_PER_STEP, bisect_right(log.ids, last_id)
+                )
+                count += sign * len(_filter_range(log.keys[start_index:stop_index], start, end))
+                after_id = log.ids[stop_index - 1]
                 yield
         return count
 

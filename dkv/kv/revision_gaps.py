@@ -150,7 +150,7 @@ def clock_revision(backup_revision: int, wall_ms: int) -> int | None:
     return revision if backup_revision + 1 < revision <= _MAX_CLOCK_REVISION else None
 
 
-def fallback_revision(backup_revision: int, variation: int) -> int:
+def clockless_revision(backup_revision: int, variation: int) -> int:
     """Return the revision to jump to without a usable clock.
 
     Args:
@@ -173,5 +173,5 @@ def final_gaps(provisional: RevisionGaps, revision: int, wall_ms: int) -> Revisi
     backup_revision = ranges[-1].first - 1 if ranges else revision - FIXED_JUMP
     target = clock_revision(backup_revision, wall_ms)
     if target is None:
-        target = fallback_revision(backup_revision, wall_ms * _REVISIONS_PER_MS)
+        target = clockless_revision(backup_revision, wall_ms * _REVISIONS_PER_MS)
     return RevisionGaps((*ranges[:-1], Gap(backup_revision + 1, target - 1)))

@@ -42,12 +42,12 @@ class SortedSet(Generic[T]):
     """A set that supports ordered iteration and range counts.
 
     Args:
-        lowest: A lower bound for all values.
+        lower_bound: A lower bound for all values.
     """
 
-    def __init__(self, lowest: T) -> None:
+    def __init__(self, lower_bound: T) -> None:
         self._blocks: list[tuple[T, ...]] = [()]
-        self._lower_bounds: list[T] = [lowest]
+        self._lower_bounds: list[T] = [lower_bound]
 
     def _find_block(self, value: T) -> int:
         return bisect_right(self._lower_bounds, value) - 1
@@ -84,10 +84,10 @@ class SortedSet(Generic[T]):
 
     def iter_from(self, value: T) -> Iterator[T]:
         """Yield the values >= `value` in order. The set must not change during iteration."""
-        first = self._find_block(value)
-        block = self._blocks[first]
+        first_block = self._find_block(value)
+        block = self._blocks[first_block]
         yield from block[bisect_left(block, value) :]
-        for index in range(first + 1, len(self._blocks)):
+        for index in range(first_block + 1, len(self._blocks)):
             yield from self._blocks[index]
 
     def count(self, start: T, end: T | None) -> int:
@@ -97,13 +97,13 @@ class SortedSet(Generic[T]):
             start: The inclusive lower bound.
             end: The exclusive upper bound, at least `start`. None means unbounded.
         """
-        first = self._find_block(start)
-        count = -bisect_left(self._blocks[first], start)
-        last = len(self._blocks)
+        first_block = self._find_block(start)
+        count = -bisect_left(self._blocks[first_block], start)
+        last_block = len(self._blocks)
         if end is not None:
-            last = self._find_block(end)
-            count += bisect_left(self._blocks[last], end)
-        return count + sum(map(len, self._blocks[first:last]))
+            last_block = self._find_block(end)
+            count += bisect_left(self._blocks[last_block], end)
+        return count + sum(map(len, self._blocks[first_block:last_block]))
 
     def drop_last(self, count: int) -> bool:
         """Remove roughly the `count` highest values, and return whether several blocks remain."""

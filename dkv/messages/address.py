@@ -14,7 +14,7 @@ class Local(Enum):
 
     CONSENSUS = "consensus"
     LOG = "log"
-    MACHINE = "machine"  # The state machine.
+    STATE_MACHINE = "machine"  # The state machine.
     GATEWAY = "gateway"
     EVENT_LOOP = "event_loop"
     NODE = "node"
@@ -26,7 +26,7 @@ class Local(Enum):
 # Aliases for hot paths, where looking up an enum member is too slow.
 CONSENSUS = Local.CONSENSUS
 LOG = Local.LOG
-MACHINE = Local.MACHINE
+STATE_MACHINE = Local.STATE_MACHINE
 GATEWAY = Local.GATEWAY
 
 # In the order in which a write passes through the actors.

@@ -219,8 +219,8 @@ class Request(Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         author: The name of the caller.
         session: The session that deduplicates retries. If it is 0, so are the next three fields.
-        first: The sequence number of the first write.
-        lowest: The lowest sequence number that the client may still retry.
+        first_sequence: The sequence number of the first write.
+        lowest_sequence: The lowest sequence number that the client may still retry.
         digest: Distinguishes a retry from different writes with the same sequence numbers.
         ops: The operations in the client's wire format. They are not necessarily valid.
         caller: The fields of `Caller` after `name`. A dkv 0.4 gateway omits them until it learns
@@ -229,8 +229,8 @@ class Request(Struct, frozen=True, array_like=True, gc=False):
 
     author: str
     session: int
-    first: int
-    lowest: int
+    first_sequence: int
+    lowest_sequence: int
     digest: Digest
     ops: tuple[Any, ...]
     caller: tuple[Any, ...] = ()
@@ -262,15 +262,15 @@ def _shorten(digest: Digest) -> int:
 def join_request(
     author: str,
     session: int,
-    first: int,
-    lowest: int,
+    first_sequence: int,
+    lowest_sequence: int,
     digest: Digest,
     packed_ops: bytes,
     caller: bytes = b"",
 ) -> bytes:
     """Pack a `Request` whose `ops` and `caller` are already packed. An empty caller is omitted."""
     # Appending fields only requires replacing the array's one-byte header.
-    fields = encode((author, session, first, lowest, digest))[1:]
+    fields = encode((author, session, first_sequence, lowest_sequence, digest))[1:]
     field_count = 7 if caller else 6
     return b"".join((pack_array_header(field_count), fields, packed_ops, caller))
 

@@ -89,7 +89,7 @@ class MemberAddress(NamedTuple):
     client_address: str
 
 
-class DiskMember(NamedTuple):
+class MemberWithDiskId(NamedTuple):
     """A member together with its disk id."""
 
     disk_id: Uint
@@ -462,7 +462,7 @@ class Installed(LocalMessage, frozen=True):
 
 
 # == Gateway ↔ state machine ======================================================================
-class Identified(LocalMessage, frozen=True):
+class ClusterIdAssigned(LocalMessage, frozen=True):
     """Gives the gateway the cluster id to report to clients, once that id is final."""
 
     cluster_id: bytes
@@ -768,7 +768,7 @@ class Hello(PeerMessage, frozen=True, tag=90):
     """
 
     index: Uint = 0
-    members: Array[DiskMember] = ()
+    members: Array[MemberWithDiskId] = ()
     peer_address: str = ""
     client_address: str = ""
 

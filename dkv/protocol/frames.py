@@ -58,8 +58,8 @@ class RequestMessage(Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         id: Chosen by the client, and repeated in the replies.
         session: The client session that deduplicates these writes, or 0.
-        first: The sequence number of the first operation in the session.
-        lowest: The lowest sequence number that the client may still retry.
+        first_sequence: The sequence number of the first operation in the session.
+        lowest_sequence: The lowest sequence number that the client may still retry.
         ttl_ms: How long the client waits for the reply.
         ops: The operations, not yet validated.
         user: The user on whose behalf the etcd port sends the message, or "".
@@ -69,8 +69,8 @@ class RequestMessage(Struct, frozen=True, array_like=True, gc=False):
 
     id: int
     session: int
-    first: int
-    lowest: int
+    first_sequence: int
+    lowest_sequence: int
     ttl_ms: int
     ops: tuple[RawOp, ...]
     user: str = ""
@@ -209,8 +209,8 @@ def _check_version_and_id(version: object, message_id: object) -> None:
 def _is_well_formed(message: RequestMessage) -> bool:
     return (
         (type(message.session) is int and 0 <= message.session <= INT_MAX)
-        and (type(message.first) is int and 0 <= message.first <= INT_MAX)
-        and (type(message.lowest) is int and 0 <= message.lowest <= INT_MAX)
+        and (type(message.first_sequence) is int and 0 <= message.first_sequence <= INT_MAX)
+        and (type(message.lowest_sequence) is int and 0 <= message.lowest_sequence <= INT_MAX)
         and (type(message.ttl_ms) is int and 0 <= message.ttl_ms <= MAX_REQUEST_TTL_MS)
         and (type(message.ops) is tuple and len(message.ops) > 0)
         and (type(message.serial) is int and 0 <= message.serial < INT_MAX)

@@ -43,7 +43,7 @@ OPERATIONS: dict[str, OperationKind] = {}
 CLASSES: dict[str, type[Operation]] = {}
 
 # Stands in for unknown operation names, so that no client-chosen text reaches logs or metrics.
-UNKNOWN = "unknown"
+UNKNOWN_OPERATION = "unknown"
 
 _OperationT = TypeVar("_OperationT", bound=Operation)
 
@@ -702,12 +702,12 @@ def operation(name: str, /, **arguments: Any) -> RawOp:
 
 
 def operation_name(raw: object) -> str:
-    """Return the name of a possibly invalid operation, or UNKNOWN if there is no such operation."""
+    """Return the name of a possibly invalid operation, or UNKNOWN_OPERATION."""
     if type(raw) is tuple and raw:
         name = raw[0]
         if type(name) is str and name in OPERATIONS:
             return name
-    return UNKNOWN
+    return UNKNOWN_OPERATION
 
 
 def named_arguments(raw: RawOp) -> dict[str, Any]:

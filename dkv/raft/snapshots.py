@@ -11,7 +11,7 @@ After the last chunk, the follower's state machine reports Installed.
 """
 
 from dkv.errors import ObsoleteFeatureLevelError
-from dkv.messages.address import MACHINE, Peer
+from dkv.messages.address import STATE_MACHINE, Peer
 from dkv.messages.messages import (
     AppendAccepted,
     Chunk,
@@ -56,7 +56,7 @@ def handle_chunk_request(raft: Raft, leader: Leader, sender: Peer, msg: ChunkReq
         session_offset=msg.session_offset,
         checksum=msg.checksum,
     )
-    raft.send(MACHINE, request)
+    raft.send(STATE_MACHINE, request)
 
 
 def handle_chunk_read(raft: Raft, leader: Leader, _sender: Peer, msg: ChunkRead) -> None:
@@ -86,7 +86,7 @@ def handle_install_snapshot(
     if not follower.passed_rollback_check:
         return
     if _last_dispatched_index(raft) < msg.base_index:
-        raft.send(MACHINE, msg)
+        raft.send(STATE_MACHINE, msg)
     else:
         _acknowledge_dispatched(raft, follower)
 
@@ -104,7 +104,7 @@ def handle_chunk(raft: Raft, follower: Follower, sender: Peer, msg: Chunk) -> No
     if raft.disk_pressure >= DiskPressure.CRITICAL:
         raft.counters.add("chunks_refused_disk_critical")
         return
-    raft.send(MACHINE, msg)
+    raft.send(STATE_MACHINE, msg)
 
 
 def handle_installed(raft: Raft, role: Role, _sender: Peer, msg: Installed) -> None:

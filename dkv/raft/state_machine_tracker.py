@@ -1,7 +1,7 @@
 """Sends committed entries to the local state machine, and tracks what it reports back."""
 
 from dkv.limits import MAX_TAIL_ENTRIES
-from dkv.messages.address import LOG, MACHINE, Outbox
+from dkv.messages.address import LOG, STATE_MACHINE, Outbox
 from dkv.messages.entries import WINDOW_BYTES, Entry
 from dkv.messages.messages import Apply, Durable, EntryTimes, Fetch, Fetched, NextExpiry
 from dkv.raft.log_size import LogSize
@@ -85,4 +85,4 @@ class StateMachineTracker:
         assert entries[0].index == self.dispatched_index + 1, entries[0].index
         self.dispatched_index = entries[-1].index
         times = [self._entry_times.pop(entry.index, _UNKNOWN_TIMES) for entry in entries]
-        outbox.append((MACHINE, Apply(entries=entries, times=tuple(times))))
+        outbox.append((STATE_MACHINE, Apply(entries=entries, times=tuple(times))))

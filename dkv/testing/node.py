@@ -111,7 +111,7 @@ class MemoryNode:
             EntryKind.BOOTSTRAPPED,
             pack_bootstrapped(CURRENT_RELEASE.level, os.urandom(NONCE_BYTES)),
         )
-        self._messages.append((Local.MACHINE, CatchUpTo(self._last_index)))
+        self._messages.append((Local.STATE_MACHINE, CatchUpTo(self._last_index)))
         self.run(
             LeaderChanged(
                 term=1,
@@ -131,7 +131,7 @@ class MemoryNode:
         self._messages += self._actors[Local.GATEWAY].handle(
             [LeaderAlive(self._last_index), *messages], _now()
         )
-        self._messages += self._actors[Local.MACHINE].handle([], _now())
+        self._messages += self._actors[Local.STATE_MACHINE].handle([], _now())
         while self._messages:
             recipient, msg = self._messages.popleft()
             if isinstance(recipient, ClientConnection):
@@ -157,8 +157,8 @@ class MemoryNode:
         request = Request(
             author=caller.name,
             session=0,
-            first=0,
-            lowest=0,
+            first_sequence=0,
+            lowest_sequence=0,
             digest=0,
             ops=tuple(op.to_wire() for op in operations),
             caller=caller.credentials,
@@ -189,7 +189,7 @@ class MemoryNode:
             payload=payload,
             checksum=NO_CHECKSUM,
         )
-        self._messages.append((Local.MACHINE, Apply((entry,))))
+        self._messages.append((Local.STATE_MACHINE, Apply((entry,))))
 
     def _emulate_consensus(self, msg: Any) -> Any:
         """Handle a message for the consensus or log actor. Return any response for the gateway."""

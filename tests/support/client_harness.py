@@ -38,7 +38,11 @@ class SentOperation:
     @property
     def sequence_numbers(self) -> tuple[int, int, int]:
         """The session id, this operation's sequence number, and the lowest pending number."""
-        return self.message.session, self.message.first + self.op_index, self.message.lowest
+        return (
+            self.message.session,
+            self.message.first_sequence + self.op_index,
+            self.message.lowest_sequence,
+        )
 
 
 class ClientHarness:

@@ -433,10 +433,10 @@ def _check_new_session_count(message: RequestMessage) -> None:
 
 
 def _check_sequence_numbers(message: RequestMessage) -> None:
-    if message.first < 1 or message.lowest < 1:
+    if message.first_sequence < 1 or message.lowest_sequence < 1:
         raise InvalidRequestError(Code.BAD_REQUEST, "in a session `first` and `lowest` begin at 1")
-    if message.lowest > message.first:
+    if message.lowest_sequence > message.first_sequence:
         raise InvalidRequestError(Code.STALE, "`first` is below `lowest`, so it was settled before")
-    if message.first + len(message.ops) - message.lowest > SEQUENCE_WINDOW:
+    if message.first_sequence + len(message.ops) - message.lowest_sequence > SEQUENCE_WINDOW:
         reason = f"the message ends more than {SEQUENCE_WINDOW} beyond `lowest`"
         raise InvalidRequestError(Code.SEQUENCE_WINDOW, reason)

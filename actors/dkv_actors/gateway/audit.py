@@ -14,7 +14,7 @@ from dkv.counters import Counters
 from dkv.limits import MAX_ADMIN_LINES_PER_S, MAX_DENIED_LINES_PER_S, SECOND
 from dkv.messages.messages import Reason
 from dkv.protocol import ops
-from dkv.protocol.ops import OPERATIONS, UNKNOWN, operation_name
+from dkv.protocol.ops import OPERATIONS, UNKNOWN_OPERATION, operation_name
 from dkv.protocol.schema import RawOp, Role
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import PendingRequest, ReplyAddress
@@ -101,7 +101,7 @@ class _RateLimitedLog:
 def _format_operation(raw_op: RawOp) -> str:
     """Format a possibly invalid operation, with its arguments truncated and escaped."""
     name = operation_name(raw_op)
-    if name == UNKNOWN:
+    if name == UNKNOWN_OPERATION:
         return "an unknown operation"
     values = ops.explicit_arguments(raw_op)
     parts = [name]

@@ -13,11 +13,11 @@ from dkv.errors import Code
 from dkv.ids import ClusterSeed
 from dkv.kv.response import pack_response
 from dkv.limits import MS, NEVER_US, WATCH_MARGIN_MS, ClusterLimits
-from dkv.messages.address import MACHINE
+from dkv.messages.address import STATE_MACHINE
 from dkv.messages.messages import (
     AppliedUpTo,
     AwaitApplied,
-    Identified,
+    ClusterIdAssigned,
     MemberAddress,
     PeerList,
     TailQuery,
@@ -130,7 +130,7 @@ class LocalRequests:
             self._replies.fail(request, rejection.code, rejection.message)
         self._tail_polls.clear()
 
-    def handle_identified(self, msg: Identified) -> None:
+    def handle_identified(self, msg: ClusterIdAssigned) -> None:
         """Store the cluster id."""
         self._cluster_id = msg.cluster_id
 
@@ -172,10 +172,10 @@ class LocalRequests:
                 self.due_us = min(self.due_us, request.deadline_us)
                 if self._queried_tail is None:
                     self._queried_tail = request
-                    self._context.outbox.append((MACHINE, poll.query))
+                    self._context.outbox.append((STATE_MACHINE, poll.query))
         if awaited_indexes and min(awaited_indexes) != self._awaited_index:
             self._awaited_index = min(awaited_indexes)
-            self._context.outbox.append((MACHINE, AwaitApplied(self._awaited_index)))
+            self._context.outbox.append((STATE_MACHINE, AwaitApplied(self._awaited_index)))
         self._tail_polls = {
             request: poll for request, poll in self._tail_polls.items() if not request.done
         }

@@ -109,7 +109,7 @@ class PendingRequest:
         flags: What the writes may do.
         op: The first operation. To save memory, it is None for writes that contain no reads.
         raw_op: `op` as the client sent it, or an empty tuple.
-        op_names: The name of each operation, or UNKNOWN.
+        op_names: The name of each operation, or UNKNOWN_OPERATION.
         op_count: The number of operations.
         is_serializable: Whether this is a read that may return stale data.
         payload: What the state machine receives: a packed `Request`, or packed read operations.
@@ -150,7 +150,9 @@ class PendingRequest:
         keeps_op = kind.route != "write" or flags.reads
         self.op = first_op if keeps_op else None
         self.raw_op = raw_ops[0] if keeps_op else ()
-        self.op_names = [raw[0] if raw[0] in OPERATIONS else ops.UNKNOWN for raw in raw_ops]
+        self.op_names = [
+            raw[0] if raw[0] in OPERATIONS else ops.UNKNOWN_OPERATION for raw in raw_ops
+        ]
         self.op_count = len(raw_ops)
         self.is_serializable: bool = getattr(self.op, "serializable", False)
 
@@ -160,12 +162,14 @@ class PendingRequest:
             digest = b""
             if message.session:
                 digest = compute_digest(self.payload)
-                self.dedup_key = DedupKey(principal.name, message.session, message.first, digest)
+                self.dedup_key = DedupKey(
+                    principal.name, message.session, message.first_sequence, digest
+                )
             self.payload = join_request(
                 principal.name,
                 message.session,
-                message.first,
-                message.lowest,
+                message.first_sequence,
+                message.lowest_sequence,
                 digest or 0,
                 self.payload,
                 principal.packed_caller,
@@ -232,7 +236,9 @@ class PendingRequest:
         permission changes. If the read fails, its error becomes the reply to this request.
         """
         op = ops.Hash()
-        message = RequestMessage(id=0, session=0, first=0, lowest=0, ttl_ms=0, ops=(op.to_wire(),))
+        message = RequestMessage(
+            id=0, session=0, first_sequence=0, lowest_sequence=0, ttl_ms=0, ops=(op.to_wire(),)
+        )
         kind = replace(self.kind, route="read")
         barrier = PendingRequest(
             self.reply_to, self.principal, message, kind, message.ops, op, self.flags, now_us

@@ -74,7 +74,7 @@ class ReadinessProbe:
                 caller=NO_CERTIFICATE,
             )
             context.outbox.append(
-                (Local.MACHINE, Read(batch=msg.batch, index=msg.index, reads=(read,)))
+                (Local.STATE_MACHINE, Read(batch=msg.batch, index=msg.index, reads=(read,)))
             )
         elif isinstance(msg, Refused):
             self.result = self.result._replace(error=RULES[parse_leader_code(msg.code)].message)

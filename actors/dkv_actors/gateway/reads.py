@@ -19,7 +19,7 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from dkv.errors import Code
-from dkv.messages.address import CONSENSUS, MACHINE
+from dkv.messages.address import CONSENSUS, STATE_MACHINE
 from dkv.messages.messages import (
     CancelReads,
     ClientRead,
@@ -115,7 +115,7 @@ class ClientReads:
             if not execution.requests:
                 del self._executions[number]
         if has_dropped:
-            self._context.outbox.append((MACHINE, CancelReads(frozenset(clients))))
+            self._context.outbox.append((STATE_MACHINE, CancelReads(frozenset(clients))))
 
     def flush(self) -> None:
         """Send the queued reads. The gateway calls this after each batch of messages."""
@@ -223,5 +223,5 @@ class ClientReads:
             for request in requests
         ]
         self._context.outbox.append(
-            (MACHINE, Read(batch=number, index=read_index or 0, reads=tuple(reads)))
+            (STATE_MACHINE, Read(batch=number, index=read_index or 0, reads=tuple(reads)))
         )

@@ -9,7 +9,7 @@ from collections import defaultdict
 from dkv.counters import Histogram
 from dkv.errors import Code
 from dkv.limits import MS, NEVER_US, SECOND
-from dkv.protocol.ops import OPERATIONS, UNKNOWN
+from dkv.protocol.ops import OPERATIONS, UNKNOWN_OPERATION
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import PendingRequest
 
@@ -32,7 +32,7 @@ class RequestStats:
         self.durations = {label: Histogram() for label in ROUTE_LABELS.values()}
         self.slow_count = 0
         # Operations of fully successful requests, by operation name.
-        self._success_counts = dict.fromkeys((*OPERATIONS, UNKNOWN), 0)
+        self._success_counts = dict.fromkeys((*OPERATIONS, UNKNOWN_OPERATION), 0)
         # Operations of all other requests, by operation name and outcome.
         self._outcome_counts: defaultdict[tuple[str, str], int] = defaultdict(int)
         self._slow_us = slow_us or NEVER_US

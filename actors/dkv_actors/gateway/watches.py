@@ -121,7 +121,7 @@ class ClientWatches:
             caller=request.principal.caller,
             ttl_ms=ttl_ms,
         )
-        self._context.outbox.append((Local.MACHINE, msg))
+        self._context.outbox.append((Local.STATE_MACHINE, msg))
 
     def handle_read_response(self, msg: ReadResponse) -> None:
         """Relay the response to a poll. Responses to other batches are ignored."""
@@ -174,7 +174,7 @@ class ClientWatches:
 
     def _cancel(self, batch: int, rejection: Rejection | None) -> None:
         request = self._remove(batch)
-        self._context.outbox.append((Local.MACHINE, CancelReads(poll=batch)))
+        self._context.outbox.append((Local.STATE_MACHINE, CancelReads(poll=batch)))
         if rejection is not None:
             self._replies.reject(request, rejection.code, rejection.message)
 

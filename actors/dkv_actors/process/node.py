@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from dkv_actors.process.metrics import MetricsCollector
 
 _SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-_STOP_ORDER = (Local.GATEWAY, Local.CONSENSUS, Local.MACHINE, Local.LOG)
+_STOP_ORDER = (Local.GATEWAY, Local.CONSENSUS, Local.STATE_MACHINE, Local.LOG)
 _STOP_TIMEOUT_S = 10.0
 _CHECK_CERTIFICATES_S = 6 * 3600.0
 _CHECK_FILES_S = 1.0
@@ -357,7 +357,7 @@ class Node:
             case CheckDisk():
                 self._network.loop.send(Local.LOG, event)
             case StateCommitted():
-                self._network.loop.send(Local.MACHINE, event)
+                self._network.loop.send(Local.STATE_MACHINE, event)
             case ActorFailed():
                 self._fail(event)
             case PeerList():
@@ -454,7 +454,7 @@ class Node:
         Some data may exist only in a deleted WAL. Stopping the log and the state machine cleanly
         checkpoints that data into the main database files, which may still exist.
         """
-        for actor in (Local.MACHINE, Local.LOG):
+        for actor in (Local.STATE_MACHINE, Local.LOG):
             if actor.value not in self._failed_actors:
                 self._network.loop.send(actor, Stop())
                 with suppress(DkvError, ActorCrashError):  # Report only the original error.

@@ -135,10 +135,10 @@ class EntryQueue:
         self, item: QueuedEntry, results: EntryResults, now_us: int, outbox: Outbox
     ) -> None:
         size = len(item.entry.payload) + self._applier.take_expanded_bytes()
-        self._commits.add(size + (results.commands or 1) * NOMINAL_OPERATION_BYTES, now_us)
+        self._commits.add(size + (results.operation_count or 1) * NOMINAL_OPERATION_BYTES, now_us)
         counts = self._counters.counts
         counts["entries"] += 1
-        counts["commands"] += results.commands
+        counts["commands"] += results.operation_count
         self.applied.add(item.entry, results, item.times, item.queued_us, now_us)
         if results.node == self._node and results.boot_id == self._boot_id:
             msg = Applied(

@@ -32,8 +32,8 @@ from dkv.messages.messages import (
     CancelReads,
     CatchUpTo,
     Chunk,
+    ClusterIdAssigned,
     Durable,
-    Identified,
     Installed,
     InstallSnapshot,
     Read,
@@ -70,7 +70,7 @@ class StateMachine:
         sizes: The amount of work per step of a job.
     """
 
-    name = Local.MACHINE
+    name = Local.STATE_MACHINE
 
     def __init__(
         self,
@@ -206,7 +206,7 @@ class StateMachine:
                 outbox.append((Local.CONSENSUS, expiry))
         if state.is_bootstrapped and not self._has_reported_cluster_id:
             self._has_reported_cluster_id = True
-            outbox.append((GATEWAY, Identified(state.incarnation.cluster)))
+            outbox.append((GATEWAY, ClusterIdAssigned(state.incarnation.cluster_id)))
         if now_us >= self._commits.deadline:
             self._commits.begin(state)
             self._receiver.discard_if_overtaken()

@@ -120,7 +120,7 @@ def _describe_cluster(recovered: start_checks.Recovered, store: Store) -> JsonOb
             "term": recovered.last.term,
             "checksum": recovered.last.checksum.hex(),
         },
-        "cluster": incarnation.cluster.hex(),
+        "cluster": incarnation.cluster_id.hex(),
         "token": recovered.seed.token,
         "salt": recovered.seed.salt.hex() or None,
         "secured": bool(recovered.seed.authority),

@@ -139,7 +139,7 @@ def _replay(directory: Path, exit_stack: ExitStack) -> tuple[Survivor, State]:
     revisions = _apply_log(state, log_store, recovered.last.index)
     survivor = Survivor(
         hard_state=recovered.hard_state,
-        cluster=state.incarnation.cluster if state.is_bootstrapped else b"",
+        cluster=state.incarnation.cluster_id if state.is_bootstrapped else b"",
         last=recovered.last,
         watermark=recovered.watermark.index,
         committed=recovered.start.commit_index,

@@ -29,7 +29,7 @@ from dkv.ids import ClusterSeed, generate_id
 from dkv.kv.access import unpack_access
 from dkv.kv.leases import LeaseRecord, Leases
 from dkv.kv.records import ACCESS_RECORD, Records
-from dkv.kv.revision_gaps import MAX_RESTORABLE_REVISION, Gap, RevisionGaps, fallback_revision
+from dkv.kv.revision_gaps import MAX_RESTORABLE_REVISION, Gap, RevisionGaps, clockless_revision
 from dkv.kv.store import STATE_COMMIT_BYTES, Meta, Store
 from dkv.kv.version import Version, version_bytes
 from dkv.messages.entries import Entry, LogPosition, genesis
@@ -186,7 +186,7 @@ def _fill_directory(
 
 
 def _provisional_revision(seed: ClusterSeed, summary: BackupSummary) -> int:
-    return fallback_revision(summary.header.revision, int.from_bytes(seed.cluster_id()))
+    return clockless_revision(summary.header.revision, int.from_bytes(seed.cluster_id()))
 
 
 def _genesis(seed: ClusterSeed, summary: BackupSummary) -> Entry:

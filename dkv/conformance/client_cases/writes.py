@@ -156,7 +156,9 @@ def lowest_sequence_waits_for_replies(harness: Harness) -> None:
         expect_ok(harness, harness.call("put", key=b"b", value=value), "a put beside a slow one")
     pending_sequence = _attempts(harness, b"slow")[0].sequence
     later_puts = _attempts(harness, b"x") + _attempts(harness, b"y")
-    premature = [request for request in later_puts if request.message.lowest > pending_sequence]
+    premature = [
+        request for request in later_puts if request.message.lowest_sequence > pending_sequence
+    ]
     expect(not premature, f"`lowest` passed {pending_sequence}, which had no answer")
     expect_ok(harness, slow, "a slow put")
 
@@ -167,8 +169,11 @@ def lowest_sequence_advances(harness: Harness) -> None:
     for index in range(5):
         expect_ok(harness, harness.call("put", key=b"k", value=b"%d" % index), "a put")
     last = harness.received("put")[-1].message
-    message = f"sequence {last.first} came with `lowest` {last.lowest}: all were answered"
-    expect(last.lowest == last.first, message)
+    message = (
+        f"sequence {last.first_sequence} came with `lowest` {last.lowest_sequence}: "
+        "all were answered"
+    )
+    expect(last.lowest_sequence == last.first_sequence, message)
 
 
 @client_case("C72")

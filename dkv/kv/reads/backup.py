@@ -72,7 +72,7 @@ def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
     revision = op.revision
     after_id = op.after
     metadata = None
-    if op.cluster not in (b"", state.incarnation.cluster):
+    if op.cluster not in (b"", state.incarnation.cluster_id):
         raise InvalidRequestError(Code.BAD_REQUEST, "the backup began in another cluster")
     if op.index > state.applied_index or revision > state.revision:
         message = f"this node has applied {state.applied_index}, at revision {state.revision}"
@@ -99,7 +99,7 @@ def backup_metadata(state: State) -> BackupMetadata:
     """Return the header for a backup of the current state. Leases without keys are omitted."""
     access = state.records.get(ACCESS_RECORD)
     return {
-        "cluster": state.incarnation.cluster,
+        "cluster": state.incarnation.cluster_id,
         "index": state.applied_index,
         "term": state.term,
         "revision": state.revision,

@@ -29,17 +29,17 @@ def read_history(state: State, op: ops.History) -> Steps[bytes]:
     """
     key = op.key
     token = b""
-    last = _resolve_token(state, key, op.token) if op.token else None
+    last_version = _resolve_token(state, key, op.token) if op.token else None
     items: list[tuple[object, ...]] = []
     remaining_bytes = MAX_LIST_BYTES
     yield_at_us = state.budget.spent_us + STEP_US
-    while version_id := _next_id(state, key, last):
-        if last and (len(items) >= op.limit or remaining_bytes <= 0):
-            token = last.id.to_bytes(VERSION_ID_BYTES) + state.incarnation.nonce
+    while version_id := _next_id(state, key, last_version):
+        if last_version and (len(items) >= op.limit or remaining_bytes <= 0):
+            token = last_version.id.to_bytes(VERSION_ID_BYTES) + state.incarnation.nonce
             break
-        last = state.version(version_id)
-        items.append(last.to_item())
-        remaining_bytes -= version_bytes(last)
+        last_version = state.version(version_id)
+        items.append(last_version.to_item())
+        remaining_bytes -= version_bytes(last_version)
         if state.budget.spent_us >= yield_at_us:
             yield
             yield_at_us = state.budget.spent_us + STEP_US
@@ -69,15 +69,15 @@ def _resolve_token(state: State, key: bytes, token: bytes) -> Version:
     raise InvalidRequestError(Code.BAD_REQUEST, "`token` is not of this key's history")
 
 
-def _next_id(state: State, key: bytes, last: Version | None) -> int:
-    """Return the id of the version to return after `last`, or 0 at the end of the history."""
-    if last is None:
+def _next_id(state: State, key: bytes, last_version: Version | None) -> int:
+    """Return the id of the version to return after `last_version`, or 0 if there is none."""
+    if last_version is None:
         latest = state.key_index.get(key)
         version_id = latest_id(latest)
         is_put = is_live(latest)
-    elif last.id > state.compacted_id:
-        version_id = last.previous_id
-        is_put = last.version != 1
+    elif last_version.id > state.compacted_id:
+        version_id = last_version.previous_id
+        is_put = last_version.version != 1
     else:
         return 0
     # A compacted tombstone is hidden, but the put that was live at the compaction is shown.

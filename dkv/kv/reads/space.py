@@ -17,7 +17,7 @@ from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, Steps
 from dkv.kv.store import SLICE_BYTES
 from dkv.kv.version import Version
-from dkv.limits import INT_MAX, MAX_LIST_BYTES, MAX_SPACE_NAMES
+from dkv.limits import INT_MAX, MAX_LIST_BYTES, MAX_SPACE_PREFIXES
 from dkv.packing import pack, unpack
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
@@ -61,7 +61,7 @@ def read_space_usage(state: State, op: ops.Space) -> Steps[bytes]:
                 _add_usage(state, rows.setdefault(prefix, SpaceRow(prefix)), version)
         after_id = versions[-1].id
         scanned_bytes += SLICE_BYTES
-        if scanned_bytes >= _SCANNED_BYTES_PER_PAGE or len(rows) >= MAX_SPACE_NAMES:
+        if scanned_bytes >= _SCANNED_BYTES_PER_PAGE or len(rows) >= MAX_SPACE_PREFIXES:
             next_token = _PageToken(after_id, through_id, state.incarnation.nonce).pack()
             break
         yield

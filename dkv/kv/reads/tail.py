@@ -19,14 +19,14 @@ from dkv.messages.entries import KIND_LABELS, Entry, Request, read_batch
 from dkv.messages.messages import EntryTimes, TailQuery
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.ops import UNKNOWN, operation_name
+from dkv.protocol.ops import UNKNOWN_OPERATION, operation_name
 from dkv.protocol.schema import Operation, RawOp
 from dkv.protocol.txn import READS, read_txn
 from dkv.protocol.validation import Validator
 
 # Estimates of the memory that Python objects take in addition to payloads and responses.
 _ENTRY_OVERHEAD_BYTES = 768
-_COMMAND_OVERHEAD_BYTES = 128
+_OPERATION_OVERHEAD_BYTES = 128
 # One query decodes only a small part of the buffer, to avoid blocking the event loop.
 _MAX_BYTES_PER_QUERY = TAIL_HISTORY_BYTES // 64
 
@@ -113,7 +113,7 @@ class AppliedEntries:
             now_us: The current time on the same clock.
         """
         size = len(entry.payload) + sum(map(len, results.responses))
-        size += _ENTRY_OVERHEAD_BYTES + results.commands * _COMMAND_OVERHEAD_BYTES
+        size += _ENTRY_OVERHEAD_BYTES + results.operation_count * _OPERATION_OVERHEAD_BYTES
         self._by_index[entry.index] = _BufferedEntry(
             entry, results, times, committed_us, now_us, size
         )
@@ -156,7 +156,7 @@ class AppliedEntries:
     def _matching_commands(
         self, item: _BufferedEntry, query: TailQuery
     ) -> Iterator[CommandSummary]:
-        requests = read_batch(item.entry.payload).requests if item.results.commands else ()
+        requests = read_batch(item.entry.payload).requests if item.results.operation_count else ()
         for request, response in zip(requests, item.results.responses, strict=False):
             if query.author in ("", request.author):
                 yield from self._summarize_request(request, response, query.prefix)
@@ -242,7 +242,7 @@ def _summarize_entry(item: _BufferedEntry, now: Instant) -> EntrySummary:
         "saved_us": item.times.persisted_us - received_us if received_us else None,
         "committed_us": max(item.committed_us - received_us, 0) if received_us else None,
         "applied_us": max(item.applied_us - received_us, 0) if received_us else None,
-        "count": item.results.commands,
+        "count": item.results.operation_count,
     }
 
 
@@ -251,7 +251,7 @@ def _inspect_raw(raw_op: RawOp) -> _OperationInfo:
     name = operation_name(raw_op)
     key = b""
     match raw_op:
-        case (_, bytes(first_argument), *_) if name != UNKNOWN:
+        case (_, bytes(first_argument), *_) if name != UNKNOWN_OPERATION:
             key = first_argument
     match raw_op:
         case ("put", _, bytes(value), *_):

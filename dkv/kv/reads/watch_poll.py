@@ -56,7 +56,7 @@ class WatchPoll:
             if op.revision:
                 raise InvalidRequestError(Code.BAD_REQUEST, "`cursor` excludes `revision`")
             cluster, self.position = read_cursor(op.cursor)
-            if cluster != state.incarnation.cluster:
+            if cluster != state.incarnation.cluster_id:
                 raise self.compacted_error(state)
         elif op.revision:
             self.position = min(last_id_in(op.revision - 1), INT_MAX)
@@ -70,11 +70,11 @@ class WatchPoll:
         Cursors need no such check, because they contain the cluster id.
         """
         gaps = state.incarnation.gaps
-        first = gaps.first_watchable(start)
+        first_revision = gaps.first_watchable(start)
         if gaps.is_far_ahead(start, state.revision):
-            first = state.revision
-        if first != start:
-            raise OperationRejectedError(Code.COMPACTED, self._earliest_start(first))
+            first_revision = state.revision
+        if first_revision != start:
+            raise OperationRejectedError(Code.COMPACTED, self._earliest_start(first_revision))
 
     def _earliest_start(self, oldest_revision: int) -> int:
         """Return the first revision that this poll can watch, given where the history starts.
@@ -89,8 +89,8 @@ class WatchPoll:
 
     def compacted_error(self, state: State) -> OperationRejectedError:
         """Return the error that reports the revision from which the client can watch instead."""
-        first = state.incarnation.gaps.first_watchable(state.compacted_revision)
-        return OperationRejectedError(Code.COMPACTED, self._earliest_start(first))
+        first_revision = state.incarnation.gaps.first_watchable(state.compacted_revision)
+        return OperationRejectedError(Code.COMPACTED, self._earliest_start(first_revision))
 
     def has_stale_access_version(self, state: State) -> bool:
         """Return whether the client also watches the access rules, and they have changed."""
@@ -164,7 +164,7 @@ class WatchPoll:
 
     def pack_response(self, state: State, events: list[WireEvent]) -> bytes:
         """Serialize a response with the given events and a cursor at `position`."""
-        cursor = Cursor(state.incarnation.cluster, self.position)
+        cursor = Cursor(state.incarnation.cluster_id, self.position)
         result = WatchResult(events, cursor.pack(), cursor.through, cursor.is_at_revision_end)
         if self.op.access:
             result = WatchResultWithAccess(

@@ -629,8 +629,8 @@ CATALOGUE = (
             Edit(
                 pending.PendingRequest,
                 "__init__",
-                "message.first, digest)",
-                "message.first, len(raw_ops))",
+                "message.first_sequence, digest)",
+                "message.first_sequence, len(raw_ops))",
             ),
         ),
     ),

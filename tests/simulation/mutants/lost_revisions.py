@@ -15,7 +15,7 @@ LOST_REVISIONS = (
         "watch_from_lost_revision",
         "A watch may begin inside a gap, so its client keeps data that a restore has lost.",
         check_lost_revisions,
-        (Edit(WatchPoll, "_check_not_lost", "first != start", "False"),),
+        (Edit(WatchPoll, "_check_not_lost", "first_revision != start", "False"),),
     ),
     Mutant(
         "jump_ignores_the_time",

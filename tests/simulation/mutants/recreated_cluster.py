@@ -26,7 +26,7 @@ RECREATED_CLUSTER = (
     _mutant(
         "cluster_id_without_nonce",
         "The cluster's id follows from its settings alone, so an old cursor is accepted.",
-        Edit(Incarnation, "cluster", "return ", "return self.bootstrap_id or "),
+        Edit(Incarnation, "cluster_id", "return ", "return self.bootstrap_id or "),
     ),
     _mutant(
         "page_token_of_any_cluster",

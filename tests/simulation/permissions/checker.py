@@ -97,7 +97,7 @@ class PermissionChecker:
         if entry.kind == EntryKind.COMMANDS:
             for request in read_batch(entry.payload).requests:
                 identity = self._identities[Caller(request.author, *request.caller)]
-                message = Message(identity, request.ops, request.session, request.first)
+                message = Message(identity, request.ops, request.session, request.first_sequence)
                 self._executions[message].append(
                     _Execution(entry.index, self._execute(message, entry))
                 )

@@ -11,7 +11,7 @@ from typing import Any
 
 from dkv.client import Do
 from dkv.kv.version import last_id_in
-from dkv.limits import MAX_KEYS_PER_LEASE, MAX_SPACE_NAMES, MS, SECOND
+from dkv.limits import MAX_KEYS_PER_LEASE, MAX_SPACE_PREFIXES, MS, SECOND
 from dkv.messages.address import Local
 from dkv.protocol.cursor import Cursor
 from dkv.protocol.ops import named_arguments, operation
@@ -41,7 +41,7 @@ def fill(world: World) -> None:
     leases = range(1, MAX_KEYS_PER_LEASE // 8 + 2)
     execute_writes(world, "n1", [("grant", lease, _LONG_TTL_MS) for lease in leases])
     execute_writes(world, "n1", [leased_put(b"%04096d" % n, 1) for n in range(260)])
-    execute_writes(world, "n1", [("put", b"g%d/k" % n, b"") for n in range(MAX_SPACE_NAMES)])
+    execute_writes(world, "n1", [("put", b"g%d/k" % n, b"") for n in range(MAX_SPACE_PREFIXES)])
     for value in (b"1", b"2"):
         assert world.put("n1", b"k", value).ok
 
@@ -178,7 +178,7 @@ def _check_during_bootstrap(world: World, rng: Random) -> None:
     lagging = rng.choice(world.names)
     world.restart(lagging)
     world.run(1)  # Let the actors start.
-    world.nodes[lagging].runners[Local.MACHINE].busy_until = world.now_us + 3 * SECOND
+    world.nodes[lagging].runners[Local.STATE_MACHINE].busy_until = world.now_us + 3 * SECOND
     world.run_until(world.is_serving)
     world.run(200 * MS)
     # A cluster that was bootstrapped by 0.4 has no random nonce in its id, so its cursors contain

@@ -115,7 +115,7 @@ class SecuredWorld(World):
         """Deliver the entries that `pause_apply` has withheld."""
         self.message_filter = accept_all
         for node, msg in self._delayed_applies:
-            self.deliver(node, Local.MACHINE, msg)
+            self.deliver(node, Local.STATE_MACHINE, msg)
 
     def get_log_messages(self, node: str, reason: str) -> list[str]:
         """Return the messages that the node has logged with this reason."""

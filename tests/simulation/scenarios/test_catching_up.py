@@ -136,7 +136,7 @@ def test_returning_member_waits_for_missed_permission_changes(was_down: bool) ->
 def test_sole_survivor_serves_after_applying_its_log() -> None:
     world = cluster_with_a_secret()
     world.message_filter = lambda name, actor, msg: (
-        (name, actor, type(msg)) != (world.follower, Local.MACHINE, Apply)
+        (name, actor, type(msg)) != (world.follower, Local.STATE_MACHINE, Apply)
     )
     world.revoke("eve")
     world.wait(SECOND)

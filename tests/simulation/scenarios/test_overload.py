@@ -104,7 +104,7 @@ def test_member_catches_up_with_entries_that_are_larger_than_fetch() -> None:
 
 def entries_in_memory(node: Node) -> int:
     """Return the bytes of the entries that consensus and the state machine hold."""
-    machine = node.runners[Local.MACHINE]
+    machine = node.runners[Local.STATE_MACHINE]
     entries = [
         *node.raft.tail._entries.values(),
         *(item.entry for item in machine.actor._entries.waiting),
@@ -130,7 +130,7 @@ def overload(seed: int, *, at_leader: bool, mib: int) -> list[str]:
     slow_node = world.nodes[leader if at_leader else (set(world.names) - {leader, endpoint}).pop()]
     term = slow_node.raft.term
     assert execute_op(world, endpoint, txn(("grant", 7, 2_000), leased_put(b"held", 7))).ok
-    slow_node.runners[Local.MACHINE].slow_us = rng.randint(500, 3_000) * MS
+    slow_node.runners[Local.STATE_MACHINE].slow_us = rng.randint(500, 3_000) * MS
     codes = []
     for step in range(mib + 40):
         # The put's condition fails, so the value is stored only in the log.
@@ -151,7 +151,7 @@ def overload(seed: int, *, at_leader: bool, mib: int) -> list[str]:
                 raft.state_machine.durable_index, raft.tail.last.index
             )
             assert backlog <= MAX_BACKLOG_BYTES + _SLACK_BYTES, "the leader accepted too many puts"
-    slow_node.runners[Local.MACHINE].slow_us = 0
+    slow_node.runners[Local.STATE_MACHINE].slow_us = 0
     while not have_applied_all(world):
         assert execute_op(world, endpoint, ("renew", 7)).result == 2_000, (
             "the lease was not renewed"

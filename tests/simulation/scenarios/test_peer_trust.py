@@ -19,13 +19,13 @@ from dkv.messages.messages import (
     AdminCall,
     AppendAccepted,
     AppendEntries,
-    DiskMember,
     DiskReplaced,
     FromPeer,
     Heartbeat,
     Hello,
     MemberAddress,
     MemberCertificate,
+    MemberWithDiskId,
     PeerList,
     ReadIndex,
     Removed,
@@ -236,7 +236,9 @@ def test_returning_node_follows_leader_that_joined_meanwhile(seed: int) -> None:
     assert world.nodes["n4"].raft.term == term  # No election was needed.
 
 
-def forge_introduction(world: World, source: str, receiver: str, *members: DiskMember) -> FromPeer:
+def forge_introduction(
+    world: World, source: str, receiver: str, *members: MemberWithDiskId
+) -> FromPeer:
     """Forge a `Hello` that introduces `members`, using the key and current state of `source`."""
     compromised_node = world.nodes[source]
     envelope = compromised_node.actors.consensus._peer_filter.make_envelope(Peer(receiver, 0, 0))  # type: ignore[union-attr]
@@ -257,7 +259,7 @@ def test_introductions_are_dropped_when_introducer_is_removed() -> None:
     victim = next(name for name in world.names if name != leader)
     for name in world.names:
         if name != victim:
-            fake_member = DiskMember(7, MemberAddress("n0", "n0:2380", fake_key("n0"), ""))
+            fake_member = MemberWithDiskId(7, MemberAddress("n0", "n0:2380", fake_key("n0"), ""))
             deliver_introduction(world, name, forge_introduction(world, victim, name, fake_member))
     assert not isinstance(world.call_admin(leader, "member_remove", name=victim), Code)
     world.run(SECOND)
@@ -303,9 +305,9 @@ def forge_records(world: World, source: str) -> tuple[MemberRecord, ...]:
     )
 
 
-def to_disk_members(records: tuple[MemberRecord, ...]) -> list[DiskMember]:
+def to_disk_members(records: tuple[MemberRecord, ...]) -> list[MemberWithDiskId]:
     return [
-        DiskMember(
+        MemberWithDiskId(
             record.disk_id,
             MemberAddress(record.name, record.peer_address, record.key, record.client_address),
         )

@@ -302,7 +302,7 @@ def test_last_chunk_is_ignored_after_catching_up_from_log() -> None:
     world.run_until(lambda: world.get(lagging, b"newer", serializable=True).item)
     applied_index = world.nodes[lagging].state.applied_index
     assert machine._receiver.last_id == chunk.version_id
-    world.deliver(lagging, Local.MACHINE, chunk)
+    world.deliver(lagging, Local.STATE_MACHINE, chunk)
     world.run(SECOND)
     assert world.nodes[lagging].state.applied_index >= applied_index
     assert count_installs(world, lagging) == 0

@@ -52,7 +52,7 @@ class Comparison:
         self._compare(replica, previous_revision)
 
     def _is_retry(self, request: Request, response: bytes) -> bool:
-        dedup_key = request.session, request.first
+        dedup_key = request.session, request.first_sequence
         if dedup_key in self._responses:
             assert self._responses[dedup_key] == response, (
                 f"a retry has a different response: {request}"

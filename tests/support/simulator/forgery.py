@@ -26,7 +26,6 @@ from dkv.messages.messages import (
     ClusterMismatched,
     Commit,
     DiskAck,
-    DiskMember,
     DiskReplaced,
     Envelope,
     FromPeer,
@@ -35,6 +34,7 @@ from dkv.messages.messages import (
     Hello,
     InstallSnapshot,
     MemberAddress,
+    MemberWithDiskId,
     PreVote,
     PreVoteResponse,
     Propose,
@@ -73,7 +73,7 @@ def forge_messages(raft: Any, stolen_identity: MemberRecord, rng: Random) -> lis
     victim = raft.config.names[0] if raft.config.names else raft.name
     removal = pack_request(AdminRequest("member_remove", {"name": victim, "force": True}, ATTACKER))
     acks = (DiskAck(raft.disk_id, _HUGE),)
-    member = DiskMember(
+    member = MemberWithDiskId(
         7, MemberAddress(stolen_identity.name, "elsewhere:1", stolen_identity.key, "")
     )
     return [

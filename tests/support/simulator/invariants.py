@@ -42,7 +42,7 @@ from tests.support.simulator.forgery import ATTACKER
 _MESSAGES_WITH_ACKS = (Heartbeat, PreVote, PreVoteResponse, RequestVote)
 # Enum lookups are slow, and these are used after every event.
 _CONSENSUS = Local.CONSENSUS
-_MACHINE = Local.MACHINE
+_MACHINE = Local.STATE_MACHINE
 
 
 class Invariants:
@@ -230,7 +230,7 @@ class Invariants:
     def _check_requests(self, entry: Entry) -> None:
         for request in read_batch(entry.payload).requests:
             self._require(request.author != ATTACKER, "an attacker's request was committed")
-            dedup_key = request.session, request.first
+            dedup_key = request.session, request.first_sequence
             if request.session:
                 self.retry_count += dedup_key in self._dedup_keys
                 self._dedup_keys.add(dedup_key)

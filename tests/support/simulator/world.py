@@ -73,7 +73,7 @@ from tests.support.stores import (
     SimDisk,
 )
 
-ACTORS = (Local.CONSENSUS, Local.LOG, Local.MACHINE, Local.GATEWAY)
+ACTORS = (Local.CONSENSUS, Local.LOG, Local.STATE_MACHINE, Local.GATEWAY)
 _CONSENSUS = Local.CONSENSUS  # Enum lookups are slow.
 _SLOW_SYNC_RATE = 0.1  # The fraction of state.db commits that take up to two seconds.
 OutcomesCallback = Callable[[list[Outcome]], None]
@@ -303,7 +303,7 @@ class World(AdminMixin, Network):
                 self.crash(node.name)
                 return
             self.invariants.after_sync(node, "state")
-            self.deliver(node.name, Local.MACHINE, StateCommitted())
+            self.deliver(node.name, Local.STATE_MACHINE, StateCommitted())
 
         is_slow = self.rng.random() < _SLOW_SYNC_RATE
         self.after(self.random_int(200, 2 * SECOND if is_slow else 3_000), on_synced)
@@ -365,7 +365,7 @@ class World(AdminMixin, Network):
 
     def stop(self, name: str) -> None:
         """Stop the node's actors in the order that a real node uses."""
-        for address in (Local.GATEWAY, Local.CONSENSUS, Local.MACHINE, Local.LOG):
+        for address in (Local.GATEWAY, Local.CONSENSUS, Local.STATE_MACHINE, Local.LOG):
             self.deliver(name, address, Stop())
             self.run_until(lambda address=address: address.value in self.nodes[name].stopped)
         self.crash(name)

@@ -21,12 +21,12 @@ from dkv.errors import Code
 from dkv.messages.entries import CONFIGURATION_KINDS, read_genesis
 from dkv.messages.messages import (
     AdminCall,
-    DiskMember,
     DiskReplaced,
     Envelope,
     Heartbeat,
     Hello,
     MemberAddress,
+    MemberWithDiskId,
     Propose,
     Removed,
     RequestVote,
@@ -85,7 +85,9 @@ def forge_messages(term: int) -> Iterator[Any]:
     yield Heartbeat(
         term=term + 1, round=1, commit_index=0, match_index=FAR_FUTURE, min_match_index=0
     )
-    yield Hello(FAR_FUTURE, (DiskMember(7, MemberAddress("n9", "127.0.0.1:1", b"k" * 32, "")),))
+    yield Hello(
+        FAR_FUTURE, (MemberWithDiskId(7, MemberAddress("n9", "127.0.0.1:1", b"k" * 32, "")),)
+    )
     yield DiskReplaced(is_bootstrapped=True)
     yield Removed(index=FAR_FUTURE)
 
@@ -177,7 +179,7 @@ def test_address_reported_by_one_peer_is_not_persisted(cluster: Cluster) -> None
         attacker.send(
             Hello(
                 FAR_FUTURE,
-                (DiskMember(disk_id, MemberAddress("n3", forged_address, b"k" * 32, "")),),
+                (MemberWithDiskId(disk_id, MemberAddress("n3", forged_address, b"k" * 32, "")),),
             )
         )
         wait_until(

@@ -3,7 +3,7 @@
 import pytest
 
 from dkv.client import Client, ConditionFailed, Do, If, Invalid
-from dkv.limits import MAX_SPACE_NAMES
+from dkv.limits import MAX_SPACE_PREFIXES
 
 
 def read_all(kv: Client) -> dict[bytes, bytes | None]:
@@ -84,7 +84,7 @@ def test_large_values_are_reverted_in_batches_of_256_kib(kv: Client) -> None:
 
 
 def test_space_merges_a_paginated_response(kv: Client) -> None:
-    names = [b"s/%04d/" % number for number in range(5 * MAX_SPACE_NAMES)]
+    names = [b"s/%04d/" % number for number in range(5 * MAX_SPACE_PREFIXES)]
     with kv.pipeline() as pipeline:
         for name in names:
             pipeline.put(name + b"k", "v")

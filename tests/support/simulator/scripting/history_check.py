@@ -164,7 +164,9 @@ def _check_at_most_once(cluster: ScriptCluster, by_value: dict[bytes, list[int]]
     """Check that each sequence number of a session was executed at most once."""
     executed: dict[tuple[int, int], set[bytes]] = {}
     for request in cluster.requests.values():
-        for sequence, op in enumerate(request.ops if request.session else (), request.first):
+        for sequence, op in enumerate(
+            request.ops if request.session else (), request.first_sequence
+        ):
             if op[0] != "put":
                 continue
             value = Put.from_wire(op).value

@@ -141,8 +141,8 @@ def test_open_session_is_reproposed_to_new_leader() -> None:
     expected = Request(
         author="insecure",
         session=0,
-        first=0,
-        lowest=0,
+        first_sequence=0,
+        lowest_sequence=0,
         digest=0,
         ops=(("open_session",),),
         caller=NO_CERTIFICATE.credentials,

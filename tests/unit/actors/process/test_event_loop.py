@@ -19,7 +19,7 @@ from dkv.messages.address import (
     CONSENSUS,
     GATEWAY,
     LOG,
-    MACHINE,
+    STATE_MACHINE,
     Instant,
     Local,
     Outbox,
@@ -86,7 +86,7 @@ class Harness:
     def __init__(self, context: Context) -> None:
         self.events: SimpleQueue[Any] = SimpleQueue()
         self.actors = {
-            name: StubActor(name, self.events) for name in (CONSENSUS, LOG, MACHINE, GATEWAY)
+            name: StubActor(name, self.events) for name in (CONSENSUS, LOG, STATE_MACHINE, GATEWAY)
         }
         self.peers = StubPort(context, "peers")
         self.clients = StubPort(context, "clients")
@@ -115,7 +115,7 @@ def context() -> Iterator[Context]:
 def harness(context: Context) -> Iterator[Harness]:
     harness = Harness(context)
     yield harness
-    for actor in (MACHINE, LOG):
+    for actor in (STATE_MACHINE, LOG):
         harness.loop.send(actor, Stop())
     harness.thread.join(WAIT_TIMEOUT_S)
     assert not harness.thread.is_alive()
@@ -124,7 +124,7 @@ def harness(context: Context) -> Iterator[Harness]:
     harness.clients.close()
 
 
-@pytest.mark.parametrize("receiver", [CONSENSUS, LOG, MACHINE, GATEWAY])
+@pytest.mark.parametrize("receiver", [CONSENSUS, LOG, STATE_MACHINE, GATEWAY])
 def test_dropping_the_frames_on_an_actors_socket_stops_its_messages(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, receiver: Local
 ) -> None:
@@ -268,5 +268,5 @@ def test_a_failed_actor_gets_no_further_turns(harness: Harness, text: str) -> No
     harness.loop.send(LOG, message(text))
     assert harness.next_events(2) == [text, ActorFailed("log", [message(text)], error)]
     harness.loop.send(LOG, message("ignored"))
-    harness.loop.send(MACHINE, Stop())  # The state machine can still close its file.
+    harness.loop.send(STATE_MACHINE, Stop())  # The state machine can still close its file.
     assert harness.next_events(1) == [Stopped("machine")]

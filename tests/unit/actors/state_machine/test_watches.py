@@ -91,7 +91,7 @@ def test_each_poll_receives_exactly_the_changes_in_its_range(seed: int) -> None:
             start, end = generate_range(rng)
             after_id = rng.choice(history).version_id
             polls[batch] = Poll(start, end, after_id)
-            cursor = Cursor(state.incarnation.cluster, after_id).pack()
+            cursor = Cursor(state.incarnation.cluster_id, after_id).pack()
             limit = rng.choice((1, 99))
             op = operation("watch", start=start, end=end, cursor=cursor, limit=limit)
             wait_ms = rng.choice((0, 50, 1_000))

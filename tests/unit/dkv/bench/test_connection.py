@@ -185,11 +185,11 @@ def test_writes_wait_for_a_session_and_are_numbered_in_it(node: FakeNode) -> Non
     connection.fill()
     first = node.receive()
     second = node.receive()
-    assert (first.session, first.first, first.lowest) == (9, 1, 1)
-    assert (second.session, second.first, second.lowest) == (9, 3, 1)
+    assert (first.session, first.first_sequence, first.lowest_sequence) == (9, 1, 1)
+    assert (second.session, second.first_sequence, second.lowest_sequence) == (9, 3, 1)
     node.reply(second, 4, 4)
     connection.fill()
-    assert node.receive().lowest == 1  # The first message is still in flight.
+    assert node.receive().lowest_sequence == 1  # The first message is still in flight.
     node.reject(first, build_error(Code.SESSION_LOST))
     assert connection.capacity == 2
     connection.fill()
@@ -207,7 +207,7 @@ def test_puts_wait_while_sequence_window_is_full(node: FakeNode) -> None:
     node.reply(node.receive(), *[4] * 1_000)
     connection.fill()
     message = node.receive()
-    assert (message.session, message.first, message.lowest) == (9, 1_001, 1_001)
+    assert (message.session, message.first_sequence, message.lowest_sequence) == (9, 1_001, 1_001)
 
 
 def test_errors_are_counted_by_code_and_outcome(node: FakeNode) -> None:

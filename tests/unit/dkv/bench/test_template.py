@@ -23,7 +23,13 @@ def decode_message(frame: bytes) -> tuple[Any, ...]:
     assert number == message.id
     for op in message.ops:
         Validator(ClusterLimits(), CURRENT_RELEASE.level).check(op)
-    return message.session, message.first, message.lowest, message.ttl_ms, message.ops
+    return (
+        message.session,
+        message.first_sequence,
+        message.lowest_sequence,
+        message.ttl_ms,
+        message.ops,
+    )
 
 
 @given(st.binary(max_size=300), st.lists(st.integers(0, 99_999_999), min_size=1), NUMBERS, NUMBERS)

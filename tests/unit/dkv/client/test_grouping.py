@@ -404,7 +404,9 @@ class RandomWorkload:
             is_late = value in self.outcomes
             self.attempts.setdefault(value, []).append("silent" if is_late else outcome)
             if outcome != "no":
-                self.sequence_numbers[sent.message.session, sent.message.first + op_index] = value
+                self.sequence_numbers[
+                    sent.message.session, sent.message.first_sequence + op_index
+                ] = value
 
     def disconnect(self) -> None:
         endpoint = self.rng.randrange(3)

@@ -296,14 +296,14 @@ def test_follower_detects_loss_of_acknowledged_entries() -> None:
 def test_entries_are_applied_once_when_committed_and_persisted() -> None:
     harness = RaftHarness(1, 1)
     outbox = harness.receive(N2, harness.append(1, prev=3, term=1, commit=4))
-    assert [[entry.index for entry in msg.entries] for msg in sent_to(Local.MACHINE, outbox)] == [
-        [2, 3]
-    ]
+    assert [
+        [entry.index for entry in msg.entries] for msg in sent_to(Local.STATE_MACHINE, outbox)
+    ] == [[2, 3]]
     outbox = harness.persist()
-    assert sent_to(Local.MACHINE, outbox) == [
+    assert sent_to(Local.STATE_MACHINE, outbox) == [
         Apply((build_log(1, 1, 1)[3],), (EntryTimes(received_us=0, persisted_us=0),))
     ]
-    assert sent_to(Local.MACHINE, harness.receive(N2, Commit(term=1, commit_index=4))) == []
+    assert sent_to(Local.STATE_MACHINE, harness.receive(N2, Commit(term=1, commit_index=4))) == []
 
 
 # -- Terms -----------------------------------------------------------------------------------------

@@ -67,7 +67,7 @@ OTHER_MESSAGE_NAMES = {
     "Stopped",
     "LogLine",
     "StateCommitted",
-    "Identified",
+    "ClusterIdAssigned",
     "AwaitApplied",
     "AppliedUpTo",
     "TailQuery",
