@@ -1,4 +1,9 @@
-"""Builds a node's four actors from its data directory, for real nodes and for the simulator."""
+"""Builds a node's four actors from its data directory, for real nodes and for the simulator.
+
+The actors' storage consists of the Raft log, the state machine's store, and the watermark: a small
+separate file that reveals a log that has lost data. Every log starts with the genesis entry, which
+each node derives from the cluster's identity (`ClusterSeed`) and limits.
+"""
 
 from collections.abc import Callable
 from random import Random
@@ -37,7 +42,7 @@ from dkv_actors.storage.interfaces import (
 
 
 def no_certificates(_text: bytes, _name: str, _wall_s: int) -> bytes:
-    """Reject any certificate. This is the `MemberVerifier` of a node in insecure mode."""
+    """Reject any member certificate, as a node in insecure mode must."""
     raise InvalidRequestError(Code.BAD_REQUEST, "this cluster runs without certificates")
 
 
@@ -73,7 +78,7 @@ class Actors(NamedTuple):
     Attributes:
         consensus: Runs Raft.
         log: Persists log entries.
-        machine: Applies committed entries and executes reads.
+        machine: The state machine, which applies committed entries and executes reads.
         gateway: Serves clients.
         boot_id: The random id of this run of the node.
         disk_id: The random id of the data directory.
@@ -110,7 +115,7 @@ def assemble(
         rng: The source of ids and election timeouts.
 
     Returns:
-        The actors, ready for their first turn.
+        The actors, ready to handle messages.
 
     Raises:
         FatalError: The files are unreadable, inconsistent, or belong to another node or cluster.
@@ -156,6 +161,7 @@ def _assemble(
         recovered.config_indexes,
         Counters(),
     )
+    # The gaps are the ranges of revisions that a cluster skips when it is restored from a backup.
     state = State(store, limits, cluster_id, gaps=genesis_gaps(recovered.seed))
     machine = StateMachine(
         state, stores, settings.name, boot_id, Counters(), settings.policy, spec.sizes

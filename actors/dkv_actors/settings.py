@@ -78,6 +78,7 @@ def check_settings(settings: Settings) -> None:
             f"--metrics-address {settings.metrics} is also a listening address of this node: "
             "choose another port"
         )
+    # The feature level is like etcd's cluster version. Capping it keeps a downgrade possible.
     if (
         settings.raft.max_feature_level is not None
         and settings.raft.max_feature_level < MIN_SUPPORTED_LEVEL

@@ -1,9 +1,9 @@
 """Tracks the bytes of responses that are queued in ZeroMQ because clients read them too slowly.
 
 libzmq does not report this number, and its high-water marks count messages, not bytes. It can
-report when it has released a particular message, though, and each connection sends in order. So
-the client port tracks an occasional message: once that is released, so is everything before it.
-Closing a connection releases all its messages.
+report when it has released a particular message, though, and each connection sends in order. So the
+node tracks an occasional message: once that is released, so is everything before it. Closing a
+connection releases all its messages.
 """
 
 from collections import deque
@@ -56,7 +56,7 @@ class UnsentResponses:
             connection=MAX_UNSENT_BYTES_PER_CONNECTION,
             principal=_MAX_BYTES_PER_PRINCIPAL,
             node=MAX_UNSENT_BYTES,
-            admits_light_users=True,
+            admits_light_users=True,  # Principals that use very little may exceed the node's limit.
         )
 
     def add(self, client: bytes, size: int) -> bool:

@@ -2,6 +2,9 @@
 
 The actor authenticates incoming frames, drives Raft, and encodes Raft's messages to other nodes.
 It also keeps the event loop informed of the members' addresses and keys.
+
+One call of `handle` is a turn. A member is identified by its name and its disk id, the random id of
+its data directory. The boot id distinguishes the runs of its process.
 """
 
 from typing import Any
@@ -87,6 +90,7 @@ class Consensus:
         self._peer_filter = PeerFilter(raft, self._address_book, identity)
         self._hash_checker = StateHashChecker(raft)
         self._admin = Admin(raft, self._address_book, self._hash_checker)
+        # Announces this node to its peers with Hello messages, and keeps its member record current.
         self._announcer = Announcer(raft, self._address_book, self._admin)
         self._leader_notifier = LeaderNotifier(raft, self._peer_filter.last_contact_us)
         self._catch_up = CatchUp(raft)
@@ -141,6 +145,7 @@ class Consensus:
         self._is_started = True
         self._leader_notifier.start()
         self._raft.start(self._address_book.lookup_initial_member)
+        # Warn if this node's options would make it bootstrap a second cluster after a disk loss.
         if warning := bootstrap_guard.own_warning(self._raft):
             self._raft.send(
                 Local.EVENT_LOOP, LogLine(severity="warning", reason="bootstrap", message=warning)
@@ -179,6 +184,8 @@ class Consensus:
                 self._address_book.apply_config_change(event.old_config, event.new_config)
             else:
                 if event.is_caught_up:
+                    # Introductions are other members' reports of who has joined. The local log now
+                    # has that information.
                     self._address_book.clear_introductions()
                 self._hash_checker.on_heartbeat()
         self._admin.poll()
@@ -302,14 +309,15 @@ class Consensus:
             "leader": role.leader.name if role.leader else "",
             "last": raft.tail.last.index,
             "commit": raft.commit_index,
-            "saved": raft.persisted_index,
-            "handed": raft.state_machine.dispatched_index,
-            "held_by_all": raft.min_match_index,
+            "saved": raft.persisted_index,  # The last index on disk.
+            "handed": raft.state_machine.dispatched_index,  # Last index sent to be applied.
+            "held_by_all": raft.min_match_index,  # The last index that all members have.
             "disk": raft.disk_id,
             "boot": raft.me.boot_id,
             "formed": raft.config.has_initial_config,
             "opened": raft.is_bootstrapped,
             "members": dict(raft.config.members),
+            # The feature level is the counterpart of etcd's cluster version.
             "level": raft.config.feature_level,
             "level_max": raft.settings.max_feature_level,
             "version": raft.settings.release.version,

@@ -7,6 +7,9 @@ reports the revocation.
 
 The only sender that may state an identity inside a message is the etcd port, the node's child
 process that serves the etcd API. Such a message has the permissions of the stated user.
+
+Clients authenticate by sending their certificate in the `present` operation. Writes may belong to a
+client session, which numbers them so that retries are deduplicated (Raft thesis, section 6.3).
 """
 
 from collections import OrderedDict
@@ -51,7 +54,8 @@ from dkv_actors.gateway.principal import ANONYMOUS_ADMIN, ETCD_PORT_PRINCIPAL, P
 # seconds. It returns the certificate's owner, or raises `InvalidRequestError`.
 Verifier = Callable[[bytes, str, int], Principal]
 
-# All unauthenticated clients share one set of limits. No certificate can have this name.
+# All unauthenticated clients share one set of limits under this name, which appears in error
+# messages. No certificate can have this name.
 UNAUTHENTICATED_PRINCIPAL = "the group of guests"
 
 _DEFAULT_FLAGS = WriteFlags()
@@ -90,7 +94,8 @@ class Admission:
         counters: Counts the rejections.
 
     Attributes:
-        validator: The validator for the cluster's current feature level (see `dkv.release`).
+        validator: The validator for the cluster's current feature level. Like etcd's cluster
+            version, the level determines which operations are available.
         access: This node's copy of the grants, revocations and users.
         is_access_current: False while the node is catching up, so that `access` may be outdated.
     """
@@ -436,6 +441,7 @@ def _check_sequence_numbers(message: RequestMessage) -> None:
     if message.first_sequence < 1 or message.lowest_sequence < 1:
         raise InvalidRequestError(Code.BAD_REQUEST, "in a session `first` and `lowest` begin at 1")
     if message.lowest_sequence > message.first_sequence:
+        # The client has already acknowledged this write's response, which is no longer cached.
         raise InvalidRequestError(Code.STALE, "`first` is below `lowest`, so it was settled before")
     if message.first_sequence + len(message.ops) - message.lowest_sequence > SEQUENCE_WINDOW:
         reason = f"the message ends more than {SEQUENCE_WINDOW} beyond `lowest`"

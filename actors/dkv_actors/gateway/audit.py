@@ -19,10 +19,12 @@ from dkv.protocol.schema import RawOp, Role
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import PendingRequest, ReplyAddress
 
-# `tail` is exempt: it changes nothing, reveals no values, and a dashboard polls it constantly.
+# `tail`, which lists recent log entries, is exempt: it changes nothing, reveals no values, and a
+# dashboard polls it constantly.
 AUDITED_OPERATIONS = frozenset(
     name for name, kind in OPERATIONS.items() if kind.role is Role.ADMIN and name != "tail"
 )
+# The allowlist, by the argument names in `dkv.protocol.ops`.
 _KEY_ARGUMENTS = {"key", "start", "end", "prefix", "to", "lease", "revision", "keep"}
 _ACCESS_ARGUMENTS = {"name", "role", "write", "on", "serial", "until"}
 _MEMBER_ARGUMENTS = {"peer_address", "client_address", "learner", "force"}
@@ -49,6 +51,7 @@ class AuditLog:
     def record_actions(self, request: PendingRequest) -> None:
         """Record the audited operations in a request. A snapshot is logged once, not per page."""
         if isinstance(request.op, ops.Snapshot):
+            # `after` is the pagination cursor, which is set on every page but the first.
             if request.op.after and request.client == self._last_snapshot_client:
                 return
             self._last_snapshot_client = request.client

@@ -35,6 +35,7 @@ class Availability:
             return None
         missing_members = ", ".join(self._context.cluster.waiting_for)
         if not self._context.cluster.is_bootstrapped:
+            # "Forming" is the name for bootstrapping in error codes and log lines.
             return Rejection(Code.FORMING, f"it waits for {missing_members or 'a leader'}")
         if missing_members:
             message = f"it knows no leader and hears nothing of {missing_members}"
@@ -55,6 +56,7 @@ class Availability:
         if cluster.leader != previous.leader:
             message = f"{cluster.leader} leads" if cluster.leader else "no leader is known"
             self._context.log("info", "leader", f"{message}, term {cluster.term}")
+        # Like etcd's cluster version, the feature level rises once all members are upgraded.
         level = cluster.feature_level
         if previous.is_bootstrapped and level > previous.feature_level:
             message = f"all members know feature level {level}: older versions are refused now"
@@ -64,6 +66,7 @@ class Availability:
             self.is_starting = False
             if not self._is_logged_as_available:
                 self._is_logged_as_available = True
+                # "open" is the stable log keyword for a node that starts to serve clients.
                 self._context.log("info", "open", "the cluster serves clients")
 
     def log_outage(self) -> int:

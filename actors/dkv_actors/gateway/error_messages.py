@@ -2,6 +2,9 @@
 
 The response to a write is part of the replicated state, so it contains only an error code. The
 gateway reconstructs the explanation from that code and the operation.
+
+In these messages, a "name" is a principal: the name in a certificate, or a user of the etcd API.
+The `access_*` operations manage permissions, users, and the keys for authentication tokens.
 """
 
 from dkv.errors import Code

@@ -108,7 +108,7 @@ class FairQueue(Generic[T]):
 
     Args:
         serve: Handles a dequeued item and returns its actual cost. Any excess over the expected
-            cost delays the next item of the same flow and of the same user.
+            cost is a debt, which delays the next item of the same flow and of the same user.
 
     Attributes:
         flows: The queued entries by flow. The dict is empty if nothing is queued.

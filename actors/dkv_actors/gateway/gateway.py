@@ -10,9 +10,12 @@ that the node has capacity, and routes each request to one component:
     LocalRequests    requests about this node
 
 The state machine checks permissions for reads and writes. All other requests are authorized here,
-against this node's possibly stale copy of the access rules. Membership changes and `tail` therefore
-first wait for a *read barrier*, a linearizable read that brings the copy up to date. A node that is
-still catching up rejects requests that only its own copy would authorize.
+against this node's possibly stale copy of the access rules. Membership changes and `tail`, which
+lists recent log entries, therefore first wait for a *read barrier*, a linearizable read that brings
+the copy up to date. A node that is still catching up rejects requests that only its own copy would
+authorize.
+
+One call of `handle` is a turn. `TURN_BUDGET` limits the work per turn, counted in small operations.
 """
 
 from collections import deque
@@ -70,7 +73,8 @@ from dkv_actors.gateway.watches import ClientWatches, is_watch_poll
 from dkv_actors.gateway.writes import ClientWrites
 from dkv_actors.unsent import UnsentResponses
 
-# Clients need these operations to find another node, and operators to diagnose this node.
+# Clients need these operations to find another node, and operators to diagnose this node. `present`
+# authenticates a connection with a certificate, and `withdraw` cancels a watch.
 _SERVED_WHILE_CATCHING_UP = frozenset(("present", "members", "status", "withdraw"))
 _CATCHING_UP = Rejection(
     Code.NOT_READY, "this node is catching up, and does not know the current permissions yet"
@@ -238,10 +242,10 @@ class Gateway:
             "now_us": self._context.now.us,
             "in_flight": self._tracker.op_count,
             "in_flight_bytes": self._tracker.size,
-            "waits": rejection.message if rejection else "",
+            "waits": rejection.message if rejection else "",  # Why clients are not served.
             "grants": sum(len(permissions.grants) for permissions in access.principals.values()),
             "revocations": len(access.revoked),
-            "took": self.stats.duration_buckets(),
+            "took": self.stats.duration_buckets(),  # The latency histograms.
             "counters": self.counters.as_dict(),
         }
 
@@ -254,6 +258,7 @@ class Gateway:
         if rejection := self._find_rejection(request):
             self.counters.add(f"refused_{rejection.code.name.lower()}")
             self._replies.reject(request, rejection.code, rejection.message)
+            # `weight` is the part of the cost that stands for executing the request.
             return request.cost - request.weight
         if not AUDITED_OPERATIONS.isdisjoint(request.op_names):
             self._audit.record_actions(request)
@@ -379,6 +384,7 @@ class Gateway:
 
     def _retry_all(self) -> None:
         """Make every batch that may be retried due immediately."""
+        # The proposals in flight may be lost, so they must no longer hold back new proposals.
         self._writes.reset_window()
         for batch in self._tracker.batches.values():
             if batch.retry_us != NEVER_US:
@@ -396,6 +402,7 @@ class Gateway:
     def _handle_leader_changed(self, msg: LeaderChanged) -> None:
         previous = self._context.cluster
         self._context.cluster = msg
+        # Like etcd's cluster version, the feature level determines which operations are available.
         is_level_stale = msg.is_level_stale or not msg.is_bootstrapped
         self._admission.set_feature_level(msg.feature_level, is_level_stale)
         self._availability.update(previous)

@@ -93,8 +93,8 @@ class Intake:
         flow = Flow(client, is_urgent)
         size = len(msg.frame) + _MESSAGE_OVERHEAD_BYTES
         if reason := self._limiter.rejection_reason(client, charged_principal):
-            # One small message per flow may use the principal's reserve, so that a flood blocks
-            # neither the principal's lease renewals nor its other connections.
+            # One small message per flow may exceed the limits by a reserved margin, so that a flood
+            # blocks neither the principal's lease renewals nor its other connections.
             is_small = len(msg.frame) <= _MAX_RENEWAL_FRAME_BYTES
             may_use_reserve = is_small and flow not in self._queue.flows
             if not (
@@ -145,7 +145,8 @@ class Intake:
                 self._replies.reject_unadmitted(request)
                 has_rejection = True
         if has_rejection or not cost:
-            # Charge for rejected messages too: parsing them may have been expensive.
+            # Charge for rejected messages too: parsing them may have been expensive. Parts are a
+            # transaction's compares and operations, and `weight` is an operation's extra cost.
             op_count, first_op_name = peek_operations(msg.frame)
             cost += op_count + estimate_part_count(msg.frame) // TXN_PARTS_PER_COST_UNIT
             if first_op_name in OPERATIONS:

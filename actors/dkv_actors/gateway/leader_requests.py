@@ -64,11 +64,13 @@ class LeaderRequests:
         except InvalidRequestError as error:
             self._replies.fail(request, error.code, error.message)
             return
-        # A batch with a finite retry time is resent when the leader changes. Only reads may be.
+        # A batch with a finite retry time is resent when the leader changes. That is safe only for
+        # read-only requests, because the old leader may have applied a change.
         retry_us = NEVER_US if request.kind.is_mutation else request.deadline_us
         number = self._tracker.add_batch(self, [request], retry_us)
         request.attempts += 1
         ttl_ms = max((request.deadline_us - self._context.now.us) // MS, 1)
+        # A follower fills in `round`, its last heartbeat round, when it forwards the call.
         msg = AdminCall(batch=number, ttl_ms=ttl_ms, round=0, request=payload)
         self._context.outbox.append((Local.CONSENSUS, msg))
 
@@ -77,6 +79,7 @@ class LeaderRequests:
         self._tracker.pop_batch(number)
         for request in requests:
             self._tracker.close(request)
+            # Repeat the read barrier, a linearizable read that updates this node's access rules.
             request.has_passed_barrier = False
             self._dispatch(request)
 

@@ -1,7 +1,9 @@
 """Serve the operations that need no leader: `members`, `introduce`, `present`, `status` and `tail`.
 
-`tail` is a long poll for newly applied log entries. Polls wait here until the state machine
-reports a new entry. They then query it one at a time, because describing entries is expensive.
+`introduce` describes the cluster to a node that wants to join. `present` authenticates a connection
+with a certificate, and returns the client's identity. `tail` is a long poll for newly applied log
+entries. Polls wait here until the state machine reports a new entry. They then query it one at a
+time, because describing entries is expensive.
 """
 
 from collections.abc import Callable
@@ -43,7 +45,8 @@ class _TailPoll(NamedTuple):
 class LocalRequests:
     """Handles the operations that the gateway serves itself.
 
-    The callback `get_status` returns the result of the `status` operation.
+    The callback `get_status` returns the result of the `status` operation. `seed` holds the values
+    from which the cluster's id is derived.
 
     Attributes:
         peer_list: The latest list of members from the consensus actor.
@@ -99,7 +102,8 @@ class LocalRequests:
                 result = {"name": principal.name, "role": role, "not_after": principal.not_after}
                 self._replies.reply(request, pack_response(0, (result,)))
             case ops.Introduce() if not self._context.cluster.is_bootstrapped:
-                # This error makes the joining node try another member.
+                # FORMING means "still bootstrapping", and makes the joining node try another
+                # member.
                 self._replies.reject(request, Code.FORMING, "the cluster has not opened yet")
             case ops.Introduce() if principal.name in self.peer_list.removed:
                 name = principal.name
@@ -210,6 +214,7 @@ class LocalRequests:
             "after_term": 0,
             "settled": 0,
         }
+        # "last", "saved" and "commit" are the last appended, persisted and committed indexes.
         for field in ("role", "leader", "term", "last", "saved", "commit"):
             page[field] = status["consensus"][field]
         self._replies.complete(request, pack_response(status["machine"]["revision"], (page,)))
@@ -241,19 +246,20 @@ class LocalRequests:
             "members": [_describe_member(member) for member in self._list_current_members()],
             "limits": self._limits._asdict(),
             "cluster": self._cluster_id,
-            "level": cluster.feature_level,
+            "level": cluster.feature_level,  # Like etcd's cluster version.
         }
 
     def _build_introduce_result(self) -> dict[str, Any]:
         """Return what a new node needs to create its data directory and join."""
         members = self._list_current_members()
         return {
-            "authority": self._seed.authority,
+            "authority": self._seed.authority,  # The CA's public key.
             "token": self._seed.token,
             "names": list(self._seed.names),
+            # These two fields identify the restore, if the cluster was restored from a backup.
             "salt": self._seed.salt,
             "backup": self._seed.backup,
-            "open": True,
+            "open": True,  # The cluster is bootstrapped.
             "limits": self._limits._asdict(),
             "members": [{**_describe_member(member), "key": member.key} for member in members],
         }

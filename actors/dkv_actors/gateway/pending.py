@@ -31,7 +31,8 @@ from dkv.protocol.txn import WriteFlags
 from dkv_actors.client_limiter import ClientLimiter
 from dkv_actors.gateway.principal import ANONYMOUS_ADMIN, Principal
 
-# Queues and limits measure requests in cost units. One small operation costs one unit.
+# Queues and limits measure requests in cost units. One small operation costs one unit. The parts of
+# a transaction are its compares and operations.
 BYTES_PER_COST_UNIT = 4 * KIB
 TXN_PARTS_PER_COST_UNIT = 4
 # The extra cost of a write that may visit 4,096 keys.
@@ -125,7 +126,8 @@ class PendingRequest:
         rejected_attempts: How many of these attempts were definitely rejected.
         rejection: The error to report if the gateway gives up on the request.
         done: Whether the request has been closed.
-        blocked_request: If this request is a read barrier, the request that waits for it.
+        blocked_request: If this request is a read barrier (see `create_barrier`), the request that
+            waits for it.
         has_passed_barrier: Whether a read barrier for this request has completed.
         was_denied: Whether this is a watch that possibly stale permissions have denied once.
     """
@@ -235,7 +237,7 @@ class PendingRequest:
         The result of the read is irrelevant. Once it arrives, this node has applied all earlier
         permission changes. If the read fails, its error becomes the reply to this request.
         """
-        op = ops.Hash()
+        op = ops.Hash()  # A cheap read that involves no key.
         message = RequestMessage(
             id=0, session=0, first_sequence=0, lowest_sequence=0, ttl_ms=0, ops=(op.to_wire(),)
         )
@@ -253,6 +255,7 @@ class PendingRequest:
     def create_txn_read(self, response: bytes) -> "PendingRequest":
         """Create the request that fills read results into this applied transaction's response."""
         assert isinstance(self.op, ops.Txn)
+        # Replicas skip a transaction's reads. The internal operation FILL runs them on this node.
         read = copy(self)
         read.payload = pack(((FILL, self.op.body, response),))
         read.dedup_key = None
@@ -342,7 +345,8 @@ class RequestTracker:
     def drop_clients(self, clients: set[bytes]) -> None:
         """Close the batched requests of closed connections.
 
-        Their writes still occupy the window of `ClientWrites`, so reconnecting gains nothing.
+        Their writes still count against the limit on proposals in flight, so reconnecting gains
+        nothing.
         """
         for number, batch in list(self.batches.items()):
             orphans = [

@@ -21,10 +21,12 @@ class Principal:
         role: The role that limits which operations the principal may use.
         not_after: When the certificate expires, in Unix seconds.
         is_node: Whether this is a node's certificate, which may only be used to join the cluster.
-        key: See `Caller.key`.
+        key: The certificate's public CURVE key, or the id of the password that a user logged in
+            with.
         certificate: The certificate itself, for nodes only.
-        serial: See `Caller.serial`.
-        user_role: See `Caller.user_role`.
+        serial: The certificate's serial number, or when a user's credentials were created.
+            Revocations are matched against this number.
+        user_role: The name of the role, for users of the etcd API only.
     """
 
     name: str
@@ -51,7 +53,7 @@ class KeyHolder(NamedTuple):
     """The principal that has presented a certificate for a key.
 
     Attributes:
-        name: The principal, or "" if it is exempt from the limits on reserved slots.
+        name: The principal, or "" if it is exempt from the limit on connections per principal.
         is_node: Whether the certificate is a node's.
     """
 

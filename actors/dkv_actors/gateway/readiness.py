@@ -3,6 +3,8 @@
 A probe is a linearizable read that takes the same path as a client's: a quorum confirms the leader,
 and this node's state machine responds. Only the latest probe counts. The HTTP server that requested
 the probe is responsible for timing it out.
+
+`batch` is the number by which the other actors' responses are matched to the probe.
 """
 
 from typing import NamedTuple

@@ -64,8 +64,8 @@ class _Execution(Struct):
 class ClientReads:
     """Batches reads, obtains their read index, and has the state machine execute them.
 
-    The callback `dispatch` resumes a request whose read barrier has completed (see
-    `PendingRequest.create_barrier`).
+    The callback `dispatch` resumes a request whose read barrier has completed. A barrier is a
+    linearizable read that only serves to bring this node's access rules up to date.
     """
 
     def __init__(

@@ -129,6 +129,7 @@ class ReplySender:
             if code is Code.DENIED:
                 self._audit.record_denial(request.principal.name, request.reply_to, raw_op, message)
             details = {
+                # "place" is the protocol's name for the operation's index in the message.
                 "place": request.reply_to.op_index + failure.op_index,
                 **_error_details(failure),
             }
@@ -141,6 +142,7 @@ class ReplySender:
         """Reply to a request that the state machine has rejected as a whole."""
         code = Code(failure.code)
         message = failure.message
+        # For COMPACTED, `key_revision` holds the oldest revision that is still available.
         if code is Code.COMPACTED and failure.key_revision:
             message = f"a watch can begin at revision {failure.key_revision}"
         elif code is Code.DENIED and not message:
@@ -229,9 +231,11 @@ class ReplySender:
 def _was_applied(request: PendingRequest, code: Code) -> Applied:
     """Return whether a request took effect although the state machine reports an error."""
     if code is Code.ANSWER_DROPPED:
+        # The transaction was applied, but its results are no longer available.
         return "yes"
     # These errors are conclusive only on the first attempt. An earlier attempt may have been
-    # applied before the session was forgotten or the certificate was revoked.
+    # applied before the session was forgotten, its cached response was deleted (STALE), or the
+    # certificate was revoked.
     is_retry = request.attempts > 1 and request.kind.is_mutation
     if is_retry and code in (Code.SESSION_LOST, Code.STALE, Code.DENIED):
         return "unknown"
@@ -240,9 +244,10 @@ def _was_applied(request: PendingRequest, code: Code) -> Applied:
 
 def _error_details(failure: OperationFailure) -> dict[str, int]:
     """Return the optional keys of an error map, as specified in docs/protocol.md."""
+    # "at" locates the failure within a transaction.
     details = {} if failure.txn_index is None else {"at": failure.txn_index}
     if failure.code == Code.CONDITION_FAILED:
         details["key_revision"] = failure.key_revision
     elif failure.code == Code.COMPACTED and failure.key_revision:
-        details["first"] = failure.key_revision
+        details["first"] = failure.key_revision  # The oldest revision still available.
     return details

@@ -13,7 +13,8 @@ from dkv.protocol.ops import OPERATIONS, UNKNOWN_OPERATION
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import PendingRequest
 
-# The name under which the metrics and the node status report each `dkv.protocol.schema.Route`.
+# A route is the way in which a request is served: as a write, as a read, by the leader, or locally
+# by the gateway. The values are the routes' stable labels in the metrics and the node status.
 ROUTE_LABELS = {"write": "write", "read": "read", "leader": "lead", "local": "here"}
 
 

@@ -5,7 +5,8 @@ do not count as requests in flight. They fail when this node has had no leader f
 lags that far behind. Such a node would stay silent while keys change, so the client must fail over.
 
 A poll is not linearizable, so this node may not yet know a permission that the client has just been
-granted. A denied poll is therefore retried once, after a linearizable read as a barrier.
+granted. A denied poll is therefore retried once, after a read barrier: a linearizable read that
+brings this node's permissions up to date.
 """
 
 from collections.abc import Callable

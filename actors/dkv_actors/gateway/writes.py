@@ -7,10 +7,10 @@
    change or with exponential backoff, until their deadline. Other writes are never retried.
 4. A write that times out is reported as "not applied" only if all its proposals were rejected.
 
-Batches are pipelined within a window. The window limits the cost (see `PendingRequest`) of writes
-that are proposed but not yet applied, even if their clients have given up. It matches the work that
-a node can do while one batch commits, so it grows with the network latency. Further writes wait in
-a `FairQueue` rather than in the Raft log, where they would delay every client.
+Batches are pipelined within a window. The window limits the cost, counted in small operations, of
+writes that are proposed but not yet applied, even if their clients have given up. It matches the
+work that a node can do while one batch commits, so it grows with the network latency. Further
+writes wait in a `FairQueue` rather than in the Raft log, where they would delay every client.
 
 Lease renewals are first collected, so that they need few log entries. They then join the same
 queue, ahead of their principal's other writes.
@@ -225,11 +225,11 @@ class ClientWrites:
             op_count += request.op_count
             deadline_us = max(deadline_us, request.deadline_us)
         self._counters.add("batches")
-        self._counters.add("commands", op_count)
+        self._counters.add("commands", op_count)  # The metrics call operations "commands".
         msg = Propose(
             batch=number,
             ttl_ms=max((deadline_us - now_us) // MS, 1),
-            round=0,
+            round=0,  # A follower fills in its last heartbeat round when it forwards the batch.
             needs_space=requests[0].flags.needs_space,
             requests=tuple(payloads),
         )

@@ -236,9 +236,11 @@ class LocalCluster:
             return False
         certs = self._directory / "certs"
         try:
+            # A bundle is a single file with a client's credentials and the cluster's endpoints.
             write_bundle(certs / "admin.dkvkey", certs, "admin", TargetOptions(context.endpoints))
         except DkvError as error:
             self._console.info(f"The admin's bundle was not written: {error}")
+        # Try to save the connection settings for dkvctl, and get the options that select them.
         options, note = offer_context(context)
         self._console.info(
             _format_instructions(self._nodes, self._client_addresses, self._directory, options)

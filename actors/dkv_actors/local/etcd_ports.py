@@ -109,7 +109,7 @@ class LocalEtcd:
                 for address in addresses:
                     self._check_ready(address)
                 if all(user.name != _USER for user in kv.access().users):
-                    kv.access_user(_USER, "admin")
+                    kv.access_user(_USER, "admin")  # Create the user with the admin role.
         except ssl.SSLCertVerificationError as error:
             # Another local cluster started at the same time and took the port.
             message = f"{address} is not this cluster's etcd port ({error.verify_message})"

@@ -14,6 +14,9 @@ while writes keep coming.
 
 The actor does not decide what is committed. The only entries that it interprets are configuration
 changes, because their content must survive log compaction.
+
+The log's base is the last entry that compaction has removed. Cluster time is the replicated clock
+that each entry carries.
 """
 
 from collections import deque
@@ -71,7 +74,8 @@ _STALLED_SYNC_US = 100 * MS
 # repeated stalls block the other actors for at most 2 % of the time.
 _STALL_PENALTY_FACTOR = 50
 
-# Free disk space is measured after writing this much, which is far less than the disk reserve.
+# Free disk space is measured after writing this much, which is far less than the space that the
+# node keeps free.
 _LARGE_WRITE_BYTES = 128 * KIB
 # An entry may take this much disk space in addition to its payload.
 _ENTRY_OVERHEAD_BYTES = 8 * KIB
@@ -144,7 +148,7 @@ class Log:
         self._last_index = last.index
         self._uncommitted = deque(uncommitted)
         self._config_indexes = deque(config_indexes)
-        self._last_sequence = 0
+        self._last_sequence = 0  # Consensus numbers its `Persist` messages consecutively.
 
         self._watermark = watermark
         # The commit position and the members' acknowledged indexes go into the next watermark.
@@ -440,7 +444,7 @@ class Log:
     def status(self) -> dict[str, Any]:
         """Return this actor's section of the node status. The keys are part of the protocol."""
         return {
-            "turn_began_us": self.busy_since_us,
+            "turn_began_us": self.busy_since_us,  # A turn is one call of `handle`.
             "base": self._hard_state.base.index,
             "last": self._last_index,
             "watermark": self._watermark.index,

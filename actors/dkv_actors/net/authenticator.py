@@ -52,8 +52,9 @@ from dkv_actors.net.rejection_counter import RejectionCounter
 from dkv_actors.net.sockets import AFFINITIES, CLIENT_DOMAIN, PEER_DOMAIN, ZAP_HANDLER
 from dkv_actors.net.unread_limit import select_connections_to_close
 
-# Checks for unread messages are scheduled by the process's CPU time, because receiving data always
-# uses CPU. A check costs about 3 µs per connection, and is followed by a pause 20 times as long.
+# libzmq buffers unread messages without limit, so the handler checks for connections that have too
+# many. The checks are scheduled by the process's CPU time, because receiving data always uses CPU.
+# A check costs about 3 µs per connection, and is followed by a pause 20 times as long.
 _CHECK_PAUSE_FACTOR = 20
 # The pause ends early if the process touches this many new pages of memory.
 _CHECK_PAGES = 16 * MIB // resource.getpagesize()
@@ -161,7 +162,7 @@ class ZapHandler(threading.Thread):
         # Unread messages are next checked at this CPU time or page fault count.
         self._next_check_cpu_s = 0.0
         self._next_check_faults = 0
-        # ZAP requests for keys that are temporarily blocked; see `Connections.is_blocked`.
+        # ZAP requests that wait until the port has read the backlog of the key's old connections.
         self._deferred_requests: list[list[bytes]] = []
         if log is not None and not is_traffic_counted():
             log(

@@ -1,7 +1,7 @@
 """Loads the node's certificates and keys, and verifies those of clients and other nodes.
 
-The contents of all files form one `LoadedCredentials` value, which a reload replaces atomically. Ports
-and links read it when they bind or connect, and the gateway whenever a client authenticates.
+The contents of all files form one `LoadedCredentials` value, which a reload replaces atomically.
+Sockets read it when they bind or connect, and the gateway whenever a client authenticates.
 
 Expired certificates are rejected for clients and for nodes that are not yet members, but accepted
 for members: a cluster whose certificates all expire on the same day must not lose its quorum. For

@@ -14,7 +14,9 @@ from dkv.ids import Address
 from dkv.limits import MAX_CONNECTIONS, MAX_PEER_CONNECTIONS
 
 _NODE_DESCRIPTORS = 64  # A node without any connections uses about 57.
-_LINK_DESCRIPTORS = 32  # Eight other members, up to two links each, two descriptors per link.
+# For outgoing connections (links): eight other members, up to two links each, and two descriptors
+# per link.
+_LINK_DESCRIPTORS = 32
 _MIN_PEER_CONNECTIONS = 16
 _MIN_CLIENT_CONNECTIONS = 8
 _PEER_DIVISOR = 8  # The peer port gets an eighth of the descriptors.

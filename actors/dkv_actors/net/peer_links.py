@@ -5,9 +5,10 @@ Each member has one `Link`, which is replaced when the member's key or address c
 ZeroMQ backs off to one connection attempt every two seconds. When a member connects to this node,
 its link reconnects immediately, so that a restarted node gets the leader's messages without delay.
 
-A removed member keeps a link, so that it can be notified of its removal. That link becomes a
-distrusted one, which may drop frames, but only after a grace period in which the messages that
-complete the removal can be delivered.
+A removed member keeps a link, so that it can be notified of its removal. That link becomes
+*distrusted*: it queues only the newest frame, so that a hostile receiver cannot exhaust this node's
+memory. This happens only after a grace period in which the messages that complete the removal can
+be delivered.
 """
 
 import time

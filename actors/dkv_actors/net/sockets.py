@@ -133,6 +133,7 @@ class Port:
         _set_tcp_options(self.socket, max_frame_bytes)
         self.socket.set(zmq.ROUTER_MANDATORY, 1)
         # libzmq accepts the entire listen backlog before the ZAP handler can close any excess.
+        # `margin` is the number of connections that may briefly exceed the port's capacity.
         self.socket.set(zmq.BACKLOG, min(512, connections.limits.margin))
         self.socket.set(zmq.SNDHWM, MAX_REQUESTS_PER_CONNECTION)  # One response per request.
         # The receive queue is unbounded, because libzmq aborts the process (`!_io_error`) if it
@@ -278,6 +279,7 @@ class Port:
             self.counters.add("messages_without_user")
             return None
         elif connection.unauthenticated_messages > MAX_UNAUTHENTICATED_MESSAGES:
+            # In this exported counter name, "guests" are unauthenticated clients.
             self.counters.add("guests_ended", int(not connection.is_closing))
             self._close_connection(connection)
             return None

@@ -1,11 +1,11 @@
 """Runs the four actors on one thread, and routes their messages.
 
-Each iteration reads both ports once, within a budget so that clients cannot delay Raft. Then every
-actor that has messages or has reached its deadline gets a turn (one call of `handle`), in the order
-consensus, log, state machine, gateway, and in that order a second time. A request is therefore
-proposed and persisted in the iteration that reads it, and an entry is applied and responded to in
-the iteration that commits it. Messages are sent after each turn, so a leader's AppendEntries is in
-flight before its own fsync starts.
+Each iteration reads the peer port and the client port once, up to a limit so that clients cannot
+delay Raft. Then every actor that has messages or has reached its deadline gets a turn (one call of
+`handle`), in the order consensus, log, state machine, gateway, and in that order a second time. A
+request is therefore proposed and persisted in the iteration that reads it, and an entry is applied
+and responded to in the iteration that commits it. Messages are sent after each turn, so a leader's
+AppendEntries is in flight before its own fsync starts.
 
 Turns of the log actor that may be slow run on a background thread, one at a time, while the other
 actors continue. If an fsync stalls unexpectedly on the loop's own thread, the whole node pauses.
@@ -87,7 +87,9 @@ class EventLoop:
             and on the background thread. After an `ActorFailed` it must make the node exit.
 
     Attributes:
-        watchdog: Detects stalls of the loop, and of any other parts that are registered with it.
+        watchdog: Detects stalls of the loop, and of any other parts of the node that are registered
+            with it, such as the disk writers. A part is vital if its stall makes the node fail its
+            liveness check.
     """
 
     def __init__(
@@ -173,7 +175,7 @@ class EventLoop:
         now_us = time.monotonic_ns() // 1_000
         if now_us >= self._watchdog_due_us:
             self._check_watchdog(now_us)
-        unsent = self._clients.unsent
+        unsent = self._clients.unsent  # Tracks the replies that clients have not read yet.
         for slot in self._turn_order:
             batch = slot.from_port
             has_work = batch or slot.mailbox.pending or slot.deadline_us <= now_us

@@ -25,7 +25,8 @@ class StartupHealthCheck:
 class HealthCheck:
     """Sends one probe at a time through the node, and caches its result briefly.
 
-    There is a check for each part in `dkv.health.PARTS`, which fails if the part is stalled. The
+    There is a check for each part of the node that can hang, such as the event loop or the log
+    writer (`dkv.health.PARTS`). The check fails if the part has made no progress for seconds. The
     check "loop" also requires that the probe reached the gateway. The check "read" requires that
     the probe's linearizable read succeeded.
 

@@ -1,6 +1,8 @@
 """Join a running cluster through a member's client port, using the node's own certificate.
 
-See `dkv_actors.process.joining` for the two steps of joining.
+Joining takes two requests. `introduce` returns the values from which the cluster's id is derived
+(`ClusterSeed`), which the node needs to create its data directory. `join` then registers that
+directory's random id, the disk id.
 """
 
 from collections.abc import Mapping
@@ -14,6 +16,7 @@ from dkv_actors.process.joining import ClusterInfo, JoinPendingError
 from dkv_actors.settings import Settings
 
 _TIMEOUT_S = 5.0
+# NEWER_NEEDED means that this node's release is too old for the cluster.
 _PERMANENT_ERRORS = frozenset((Code.NEWER_NEEDED, Code.BAD_REQUEST, Code.UNSUPPORTED))
 
 
@@ -59,6 +62,7 @@ class NetworkJoinClient:
             raise JoinPendingError(
                 "the cluster runs a version of dkv before 0.4: upgrade its members"
             )
+        # These two fields identify the restore, if the cluster was restored from a backup.
         salt = response["salt"]
         backup = response["backup"]
         return ClusterInfo(
@@ -76,6 +80,7 @@ class NetworkJoinClient:
             "join",
             name=self._settings.name,
             disk=disk_id,
+            # The highest feature level, or cluster version, that this release supports.
             level=self._settings.raft.release.level,
             peer_address=peer_address,
             client_address=client_address,

@@ -4,7 +4,7 @@
 Joining takes two steps:
 
 1. `discover` fetches the cluster's identity, which is needed to create the data directory.
-2. `join` registers the directory's disk id with the cluster, once that id is durable.
+2. `join` registers the directory's random id, the disk id, once that id is durable.
 
 Both steps are idempotent, so a node that crashes between them can simply be restarted.
 """
@@ -20,7 +20,7 @@ class ClusterInfo(NamedTuple):
     """What a member reports about its cluster.
 
     Attributes:
-        seed: The cluster's identity.
+        seed: The values from which the cluster's id is derived, such as the initial cluster token.
         limits: The cluster-wide limits.
         keys: The members' public Curve keys by name, as far as they are known.
     """

@@ -29,8 +29,8 @@ LEVELS = {
 }
 
 _RATE_LIMIT_INTERVAL_S = 1.0
-# The latest line about the leader must always be current. Audit lines and the output of the etcd
-# port are already rate-limited at their source.
+# The latest line about the leader must always be current. Audit lines and the output of the child
+# process for the etcd API are already rate-limited at their source.
 _UNLIMITED_REASONS = ("leader", "denied", "admin", "etcd")
 
 _logger = logging.getLogger("dkv_actors")

@@ -17,7 +17,7 @@ from dkv_actors.process.logger import log_event
 from dkv_actors.settings import Settings
 from dkv_actors.storage.local_settings import LocalSettings
 
-_DNS_CACHE_KEY = "numbers"  # Part of the file format of local_settings.db.
+_DNS_CACHE_KEY = "numbers"  # Numeric IP addresses. The key is part of the file format.
 
 
 class MemberAddresses:
@@ -100,6 +100,7 @@ class MemberAddresses:
             for member in peer_list.members
             if member.name not in peer_list.removed
         }
+        # A list is unconfirmed if it relies on another member's report instead of the local log.
         if addresses != self.addresses and not peer_list.unconfirmed:
             self.addresses = addresses
             self.save()

@@ -4,6 +4,12 @@ Collection runs on the HTTP server's thread. It reads the actors' status directl
 them messages, so values may be slightly stale, but a scrape adds no work for the actors and still
 succeeds while an actor hangs. File sizes and free space are omitted while the disk does not
 respond. Metrics never contain keys or values.
+
+Metric names, help texts and status fields are a public interface with a few terms of its own. A
+"letter" is a message between actors, and a "turn" is one call in which an actor handles a batch of
+messages. A "command" is a write operation, "saved" means persisted, and "differing" means diverged.
+A "part" is a component that can hang, such as the event loop. The "machine" section of the status
+belongs to the state machine.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -81,7 +81,7 @@ class Network:
             client_frame_bytes_max(actors.limits),
             actors.gateway.counters,
             connections[CLIENT_DOMAIN],
-            actors.gateway.unsent,
+            actors.gateway.unsent,  # Tracks the replies that clients have not read yet.
         )
         self.links = PeerLinks(
             context,

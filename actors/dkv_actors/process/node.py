@@ -5,7 +5,8 @@ and other events that could block the loop.
 
 Startup order: certificates, data directory lock, HTTP server, actors (`start`), sockets
 (`network`), event loop, and the child process that serves the etcd API (`child`). If the cluster
-evicts this node's data directory, the process re-executes itself to join with an empty directory.
+evicts this node, meaning that it no longer accepts the node's data directory, the process
+re-executes itself to join with an empty directory.
 
 Shutdown order: etcd port, gateway, consensus, state machine, log, files. The first two reject new
 requests and finish those in flight. A second signal exits immediately. SIGHUP reloads the
@@ -83,7 +84,7 @@ class Node:
         self._has_served = False
         self._startup_check = StartupHealthCheck()
         self._join_log_backoff = BackoffTimer(0)
-        self._disk_id = 0  # Set once the actors own the log.
+        self._disk_id = 0  # The data directory's random id. Set once the actors own the log.
         self._failed_actors: set[str] = set()
         self._gc = GcSettings()
         self._busy_since_us = 0  # When the main thread last woke up, or 0 while it is waiting.
@@ -195,6 +196,7 @@ class Node:
         archive.mark_evicted(self._directory.path, self._disk_id or self._directory.disk_id())
         self._is_running = False
         if not (self._has_served or self._is_stopping):
+            # "disowned" is the stable log keyword for an eviction.
             log_event("warning", "disowned", f"{error}. This node starts again, to join")
             if self._child is not None:  # After exec, nothing would supervise the child.
                 self._child.configure(None)
@@ -244,7 +246,7 @@ class Node:
                 "event_loop_us": time.thread_time_ns() // 1_000,
             },
             "stalled": self._check_health(),
-            "collector": self._gc.stats,
+            "collector": self._gc.stats,  # The garbage collector.
             "unreachable": self._network.links.unreachable(),
             "connections": self._network.zap_handler.status(),
         }
@@ -320,7 +322,8 @@ class Node:
         next_file_check_s = 0.0
         while True:
             self._busy_since_us = time.monotonic_ns() // 1_000
-            self._directory.guard.check()  # The log actor only checks the files when it writes.
+            # Detect deleted or replaced data files. The log actor only does so when it writes.
+            self._directory.guard.check()
             if time.monotonic() >= next_file_check_s:
                 next_file_check_s = time.monotonic() + _CHECK_FILES_S
                 self._log_stall()

@@ -5,6 +5,11 @@
   every initial member, so it cannot create a second cluster next to an existing one. Meanwhile
   `detect_existing_cluster` checks whether the cluster already exists.
 * Any other node, including one that was evicted earlier, waits until it can join a cluster.
+
+A cluster identifies each member's data directory by a random disk id, and evicts a node whose
+directory it no longer accepts. The cluster's own id and its first log entry, the genesis entry, are
+derived from a `ClusterSeed`: the CA, the cluster token, the initial members and, after a restore, a
+unique salt.
 """
 
 import time
@@ -68,7 +73,7 @@ def start(
         FatalError: The files are unusable, or the cluster rejects this node.
         Misconfigured: The settings do not match the data directory.
     """
-    # This comes first because it deletes the reserve file if the disk is full.
+    # This comes first because, on a full disk, it frees space by deleting a preallocated file.
     disk_space = directory.disk_space(
         lambda message: report(LogLine(severity="warning", reason="unprotected", message=message))
     )
@@ -76,7 +81,7 @@ def start(
         message = (
             f"the cluster does not count this node's old data any more; it is in {archive_path} now"
         )
-        log_event("warning", "set_aside", message)
+        log_event("warning", "set_aside", message)  # The stable log keyword for archiving.
     log_store = directory.log_store()
     is_member = has_configuration(log_store)
     if (hard_state := log_store.hard_state()) is not None:
@@ -100,6 +105,7 @@ def start(
             f"replace {settings.name}`. Only to bootstrap a new cluster, use an empty directory "
             "and no --initial-cluster-state"
         )
+    # The watermark file records what the log must at least contain, in order to detect data loss.
     watermark_store = directory.watermark_store()
     if join_client is not None and (must_join or (settings.joining and not is_member)):
         while True:

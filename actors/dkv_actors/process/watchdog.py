@@ -1,7 +1,8 @@
 """Finds the parts of this node that are stalled (see `dkv.health`).
 
-Each part that can block publishes when its current step began. The watchdog only compares those
-times with the clock. It has no thread and takes no lock, so it works while other threads hang.
+A part is a component that can block, such as the event loop or the log writer. Each part publishes
+when its current step began. The watchdog only compares those times with the clock. It has no thread
+and takes no lock, so it works while other threads hang.
 """
 
 import time

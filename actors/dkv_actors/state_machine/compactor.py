@@ -1,4 +1,9 @@
-"""Requests automatic compactions, and paces the deletion of compacted versions."""
+"""Requests automatic compactions, and paces the deletion of compacted versions.
+
+Deletion runs as a job: a generator that yields, after each step, the time at which to resume it. It
+pauses for about the duration of one step (`STEP_US`) on an idle node, and for the state machine's
+whole time slice (`TURN_WORK_US`) on a busy node.
+"""
 
 from dkv.counters import Counters
 from dkv.kv.compaction import compact, is_compaction_due
@@ -13,7 +18,7 @@ from dkv_actors.state_machine.snapshot_sender import TRANSFER_TIMEOUT_US
 
 
 class Compactor:
-    """Runs `dkv.kv.compaction` as a background job, with up to `updates_per_step` store updates per step."""
+    """Runs `dkv.kv.compaction` as a background job, which updates the store in small steps."""
 
     def __init__(
         self,
@@ -37,6 +42,8 @@ class Compactor:
             is_full: Whether the storage quota is reached.
         """
         state = self._runner.state
+        # A restore from a backup starts a new incarnation of the cluster, which skips ranges of
+        # revisions (gaps) so that it never reuses a lost revision.
         gaps = state.incarnation.gaps
         if gaps.ranges and not state.is_bootstrapped:
             # A restored cluster's revision is provisional until the bootstrap completes.
@@ -48,6 +55,7 @@ class Compactor:
         if target is None:
             return ()
         op = operation("compact", revision=target)
+        # The request comes from no client, so it has no session or sequence numbers.
         return (pack_request(author="", session=0, first=0, lowest=0, ops=(op,)),)
 
     def pause(self) -> None:

@@ -1,4 +1,9 @@
-"""Queues committed log entries, and applies as many per turn as the work budget allows."""
+"""Queues committed log entries, and applies as many per turn as the work budget allows.
+
+A turn is one call of the state machine actor's `handle`. Work is not timed: each operation charges
+its estimated duration to `State.budget`, and a turn may spend `TURN_WORK_US`. Expiry times are in
+cluster time, the replicated clock that log entries carry.
+"""
 
 from collections import deque
 from itertools import repeat
@@ -16,7 +21,8 @@ from dkv.messages.entries import Entry, EntryKind
 from dkv.messages.messages import Applied, Apply, EntryTimes, NextExpiry, StateHashed
 from dkv_actors.state_machine.commit_scheduler import NOMINAL_OPERATION_BYTES, CommitScheduler
 
-# Maintenance after ordinary writes is delayed, so that one run covers many entries.
+# The actor's maintenance (commits, compaction and expiry reports) after ordinary writes is delayed,
+# so that one run covers many entries.
 _MAINTENANCE_DELAY_US = 2 * TURN_WORK_US
 
 
@@ -59,7 +65,7 @@ class EntryQueue:
         waiting: The entries that are not completely applied yet.
         applying: The remaining steps of a partially applied entry, or None. While it is set,
             nothing else may use the state.
-        applied: The recently applied entries, for the `tail` operation.
+        applied: The recently applied entries, which clients can list with the `tail` operation.
         expiry: The source of expiry reports for the consensus actor.
     """
 
@@ -115,7 +121,8 @@ class EntryQueue:
             if self.applying is None:
                 self.applying = self._applier.apply_in_steps(entry)
             else:
-                # This entry has blocked reads and jobs for a whole turn, so let them run next.
+                # This entry has blocked reads and background jobs for a whole turn, so let them run
+                # next.
                 limit_us = 0
             try:
                 next(self.applying)
@@ -134,6 +141,7 @@ class EntryQueue:
     def _finish_entry(
         self, item: QueuedEntry, results: EntryResults, now_us: int, outbox: Outbox
     ) -> None:
+        # An entry can write more than its payload, for example by copying values.
         size = len(item.entry.payload) + self._applier.take_expanded_bytes()
         self._commits.add(size + (results.operation_count or 1) * NOMINAL_OPERATION_BYTES, now_us)
         counts = self._counters.counts
@@ -150,5 +158,6 @@ class EntryQueue:
         elif item.entry.kind == EntryKind.EXPIRE:
             # The leader waits for a fresh report after each EXPIRE entry.
             self.expiry = ExpiryReporter()
+        # At certain entries, replicas compare their state hashes in order to detect divergence.
         if index_and_hash := self._state.hash_to_compare():
             outbox.append((Local.CONSENSUS, StateHashed(*index_and_hash)))

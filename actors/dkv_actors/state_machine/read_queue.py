@@ -6,11 +6,15 @@ size is charged to the work budget.
 
 Fairness: each connection has one queue per operation type, so a get never waits behind a slow list.
 Users are served round-robin, and so are the queues of one user. Gets at the current revision are
-served directly. Every other queue runs as a `JobRunner` job while it can make progress.
+served directly. Every other queue runs as a job, a generator that `JobRunner` advances in short
+steps, while it can make progress.
 
 Memory: a *long read*, which needs several steps, builds up a response that is not yet counted as
 unsent data. Only a few long reads may run at once. The others discard the work of their first step
 and start over when a slot is free.
+
+Budget: reads charge their estimated duration in microseconds to `State.budget`, and may spend
+`TURN_WORK_US` per turn, which is one call of the actor's `handle`.
 """
 
 from collections import defaultdict, deque
@@ -66,7 +70,8 @@ class _PendingRead(Struct, gc=False):
         deadline_us: When the request times out.
         batch: The number of the gateway's `Read` message.
         batch_index: The request's position in that message.
-        ops: The operations that remain. Only gets at the current revision come in groups.
+        ops: The operations that remain. Only gets at the current revision come in groups. A `Fill`
+            executes the reads of a transaction that has already been applied.
         caller: The sender.
     """
 

@@ -6,8 +6,12 @@ restart, the receiver verifies the staging store and resumes where that store en
 A transfer has two phases:
 
 1. The key versions arrive in id order, and are periodically committed to disk.
-2. The metadata and the records (see `dkv.kv.records`) arrive, all as of one log entry. If the
+2. The metadata and the records arrive, all as of one log entry. If the
    checksums in the metadata do not match the received data, the transfer starts over.
+
+Records are the mutable state: sessions, leases, access rules, and the gaps that restores have left
+in the revisions. Messages call all of them `sessions`. Slow work runs as a job: a generator that
+`JobRunner` advances in short steps.
 """
 
 from collections.abc import Generator, Iterator
@@ -36,7 +40,7 @@ from dkv_actors.state_machine.state_check import load_keys
 RECEIVE_JOB = "receive snapshot"
 _MALFORMED_CHUNK_ERRORS = (VersionChainError, ValueError, TypeError, LookupError, OverflowError)
 # The sender's compacted revision is unknown during the transfer, so any version may have been
-# compacted. A version that is really missing is detected by the id sum at the end.
+# compacted. A version that is really missing is detected at the end, by the sum of all version ids.
 _ALL_COMPACTED = INT_MAX
 _CORRUPT_MESSAGE = (
     "the state that this node was receiving failed its checks, and is received again. If this "
@@ -63,7 +67,7 @@ class SnapshotReceiver:
     ) -> None:
         self._runner = runner
         self._stores = stores
-        self._disk_id = runner.state.meta().disk_id
+        self._disk_id = runner.state.meta().disk_id  # The id of this node's data directory.
         self._counters = counters
         self._staged_bytes = staged_bytes
         self._reset(stores.staged())
@@ -147,7 +151,7 @@ class SnapshotReceiver:
             return None
         parts = (chunk.version_id, chunk.versions, chunk.sessions, chunk.meta)
         if running_checksum(self._checksum, *parts) != chunk.checksum:
-            self._counters.add("chunks_unsound")
+            self._counters.add("chunks_unsound")  # The exported name for checksum mismatches.
             return None
         old_position = self.last_id, len(self.records)
         try:
@@ -190,6 +194,7 @@ class SnapshotReceiver:
         Leases(records)
         if (self.keys.id_sum, records.checksum()) != (meta.id_sum, meta.record_sum):
             raise ValueError("the checksums differ from those of what was received")
+        # This node restarts the purge of compacted versions from the beginning.
         return meta._replace(purged_id=0)
 
     def install(self, meta: Meta) -> Generator[int, None, State]:
@@ -207,6 +212,7 @@ class SnapshotReceiver:
         yield from self._wait_for_commit(store)
         self._stores.adopt()
         self._reset(None)
+        # The incarnation is the cluster's identity since it was bootstrapped or restored.
         return State(store, old.limits, old.incarnation.bootstrap_id, keys, old.incarnation.gaps)
 
     def discard(self) -> None:

@@ -4,8 +4,9 @@ Key versions are immutable and have the same order on every replica. The sender 
 track the progress of a transfer: the receiver states its position in each request, and any replica
 that is far enough ahead can serve the next chunk.
 
-The mutable state, metadata and records (see `dkv.kv.records`), is copied when the last versions are
-sent. If the records need several chunks, the sender keeps that copy until they have all been sent.
+The mutable state consists of metadata and records, such as sessions and leases. Messages call all
+records `sessions`. This state is copied when the last versions are sent. If the records need
+several chunks, the sender keeps that copy until they have all been sent.
 """
 
 from collections.abc import Sequence
@@ -44,6 +45,7 @@ class SnapshotSender:
         if request.copy_index and copy is not None and copy.applied_index == request.copy_index:
             copy.last_request_us = now_us
             return self._read_records(request, copy, request.session_offset, versions=())
+        # A version's id is its revision times MAX_SUB_REVISIONS, plus its sub-revision.
         if request.version_id // MAX_SUB_REVISIONS > state.revision:
             return None
         candidates = state.store.scan(request.version_id, self._chunk_bytes)

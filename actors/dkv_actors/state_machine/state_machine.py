@@ -6,7 +6,8 @@ when a snapshot has been received.
 
 In each turn, meaning one call of `handle`, the actor processes its messages, applies entries and
 serves reads. Periodic maintenance runs only when `deadline` is reached, and long work runs in
-background jobs. A large entry can take several turns to apply. Reads, maintenance and jobs pause
+background jobs: generators that run in short steps and charge their estimated duration to
+`State.budget`. A large entry can take several turns to apply. Reads, maintenance and jobs pause
 during that time, so that they never observe a partially applied entry.
 """
 
@@ -171,6 +172,7 @@ class StateMachine:
         return outbox
 
     def _describe_entries(self, query: TailQuery, now: Instant) -> TailResponse:
+        # The `tail` operation lets clients list the most recently applied entries.
         applied = self._entries.applied
         items, after = applied.describe(query, now)
         return TailResponse(
@@ -205,6 +207,8 @@ class StateMachine:
             if expiry := self._entries.expiry.poll(state):
                 outbox.append((Local.CONSENSUS, expiry))
         if state.is_bootstrapped and not self._has_reported_cluster_id:
+            # The id is final now. It differs for each incarnation (bootstrap or restore) of a
+            # cluster.
             self._has_reported_cluster_id = True
             outbox.append((GATEWAY, ClusterIdAssigned(state.incarnation.cluster_id)))
         if now_us >= self._commits.deadline:
@@ -320,11 +324,11 @@ class StateMachine:
             "leases": len(state.leases.by_id),
             "watches": len(self._watches),
             "compacted": state.compacted_revision,
-            "revision_gaps": state.incarnation.gaps.ranges,
-            "sweeping": is_compaction_due(state),
+            "revision_gaps": state.incarnation.gaps.ranges,  # Revisions skipped by restores.
+            "sweeping": is_compaction_due(state),  # Compacted versions are being deleted.
             "quota": self._quota.size,
             "quota_reached": self._quota.is_reached,
-            "checking": not state.is_loaded,
+            "checking": not state.is_loaded,  # state.db is being verified after a restart.
             "receiving": self._receiver.store is not None,
             "waiting_for_space": self._receiver.waits_for_space,
             "waiting_reads": len(self._reads),

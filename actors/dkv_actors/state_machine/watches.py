@@ -6,6 +6,10 @@ response or is synced again. Changes that arrive in the meantime are batched int
 
 Each principal has its own job, so that one principal's watches cannot starve those of another. A
 poll is identified by the batch number that the gateway has given it.
+
+A job is a generator that `JobRunner` advances in short steps. Each step charges its estimated
+duration in microseconds to `State.budget`, which limits the work per turn (one call of the actor's
+`handle`). Positions in the history are version ids, which combine revision and sub-revision.
 """
 
 from bisect import bisect_right
@@ -64,6 +68,7 @@ class _Poll(WatchPoll):
         self.batch = msg.batch
         self.caller = msg.caller
         self.principal = msg.caller.name
+        # A poll may also watch the access rules. It returns at once if they have changed.
         wait_ms = 0 if self.has_stale_access_version(state) else msg.wait_ms
         self.wait_until_us = now_us + wait_ms * MS
         self.deadline_us = now_us + msg.ttl_ms * MS

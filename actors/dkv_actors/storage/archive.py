@@ -4,8 +4,9 @@
     former/moving-ID/    marks the files with this disk id for archiving at the next start
     former/1/ former/2/  archived data directories; the highest number is the newest
 
-The disk id is the random id that log.db gets when it is created. Each step can be interrupted and
-repeated. Callers must hold the data directory's lock.
+A node is evicted when its cluster no longer accepts its data directory. The disk id is the random
+id that log.db gets when it is created. Each step can be interrupted and repeated. Callers must hold
+the data directory's lock.
 """
 
 import shutil

@@ -3,7 +3,7 @@
 A chunk can occupy a whole SQLite page, and reading one version decodes its whole chunk. So a chunk
 should hold about one page of versions. The store merges an underfull chunk with its neighbours,
 unless they hold large versions. As a result, the pages in use take less than twice the size of the
-versions (`version_bytes`, plus the names of their authors).
+versions (`version_bytes`, plus the names of the principals that wrote them).
 """
 
 from collections.abc import Iterable

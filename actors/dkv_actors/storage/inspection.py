@@ -80,13 +80,14 @@ def _fill_report(directory: Path, log_store: SqliteLogStore, report: JsonObject)
     hard_state = _read_hard_state(log_store)
     report |= {
         "node": hard_state.name,
-        "disk": f"{hard_state.disk_id:016x}",
+        "disk": f"{hard_state.disk_id:016x}",  # The data directory's random id.
         "format": hard_state.format,
         "joined": hard_state.joining,
         "term": hard_state.term,
         "vote": f"{hard_state.voted_for:016x}" if hard_state.voted_for else None,
-        "log_base": hard_state.base.index,
+        "log_base": hard_state.base.index,  # The last entry removed by log compaction.
     }
+    # The watermark file records what the log must at least contain, in order to detect data loss.
     watermark_store = FileWatermarkStore(directory / "watermark")
     watermark = watermark_store.read()
     report["watermark"] = watermark and {
@@ -111,6 +112,8 @@ def _fill_report(directory: Path, log_store: SqliteLogStore, report: JsonObject)
 
 def _describe_cluster(recovered: start_checks.Recovered, store: Store) -> JsonObject:
     """Return the report's fields for the last log entry and the cluster."""
+    # The cluster id combines the bootstrap settings (the seed) with a random nonce from the first
+    # leader, so that a recreated cluster, a new incarnation, has a different id.
     incarnation = Incarnation(
         recovered.seed.cluster_id(), Records(dict(store.records())).get(NONCE_RECORD)
     )
@@ -122,7 +125,7 @@ def _describe_cluster(recovered: start_checks.Recovered, store: Store) -> JsonOb
         },
         "cluster": incarnation.cluster_id.hex(),
         "token": recovered.seed.token,
-        "salt": recovered.seed.salt.hex() or None,
+        "salt": recovered.seed.salt.hex() or None,  # Only a restored cluster has a salt.
         "secured": bool(recovered.seed.authority),
         "members": [
             {"name": name, "disk": f"{disk_id:016x}" if disk_id else None}

@@ -30,19 +30,19 @@ class HardState(NamedTuple):
         name: The node's name.
         disk_id: The random id of this data directory.
         joining: Whether the directory was created to join a cluster rather than to bootstrap one.
-        genesis: The payload of entry 1: the cluster's seed and limits.
+        genesis: The payload of entry 1: the cluster's bootstrap settings and limits.
         genesis_checksum: The checksum of entry 1.
         term: The current term.
         voted_for: The disk id of the candidate that got this node's vote in that term, or 0.
         base: The last entry that was trimmed from the start of the log.
-        base_cluster_time_ms: The cluster time of that entry.
+        base_cluster_time_ms: That entry's cluster time, the replicated clock for expiring leases.
         initial_config_index: The index of the entry with the initial configuration, or 0.
         initial_config_checksum: The checksum of that entry.
         members: The encoded member records.
         bootstrapped_index: The index of the entry that completed the bootstrap, or 0.
         config_index: The index of the latest configuration entry.
         removed: The encoded records of removed members.
-        feature_level: The cluster's feature level.
+        feature_level: The cluster's feature level, the counterpart of etcd's cluster version.
     """
 
     format: int

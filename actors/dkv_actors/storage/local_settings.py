@@ -112,7 +112,7 @@ def _open(path: Path) -> SqliteDict:
     def operation() -> SqliteDict:
         file = SqliteDict(
             str(path),
-            tablename="notes",
+            tablename="notes",  # The name is part of the file format.
             encode=_encode,
             decode=_decode,
             outer_stack=False,

@@ -22,7 +22,8 @@ from dkv_actors.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database, storag
 _CACHE_KIB = 8 * 1024
 CHECKPOINT_PAGES = 4_000  # Checkpointing this many pages delays acknowledgements by 30 to 40 ms.
 
-# `tick` is the entry's cluster time, `wall` its Unix time, and `chk` a checksum.
+# The names are part of the file format. `tick` is the entry's time on the cluster's replicated
+# clock, `wall` its Unix time, and `chk` a checksum. The table `hard` holds the hard state.
 _SCHEMA = """
 CREATE TABLE entries (
     idx INTEGER PRIMARY KEY, term INTEGER NOT NULL, kind INTEGER NOT NULL,
@@ -42,7 +43,7 @@ class SqliteLogStore:
 
     Args:
         path: The file, which is created if necessary.
-        guard: The guard shared by the directory's files, if there is one.
+        guard: Detects when another process deletes or replaces the directory's files.
 
     Attributes:
         is_new: Whether the file had no tables when it was opened.

@@ -42,12 +42,13 @@ class Survivor(NamedTuple):
         hard_state: The directory's hard state.
         cluster: The cluster id. Empty if the log ends before the bootstrap completed.
         last: The position of the last log entry.
-        watermark: The committed index that the watermark file records.
+        watermark: The committed index in the watermark file, a separate record of what the log must
+            at least contain.
         committed: The last index that the node knew to be committed.
         applied: The state's applied index before the replay.
         revision: The revision after replaying the whole log.
         keys: The number of keys after the replay.
-        checksums: Entry checksums by index, starting at the log's base.
+        checksums: Entry checksums by index, starting at the log's base (its last compacted entry).
         revisions: The revision after each entry, by index, starting at `applied`.
     """
 
@@ -72,9 +73,10 @@ class Survivor(NamedTuple):
         """The revisions of the entries that this node did not know to be committed.
 
         A later leader may have used the same revisions for other writes, which clients have seen.
+        They therefore become a `Gap`: a range of revisions that the restored cluster rejects.
         """
-        # The first revision is not always the lowest: completing the bootstrap of a restored
-        # cluster may lower its provisional revision.
+        # The first revision is not always the lowest: a restored cluster starts at a provisional
+        # revision, and may replace it with a lower one when its bootstrap completes.
         recent = [revision for index, revision in self.revisions.items() if index >= self.committed]
         confirmed = min(recent, default=self.revision)
         return Gap(confirmed + 1, self.revision) if confirmed < self.revision else None
@@ -127,6 +129,7 @@ def _replay(directory: Path, exit_stack: ExitStack) -> tuple[Survivor, State]:
         exit_stack.callback(state_store.close, orderly=False)
     applied = store.meta().applied_index
     recovered = start_checks.verify(log_store, watermark_store, store.meta())
+    # The seed holds the cluster's bootstrap settings, which are stored in entry 1 (genesis).
     state = State(
         store, recovered.limits, recovered.seed.cluster_id(), gaps=genesis_gaps(recovered.seed)
     )
@@ -139,6 +142,7 @@ def _replay(directory: Path, exit_stack: ExitStack) -> tuple[Survivor, State]:
     revisions = _apply_log(state, log_store, recovered.last.index)
     survivor = Survivor(
         hard_state=recovered.hard_state,
+        # Each bootstrap or restore creates a new incarnation, which has its own cluster id.
         cluster=state.incarnation.cluster_id if state.is_bootstrapped else b"",
         last=recovered.last,
         watermark=recovered.watermark.index,

@@ -9,9 +9,10 @@ the salt and the backup's hash. Directories from different backups or salts thus
 * Leases are restored with their full TTL.
 * Sessions are not restored, and their clients get `session_lost`: the responses since the backup
   are gone, so retries could not be deduplicated. New session ids come from a range that no other
-  cluster uses, derived from the salt and the bootstrap nonce (`dkv.kv.incarnation`).
+  cluster uses, derived from the salt and a random number that the first leader chooses.
 * The revision jumps ahead, because revisions serve as fencing tokens and the old cluster may have
-  issued many since the backup (`dkv.kv.revision_gaps`).
+  issued many since the backup. The skipped range is a gap (`dkv.kv.revision_gaps`). This module
+  makes a provisional jump without a clock, which the first leader's clock later replaces.
 
 Restoring is idempotent. The marker file `unfinished` exists while the state is being written, so
 that the leftovers of an interrupted restore can be deleted safely.
@@ -66,7 +67,7 @@ def restore(
         seed: The identity of the new cluster.
         summary: The backup's verified metadata.
         parts: The backup's key versions, in batches and in ascending order.
-        rng: Generates the directory's disk id.
+        rng: Generates the disk id, the random id that identifies the directory.
 
     Returns:
         False if the same restore had already created the directory, otherwise True.
@@ -114,7 +115,8 @@ def _clear_locked(directory: Path) -> bool:
     """Implement `clear_if_unused` for a directory that this process has locked.
 
     The marker file permits deleting a state, but never a non-empty log or watermark, because a node
-    may have been started in the directory despite the marker.
+    may have been started in the directory despite the marker. The watermark is a separate file that
+    records what the log must at least contain.
     """
     if any(directory.glob("state*.db*")) and not (directory / _MARKER_FILE).exists():
         return False

@@ -1,4 +1,8 @@
-"""Restore a member from a backup file. `dkv_actors.storage.restore` writes the directory."""
+"""Restore a member from a backup file. `dkv_actors.storage.restore` writes the directory.
+
+The restored members form a new cluster. Its id is derived from a `ClusterSeed`, the bootstrap
+settings, which include a salt so that the id differs from the old cluster's.
+"""
 
 import secrets
 import select
@@ -121,6 +125,7 @@ def find_skip_reason(
         Misconfigured: The deadline `until` is too far in the future.
     """
     if check_name(name, "--name") not in initial_members:
+        # In these messages, a "founder" is an initial member.
         return f"{name} is no founder, and gets its data from the cluster"
     if not clear_if_unused(directory):
         return f"{directory} has a node's data"

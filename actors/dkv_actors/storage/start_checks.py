@@ -10,6 +10,9 @@ acknowledgements, so it must not take part in Raft. The checks are:
   write: SQLite has already rolled those back, so the entry may have been acknowledged.
 * The log contains the last entry that state.db applied, or starts right after it. If the node
   crashed just after installing a snapshot, the log is reset to start after the snapshot.
+
+The log's base is its last trimmed entry. Entry 1, the genesis entry, holds the cluster's bootstrap
+settings (`ClusterSeed`). The feature level is the counterpart of etcd's cluster version.
 """
 
 from typing import NamedTuple

@@ -13,6 +13,8 @@ not yet in the file come from memory, and the rest through a separate read-only 
 
 Keys are indexed in memory (`dkv.kv.key_index`). The id and checksum of every chunk are also kept in
 memory, because SQLite may silently return wrong rows, or omit rows, if a page is corrupt or stale.
+
+Long operations process about `SLICE_BYTES` per call, so that they do not block the event loop.
 """
 
 import sqlite3
@@ -80,7 +82,7 @@ class SqliteStateStore:
     Args:
         path: The file, which is created if necessary.
         disk_id: The id of the data directory, which is stored in a new file.
-        guard: The guard shared by the directory's files, if there is one.
+        guard: Detects when another process deletes or replaces the directory's files.
         wake: Called on the writer thread when `poll_commit` has a new result.
 
     Raises:

@@ -4,7 +4,8 @@ This lets the state machine keep applying entries during disk I/O. The thread ow
 connection that writes or checkpoints, because two such connections can corrupt a WAL database
 before SQLite 3.51.3. An error stops the thread and is passed to the store, where it is fatal.
 
-`state_db` describes the tables and explains chunks.
+Each row of the `chunks` table holds about one page of consecutive key versions. The `sessions`
+table holds all mutable records, including leases and permissions. See `state_db` for details.
 """
 
 import time

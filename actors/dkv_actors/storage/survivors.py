@@ -69,5 +69,6 @@ def back_up_directory(directory: Path, file: Path) -> Survivor:
         open_output(file) as stream,
         replay_directory(copy) as (survivor, state),
     ):
+        # `unconfirmed` is the range of revisions that this node did not know to be committed.
         save(state, stream, time.time_ns() // 1_000_000, survivor.unconfirmed)
     return survivor

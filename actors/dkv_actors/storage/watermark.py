@@ -9,7 +9,7 @@ slot is always intact. A slot consists of:
 
     header            magic, sequence, entry index and term, current term, vote, entry checksum
     header digest
-    acknowledgements  a count, then each member's disk id and acknowledged index
+    acknowledgements  a count, then each member's data directory id and acknowledged index
     digest            covers the header and the acknowledgements
 """
 
@@ -26,7 +26,7 @@ from dkv_actors.storage.interfaces import Watermark
 from dkv_actors.storage.sqlite import storage_error
 
 SLOT_BYTES = 4096
-_MAGIC = b"dkvwitn1"
+_MAGIC = b"dkvwitn1"  # An arbitrary signature, fixed by the file format.
 _HEADER = struct.Struct(f">8sQqqqq{CHECKSUM_BYTES}s")
 _DIGEST_BYTES = 16
 _ACK = struct.Struct(">qq")

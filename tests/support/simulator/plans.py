@@ -1,4 +1,4 @@
-"""Modifies a `Plan`, the nested configuration from which a node's actors are built."""
+"""Modifies a `NodeSpec`, the nested configuration from which a node's actors are built."""
 
 from typing import Any
 
