@@ -21,7 +21,7 @@ from benchmarks.harness import cleanup, machine
 from benchmarks.harness.closed_loop import ClosedLoop
 from benchmarks.harness.workloads import Workload
 from benchmarks.systems import http2
-from dkv.etcd.budgets import Account, Budgets
+from dkv.etcd.budgets import Budgets, ResourceAccount
 from dkv.etcd.dispatcher import CallMetadata, Exchange
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.transport.port import Port
@@ -40,7 +40,7 @@ class _StubDispatcher:
 
     def __init__(self) -> None:
         self.budgets = Budgets()
-        self._account = Account(self.budgets.for_user(""))
+        self._account = ResourceAccount(self.budgets.for_user(""))
 
     async def serve(self, _method: object, metadata: CallMetadata, exchange: Exchange) -> None:
         metadata.connection.assign(self._account.budget)

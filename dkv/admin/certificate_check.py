@@ -10,7 +10,7 @@ from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
 from dkv.security.identity import CURVE_KEY_KIND, load_certificate
 from dkv.security.issuing.revocation_file import read_revocations
-from dkv.security.secrets import derive_curve_pair, is_locked, read_secret
+from dkv.security.secrets import derive_curve_pair, is_encrypted, read_secret
 from dkv.security.trust_file import load_trust
 
 
@@ -76,7 +76,7 @@ def _verify_bundle(path: Path, cacert: Path | None, now_s: int) -> VerifiedFile:
     if cacert:
         trust = load_trust(cacert)
         trust.verify_certificate(bundle.certificate.text, str(path), None, CLIENT_ROLES)
-    if is_locked(path):
+    if is_encrypted(path):
         bundle.check(now_s)
         return VerifiedFile(bundle.certificate, KeyStatus.ENCRYPTED)
     return VerifiedFile(bundle.identity(now_s).certificate, KeyStatus.MATCHES)
@@ -86,7 +86,7 @@ def _check_key(path: Path, certificate: Certificate) -> KeyStatus:
     key = path.with_suffix(".key")
     if not key.exists():
         return KeyStatus.MISSING
-    if is_locked(key):
+    if is_encrypted(key):
         return KeyStatus.ENCRYPTED
     if derive_curve_pair(read_secret(key, CURVE_KEY_KIND)).public != certificate.curve_key:
         raise CertificateError(f"{key} is not the key of {path}: they belong to different pairs")

@@ -219,7 +219,7 @@ class LoadConnection:
             self._allocate_sequences(len(keys)) if is_put and self._sessions else (None, 0)
         )
         session_id = session.id if session else 0
-        lowest = session.lowest if session else 0
+        lowest = session.lowest_pending_sequence if session else 0
         self._message_id += 1
         op = self._load.put if is_put else self._load.get
         frame = op.build_message(

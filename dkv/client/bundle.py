@@ -17,17 +17,21 @@ from typing import NamedTuple
 from dkv.errors import Code
 from dkv.ids import parse_address, split_addresses
 from dkv.security.armor import decode_pem
-from dkv.security.certificate import CLIENT_ROLES, LABEL, Certificate, decode_certificate
+from dkv.security.certificate import (
+    CERTIFICATE_PEM_LABEL,
+    CLIENT_ROLES,
+    Certificate,
+    decode_certificate,
+)
 from dkv.security.errors import CertificateError, CorruptFileError
 from dkv.security.files import read_file
 from dkv.security.identity import AUTHORITY_KEY_FILE, CURVE_KEY_KIND, Identity
-from dkv.security.secrets import LABEL as KEY_LABEL
-from dkv.security.secrets import decode_secret, derive_curve_pair
-from dkv.security.trust_file import AUTHORITY_LABEL, Trust, read_trust
+from dkv.security.secrets import KEY_PEM_LABEL, decode_secret, derive_curve_pair
+from dkv.security.trust_file import AUTHORITY_PEM_LABEL, Trust, read_trust
 
 MAX_BUNDLE_BYTES = 64 * 1024
 _ENDPOINTS = "endpoints:"
-_LABELS = (LABEL, KEY_LABEL, AUTHORITY_LABEL)
+_LABELS = (CERTIFICATE_PEM_LABEL, KEY_PEM_LABEL, AUTHORITY_PEM_LABEL)
 
 
 class BundleText:
@@ -158,7 +162,9 @@ def load_bundle(source: str | Path | BundleText) -> Bundle:
         if address.strip()
     ]
     trust = read_trust(text, label)
-    certificate = decode_certificate(decode_pem(LABEL, text, label)[0], trust.authority, label)
+    certificate = decode_certificate(
+        decode_pem(CERTIFICATE_PEM_LABEL, text, label)[0], trust.authority, label
+    )
     return Bundle(path, tuple(endpoints), certificate, trust, text)
 
 

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 from dkv.client.bundle import load_bundle
 from dkv.security.armor import decode_pem
-from dkv.security.certificate import LABEL, Certificate, decode_certificate
+from dkv.security.certificate import CERTIFICATE_PEM_LABEL, Certificate, decode_certificate
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
 from dkv.security.trust_file import load_trust
@@ -55,7 +55,7 @@ def read_signed_certificate(path: Path, authority: bytes) -> Certificate:
     Raises:
         CertificateError: The file has no certificate that this authority signed.
     """
-    blobs = decode_pem(LABEL, read_file(path, max_bytes=_MAX_FILE_BYTES), str(path))
+    blobs = decode_pem(CERTIFICATE_PEM_LABEL, read_file(path, max_bytes=_MAX_FILE_BYTES), str(path))
     if not blobs:
         raise CertificateError(f"{path} is neither a certificate nor a bundle")
     return decode_certificate(blobs[0], authority, str(path))

@@ -12,7 +12,7 @@ from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar
 
 from msgspec.structs import astuple
 
-from dkv.client.grouping import ACCESS, ALONE, CallResult
+from dkv.client.grouping import ACCESS, UNBATCHED, CallResult
 from dkv.client.results import (
     AccessList,
     ClusterInfo,
@@ -375,7 +375,7 @@ def access(consistency: str) -> CallSpec[AccessList]:
 def change_access(op: ops.Operation, last_field: str | None = None) -> CallSpec[bool]:
     """Build a change of the access control rules. `last_field` is passed to `encode`."""
     # A revocation is sent without a session, so it cannot share a message with other changes.
-    kind = ALONE if isinstance(op, ops.AccessRevoke) else ACCESS
+    kind = UNBATCHED if isinstance(op, ops.AccessRevoke) else ACCESS
     return CallSpec(encode(op, last_field), raw_result, kind=kind)
 
 
@@ -444,7 +444,7 @@ def execute(op: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallSpec[
     # Unlike `|`, this raises `TypeError` if an argument is given twice.
     arguments = dict(**positional, **kwargs)
     # A put that keeps its value may copy a large value, so nodes accept it only on its own.
-    kind = ALONE if arguments.get("keep_value") else None
+    kind = UNBATCHED if arguments.get("keep_value") else None
     wait_ms = arguments.get("wait_ms")
     wait_us = wait_ms * MS if op == "watch" and type(wait_ms) is int else 0
     return CallSpec(ops.operation(op, **arguments), raw_result, kind=kind, wait_us=wait_us)

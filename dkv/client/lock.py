@@ -35,7 +35,7 @@ _REVOKE_TIMEOUT_S = 1.0
 # A waiter reads the queue again at least this often.
 _QUEUE_REFRESH_S = 600.0
 # A holder starts to watch its own key after this delay, so briefly held locks need no watch.
-_GUARD_DELAY_S = 0.25
+_OWN_KEY_WATCH_DELAY_S = 0.25
 _OUTAGE_ERRORS: tuple[type[Exception], ...] = LeaseLost, Uncertain, Unavailable
 _OUT_OF_QUEUE = "its key was deleted, or taken from its lease"
 _NOT_FIRST = "an older contender is back in the queue, as after a restore"
@@ -228,7 +228,7 @@ class _Contender:
             # Set the position first: another thread that sees the lease reads the position next.
             self._position = position
             self._lease = lease
-            lease._run_while_held(self._guard(lease, position))
+            lease._run_while_held(self._watch_own_key(lease, position))
             return token
         finally:
             if self._lease is not lease:
@@ -267,13 +267,13 @@ class _Contender:
             page = None
 
     # -- holding ---------------------------------------------------------------------------------
-    async def _guard(self, lease: AsyncLease, position: QueuePosition) -> None:
+    async def _watch_own_key(self, lease: AsyncLease, position: QueuePosition) -> None:
         """Watch the holder's key, and mark the lock as lost if the key leaves the queue.
 
         An operator may delete or overwrite the key, for example. The lock is also lost if the
         client may no longer read the key, because it could not detect such a change.
         """
-        await asyncio.sleep(_GUARD_DELAY_S)
+        await asyncio.sleep(_OWN_KEY_WATCH_DELAY_S)
         reason = _OUT_OF_QUEUE
         with suppress(LeaseLost):
             while True:
@@ -291,7 +291,7 @@ class _Contender:
                     if error.code is Code.DENIED:
                         reason = str(error)
                         break
-                    await asyncio.sleep(_GUARD_DELAY_S)
+                    await asyncio.sleep(_OWN_KEY_WATCH_DELAY_S)
         lease._mark_lost(reason)
         # Without the lease, no later put can bring the key back into the queue.
         lease._start_revoke()
@@ -433,7 +433,7 @@ class AsyncElection(_Contender):
                 if await self._kv.txn([position], [put]):
                     position.confirm(version + 1)
                     return
-            # Someone else has changed the key. Wait until `_guard` either confirms the new version
+            # Someone else has changed the key. Wait until `_watch_own_key` either confirms the new version
             # or marks the lease as lost.
             while lease.remaining and position.version == version:
                 await asyncio.sleep(RETRY_DELAY_S)

@@ -27,12 +27,12 @@ from random import Random
 from typing import NamedTuple, Protocol
 
 from dkv.client.grouping import (
-    ALONE,
     NO_ENDPOINT,
     PAUSED,
     QUEUED,
     READS,
     READY,
+    UNBATCHED,
     Call,
     CallGroup,
     CallResult,
@@ -192,7 +192,7 @@ class RetryEngine:
         group = CallGroup(call.name, call.kind, call.pinned_endpoint)
         self._groups[group] = None
         self.ready.append(group)
-        if call.kind != ALONE and self._pipeline:
+        if call.kind != UNBATCHED and self._pipeline:
             self._open_groups[call.kind] = group
         group.add(call)
 
@@ -394,7 +394,7 @@ class RetryEngine:
         self._open_groups.clear()
         if self._pipeline:
             for group in self._session_queue:
-                if group.pending_count and group.kind != ALONE:
+                if group.pending_count and group.kind != UNBATCHED:
                     self._open_groups[group.kind] = group
         endpoints.discard(PAUSED)
         return endpoints
@@ -429,7 +429,9 @@ class RetryEngine:
         session = self._session
         frame = group.encode(
             message_id,
-            session.lowest if group.session == session.id else group.first_sequence,
+            session.lowest_pending_sequence
+            if group.session == session.id
+            else group.first_sequence,
             self.now_us,
             self._user,
         )

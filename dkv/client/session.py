@@ -43,7 +43,7 @@ class SessionSequence:
         return bool(self._in_flight) or now_us - self._last_used_us < self._ttl_us // 2
 
     @property
-    def lowest(self) -> int:
+    def lowest_pending_sequence(self) -> int:
         """The lowest sequence number in flight, or the next number if none is in flight."""
         return next(iter(self._in_flight), self._next_sequence)
 
@@ -58,17 +58,17 @@ class SessionSequence:
         Returns:
             The first sequence number, or 0 if the window is full.
         """
-        first = self._next_sequence
-        if first + count - self.lowest > SEQUENCE_WINDOW:
+        first_sequence = self._next_sequence
+        if first_sequence + count - self.lowest_pending_sequence > SEQUENCE_WINDOW:
             return 0
         if self._in_flight and self._in_flight_bytes + size > CLIENT_WINDOW_BYTES:
             return 0
-        self._next_sequence = first + count
-        self._in_flight[first] = size
+        self._next_sequence = first_sequence + count
+        self._in_flight[first_sequence] = size
         self._in_flight_bytes += size
         self._last_used_us = now_us
-        return first
+        return first_sequence
 
-    def release(self, first: int) -> None:
-        """Remove the message that starts at sequence number `first` from the window."""
-        self._in_flight_bytes -= self._in_flight.pop(first, 0)
+    def release(self, first_sequence: int) -> None:
+        """Remove the message that starts at sequence number `first_sequence` from the window."""
+        self._in_flight_bytes -= self._in_flight.pop(first_sequence, 0)

@@ -29,12 +29,12 @@ from dkv.client.gevent_compat import Wakeup, current_thread_or_greenlet, get_pol
 from dkv.client.grouping import CallResult, DoneCallback
 from dkv.errors import Code, RequestError, Uncertain
 
-_NESTED = (
+_NESTED_CALL_MESSAGE = (
     "a signal handler or a finaliser cannot wait for a pipeline while it interrupts another call "
     "of this client"
 )
-_FORKED = "the parent process began this call, and only it gets the result"
-_LOST = "the client was interrupted, and has lost the result of this call"
+_FORKED_MESSAGE = "the parent process began this call, and only it gets the result"
+_RESULT_LOST_MESSAGE = "the client was interrupted, and has lost the result of this call"
 
 
 class SharedEngine:
@@ -115,7 +115,7 @@ class SharedEngine:
 
     def _run(self, queue: "list[_Waiter]", is_done: Callable[[], object]) -> None:
         if self._is_nested():
-            raise Uncertain(Code.LOST, _NESTED, "unknown")
+            raise Uncertain(Code.LOST, _NESTED_CALL_MESSAGE, "unknown")
         self._wait(queue, is_done)
 
     def close(self) -> None:
@@ -159,7 +159,7 @@ class SharedEngine:
             while True:
                 # Only a fork replaces the queue.
                 if queue is not self._queue and not is_done():
-                    raise Uncertain(Code.LOST, _FORKED, "unknown")
+                    raise Uncertain(Code.LOST, _FORKED_MESSAGE, "unknown")
                 is_driver = queue[0] is waiter
                 if is_driver:
                     self._drive(ready)
@@ -214,7 +214,7 @@ class SharedEngine:
         wake_us = self._engine.wake_us()
         # If the engine has no pending call, the awaited result can never arrive.
         if wake_us is None or self._engine.retries.wake_us is None:
-            raise Uncertain(Code.LOST, _LOST, "unknown")
+            raise Uncertain(Code.LOST, _RESULT_LOST_MESSAGE, "unknown")
         return self._poll.poll(self._engine.time_until(wake_us) // 1_000 + 1)
 
     def _register(self) -> None:

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, NoReturn, TypeVar, Unpack
 
 from dkv.client import calls
 from dkv.client.calls import CallSpec, HasId, Key, PageOptions, as_bytes, encode, lease_id
-from dkv.client.grouping import ALONE, PUTS, WRITES, CallResult
+from dkv.client.grouping import PUTS, UNBATCHED, WRITES, CallResult
 from dkv.client.results import Difference, Item, Response, Written
 from dkv.errors import Code, Invalid
 from dkv.limits import KIB, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH, take_within_size
@@ -465,7 +465,7 @@ def transact(transaction: Do, consistency: str = calls.LINEARIZABLE) -> CallSpec
 def _choose_kind(flags: WriteFlags) -> str:
     """Return the kind of calls with which a transaction may share a message (`grouping.py`)."""
     if flags.must_be_alone:
-        return ALONE
+        return UNBATCHED
     return PUTS if flags.needs_space else WRITES
 
 

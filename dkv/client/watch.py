@@ -124,9 +124,9 @@ class SharedPolls:
 
     def find(self, spec: WatchSpec, position: Cursor) -> _Fetch | None:
         """Return a running poll that began at this position or shortly before it."""
-        lowest = Cursor(position.cluster, position.version_id - _MAX_SHARED_POLL_LAG)
+        oldest_start = Cursor(position.cluster, position.version_id - _MAX_SHARED_POLL_LAG)
         for poll in self._polls.get(spec, ()):
-            is_near = poll.cursor is not None and lowest <= poll.cursor <= position
+            is_near = poll.cursor is not None and oldest_start <= poll.cursor <= position
             is_running = not poll.task.done() and poll.task.get_loop() is asyncio.get_running_loop()
             if is_near and poll.watch_count and is_running:
                 return poll

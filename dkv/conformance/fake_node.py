@@ -26,7 +26,7 @@ from dkv.protocol.txn import classify_txn, read_txn
 from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
 from dkv.security.armor import decode_pem
-from dkv.security.certificate import LABEL, Certificate
+from dkv.security.certificate import CERTIFICATE_PEM_LABEL, Certificate
 from dkv.security.errors import CorruptFileError
 
 _VALIDATOR = Validator(ClusterLimits(), CURRENT_RELEASE.level)
@@ -139,10 +139,10 @@ def build_error(code: str, applied: str = "no", leader: str = "", **extra: Any) 
 def _presents_certificate(present: ReceivedOp, certificate: bytes) -> bool:
     """Return whether the request contains exactly this certificate, ignoring PEM comments."""
     try:
-        presented = decode_pem(LABEL, present.arguments["certificate"], "present")
+        presented = decode_pem(CERTIFICATE_PEM_LABEL, present.arguments["certificate"], "present")
     except CorruptFileError:
         return False
-    return presented == decode_pem(LABEL, certificate, "the certificate")
+    return presented == decode_pem(CERTIFICATE_PEM_LABEL, certificate, "the certificate")
 
 
 def _must_wait(request: ReceivedOp, reply: FakeReply, now_s: float) -> bool:

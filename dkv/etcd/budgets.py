@@ -5,12 +5,12 @@ require authentication, its anonymous callers count as one user. A budget covers
 
     resource               at the limit
     event-loop time        the user's tasks wait (scheduler.py)
-    requests to the node   the user's requests wait for a slot in a `Window`
+    requests to the node   the user's requests wait for a slot in a `RequestLimiter`
     memory                 the user's stalled or largest calls and connections are evicted
     connections            the user with the most connections loses one (transport/connection.py)
     watches                new watches are rejected (services/watch_feed.py)
 
-Each connection and each call has an `Account`, to which it charges memory before keeping it. The
+Each connection and each call has an `ResourceAccount`, to which it charges memory before keeping it. The
 size of a response from the node is not known in advance, so each request in flight counts as a
 maximum-size response. When the whole port is short of memory, eviction starts with the user who
 uses the most.
@@ -58,7 +58,7 @@ class RequestKind(IntEnum):
     CATCH_UP = auto()  # All reads for one batch of history of a lagging watch.
 
 
-_WINDOW_SIZES = {
+_MAX_IN_FLIGHT = {
     RequestKind.READ: limits.ETCD_MAX_USER_READS,
     RequestKind.READ_WRITE: limits.ETCD_MAX_USER_READS // 2,
     RequestKind.WRITE: limits.SEQUENCE_WINDOW,
@@ -76,7 +76,7 @@ class Budgets:
         used_bytes: Memory charged by all authenticated users.
         dropped_bytes: Memory evicted or released in bulk since the last garbage collection.
         in_flight: All users' requests to the node that await a response.
-        stalled: Accounts that wait for their client to read; see `Account.begin_stall`.
+        stalled: Accounts that wait for their client to read; see `ResourceAccount.begin_stall`.
     """
 
     def __init__(self, _node: object = None) -> None:
@@ -84,7 +84,7 @@ class Budgets:
         self.used_bytes = 0
         self.dropped_bytes = 0
         self.in_flight = Counter[RequestKind]()
-        self.stalled: dict[Account, Callable[[], bool] | None] = {}
+        self.stalled: dict[ResourceAccount, Callable[[], bool] | None] = {}
         self.unauthenticated = Budget(self, None)
         self._users: dict[str, Budget] = {}
 
@@ -142,13 +142,13 @@ class Budget:
         watches: The number of watches, weighted by key length (`watch_feed.watch_weight`).
     """
 
-    def __init__(self, port: Budgets, user: str | None) -> None:
-        self.port = port
+    def __init__(self, pool: Budgets, user: str | None) -> None:
+        self.pool = pool
         self.user = user
         self.is_authenticated = user is not None
         self.run_queue = RunQueue(prefers_new_sources=not self.is_authenticated)
-        self.windows = {kind: Window(kind, self) for kind in RequestKind}
-        self.accounts: dict[Account, None] = {}  # An ordered set, oldest first.
+        self.limiters = {kind: RequestLimiter(kind, self) for kind in RequestKind}
+        self.accounts: dict[ResourceAccount, None] = {}  # An ordered set, oldest first.
         self.used_bytes = 0
         self.queued_event_bytes = 0
         self.abandoned_bytes = 0
@@ -158,7 +158,7 @@ class Budget:
         """Evict accounts until the budget uses at most `size` bytes."""
         now_s = monotonic()
 
-        def eviction_priority(account: Account) -> tuple[bool, float]:
+        def eviction_priority(account: ResourceAccount) -> tuple[bool, float]:
             if not self.is_authenticated:
                 # Ties go to the oldest account. Evicting by size alone would let many tiny
                 # connections displace every login.
@@ -175,7 +175,7 @@ class Budget:
                 account.evict(f"the requests and responses of {owner} take too much memory")
 
 
-class Account:
+class ResourceAccount:
     """The memory of one connection or call, and the `scheduler.Owner` of its tasks.
 
     Args:
@@ -218,20 +218,20 @@ class Account:
         if self.is_closed:
             return
         budget = self.budget
-        port = budget.port
+        pool = budget.pool
         self.used_bytes += size
         budget.used_bytes += size
         if not budget.is_authenticated:
             # This memory stays out of the port's total, so that it cannot get a user evicted.
-            if size > 0 and budget.used_bytes > port.limits.unauthenticated_bytes:
-                budget.shrink_to(port.limits.unauthenticated_bytes)
+            if size > 0 and budget.used_bytes > pool.limits.unauthenticated_bytes:
+                budget.shrink_to(pool.limits.unauthenticated_bytes)
             return
-        port.used_bytes += size
+        pool.used_bytes += size
         if size > 0:
-            if budget.used_bytes > port.limits.user_bytes:
-                budget.shrink_to(port.limits.user_bytes)
-            if port.used_bytes > port.limits.port_bytes:
-                port.reclaim()
+            if budget.used_bytes > pool.limits.user_bytes:
+                budget.shrink_to(pool.limits.user_bytes)
+            if pool.used_bytes > pool.limits.port_bytes:
+                pool.reclaim()
 
     def resize_response(self, size: int) -> None:
         """Set the bytes that are held for the next response."""
@@ -259,12 +259,12 @@ class Account:
         """
         if not self.is_closed:
             self.waiting_since_s = monotonic()
-            self.budget.port.stalled[self] = is_exempt
+            self.budget.pool.stalled[self] = is_exempt
 
     def end_stall(self) -> None:
         """Cancel the timeout of `begin_stall`."""
         self.waiting_since_s = 0
-        self.budget.port.stalled.pop(self, None)
+        self.budget.pool.stalled.pop(self, None)
 
     def waited_s(self, now_s: float) -> float:
         """Return how long the account has been waiting for its client."""
@@ -273,7 +273,7 @@ class Account:
     def evict(self, reason: str) -> None:
         """Close the account, and abort its connection or call."""
         on_evict = self._on_evict
-        self.budget.port.dropped_bytes += self.used_bytes
+        self.budget.pool.dropped_bytes += self.used_bytes
         self.close()
         # The account's tasks must free their memory before other queued tasks allocate more.
         self.is_urgent = True
@@ -290,7 +290,7 @@ class Account:
             del self.budget.accounts[self]
 
 
-class Window:
+class RequestLimiter:
     """Limits one user's requests of one kind that are in flight at the node.
 
     A sixteenth of the window is always available. The rest is available only to authenticated
@@ -301,27 +301,29 @@ class Window:
     def __init__(self, kind: RequestKind, budget: Budget) -> None:
         self._kind = kind
         self._budget = budget
-        self._port_in_flight = budget.port.in_flight
-        self._guaranteed_slots = max(_WINDOW_SIZES[kind] // 16, 1)
-        self._size = _WINDOW_SIZES[kind] if budget.is_authenticated else self._guaranteed_slots
+        self._port_in_flight = budget.pool.in_flight
+        self._guaranteed_slots = max(_MAX_IN_FLIGHT[kind] // 16, 1)
+        self._size = _MAX_IN_FLIGHT[kind] if budget.is_authenticated else self._guaranteed_slots
         self._in_flight = 0
-        self._follow_ups: deque[asyncio.Future[None]] = deque()
-        self._first_requests: deque[asyncio.Future[None]] = deque()
+        self._priority_waiters: deque[asyncio.Future[None]] = deque()
+        self._normal_waiters: deque[asyncio.Future[None]] = deque()
 
-    async def acquire(self, timeout_s: float | None = None, is_follow_up: bool = False) -> None:
+    async def acquire(
+        self, timeout_s: float | None = None, has_partial_result: bool = False
+    ) -> None:
         """Wait for a slot, which the caller must `release`.
 
         Args:
             timeout_s: How long to wait, or None for no limit.
-            is_follow_up: Whether the call already has a partial result, such as its first page.
+            has_partial_result: Whether the call already has a partial result, such as its first page.
                 Such calls have priority, so that few partial results are in memory at once.
 
         Raises:
             EtcdError: The timeout has passed.
         """
-        if not (self._follow_ups or self._first_requests) and self._try_acquire():
+        if not (self._priority_waiters or self._normal_waiters) and self._try_acquire():
             return
-        waiters = self._follow_ups if is_follow_up else self._first_requests
+        waiters = self._priority_waiters if has_partial_result else self._normal_waiters
         waiter = asyncio.get_running_loop().create_future()
         waiters.append(waiter)
         try:
@@ -341,7 +343,7 @@ class Window:
         """Free a slot, and wake the waiters that can now get one."""
         self._in_flight -= 1
         self._port_in_flight[self._kind] -= 1
-        while waiters := self._follow_ups or self._first_requests:
+        while waiters := self._priority_waiters or self._normal_waiters:
             if waiters[0].cancelled():
                 waiters.popleft()
             elif self._try_acquire():
@@ -367,11 +369,11 @@ class Window:
             return False
         if self._kind not in (RequestKind.READ, RequestKind.READ_WRITE):
             return True
-        port = self._budget.port
-        port_reads = port.in_flight[RequestKind.READ] + port.in_flight[RequestKind.READ_WRITE]
+        pool = self._budget.pool
+        port_reads = pool.in_flight[RequestKind.READ] + pool.in_flight[RequestKind.READ_WRITE]
         return (
-            self._budget.used_bytes + self._in_flight * _RESPONSE_BYTES < port.limits.user_bytes
-            and port.used_bytes + port_reads * _RESPONSE_BYTES < port.limits.port_bytes
+            self._budget.used_bytes + self._in_flight * _RESPONSE_BYTES < pool.limits.user_bytes
+            and pool.used_bytes + port_reads * _RESPONSE_BYTES < pool.limits.port_bytes
         )
 
 

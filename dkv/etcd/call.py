@@ -3,7 +3,13 @@
 from typing import Any
 
 from dkv.client import AsyncClient, Response
-from dkv.etcd.budgets import Account, Budgets, RequestKind, Window, estimate_result_bytes
+from dkv.etcd.budgets import (
+    Budgets,
+    RequestKind,
+    RequestLimiter,
+    ResourceAccount,
+    estimate_result_bytes,
+)
 from dkv.etcd.errors import no_leader
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto import etcd_pb2 as pb
@@ -32,7 +38,7 @@ class Call:
     """
 
     __slots__ = (
-        "_is_follow_up",
+        "_has_partial_result",
         "account",
         "authority",
         "connection",
@@ -51,7 +57,7 @@ class Call:
         authority: str = "",
         is_tls: bool = False,
         timeout: float = 5.0,
-        account: Account | None = None,
+        account: ResourceAccount | None = None,
     ) -> None:
         self.node = node
         self.kv = kv
@@ -59,9 +65,9 @@ class Call:
         self.authority = authority
         self.is_tls = is_tls
         self.timeout = timeout
-        self.account = account or Account(node.singleton(Budgets).for_user(user))
+        self.account = account or ResourceAccount(node.singleton(Budgets).for_user(user))
         self.connection: Connection | None = None
-        self._is_follow_up = False
+        self._has_partial_result = False
 
     async def execute(self, op: ops.Operation) -> Response:
         """Like `request`, but for a typed operation."""
@@ -87,21 +93,21 @@ class Call:
             raise no_leader()
         if not node.is_initialized and node.has_leader:
             await node.initialize()
-        window = self.window(_classify_request(op, arguments))
-        await window.acquire(self.timeout, self._is_follow_up)
+        limiter = self.limiter(_classify_request(op, arguments))
+        await limiter.acquire(self.timeout, self._has_partial_result)
         try:
             reply = await self.kv.request(op, self.timeout, **arguments)
         finally:
-            window.release()
+            limiter.release()
         # Follow-up requests have priority, which a long-lived watch stream must not keep forever.
-        self._is_follow_up = op != "watch"
+        self._has_partial_result = op != "watch"
         if op in _CHARGED_OPERATIONS:
             self.charge_response(estimate_result_bytes(reply.result))
         return reply
 
-    def window(self, kind: RequestKind) -> Window:
+    def limiter(self, kind: RequestKind) -> RequestLimiter:
         """Return the user's in-flight limiter. Requests that bypass `request` must enter it."""
-        return self.account.budget.windows[kind]
+        return self.account.budget.limiters[kind]
 
     def charge_response(self, size: int) -> None:
         """Charge `size` bytes until the next response is sent, or release them if negative."""

@@ -18,7 +18,7 @@ from google.protobuf.message import Message
 
 from dkv.client import RequestError
 from dkv.etcd.auth.authenticator import Authenticator
-from dkv.etcd.budgets import Account, Budget, Budgets
+from dkv.etcd.budgets import Budget, Budgets, ResourceAccount
 from dkv.etcd.call import Call
 from dkv.etcd.errors import (
     DEADLINE_EXCEEDED,
@@ -36,7 +36,7 @@ from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.proto.methods import Method
 from dkv.etcd.proto.reflection import estimate_message_bytes
-from dkv.etcd.scheduler import OWNER
+from dkv.etcd.scheduler import TASK_OWNER
 from dkv.etcd.services.registry import HANDLERS, unsupported_method_error
 from dkv.etcd.transport.connection import Connection
 from dkv.etcd.transport.response_body import ResponseBody
@@ -52,8 +52,10 @@ from dkv.limits import (
 
 _LEADER_CHECK_INTERVAL_S = 0.5
 _EVENT_STREAMS = ("Watch.Watch", "Election.Observe")
-_READ = "KV.Range"  # Unlike a write, a read can safely fail with "no leader" while in flight.
-_RENEWAL = "Lease.LeaseKeepAlive"
+_RANGE_METHOD = (
+    "KV.Range"  # Unlike a write, a read can safely fail with "no leader" while in flight.
+)
+_KEEP_ALIVE_METHOD = "Lease.LeaseKeepAlive"
 # A request is in memory as a protobuf message, as Python values, and encoded for the node.
 _REQUEST_COPIES = 3
 _MESSAGES_PER_STEP = 32  # A stream yields to other tasks after this many messages.
@@ -101,7 +103,7 @@ class Exchange(Protocol):
     async def receive(self, max_bytes: int) -> Message | None:
         """Read and decode a request of at most `max_bytes`, or return None after the last one."""
 
-    async def encode(self, response: Message, account: Account) -> ResponseBody:
+    async def encode(self, response: Message, account: ResourceAccount) -> ResponseBody:
         """Encode a response, charging its bytes to `account`."""
 
     async def send(self, body: ResponseBody) -> None:
@@ -186,8 +188,8 @@ class Dispatcher:
             timeout = min(max(metadata.timeout, 0.001), MAX_REQUEST_TTL_MS / 1000)
         deadline = asyncio.timeout(metadata.timeout)
         connection = metadata.connection
-        account = Account(connection.account.budget, partial(self._evict, deadline, method))
-        previous_owner = OWNER.set(account)
+        account = ResourceAccount(connection.account.budget, partial(self._evict, deadline, method))
+        previous_owner = TASK_OWNER.set(account)
         self._running[deadline] = _RunningCall(method, metadata)
         try:
             async with deadline:
@@ -202,7 +204,7 @@ class Dispatcher:
                     async with authentication as (user, kv):
                         self._assign_budget(connection, account, user)
                         pause.resume()
-                        account.is_urgent = method.name == _RENEWAL
+                        account.is_urgent = method.name == _KEEP_ALIVE_METHOD
                         call = Call(
                             self.node, kv, user, metadata.authority, self._is_tls, timeout, account
                         )
@@ -225,9 +227,9 @@ class Dispatcher:
             del self._running[deadline]
             self._abort_errors.pop(deadline, None)
             account.close()
-            OWNER.reset(previous_owner)
+            TASK_OWNER.reset(previous_owner)
 
-    def _assign_budget(self, connection: Connection, account: Account, user: str) -> None:
+    def _assign_budget(self, connection: Connection, account: ResourceAccount, user: str) -> None:
         """Charge a call to its user's budget, or to its connection's budget if it has no user."""
         if user or (self.node.settings.is_open and not connection.account.budget.user):
             connection.assign(self.budgets.for_user(user))
@@ -283,7 +285,9 @@ class Dispatcher:
         while True:
             await self.node.wait_until_leaderless()
             for deadline, (method, metadata) in self._running.items():
-                if metadata.needs_leader and (method.streams_responses or method.name == _READ):
+                if metadata.needs_leader and (
+                    method.streams_responses or method.name == _RANGE_METHOD
+                ):
                     self._abort(deadline, no_leader())
                 elif method.name in _EVENT_STREAMS:
                     self._abort(
@@ -326,7 +330,7 @@ class Dispatcher:
         throttled_logger.warning("ended a call of %s: %s", method.name, reason)
         if method.streams_responses:  # Clients reopen a stream after UNAVAILABLE.
             self._abort(deadline, EtcdError(UNAVAILABLE, f"etcdserver: dkv: {reason}; try again"))
-        elif method.name == _READ:
+        elif method.name == _RANGE_METHOD:
             self._abort(deadline, too_many_requests())
         else:
             self._abort(deadline, EtcdError(UNAVAILABLE, _TIMED_OUT))
@@ -376,7 +380,7 @@ async def _receive_unary(exchange: Exchange, call: Call) -> Message:
     return request
 
 
-async def _receive_stream(exchange: Exchange, account: Account) -> AsyncIterator[Message]:
+async def _receive_stream(exchange: Exchange, account: ResourceAccount) -> AsyncIterator[Message]:
     """Yield the requests of a stream. Each is charged until the next one replaces it."""
     charged_bytes = 0
     count = 0
@@ -394,7 +398,7 @@ async def _receive_stream(exchange: Exchange, account: Account) -> AsyncIterator
 
 
 async def _send_all(
-    responses: AsyncIterator[Message], exchange: Exchange, account: Account
+    responses: AsyncIterator[Message], exchange: Exchange, account: ResourceAccount
 ) -> None:
     count = 0
     async for response in responses:

@@ -8,7 +8,7 @@ from dkv.etcd.proto import etcd_pb2 as pb
 
 # A `watch` only returns the access version if the request has one. This value is never a real
 # version, so it requests the current version.
-UNKNOWN_ACCESS = 1
+UNKNOWN_ACCESS_VERSION = 1
 
 _ITEM_FIELDS = len(Item._fields)
 

@@ -3,7 +3,7 @@
 asyncio runs all ready callbacks before it polls the sockets again, so a user with 10,000 ready
 tasks would make everybody wait for all of them. Here each user has a `RunQueue`, which runs for a
 few milliseconds in each iteration of the loop. `FairLoop` puts every step of a task into the queue
-of the task's `OWNER`. Tasks inherit that variable, so handlers need not know about scheduling.
+of the task's `TASK_OWNER`. Tasks inherit that variable, so handlers need not know about scheduling.
 
 Time is measured, not estimated. A request or frame that is unexpectedly expensive therefore slows
 down its sender, and a user who is alone gets all the time.
@@ -66,7 +66,7 @@ class Source(Protocol):
         """Parse input for at most about SLICE_S."""
 
 
-OWNER: ContextVar[Owner] = ContextVar("owner")
+TASK_OWNER: ContextVar[Owner] = ContextVar("owner")
 
 
 def create_shared_task(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
@@ -82,7 +82,7 @@ class FairLoop(asyncio.SelectorEventLoop):
     ) -> asyncio.Handle:
         """Schedule a callback, through its owner's queue if the context has an owner."""
         # Only tasks and futures pass a context.
-        if context is None or (owner := context.get(OWNER)) is None:
+        if context is None or (owner := context.get(TASK_OWNER)) is None:
             return super().call_soon(callback, *args, context=context)
         handle = asyncio.Handle(callback, args, self, context)
         owner.run_queue.add_step(self, _Step(handle, context, callback, args), owner.is_urgent)

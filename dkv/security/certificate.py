@@ -23,7 +23,7 @@ from dkv.security.files import MAX_FILE_BYTES
 ROLES = ("node", "server", "admin", "writer", "reader")
 CLIENT_ROLES = ("admin", "writer", "reader")
 SIGNATURE_PREFIX = b"dkv certificate 1\0"
-LABEL = "DKV CERTIFICATE"
+CERTIFICATE_PEM_LABEL = "DKV CERTIFICATE"
 SIGNATURE_BYTES = 64
 PUBLIC_KEY_BYTES = 32  # The same for Ed25519 and Curve25519.
 
@@ -58,7 +58,7 @@ class Certificate(NamedTuple):
             f"name {self.name}, role {self.role}, serial {self.serial}",
             f"valid {format_date(self.not_before)} to {format_date(self.not_after)}",
         )
-        return encode_pem(LABEL, self.blob, comments)
+        return encode_pem(CERTIFICATE_PEM_LABEL, self.blob, comments)
 
     def adjust_clock(self, now_s: int) -> int:
         """Return `now_s`, or the time of issue if that is later.
@@ -97,7 +97,7 @@ def read_certificate(text: bytes, authority: bytes, source: str = "certificate")
     """
     if len(text) > MAX_FILE_BYTES:
         raise CertificateError(f"{source} is too long to be a certificate")
-    blobs = decode_pem(LABEL, text, source)
+    blobs = decode_pem(CERTIFICATE_PEM_LABEL, text, source)
     if len(blobs) != 1:
         raise CorruptFileError(f"{source} holds {len(blobs)} certificates, not one")
     return decode_certificate(blobs[0], authority, source)
@@ -106,7 +106,7 @@ def read_certificate(text: bytes, authority: bytes, source: str = "certificate")
 def read_serial(text: bytes) -> int:
     """Return the serial of a PEM certificate without verifying it, or 0 if it is malformed."""
     try:
-        (blob,) = decode_pem(LABEL, text, "certificate")
+        (blob,) = decode_pem(CERTIFICATE_PEM_LABEL, text, "certificate")
         serial = unpack(blob[SIGNATURE_BYTES:])[-1]
     except Exception:  # A peer may have forwarded the text without validating it.
         return 0

@@ -18,8 +18,8 @@ from dkv.security.errors import CertificateError, CorruptFileError
 from dkv.security.files import read_file
 
 KEY_BYTES = 32
-LABEL = "DKV SECRET KEY"
-LOCKED_COMMENT = b"(locked)"
+KEY_PEM_LABEL = "DKV SECRET KEY"
+ENCRYPTED_MARKER = b"(locked)"
 # These limits keep a crafted key file from exhausting CPU or memory.
 _MAX_OPS = pwhash.argon2id.OPSLIMIT_SENSITIVE
 _MAX_MEMORY = pwhash.argon2id.MEMLIMIT_SENSITIVE
@@ -76,7 +76,7 @@ def read_secret(path: Path, kind: str, passphrase: str | None = None) -> bytes:
 
 def decode_secret(data: bytes, path: Path | str, kind: str, passphrase: str | None) -> bytes:
     """Like `read_secret`, but for content in memory. `path` appears only in error messages."""
-    blobs = decode_pem(LABEL, data, str(path))
+    blobs = decode_pem(KEY_PEM_LABEL, data, str(path))
     if len(blobs) != 1:
         raise CorruptFileError(f"{path} is not a key file of dkv")
     try:
@@ -91,10 +91,10 @@ def decode_secret(data: bytes, path: Path | str, kind: str, passphrase: str | No
     return key
 
 
-def is_locked(path: Path) -> bool:
+def is_encrypted(path: Path) -> bool:
     """Return whether a key file needs a passphrase. An unreadable file counts as unlocked."""
     try:
-        return LOCKED_COMMENT in path.read_bytes()
+        return ENCRYPTED_MARKER in path.read_bytes()
     except OSError:
         return False
 

@@ -15,7 +15,7 @@ from dkv.limits import INT_MAX
 from dkv.packing import unpack
 from dkv.security.armor import decode_pem, encode_pem
 from dkv.security.certificate import (
-    LABEL,
+    CERTIFICATE_PEM_LABEL,
     PUBLIC_KEY_BYTES,
     SIGNATURE_BYTES,
     Certificate,
@@ -26,8 +26,8 @@ from dkv.security.dates import format_date
 from dkv.security.errors import CertificateError, CorruptFileError
 from dkv.security.files import read_file
 
-AUTHORITY_PREFIX = b"dkv authority 1\0"
-AUTHORITY_LABEL = "DKV AUTHORITY"
+AUTHORITY_SIGNATURE_PREFIX = b"dkv authority 1\0"
+AUTHORITY_PEM_LABEL = "DKV AUTHORITY"
 _MAX_TRUST_FILE_BYTES = 64 * 1024
 
 
@@ -55,7 +55,7 @@ class Trust(NamedTuple):
             "dkv trust file (public): the authority, and the servers it vouches for",
             f"authority valid {format_date(self.not_before)} to {format_date(self.not_after)}",
         )
-        authority = encode_pem(AUTHORITY_LABEL, self.blob, comments)
+        authority = encode_pem(AUTHORITY_PEM_LABEL, self.blob, comments)
         return authority + b"".join(b"\n" + cert.text for cert in self.server_certificates)
 
     def servers(self, now_s: int) -> tuple[Certificate, ...]:
@@ -108,7 +108,7 @@ def load_trust(path: Path) -> Trust:
 
 def read_trust(text: bytes, source: str) -> Trust:
     """Like `load_trust`, but for content in memory. `source` appears in error messages."""
-    blobs = decode_pem(AUTHORITY_LABEL, text, source)
+    blobs = decode_pem(AUTHORITY_PEM_LABEL, text, source)
     if len(blobs) != 1:
         raise CorruptFileError(f"{source} is not a trust file of dkv")
     signature = blobs[0][:SIGNATURE_BYTES]
@@ -123,13 +123,14 @@ def read_trust(text: bytes, source: str) -> Trust:
     if version != 1 or not is_valid or len(key) != PUBLIC_KEY_BYTES:
         raise CertificateError(f"{source} is damaged, or made by a newer dkv")
     try:
-        VerifyKey(key).verify(AUTHORITY_PREFIX + body, signature)
+        VerifyKey(key).verify(AUTHORITY_SIGNATURE_PREFIX + body, signature)
     except (BadSignatureError, ValueError) as error:
         raise CorruptFileError(
             f"{source} is damaged: its authority's signature is wrong"
         ) from error
     certificates = (
-        decode_certificate(blob, key, source) for blob in decode_pem(LABEL, text, source)
+        decode_certificate(blob, key, source)
+        for blob in decode_pem(CERTIFICATE_PEM_LABEL, text, source)
     )
     servers = tuple(cert for cert in certificates if cert.role == "server")
     return Trust(key, not_before, not_after, blobs[0], servers)

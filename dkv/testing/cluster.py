@@ -37,7 +37,7 @@ AnyClient = TypeVar("AnyClient", Client, AsyncClient)
 # wait for the thread's next wakeup.
 _POLL_MS = 5
 # A connection id is the index of a listening socket in this many bytes, then ZeroMQ's routing id.
-_PORT_INDEX_BYTES = 4
+_LISTENER_INDEX_BYTES = 4
 _UNKNOWN_OUTCOME = (build_error(Code.TIMEOUT, "the test has dropped the answer", "unknown", ""),)
 
 
@@ -70,7 +70,7 @@ class MemoryCluster:
         self._mutex = unpatched("_thread", "allocate_lock")()
         # Each client has its own listening socket, so that it can be disconnected individually.
         # Once a socket is in this list, only the server thread uses it.
-        self._ports: list[zmq.Socket[bytes]] = []
+        self._listeners: list[zmq.Socket[bytes]] = []
         # For each socket, the user id with which the node authenticates its messages.
         self._users: list[str] = []
         # Each client's socket index, and the indexes of the disconnected clients.
@@ -164,17 +164,17 @@ class MemoryCluster:
             raise Misconfigured(f"time can advance by 0 to 1e9 seconds, not by {seconds}")
         with self._mutex:
             node = self._node
-            leases_by_port = {port: _list_leases(kv) for kv, port in self._clients.items()}
+            leases_by_listener = {index: _list_leases(kv) for kv, index in self._clients.items()}
             node.cluster_time_ms += round(seconds * 1_000)
-            for port, leases in leases_by_port.items():
-                if leases and port not in self._disconnected:
-                    node.write(*[ops.Renew(lease.id) for lease in leases], user=self._users[port])
+            for index, leases in leases_by_listener.items():
+                if leases and index not in self._disconnected:
+                    node.write(*[ops.Renew(lease.id) for lease in leases], user=self._users[index])
             # The state machine's clock advances only with a log entry, so append an empty write.
             node.write()
             node.expire()
             expired_leases = [
                 lease
-                for lease in chain(*leases_by_port.values())
+                for lease in chain(*leases_by_listener.values())
                 if lease.id not in node.state.leases.by_id
             ]
         if expired_leases:
@@ -202,7 +202,7 @@ class MemoryCluster:
             Misconfigured: The client was not created by this cluster.
         """
         with self._mutex:
-            self._disconnected.add(self._find_port(client))
+            self._disconnected.add(self._find_listener_index(client))
 
     def reconnect(self, client: Client | AsyncClient) -> None:
         """Undo `disconnect`. Messages sent in the meantime arrive now, as on a real network.
@@ -214,7 +214,7 @@ class MemoryCluster:
             Misconfigured: The client was not created by this cluster.
         """
         with self._mutex:
-            self._disconnected.discard(self._find_port(client))
+            self._disconnected.discard(self._find_listener_index(client))
             self._node.replies += self._delayed_replies
             self._delayed_replies.clear()
 
@@ -267,10 +267,10 @@ class MemoryCluster:
             client = client_type(self._listen(user), insecure=True, **client_options)
             if grants:
                 self._node.write(*grants, user=INSECURE_PRINCIPAL)
-            self._clients[client] = len(self._ports) - 1
+            self._clients[client] = len(self._listeners) - 1
         return client
 
-    def _find_port(self, client: Client | AsyncClient) -> int:
+    def _find_listener_index(self, client: Client | AsyncClient) -> int:
         if client not in self._clients:
             raise Misconfigured("this cluster has not made that client: use `cluster.client()`")
         return self._clients[client]
@@ -279,11 +279,11 @@ class MemoryCluster:
         """Open a socket whose clients are authenticated as `user`, and return its address."""
         self._node.authenticate(user)
         self._users.append(user)
-        port = self._context.socket(zmq.ROUTER)
-        port.set(zmq.SNDHWM, 0)
-        port.bind("tcp://127.0.0.1:*")
-        address = port.get_string(zmq.LAST_ENDPOINT).removeprefix("tcp://")
-        self._ports.append(port)
+        listener = self._context.socket(zmq.ROUTER)
+        listener.set(zmq.SNDHWM, 0)
+        listener.bind("tcp://127.0.0.1:*")
+        address = listener.get_string(zmq.LAST_ENDPOINT).removeprefix("tcp://")
+        self._listeners.append(listener)
         return address
 
     # -- the server thread -----------------------------------------------------------------------
@@ -296,22 +296,24 @@ class MemoryCluster:
     def _serve(self) -> None:
         idle_ms = 0
         while not self._is_closed:
-            ports = [
-                port for index, port in enumerate(self._ports) if index not in self._disconnected
+            listeners = [
+                listener
+                for index, listener in enumerate(self._listeners)
+                if index not in self._disconnected
             ]
-            ready, _writable, _failed = zmq.select(ports, [], [], idle_ms / 1_000)
+            ready, _writable, _failed = zmq.select(listeners, [], [], idle_ms / 1_000)
             with self._mutex:
-                self._node.run(*[msg for port in ready if (msg := self._receive(port))])
+                self._node.run(*[msg for listener in ready if (msg := self._receive(listener))])
                 while self._node.replies:
                     self._send(self._node.replies.popleft())
                 idle_ms = min(self._node.idle_us() // MS + 1, _POLL_MS)
 
-    def _receive(self, port: "zmq.Socket[bytes]") -> FromClient | None:
-        index = self._ports.index(port)
+    def _receive(self, listener: "zmq.Socket[bytes]") -> FromClient | None:
+        index = self._listeners.index(listener)
         if index in self._disconnected:
             return None
-        routing_id, frame, *_ = port.recv_multipart()
-        connection = index.to_bytes(_PORT_INDEX_BYTES) + routing_id
+        routing_id, frame, *_ = listener.recv_multipart()
+        connection = index.to_bytes(_LISTENER_INDEX_BYTES) + routing_id
         if self._responses_to_lose > 0:
             with suppress(UnreadableFrameError):
                 _message_id, message = read_message(frame)
@@ -322,15 +324,15 @@ class MemoryCluster:
         return FromClient(client=connection, user_id=self._users[index], frame=frame)
 
     def _send(self, reply: ReplyFrame) -> None:
-        index = int.from_bytes(reply.connection[:_PORT_INDEX_BYTES])
-        routing_id = reply.connection[_PORT_INDEX_BYTES:]
+        index = int.from_bytes(reply.connection[:_LISTENER_INDEX_BYTES])
+        routing_id = reply.connection[_LISTENER_INDEX_BYTES:]
         if index in self._disconnected:
             self._delayed_replies.append(reply)
             return
         frame = reply.frame
         if lost_ids := self._lost_message_ids.get(reply.connection):
             frame = _replace_with_errors(frame, lost_ids)
-        self._ports[index].send_multipart((routing_id, frame))
+        self._listeners[index].send_multipart((routing_id, frame))
 
 
 def _replace_with_errors(frame: bytes, message_ids: set[int]) -> bytes:

@@ -139,9 +139,11 @@ def _make_rereadable(path: str) -> str:
 
 
 def _get_passphrase(key: "Path | BundleText") -> str | None:
-    from dkv.security.secrets import LOCKED_COMMENT, is_locked
+    from dkv.security.secrets import ENCRYPTED_MARKER, is_encrypted
 
-    needs_passphrase = is_locked(key) if isinstance(key, Path) else LOCKED_COMMENT in key.content
+    needs_passphrase = (
+        is_encrypted(key) if isinstance(key, Path) else ENCRYPTED_MARKER in key.content
+    )
     if not needs_passphrase:
         return None
     passphrase = read_variable("DKVCTL_PASSPHRASE")

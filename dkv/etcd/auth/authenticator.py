@@ -27,7 +27,7 @@ from dkv.etcd.errors import (
     to_etcd_error,
 )
 from dkv.etcd.node_view import NodeView
-from dkv.etcd.results import UNKNOWN_ACCESS, WatchResult
+from dkv.etcd.results import UNKNOWN_ACCESS_VERSION, WatchResult
 from dkv.etcd.scheduler import create_shared_task
 from dkv.kv.access import UNRESTRICTED, User, access_from_dict
 from dkv.limits import MAX_NAME_BYTES
@@ -326,16 +326,16 @@ class Authenticator:
             end=b"\0\0",
             cursor=cursor,
             wait_ms=wait_s * 1_000,
-            access=self._version or UNKNOWN_ACCESS,
+            access=self._version or UNKNOWN_ACCESS_VERSION,
         )
         result = WatchResult(*reply.result)
         return result.access_version, result.cursor
 
     async def _read(self) -> None:
-        cluster_info = await self._node.kv.execute("access", serializable=True)
-        self._access = access_from_dict(cluster_info)
-        self._version = cluster_info["version"]
-        self._feature_level = cluster_info["level"]
+        rules = await self._node.kv.execute("access", serializable=True)
+        self._access = access_from_dict(rules)
+        self._version = rules["version"]
+        self._feature_level = rules["level"]
         self._abort_invalid_calls()
 
     def _abort_invalid_calls(self) -> None:

@@ -49,7 +49,7 @@ async def fetch_members_from_leader(call: Call) -> tuple[dict[str, Any], ...]:
     """Return the leader's member list, or an empty tuple if no leader responds promptly."""
     if call.node.has_leader:
         with suppress(RequestError):
-            async with call.window(RequestKind.READ):
+            async with call.limiter(RequestKind.READ):
                 return tuple(
                     (await call.kv.request("member_list", _LEADER_TIMEOUT_S)).result["members"]
                 )

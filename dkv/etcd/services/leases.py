@@ -80,7 +80,7 @@ async def keep_alive(
     pending_count = 0
 
     def has_capacity() -> bool:
-        if budget.used_bytes > budget.port.limits.user_bytes // 2:
+        if budget.used_bytes > budget.pool.limits.user_bytes // 2:
             return pending_count < _MAX_RENEWALS_UNDER_PRESSURE
         return pending_count < ETCD_MAX_RENEWALS
 

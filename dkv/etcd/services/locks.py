@@ -219,7 +219,7 @@ async def _acquire(
         create_revision = (await asyncio.shield(enqueue_task)).create_revision
         while True:
             try:
-                async with call.window(RequestKind.READ):
+                async with call.limiter(RequestKind.READ):
                     position = await _read_position(call, prefix, key, create_revision)
                 if position.item is None or position.item.lease != lease:
                     raise EtcdError(UNKNOWN, "mutex: session is expired")
@@ -278,7 +278,7 @@ async def _dequeue(
             delete = ops.Delete(key)
             fallback = TxnBody(compares=(is_same_key, has_lost_lease), then=(delete,), otherwise=())
             txn = TxnBody(compares=(is_unchanged,), then=(delete,), otherwise=(fallback,))
-            async with call.window(RequestKind.WRITE):
+            async with call.limiter(RequestKind.WRITE):
                 await call.kv.request("txn", body=txn)
 
 

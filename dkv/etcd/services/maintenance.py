@@ -17,7 +17,7 @@ async def status(call: Call, _request: pb.StatusRequest) -> pb.StatusResponse:
     """Report this node's status. This works without a leader."""
     node_status = (await call.request("status")).result
     consensus = node_status["consensus"]
-    machine = node_status["machine"]
+    state_machine = node_status["machine"]
     node = call.node
     errors = [] if consensus["leader"] else [no_leader().message]
     if problem := read_problem(stalled_parts(node_status)):
@@ -26,16 +26,16 @@ async def status(call: Call, _request: pb.StatusRequest) -> pb.StatusResponse:
         errors.append(f"memberID:{node.member_id(node.settings.node)} alarm:NOSPACE ")
     roles = {member["name"]: member["role"] for member in await fetch_members_from_leader(call)}
     return pb.StatusResponse(
-        header=call.header(machine["revision"]),
+        header=call.header(state_machine["revision"]),
         version=VERSION,
-        dbSize=machine["state_bytes"],
-        dbSizeInUse=min(machine["live_bytes"], machine["state_bytes"]),
-        dbSizeQuota=machine["quota"],
+        dbSize=state_machine["state_bytes"],
+        dbSizeInUse=min(state_machine["live_bytes"], state_machine["state_bytes"]),
+        dbSizeQuota=state_machine["quota"],
         leader=node.member_id(consensus["leader"]),
         # The two indexes are sampled at different times, so the applied index may be ahead.
-        raftIndex=max(consensus["commit"], machine["applied"]),
+        raftIndex=max(consensus["commit"], state_machine["applied"]),
         raftTerm=consensus["term"],
-        raftAppliedIndex=machine["applied"],
+        raftAppliedIndex=state_machine["applied"],
         isLearner=roles.get(node.settings.node) == "learner",
         errors=errors,
     )

@@ -19,7 +19,7 @@ from dkv.etcd.budgets import RequestKind, estimate_result_bytes
 from dkv.etcd.call import Call
 from dkv.etcd.errors import UNAVAILABLE, EtcdError, to_etcd_error, too_many_requests
 from dkv.etcd.proto import etcd_pb2 as pb
-from dkv.etcd.results import UNKNOWN_ACCESS
+from dkv.etcd.results import UNKNOWN_ACCESS_VERSION
 from dkv.etcd.services.range_tree import KeyRange
 from dkv.etcd.services.watch_feed import Feed, watch_weight
 from dkv.etcd.services.watch_history import (
@@ -193,7 +193,7 @@ class _Stream:
         budget = self.call.account.budget
         user_bytes = budget.queued_event_bytes
         # Events can wait in the node's history, which is better than evicting a call for them.
-        is_port_full = budget.port.used_bytes > budget.port.limits.port_bytes // 2
+        is_port_full = budget.pool.used_bytes > budget.pool.limits.port_bytes // 2
         if self.call.account.is_closed or (is_port_full and user_bytes >= limits.stream_bytes):
             return False
         if not self._queued_bytes:
@@ -239,7 +239,7 @@ class _Stream:
                 await self._has_work.wait()
             elif self.has_capacity():
                 await asyncio.sleep(0)
-            elif monotonic() - last_capacity_s < 2 * self.call.account.budget.port.limits.stall_s:
+            elif monotonic() - last_capacity_s < 2 * self.call.account.budget.pool.limits.stall_s:
                 await asyncio.sleep(_RETRY_S)
                 continue
             else:
@@ -337,7 +337,7 @@ class _Stream:
 
     async def _read_store_revision(self) -> int:
         """Read the node's revision. The feed may lag behind a write that the client has seen."""
-        async with self.call.window(RequestKind.READ):
+        async with self.call.limiter(RequestKind.READ):
             return (await self.call.node.kv.request("get", key=b"\0", serializable=True)).revision
 
     async def _create(self, request: pb.WatchCreateRequest) -> str | None:
@@ -408,11 +408,11 @@ class _Stream:
         Watches that still need their own check go first, so that a denial is reported promptly.
         """
         self._access_version = self.feed.position.access_version
-        current = UNKNOWN_ACCESS, self._access_version
+        exempt_versions = UNKNOWN_ACCESS_VERSION, self._access_version
         stale_watches = [
             watch
             for watch in self._unsynced.values()
-            if watch.position.access_version not in current
+            if watch.position.access_version not in exempt_versions
         ]
         if len(stale_watches) > _MAX_INDIVIDUAL_AUTH_CHECKS:
             access_versions = await authorize_ranges(
@@ -434,7 +434,7 @@ class _Stream:
             return
         batch = None
         try:
-            async with self.call.window(RequestKind.CATCH_UP):
+            async with self.call.limiter(RequestKind.CATCH_UP):
                 if self.has_capacity():  # Other streams may have used it up during the wait.
                     batch = await self._read(watch)
         except Denied:
@@ -522,8 +522,8 @@ def _start_position(start_revision: int, current: WatchPosition) -> WatchPositio
     """Return the position just before a new watch's first revision."""
     if not start_revision:
         return current
-    # UNKNOWN_ACCESS forces a read from history. Only such a read reveals whether the revision was
+    # UNKNOWN_ACCESS_VERSION forces a read from history. Only such a read reveals whether the revision was
     # compacted, or was lost when the cluster was restored from a backup.
     is_upcoming = 0 < start_revision - current.revision <= MAX_WATCH_AHEAD_REVISIONS
-    access_version = current.access_version if is_upcoming else UNKNOWN_ACCESS
+    access_version = current.access_version if is_upcoming else UNKNOWN_ACCESS_VERSION
     return WatchPosition(current.cluster, min(start_revision, MAX_REVISION - 1) - 1, access_version)

@@ -18,7 +18,7 @@ from dkv import limits
 from dkv.client import Compacted
 from dkv.etcd.budgets import Budget
 from dkv.etcd.node_view import NodeView
-from dkv.etcd.results import UNKNOWN_ACCESS
+from dkv.etcd.results import UNKNOWN_ACCESS_VERSION
 from dkv.etcd.scheduler import create_shared_task
 from dkv.etcd.services.range_tree import (
     KeyRange,
@@ -41,7 +41,7 @@ _LONG_POLL_MS = 10_000
 # them, the user's watches become unsynced, and catch up using the user's own share of CPU time.
 _MAX_MATCHES = 200_000  # Pairs of a change and a watched range that contains it.
 _MAX_DELIVERY_S = 0.1
-_NO_POSITION = WatchPosition(b"", 0, UNKNOWN_ACCESS)  # No watch can sync at this position.
+_NO_POSITION = WatchPosition(b"", 0, UNKNOWN_ACCESS_VERSION)  # No watch can sync at this position.
 
 
 class _RecentBatch(NamedTuple):
@@ -145,7 +145,10 @@ class Feed:
             False if the watch must read from history first.
         """
         position = watch.position
-        if position.access_version == UNKNOWN_ACCESS or position.cluster != self.position.cluster:
+        if (
+            position.access_version == UNKNOWN_ACCESS_VERSION
+            or position.cluster != self.position.cluster
+        ):
             return False
         if watch.user and position.access_version != self.position.access_version:
             return False

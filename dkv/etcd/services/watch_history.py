@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 from dkv.client import Item, Response
 from dkv.etcd.proto import etcd_pb2 as pb
-from dkv.etcd.results import UNKNOWN_ACCESS, WatchResult, parse_item, to_key_value
+from dkv.etcd.results import UNKNOWN_ACCESS_VERSION, WatchResult, parse_item, to_key_value
 from dkv.etcd.services.range_tree import KeyRange
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.cursor import Cursor, read_cursor
@@ -22,7 +22,7 @@ class WatchPosition(NamedTuple):
         cluster: The cluster's ID.
         revision: The reader has seen all changes up to and including this revision.
         access_version: The version of the permissions when the node last authorized the reader,
-            or UNKNOWN_ACCESS before the first read.
+            or UNKNOWN_ACCESS_VERSION before the first read.
     """
 
     cluster: bytes
@@ -80,7 +80,7 @@ async def read_current_position(send: SendRequest, keys: KeyRange = _ALL_KEYS) -
     Raises:
         Denied: The caller may not watch `keys`.
     """
-    reply = await send("watch", start=keys.start, end=keys.end, access=UNKNOWN_ACCESS)
+    reply = await send("watch", start=keys.start, end=keys.end, access=UNKNOWN_ACCESS_VERSION)
     result = WatchResult(*reply.result)
     cluster = read_cursor(result.cursor).cluster
     return WatchPosition(cluster, result.through_revision, result.access_version)
@@ -107,7 +107,7 @@ async def read_changes(
         RequestError: A request to the node failed.
     """
     origin: dict[str, int | bytes]
-    if after.access_version == UNKNOWN_ACCESS:
+    if after.access_version == UNKNOWN_ACCESS_VERSION:
         # A first read uses a revision rather than a cursor, so that the node rejects a compacted
         # revision even if it still has the changes in memory.
         origin = {"revision": after.revision + 1}

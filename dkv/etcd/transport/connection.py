@@ -16,10 +16,10 @@ from ssl import SSLContext, SSLError
 from time import monotonic, perf_counter
 from typing import Any, cast
 
-from dkv.etcd.budgets import Account, Budget, Budgets
+from dkv.etcd.budgets import Budget, Budgets, ResourceAccount
 from dkv.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
 from dkv.etcd.logging_config import throttled_logger
-from dkv.etcd.scheduler import OWNER, SLICE_S, RunQueue
+from dkv.etcd.scheduler import SLICE_S, TASK_OWNER, RunQueue
 from dkv.etcd.transport.tls import TlsSession
 from dkv.limits import ETCD_LOGIN_CONNECTIONS, ETCD_MAX_CONNECTIONS, KIB
 
@@ -140,7 +140,7 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
 
     def __init__(self, connections: Connections, host: str, tls: SSLContext | None) -> None:
         self.host = host
-        self.account = Account(connections.budgets.unauthenticated, self.drop)
+        self.account = ResourceAccount(connections.budgets.unauthenticated, self.drop)
         self.account.waiting_since_s = monotonic()  # Waiting for the first complete request.
         self.certificate: dict[str, Any] | None = None
         self.login_attempts = 0
@@ -149,7 +149,7 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
         self._connections = connections
         self._loop = asyncio.get_running_loop()
         self._context = Context()  # The HTTP protocol's tasks inherit this context.
-        self._context.run(OWNER.set, self.account)
+        self._context.run(TASK_OWNER.set, self.account)
         self._socket: asyncio.Transport | None = None
         self._protocol: asyncio.Protocol | None = None
         self._tls_context = tls

@@ -23,7 +23,7 @@ from h2.settings import SettingCodes
 from hpack import NeverIndexedHeaderTuple
 from hyperframe.frame import FRAMES
 
-from dkv.etcd.budgets import Account
+from dkv.etcd.budgets import ResourceAccount
 from dkv.etcd.dispatcher import Dispatcher, parse_metadata
 from dkv.etcd.errors import (
     INVALID_ARGUMENT,
@@ -219,7 +219,7 @@ class _Exchange:
             return None
         return decode_request(self._method.request, encoded)
 
-    async def encode(self, response: Message, account: Account) -> ResponseBody:
+    async def encode(self, response: Message, account: ResourceAccount) -> ResponseBody:
         body = ResponseBody(account)
         prefix = body.add_placeholder()
         await write_protobuf(response, body)

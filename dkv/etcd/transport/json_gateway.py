@@ -9,7 +9,7 @@ from aiohttp import HttpVersion11, web
 from aiohttp.http import HttpProcessingError
 from google.protobuf.message import Message
 
-from dkv.etcd.budgets import Account
+from dkv.etcd.budgets import ResourceAccount
 from dkv.etcd.dispatcher import Dispatcher, parse_metadata
 from dkv.etcd.errors import (
     DEADLINE_EXCEEDED,
@@ -158,7 +158,7 @@ class _Exchange:
             return self._method.request()
         return message
 
-    async def encode(self, response: Message, account: Account) -> ResponseBody:
+    async def encode(self, response: Message, account: ResourceAccount) -> ResponseBody:
         body = ResponseBody(account, may_defer=not self._method.streams_responses)
         if self._method.streams_responses:
             body.append(b'{"result":')

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from dkv.etcd.budgets import Account
+from dkv.etcd.budgets import ResourceAccount
 from dkv.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
 from dkv.limits import ETCD_MAX_REPLY_BYTES, KIB, MIB
 
@@ -44,7 +44,7 @@ class ResponseBody:
             has already charged the response's data to the account.
     """
 
-    def __init__(self, account: Account, may_defer: bool = True) -> None:
+    def __init__(self, account: ResourceAccount, may_defer: bool = True) -> None:
         self.account = account
         self.size = 0
         self.is_large = account.used_bytes > _LARGE_BYTES

@@ -14,7 +14,7 @@ from dkv.security.certificate import ROLES, SIGNATURE_PREFIX, Certificate, decod
 from dkv.security.errors import CertificateError
 from dkv.security.issuing.writing import write_secret
 from dkv.security.secrets import read_secret
-from dkv.security.trust_file import AUTHORITY_PREFIX, Trust
+from dkv.security.trust_file import AUTHORITY_SIGNATURE_PREFIX, Trust
 
 _KEY_KIND = "authority"
 BACKDATE_S = 3_600  # Validity starts this long before the time of issue, to tolerate clock skew.
@@ -47,7 +47,7 @@ class Authority:
         not_before = now_s - BACKDATE_S
         not_after = now_s + days * DAY_S
         body = pack([1, self.public, not_before, not_after])
-        blob = self._key.sign(AUTHORITY_PREFIX + body).signature + body
+        blob = self._key.sign(AUTHORITY_SIGNATURE_PREFIX + body).signature + body
         return Trust(self.public, not_before, not_after, blob, ())
 
     def certify(

@@ -42,7 +42,7 @@ from dkv.security.issuing.revocation_file import (
     read_revocations,
 )
 from dkv.security.issuing.writing import generate_curve_pair, replace_file, write_secret
-from dkv.security.secrets import derive_curve_pair, is_locked, read_secret
+from dkv.security.secrets import derive_curve_pair, is_encrypted, read_secret
 from dkv.security.trust_file import Trust, load_trust
 
 SERVER = "server"
@@ -304,7 +304,7 @@ class CertificateDirectory:
                 f"{path} exists already, and belongs to the {certificate.role} {certificate.name}: "
                 "choose another name, or move it and its key away"
             )
-        if not key.exists() or is_locked(key):
+        if not key.exists() or is_encrypted(key):
             return  # A key that is stored elsewhere or encrypted cannot be compared.
         if derive_curve_pair(read_secret(key, CURVE_KEY_KIND)).public != certificate.curve_key:
             raise CertificateError(
@@ -385,7 +385,7 @@ class CertificateDirectory:
                 yield read_certificate(read_file(path), trust.authority, str(path))
 
     def _passphrase_if_needed(self, path: Path) -> str | None:
-        return self._get_passphrase(path) if is_locked(path) else None
+        return self._get_passphrase(path) if is_encrypted(path) else None
 
     def _expires_soon(self, certificate: Certificate | Trust) -> bool:
         return expires_soon(certificate.not_before, certificate.not_after, self.now_s)
@@ -427,7 +427,7 @@ def ensure_cluster_certificates(
 def _is_corrupt(key: Path, kind: str) -> bool:
     """Return whether a key file is corrupt. An encrypted key is assumed to be intact."""
     try:
-        if not is_locked(key):
+        if not is_encrypted(key):
             read_secret(key, kind)
     except CorruptFileError:
         return True

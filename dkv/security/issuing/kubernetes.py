@@ -19,7 +19,7 @@ from dkv.errors import Misconfigured
 from dkv.limits import MAX_MEMBERS
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
-from dkv.security.secrets import is_locked
+from dkv.security.secrets import is_encrypted
 from dkv.security.trust_file import load_trust
 
 _DNS_LABEL = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")  # RFC 1123
@@ -109,7 +109,7 @@ def _render_secret(
 
 def _read_unencrypted(path: Path) -> bytes:
     content = read_file(path)
-    if path.suffix == ".key" and b"BEGIN DKV" in content and is_locked(path):
+    if path.suffix == ".key" and b"BEGIN DKV" in content and is_encrypted(path):
         raise CertificateError(
             f"{path} is locked, and a pod cannot type a passphrase: make a key without one, with "
             f"`dkvctl certs renew --new-key {path.stem}`"

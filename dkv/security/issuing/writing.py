@@ -11,7 +11,7 @@ from dkv.host.output_files import open_output
 from dkv.packing import pack
 from dkv.security.armor import encode_pem
 from dkv.security.errors import CertificateError
-from dkv.security.secrets import LABEL, CurvePair, KeyRecord, derive_encryption_key
+from dkv.security.secrets import KEY_PEM_LABEL, CurvePair, KeyRecord, derive_encryption_key
 
 _ARGON2_OPS = pwhash.argon2id.OPSLIMIT_INTERACTIVE
 _ARGON2_MEMORY = pwhash.argon2id.MEMLIMIT_INTERACTIVE
@@ -44,7 +44,7 @@ def write_secret(path: Path, kind: str, key: bytes, passphrase: str | None) -> N
             ops=_ARGON2_OPS, memory=_ARGON2_MEMORY, salt=salt, payload=ciphertext
         )
     comment = f"{kind} key of dkv: keep it secret" + (" (locked)" if passphrase else "")
-    create_file(path, encode_pem(LABEL, pack(record), [comment]), 0o600)
+    create_file(path, encode_pem(KEY_PEM_LABEL, pack(record), [comment]), 0o600)
 
 
 def create_file(path: Path, data: bytes, mode: int) -> None:

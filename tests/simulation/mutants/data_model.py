@@ -227,7 +227,11 @@ DATA_MODEL = (
         "holder_not_notified",
         "A holder whose key has left the queue goes on renewing its lease.",
         fault_profiles.LOCK_TAMPERING,
-        (Edit(_Contender, "_guard", "lease._mark_lost(reason)", "await lease.lost.wait()"),),
+        (
+            Edit(
+                _Contender, "_watch_own_key", "lease._mark_lost(reason)", "await lease.lost.wait()"
+            ),
+        ),
     ),
     Mutant(
         "waiter_watches_only_deletes",

@@ -8,7 +8,7 @@ import pytest
 from google.protobuf.message import Message
 
 from dkv.client import AsyncClient, RequestError
-from dkv.etcd.budgets import Account, Budgets
+from dkv.etcd.budgets import Budgets, ResourceAccount
 from dkv.etcd.call import Call
 from dkv.etcd.errors import NOT_FOUND, PERMISSION_DENIED, EtcdError, to_etcd_error
 from dkv.etcd.node_view import NodeView
@@ -72,7 +72,7 @@ class FakeExchange:
         self.is_read = True
         return self.request
 
-    async def encode(self, response: Message, account: Account) -> ResponseBody:
+    async def encode(self, response: Message, account: ResourceAccount) -> ResponseBody:
         self.responses.put_nowait(response)
         return ResponseBody(account)
 

@@ -40,7 +40,7 @@ from dkv.security.issuing.provisioning import (
     describe_result,
     renew_certificates,
 )
-from dkv.security.secrets import is_locked
+from dkv.security.secrets import is_encrypted
 from dkv.security.trust_file import load_trust
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.entry_point import LazyCommand
@@ -455,7 +455,7 @@ def _describe_file(path: Path) -> list[str]:
         bundle = load_bundle(path)
         return [
             f"{path}: bundle, {describe_certificate(bundle.certificate)}",
-            f"  key {'locked' if is_locked(path) else 'not locked'}",
+            f"  key {'locked' if is_encrypted(path) else 'not locked'}",
             f"  endpoints {','.join(bundle.endpoints) or 'none'}",
             f"  authority {bundle.trust.authority.hex()[:16]}",
             *(f"  {describe_certificate(cert)}" for cert in bundle.trust.server_certificates),

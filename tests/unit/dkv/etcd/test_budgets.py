@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from dkv.etcd.budgets import Account, Budget, BudgetLimits, Budgets, RequestKind
+from dkv.etcd.budgets import Budget, BudgetLimits, Budgets, RequestKind, ResourceAccount
 from dkv.etcd.errors import EtcdError
-from dkv.etcd.scheduler import OWNER, SLICE_S, FairLoop
+from dkv.etcd.scheduler import SLICE_S, TASK_OWNER, FairLoop
 from dkv.etcd.transport.connection import Connection, Connections
 from dkv.limits import ETCD_MAX_USER_READS, ETCD_STALL_S, MIB
 from tests.support.etcd.handlers import make_connections
@@ -27,13 +27,13 @@ def with_budgets(test: Callable[[Budgets], Coroutine[Any, Any, None]]) -> Callab
     return run
 
 
-def open_account(budget: Budget, size: int) -> Account:
-    account = Account(budget)
+def open_account(budget: Budget, size: int) -> ResourceAccount:
+    account = ResourceAccount(budget)
     account.charge(size)
     return account
 
 
-def are_closed(*accounts: Account) -> list[bool]:
+def are_closed(*accounts: ResourceAccount) -> list[bool]:
     return [account.is_closed for account in accounts]
 
 
@@ -121,7 +121,7 @@ async def test_in_flight_reads_reserve_memory_for_responses(budgets: Budgets) ->
         slots = 0
         with suppress(EtcdError):
             while True:
-                await budgets.for_user(user).windows[RequestKind.READ].acquire(timeout_s=0)
+                await budgets.for_user(user).limiters[RequestKind.READ].acquire(timeout_s=0)
                 slots += 1
         return slots
 
@@ -133,32 +133,32 @@ async def test_in_flight_reads_reserve_memory_for_responses(budgets: Budgets) ->
 
 
 @with_budgets
-async def test_full_window_blocks_no_other_user_and_leaks_no_slot(budgets: Budgets) -> None:
+async def test_full_limiter_blocks_no_other_user_and_leaks_no_slot(budgets: Budgets) -> None:
     budgets.limits = BudgetLimits()
-    window, second, third = (budgets.for_user(user).windows[RequestKind.READ] for user in "abc")
+    limiter, second, third = (budgets.for_user(user).limiters[RequestKind.READ] for user in "abc")
     for _ in range(ETCD_MAX_USER_READS):
-        await window.acquire()
+        await limiter.acquire()
         await second.acquire()
     await third.acquire(timeout_s=0)
     third.release()
     with pytest.raises(EtcdError, match="too many requests"):
-        await window.acquire(timeout_s=0)
-    early, late, last = (asyncio.create_task(window.acquire()) for _ in range(3))
-    follow_up = asyncio.create_task(window.acquire(is_follow_up=True))
+        await limiter.acquire(timeout_s=0)
+    early, late, last = (asyncio.create_task(limiter.acquire()) for _ in range(3))
+    follow_up = asyncio.create_task(limiter.acquire(has_partial_result=True))
     await asyncio.sleep(0)
-    window.release()
+    limiter.release()
     await follow_up
     early.cancel()
-    window.release()
+    limiter.release()
     late.cancel()  # This waiter was already granted the slot, and must pass it on.
     await last
     assert budgets.in_flight[RequestKind.READ] == 2 * ETCD_MAX_USER_READS
 
 
 # -- time -----------------------------------------------------------------------------------------
-def start(account: Account, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+def start(account: ResourceAccount, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
     context = Context()
-    context.run(OWNER.set, account)
+    context.run(TASK_OWNER.set, account)
     return asyncio.create_task(work, context=context)
 
 
@@ -172,12 +172,12 @@ async def test_other_users_and_renewals_overtake_a_backlog(budgets: Budgets) -> 
             pass
         order.append(name)
 
-    greedy = Account(budgets.for_user("greedy"))
-    renewal = Account(greedy.budget)
+    greedy = ResourceAccount(budgets.for_user("greedy"))
+    renewal = ResourceAccount(greedy.budget)
     renewal.is_urgent = True
     await asyncio.gather(
         *[start(greedy, work("backlog", SLICE_S)) for _ in range(5)],
         start(renewal, work("renewal")),
-        start(Account(budgets.for_user("other")), work("other")),
+        start(ResourceAccount(budgets.for_user("other")), work("other")),
     )
     assert order[:3] == ["renewal", "backlog", "other"]

@@ -7,7 +7,7 @@ import pytest
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
-from dkv.etcd.budgets import Account, Budgets
+from dkv.etcd.budgets import Budgets, ResourceAccount
 from dkv.etcd.errors import INVALID_ARGUMENT, EtcdError
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.proto.methods import METHODS
@@ -160,7 +160,7 @@ def test_incremental_encoding_produces_same_bytes(length: int) -> None:
             write_json: dump(to_json(response)),
         }
         for write, expected in encodings.items():
-            body = ResponseBody(Account(Budgets().for_user("")))
+            body = ResponseBody(ResourceAccount(Budgets().for_user("")))
             body.is_large = True
             asyncio.run(write(response, body))
             assert body.size == len(expected), method.name

@@ -155,8 +155,8 @@ async def test_one_users_renewal_backlog_does_not_delay_another_user(port: PortF
     greedy = Call(port.node, port.node.kv, "greedy")
     greedy.account.charge(ETCD_MAX_USER_BYTES)
     for _ in range(ETCD_MAX_USER_RENEWALS):
-        await greedy.window(RequestKind.RENEWAL).acquire()
-    in_flight = greedy.account.budget.port.in_flight
+        await greedy.limiter(RequestKind.RENEWAL).acquire()
+    in_flight = greedy.account.budget.pool.in_flight
     victim = Call(port.node, port.client(), "victim", timeout=30)
     port.cluster.disconnect(victim.kv)  # Keeps all of the victim's renewals in flight.
     async with aclosing(leases.keep_alive(victim, requests_for(*range(1, 101)))) as replies:
@@ -175,7 +175,7 @@ async def test_renewals_do_not_wait_for_their_users_other_requests(port: PortFix
         (RequestKind.WRITE, SEQUENCE_WINDOW),
     ):
         for _ in range(size):
-            await port.call.window(kind).acquire()
+            await port.call.limiter(kind).acquire()
     async with aclosing(leases.keep_alive(port.call, requests_for(1))) as replies:
         assert (await anext(replies)).TTL == 60
         assert port.call.account.used_bytes  # Charged until the client has read the response.

@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine
 import pytest
 from google.protobuf.message import Message
 
-from dkv.etcd.budgets import Account, Budgets
+from dkv.etcd.budgets import Budgets, ResourceAccount
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.transport.json_codec import write_json
 from dkv.etcd.transport.protobuf_codec import write_protobuf
@@ -20,7 +20,7 @@ VALUE_COUNT = 16
 
 
 def encode_large_response(write: Writer) -> ResponseBody:
-    account = Account(Budgets().for_user("web"))
+    account = ResourceAccount(Budgets().for_user("web"))
     account.resize_response(VALUE_COUNT * MIB)
     response = pb.RangeResponse(kvs=[pb.KeyValue(value=bytes(MIB))] * VALUE_COUNT)
     body = ResponseBody(account)

@@ -16,7 +16,7 @@ from dkv.errors import Code
 from dkv.limits import INT_MAX
 from dkv.security.armor import encode_pem
 from dkv.security.certificate import (
-    LABEL,
+    CERTIFICATE_PEM_LABEL,
     ROLES,
     SIGNATURE_PREFIX,
     Certificate,
@@ -29,7 +29,12 @@ from dkv.security.identity import CURVE_KEY_KIND, load_identity, load_node_certi
 from dkv.security.issuing.authority import DAY_S, Authority
 from dkv.security.issuing.writing import generate_curve_pair, write_secret
 from dkv.security.secrets import CurvePair, derive_curve_pair
-from dkv.security.trust_file import AUTHORITY_LABEL, AUTHORITY_PREFIX, Trust, read_trust
+from dkv.security.trust_file import (
+    AUTHORITY_PEM_LABEL,
+    AUTHORITY_SIGNATURE_PREFIX,
+    Trust,
+    read_trust,
+)
 
 NOW_S = 1_800_000_000
 SEED = bytes(range(32))
@@ -108,7 +113,9 @@ def test_certificate_of_another_ca_is_rejected() -> None:
 def test_trust_file_signature_is_invalid_for_certificates() -> None:
     body = [1, "anna", PAIR.public, "admin", 0, INT_MAX, 1]
     assert decode_certificate(sign(body), AUTHORITY.public, "test").role == "admin"
-    assert_rejected(decode_certificate, sign(body, AUTHORITY_PREFIX), AUTHORITY.public, "test")
+    assert_rejected(
+        decode_certificate, sign(body, AUTHORITY_SIGNATURE_PREFIX), AUTHORITY.public, "test"
+    )
 
 
 @pytest.mark.parametrize(
@@ -269,7 +276,7 @@ def test_trust_file_with_server_of_another_ca_is_rejected() -> None:
 
 def test_any_bit_flip_in_ca_block_is_rejected() -> None:
     for blob in one_bit_flips(TRUST.blob):
-        text = encode_pem(AUTHORITY_LABEL, blob, ())
+        text = encode_pem(AUTHORITY_PEM_LABEL, blob, ())
         assert_rejected(read_trust, text, "test")
 
 
@@ -281,8 +288,8 @@ def test_trust_file_with_two_cas_is_rejected() -> None:
 @pytest.mark.parametrize("times", [(-1, NOW_S), (0, 2**63), (-(2**62), -(2**61))], ids=repr)
 def test_ca_with_out_of_range_times_is_rejected(times: tuple[int, int]) -> None:
     """A trust file is self-signed, so a valid signature does not make its fields trustworthy."""
-    blob = sign([1, AUTHORITY.public, *times], AUTHORITY_PREFIX)
-    assert_rejected(read_trust, encode_pem(AUTHORITY_LABEL, blob, ()), "test")
+    blob = sign([1, AUTHORITY.public, *times], AUTHORITY_SIGNATURE_PREFIX)
+    assert_rejected(read_trust, encode_pem(AUTHORITY_PEM_LABEL, blob, ()), "test")
 
 
 def test_load_node_certificates_returns_newest_per_node(
@@ -314,12 +321,14 @@ def test_load_node_certificates_returns_newest_per_node(
 MALFORMED_BLOCKS = st.builds(
     lambda before, body, after: before + b"-----BEGIN " + body + b"-----END " + after,
     st.binary(max_size=20),
-    st.sampled_from((LABEL, AUTHORITY_LABEL)).map(lambda x: x.encode() + b"-----\n"),
+    st.sampled_from((CERTIFICATE_PEM_LABEL, AUTHORITY_PEM_LABEL)).map(
+        lambda x: x.encode() + b"-----\n"
+    ),
     st.binary(max_size=60),
 )
 BLOCKS = st.builds(
     lambda label, blob: encode_pem(label, blob, ()),
-    st.sampled_from((LABEL, AUTHORITY_LABEL)),
+    st.sampled_from((CERTIFICATE_PEM_LABEL, AUTHORITY_PEM_LABEL)),
     st.binary(max_size=200),
 )
 MUTATED_FILES = st.builds(
@@ -373,9 +382,9 @@ def test_fuzzed_signed_certificate_raises_only_certificate_error(body: object) -
 def test_fuzzed_signed_ca_block_raises_only_certificate_error(
     times: Sequence[object],
 ) -> None:
-    blob = sign([1, AUTHORITY.public, *times], AUTHORITY_PREFIX)
+    blob = sign([1, AUTHORITY.public, *times], AUTHORITY_SIGNATURE_PREFIX)
     try:
-        trust = read_trust(encode_pem(AUTHORITY_LABEL, blob, ()), "test")
+        trust = read_trust(encode_pem(AUTHORITY_PEM_LABEL, blob, ()), "test")
         trust.check_time(NOW_S, "test")
         assert isinstance(read_trust(trust.text, "test"), Trust)
     except CertificateError:

@@ -17,11 +17,11 @@ from dkv.security.errors import CertificateError
 from dkv.security.files import MAX_FILE_BYTES, is_exposed
 from dkv.security.identity import CURVE_KEY_KIND
 from dkv.security.issuing.writing import create_file, write_secret
-from dkv.security.secrets import KeyRecord, is_locked, read_secret
+from dkv.security.secrets import KeyRecord, is_encrypted, read_secret
 
 SECRET = bytes(range(32))
 PASSPHRASE = "correct horse"
-LABEL = "DKV SECRET KEY"
+KEY_PEM_LABEL = "DKV SECRET KEY"
 
 
 @pytest.fixture
@@ -39,13 +39,13 @@ def assert_rejected(path: Path, passphrase: str | None = None, kind: str = CURVE
 
 def write_record(path: Path, record: Any) -> Path:
     path.unlink(missing_ok=True)
-    create_file(path, encode_pem(LABEL, msgpack.packb(record), ()), 0o600)
+    create_file(path, encode_pem(KEY_PEM_LABEL, msgpack.packb(record), ()), 0o600)
     return path
 
 
 def create_encrypted_record(path: Path) -> KeyRecord:
     write_secret(path, CURVE_KEY_KIND, SECRET, PASSPHRASE)
-    (blob,) = decode_pem(LABEL, path.read_bytes(), "")
+    (blob,) = decode_pem(KEY_PEM_LABEL, path.read_bytes(), "")
     return KeyRecord(*msgpack.unpackb(blob))
 
 
@@ -53,7 +53,7 @@ def test_key_round_trips_through_private_file(path: Path) -> None:
     write_secret(path, CURVE_KEY_KIND, SECRET, None)
     assert read_secret(path, CURVE_KEY_KIND) == SECRET
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
-    assert not is_locked(path)
+    assert not is_encrypted(path)
 
 
 @pytest.mark.parametrize(
@@ -101,8 +101,8 @@ def test_truncated_key_is_rejected(path: Path) -> None:
 
 def test_encrypted_key_requires_correct_passphrase(path: Path) -> None:
     write_secret(path, CURVE_KEY_KIND, SECRET, PASSPHRASE)
-    assert is_locked(path)
-    assert SECRET not in decode_pem(LABEL, path.read_bytes(), "")[0]
+    assert is_encrypted(path)
+    assert SECRET not in decode_pem(KEY_PEM_LABEL, path.read_bytes(), "")[0]
     assert read_secret(path, CURVE_KEY_KIND, PASSPHRASE) == SECRET
     assert "passphrase does not open it" in assert_rejected(path, "wrong")
     assert "none was given" in assert_rejected(path)
@@ -183,7 +183,7 @@ def test_non_key_file_is_rejected(path: Path) -> None:
         path.write_bytes(data)
         path.chmod(0o600)
         assert "not a key file" in assert_rejected(path)
-    path.write_bytes(encode_pem(LABEL, b"x", ()) * 2)
+    path.write_bytes(encode_pem(KEY_PEM_LABEL, b"x", ()) * 2)
     assert "not a key file" in assert_rejected(path)
     path.write_bytes(b"x" * 5_000)
     assert "too long" in assert_rejected(path)
@@ -203,8 +203,8 @@ MSGPACK = st.recursive(
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
-    MSGPACK.map(lambda record: encode_pem(LABEL, msgpack.packb(record), ()))
-    | st.binary(min_size=1, max_size=200).map(lambda blob: encode_pem(LABEL, blob, ()))
+    MSGPACK.map(lambda record: encode_pem(KEY_PEM_LABEL, msgpack.packb(record), ()))
+    | st.binary(min_size=1, max_size=200).map(lambda blob: encode_pem(KEY_PEM_LABEL, blob, ()))
     | st.binary(max_size=200)
 )
 def test_fuzzed_key_file_raises_only_certificate_error(path: Path, data: bytes) -> None:
