@@ -27,9 +27,9 @@ class Exit(IntEnum):
         BUG: An unexpected exception.
         USAGE: Invalid arguments, configuration or input files.
         NOT_FOUND: The key, lease or member does not exist.
-        UNMET: A condition was not met, or the command was only partly completed.
+        FAILED: A condition was not met, or the command was only partly completed.
         UNAVAILABLE: The cluster was unavailable, and nothing was changed.
-        UNKNOWN: The outcome is unknown: the change may have been applied.
+        OUTCOME_UNKNOWN: The outcome is unknown: the change may have been applied.
         DENIED: Permission was denied.
         UNHEALTHY: A node or the cluster failed a check.
         NOT_STARTED: An external program could not be executed, as in shells.
@@ -41,9 +41,9 @@ class Exit(IntEnum):
     BUG = 1
     USAGE = 2
     NOT_FOUND = 3
-    UNMET = 4
+    FAILED = 4
     UNAVAILABLE = 5
-    UNKNOWN = 6
+    OUTCOME_UNKNOWN = 6
     DENIED = 7
     UNHEALTHY = 8
     NOT_STARTED = 126
@@ -60,16 +60,16 @@ class CommandError(click.ClickException):
 
 
 _EXIT_BY_ERROR_CLASS: tuple[tuple[type[DkvError], Exit], ...] = (
-    (ConditionFailed, Exit.UNMET),
+    (ConditionFailed, Exit.FAILED),
     (Denied, Exit.DENIED),
     (Unavailable, Exit.UNAVAILABLE),
     (Invalid, Exit.USAGE),
-    (Uncertain, Exit.UNKNOWN),
-    (LeaseLost, Exit.UNKNOWN),
+    (Uncertain, Exit.OUTCOME_UNKNOWN),
+    (LeaseLost, Exit.OUTCOME_UNKNOWN),
     (tool_errors.NotFoundError, Exit.NOT_FOUND),
-    (tool_errors.PreconditionError, Exit.UNMET),
+    (tool_errors.PreconditionError, Exit.FAILED),
     (tool_errors.UnreachableError, Exit.UNAVAILABLE),
-    (tool_errors.OutcomeUnknownError, Exit.UNKNOWN),
+    (tool_errors.OutcomeUnknownError, Exit.OUTCOME_UNKNOWN),
     (tool_errors.AccessDeniedError, Exit.DENIED),
     (tool_errors.UnhealthyError, Exit.UNHEALTHY),
     (tool_errors.ProgramStartError, Exit.NOT_STARTED),
@@ -77,19 +77,19 @@ _EXIT_BY_ERROR_CLASS: tuple[tuple[type[DkvError], Exit], ...] = (
     (tool_errors.AbortedError, Exit.INTERRUPTED),
 )
 _EXIT_BY_ERROR_CODE = {
-    Code.COMPACTED: Exit.UNMET,
-    Code.FUTURE_REVISION: Exit.UNMET,
+    Code.COMPACTED: Exit.FAILED,
+    Code.FUTURE_REVISION: Exit.FAILED,
     Code.NO_SUCH_LEASE: Exit.NOT_FOUND,
     Code.CERTIFICATE_EXPIRED: Exit.DENIED,
     Code.NO_SUCH_MEMBER: Exit.NOT_FOUND,
-    Code.ALREADY_MEMBER: Exit.UNMET,
-    Code.NOT_A_LEARNER: Exit.UNMET,
-    Code.NOT_CAUGHT_UP: Exit.UNMET,
-    Code.QUORUM_AT_RISK: Exit.UNMET,
-    Code.MEMBERS_FULL: Exit.UNMET,
-    Code.CANNOT_GROW: Exit.UNMET,
-    Code.SUCCESSOR_UNFIT: Exit.UNMET,
-    Code.NEWER_NEEDED: Exit.UNMET,
+    Code.ALREADY_MEMBER: Exit.FAILED,
+    Code.NOT_A_LEARNER: Exit.FAILED,
+    Code.NOT_CAUGHT_UP: Exit.FAILED,
+    Code.QUORUM_AT_RISK: Exit.FAILED,
+    Code.MEMBERS_FULL: Exit.FAILED,
+    Code.CANNOT_GROW: Exit.FAILED,
+    Code.SUCCESSOR_UNFIT: Exit.FAILED,
+    Code.NEWER_NEEDED: Exit.FAILED,
 }
 
 

@@ -30,4 +30,4 @@ def confirm(question: str, declined_message: str) -> None:
             join_sentences(question, "There is no terminal to answer: add --yes"), Exit.USAGE
         )
     if not click.confirm(question, err=True):
-        raise CommandError(declined_message, Exit.UNMET)
+        raise CommandError(declined_message, Exit.FAILED)

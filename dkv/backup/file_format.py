@@ -34,7 +34,7 @@ from dkv.limits import MAX_LEASE_ID, MAX_LEASE_TTL_MS, MAX_SUB_REVISIONS, MIB, C
 from dkv.packing import pack, unpack
 
 _LATEST_FORMAT = 4
-_FORMAT_WITHOUT_ACCESS = 3
+_FORMAT_WITHOUT_ACCESS_RULES = 3
 _FORMAT_WITHOUT_LEASES = 2
 _MAGIC = b"dkv-backup "
 _MAX_FIRST_LINE_BYTES = 32
@@ -89,7 +89,7 @@ class BackupHeader(NamedTuple):
         """The oldest format that can represent this backup."""
         if self.access:
             return _LATEST_FORMAT
-        return _FORMAT_WITHOUT_ACCESS if self.leases else _FORMAT_WITHOUT_LEASES
+        return _FORMAT_WITHOUT_ACCESS_RULES if self.leases else _FORMAT_WITHOUT_LEASES
 
     def pack(self) -> bytes:
         """Serialize the header as a msgpack map."""

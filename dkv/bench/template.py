@@ -33,7 +33,13 @@ class OperationTemplate(NamedTuple):
     tail: bytes
 
     def build_message(
-        self, message_id: int, session: int, first: int, lowest: int, ttl_ms: int, keys: list[bytes]
+        self,
+        message_id: int,
+        session: int,
+        first_sequence: int,
+        lowest_unacknowledged: int,
+        ttl_ms: int,
+        keys: list[bytes],
     ) -> bytes:
         """Encode a message with one operation per key.
 
@@ -47,9 +53,9 @@ class OperationTemplate(NamedTuple):
             _INT_64,
             session,
             _INT_64,
-            first,
+            first_sequence,
             _INT_64,
-            lowest,
+            lowest_unacknowledged,
             _INT_32,
             ttl_ms,
             _ARRAY,

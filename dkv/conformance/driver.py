@@ -22,7 +22,7 @@ class ConformanceError(Exception):
     """The client or its driver violated the rule under test."""
 
 
-class BindingDriver:
+class DriverProcess:
     """A driver subprocess. `env` replaces the DKV_* variables of the inherited environment."""
 
     def __init__(self, command: Sequence[str], env: dict[str, str]) -> None:

@@ -83,7 +83,7 @@ async def _poll_status(
             node.update_from_status(status, compute_rates(previous_sample, sample))
             previous_sample = sample
             model.mark_up(node, now_ms())
-            node_set.prefer(node.address, node.name)
+            node_set.prefer_endpoint(node.address, node.name)
         await asyncio.sleep(_STATUS_INTERVAL_S)
 
 

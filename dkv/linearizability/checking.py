@@ -8,10 +8,10 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from dkv.linearizability.counterexample import Counterexample, describe, minimize
 from dkv.linearizability.operation import Operation
 from dkv.linearizability.revisions import find_revision_violation
 from dkv.linearizability.search import MAX_STATES, KeyVerdict, search
-from dkv.linearizability.window import Window, describe, minimize
 
 
 class Report(NamedTuple):
@@ -32,13 +32,13 @@ class Report(NamedTuple):
     keys: int
     unknown: int
     states: int
-    window: Window | None = None
+    counterexample: Counterexample | None = None
     undecided: tuple[bytes, ...] = ()
 
     def lines(self) -> Iterator[str]:
         """Yield a readable description of the counterexample, if there is one."""
-        if self.window is not None:
-            yield from describe(self.window)
+        if self.counterexample is not None:
+            yield from describe(self.counterexample)
 
 
 def check(
@@ -66,15 +66,15 @@ def check(
     undecided = tuple(
         key for key, outcome in outcomes.items() if outcome.verdict is KeyVerdict.GAVE_UP
     )
-    window = find_revision_violation(operations)
-    if explain and window is None and failed:
+    counterexample = find_revision_violation(operations)
+    if explain and counterexample is None and failed:
         key = min(failed, key=lambda k: failed[k].blocked_at)
-        window = minimize(by_key[key], failed[key].blocked_at)
+        counterexample = minimize(by_key[key], failed[key].blocked_at)
     verdict = KeyVerdict.LINEARIZABLE
     if undecided:
         verdict = KeyVerdict.GAVE_UP
-    if failed or window is not None:
+    if failed or counterexample is not None:
         verdict = KeyVerdict.NOT_LINEARIZABLE
     unknown = sum(not op.is_known for op in operations)
     states = sum(outcome.states for outcome in outcomes.values())
-    return Report(verdict, len(operations), len(by_key), unknown, states, window, undecided)
+    return Report(verdict, len(operations), len(by_key), unknown, states, counterexample, undecided)

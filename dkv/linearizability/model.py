@@ -43,7 +43,7 @@ def step(operation: Operation, state: KeyState, track_revisions: bool) -> KeySta
         The next state, or None if the recorded response is impossible in `state`.
     """
     if operation.op == "get":
-        return observe(state, operation.revision) if state.value == operation.out else None
+        return observe(state, operation.revision) if state.value == operation.read_value else None
     if operation.op == "put":
         return _write(state, operation.value, operation, track_revisions)
     if operation.op == "append":
@@ -78,11 +78,11 @@ def _exclude(state: KeyState, revision: int) -> KeyState | None:
     if state.exact:
         return None if revision == state.revision else state
     excluded = set(state.excluded) | ({revision} if revision >= state.revision else set())
-    lowest = state.revision
-    while lowest in excluded:
-        excluded.discard(lowest)
-        lowest += 1
-    return KeyState(state.value, lowest, False, frozenset(excluded))
+    lower_bound = state.revision
+    while lower_bound in excluded:
+        excluded.discard(lower_bound)
+        lower_bound += 1
+    return KeyState(state.value, lower_bound, False, frozenset(excluded))
 
 
 def _write(
@@ -96,7 +96,7 @@ def _write(
 
 
 def _compare_value(operation: Operation, state: KeyState, track_revisions: bool) -> KeyState | None:
-    matches = state.value == operation.source
+    matches = state.value == operation.expected_value
     if not operation.ok and operation.is_known:
         return None if matches else observe(state, operation.revision)
     return _write(state, operation.value, operation, track_revisions) if matches else None

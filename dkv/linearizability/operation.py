@@ -21,41 +21,41 @@ class Operation(NamedTuple):
         op: One of `OPS`. "cas" (compare-and-set) is conditional on the key's value, and "cap"
             (compare-and-put) on its revision.
         key: The key.
-        call: When the client invoked the operation.
-        ret: When the operation returned. None means that the outcome is unknown: the operation
+        call_time: When the client invoked the operation.
+        return_time: When the operation returned. None means that the outcome is unknown: the operation
             may take effect at any later time, or never.
         value: The value to write or append.
-        source: The value that a cas expects, or None for an absent key. It is "from" in JSON.
-        out: The value that a get returned, or None for an absent key.
+        expected_value: The value that a cas expects, or None for an absent key. It is "from" in JSON.
+        read_value: The value that a get returned, or None for an absent key.
         ok: False if the condition failed, so that nothing changed.
         expected: The revision that a cap or delete expects, or 0 for an absent key.
         found: Whether a delete found the key.
         revision: The new revision for a write. For a get or a failed condition, the key's current
             revision, or 0 if the key is absent.
-        store: The revision of the whole store in the response.
+        store_revision: The revision of the whole store in the response.
         client: The client's id.
         node: The node that responded.
     """
 
     op: str
     key: bytes
-    call: int
-    ret: int | None
+    call_time: int
+    return_time: int | None
     value: bytes | None = None
-    source: bytes | None = None
-    out: bytes | None = None
+    expected_value: bytes | None = None
+    read_value: bytes | None = None
     ok: bool = True
     expected: int | None = None
     found: bool | None = None
     revision: int | None = None
-    store: int | None = None
+    store_revision: int | None = None
     client: int | str = 0
     node: str = ""
 
     @property
     def is_known(self) -> bool:
         """Whether the outcome is known, because the client received a response."""
-        return self.ret is not None
+        return self.return_time is not None
 
     @property
     def is_read_only(self) -> bool:
@@ -106,28 +106,28 @@ def read_line(line: str) -> Operation:
     op = fields.get("op")
     if op not in OPS:
         raise ValueError(f"`op` must be one of {', '.join(OPS)}")
-    call = _read_int(fields, "call")
-    ret = _read_int(fields, "ret")
-    if call is None:
+    call_time = _read_int(fields, "call")
+    return_time = _read_int(fields, "ret")
+    if call_time is None:
         raise ValueError("`call` is missing")
-    if ret is not None and ret < call:
-        raise ValueError(f"`ret` {ret} is before `call` {call}")
+    if return_time is not None and return_time < call_time:
+        raise ValueError(f"`ret` {return_time} is before `call` {call_time}")
     key = _read_bytes(fields, "key")
     if key is None:
         raise ValueError("`key` is missing")
     operation = Operation(
         op,
         key,
-        call,
-        ret,
+        call_time,
+        return_time,
         value=_read_bytes(fields, "value"),
-        source=_read_bytes(fields, "from"),
-        out=_read_bytes(fields, "out"),
+        expected_value=_read_bytes(fields, "from"),
+        read_value=_read_bytes(fields, "out"),
         ok=_read_bool(fields, "ok") is not False,
         expected=_read_revision(fields, "expected"),
         found=_read_bool(fields, "found"),
         revision=_read_revision(fields, "revision"),
-        store=_read_revision(fields, "store"),
+        store_revision=_read_revision(fields, "store"),
         client=_read_client(fields),
         node=str(fields.get("node", "")),
     )
@@ -210,7 +210,9 @@ _REQUIRED_FIELDS = {
 def write_line(operation: Operation) -> str:
     """Serialize an operation, without a newline. This is the inverse of `read_line`."""
     fields = operation._asdict()
-    fields["from"] = fields.pop("source")
+    fields["from"] = operation.expected_value
+    fields["out"] = operation.read_value
+    fields["store"] = operation.store_revision
     required = _REQUIRED_FIELDS[operation.op]
     line = {"client": operation.client, "op": operation.op, "key": _encode_bytes(operation.key)}
     for name in ("expected", "from", "value", "out", "found", "ok", "revision", "store", "node"):
@@ -218,8 +220,8 @@ def write_line(operation: Operation) -> str:
         is_set = value is not None and value != "" and not (name == "ok" and value)
         if is_set or name in required:
             line[name] = _encode_bytes(value) if isinstance(value, bytes) else value
-    line["call"] = operation.call
-    line["ret"] = operation.ret
+    line["call"] = operation.call_time
+    line["ret"] = operation.return_time
     return json.dumps(line, ensure_ascii=True)
 
 

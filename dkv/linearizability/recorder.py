@@ -29,18 +29,18 @@ class _Attempt:
     """One operation, from before it is sent until its outcome is known."""
 
     def __init__(self, operation: Operation, spec: CallSpec[Any]) -> None:
-        self.operation = operation._replace(call=time.monotonic_ns())
+        self.operation = operation._replace(call_time=time.monotonic_ns())
         self.spec: CallSpec[CallResult] = CallSpec(spec.op, lambda response: response)
         self.outcome: Operation | None = None  # None if nothing is to be added to the history.
 
     def record_result(self, response: CallResult) -> None:
         result = response.result
         operation = self.operation._replace(
-            ret=time.monotonic_ns(), store=response.revision, node=response.node
+            return_time=time.monotonic_ns(), store_revision=response.revision, node=response.node
         )
         if operation.op == "get":
             value, revision, *_ = result or (None, 0)
-            self.outcome = operation._replace(out=value, revision=revision)
+            self.outcome = operation._replace(read_value=value, revision=revision)
         elif operation.op == "delete":
             self.outcome = operation._replace(found=result > 0, revision=result or None)
         else:
@@ -49,8 +49,10 @@ class _Attempt:
     def record_error(self, error: RequestError) -> None:
         """Record a failed condition or an unknown outcome, and ignore other rejections."""
         if isinstance(error, ConditionFailed):
-            ret = time.monotonic_ns()
-            self.outcome = self.operation._replace(ret=ret, ok=False, revision=error.key_revision)
+            return_time = time.monotonic_ns()
+            self.outcome = self.operation._replace(
+                return_time=return_time, ok=False, revision=error.key_revision
+            )
         elif not isinstance(error, Rejected):
             self.record_unknown()
 
@@ -70,10 +72,10 @@ class _BaseRecorder:
     def __init__(self, number: int | str) -> None:
         self.history: list[Operation] = []
         self.errors: list[RequestError] = []
-        self._number = number
+        self._client_id = number
 
     def _new_operation(self, op: str, key: bytes, **fields: Any) -> Operation:
-        return Operation(op, key, 0, None, client=self._number, **fields)
+        return Operation(op, key, 0, None, client=self._client_id, **fields)
 
     def _get(self, key: bytes) -> _Attempt:
         return _Attempt(self._new_operation("get", key), calls.get(key, "linearizable"))
@@ -156,5 +158,7 @@ class AsyncRecorder(_BaseRecorder):
 def merge_histories(*recorders: _BaseRecorder) -> Iterator[Operation]:
     """Return the operations of several recorders in the order in which they began."""
     return iter(
-        sorted((op for recorder in recorders for op in recorder.history), key=lambda op: op.call)
+        sorted(
+            (op for recorder in recorders for op in recorder.history), key=lambda op: op.call_time
+        )
     )

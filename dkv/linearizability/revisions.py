@@ -11,11 +11,11 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import chain
 
+from dkv.linearizability.counterexample import Counterexample
 from dkv.linearizability.operation import Operation
-from dkv.linearizability.window import Window
 
 
-def find_revision_violation(operations: Sequence[Operation]) -> Window | None:
+def find_revision_violation(operations: Sequence[Operation]) -> Counterexample | None:
     """Return the first pair of operations that violates a rule, or None."""
     completed = [op for op in operations if op.is_known]
     violations = chain(
@@ -31,31 +31,38 @@ def _write_revision(operation: Operation) -> int | None:
     return None if operation.is_read_only else operation.revision or None
 
 
-def _find_duplicate_revisions(operations: Sequence[Operation]) -> Iterator[Window]:
+def _find_duplicate_revisions(operations: Sequence[Operation]) -> Iterator[Counterexample]:
     writes: dict[int, Operation] = {}
     for operation in operations:
         revision = _write_revision(operation)
         if revision is not None:
             if revision in writes:
-                yield Window("Two writes have the same revision:", (writes[revision], operation))
+                yield Counterexample(
+                    "Two writes have the same revision:", (writes[revision], operation)
+                )
             writes[revision] = operation
 
 
-def _find_regressions(completed: list[Operation]) -> Iterator[Window]:
+def _find_regressions(completed: list[Operation]) -> Iterator[Counterexample]:
     """Find operations whose revision is behind one that was reported before they started."""
-    by_return_time = sorted(completed, key=lambda op: op.ret or 0)
+    by_return_time = sorted(completed, key=lambda op: op.return_time or 0)
     highest = 0
     witness = None
     index = 0
-    for operation in sorted(completed, key=lambda op: op.call):
-        while index < len(by_return_time) and (by_return_time[index].ret or 0) < operation.call:
-            reported = max(by_return_time[index].store or 0, by_return_time[index].revision or 0)
+    for operation in sorted(completed, key=lambda op: op.call_time):
+        while (
+            index < len(by_return_time)
+            and (by_return_time[index].return_time or 0) < operation.call_time
+        ):
+            reported = max(
+                by_return_time[index].store_revision or 0, by_return_time[index].revision or 0
+            )
             if reported > highest:
                 highest = reported
                 witness = by_return_time[index]
             index += 1
         write_revision = _write_revision(operation)
-        revision = operation.store if write_revision is None else write_revision
+        revision = operation.store_revision if write_revision is None else write_revision
         if witness is None or revision is None:
             continue
         if revision < highest or (write_revision is not None and revision == highest):
@@ -64,22 +71,22 @@ def _find_regressions(completed: list[Operation]) -> Iterator[Window]:
                 message = (
                     "The second began after the first had ended, and is at an earlier revision:"
                 )
-            yield Window(message, (witness, operation))
+            yield Counterexample(message, (witness, operation))
 
 
-def _find_missed_writes(completed: list[Operation]) -> Iterator[Window]:
+def _find_missed_writes(completed: list[Operation]) -> Iterator[Counterexample]:
     """Find reads that miss a write at or below the store revision that they report."""
     writes_by_key: dict[bytes, list[Operation]] = defaultdict(list)
     for operation in sorted(completed, key=lambda operation: operation.revision or 0):
         if _write_revision(operation) is not None:
             writes_by_key[operation.key].append(operation)
     for read in completed:
-        if read.store is None or not read.revision or _write_revision(read) is not None:
+        if read.store_revision is None or not read.revision or _write_revision(read) is not None:
             continue
         writes = writes_by_key[read.key]
-        index = bisect_right(writes, read.store, key=lambda write: write.revision or 0)
+        index = bisect_right(writes, read.store_revision, key=lambda write: write.revision or 0)
         if index and (writes[index - 1].revision or 0) > read.revision:
             message = (
                 "The second is as of a revision at which the first was done, and does not see it:"
             )
-            yield Window(message, (writes[index - 1], read))
+            yield Counterexample(message, (writes[index - 1], read))

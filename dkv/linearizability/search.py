@@ -113,19 +113,21 @@ class _Search:
         self._track_revisions = any(
             op.revision is not None or op.expected is not None for op in everything
         )
-        known = sorted((op for op in operations if op.is_known), key=lambda op: op.call)
-        unknown = sorted((op for op in operations if _is_unknown_write(op)), key=lambda op: op.call)
+        known = sorted((op for op in operations if op.is_known), key=lambda op: op.call_time)
+        unknown = sorted(
+            (op for op in operations if _is_unknown_write(op)), key=lambda op: op.call_time
+        )
         unknown = [op for op in optional if not op.is_read_only] + unknown
         self._known = known
         self._ops = known + unknown
-        self._calls = [op.call for op in known]
-        self._rets = [op.ret or 0 for op in known]
+        self._call_times = [op.call_time for op in known]
+        self._return_times = [op.return_time or 0 for op in known]
         self._read_only = [op.is_read_only for op in known]
-        self._blind = [op.is_blind_write for op in self._ops]
+        self._is_blind_write = [op.is_blind_write for op in self._ops]
         self._required_values = [_required_value(op) for op in self._ops]
         optional_count = len(unknown) - sum(_is_unknown_write(op) for op in operations)
-        self._unknown_calls = [min(self._calls, default=0)] * optional_count + [
-            op.call for op in unknown[optional_count:]
+        self._unknown_call_times = [min(self._call_times, default=0)] * optional_count + [
+            op.call_time for op in unknown[optional_count:]
         ]
         self._duplicates = _find_duplicates(unknown)
         self._states = list(initial_states)
@@ -137,7 +139,7 @@ class _Search:
         """Find one linearization or, if `final_states` is given, collect the end states of all."""
         visited: set[int] = set()
         stack = [Configuration(0, 0, 0, start, False) for start in range(len(self._states))]
-        furthest = -1
+        furthest_deadline = -1
         while stack:
             config, candidates, deadline = self._consume_reads(stack.pop())
             if config.prefix == len(self._known):
@@ -151,13 +153,13 @@ class _Search:
             visited.add(key)
             if len(visited) > max_states:
                 return SearchOutcome(KeyVerdict.GAVE_UP, len(visited))
-            furthest = max(furthest, deadline)
+            furthest_deadline = max(furthest_deadline, deadline)
             stack.extend(self._successors(config, candidates, deadline))
-        return SearchOutcome(KeyVerdict.NOT_LINEARIZABLE, len(visited), furthest)
+        return SearchOutcome(KeyVerdict.NOT_LINEARIZABLE, len(visited), furthest_deadline)
 
     def _cache_key(self, config: Configuration) -> int:
         masks = (
-            (config.known_mask << len(self._unknown_calls)) | config.unknown_mask
+            (config.known_mask << len(self._unknown_call_times)) | config.unknown_mask
         ) << 1 | config.needs_dependent
         return masks << 64 | config.prefix << 32 | config.state
 
@@ -185,17 +187,17 @@ class _Search:
         operations that were called by then.
         """
         candidates: list[int] = []
-        total = len(self._calls)
-        calls = self._calls
-        rets = self._rets
+        total = len(self._call_times)
+        call_times = self._call_times
+        return_times = self._return_times
         deadline = -1
         while True:
             bit = ~known_mask & (known_mask + 1)  # This isolates the lowest unset bit.
             i = prefix + bit.bit_length() - 1
-            if i >= total or (candidates and calls[i] > deadline):
+            if i >= total or (candidates and call_times[i] > deadline):
                 return candidates, deadline
-            if not candidates or rets[i] < deadline:
-                deadline = rets[i]
+            if not candidates or return_times[i] < deadline:
+                deadline = return_times[i]
             candidates.append(i)
             known_mask |= bit
 
@@ -204,9 +206,9 @@ class _Search:
     ) -> Iterator[Configuration]:
         """Yield the next configurations. The most promising comes last, so it is popped first."""
         yield from self._unknown_write_successors(config, candidates, deadline)
-        candidates.sort(key=self._rets.__getitem__, reverse=True)
+        candidates.sort(key=self._return_times.__getitem__, reverse=True)
         for i in candidates:
-            if config.needs_dependent and self._blind[i]:
+            if config.needs_dependent and self._is_blind_write[i]:
                 continue
             state = self._step(i, config.state)
             if state >= 0:
@@ -217,7 +219,7 @@ class _Search:
     ) -> Iterator[Configuration]:
         """Yield the configurations that linearize an unknown write and one of its dependents."""
         base = len(self._known)
-        count = bisect_right(self._unknown_calls, deadline)
+        count = bisect_right(self._unknown_call_times, deadline)
         unknown_candidates = [
             j
             for j in range(count)
@@ -232,7 +234,7 @@ class _Search:
             if (
                 state < 0
                 or state == config.state
-                or (config.needs_dependent and self._blind[base + j])
+                or (config.needs_dependent and self._is_blind_write[base + j])
             ):
                 continue
             after_write = config._replace(
@@ -258,7 +260,7 @@ class _Search:
     def _group_by_required_value(self, ids: list[int]) -> dict[object, list[int]]:
         groups: dict[object, list[int]] = {_OTHER_REQUIREMENT: []}
         for i in ids:
-            if not self._blind[i]:
+            if not self._is_blind_write[i]:
                 groups.setdefault(self._required_values[i], []).append(i)
         return groups
 
@@ -299,9 +301,9 @@ def _required_value(operation: Operation) -> object:
     if operation.is_blind_write:
         return _NO_REQUIREMENT
     if operation.op == "get":
-        return operation.out
+        return operation.read_value
     if operation.op == "cas" and (operation.ok or not operation.is_known):
-        return operation.source
+        return operation.expected_value
     return _OTHER_REQUIREMENT
 
 
@@ -315,7 +317,9 @@ def _find_duplicates(operations: list[Operation]) -> list[int]:
     last_index: dict[Operation, int] = {}
     duplicates = []
     for j, operation in enumerate(operations):
-        normalized = operation._replace(call=0, ret=None, client=0, node="", store=None, ok=True)
+        normalized = operation._replace(
+            call_time=0, return_time=None, client=0, node="", store_revision=None, ok=True
+        )
         duplicates.append(last_index.get(normalized, -1))
         last_index[normalized] = j
     return duplicates

@@ -166,6 +166,8 @@ async def random_operation(recorder: AsyncRecorder, rng: Random, key: bytes, val
         if choice < 0.7 and read.revision:
             await recorder.delete(key, read.revision)
         else:
-            should_append = choice > 0.85 and read.out is not None and len(read.out) < 200
-            new_value = (read.out or b"") + b"," + value if should_append else value
+            should_append = (
+                choice > 0.85 and read.read_value is not None and len(read.read_value) < 200
+            )
+            new_value = (read.read_value or b"") + b"," + value if should_append else value
             await recorder.put(key, new_value, read.revision)

@@ -244,7 +244,7 @@ class NodeSet:
             self._clients[address] = create_pinned_client(self._options, address, self._timeout_s)
         return self._clients
 
-    def prefer(self, address: str, name: str) -> None:
+    def prefer_endpoint(self, address: str, name: str) -> None:
         """Keep using the address at which a member responded, if it is a configured endpoint.
 
         The address that the member advertises may be unreachable from this machine.

@@ -31,17 +31,21 @@ class Store:
         """Execute an operation, and return a copy that includes the response."""
         value, key_revision = self.values.get(operation.key, (None, 0))
         if operation.op == "get":
-            return operation._replace(out=value, revision=key_revision, store=self.revision)
-        if operation.op == "cas" and value != operation.source:
+            return operation._replace(
+                read_value=value, revision=key_revision, store_revision=self.revision
+            )
+        if operation.op == "cas" and value != operation.expected_value:
             return operation._replace(ok=False)
         if operation.op == "cap" and key_revision != operation.expected:
-            return operation._replace(ok=False, revision=key_revision, store=self.revision)
+            return operation._replace(ok=False, revision=key_revision, store_revision=self.revision)
         if operation.op == "delete" and value is None:
-            return operation._replace(found=False, store=self.revision)
+            return operation._replace(found=False, store_revision=self.revision)
         self.revision += 1
         if operation.op == "delete":
             del self.values[operation.key]
-            return operation._replace(found=True, revision=self.revision, store=self.revision)
+            return operation._replace(
+                found=True, revision=self.revision, store_revision=self.revision
+            )
         new = (
             (value or b"") + (operation.value or b"")
             if operation.op == "append"
@@ -49,7 +53,7 @@ class Store:
         )
         assert new is not None
         self.values[operation.key] = new, self.revision
-        return operation._replace(revision=self.revision, store=self.revision)
+        return operation._replace(revision=self.revision, store_revision=self.revision)
 
 
 def simulate_history(seed: int, kind: str, count: int = 60) -> list[Operation]:
@@ -79,12 +83,12 @@ def simulate_history(seed: int, kind: str, count: int = 60) -> list[Operation]:
         recorded_op = request if ret is None and rng.random() < 0.4 else store.apply(request)
         if ret is None:
             recorded_op = request
-        history.append(recorded_op._replace(client=client, call=call, ret=ret))
+        history.append(recorded_op._replace(client=client, call_time=call, return_time=ret))
     if kind == "revisions":
-        return sorted(history, key=lambda operation: operation.call)
+        return sorted(history, key=lambda operation: operation.call_time)
     return [
-        operation._replace(revision=None, store=None)
-        for operation in sorted(history, key=lambda operation: operation.call)
+        operation._replace(revision=None, store_revision=None)
+        for operation in sorted(history, key=lambda operation: operation.call_time)
     ]
 
 
@@ -98,7 +102,7 @@ def _generate_operation(
     if op in ("put", "append", "cas", "cap"):
         request = request._replace(value=value)
     if op == "cas":
-        return request._replace(source=current_value if should_match else b"no such value")
+        return request._replace(expected_value=current_value if should_match else b"no such value")
     if op == "cap":
         return request._replace(
             expected=key_revision if should_match else rng.randint(0, store.revision + 1)
@@ -111,7 +115,7 @@ def _filter_successful(history: list[Operation], *ops: str) -> list[Operation]:
     return [
         operation
         for operation in history
-        if operation.op in ops and operation.ret is not None and operation.ok
+        if operation.op in ops and operation.return_time is not None and operation.ok
     ]
 
 
@@ -121,8 +125,8 @@ def _filter_writes(history: list[Operation]) -> list[Operation]:
 
 
 def _precedes(first: Operation, second: Operation) -> bool:
-    assert first.ret is not None
-    return first.key == second.key and first.ret < second.call
+    assert first.return_time is not None
+    return first.key == second.key and first.return_time < second.call_time
 
 
 def stale_read(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
@@ -132,13 +136,16 @@ def stale_read(history: list[Operation]) -> Iterator[tuple[Operation, Operation]
         newer = [write for write in writes if _precedes(write, read)]
         older = [write for write in writes if any(_precedes(write, n) for n in newer)]
         for write in older:
-            yield read, read._replace(out=write.value, revision=write.revision, store=None)
+            yield (
+                read,
+                read._replace(read_value=write.value, revision=write.revision, store_revision=None),
+            )
 
 
 def unwritten_read(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
     """Read a value that nobody wrote."""
     for read in _filter_successful(history, "get"):
-        yield read, read._replace(out=b"from nowhere")
+        yield read, read._replace(read_value=b"from nowhere")
 
 
 def future_read(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
@@ -146,7 +153,10 @@ def future_read(history: list[Operation]) -> Iterator[tuple[Operation, Operation
     for read in _filter_successful(history, "get"):
         for write in history:
             if write.op in ("put", "cas", "cap") and _precedes(read, write):
-                yield read, read._replace(out=write.value, revision=None, store=None)
+                yield (
+                    read,
+                    read._replace(read_value=write.value, revision=None, store_revision=None),
+                )
 
 
 def lost_write(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
@@ -159,7 +169,7 @@ def lost_write(history: list[Operation]) -> Iterator[tuple[Operation, Operation]
                 for delete in deletes
             )
             if _precedes(write, read) and all(cannot_interfere):
-                yield read, read._replace(out=None, revision=None, store=None)
+                yield read, read._replace(read_value=None, revision=None, store_revision=None)
 
 
 def double_swap(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
@@ -172,11 +182,11 @@ def double_swap(history: list[Operation]) -> Iterator[tuple[Operation, Operation
     for operation in history:
         if (
             operation.op == "cap"
-            and operation.ret is not None
+            and operation.return_time is not None
             and not operation.ok
             and (operation.key, operation.expected) in winners
         ):
-            yield operation, operation._replace(ok=True, revision=None, store=None)
+            yield operation, operation._replace(ok=True, revision=None, store_revision=None)
 
 
 def reused_revision(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
@@ -184,16 +194,24 @@ def reused_revision(history: list[Operation]) -> Iterator[tuple[Operation, Opera
     writes = [write for write in _filter_writes(history) if write.revision]
     for late in writes:
         for early in writes:
-            if (early.ret or 0) < late.call:
-                yield late, late._replace(revision=early.revision, store=None)
+            if (early.return_time or 0) < late.call_time:
+                yield late, late._replace(revision=early.revision, store_revision=None)
 
 
 def lost_append(history: list[Operation]) -> Iterator[tuple[Operation, Operation]]:
     """Omit an append that was acknowledged before the read began."""
     for read in _filter_successful(history, "get"):
         for append in _filter_successful(history, "append"):
-            if _precedes(append, read) and read.out and append.value and append.value in read.out:
-                yield read, read._replace(out=read.out.replace(append.value, b"", 1) or None)
+            if (
+                _precedes(append, read)
+                and read.read_value
+                and append.value
+                and append.value in read.read_value
+            ):
+                yield (
+                    read,
+                    read._replace(read_value=read.read_value.replace(append.value, b"", 1) or None),
+                )
 
 
 Mutation = Callable[[list[Operation]], Iterator[tuple[Operation, Operation]]]

@@ -127,7 +127,7 @@ def promotion_problem(member_list: MemberList, name: str) -> str:
     return "" if member["role"] == "learner" else f"{name} votes already"
 
 
-def check_for_older_leader(member_list: MemberList, before: Step, after: Step) -> None:
+def check_quorum_for_legacy_leader(member_list: MemberList, before: Step, after: Step) -> None:
     """Check the quorum on behalf of a version 0.4 leader, which considers only heartbeats.
 
     Raises:

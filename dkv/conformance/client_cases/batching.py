@@ -21,8 +21,8 @@ from dkv.limits import KIB, MAX_OPERATIONS_PER_MESSAGE, SEQUENCE_WINDOW
 from dkv.protocol.ops import named_arguments
 
 _DRIVER_READ_S = 0.3  # The time allowed for the client to pick up the submitted calls.
-_SHORT_MS = 1_800
-_LONG_MS = 9_000
+_SHORT_TIMEOUT_MS = 1_800
+_LONG_TIMEOUT_MS = 9_000
 _BLOCKED_CALL_TIMEOUT_MS = 60_000
 _OVERSIZED_BATCH_CALLS = MAX_OPERATIONS_PER_MESSAGE + 76
 _OVERSIZED_BATCH_BYTES = 512 * KIB
@@ -48,7 +48,7 @@ def batch_respects_operation_limit(harness: Harness) -> None:
     """Submit more calls at once than fit into one message."""
     with _batched(harness):
         call_ids = [
-            harness.call("get", key=b"%d" % n, timeout_ms=_LONG_MS)
+            harness.call("get", key=b"%d" % n, timeout_ms=_LONG_TIMEOUT_MS)
             for n in range(_OVERSIZED_BATCH_CALLS)
         ]
     _expect_all_ok(harness, call_ids)
@@ -61,7 +61,7 @@ def batch_respects_size_limit(harness: Harness) -> None:
     value = bytes(_OVERSIZED_BATCH_BYTES // count)
     with _batched(harness):
         call_ids = [
-            harness.call("put", key=b"%d" % n, value=value, timeout_ms=_LONG_MS)
+            harness.call("put", key=b"%d" % n, value=value, timeout_ms=_LONG_TIMEOUT_MS)
             for n in range(count)
         ]
     _expect_all_ok(harness, call_ids)
@@ -111,7 +111,9 @@ def one_batched_call_is_denied(harness: Harness) -> None:
 
     harness.handler = handler
     with _batched(harness):
-        before, forbidden, after = [harness.call("get", key=k, timeout_ms=_LONG_MS) for k in keys]
+        before, forbidden, after = [
+            harness.call("get", key=k, timeout_ms=_LONG_TIMEOUT_MS) for k in keys
+        ]
     error = expect_rejected(harness, forbidden, "a get that was denied")
     expect(error.get("code") == "denied", f"the code denied became {error.get('code')}")
     for call_id in (before, after):
@@ -125,15 +127,15 @@ def one_batched_call_is_denied(harness: Harness) -> None:
 def batch_uses_longest_deadline(harness: Harness) -> None:
     """Check that a call's deadline is not shortened by another call in its batch."""
     with _batched(harness):
-        harness.call("put", key=b"short", value=b"v", timeout_ms=_SHORT_MS)
-        long = harness.call("put", key=b"long", value=b"v", timeout_ms=_LONG_MS)
+        harness.call("put", key=b"short", value=b"v", timeout_ms=_SHORT_TIMEOUT_MS)
+        long = harness.call("put", key=b"long", value=b"v", timeout_ms=_LONG_TIMEOUT_MS)
     expect_ok(harness, long, "a put")
     (request, *_) = [
         request for request in harness.received("put") if request.arguments["key"] == b"long"
     ]
     ttl_ms = request.message.ttl_ms
-    message = f"a call with {_LONG_MS} ms was sent with a ttl_ms of {ttl_ms}, that of another call"
-    expect(ttl_ms > _SHORT_MS, message)
+    message = f"a call with {_LONG_TIMEOUT_MS} ms was sent with a ttl_ms of {ttl_ms}, that of another call"
+    expect(ttl_ms > _SHORT_TIMEOUT_MS, message)
 
 
 @client_case("C74", outstanding=2)
@@ -141,8 +143,8 @@ def one_batched_call_times_out(harness: Harness) -> None:
     """Check that a call reported as rejected is left out when its batch is retried."""
     harness.handler = on_every("put", lambda _request: reject("busy"))
     with _batched(harness):
-        short = harness.call("put", key=b"short", value=b"v", timeout_ms=_SHORT_MS)
-        long = harness.call("put", key=b"long", value=b"v", timeout_ms=_LONG_MS)
+        short = harness.call("put", key=b"short", value=b"v", timeout_ms=_SHORT_TIMEOUT_MS)
+        long = harness.call("put", key=b"long", value=b"v", timeout_ms=_LONG_TIMEOUT_MS)
     error = harness.wait_for_outcome(short).get("error", {})
     harness.handler = lambda _request: None
     expect_ok(harness, long, "a put whose message was refused as busy at first")

@@ -26,8 +26,8 @@ _NAME = b"lock"
 # The lease ids of two other contenders. They are large so that their keys sort after the client's.
 _HOLDER = 16**15 - 1
 _WAITER = 16**15 - 2
-_LONG_MS = 30_000
-_SHORT_MS = 700
+_LONG_TIMEOUT_MS = 30_000
+_SHORT_TIMEOUT_MS = 700
 _REACTION_TIMEOUT_S = 5.0
 
 
@@ -38,11 +38,13 @@ def _key(lease: int) -> bytes:
 def _enqueue(harness: Harness, *leases: int) -> None:
     """Add a contender for each lease id."""
     for lease in leases:
-        harness.store.execute("grant", lease, _LONG_MS)
+        harness.store.execute("grant", lease, _LONG_TIMEOUT_MS)
         harness.store.execute("put", _key(lease), b"", None, lease)
 
 
-def _start_lock(harness: Harness, wait_ms: int = _LONG_MS, ttl_ms: int = _LONG_MS) -> int:
+def _start_lock(
+    harness: Harness, wait_ms: int = _LONG_TIMEOUT_MS, ttl_ms: int = _LONG_TIMEOUT_MS
+) -> int:
     # The put establishes the connection first, so that connecting does not use up `wait_ms`.
     expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put")
     return harness.call("lock", key=_NAME, ttl_ms=ttl_ms, wait_ms=wait_ms)
@@ -123,7 +125,7 @@ Dequeue = Callable[[Harness, KeyVersion], None]
 @client_case("C120", needs="lock")
 def unrelated_keys_are_ignored(harness: Harness) -> None:
     """Check that only keys named after their own lease count as contenders."""
-    harness.store.execute("grant", _HOLDER, _LONG_MS)
+    harness.store.execute("grant", _HOLDER, _LONG_TIMEOUT_MS)
     harness.store.execute("put", _key(_WAITER), b"without a lease")
     harness.store.execute("put", _key(7), b"with another lease", None, _HOLDER)
     harness.store.execute("put", b"%b/inner/%x" % (_NAME, _HOLDER), b"", None, _HOLDER)
@@ -218,9 +220,9 @@ def _expect_write_fenced(harness: Harness, dequeue: Dequeue) -> None:
 def acquire_times_out(harness: Harness) -> None:
     """Check that a waiter removes its key after a timeout."""
     _enqueue(harness, _HOLDER)
-    token = expect_ok(harness, _start_lock(harness, _SHORT_MS), "a wait with a timeout").get(
-        "token"
-    )
+    token = expect_ok(
+        harness, _start_lock(harness, _SHORT_TIMEOUT_MS), "a wait with a timeout"
+    ).get("token")
     expect(token == 0, f"another contender holds the lock, and the token is {token}")
     _expect_key_deleted(harness, _find_client_key(harness), "a timeout")
 
@@ -247,7 +249,7 @@ def enqueue_with_unknown_outcome(harness: Harness) -> None:
         return reject("stale") if request.op == harness.received("txn")[0].op else None
 
     harness.handler = on_every("txn", handler)
-    harness.wait_for_outcome(_start_lock(harness, _SHORT_MS))
+    harness.wait_for_outcome(_start_lock(harness, _SHORT_TIMEOUT_MS))
     expect(queued, "no transaction arrived")
     _expect_key_deleted(harness, queued[0], "an unknown outcome")
 
@@ -257,7 +259,7 @@ def holder_renewals_time_out(harness: Harness) -> None:
     """Check that the lock is lost when its lease cannot be renewed."""
     ttl_s = 3
     harness.handler = on_every("renew", lambda _request: NO_REPLY)
-    harness.wait_for_outcome(_start_lock(harness, _SHORT_MS, ttl_s * 1_000))
+    harness.wait_for_outcome(_start_lock(harness, _SHORT_TIMEOUT_MS, ttl_s * 1_000))
     harness.run_for(VALID_TTL_FRACTION * ttl_s + TIMER_SLACK_S)
     expect(not is_held(harness), "the lock counts as held after 90% of its TTL without a renewal")
 
@@ -292,7 +294,7 @@ def previous_holder_restored_from_backup(harness: Harness) -> None:
     store.execute("revoke", _HOLDER)
     _expect_acquired(harness, call_id)
 
-    store.execute("grant", _HOLDER, _LONG_MS)
+    store.execute("grant", _HOLDER, _LONG_TIMEOUT_MS)
     store.keys[_key(_HOLDER)] = predecessor
     store.revision += 1_000
     store.compacted = store.revision

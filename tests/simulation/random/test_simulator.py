@@ -115,10 +115,14 @@ def _create_disk() -> tuple[SimDisk, int]:
 def test_consistent_history_is_accepted() -> None:
     disk, first = _create_disk()
     history = ClientHistory(1)
-    history.record(Operation("put", b"k", 1, 2, value=b"1", revision=first, store=first))
+    history.record(Operation("put", b"k", 1, 2, value=b"1", revision=first, store_revision=first))
     history.record(Operation("put", b"k", 3, None, value=b"2"))
-    history.record(Operation("delete", b"k", 5, 6, found=True, revision=first + 2, store=first + 2))
-    history.record(Operation("get", b"k", 9, 10, out=None, revision=0, store=first + 2))
+    history.record(
+        Operation("delete", b"k", 5, 6, found=True, revision=first + 2, store_revision=first + 2)
+    )
+    history.record(
+        Operation("get", b"k", 9, 10, read_value=None, revision=0, store_revision=first + 2)
+    )
     history.serializable_reads.append(SerializableRead(b"k", b"2", first + 1, first + 1))
     history.check(disk)
 
@@ -131,7 +135,9 @@ def test_anomaly_is_detected(anomaly: str) -> None:
     history = ClientHistory(1)
     match anomaly:
         case "lost":
-            history.record(Operation("put", b"k", 1, 2, value=b"x", revision=first + 9, store=9))
+            history.record(
+                Operation("put", b"k", 1, 2, value=b"x", revision=first + 9, store_revision=9)
+            )
         case "duplicated":
             version_id, version = max(disk.all_versions.items())
             disk.all_versions[version_id] = replace(version, value=b"1")
@@ -146,8 +152,12 @@ def test_anomaly_is_detected(anomaly: str) -> None:
             history.serializable_reads.append(SerializableRead(b"k", b"1", first, first + 1))
         # A read after the second put returns the first value.
         case "history":
-            history.record(Operation("put", b"k", 3, 4, value=b"2", revision=first + 1, store=9))
-            history.record(Operation("get", b"k", 5, 6, out=b"1", revision=first, store=first))
+            history.record(
+                Operation("put", b"k", 3, 4, value=b"2", revision=first + 1, store_revision=9)
+            )
+            history.record(
+                Operation("get", b"k", 5, 6, read_value=b"1", revision=first, store_revision=first)
+            )
     messages = {
         "lost": "acknowledged but lost",
         "duplicated": "was written twice",

@@ -158,9 +158,11 @@ def test_dkvctl_checks_quorum_for_older_leader() -> None:
         for name in ("n1", "n2", "n3")
     ]
     member_list = {"leader": "n1", "members": members}
-    preview.check_for_older_leader(member_list, *preview.plan_removal(member_list, "n3"))
+    preview.check_quorum_for_legacy_leader(member_list, *preview.plan_removal(member_list, "n3"))
     with pytest.raises(RequestError, match="n3 has a disk"):
-        preview.check_for_older_leader(member_list, *preview.plan_removal(member_list, "n2"))
+        preview.check_quorum_for_legacy_leader(
+            member_list, *preview.plan_removal(member_list, "n2")
+        )
 
 
 def test_slow_member_that_makes_progress_is_healthy() -> None:

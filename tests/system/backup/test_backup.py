@@ -187,7 +187,7 @@ def test_export_and_import_round_trip(node: Cluster, tmp_path: Path) -> None:
     code, output = ctl.run("export", "-", "--prefix=a/", "-o", "table")
     assert (code, output.count('"key"'), "later" in output) == (Exit.DONE, 3, True)
     code, output = ctl.run("export", "-", "--revision=99999")
-    assert (code, "does not exist yet" in output) == (Exit.UNMET, True), output
+    assert (code, "does not exist yet" in output) == (Exit.FAILED, True), output
     with node.client() as kv:
         kv.delete_prefix(b"")
     assert ctl.run("import", "all.jsonl").code == Exit.DONE

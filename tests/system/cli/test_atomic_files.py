@@ -215,7 +215,7 @@ def test_export_is_imported_completely_or_not_at_all(shell: Shell, insecure_node
         assert b"Nothing was put" in result.stderr
     assert shell.ctl("list", "new/", "--count-only").stdout == b"0\n"
     pipe_result = shell.ctl("import", "-", "--prefix=new/", input_data=b"".join(lines[:-1]))
-    assert pipe_result.returncode == Exit.UNMET
+    assert pipe_result.returncode == Exit.FAILED
     assert b"standard input: this export was cut short" in pipe_result.stderr
     assert b"3 keys of it were put" in pipe_result.stderr
     # Two concatenated exports with Windows line endings are valid input.

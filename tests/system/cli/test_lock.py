@@ -46,7 +46,7 @@ def test_command_waits_for_the_lock_and_inherits_token_stdin_and_descriptors(
     os.close(writer)
     script = f"read a; echo $DKV_LOCK_TOKEN $a $(cat /dev/fd/{reader}); exit 42"
     with kv.lock("job", ttl=600), kv.watch(prefix="job/") as queue:
-        assert "not free" in start(f"{LOCK} --timeout 0", "echo ran").finish(Exit.UNMET)
+        assert "not free" in start(f"{LOCK} --timeout 0", "echo ran").finish(Exit.FAILED)
         waiter = start(LOCK, script, stdin=reader, pass_fds=[reader])
         event = queue.next(WAIT_TIMEOUT_S)
     os.close(reader)
@@ -133,7 +133,7 @@ def test_command_can_clean_up_after_the_lock_is_lost(start: Start, kv: Client) -
     holder.read_line()
     kv.delete_prefix("job/")
     assert holder.read_line() == "cleaned"
-    assert "the lock `job` was lost" in holder.finish(Exit.UNKNOWN)
+    assert "the lock `job` was lost" in holder.finish(Exit.OUTCOME_UNKNOWN)
 
 
 @pytest.mark.parametrize("victim", ["lease", "dkvctl", "group", "guard"])
@@ -149,7 +149,7 @@ def test_no_descendant_survives(start: Start, kv: Client, victim: str) -> None:
         kv.revoke(next(kv.leases()))
     else:
         os.kill(pids[victim], SIGKILL)
-    holder.finish(Exit.UNKNOWN if victim in ("lease", "guard") else -SIGKILL)
+    holder.finish(Exit.OUTCOME_UNKNOWN if victim in ("lease", "guard") else -SIGKILL)
 
 
 def test_command_dies_if_dkvctl_and_its_guard_are_killed_together(start: Start) -> None:
@@ -170,7 +170,7 @@ def test_command_is_killed_if_dkvctl_is_paused_past_the_ttl(start: Start, tmp_pa
     holder.process.send_signal(SIGSTOP)
     assert select.select([command], [], [], WAIT_TIMEOUT_S)[0]
     os.close(command)
-    assert "not renewed in time" in holder.finish(Exit.UNKNOWN, SIGCONT)
+    assert "not renewed in time" in holder.finish(Exit.OUTCOME_UNKNOWN, SIGCONT)
 
 
 @pytest.mark.long  # The command runs for longer than the default TTL.
@@ -196,7 +196,7 @@ def test_observer_sees_each_leader(start: Start, kv: Client) -> None:
     leader = kv.election("web").leader()
     assert leader
     kv.revoke(leader.lease)
-    assert "was lost" in first.finish(Exit.UNKNOWN)
+    assert "was lost" in first.finish(Exit.OUTCOME_UNKNOWN)
     second.finish(Exit.DONE)
     leaders = [json.loads(line)["value"] for line in observer.finish(Exit.DONE).splitlines()]
     assert leaders == ["n1", os.uname().nodename, None]
@@ -215,4 +215,4 @@ def test_keep_alive_runs_until_the_lease_is_lost(start: Start, kv: Client) -> No
     keep_alive = start(f"lease keep-alive {lease:x}")
     assert keep_alive.read_line()
     kv.revoke(lease)
-    assert "is not held" in keep_alive.finish(Exit.UNKNOWN)
+    assert "is not held" in keep_alive.finish(Exit.OUTCOME_UNKNOWN)

@@ -137,7 +137,7 @@ def test_working_endpoint_is_preferred_over_the_advertised_address(
     async def node_names() -> dict[str, str]:
         async with NodeSet(options, dict.fromkeys(endpoints, ""), WAIT_TIMEOUT_S) as node_set:
             status = await (await node_set.clients())[tunnel].status(0)
-            node_set.prefer(tunnel, status["node"]["name"])
+            node_set.prefer_endpoint(tunnel, status["node"]["name"])
             async with asyncio.timeout(WAIT_TIMEOUT_S):
                 while "" in node_set.names.values():
                     await asyncio.sleep(0)

@@ -78,7 +78,7 @@ def test_import_copies_keys_and_reports_skipped_ones(
     assert _read_prefix(shared_node, prefix) == MANY_ITEMS | EDGE_CASE_ITEMS
     revision = source.etcd("KV.Range", key=b"k")["header"]["revision"]
     for result in (dry_run, real_run):
-        assert result.exit_code == Exit.UNMET
+        assert result.exit_code == Exit.FAILED
         counts = {"put": len(MANY_ITEMS | EDGE_CASE_ITEMS), "skipped": 3, "etcd_revision": revision}
         assert json.loads(result.stdout) == counts
         assert "skipped z/leased: it has the lease abc in etcd" in result.stderr

@@ -292,7 +292,7 @@ def test_dkvctl_changes_only_given_fields_and_hides_password_hash(
 ) -> None:
     assert "reader, and shows its password" in secured.ctl(f"access user {name} --role reader")
     assert "(unchanged)" in secured.ctl(f"access user {name} --role reader")
-    assert "the role reader" in secured.ctl(f"access test {name} put k", code=Exit.UNMET)
+    assert "the role reader" in secured.ctl(f"access test {name} put k", code=Exit.FAILED)
     assert "reader, with a password" in secured.ctl(f"access list {name}")
     output = secured.ctl(f"-o json access list {name}")
     assert [(user["name"], user["has_password"]) for user in json.loads(output)["users"]] == [

@@ -70,7 +70,7 @@ def read_and_write(etcd: FailoverClient) -> list[Operation]:
         invocation = Operation(op, key, time.monotonic_ns(), None, client=etcd.client_id, **fields)
         try:
             history.append(
-                invocation._replace(**_execute(etcd, invocation), ret=time.monotonic_ns())
+                invocation._replace(**_execute(etcd, invocation), return_time=time.monotonic_ns())
             )
         except EtcdError as error:
             if op != "get" and error.message != _NO_LEADER:
@@ -104,9 +104,9 @@ def _execute(etcd: FailoverClient, operation: Operation) -> dict[str, Any]:
     if operation.op == "get":
         reply = etcd("KV.Range", **key)
         return {
-            "out": _first_item(reply).get("value"),
+            "read_value": _first_item(reply).get("value"),
             "revision": _mod_revision(reply),
-            "store": _header_revision(reply),
+            "store_revision": _header_revision(reply),
         }
     if operation.op == "put":
         reply = etcd("KV.Put", **put)
@@ -118,14 +118,18 @@ def _execute(etcd: FailoverClient, operation: Operation) -> dict[str, Any]:
         outer = etcd("KV.Txn", compare=[compare], success=[write], failure=[{"request_range": key}])
         (reply,) = outer["responses"][0].values()
         if not outer.get("succeeded"):
-            return {"ok": False, "revision": _mod_revision(reply), "store": _header_revision(outer)}
+            return {
+                "ok": False,
+                "revision": _mod_revision(reply),
+                "store_revision": _header_revision(outer),
+            }
     if operation.op != "delete":
-        return {"revision": _header_revision(reply), "store": _header_revision(reply)}
+        return {"revision": _header_revision(reply), "store_revision": _header_revision(reply)}
     existed = "deleted" in reply
     return {
         "found": existed,
         "revision": _header_revision(reply) if existed else None,
-        "store": _header_revision(reply),
+        "store_revision": _header_revision(reply),
     }
 
 

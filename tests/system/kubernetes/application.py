@@ -89,7 +89,7 @@ class Application:
     async def _wait_for_puts(self) -> None:
         start_ns = time.monotonic_ns()
         for recorder in self._writers:
-            while not any(op.is_known and op.call > start_ns for op in recorder.history[-1:]):
+            while not any(op.is_known and op.call_time > start_ns for op in recorder.history[-1:]):
                 waited_s = (time.monotonic_ns() - start_ns) / 1e9
                 assert waited_s < _TIMEOUT_S, f"no put is acknowledged: {recorder.errors[-1:]}"
                 await asyncio.sleep(_PAUSE_S)
@@ -103,7 +103,10 @@ class Application:
     def _report(self) -> None:
         recorders = (*self._writers, *self._shared_key_clients, self._reader)
         latencies_ns = [
-            op.ret - op.call for recorder in self._writers for op in recorder.history if op.is_known
+            op.return_time - op.call_time
+            for recorder in self._writers
+            for op in recorder.history
+            if op.is_known
         ]
         report = {
             "history": [write_line(op) for recorder in recorders for op in recorder.history],

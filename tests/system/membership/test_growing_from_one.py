@@ -25,7 +25,7 @@ def test_first_node_of_grown_cluster_rejoins_after_disk_loss(tmp_path: Path) -> 
             kv.put("k", "v")
         for command in ("add n2", "add n2 --dry-run", "set n1 n2", "replace n1 n2"):
             code, _output, message = admin.run("member", *command.split())
-            assert code == Exit.UNMET
+            assert code == Exit.FAILED
             assert RESTART_ADVICE in message
 
         cluster.stop("n1")

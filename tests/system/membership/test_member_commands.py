@@ -39,7 +39,7 @@ def test_member_add_and_interrupted_replace_complete(
     assert "n4 is a voter" in stderr
 
     code, _, stderr = admin.run("member", "replace", "n4", "n5", "--wait", "0.5")
-    assert (code, admin.roles()["n5"]) == (Exit.UNMET, "invited"), stderr
+    assert (code, admin.roles()["n5"]) == (Exit.FAILED, "invited"), stderr
     assert admin.run("health").code == Exit.UNHEALTHY
     code, _, stderr = admin.run_and_start_node("n5", "member", "replace", "n4", "n5")
     assert code == Exit.DONE, stderr
@@ -90,7 +90,10 @@ def test_dry_run_shows_steps_and_changes_nothing(cluster: Cluster) -> None:
         "member update n9 --peer-address h:1",
     ):
         code, _, stderr = admin.run(*args.split(), "--dry-run")
-        assert (code, "the change would be refused" in stderr) == (Exit.UNMET, True), (args, stderr)
+        assert (code, "the change would be refused" in stderr) == (Exit.FAILED, True), (
+            args,
+            stderr,
+        )
     assert admin.roles() == before
 
 
@@ -107,7 +110,7 @@ def test_invalid_commands_fail_without_side_effects(cluster: Cluster) -> None:
         ("member replace n9 n4", Exit.NOT_FOUND),
         ("member remove n9", Exit.NOT_FOUND),
         ("member promote n9", Exit.NOT_FOUND),
-        ("member add n1 --learner", Exit.UNMET),
+        ("member add n1 --learner", Exit.FAILED),
         ("leader transfer n9", Exit.NOT_FOUND),
         ("health --live --ready", Exit.USAGE),
     ):
@@ -132,7 +135,7 @@ def test_dead_member_fails_health_and_blocks_removal_of_another(cluster: Cluster
     assert f"{dead_node} is silent" in stderr
     for args in (("--dry-run",), ()):
         code, _, stderr = admin.run("member", "remove", live_follower, *args)
-        assert code == Exit.UNMET, stderr
+        assert code == Exit.FAILED, stderr
     assert admin.run("health", "--ready").code == Exit.DONE
     cluster.kill(live_follower)
     assert admin.run("health", "--live").code == Exit.DONE

@@ -218,7 +218,7 @@ def test_access_require_denies_principal_without_grants(ctl: InProcessCtl, app: 
     try:
         assert "a name without any may use no key" in ctl.output("access require on")
         assert ctl.json("access list")["required"]
-        ctl.run("access test NAME get k", Exit.UNMET)
+        ctl.run("access test NAME get k", Exit.FAILED)
         with pytest.raises(Denied):
             app.get("k")
     finally:
@@ -245,22 +245,22 @@ def test_access_test_predicts_result_of_command(ctl: InProcessCtl, name: str) ->
             ("delete NAME/%s --prefix", " --yes", True),
         ):
             is_allowed = can_write if is_write else can_read
-            output = ctl.json(f"access test NAME {line % prefix}", 0 if is_allowed else Exit.UNMET)
+            output = ctl.json(f"access test NAME {line % prefix}", 0 if is_allowed else Exit.FAILED)
             result = ctl.run(line % prefix + extra_args, 0 if is_allowed else Exit.DENIED, name)
             assert is_allowed or output["reason"].partition(";")[2] in result.stderr
     ctl.run("access test NAME lock NAME/w")
-    ctl.run("access test NAME lock NAME/r", Exit.UNMET)
+    ctl.run("access test NAME lock NAME/r", Exit.FAILED)
     ctl.run("access test NAME watch NAME/r/ --prefix")
-    ctl.run("access test NAME watch NAME/r --prefix", Exit.UNMET)
+    ctl.run("access test NAME watch NAME/r --prefix", Exit.FAILED)
 
 
 def test_access_test_depends_on_role_and_caller(ctl: InProcessCtl, name: str) -> None:
     ctl.run("access grant NAME --write w/")
     assert "if NAME has the role writer" in ctl.output("access test NAME put w/k")
-    assert "role reader" in ctl.output("access test NAME put w/k --role reader", Exit.UNMET)
+    assert "role reader" in ctl.output("access test NAME put w/k --role reader", Exit.FAILED)
     assert ctl.output("access test NAME put k --role admin") == "yes\n"
     assert ctl.output("access test NAME put w/k", principal=name) == "yes\n"
-    ctl.run("access test reader put k", Exit.UNMET, "reader")
+    ctl.run("access test reader put k", Exit.FAILED, "reader")
     # A writer cannot see the grants of another principal.
     ctl.run("access test NAME put k", Exit.DENIED, "writer")
     ctl.run("access remove NAME --write w/", Exit.DENIED, "writer")
@@ -280,8 +280,8 @@ def test_revocation_covers_future_dated_certificate_until_it_expires(
     assert (row["serial"], row["key"]) == (future_ms, key.hex())
     assert row["until"] >= long_lived_cert.not_after
     assert "revoked" in ctl.output("access list NAME")
-    assert "no: the certificates of NAME" in ctl.output("access test NAME get k", Exit.UNMET)
-    assert "--role" not in ctl.output("access test NAME put k", Exit.UNMET)
+    assert "no: the certificates of NAME" in ctl.output("access test NAME get k", Exit.FAILED)
+    assert "--role" not in ctl.output("access test NAME put k", Exit.FAILED)
     assert ctl.json("access test NAME get k --renewed")["allowed"]
 
 
@@ -334,7 +334,7 @@ def test_prune_undoes_revocation_changes_of_compromised_admin(
             lost_key_revocation.key,
         )
     prune = "certs prune NAME-boss --dir DIR --yes"
-    assert "certs revoke NAME-boss" in ctl.output(prune, Exit.UNMET)
+    assert "certs revoke NAME-boss" in ctl.output(prune, Exit.FAILED)
     ctl.run("certs revoke NAME-boss --dir DIR")
     assert "--new-key admin" in ctl.output(prune, Exit.DENIED)
     ctl.run("certs client NAME-rescue --role admin --dir DIR")
@@ -378,7 +378,7 @@ def test_a_refused_revocation_changes_nothing(ctl: InProcessCtl, admin: Client, 
         ("n1", Exit.USAGE, "dkvctl member remove n1"),
         ("server --dir DIR --force", Exit.USAGE, "--new-key server"),
         ("server", Exit.USAGE, "--new-key server"),
-        ("admin", Exit.UNMET, "the certificate that you use"),
+        ("admin", Exit.FAILED, "the certificate that you use"),
         ("typo --dir DIR", Exit.NOT_FOUND, "no certificate of typo"),
         ("NAME --dir other", Exit.USAGE, "is not in other"),
         ("NAME --file other/admin.cert", Exit.USAGE, "another cluster"),

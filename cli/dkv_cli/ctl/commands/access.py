@@ -433,7 +433,7 @@ def simulate_command(
     elif decision.depends_on_assumed_role:
         print_note(f"This holds if {name} has the role writer; for another one, add --role.")
     if reason:
-        raise click.exceptions.Exit(Exit.UNMET)
+        raise click.exceptions.Exit(Exit.FAILED)
 
 
 # -- formatting ----------------------------------------------------------------------------------

@@ -47,7 +47,7 @@ def _copy(global_options: GlobalOptions, prefix: bytes, to: bytes, *, delete_sou
         try:
             count = client.copy(prefix, to, move=delete_source)
         except ConditionFailed as error:
-            raise CommandError(str(error), Exit.UNMET) from None
+            raise CommandError(str(error), Exit.FAILED) from None
     if not count:
         raise CommandError(f"no key begins with {escape(prefix)}", Exit.NOT_FOUND)
     verb = "moved" if delete_source else "copied"

@@ -106,7 +106,7 @@ def _compare_and_swap(client: Client, key: bytes, value: bytes, original: Item |
         condition = f"--if-revision {current_revision}" if current_revision else "--if-absent"
         condition += " --keep-lease" if current_revision and lease else ""
         hint = f"To write your text after all: dkvctl put KEY --file FILE {condition}"
-        raise CommandError(join_sentences(message, hint), Exit.UNMET) from None
+        raise CommandError(join_sentences(message, hint), Exit.FAILED) from None
     except KeyboardInterrupt:
         raise CommandError(
             "interrupted: the text may have been written", Exit.INTERRUPTED
@@ -217,4 +217,4 @@ def _run_editor(editor: list[str], file: Path) -> None:
         raise KeyboardInterrupt
     if code:
         cause = f"exit code {code}" if code > 0 else f"signal {-code}"
-        raise CommandError(f"{editor[0]} ended with {cause}, so nothing was written", Exit.UNMET)
+        raise CommandError(f"{editor[0]} ended with {cause}, so nothing was written", Exit.FAILED)

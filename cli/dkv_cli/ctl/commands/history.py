@@ -143,7 +143,7 @@ def _revert_key(
     try:
         new_revision = client.revert(key, revision).key_revision
     except ConditionFailed as error:
-        raise CommandError(str(error), Exit.UNMET) from None
+        raise CommandError(str(error), Exit.FAILED) from None
     message = (
         f"{escape(key)}  revision {new_revision}, {'' if target else 'absent '}as at {revision}"
     )
@@ -158,7 +158,7 @@ def _revert_prefix(output_format: str, client: Client, prefix: bytes, revision: 
         raise
     except Rejected as error:  # Only the last batch was rejected; earlier ones stay applied.
         hint = "Some keys may be reverted already; --dry-run shows the rest."
-        raise CommandError(join_sentences(str(error), hint), Exit.UNMET) from None
+        raise CommandError(join_sentences(str(error), hint), Exit.FAILED) from None
     message = (
         f"{format_count(count, 'key')} as at {revision}; to undo this, revert to {undo_revision}"
     )

@@ -155,9 +155,9 @@ def _raise_if_incomplete(importer: Importer, source_name: str, dry_run: bool) ->
             f"{format_count(len(keys), 'key')} may or may not have been put ({examples}): "
             "import again, which is safe"
         )
-        raise CommandError(join_sentences(str(importer.error), message), Exit.UNKNOWN)
+        raise CommandError(join_sentences(str(importer.error), message), Exit.OUTCOME_UNKNOWN)
     if importer.error:
-        exit_code = Exit.UNMET if importer.put_count else exit_code_for(importer.error)
+        exit_code = Exit.FAILED if importer.put_count else exit_code_for(importer.error)
         raise CommandError(
             join_sentences(str(importer.error), "The rest was not put: import again"), exit_code
         )
@@ -166,8 +166,8 @@ def _raise_if_incomplete(importer: Importer, source_name: str, dry_run: bool) ->
         if dry_run or not importer.put_count:
             raise CommandError(join_sentences(message, "Nothing was put"), Exit.USAGE)
         outcome = f"{format_count(importer.put_count, 'key')} of it were put"
-        raise CommandError(join_sentences(message, outcome), Exit.UNMET)
+        raise CommandError(join_sentences(message, outcome), Exit.FAILED)
     if importer.skipped_count:
         raise CommandError(
-            f"{importer.skipped_count:,} could not be imported; each was named", Exit.UNMET
+            f"{importer.skipped_count:,} could not be imported; each was named", Exit.FAILED
         )

@@ -218,7 +218,7 @@ def _delete_prefix(client: Client, prefix: bytes, yes: bool) -> int:
         except RequestError as error:
             if not deleted_count:
                 raise
-            exit_code = Exit.UNKNOWN if isinstance(error, Uncertain) else Exit.UNMET
+            exit_code = Exit.OUTCOME_UNKNOWN if isinstance(error, Uncertain) else Exit.FAILED
             raise CommandError(
                 f"{format_count(deleted_count, 'key')} deleted, then: {error}", exit_code
             ) from None

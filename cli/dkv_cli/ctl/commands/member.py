@@ -307,7 +307,7 @@ def set_members(
             _print_preview(global_options, plan.member_list, plan.steps, plan.problem)
             return
         if plan.problem:
-            raise CommandError(f"nothing was changed: {plan.problem}", Exit.UNMET)
+            raise CommandError(f"nothing was changed: {plan.problem}", Exit.FAILED)
         if plan.names_to_remove and not yes:
             confirm(f"Remove {', '.join(plan.names_to_remove)} for good?", "nothing was changed")
         reconciler.reconcile()
@@ -491,7 +491,7 @@ def _print_preview(
     problem = problem or preview.plan_problem(member_list, steps, force=force)
     print_rows(global_options.output_format, map(_step_to_json, steps), _STEP_COLUMNS)
     if problem:
-        raise CommandError(f"the change would be refused: {problem}", Exit.UNMET)
+        raise CommandError(f"the change would be refused: {problem}", Exit.FAILED)
     weakest = min(steps, key=lambda step: step.quorum.margin)
     if weakest.quorum.margin < 0:
         outlook = f"at the step '{weakest.description}', writes would be impossible"

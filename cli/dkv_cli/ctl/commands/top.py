@@ -133,9 +133,9 @@ def _render_nodes(loads: list[NodeLoad]) -> Table:
             _format_latency(load["write_p99_us"]),
             "" if load["cpu"] is None else f"{load['cpu']:.0%}",
             _format_latency(load["sync_us"]),
-            "" if load["keys"] is None else _format_size(load["keys"]),
-            _format_size(load["log_bytes"]),
-            _format_size(load["state_bytes"]),
+            "" if load["keys"] is None else _format_si(load["keys"]),
+            _format_si(load["log_bytes"]),
+            _format_si(load["state_bytes"]),
         )
     return table
 
@@ -163,7 +163,7 @@ def _render_actors(loads: list[NodeLoad]) -> Table:
     return table
 
 
-def _format_size(count: int) -> str:
+def _format_si(count: int) -> str:
     """Format a number as at most three digits and an SI prefix, to keep the table narrow."""
     number = float(count)
     unit = ""

@@ -102,7 +102,7 @@ def txn(global_options: GlobalOptions, when: Lines, then: Lines, otherwise: Line
             global_options.output_format, outcome, then_ops if outcome.succeeded else else_ops
         )
     if not outcome.succeeded:
-        raise click.exceptions.Exit(Exit.UNMET)
+        raise click.exceptions.Exit(Exit.FAILED)
 
 
 def _read_paragraphs() -> list[Lines]:
@@ -143,7 +143,7 @@ def _make_rejection_error(
     # Exit code 4 would tell a script that the --else branch ran.
     return CommandError(
         f"nothing was changed, because {candidates} was refused: {error}",
-        Exit.USAGE if code is Exit.UNMET else code,
+        Exit.USAGE if code is Exit.FAILED else code,
     )
 
 

@@ -91,7 +91,7 @@ def watch(
     except Compacted as error:
         hint = f"use --initial, or --revision {error.first} for what is left"
         message = "the watched revision was compacted, or the cluster was restored or recreated"
-        raise CommandError(f"{message}: {hint}", Exit.UNMET) from None
+        raise CommandError(f"{message}: {hint}", Exit.FAILED) from None
 
 
 async def _watch_events(

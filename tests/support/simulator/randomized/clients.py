@@ -300,7 +300,7 @@ class Worker:
             None if store_revision is None else self.world.now_us,
             value=fields.get("value"),
             expected=expected,
-            store=store_revision,
+            store_revision=store_revision,
             client=f"{self.client.number}.{self.number}",
         )
 
@@ -320,9 +320,9 @@ class Worker:
                 key,
                 call.started_us,
                 self.world.now_us,
-                out=value,
+                read_value=value,
                 revision=revision,
-                store=store_revision,
+                store_revision=store_revision,
                 client=f"{self.client.number}.{self.number}",
             )
         )

@@ -85,8 +85,8 @@ class ClientHistory:
         for operation in self.operations:
             if operation.op == "get":
                 revision = operation.revision or 0
-                store = operation.store or 0
-                read = SerializableRead(operation.key, operation.out, revision, store)
+                store = operation.store_revision or 0
+                read = SerializableRead(operation.key, operation.read_value, revision, store)
                 self._check_read(versions_by_key.get(operation.key, []), read)
             elif operation.is_known and operation.value is not None and operation.ok:
                 write = (operation.revision or 0, operation.value)

@@ -49,7 +49,7 @@ def test_negative_numbers_are_arguments(ctl: Ctl) -> None:
     ctl.run("put n -5 --if-absent")
     assert ctl.lines("add n -15") + ctl.lines("add n") == ["-20", "-19"]
     ctl.run("put n -- -x")
-    assert "no decimal integer" in ctl.run("add n", Exit.UNMET).stderr
+    assert "no decimal integer" in ctl.run("add n", Exit.FAILED).stderr
 
 
 def test_copy_and_move(ctl: Ctl) -> None:
@@ -67,7 +67,7 @@ def test_import_overwrites_values_unless_if_absent_is_set(ctl: Ctl, tmp_path: Pa
         (tmp_path / name).write_text("v")
     assert ctl.lines(f"import {tmp_path} --dry-run") == ["would put 3"]
     for option, keys in (("--dry-run", before), ("", before | {b"new": b"v"})):
-        result = ctl.run(f"import {tmp_path} --if-absent {option}", Exit.UNMET)
+        result = ctl.run(f"import {tmp_path} --if-absent {option}", Exit.FAILED)
         assert result.stdout.endswith("put 2, skipped 1\n")
         assert "skipped other: the key exists with another value" in result.stderr
         assert ctl.keys() == keys
@@ -116,7 +116,7 @@ def test_list_at_a_past_revision(ctl: Ctl) -> None:
         ctl.run(line)
     assert ctl.lines("list --revision 1 -o raw") == ["a\t1"]
     assert ctl.lines("list --from a --revision 2 --count-only") == ["1"]
-    ctl.run("list --revision 4", Exit.UNMET)
+    ctl.run("list --revision 4", Exit.FAILED)
 
 
 def test_page_token_is_tied_to_its_revision(ctl: Ctl) -> None:
@@ -133,7 +133,7 @@ def test_page_token_is_tied_to_its_revision(ctl: Ctl) -> None:
 def test_txn_exit_code_reflects_the_branch_taken(ctl: Ctl) -> None:
     line = "txn --if 'absent(lead)' --then 'put lead n1' --then 'get x' --else 'list l'"
     assert ctl.lines(line) == ["then, revision 1", "put lead  done", "get x  (no such key)"]
-    assert ctl.lines(line, Exit.UNMET) == ["else, revision 1", "list l  1 key", "  lead  n1"]
+    assert ctl.lines(line, Exit.FAILED) == ["else, revision 1", "list l  1 key", "  lead  n1"]
     result = ctl.run("txn --then 'put a 1' --then 'add lead'", Exit.USAGE)
     assert "nothing was changed, because `add lead` was refused" in result.stderr
     assert ctl.keys() == {b"lead": b"n1"}
@@ -141,7 +141,7 @@ def test_txn_exit_code_reflects_the_branch_taken(ctl: Ctl) -> None:
 
 def test_txn_accepts_the_etcdctl_input_format(ctl: Ctl) -> None:
     text = b'mod("k") > "0"\n\nput k "over written"\ndel j\n\nput "k" "new"\nput j 1\n\n'
-    ctl.run("txn", Exit.UNMET, text)
+    ctl.run("txn", Exit.FAILED, text)
     ctl.run("txn", Exit.DONE, text.replace(b"\n", b"\r\n"))
     ctl.run("txn", Exit.DONE, b"\nput \xff always")
     assert "three paragraphs" in ctl.run("txn", Exit.USAGE, text + b"del k").stderr
@@ -175,12 +175,12 @@ def test_only_put_detaches_a_key_from_its_lease_and_warns(ctl: Ctl, tmp_path: Pa
     ctl.run("copy from/ to/")  # This does not touch to/b, because from/b does not exist yet.
     ctl.run("put from/b 2")
     for line in ("copy from/ to/", "move from/ to/", "revert to/b 1", "revert to/b 1 --dry-run"):
-        assert f"lease {lease:x}" in ctl.run(line, Exit.UNMET).stderr
+        assert f"lease {lease:x}" in ctl.run(line, Exit.FAILED).stderr
     with pytest.raises(ConditionFailed, match="from its lease"):
         ctl.kv.revert("to/b", 1)
     for name in "abd":
         (tmp_path / name).write_text("3")
-    import_errors = ctl.run(f"import {tmp_path} --prefix to/", Exit.UNMET).stderr
+    import_errors = ctl.run(f"import {tmp_path} --prefix to/", Exit.FAILED).stderr
     assert "skipped to/b: the key has a lease" in import_errors
     assert [item.value for item in ctl.kv.list("to/")] == [b"3", b"1", b"2", b"3"]
     ctl.run("add to/b")
@@ -241,8 +241,8 @@ def test_compacted_history_is_an_unmet_condition(ctl: Ctl) -> None:
     assert [row["value"] for row in ctl.json("history k --limit 2")] == ["c", "b"]
     ctl.cluster.compact()
     for line in ("get k --revision 1", "diff k 1", "revert k 1", "revert k 1 --prefix"):
-        ctl.run(line, Exit.UNMET)
-    assert "--revision 3 " in ctl.run("watch k --revision 1", Exit.UNMET).stderr
+        ctl.run(line, Exit.FAILED)
+    assert "--revision 3 " in ctl.run("watch k --revision 1", Exit.FAILED).stderr
     ctl.run("history other", Exit.NOT_FOUND)
 
 
@@ -274,7 +274,7 @@ def test_key_is_reverted_unless_its_lease_has_expired(ctl: Ctl) -> None:
     assert ctl.lines("revert k 1") == ["k  revision 4, as at 1"]
     assert ctl.json("revert k 1") == {"reverted": 0}
     ctl.cluster.advance(6)
-    assert "get --revision 2" in ctl.run("revert k 2", Exit.UNMET).stderr
+    assert "get --revision 2" in ctl.run("revert k 2", Exit.FAILED).stderr
     ctl.run("put k2 c")
     assert ctl.lines("revert k2 1") == ["k2  revision 6, absent as at 1"]
 

@@ -123,10 +123,10 @@ def test_binary_value_is_rejected(harness: EditHarness, value: bytes) -> None:
 @pytest.mark.parametrize(
     ("old", "script", "code", "message", "final_value"),
     [
-        (b"a", _edit_with_conflict("put k theirs"), Exit.UNMET, "--if-revision 2", b"theirs"),
-        (b"a", _edit_with_conflict("delete k"), Exit.UNMET, "was deleted while", None),
-        (None, _edit_with_conflict("put k theirs"), Exit.UNMET, "was created while", b"theirs"),
-        (b"a", f"{SAVE_SCRIPT}; exit 1", Exit.UNMET, "exit code 1", b"a"),
+        (b"a", _edit_with_conflict("put k theirs"), Exit.FAILED, "--if-revision 2", b"theirs"),
+        (b"a", _edit_with_conflict("delete k"), Exit.FAILED, "was deleted while", None),
+        (None, _edit_with_conflict("put k theirs"), Exit.FAILED, "was created while", b"theirs"),
+        (b"a", f"{SAVE_SCRIPT}; exit 1", Exit.FAILED, "exit code 1", b"a"),
         (b"a", f"{SAVE_SCRIPT}; kill -INT $PPID $$", Exit.INTERRUPTED, "interrupted", b"a"),
         (b"a", f"{SAVE_SCRIPT}; kill -TERM $PPID", Exit.INTERRUPTED, "interrupted", b"a"),
     ],
@@ -163,7 +163,7 @@ def test_terminal_signals_are_left_to_the_editor(harness: EditHarness, name: str
 
 def test_failed_editor_leaves_files_only_if_there_is_unsaved_text(harness: EditHarness) -> None:
     harness.kv.put("k", "secret")
-    assert (harness.edit("false").code, harness.has_no_temp_files()) == (Exit.UNMET, True)
+    assert (harness.edit("false").code, harness.has_no_temp_files()) == (Exit.FAILED, True)
     result = harness.edit('echo unsaved > "${0%k}.k.swp"; false')
     [swap] = harness.directory.glob("*/.k.swp")
     assert result.stderr.endswith(f"may have left unsaved text in {swap.parent}\n")

@@ -186,13 +186,13 @@ def test_precedence_is_option_then_environment_then_context(run: Run) -> None:
 @pytest.mark.parametrize(
     ("code", "applied", "exit_code"),
     [
-        (Code.CONDITION_FAILED, "no", Exit.UNMET),
-        (Code.COMPACTED, "no", Exit.UNMET),
+        (Code.CONDITION_FAILED, "no", Exit.FAILED),
+        (Code.COMPACTED, "no", Exit.FAILED),
         (Code.NO_LEADER, "no", Exit.UNAVAILABLE),
         (Code.DISK_LOW, "no", Exit.UNAVAILABLE),
         (Code.SESSION_LOST, "no", Exit.UNAVAILABLE),
-        (Code.NO_LEADER, "unknown", Exit.UNKNOWN),
-        (Code.TIMEOUT, "unknown", Exit.UNKNOWN),
+        (Code.NO_LEADER, "unknown", Exit.OUTCOME_UNKNOWN),
+        (Code.TIMEOUT, "unknown", Exit.OUTCOME_UNKNOWN),
         (Code.DENIED, "no", Exit.DENIED),
         (Code.CERTIFICATE_EXPIRED, "no", Exit.DENIED),
         (Code.TOO_LARGE, "no", Exit.USAGE),

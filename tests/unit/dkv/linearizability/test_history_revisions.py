@@ -6,11 +6,11 @@ from dkv.linearizability import KeyVerdict, Operation, check
 
 
 def put(key: bytes, revision: int | None, call: int, ret: int | None) -> Operation:
-    return Operation("put", key, call, ret, value=key, revision=revision, store=revision)
+    return Operation("put", key, call, ret, value=key, revision=revision, store_revision=revision)
 
 
 def get(key: bytes, out: bytes | None, revision: int, store: int, call: int, ret: int) -> Operation:
-    return Operation("get", key, call, ret, out=out, revision=revision, store=store)
+    return Operation("get", key, call, ret, read_value=out, revision=revision, store_revision=store)
 
 
 PUT_A = put(b"a", 5, 0, 10)
@@ -37,9 +37,9 @@ VALID = {
 def test_impossible_revisions_are_found(case: str) -> None:
     report = check(INVALID[case])
     assert report.verdict is KeyVerdict.NOT_LINEARIZABLE
-    assert report.window is not None
-    assert case in report.window.message
-    assert report.window.operations == tuple(INVALID[case][-2:])
+    assert report.counterexample is not None
+    assert case in report.counterexample.message
+    assert report.counterexample.operations == tuple(INVALID[case][-2:])
 
 
 @pytest.mark.parametrize("case", VALID)
@@ -49,6 +49,6 @@ def test_possible_revisions_are_accepted(case: str) -> None:
 
 def test_a_failed_condition_counts_as_no_write() -> None:
     failed_put = Operation(
-        "cap", b"b", 11, 12, value=b"v", expected=4, ok=False, revision=3, store=9
+        "cap", b"b", 11, 12, value=b"v", expected=4, ok=False, revision=3, store_revision=9
     )
     assert check([put(b"b", 3, 0, 1), PUT_A, failed_put]).verdict is KeyVerdict.LINEARIZABLE

@@ -9,9 +9,9 @@ from random import Random
 import pytest
 
 from dkv.linearizability import KeyVerdict, Operation, check
+from dkv.linearizability.counterexample import Counterexample, _drop_prefix, describe
 from dkv.linearizability.model import ABSENT
 from dkv.linearizability.search import search
-from dkv.linearizability.window import Window, _drop_prefix, describe
 from tests.support.histories import simulate_history
 
 VALUES = (b"a", b"b")
@@ -40,7 +40,7 @@ def _can_linearize(
         return True
     for operation in pending:
         if any(
-            other.ret is not None and other.ret < operation.call
+            other.return_time is not None and other.return_time < operation.call_time
             for other in pending
             if other is not operation
         ):
@@ -66,11 +66,11 @@ def _next_states(operation: Operation, state: State, revision_limit: int) -> Ite
     value, revision = state
     visible_revision = revision if value is not None else 0
     condition_holds = operation.expected in (None, visible_revision) and (
-        operation.op != "cas" or value == operation.source
+        operation.op != "cas" or value == operation.expected_value
     )
     if operation.op == "get" or (operation.is_known and not operation.ok):
         matches = (
-            value == operation.out if operation.op == "get" else not condition_holds
+            value == operation.read_value if operation.op == "get" else not condition_holds
         ) and operation.revision in (None, visible_revision)
         yield from [state] if matches else []
         return
@@ -115,7 +115,7 @@ def _randomize_fields(operation: Operation, rng: Random, with_revisions: bool) -
     if operation.op in ("put", "append", "cas", "cap"):
         operation = operation._replace(value=rng.choice(VALUES))
     if operation.op == "cas":
-        operation = operation._replace(source=rng.choice((None, *VALUES)))
+        operation = operation._replace(expected_value=rng.choice((None, *VALUES)))
     if operation.op == "cap" or (
         operation.op == "delete" and with_revisions and rng.random() < 0.3
     ):
@@ -123,7 +123,7 @@ def _randomize_fields(operation: Operation, rng: Random, with_revisions: bool) -
     if not operation.is_known:
         return operation
     if operation.op == "get":
-        operation = operation._replace(out=rng.choice((None, *VALUES, b"ab")))
+        operation = operation._replace(read_value=rng.choice((None, *VALUES, b"ab")))
     if operation.op in ("cas", "cap") or operation.expected is not None:
         operation = operation._replace(ok=rng.random() < 0.6)
     if operation.op == "delete" and operation.ok and rng.random() < 0.5:
@@ -157,24 +157,24 @@ def test_counterexample_fails_regardless_of_omitted_writes(
         outcome = search(history)
         if outcome.verdict is KeyVerdict.LINEARIZABLE:
             continue
-        window = check(history).window
-        assert window is not None
-        if "order" not in window.message:
+        counterexample = check(history).counterexample
+        assert counterexample is not None
+        if "order" not in counterexample.message:
             continue  # This counterexample comes from the revision check, not from the search.
         started = [
             operation
             for operation in history
-            if operation.call <= outcome.blocked_at and not operation.is_read_only
+            if operation.call_time <= outcome.blocked_at and not operation.is_read_only
         ]
-        others = [operation for operation in started if operation not in window.operations]
-        assert not is_linearizable(window.operations, others), (seed, history)
-        shorter += len(window.operations) < len(history)
+        others = [operation for operation in started if operation not in counterexample.operations]
+        assert not is_linearizable(counterexample.operations, others), (seed, history)
+        shorter += len(counterexample.operations) < len(history)
     assert shorter > 50
 
 
 def test_a_search_that_reaches_its_limit_gives_no_verdict() -> None:
     history = [Operation("append", b"k", 0, 9, value=b"%d" % n) for n in range(9)]
-    history.append(Operation("get", b"k", 10, 11, out=b"x"))
+    history.append(Operation("get", b"k", 10, 11, read_value=b"x"))
     outcome = search(history, (), max_states=50)
     assert outcome.verdict is KeyVerdict.GAVE_UP
     assert check(history, 50).verdict is KeyVerdict.GAVE_UP
@@ -183,11 +183,11 @@ def test_a_search_that_reaches_its_limit_gives_no_verdict() -> None:
 def test_a_report_of_a_stale_read_shows_only_the_relevant_operations() -> None:
     history = [
         Operation("put", b"k", 100, 110, value=b"old", client=1),
-        Operation("get", b"k", 111, 112, out=b"old", client=2),
+        Operation("get", b"k", 111, 112, read_value=b"old", client=2),
         Operation("put", b"other", 115, 116, value=b"1", client=4),
         Operation("put", b"k", 120, 125, value=b"new", client=1),
-        Operation("get", b"k", 130, 131, out=b"old", client=2),
-        Operation("get", b"k", 140, 141, out=b"new", client=3),
+        Operation("get", b"k", 130, 131, read_value=b"old", client=2),
+        Operation("get", b"k", 140, 141, read_value=b"new", client=3),
     ]
     assert list(check(history).lines()) == [
         "No order of these explains every answer:",
@@ -205,7 +205,7 @@ def test_equal_times_are_concurrent() -> None:
 
 def test_a_long_report_shows_the_last_operations() -> None:
     long = tuple(Operation("get", b"k", n, n) for n in range(100))
-    lines = list(describe(Window("message", long)))
+    lines = list(describe(Counterexample("message", long)))
     assert len(lines) == 42
     assert "60 earlier operations" in lines[1]
     assert lines[-1].startswith("  client 0  39 to 39")
@@ -213,7 +213,7 @@ def test_a_long_report_shows_the_last_operations() -> None:
 
 def test_long_history_is_reported_as_suffix_with_initial_state() -> None:
     puts = [Operation("put", b"k", 3 * n, 3 * n + 1, value=b"%d" % n) for n in range(100)]
-    stale = Operation("get", b"k", 400, 405, out=b"98")
+    stale = Operation("get", b"k", 400, 405, read_value=b"98")
     assert list(check([*puts, stale]).lines()) == [
         "No order of these explains every answer:",
         "  before, the key is '99'",

@@ -35,16 +35,18 @@ def record_call(
 
 def test_response_fields_are_recorded() -> None:
     (get,) = record_call("get", result=(b"x", 7, 1, 1, "anna", 0))
-    assert (get.out, get.revision, get.store, get.node) == (b"x", 7, 9, "n2")
+    assert (get.read_value, get.revision, get.store_revision, get.node) == (b"x", 7, 9, "n2")
     (absent,) = record_call("get")
-    assert (absent.out, absent.revision) == (None, 0)
+    assert (absent.read_value, absent.revision) == (None, 0)
     (put,) = record_call("cap", result=9)
     assert (put.op, put.expected, put.ok, put.revision) == ("cap", 4, True, 9)
     (delete,) = record_call("delete", result=9)
     assert (delete.found, delete.revision) == (True, 9)
     (noop_delete,) = record_call("delete", result=0)
     assert (noop_delete.found, noop_delete.revision) == (False, None)
-    assert all(o.ret is not None and o.ret >= o.call for o in (get, put, delete))
+    assert all(
+        o.return_time is not None and o.return_time >= o.call_time for o in (get, put, delete)
+    )
 
 
 @pytest.mark.parametrize("op", ["cap", "delete"])
@@ -67,4 +69,4 @@ def test_write_with_unknown_outcome_has_no_return_time(error: BaseException) -> 
     assert record_call("get", error) == []
     for op in ("put", "cap", "delete"):
         (operation,) = record_call(op, error)
-        assert (operation.ret, operation.ok, operation.client) == (None, True, "me")
+        assert (operation.return_time, operation.ok, operation.client) == (None, True, "me")

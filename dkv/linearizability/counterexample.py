@@ -21,7 +21,7 @@ _LONG_HISTORY = 64  # Above this many operations, a prefix is dropped before min
 _MAX_INITIAL_STATES = 4
 
 
-class Window(NamedTuple):
+class Counterexample(NamedTuple):
     """A counterexample: a part of a history that is not linearizable by itself.
 
     Attributes:
@@ -37,18 +37,20 @@ class Window(NamedTuple):
     initial_states: tuple[KeyState, ...] = (ABSENT,)
 
 
-def minimize(operations: Sequence[Operation], blocked_at: int) -> Window:
-    """Return a counterexample for one key's history, given the failed search's `blocked_at`."""
-    started = [op for op in operations if op.call <= blocked_at]
+def minimize(operations: Sequence[Operation], blocked_at: int) -> Counterexample:
+    """Return a counterexample for one key, where no linearization gets past time `blocked_at`."""
+    started = [op for op in operations if op.call_time <= blocked_at]
     relevant = [
-        op for op in started if not (op.is_read_only and (op.ret is None or op.ret > blocked_at))
+        op
+        for op in started
+        if not (op.is_read_only and (op.return_time is None or op.return_time > blocked_at))
     ]
     remaining, initial_states = _drop_prefix(
-        sorted(relevant, key=lambda op: (op.call, op.ret or 0))
+        sorted(relevant, key=lambda op: (op.call_time, op.return_time or 0))
     )
     minimal = _Reduction(remaining, initial_states).reduce()
     omitted_writes = _count_writes(remaining) - _count_writes(minimal)
-    return Window(
+    return Counterexample(
         "No order of these explains every answer:", tuple(minimal), omitted_writes, initial_states
     )
 
@@ -85,9 +87,9 @@ def _find_quiescent_points(operations: list[Operation]) -> list[int]:
     indexes = []
     latest = -1
     for index, operation in enumerate(operations):
-        if index and operation.call > latest:
+        if index and operation.call_time > latest:
             indexes.append(index)
-        latest = max(latest, operation.ret or -1)
+        latest = max(latest, operation.return_time or -1)
     return indexes
 
 
@@ -143,30 +145,30 @@ class _Reduction:
         return self._states < _MAX_TOTAL_STATES and self._searches < _MAX_SEARCHES
 
 
-def describe(window: Window) -> Iterator[str]:
+def describe(counterexample: Counterexample) -> Iterator[str]:
     """Yield the lines that describe a counterexample, with times relative to its start.
 
     Only the end of a long counterexample is shown, because the violation occurs there.
     """
-    yield window.message
-    if window.initial_states != (ABSENT,):
-        states = " or ".join(_format_state(state) for state in window.initial_states)
+    yield counterexample.message
+    if counterexample.initial_states != (ABSENT,):
+        states = " or ".join(_format_state(state) for state in counterexample.initial_states)
         yield f"  before, the key is {states}"
-    visible = window.operations[-_MAX_PRINTED_OPERATIONS:]
-    if len(visible) < len(window.operations):
-        hidden = len(window.operations) - len(visible)
+    visible = counterexample.operations[-_MAX_PRINTED_OPERATIONS:]
+    if len(visible) < len(counterexample.operations):
+        hidden = len(counterexample.operations) - len(visible)
         yield f"  … {hidden:,} earlier operations of this key, which may be needed too"
-    start = min(op.call for op in visible)
+    start = min(op.call_time for op in visible)
     rows = [
         (_format_client(op), _format_interval(op, start), _format_operation(op)) for op in visible
     ]
     widths = [max(len(row[column]) for row in rows) for column in range(2)]
     for client, interval, description in rows:
         yield f"  {client:{widths[0]}}  {interval:{widths[1]}}  {description}"
-    if window.omitted_writes:
-        writes = "write" if window.omitted_writes == 1 else "writes"
+    if counterexample.omitted_writes:
+        writes = "write" if counterexample.omitted_writes == 1 else "writes"
         yield (
-            f"(this holds whatever {window.omitted_writes:,} other {writes} of the key did "
+            f"(this holds whatever {counterexample.omitted_writes:,} other {writes} of the key did "
             "that began before its end)"
         )
 
@@ -176,8 +178,8 @@ def _format_client(operation: Operation) -> str:
 
 
 def _format_interval(operation: Operation, start: int) -> str:
-    end = "?" if operation.ret is None else f"{operation.ret - start:,}"
-    return f"{operation.call - start:,} to {end}"
+    end = "?" if operation.return_time is None else f"{operation.return_time - start:,}"
+    return f"{operation.call_time - start:,} to {end}"
 
 
 def _format_operation(operation: Operation) -> str:
@@ -194,9 +196,10 @@ _REQUEST_FORMATTERS = {
     "put": lambda op: f"put {_format_bytes(op.key)} = {_format_bytes(op.value)}",
     "append": lambda op: f"append to {_format_bytes(op.key)}: {_format_bytes(op.value)}",
     "delete": lambda op: f"delete {_format_bytes(op.key)}",
+    # "cas" (compare-and-set) compares the value, and "cap" (compare-and-put) the revision.
     "cas": lambda op: (
         f"put {_format_bytes(op.key)} = {_format_bytes(op.value)} "
-        f"if it is {_format_bytes(op.source)}"
+        f"if it is {_format_bytes(op.expected_value)}"
     ),
     "cap": lambda op: (
         f"put {_format_bytes(op.key)} = {_format_bytes(op.value)} {_format_condition(op.expected)}"
@@ -210,7 +213,7 @@ def _format_condition(expected: int | None) -> str:
 
 def _format_response(operation: Operation) -> str:
     if operation.op == "get":
-        message = f": {_format_bytes(operation.out)}"
+        message = f": {_format_bytes(operation.read_value)}"
     elif not operation.ok:
         message = ": refused, it was not"
     elif operation.found is not None:
@@ -221,7 +224,9 @@ def _format_response(operation: Operation) -> str:
         message += f", revision {operation.revision}"
     elif operation.revision == 0 and not operation.ok:
         message += ", but absent"
-    return message + (f" (store {operation.store})" if operation.store is not None else "")
+    return message + (
+        f" (store {operation.store_revision})" if operation.store_revision is not None else ""
+    )
 
 
 def _format_state(state: KeyState) -> str:
