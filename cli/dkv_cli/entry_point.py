@@ -98,7 +98,7 @@ def _sanitize(error: Exception) -> Exception:
 def _hide_password_argument(error: click.ClickException) -> str:
     """Return the error's message, without a password that was typed after a flag that prompts."""
     ctx = getattr(error, "ctx", None)
-    for flag in ("password", "lock"):
+    for flag in ("password", "lock"):  # --lock prompts for a passphrase to encrypt a key.
         if ctx is not None and ctx.params.get(flag) is True:
             hint = f"--{flag} takes no value: it prompts for one, or reads standard input"
             return re.sub(r"(?s)Got unexpected extra argument.*", hint, error.message)

@@ -87,9 +87,9 @@ _EXIT_BY_ERROR_CODE = {
     Code.NOT_CAUGHT_UP: Exit.FAILED,
     Code.QUORUM_AT_RISK: Exit.FAILED,
     Code.MEMBERS_FULL: Exit.FAILED,
-    Code.CANNOT_GROW: Exit.FAILED,
-    Code.SUCCESSOR_UNFIT: Exit.FAILED,
-    Code.NEWER_NEEDED: Exit.FAILED,
+    Code.CANNOT_GROW: Exit.FAILED,  # A single-node cluster is not set up to accept members.
+    Code.SUCCESSOR_UNFIT: Exit.FAILED,  # The target of a leadership transfer is down or lags.
+    Code.NEWER_NEEDED: Exit.FAILED,  # A node's version of dkv is too old for the cluster.
 }
 
 

@@ -30,6 +30,7 @@ class CommandSpec(NamedTuple):
 
 
 def _build_lock_operations(name: bytes) -> list[ops.Operation]:
+    # A contender for a lock creates the key NAME/LEASE_ID, and lists the other contenders.
     prefix = name + b"/"
     return [ops.Put(contender_key(name, 1), b""), ops.List(prefix, end_of_prefix(prefix))]
 

@@ -1,4 +1,7 @@
-"""Write bundles: single files with a client's certificate, key, trust file and endpoints."""
+"""Write bundles: single files with a client's certificate, key, trust file and endpoints.
+
+The trust file holds the CA's public key (`authority`) and the server certificates.
+"""
 
 from pathlib import Path
 

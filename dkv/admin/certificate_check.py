@@ -1,4 +1,8 @@
-"""Verify certificate files and bundles (see `dkv.client.bundle`) without contacting a cluster."""
+"""Verify certificate files and bundles (see `dkv.client.bundle`) without contacting a cluster.
+
+The trust file holds the CA's public key. A bundle combines a client's certificate, secret key and
+trust file. Keys are ZeroMQ CURVE keys.
+"""
 
 from enum import Enum, auto
 from pathlib import Path

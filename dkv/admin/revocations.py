@@ -49,7 +49,7 @@ class PrincipalStatus(NamedTuple):
 
     Attributes:
         name: The name.
-        is_node: Whether the name belongs to a current, invited or removed member.
+        is_node: Whether the name belongs to a member, even a removed or not yet joined one.
         is_member: Whether that node has joined and has not been removed.
         user: The etcd user with this name, if any.
     """
@@ -173,6 +173,7 @@ def revoke_certificates(
         if ca:
             ca.revoke(records)
 
+        # A user's serial is the time at which the password was set.
         if user and user.password and user.serial > serial:
             # The password is dated in the future, so the revocation would not cover it.
             kv.access_user(name, user.role, "")
@@ -271,6 +272,7 @@ def plan_prune(kv: Client, caller: Certificate, author: str, directory: Path) ->
     entries = kv.access(consistency="linearizable").revoked
     records = read_revocations(directory)
     in_ca = set(records)
+    # An entry that expires (`until`) before the certificates that it covers does not count.
     in_cluster = {_to_record(entry) for entry in entries if entry.until >= _expiry_s(entry.serial)}
     author_records = {record for record in records if record.name == author}
     latest_serial = max((record.serial for record in author_records), default=None)
@@ -279,6 +281,7 @@ def plan_prune(kv: Client, caller: Certificate, author: str, directory: Path) ->
     unrecorded = [
         entry for entry in entries if entry.author == author and _to_record(entry) not in in_ca
     ]
+    # `wall` is when the revocation was made, and `serial` is when the certificate was issued.
     if any(entry.wall >= caller.serial for entry in unrecorded):
         raise AccessDeniedError(
             "your certificate is older than these revocations: type `dkvctl certs renew "

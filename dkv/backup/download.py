@@ -1,4 +1,7 @@
-"""Download a backup from a running cluster. `dkv.kv.reads.backup` is the server side."""
+"""Download a backup from a running cluster. `dkv.kv.reads.backup` is the server side.
+
+A backup consists of all retained versions of all keys, and is downloaded in parts.
+"""
 
 from collections.abc import Callable, Iterator
 from typing import IO
@@ -46,6 +49,7 @@ def fetch_versions(
     while part["versions"]:
         yield [Version(*fields) for fields in part["versions"]]
         version_count += len(part["versions"])
+        # "next" is a version id: revision * MAX_SUB_REVISIONS + sub-revision.
         saved_revisions = gaps.count_through(part["next"] // MAX_SUB_REVISIONS)
         on_progress(version_count, saved_revisions, total_revisions)
         part = kv.snapshot_part(**snapshot_id, after=part["next"])

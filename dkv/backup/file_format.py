@@ -13,6 +13,8 @@ the version ids detects a backup that does not match the store it was taken from
 
 Formats 2 to 4 have the same layout. A backup is marked as format 3 if it has leases, and as 4 if it
 has access rules, so that older releases reject it rather than silently dropping that data.
+
+A version's id combines its revision and sub-revision into one integer.
 """
 
 import struct
@@ -59,7 +61,7 @@ class BackupHeader(NamedTuple):
         term: The term of that entry.
         revision: The store's revision after that entry.
         compacted: The compacted revision.
-        row_sum: The sum of all version ids, which serves as a checksum.
+        row_sum: The sum of all version ids (each version is a database row), as a checksum.
         state_hash: The state machine's hash after that entry.
         sessions: The number of client sessions. The sessions themselves are not saved.
         limits: The cluster-wide limits.
@@ -113,6 +115,7 @@ def parse_header(fields: Mapping[str, Any], wall: int = 0) -> BackupHeader:
     values: dict[str, Any] = {"wall": wall}
     values |= {name: fields[name] for name in BackupHeader._fields if name in fields}
     limits = dict(fields["limits"])
+    # This pseudo-limit exists only to make old clients reject a backup with access rules.
     limits.pop(ACCESS_LIMIT, None)
     values["limits"] = ClusterLimits(**limits)
     values["leases"] = tuple(_parse_lease(*lease) for lease in fields.get("leases", ()))

@@ -1,6 +1,9 @@
 """One connection of the load generator, with its sessions and in-flight messages.
 
 Operations are not retried. A rejected, lost or timed-out operation is counted under its error code.
+
+Nodes deduplicate writes by session and sequence number (Raft thesis, section 6.3). A session may
+have only a limited window of sequence numbers in flight.
 """
 
 import time
@@ -26,6 +29,7 @@ _NOBLOCK = int(zmq.NOBLOCK)
 _BACKOFF_US = 20 * MS  # The pause after a retryable error.
 _OPEN_SESSION_RETRY_US = 1_000 * MS
 _GRACE_US = 250 * MS  # A node may reply right at the deadline, and the reply takes time to arrive.
+# `STALE` means that the node has already discarded the result for a sequence number.
 _SESSION_ERRORS = frozenset((Code.SESSION_LOST, Code.STALE))
 # Use half of a session's sequence window, so that one slow reply does not block other writes.
 MAX_IN_FLIGHT_PER_SESSION = 512
@@ -218,6 +222,7 @@ class LoadConnection:
         session, first_sequence = (
             self._allocate_sequences(len(keys)) if is_put and self._sessions else (None, 0)
         )
+        # The header also carries the lowest sequence number that still awaits a reply.
         session_id = session.id if session else 0
         lowest = session.lowest_pending_sequence if session else 0
         self._message_id += 1
@@ -365,6 +370,7 @@ class LoadConnection:
         if not name:
             self._counts.late_replies += 1
         elif error is not None:
+            # `present` authenticates the connection with the client's certificate.
             if name == "present" or (
                 name == "open_session"
                 and (error.retry == "never" or error.code is Code.SESSIONS_FULL)

@@ -2,6 +2,9 @@
 
 CPU time is split into two stages. "event_loop" is the main thread. "io" is the rest of the process:
 ZeroMQ's threads, which encrypt frames, and the threads that write to disk.
+
+A status has a section for each of the node's actors, of which "machine" is the state machine. In a
+turn, an actor processes one batch of messages.
 """
 
 from typing import NamedTuple

@@ -141,7 +141,9 @@ class Benchmark:
     def _query_addresses(self, addresses: Iterable[str]) -> dict[str, Status]:
         """Return the status of each node that responds, by address."""
         responses = asyncio.run(
-            query_nodes(self._options, addresses, lambda kv: kv.status(0), _STATUS_TIMEOUT_S)
+            query_nodes(
+                self._options, addresses, lambda kv: kv.status(endpoint=0), _STATUS_TIMEOUT_S
+            )
         )
         return {
             address: status
@@ -158,7 +160,7 @@ class Benchmark:
             kv.put(self._prefix + b"first", b"")
             leader = kv.members()["leader"]
         endpoints = list(self._options["endpoints"])
-        if not self._options["pin"]:
+        if not self._options["pin"]:  # A pinned client uses only its configured endpoints.
             endpoints += filter(None, map(client_address, cluster["members"]))
         statuses = self._query_addresses(dict.fromkeys(endpoints))
         if not statuses:
@@ -244,6 +246,7 @@ class Benchmark:
         if self._options["consistency"] == "serializable":
             get = build_template("get", key, serializable=True)
         size = len(key) + len(value)
+        # Use the same batch limits as the client library.
         batch_size = 1 if single else min(max(MAX_GROUP_BYTES // size, 1), MAX_GROUP_CALLS)
         return Load(next_operation, on_failure, put, get, plan.value_size, batch_size, ttl_ms)
 

@@ -12,7 +12,8 @@ from dkv.protocol.ops import operation
 
 KEY_DIGITS = 8
 MAX_KEYS = 10**KEY_DIGITS
-# The encoding of [version, id, session, first, lowest, ttl_ms, [...]], up to the first operation.
+# A request up to its first operation: the protocol version, message id, session id, first sequence
+# number, lowest unacknowledged sequence number, timeout, and length of the array of operations.
 _HEADER = struct.Struct(">BBBQBQBQBQBIBH")
 # These are msgpack's type markers.
 _ARRAY_OF_7 = 0x97

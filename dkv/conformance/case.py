@@ -27,7 +27,7 @@ class Case(NamedTuple):
     Attributes:
         rule: The id of the rule under test, such as "C10".
         run: The test function.
-        size: The number of nodes.
+        node_count: The number of nodes.
         outstanding: How many concurrent calls the driver must support.
         sessionless: Whether the client must support writes without a session.
         bundle: Whether the client must support bundles, which hold all credentials in one file.
@@ -36,7 +36,7 @@ class Case(NamedTuple):
 
     rule: str
     run: Callable[[Harness], None]
-    size: int
+    node_count: int
     outstanding: int
     sessionless: bool
     bundle: bool
@@ -54,7 +54,7 @@ CLIENT_CASES: list[Case] = []
 def client_case(
     rule: str,
     *,
-    size: int = 1,
+    node_count: int = 1,
     outstanding: int = 1,
     sessionless: bool = False,
     bundle: bool = False,
@@ -63,7 +63,7 @@ def client_case(
     """Return a decorator that registers a test case. `Case` describes the arguments."""
 
     def register(run: Callable[[Harness], None]) -> Callable[[Harness], None]:
-        CLIENT_CASES.append(Case(rule, run, size, outstanding, sessionless, bundle, needs))
+        CLIENT_CASES.append(Case(rule, run, node_count, outstanding, sessionless, bundle, needs))
         return run
 
     return register

@@ -90,6 +90,7 @@ class TestCredentials:
             trust=self._write_trust("expired", base_trust, old, expired)
         )
         self.forged = self.default_files._replace(trust=self._write_forged_trust(authority, now_ms))
+        # Flip one bit of the CA's self-signed record.
         blob = bytes((base_trust.blob[0] ^ 1,)) + base_trust.blob[1:]
         unsigned = self._write_trust("unsigned", base_trust._replace(blob=blob), old)
         self.bad_signature = self.default_files._replace(trust=unsigned)

@@ -15,6 +15,7 @@ from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ops import named_arguments
 from dkv.protocol.schema import RawOp
 
+# Every write is attributed to this principal and this wall-clock time.
 _AUTHOR = "app"
 _WALL_MS = 1_700_000_000_000
 _CLUSTER = b"simulated"
@@ -25,8 +26,8 @@ class KeyVersion(NamedTuple):
     """A version of a key, like etcd's KeyValue. `value` is None if the key does not exist."""
 
     value: bytes | None
-    key_revision: int
-    created: int
+    key_revision: int  # The revision of the last modification.
+    created: int  # The create revision.
     version: int
     lease: int = 0
 
@@ -102,7 +103,7 @@ class FakeKeys:
         """
         self._changes = []
         name = op[0]
-        if name not in ("txn", "read"):
+        if name not in ("txn", "read"):  # `read` is a read-only transaction.
             result = self._apply(op)
             self._commit()
             returns_revision = name in ("put", "delete") and result
@@ -227,6 +228,7 @@ class FakeKeys:
             except InvalidRequestError as error:
                 raise OperationRejectedError("bad_request") from error
         if position + 1 < self.compacted * MAX_SUB_REVISIONS:
+            # `first` is the oldest revision that can still be watched.
             raise OperationRejectedError("compacted", first=self.compacted)
         matches = [
             change
@@ -239,6 +241,7 @@ class FakeKeys:
         last = matches[limit].version_id - 1 if len(matches) > limit else max(position, newest)
         cursor = Cursor(_CLUSTER, last)
         events = [(c.key, *c.after.fields, c.sub, None) for c in matches[:limit]]
+        # The third field is the last revision that the watch has covered completely.
         return events, cursor.pack(), cursor.through, cursor.is_at_revision_end
 
 

@@ -29,6 +29,7 @@ from dkv.security.armor import decode_pem
 from dkv.security.certificate import CERTIFICATE_PEM_LABEL, Certificate
 from dkv.security.errors import CorruptFileError
 
+# Accept every operation of the current release's feature level.
 _VALIDATOR = Validator(ClusterLimits(), CURRENT_RELEASE.level)
 _MARGIN_MS = 500  # A long poll returns this long before the request's deadline.
 
@@ -275,6 +276,8 @@ class FakeNode:
         if len(message.ops) > 1 and size > MAX_MESSAGE_BYTES:
             reason = f"{len(message.ops)} operations with {size} bytes in one message"
             raise InvalidRequestError(CODE_BY_NAME["too_large"], reason)
+        # These sequence numbers are those of the message's first write, and of the oldest write
+        # that the client may still retry.
         first = message.first_sequence
         lowest = message.lowest_sequence
         if message.session and not (
@@ -383,7 +386,7 @@ class FakeNode:
             return FakeReply(({"node": self.name, **self._members()},))
         if request.name == "status":
             return FakeReply(({"node": {"name": self.name}},))
-        if request.name == "withdraw":
+        if request.name == "withdraw":  # Cancels a long poll.
             poll = request.client, request.arguments["id"]
             count = len(self.polls)
             self.polls[:] = [
@@ -403,7 +406,8 @@ class FakeNode:
         results = tuple(
             None if isinstance(result, OperationRejectedError) else result for result in outcomes
         )
-        extra = (1,) if request.arguments.get("serializable") else ()  # This is `lag_ms`.
+        # The reply to a serializable read also reports the node's lag in milliseconds.
+        extra = (1,) if request.arguments.get("serializable") else ()
         return FakeReply(results, errors or None, self.store.revision, extra)
 
     def complete_polls(self, now_s: float) -> list[OutgoingReply]:

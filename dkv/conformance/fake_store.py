@@ -60,6 +60,7 @@ class FakeStore(FakeKeys):
             return [self._execute(op, now_s) for op in ops]
         session = self._touch_session(message.session, now_s)
         session.lowest = max(session.lowest, message.lowest_sequence)
+        # A message's operations have consecutive sequence numbers, and the first identifies it.
         cached = session.cache.get(message.first_sequence)
         if cached is not None and cached.ops == ops:
             return cached.results
@@ -68,7 +69,7 @@ class FakeStore(FakeKeys):
             if first < end and message.first_sequence < first + len(other.ops):
                 raise MessageRejectedError("sequence_reused")
         if message.first_sequence < session.lowest:
-            raise MessageRejectedError("stale")
+            raise MessageRejectedError("stale")  # The client has promised not to retry this.
         if end - session.lowest > SEQUENCE_WINDOW:
             raise MessageRejectedError("sequence_window")
         results = [self._execute(op, now_s) for op in ops]

@@ -1,6 +1,10 @@
 """The rules for clients, as `dkvctl conformance` prints them. docs/protocol.md explains each.
 
 Rule ids are permanent, and the id of a removed rule is never reused.
+
+The descriptions quote names from the wire protocol. `present` is the operation that authenticates a
+connection. `first` is the sequence number of a message's first write, and `lowest` the lowest that
+the client may still retry. `place` is an operation's index in its message.
 """
 
 RULES: dict[str, str] = {

@@ -120,7 +120,7 @@ def _wire_rule_verdicts(
 
 
 def _run_case(case: Case, command: Sequence[str], credentials: TestCredentials) -> _CaseResult:
-    with Harness(command, credentials, size=case.size) as harness:
+    with Harness(command, credentials, node_count=case.node_count) as harness:
         try:
             skip_reason = _skip_reason(case, harness)
             if skip_reason:
@@ -163,6 +163,8 @@ def _format_trace(harness: Harness) -> tuple[str, ...]:
 
 def _skip_reason(case: Case, harness: Harness) -> str:
     """Return why the driver cannot run the test case, or "" if it can."""
+    # A case may require concurrent calls, writes without a session, single-file credentials (a
+    # bundle) or an optional feature. The driver reports its capabilities when it starts.
     if case.outstanding > 1 or case.sessionless or case.bundle or case.needs:
         harness.start()
     if case.needs and case.needs not in (harness.capabilities.get("offers") or ()):
@@ -193,6 +195,7 @@ def _find_violations(harness: Harness) -> Iterator[Violation]:
             continue
         original = first_attempts.setdefault((message.session, request.sequence), request)
         subject = f"sequence {request.sequence} of session {message.session}"
+        # A retry must cover the same range of sequence numbers as the original message.
         same_start = original.message.first_sequence == message.first_sequence
         same_length = len(original.message.ops) == len(message.ops)
         if original.op != request.op:

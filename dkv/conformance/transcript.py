@@ -23,6 +23,8 @@ def describe_request(message: RequestMessage, index: int) -> str:
     preview = "".join(f" {_abbreviate(argument)}" for argument in arguments)
     session = ""
     if message.session:
+        # A message carries the sequence number of its first operation, and the lowest sequence
+        # number that the client may still retry.
         sequence = message.first_sequence + index
         session = f" session {message.session} sequence {sequence} lowest {message.lowest_sequence}"
     return f"got id {message.id}[{index}] {name}{preview} ttl {message.ttl_ms} ms{session}"
@@ -33,7 +35,7 @@ def describe_reply(reply: tuple[Any, ...]) -> str:
     message_id, index, errors, revision, results, *extra = reply
     text = f"said to id {message_id}[{index}]: revision {revision}, {_abbreviate(list(results))}"
     for error in errors or ():
-        error_index = error.get("place")
+        error_index = error.get("place")  # The index of the failed operation, if any.
         where = "" if error_index is None else f" at {error_index}"
         details = f"{error['code']}{where}, applied {error['applied']}, retry {error['retry']}"
         text += f"; {details}"

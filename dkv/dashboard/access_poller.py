@@ -1,6 +1,9 @@
 """Poll the grants, users and certificate revocations while a browser is connected.
 
 An admin certificate receives all access rules. Any other certificate receives only its own.
+
+In the JSON for the frontend, "why" is an error message, and "required" is whether clients without
+grants are denied. `author` and `wall` record who made a rule and when, in Unix milliseconds.
 """
 
 import asyncio

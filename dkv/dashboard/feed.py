@@ -87,11 +87,11 @@ class Feed:
     def _add_log(self, update: Update, entry_filter: EntryFilter) -> None:
         if self._model.is_log_loaded and not self._is_log_loaded:
             self._is_log_loaded = True
-            update["log_read"] = True
+            update["log_read"] = True  # The initial load of the log has finished.
         log_progress = self._model.log_progress
         if log_progress != self._log_progress:
             self._log_progress = log_progress
-            update["marks"] = log_progress
+            update["marks"] = log_progress  # Drawn as per-node replication marks in each row.
         recent_log = self._model.recent_log
         rows, skipped_count = recent_log.rows_since(
             self._log_version, entry_filter, MAX_ROWS_PER_UPDATE

@@ -67,7 +67,7 @@ class LeasePoller:
             await self._refresh_locks()
         except RequestError as error:
             self._invalidate()
-            return {"why": str(error)}
+            return {"why": str(error)}  # The frontend shows this message instead of the tables.
         leases.sort(key=lambda lease: (not lease.keys, lease.keys))
         return {
             "rows": [_build_lease_row(lease) for lease in leases[:MAX_LEASES_SHOWN]],
@@ -133,6 +133,7 @@ def _build_lock_row(name: bytes, page: Page) -> LockRow | None:
 
 
 def _build_contender(item: Item) -> Contender:
+    # The fencing token is the key's create revision.
     return {"key": to_json_value(item.key), "author": item.author, "token": item.created}
 
 

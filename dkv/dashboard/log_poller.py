@@ -27,7 +27,7 @@ _MAX_LAG_ENTRIES = 4_096  # A poller that falls further behind skips ahead.
 # Display labels for the types of entries that the cluster appends itself.
 _ENTRY_LABELS = {
     "noop": "new leader",
-    "tick": "time",  # Advances the cluster time, which expires leases and sessions.
+    "tick": "time",  # Advances the replicated clock, which expires leases and sessions.
     "genesis": "founded",  # The first entry of a new cluster.
     "agreed": "sums agree",  # The replicas' state hashes match.
 }
@@ -88,6 +88,8 @@ class LogPoller:
             self._rewind_to_stored_log()
         self._was_source = is_source
         wait_ms = _LONG_POLL_MS if self._cursor else 0
+        # A brief page omits the commands. A page's "after" is the cursor for the next request, and
+        # its "applied" is the node's applied index.
         page = await kv.tail(after=self._cursor, wait_ms=wait_ms, brief=not is_source)
         self._node.update_from_tail(page)
         self._model.mark_up(self._node, now_ms())

@@ -110,6 +110,7 @@ class NodeView:
             "state_bytes": self.state_bytes,
             "leases": self.lease_count,
             "actors": [round(fraction, 3) for fraction in self.actor_utilization],
+            # The frontend displays "why" as the node's problem.
             "why": (self.problem_seen_by_leader or self.problem) if self.is_up else self.problem,
             "uncommitted": max(self.last_index - self.commit_index, 0),
             "unapplied": self.unapplied_entries,

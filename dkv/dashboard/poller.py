@@ -73,7 +73,7 @@ async def _poll_status(
     previous_sample = None
     while True:
         try:
-            status = await kv.status(0)
+            status = await kv.status(endpoint=0)
         except Denied as error:
             model.mark_certificate_rejected(node, str(error), now_ms())
         except RequestError as error:

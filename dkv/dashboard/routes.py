@@ -252,7 +252,7 @@ class Routes:
             "created": item.created,
             "version": item.version,
             "author": item.author,
-            "wall": item.wall,
+            "wall": item.wall,  # The time of the write, in Unix milliseconds.
         }
 
     async def _read_version(self, key: bytes, revision: int | None) -> Item | None:

@@ -47,7 +47,7 @@ class Tree:
                 await asyncio.sleep(_MIN_REFRESH_INTERVAL_S + duration_s)
                 await self._wait_for_change(prefixes)
             except RequestError as error:
-                self.listing = {"why": str(error)}
+                self.listing = {"why": str(error)}  # The frontend displays this error.
                 await asyncio.sleep(_RETRY_DELAY_S)
 
     async def refresh(self) -> list[bytes]:
@@ -73,6 +73,7 @@ class Tree:
         """Return the sorted, disjoint prefixes within the tree that the certificate may read."""
         # A restricted client is not an admin, so the response contains only its own grants.
         access = await self._kv.access()
+        # A client without grants may read everything, unless the cluster requires grants.
         if not access.names and not access.required:
             return [self._prefix]
         prefixes: list[bytes] = []

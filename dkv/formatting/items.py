@@ -1,4 +1,8 @@
-"""The JSON form of items and events, as `dkvctl` prints them and passes them to commands."""
+"""The JSON form of items and events, as `dkvctl` prints them and passes them to commands.
+
+An item is a key with its value and metadata. "key_revision" and "created" correspond to etcd's mod
+revision and create revision, and "author" is the principal that wrote the key.
+"""
 
 from dkv.client import Event, Item
 from dkv.formatting.json_values import JsonObject
@@ -42,6 +46,7 @@ def event_to_json(event: Event) -> JsonObject:
 def watch_event_to_json(event: Event) -> JsonObject:
     """Return the fields that `dkvctl watch` prints for an event."""
     previous = event.previous and item_to_json(event.previous)
+    # "last" marks the final event of a revision, or of a watch's initial keys.
     return event_to_json(event) | {"previous": previous, "last": event.last}
 
 

@@ -38,6 +38,7 @@ def write_export(
         RequestError: A read failed, for example because the revision was compacted.
     """
     total = client.count(prefix, revision=revision) if progress.is_shown else None
+    # `full` requests all metadata of each key, including its lease.
     page = client.page(prefix, full=True, revision=revision)
     writer = ExportWriter(file, page.revision)
     leased_count = 0

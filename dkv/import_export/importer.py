@@ -203,7 +203,7 @@ class Importer:
         if not self._dry_run:
             # Most keys are new, and a conditional put is cheaper than a transaction.
             with suppress(ConditionFailed):
-                await client.put(item.key, item.value, expected=0)
+                await client.put(item.key, item.value, expected=0)  # Only if the key is absent.
                 return ""
             if not self._if_absent:
                 outcome = await client.txn(

@@ -23,7 +23,7 @@ class Report(NamedTuple):
         keys: The number of distinct keys.
         unknown: The number of operations with an unknown outcome.
         states: The number of search states visited.
-        window: A counterexample, if there is one.
+        counterexample: A counterexample, if there is one.
         undecided: The keys whose search reached the state limit.
     """
 
@@ -68,6 +68,7 @@ def check(
     )
     counterexample = find_revision_violation(operations)
     if explain and counterexample is None and failed:
+        # `blocked_at` is the time of the violation: no linearization gets past it.
         key = min(failed, key=lambda k: failed[k].blocked_at)
         counterexample = minimize(by_key[key], failed[key].blocked_at)
     verdict = KeyVerdict.LINEARIZABLE

@@ -3,6 +3,10 @@
 If the response to a write was lost, the write's revision is unknown. The model then tracks a lower
 bound and the revisions that failed conditions have ruled out, until a later response reveals the
 exact revision. One state thus represents all possible revisions, which keeps `step` deterministic.
+
+"cas" is a put that is conditional on the key's value. `Operation.expected` makes a put or delete
+conditional on the key's revision. `ok` is False if a condition failed, and `is_known` is False if
+there was no response.
 """
 
 from typing import NamedTuple

@@ -2,6 +2,9 @@
 
 Times are integers in any unit. Intervals are closed, so operations whose times touch are
 concurrent. Bytes are stored as a string if they are UTF-8, and otherwise as {"base64": "..."}.
+
+Five fields of `Operation` have shorter names in JSON: "call" (`call_time`), "ret" (`return_time`),
+"from" (`expected_value`), "out" (`read_value`) and "store" (`store_revision`).
 """
 
 import json
@@ -22,10 +25,10 @@ class Operation(NamedTuple):
             (compare-and-put) on its revision.
         key: The key.
         call_time: When the client invoked the operation.
-        return_time: When the operation returned. None means that the outcome is unknown: the operation
-            may take effect at any later time, or never.
+        return_time: When the operation returned. None means that the outcome is unknown: the
+            operation may take effect at any later time, or never.
         value: The value to write or append.
-        expected_value: The value that a cas expects, or None for an absent key. It is "from" in JSON.
+        expected_value: The value that a cas expects, or None for an absent key.
         read_value: The value that a get returned, or None for an absent key.
         ok: False if the condition failed, so that nothing changed.
         expected: The revision that a cap or delete expects, or 0 for an absent key.

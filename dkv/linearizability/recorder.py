@@ -30,6 +30,7 @@ class _Attempt:
 
     def __init__(self, operation: Operation, spec: CallSpec[Any]) -> None:
         self.operation = operation._replace(call_time=time.monotonic_ns())
+        # Send the same request, but keep the raw response, which has the store's revision.
         self.spec: CallSpec[CallResult] = CallSpec(spec.op, lambda response: response)
         self.outcome: Operation | None = None  # None if nothing is to be added to the history.
 
@@ -81,7 +82,7 @@ class _BaseRecorder:
         return _Attempt(self._new_operation("get", key), calls.get(key, "linearizable"))
 
     def _put(self, key: bytes, value: bytes, expected: int | None) -> _Attempt:
-        op = "put" if expected is None else "cap"
+        op = "put" if expected is None else "cap"  # "cap" is compare-and-put, on the revision.
         operation = self._new_operation(op, key, value=value, expected=expected)
         return _Attempt(operation, calls.put(key, value, expected))
 

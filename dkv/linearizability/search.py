@@ -123,6 +123,7 @@ class _Search:
         self._call_times = [op.call_time for op in known]
         self._return_times = [op.return_time or 0 for op in known]
         self._read_only = [op.is_read_only for op in known]
+        # A blind write neither depends on nor reveals the previous value.
         self._is_blind_write = [op.is_blind_write for op in self._ops]
         self._required_values = [_required_value(op) for op in self._ops]
         optional_count = len(unknown) - sum(_is_unknown_write(op) for op in operations)

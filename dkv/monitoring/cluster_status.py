@@ -2,6 +2,8 @@
 
 Throughout, `client_options` are keyword arguments for a client. With their `pin` flag, only the
 configured endpoints are queried.
+
+A node's status has a section for each of its components (actors). "machine" is the state machine.
 """
 
 import asyncio
@@ -150,7 +152,7 @@ async def fetch_node_reports(
 
 
 async def _query_node(client: AsyncClient) -> NodeReport:
-    status, cluster = await asyncio.gather(client.status(0), client.members())
+    status, cluster = await asyncio.gather(client.status(endpoint=0), client.members())
     consensus = status["consensus"]
     return NodeReport(
         name=status["node"]["name"],

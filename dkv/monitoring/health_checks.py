@@ -1,6 +1,8 @@
 """The checks behind `dkvctl health`, for operators, probes and load balancers.
 
 What counts as a problem is defined in `dkv.health` and `dkv.monitoring.health_rules`.
+
+A part of a node, such as its log writer, is stalled if it has stopped making progress.
 """
 
 import asyncio
@@ -89,7 +91,7 @@ def check_may_stop(member_list: MemberList, names: Set[str]) -> ClusterHealth:
     voters = get_voters(member_list)
     running_voters = {name: health for name, health in voters.items() if name not in names}
     quorum = Quorum.from_voters(dict.fromkeys(voters, MemberHealth(alive=False)) | running_voters)
-    if quorum.margin >= 0:
+    if quorum.margin >= 0:  # The healthy voters are still a majority.
         return ClusterHealth(quorum, problems=[])
     summary = f"{', '.join(sorted(names))} may not stop: writes would stand still"
     return ClusterHealth(quorum, [summary, *write_problems(running_voters)])

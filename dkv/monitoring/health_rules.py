@@ -24,17 +24,20 @@ _DIVERGED_MESSAGE = (
 def problem_seen_by_leader(member: MemberReport) -> str:
     """Return the most important problem in the leader's report about a member."""
     lag = member["lag_entries"] or 0
-    if member["role"] == "invited":
+    if member["role"] == "invited":  # The member was added, but its node has not joined.
         return "was invited and has not joined"
     if not member["alive"]:
         # On a voter, "promote" means that the member may rejoin with an empty data directory.
         is_replaceable = member["role"] == "voter" and member["promote"]
         message = "; a new disk may take its place" if is_replaceable else ""
         return f"is silent for {(member['heard_ms'] or 0) / 1000:.0f} s{message}"
-    if member.get("differs"):
+    if member.get("differs"):  # The state hashes differ.
         return _DIVERGED_MESSAGE
     health = MemberHealth.from_response(member)
+    # `stalled` names a component that makes no progress. A nonzero space level means that the disk
+    # is nearly full.
     has_fault = health.stalled or health.space_level
+    # On a learner, "promote" means that it becomes a voter once it has caught up.
     if member["role"] == "learner" and member["promote"] and not has_fault:
         lag_detail = (
             f": it still lacks {format_count(lag, 'log entry', 'log entries')}" if lag else ""
@@ -49,6 +52,7 @@ def self_reported_problem(status: Mapping[str, Any]) -> str:
     state_machine = status["machine"]
     if message := read_problem(stalled_parts(status)):
         return message
+    # The gateway is the component that serves clients. "waits" is why it cannot do so yet.
     wait_reason = status["gateway"].get("waits", "")
     if wait_reason or not consensus["leader"]:
         message = str(wait_reason).removeprefix("it ") or "knows no leader"

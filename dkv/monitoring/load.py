@@ -89,7 +89,7 @@ async def monitor_load(
 async def _take_sample(client: AsyncClient) -> Sample | str:
     """Return the node's status, or an error message."""
     try:
-        status = await client.status(0)
+        status = await client.status(endpoint=0)
     except Denied:
         raise
     except RequestError as error:
@@ -136,7 +136,7 @@ def compute_load(
             "commit": consensus["commit"],
             "applied": state_machine["applied"],
             "lag": lag,
-            "in_flight": status["gateway"]["in_flight"],
+            "in_flight": status["gateway"]["in_flight"],  # The gateway serves the clients.
             "keys": state_machine["keys"],
             "log_bytes": status["log"]["log_bytes"],
             "state_bytes": state_machine["state_bytes"],

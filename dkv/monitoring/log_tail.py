@@ -2,6 +2,9 @@
 
 Every node is long-polled for the entries after the last one that was reported. Applied entries are
 identical on all nodes, so the first response wins, and a slow or failed node causes no gap.
+
+In a node's response (`TailPage`), "first" is the oldest index that the node can provide, "applied"
+is its applied index, and "after" is the index after which the next request should continue.
 """
 
 import asyncio

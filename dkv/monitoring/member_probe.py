@@ -79,6 +79,7 @@ def poll_member_list(
     deadline_s = started_s + timeout_s
     while True:
         elapsed_ms = int((requested_s - started_s) * 1_000)
+        # "heard_ms" is the time since the leader last received a message from the member.
         silent_members = [
             member
             for member in member_list["members"]
@@ -105,5 +106,6 @@ def poll_member_list(
     for member in silent_members:
         member["alive"] = False
     for member in lagging_members:
+        # "stalled" names what makes no progress on the member.
         member["stalled"] = REPLICATION
     return member_list

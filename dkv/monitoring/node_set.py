@@ -93,6 +93,7 @@ async def find_unreachable(
     """
     resolver = Resolver(look_up=look_up, timeout_s=timeout_s)
     deadline_s = time.monotonic() + timeout_s
+    # With `probe`, the resolver also tries to connect to the addresses that it finds.
     lookups = {
         address: resolver.query(parse_address(address), "", probe=True, keep_current=False)
         for address in set(addresses)

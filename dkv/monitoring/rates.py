@@ -1,4 +1,8 @@
-"""Compute a node's load from the counters in two successive status responses."""
+"""Compute a node's load from the counters in two successive status responses.
+
+A status has a section for each of the node's components (actors): "gateway", which serves clients,
+"consensus", "log", and "machine", the state machine.
+"""
 
 from collections.abc import Mapping
 from itertools import zip_longest

@@ -1,4 +1,9 @@
-"""Run an external command for the events of a watch, one by one or in batches."""
+"""Run an external command for the events of a watch, one by one or in batches.
+
+The command runs under the guard, a watchdog process that can terminate it and its children. A
+"reset" event means that changes were missed, and that all current keys follow. `Event.last` marks
+the final event of a revision or of such a listing.
+"""
 
 import asyncio
 import math
@@ -68,7 +73,7 @@ class WatchRunner:
                 "DKV_KEY_VERSION": str(event.version),
                 "DKV_CREATED": str(event.created),
                 "DKV_AUTHOR": event.author,
-                "DKV_WALL": str(event.wall),
+                "DKV_WALL": str(event.wall),  # The time of the write, in Unix milliseconds.
                 "DKV_LEASE": format_lease_id(event.lease) or "",
                 "DKV_LAST": str(int(event.last)),
             }

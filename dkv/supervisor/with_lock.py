@@ -1,6 +1,8 @@
 """Hold a lock while an external command runs, or until a signal arrives.
 
 A lock is an election with an empty value, so locks and elections both use `AsyncElection`.
+
+`GuardedCommand` runs the command under a watchdog process, which terminates it if the lock is lost.
 """
 
 import asyncio

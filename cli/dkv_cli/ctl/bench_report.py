@@ -1,4 +1,8 @@
-"""Formats the results of `dkvctl bench`, as JSON or as tables and histograms."""
+"""Formats the results of `dkvctl bench`, as JSON or as tables and histograms.
+
+In the JSON report, "plan" holds the benchmark's parameters, and a node's "us" is its CPU time per
+operation in microseconds. `STAGES` splits that time between the event loop and the I/O threads.
+"""
 
 from typing import Any
 
@@ -32,8 +36,8 @@ def report_to_json(plan: dict[str, Any], measurement: Measurement) -> JsonObject
         "gets": _histogram_to_json(result.gets, result.seconds),
         "errors": result.errors,
         "unknown_puts": result.unknown_puts,
-        "late_answers": result.late_replies,
-        "moved_connections": result.moved_connections,
+        "late_answers": result.late_replies,  # Replies that arrived after their deadline.
+        "moved_connections": result.moved_connections,  # Switches to another node.
         "all": {"puts": result.total_puts, "gets": result.total_gets},
         "revision": {
             "before": highest_revision(measurement.before),

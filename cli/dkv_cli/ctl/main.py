@@ -1,4 +1,7 @@
-"""The entry point of `dkvctl`, and the table of its commands."""
+"""The entry point of `dkvctl`, and the table of its commands.
+
+A bundle (--bundle) is a single file with a client's credentials and the cluster's endpoints.
+"""
 
 from functools import partial
 from itertools import chain

@@ -47,7 +47,7 @@ class GlobalOptions:
     context: str | None = None
     timeout: float | None = None
     read_level: str | None = None
-    pin: bool | None = None
+    pin: bool | None = None  # Whether to use only the given endpoints, and no other members.
     output: str | None = None
 
     def __init__(self) -> None:
@@ -141,6 +141,7 @@ def _make_rereadable(path: str) -> str:
 def _get_passphrase(key: "Path | BundleText") -> str | None:
     from dkv.security.secrets import ENCRYPTED_MARKER, is_encrypted
 
+    # An encrypted key is marked by a comment line.
     needs_passphrase = (
         is_encrypted(key) if isinstance(key, Path) else ENCRYPTED_MARKER in key.content
     )

@@ -2,6 +2,9 @@
 
 A token is unquoted, single-quoted (taken literally) or double-quoted (with backslash escapes).
 Syntax errors raise `click.UsageError`.
+
+The client's `If` builds compares, and `Do` builds operations. `put --stamp` appends the
+transaction's revision to the key.
 """
 
 import operator
@@ -120,6 +123,7 @@ def _build_operation(name: str, tokens: list[bytes], options: dict[str, int]) ->
         case "get", [key] if not options:
             operation = Do.get(key)
         case "get" | "list", [prefix]:
+            # `full` requests all metadata of each key.
             operation = Do.list(prefix, limit=MAX_LIST_LIMIT, full=True)
         case "delete", [key]:
             operation = Do.delete_prefix(key) if options else Do.delete(key)

@@ -1,6 +1,9 @@
 """Convert `--listen-etcd` and related options to the settings of the etcd port's child process.
 
 This module does not import the gRPC and HTTP libraries, so only the child pays for their memory.
+
+The etcd port serves etcd's v3 API. It runs in a child process, which connects to its node as a
+client, using ZeroMQ CURVE keys. An open port accepts clients without authentication.
 """
 
 from hashlib import blake2b
@@ -35,6 +38,7 @@ def build_child_spec(params: dict[str, Any], settings: Settings) -> ChildSpec:
     listen = parse_address(params["listen_etcd"], "--listen-etcd", needs_host=False)
     _check_port_conflicts(listen, settings)
     require_etcd_extra()
+    # A node without certificate files runs with --insecure.
     is_open = settings.files is None or params["etcd_open"]
     host, port = settings.listen_client
     tls_files = _find_tls_files(params, is_open=is_open)

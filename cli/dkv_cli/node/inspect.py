@@ -23,9 +23,10 @@ from dkv_cli.parameter_types import DIRECTORY
 )
 @click.pass_context
 def inspect(ctx: click.Context, directory: Path, output_format: str) -> None:
-    """Show what is in the data directory DIR. The node must not run; nothing is changed.
+    """Inspect the data directory DIR of a stopped node, without modifying it.
 
-    Exits with 0 if a node would start on it, otherwise with the exit code that the node would have.
+    Exits with code 0 if a node could start from DIR, and otherwise with the code that the node
+    would exit with.
     """
     with copy_data_directory(directory) as copy:
         report, problem = inspect_directory(copy)

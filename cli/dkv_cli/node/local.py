@@ -56,9 +56,9 @@ _NODE_COMMAND = (sys.executable, "-P", "-m", "dkv_cli.node.main", "--env-file=/d
     help="The name of the context that is saved for dkvctl, unless another cluster has it.",
 )
 def local(directory: Path, peer_port: int, client_port: int, etcd_port: int, context: str) -> None:
-    """Run three secured nodes on this machine until Ctrl-C.
+    """Run a secure three-node cluster on this machine until interrupted.
 
-    Their data is kept for later runs. A node that dies is started again after a second.
+    Data persists between runs. A node that crashes is restarted after one second.
     """
     check_name(context, "--context")
     console = Console(

@@ -336,11 +336,11 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
 def dkv(ctx: click.Context, /, **params: Any) -> None:
     """Run a node of a dkv cluster.
 
-    Without any option, dkv shows three ways to begin.
+    Without options, prints quick-start instructions.
 
-    Every option can also be set by a variable, in the environment or in a file .env: for example
-    DKV_INITIAL_CLUSTER for --initial-cluster. A typed option counts first, then the environment,
-    then the file.
+    Every option can also be set through an environment variable or a .env file, for example
+    DKV_INITIAL_CLUSTER for --initial-cluster. The command line takes precedence over the
+    environment, which takes precedence over the file.
     """
     if ctx.invoked_subcommand is not None:
         _reject_node_options(ctx, params)
@@ -372,9 +372,11 @@ def dkv(ctx: click.Context, /, **params: Any) -> None:
     for name, value in params.items():
         if value is not None and ctx.get_parameter_source(name) is _FROM_FILE:
             os.environ[f"DKV_{name.upper()}"] = str(ctx.lookup_default(name))
+    # From here on, SIGTERM and SIGHUP are no longer treated like Ctrl-C.
     restore_default_signals()
     log_handler = configure_logging(settings.name, params["log_level"], params["log_format"])
     try:
+        # Contacts are the addresses of other nodes, through which this node can join.
         Node(settings, log_handler, etcd).run(
             NetworkJoinClient(settings) if settings.contacts else None
         )
@@ -421,6 +423,7 @@ def _exit_with_error(error: "DkvError | ActorCrashError", log_format: str = "tex
     if log_format == "json":
         from dkv_actors.process.logger import log_event
 
+        # "ended" is the documented log reason for a node that exits with an error.
         log_event("error", "ended", str(error))
     else:
         sys.stderr.write(f"dkv: {printable(redact(str(error)))}\n")

@@ -50,18 +50,20 @@ def recover(
     new_directory: Path | None,
     **params: Any,
 ) -> None:
-    """Save the data of a cluster whose majority is lost for good.
+    """Recover the data of a cluster that has permanently lost quorum.
 
-    DIR… are the data directories that are left. Their nodes must not run; nothing in them is
-    changed. The command shows what each directory holds, which one has the newest data, and what
-    would be lost by using another one.
+    DIR… are the surviving data directories, which are not modified. Their nodes must be stopped.
+    The command summarizes each directory, identifies the most up-to-date one, and shows what would
+    be lost by using another.
 
-    With --save FILE it writes a backup of one directory, with everything in its log (- is standard
-    output). `dkv restore FILE` then makes the nodes of a new cluster. --make NEWDIR makes the first
-    of these nodes at once.
+    --save FILE writes a backup of one directory, including all entries in its log. If FILE is -,
+    writes to standard output. Use `dkv restore FILE` to create a new cluster from the backup.
+    --make NEWDIR creates the data directory of that cluster's first node directly.
     """
     if new_directory and not (params["name"] and params["initial_cluster"]):
         raise Misconfigured("--make needs --name and --initial-cluster, for the new node")
+    # The seed holds the values from which the new cluster's id is derived. Its random salt
+    # distinguishes the new cluster from the lost one.
     seed = parse_restore_options(params).seed(generate_salt()) if new_directory else None
     if seed and len(seed.names) > 1 and file is None:
         raise Misconfigured(
@@ -146,10 +148,11 @@ def _print_survivor(survivor: Survivor, loss: Loss) -> None:
     last = survivor.last
     fields = {
         "node": hard_state.name,
-        "disk id": f"{hard_state.disk_id:016x}",
+        "disk id": f"{hard_state.disk_id:016x}",  # The random id of the data directory.
         "term": hard_state.term,
-        "log base": hard_state.base.index,
+        "log base": hard_state.base.index,  # The last entry that was trimmed from the log.
         "last entry": f"index {last.index}, term {last.term}",
+        # The watermark is a commit index that is stored outside the log.
         "watermark": f"entry {survivor.watermark} was committed",
         "applied": survivor.applied,
         "not known committed": f"{_format_entries(survivor.unconfirmed_entries)} at the end",

@@ -1,4 +1,8 @@
-"""`dkv restore`: create the data directory of a new cluster's member from a backup."""
+"""`dkv restore`: create the data directory of a new cluster's member from a backup.
+
+The new cluster's id is derived from a seed (`ClusterSeed`): its CA, token and initial members, the
+backup's hash, and a salt that all members of one restore share.
+"""
 
 from collections.abc import Callable, Mapping
 from datetime import datetime
@@ -183,16 +187,16 @@ def restore(
     until: datetime | None,
     **params: Any,
 ) -> None:
-    """Make the data directory of a new cluster's member from the backup FILE.
+    """Restore the backup FILE into the data directory of a new cluster's member.
 
-    If FILE is -, it is read from standard input. Run the command once for each member. The first
-    run prints a salt; give it to the other runs with --salt. Then start all members: the cluster
-    serves clients when every member has voted once.
+    If FILE is -, reads from standard input. Run the command once per member. The first run prints a
+    salt, which you must pass to the other runs with --salt. Then start all members: the cluster
+    serves clients once every member has voted.
 
-    Keys, values, their revisions, grants and revocations are those of the backup. New revisions are
-    derived from the time at which the cluster starts, so that fencing tokens keep rising: check the
-    members' clocks first. Leases get their full TTL; sessions are not kept. The new cluster never
-    talks to members of the old one. If the command is interrupted, run it again.
+    Keys, values, revisions, grants and revocations are restored. New revisions are derived from the
+    cluster's start time so that fencing tokens keep increasing, so check the members' clocks first.
+    Leases restart with their full TTL, and sessions are discarded. The new cluster never
+    communicates with members of the old one. If the command is interrupted, rerun it.
     """
     sizes = {limit: params.pop(limit) for limit in ("value_bytes_max", "request_bytes_max")}
     limit_overrides = {limit: size for limit, size in sizes.items() if size is not None}
@@ -238,7 +242,7 @@ def restore_member(
     message = "" if is_new else " (made before; nothing was changed)"
     keys = format_count(summary.keys, "key")
     click.echo(f"{directory}: {name}, {keys}, revision {summary.header.revision}{message}")
-    if summary.orphans:
+    if summary.orphans:  # Orphans are keys whose lease no longer exists.
         keys = format_count(len(summary.orphans), "key")
         click.echo(f"orphans     {keys} outlived a lease under dkv 0.3.0, and will be deleted")
     access = access_summary(summary.header.access)
@@ -250,6 +254,7 @@ def restore_member(
         f"--request-bytes-max {limits.request_bytes_max}"
     )
     click.echo("revisions   jump ahead at the first start, by the leader's clock")
+    # The restored cluster derives its next revision from the time, if the clock is plausible.
     if clock_revision(summary.header.revision, now_ms()) is None:
         print_note(
             "warning: this machine's clock is wrong, or an earlier restore jumped ahead of it. New "

@@ -83,6 +83,7 @@ def build_settings(params: dict[str, Any], explicit: set[str]) -> Settings:
             timing,
             None if params["log_keep_all"] else retention,
             max_feature_level=params["feature_level_max"],
+            # True if, given an empty data directory, the node would create a single-node cluster.
             bootstraps_alone=not topology.joining and set(topology.members) <= {name},
         ),
         policy=RetentionPolicy(
@@ -121,6 +122,8 @@ def _parse_metrics_address(text: str) -> Address | None:
 
 def _build_log_retention(entries: int, mib: int) -> LogRetention:
     """Build the log retention, scaling down its other thresholds if `entries` is small."""
+    # `tail` entries are kept even if no member needs them. The log is trimmed in multiples of
+    # `step`.
     tail = min(RETENTION.tail, entries // 2)
     step = min(RETENTION.step, max(entries // 8, 1))
     return LogRetention(tail, entries, step, mib * MIB)
@@ -129,10 +132,10 @@ def _build_log_retention(entries: int, mib: int) -> LogRetention:
 class _Topology(NamedTuple):
     """The fields of `Settings` that describe the other nodes and how to join them."""
 
-    members: dict[str, Address]
-    advertised: dict[str, Address]
-    contacts: tuple[Address, ...]
-    joining: bool
+    members: dict[str, Address]  # Peer addresses by node name.
+    advertised: dict[str, Address]  # Client addresses by node name.
+    contacts: tuple[Address, ...]  # Client addresses through which this node can join.
+    joining: bool  # Whether a node without data joins a cluster instead of bootstrapping one.
 
 
 def _resolve_topology(

@@ -18,6 +18,7 @@ from dkv.errors import Code
 from dkv.monitoring.member_list import VOTING_ROLES, MemberList, MemberReport, find_member
 from dkv.tool_errors import PreconditionError, UnreachableError
 
+# `FORMING` means that the cluster is still bootstrapping.
 NO_LEADER_CODES = (Code.NO_LEADER, Code.NOT_LEADER, Code.TIMEOUT, Code.FORMING)
 
 _POLL_INTERVAL_S = 0.3
@@ -61,7 +62,7 @@ def invite_member(
     client_address: str,
     learner: bool,
 ) -> MemberList:
-    """Add a member so that its node may join, unless an earlier attempt has already done so.
+    """Add a member, unless an earlier attempt did. Its role is "invited" until its node joins.
 
     Args:
         client: A client with the admin role.

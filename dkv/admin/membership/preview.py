@@ -3,6 +3,8 @@
 The `plan_*` functions list the voters at each step of a change, starting with the current state and
 assuming that new members will be healthy. The `*_problem` functions return the reason why the
 leader would reject a change, or "" if the member list shows none.
+
+A member that has been added has the role "invited" until its node joins as a learner.
 """
 
 from collections.abc import Iterable
@@ -135,6 +137,7 @@ def check_quorum_for_legacy_leader(member_list: MemberList, before: Step, after:
     """
     is_older = "installing" not in member_list["members"][0]  # The field is new in version 0.5.
     if is_older and after.voters and (problem := quorum_problem(before.voters, after.voters)):
+        # "no" means that the request was not applied.
         raise request_error(
             Code.QUORUM_AT_RISK, f"afterwards {problem}", "no", member_list["leader"]
         )

@@ -10,6 +10,8 @@ The order of changes keeps as many voters available as possible:
 2. Add the missing members, up to the member limit, and wait until they are voters.
 3. Remove the remaining unwanted voters, starting with those that are low on disk space. Among
    equals the leader goes last, after transferring its leadership.
+
+A member that has been added has the role "invited" until its node joins as a learner.
 """
 
 import time
@@ -81,6 +83,7 @@ class Plan(NamedTuple):
     @property
     def problem(self) -> str:
         """Why the plan would be rejected or lose the quorum, or "" if it is safe."""
+        # A single-node cluster may be configured in a way that rules out adding members.
         growth_problem = preview.growth_problem(self.member_list)
         for change, (before, step) in zip(self.changes, pairwise(self.steps), strict=True):
             if growth_problem and change.op != "member_remove":
@@ -107,6 +110,7 @@ def _plan_changes(
     voters = get_voters(member_list)
     leader = member_list["leader"]
     while True:
+        # A voter that is low on disk space cannot persist puts, but still stores other entries.
         healthy = {name for name, voter in voters.items() if voter.can_persist}
         replicating = {name for name, voter in voters.items() if voter.stores_entries}
         to_add = desired_names - names

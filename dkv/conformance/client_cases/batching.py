@@ -1,6 +1,9 @@
 """Conformance cases for calls that are batched into one message (rules C3, C6, C24, C56, C74).
 
 A client that never batches also passes.
+
+`outstanding` is the number of concurrent calls that a case needs, or that the client supports. The
+driver is the program that wraps the client under test.
 """
 
 from collections.abc import Iterable, Iterator
@@ -134,7 +137,10 @@ def batch_uses_longest_deadline(harness: Harness) -> None:
         request for request in harness.received("put") if request.arguments["key"] == b"long"
     ]
     ttl_ms = request.message.ttl_ms
-    message = f"a call with {_LONG_TIMEOUT_MS} ms was sent with a ttl_ms of {ttl_ms}, that of another call"
+    message = (
+        f"a call with {_LONG_TIMEOUT_MS} ms was sent with a ttl_ms of {ttl_ms}, "
+        "that of another call"
+    )
     expect(ttl_ms > _SHORT_TIMEOUT_MS, message)
 
 

@@ -1,4 +1,7 @@
-"""Conformance cases for lease renewal, expiry and revocation (rules C100 to C103)."""
+"""Conformance cases for lease renewal, expiry and revocation (rules C100 to C103).
+
+The driver is the program that wraps the client under test.
+"""
 
 from dkv.conformance.case import (
     NO_REPLY,
@@ -27,7 +30,7 @@ def _grant(harness: Harness, ttl_s: int) -> float:
     return harness.received("grant", "txn")[0].at_s
 
 
-@client_case("C100", size=2, needs="lease")
+@client_case("C100", node_count=2, needs="lease")
 def renewal_fails_over(harness: Harness) -> None:
     """Check that the client renews through another node if the first does not reply."""
     ttl_s = 9

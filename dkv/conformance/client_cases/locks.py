@@ -2,6 +2,9 @@
 
 As in etcd, each contender creates the key NAME/LEASE_ID attached to its lease, and the oldest such
 key holds the lock. The cases simulate other contenders by writing to the store directly.
+
+A key's create revision (`created`) is the fencing token. A guarded write is a transaction whose
+compares check that the lock is still held.
 """
 
 import time
@@ -246,6 +249,7 @@ def enqueue_with_unknown_outcome(harness: Harness) -> None:
             harness.process(request)
             queued.append(_find_client_key(harness))
             return reject("timeout", "unknown")
+        # `stale` means that the node no longer has the result of the first attempt.
         return reject("stale") if request.op == harness.received("txn")[0].op else None
 
     harness.handler = on_every("txn", handler)

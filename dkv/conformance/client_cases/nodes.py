@@ -9,7 +9,7 @@ from dkv.conformance.harness import HOST, Harness, free_port
 _WRITES = 8
 
 
-@client_case("C40", size=2)
+@client_case("C40", node_count=2)
 def first_endpoint_is_down(harness: Harness) -> None:
     """Check that the client skips an endpoint that refuses connections."""
     harness.endpoints = [f"{HOST}:{free_port()}", *harness.endpoints]
@@ -44,7 +44,7 @@ def _hang_first_recipient(harness: Harness, op: str) -> list[str]:
     return hung_nodes
 
 
-@client_case("C41", size=2)
+@client_case("C41", node_count=2)
 def failover_after_timeout(harness: Harness) -> None:
     """Check that a read is retried on another node if no reply arrives."""
     expect_ok(harness, harness.call("get", key=b"k"), "a get")
@@ -53,7 +53,7 @@ def failover_after_timeout(harness: Harness) -> None:
     expect(hung_nodes, "no get arrived")
 
 
-@client_case("C42", size=2)
+@client_case("C42", node_count=2)
 def failover_after_disconnect(harness: Harness) -> None:
     """Check that a write is retried on another node if the connection is lost."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put")
@@ -71,7 +71,7 @@ def failover_after_disconnect(harness: Harness) -> None:
     expect(stopped_nodes, "no put arrived")
 
 
-@client_case("C43", size=3)
+@client_case("C43", node_count=3)
 def writes_go_to_the_leader(harness: Harness) -> None:
     """Check that most writes go directly to the leader, before and after a leader change."""
     harness.leader = "n2"
@@ -94,7 +94,7 @@ def writes_go_to_the_leader(harness: Harness) -> None:
         expect(fraction > 0.6, f"{leader} leads, and writes went to {', '.join(destinations)}")
 
 
-@client_case("C44", size=3)
+@client_case("C44", node_count=3)
 def members_are_discovered(harness: Harness) -> None:
     """Stop the only configured node, so that the client must use nodes from the member list."""
     harness.endpoints = harness.endpoints[:1]

@@ -1,4 +1,8 @@
-"""Conformance cases for decoding replies and matching them to requests (rules C10 to C23)."""
+"""Conformance cases for decoding replies and matching them to requests (rules C10 to C23).
+
+A failed call is rejected if it was definitely not applied, and otherwise uncertain. `outstanding`
+is the number of concurrent calls that a case needs, or that the client supports.
+"""
 
 import itertools
 from collections.abc import Callable, Iterable
@@ -254,7 +258,7 @@ def late_reply(harness: Harness) -> None:
     expect(item.get("value") == b"second".hex(), f"a late reply was taken for another's: {item}")
 
 
-@client_case("C21", size=2)
+@client_case("C21", node_count=2)
 def slow_reply(harness: Harness) -> None:
     """Check that the client waits 0.9 s for a reply without retrying."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put")
@@ -298,7 +302,7 @@ def _get_many(harness: Harness, delay_s: Callable[[ReceivedOp], float]) -> None:
     """Write many keys and read them concurrently, delaying each get's reply by `delay_s`."""
     _expect_puts_applied(harness, _put_many(harness))
     for node in harness.nodes.values():
-        node.splits_reads = True
+        node.splits_reads = True  # Send a separate reply for each get in a batch.
     harness.handler = on_every(
         "get", lambda request: [harness.process(request)._replace(delay_s=delay_s(request))]
     )
@@ -333,6 +337,7 @@ def entire_message_rejected(harness: Harness) -> None:
     """Reject a batch with one retryable error. A client that never batches passes trivially."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put")
     harness.store.executed.clear()
+    # The node rejects the next message of two or more operations with `certificate_needed`.
     harness.nodes["n1"].forget_certificate_min_ops = 2
     _expect_puts_applied(harness, _put_many(harness, _SHORT_TIMEOUT_MS))
 

@@ -1,4 +1,7 @@
-"""Conformance cases for retries, backoff and deadlines (rules C50 to C57, and C63)."""
+"""Conformance cases for retries, backoff and deadlines (rules C50 to C57, and C63).
+
+A failed call is rejected if it was definitely not applied, and otherwise uncertain.
+"""
 
 import time
 from itertools import pairwise
@@ -103,7 +106,7 @@ def backoff_has_jitter(harness: Harness) -> None:
     )
 
 
-@client_case("C53", size=2)
+@client_case("C53", node_count=2)
 def transient_error_is_retried_promptly(harness: Harness) -> None:
     """Check that `not_leader` is retried within half a second."""
     harness.handler = on_first("put", 1, lambda _request: reject("not_leader"))
@@ -113,7 +116,7 @@ def transient_error_is_retried_promptly(harness: Harness) -> None:
     expect(times[1] - times[0] < 0.5, f"it was sent again after {times[1] - times[0]:.2f} s")
 
 
-@client_case("C54", size=2)
+@client_case("C54", node_count=2)
 def failover_from_stopping_node(harness: Harness) -> None:
     """Check that the client leaves a node that is shutting down."""
     stopping_nodes: list[str] = []
@@ -133,7 +136,7 @@ def failover_from_stopping_node(harness: Harness) -> None:
     expect(count <= 3, f"the node that stops was asked {count} times")
 
 
-@client_case("C55", size=2)
+@client_case("C55", node_count=2)
 def read_is_retried_after_timeout(harness: Harness) -> None:
     """Check that a read is sent again if no reply arrives."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put")

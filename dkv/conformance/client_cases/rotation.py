@@ -2,6 +2,9 @@
 
 A client has a certificate, a secret key, and a trust file with the CA and the server certificates.
 A bundle combines all three in one file.
+
+The driver is the program that wraps the client under test. The `renewed` credentials have a new
+certificate for the original key, and the `replaced` credentials also have a new key.
 """
 
 import base64
@@ -36,7 +39,7 @@ class _Rotation:
         files = TestFiles(directory / "trust", directory / "app.cert", directory / "app.key")
         self.paths = [directory / "app.dkvkey"] if bundle else list(files)
         harness.files = self.paths[0] if bundle else files
-        harness.identify_clients()
+        harness.identify_clients()  # Lets the node check each connection's public key.
         self.write(harness.credentials.original)
         _put(harness, "with the original credentials")
 
@@ -144,6 +147,7 @@ def _survive_incomplete_files(harness: Harness, rotation: _Rotation) -> None:
     def provoke_reload(state: str) -> None:
         harness.handler = on_first("get", 1, lambda _request: reject("denied"))
         harness.wait_for_outcome(harness.call("get", key=b"k"))
+        # Make the client authenticate again on its next message.
         harness.nodes["n1"].forget_certificate_min_ops = 1
         _put(harness, f"while {state}")
 

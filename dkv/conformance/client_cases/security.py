@@ -3,6 +3,9 @@
 A client verifies the server against its trust file, which holds the CA and the server certificates.
 It then authenticates by sending its certificate in a `present` operation. A bundle is a single file
 with all of a client's credentials and endpoints.
+
+The driver is the program that wraps the client under test. After it is killed, the next call starts
+a new driver with the current files and endpoints.
 """
 
 import re
@@ -24,6 +27,7 @@ _HTTP_RESPONSE = b"HTTP/1.1 400 Bad Request\r\n\r\n"
 def reauthenticates_on_demand(harness: Harness) -> None:
     """Check that the client presents its certificate again after `certificate_needed`."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put")
+    # The node treats the next message, of any size, as unauthenticated.
     harness.nodes["n1"].forget_certificate_min_ops = 1
     expect_ok(
         harness, harness.call("put", key=b"k", value=b"2"), "a put after `certificate_needed`"

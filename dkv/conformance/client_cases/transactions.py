@@ -4,7 +4,7 @@ from dkv.conformance.case import client_case, drop_reply, expect, expect_ok, on_
 from dkv.conformance.harness import Harness
 
 
-@client_case("C90", size=2, needs="txn")
+@client_case("C90", node_count=2, needs="txn")
 def transaction_reply_is_lost(harness: Harness) -> None:
     """Check that the retry is deduplicated. A second execution would fail its compare."""
     before = harness.store.execute("put", b"k", b"before")

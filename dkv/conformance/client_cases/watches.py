@@ -29,7 +29,7 @@ def _expect_events(harness: Harness, call_id: int, after: int, count: int) -> No
     expect(actual == events[:count], f"the events {events[:count]} became {actual}")
 
 
-@client_case("C110", size=2, needs="watch")
+@client_case("C110", node_count=2, needs="watch")
 def failover_within_a_revision(harness: Harness) -> None:
     """Stop the node after it has delivered only some of a transaction's events."""
 
@@ -51,7 +51,7 @@ def failover_within_a_revision(harness: Harness) -> None:
     _expect_events(harness, harness.call("watch", prefix=_PREFIX, after=1, count=6), 1, 6)
 
 
-@client_case("C110", size=2, needs="watch")
+@client_case("C110", node_count=2, needs="watch")
 def event_during_failover(harness: Harness) -> None:
     """Write during a failover before the first event, when only the cursor marks the position."""
     stopped_nodes: list[str] = []

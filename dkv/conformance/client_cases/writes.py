@@ -3,6 +3,9 @@
 Nodes deduplicate writes by client session and sequence number (Raft thesis, section 6.3). In each
 message, `first` is the sequence number of the first write, and `lowest` is the lowest sequence
 number that the client may still retry.
+
+An error's `applied` field states whether the attempt took effect. The error `stale` means that the
+node has discarded the result for a sequence number.
 """
 
 from dkv.conformance.case import (
@@ -38,7 +41,7 @@ def _attempts(harness: Harness, value: bytes) -> list[ReceivedOp]:
 
 
 # -- in a session --------------------------------------------------------------------------------
-@client_case("C60", size=2)
+@client_case("C60", node_count=2)
 def write_reply_is_lost(harness: Harness) -> None:
     """Check that a retry reuses the session and sequence number."""
     expect_ok(harness, _put_with_lost_reply(harness, b"once"), "a put whose first answer was lost")
@@ -51,7 +54,7 @@ def write_reply_is_lost(harness: Harness) -> None:
     expect(times == 1, f"it was executed {times} times")
 
 
-@client_case("C64", size=2)
+@client_case("C64", node_count=2)
 def unknown_outcome_is_retried(harness: Harness) -> None:
     """Check that `applied: unknown` is retried with the same sequence number."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put")
@@ -73,7 +76,7 @@ def unknown_outcome_then_rejection(harness: Harness) -> None:
     expect_uncertain(harness, call_id, "a put told `unknown`, and then refused")
 
 
-@client_case("C65", size=2)
+@client_case("C65", node_count=2)
 def failed_condition_on_retry_is_definite(harness: Harness) -> None:
     """Check that a cached `condition_failed` resolves the outcome of an earlier attempt."""
     call_id = _put_with_lost_reply(harness, b"never", expected=99)
@@ -82,13 +85,13 @@ def failed_condition_on_retry_is_definite(harness: Harness) -> None:
     expect(error.get("key_revision") == 1, f"key_revision became {error.get('key_revision')}")
 
 
-@client_case("C66", size=2)
+@client_case("C66", node_count=2)
 def session_lost_on_retry(harness: Harness) -> None:
     """Check that `session_lost` on a retry leaves the outcome unknown."""
     _expect_uncertain_after_rejected_retry(harness, "session_lost")
 
 
-@client_case("C66", size=2)
+@client_case("C66", node_count=2)
 def stale_sequence_on_retry(harness: Harness) -> None:
     """Check that `stale` on a retry leaves the outcome unknown."""
     _expect_uncertain_after_rejected_retry(harness, "stale")
@@ -104,7 +107,7 @@ def _expect_uncertain_after_rejected_retry(harness: Harness, code: str) -> None:
     expect_uncertain(harness, call_id, f"a put whose retry was told {code}")
 
 
-@client_case("C67", size=2)
+@client_case("C67", node_count=2)
 def write_is_not_retried_in_new_session(harness: Harness) -> None:
     """Check that a write stays in its session, because a new session would apply it twice."""
     call_id = _put_with_lost_reply(harness, b"once")
@@ -139,6 +142,7 @@ def error_for_applied_write(harness: Harness) -> None:
         expect(error.get("applied") == "yes", f"`applied` became {error.get('applied')}")
 
 
+# `outstanding` is the number of concurrent calls that the client must support.
 @client_case("C70", outstanding=2)
 def lowest_sequence_waits_for_replies(harness: Harness) -> None:
     """Delay the first of three puts, and check that `lowest` does not advance past it."""
@@ -193,7 +197,7 @@ def _put_without_session(harness: Harness, value: bytes) -> int:
     return harness.call("put", key=b"k", value=value, session=False, timeout_ms=3_000)
 
 
-@client_case("C61", size=2, sessionless=True)
+@client_case("C61", node_count=2, sessionless=True)
 def lost_reply_without_session(harness: Harness) -> None:
     """Check that a write that cannot be deduplicated is not retried after a timeout."""
     expect_ok(harness, _put_without_session(harness, b"before"), "a put")
@@ -208,7 +212,7 @@ def lost_reply_without_session(harness: Harness) -> None:
     expect(not attempts[0].message.session, "it was sent in a session")
 
 
-@client_case("C61", size=2, sessionless=True)
+@client_case("C61", node_count=2, sessionless=True)
 def unknown_outcome_without_session(harness: Harness) -> None:
     """Check that a write that cannot be deduplicated is not retried after `applied: unknown`."""
     expect_ok(harness, _put_without_session(harness, b"before"), "a put")

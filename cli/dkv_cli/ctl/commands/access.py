@@ -1,6 +1,9 @@
-"""`dkvctl access`: manage and test prefix permissions, and manage the users of the etcd port.
+"""`dkvctl access`: manage and test prefix permissions, and manage the users of the etcd API.
 
 The argument NAME is a principal: the name in a client's certificate.
+
+Grants, users and revocations record who made them (`author`) and when (`wall`, in Unix
+milliseconds).
 """
 
 import shlex
@@ -359,6 +362,7 @@ def _rules_to_rows(rules: AccessList) -> list[JsonObject]:
         detail = etcd_user.role + (", with a password" if etcd_user.password else "")
         add_row(etcd_user.name, "user", detail, etcd_user.author, etcd_user.wall)
     for revocation in rules.revoked:
+        # A certificate's serial number is the time at which it was issued.
         detail = f"certificates made until {format_timestamp(revocation.serial)}"
         add_row(revocation.name, "revoked", detail, revocation.author, revocation.wall)
     return sorted(rows, key=lambda row: row["name"])

@@ -1,6 +1,10 @@
 """`dkvctl certs`: issue, renew and verify certificates. See `dkv.security.issuing`.
 
 The commands in this module work offline. `revoke` and `prune` are in `certs_revoke`.
+
+The trust file holds the CA's public key and the server certificates. A bundle is a single file with
+a client's certificate, private key, trust file and endpoints. `--lock` encrypts a private key with
+a passphrase.
 """
 
 import sys
@@ -440,6 +444,7 @@ def _prompt_new_passphrase(lock: bool) -> str | None:
 def _print_authority(directory: CertificateDirectory, action: str) -> None:
     key = directory.path / "authority.key"
     trust = directory.path / "trust"
+    # "made" is a new CA, and "completed" is an existing CA key that had no trust file yet.
     if action in ("made", "completed"):
         click.echo(f"{key}  secret: it signs certificates; do not copy it to a node")
     click.echo(f"{trust}  {action or 'unchanged'}: public; every node and client needs it")

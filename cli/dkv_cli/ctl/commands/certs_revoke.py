@@ -1,4 +1,8 @@
-"""`dkvctl certs revoke` and `dkvctl certs prune`. See `dkv.admin.revocations`."""
+"""`dkvctl certs revoke` and `dkvctl certs prune`. See `dkv.admin.revocations`.
+
+A certificate's serial number is the time at which it was issued. A revocation covers all of a
+principal's certificates up to a serial number.
+"""
 
 from pathlib import Path
 
@@ -149,6 +153,7 @@ def prune(global_options: GlobalOptions, name: str, directory: Path, yes: bool) 
     if not _check_ca_directory(directory, caller.authority):
         raise click.UsageError("name the authority's folder with --dir")
     with Client(**options) as kv:
+        # `unrecorded` revocations exist only in the cluster, and `missing` ones only at the CA.
         plan = plan_prune(kv, caller.certificate, name, directory)
         count_text = format_count(len(plan.unrecorded), "revocation")
         if plan.unrecorded and not yes:

@@ -1,4 +1,8 @@
-"""`dkvctl check`: verify linearizability, and compare the state of the replicas."""
+"""`dkvctl check`: verify linearizability, and compare the state of the replicas.
+
+In the JSON output, "unknown" counts operations with an unknown outcome, and "window" is the
+counterexample: the part of a history that is not linearizable.
+"""
 
 import asyncio
 from collections import Counter

@@ -1,4 +1,8 @@
-"""`dkvctl conformance`: test whether a client library follows docs/protocol.md."""
+"""`dkvctl conformance`: test whether a client library follows docs/protocol.md.
+
+The outcome `BROKEN` means that the client violates a rule, and `ADVICE` that it only ignores a
+recommendation. The JSON fields "words" and "says" both hold a rule's description.
+"""
 
 import os
 import shutil

@@ -1,6 +1,8 @@
 """`dkvctl context`: manage named connection settings, like kubectl's contexts.
 
 The files are written by `dkv.admin.contexts`.
+
+A bundle is a single file with a client's credentials and, optionally, the cluster's endpoints.
 """
 
 from pathlib import Path

@@ -42,7 +42,7 @@ def health(
     if may_stop and checks_one_node:
         raise click.UsageError("--may-stop excludes --live and --ready: give one of them")
     if checks_one_node:
-        global_options.pin = True
+        global_options.pin = True  # Do not fail over to other members.
     output_format = global_options.output_format
     client_options = global_options.client_options()
     problems: list[str] = []
@@ -71,6 +71,7 @@ def health(
 
 def _report_may_stop(output_format: str, member_list: MemberList, names: set[str]) -> list[str]:
     """Print the quorum without the named members, and return the problems."""
+    # The quorum's margin is the number of healthy voters beyond a majority.
     quorum, problems = health_checks.check_may_stop(member_list, names)
     record = {
         "may_stop": quorum.margin >= 0,
@@ -99,6 +100,7 @@ def _report_cluster(
         "alive": quorum.healthy_count,
         "majority": quorum.majority,
         "survives": tolerated_failures,
+        # The feature level gates new features, like etcd's cluster version.
         "level": member_list.get("level"),
         "versions": {member["name"]: member.get("version") for member in member_list["members"]},
         "problems": problems,

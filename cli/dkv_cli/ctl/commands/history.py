@@ -40,6 +40,7 @@ def history(global_options: GlobalOptions, key: bytes, limit: int | None) -> Non
 
 
 def _format_history_cells(record: JsonObject) -> JsonObject:
+    # "wall" is the wall-clock time of the change, in Unix milliseconds.
     timestamp = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(record["wall"] // 1_000))
     return record | {"time": timestamp, "op": record["event"], "value": format_event_value(record)}
 

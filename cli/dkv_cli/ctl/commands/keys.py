@@ -90,6 +90,7 @@ def _warn_if_lease_detached(client: Client, key: bytes, previous_revision: int) 
     """
     client.timeout = min(client.timeout, _LEASE_CHECK_TIMEOUT_S)
     with suppress(RequestError):
+        # `full` requests all metadata, including the lease.
         page = client.page(
             start=key, end=key + b"\0", revision=previous_revision, keys_only=True, full=True
         )

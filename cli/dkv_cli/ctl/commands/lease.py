@@ -116,6 +116,7 @@ def _make_not_found_error(lease_id: int) -> CommandError:
 
 
 def _lease_to_json(info: LeaseInfo) -> JsonObject:
+    # `left` is the remaining TTL.
     times = {"ttl_ms": round(info.ttl * 1_000), "left_ms": round(info.left * 1_000)}
     return {
         "lease": format_lease_id(info.id),

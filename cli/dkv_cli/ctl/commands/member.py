@@ -1,6 +1,10 @@
 """`dkvctl member`: list, add, replace and remove members, using `dkv.admin.membership`.
 
 Every command is safe to rerun after an interruption: it resumes, or finds nothing left to do.
+
+A new member is "invited" until its node joins, and then a learner until it is promoted. Replacing a
+member's disk means letting it rejoin with an empty data directory. `MemberReport` documents the
+fields that the leader reports.
 """
 
 import time
@@ -45,22 +49,22 @@ _MEMBER_COLUMNS = (
     "version",
     "peer_address",
     "client_address",
-    "since",
+    "since",  # When the member was added.
 )
 # The fields of a `MemberReport` that are printed as null if no leader responds.
 _LEADER_ONLY_FIELDS = (
     "role",
-    "promote",
-    "disk",
+    "promote",  # Whether a promotion or a disk replacement is outstanding.
+    "disk",  # The id of the data directory.
     "since",
     "alive",
     "heard_ms",
     "match",
     "lag_entries",
     "lag_ms",
-    "space_level",
+    "space_level",  # The disk pressure.
     "stalled",
-    "installing",
+    "installing",  # Whether the member is installing a snapshot.
     "version",
 )
 _STEP_COLUMNS = ("step", "voters", "majority", "alive", "survives", "writes")
@@ -298,6 +302,7 @@ def set_members(
     if len(desired_names) > MAX_MEMBERS:
         raise click.UsageError(f"a cluster has at most {MAX_MEMBERS} members: give fewer names")
     with global_options.client() as client:
+        # Only a write reveals a member whose disk hangs.
         send_probe_write(client, global_options.client_options())
         reconciler = MembershipReconciler(
             client.execute, desired_names, timeout_s, wait_for_voters=not no_wait, log=print_note
@@ -492,6 +497,7 @@ def _print_preview(
     print_rows(global_options.output_format, map(_step_to_json, steps), _STEP_COLUMNS)
     if problem:
         raise CommandError(f"the change would be refused: {problem}", Exit.FAILED)
+    # The margin is the number of healthy voters beyond a majority.
     weakest = min(steps, key=lambda step: step.quorum.margin)
     if weakest.quorum.margin < 0:
         outlook = f"at the step '{weakest.description}', writes would be impossible"

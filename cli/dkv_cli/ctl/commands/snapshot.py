@@ -1,4 +1,8 @@
-"""`dkvctl snapshot`: save and verify backups. See `dkv.backup`."""
+"""`dkvctl snapshot`: save and verify backups. See `dkv.backup`.
+
+A backup contains every retained version of every key. Orphans are keys whose lease no longer
+exists. "wall" is the time of the backup, in Unix milliseconds.
+"""
 
 import os
 from functools import partial
@@ -63,6 +67,7 @@ def save(global_options: GlobalOptions, file: Path, force: bool, keep: int | Non
     if is_directory and not keep:
         raise click.UsageError(f"{file} is a directory: name a file in it, or add --keep N")
     with global_options.client() as kv:
+        # The field "of" holds the metadata of the snapshot that a part belongs to.
         rotation = Rotation(file, kv.snapshot_part()["of"]["cluster"], now_ms()) if keep else None
         if rotation:
             rotation.remove_unfinished()

@@ -114,21 +114,22 @@ def _report_to_json(report: NodeReport) -> JsonObject:
         "role": report.role,
         "leader": report.leader,
         "term": report.term,
-        "last": consensus.get("last"),
+        "last": consensus.get("last"),  # The index of the last log entry.
         "commit": report.commit_index,
         "applied": report.applied_index,
         "revision": state_machine.get("revision"),
         "sessions": state_machine.get("sessions"),
-        "checking": state_machine.get("checking"),
+        "checking": state_machine.get("checking"),  # Verifying its data after a restart.
         "quota_reached": state_machine.get("quota_reached"),
         "lag": report.lag,
         "opened": consensus.get("opened"),  # Whether the cluster has been bootstrapped.
         "version": report.version,
+        # The feature level gates new features, like etcd's cluster version.
         "level": consensus.get("level"),
         "level_max": consensus.get("level_max"),
-        "certificate_ends": node.get("certificate_ends", {}),
-        "unreachable": node.get("unreachable", {}),
-        "space_level": log.get("space_level"),
+        "certificate_ends": node.get("certificate_ends", {}),  # Expiry times by certificate.
+        "unreachable": node.get("unreachable", {}),  # The peers that this node cannot reach.
+        "space_level": log.get("space_level"),  # Disk pressure: 0 none, 1 low, 2 critical.
         "log_bytes": log.get("log_bytes"),
         "state_bytes": state_machine.get("state_bytes"),
     }

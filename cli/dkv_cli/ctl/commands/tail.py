@@ -1,4 +1,8 @@
-"""`dkvctl tail`: print the writes and cluster events that `dkv.monitoring.log_tail` reports."""
+"""`dkvctl tail`: print the writes and cluster events that `dkv.monitoring.log_tail` reports.
+
+In the JSON output, "wall" is the time of the proposal in Unix milliseconds, "origin" is the node
+that received the write from its client, and "words" is the message of an event.
+"""
 
 import asyncio
 import sys

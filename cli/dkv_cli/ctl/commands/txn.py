@@ -93,7 +93,7 @@ def txn(global_options: GlobalOptions, when: Lines, then: Lines, otherwise: Line
                 compares, [op.operation for op in then_ops], [op.operation for op in else_ops]
             )
         except Rejected as error:
-            if error.at is None:
+            if error.at is None:  # `at` is the index of the rejected operation.
                 raise
             raise _make_rejection_error(error, error.at, (then_ops, else_ops)) from None
     # Even if the pipe is closed, the exit code must report which branch ran.

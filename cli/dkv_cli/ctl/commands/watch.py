@@ -54,8 +54,8 @@ def watch(
     If COMMAND is given, runs it for each event in turn instead of printing. COMMAND receives the
     value on standard input, and the environment variables DKV_EVENT (put, delete or reset),
     DKV_REVISION, DKV_KEY, DKV_KEY_HEX (for keys with a NUL byte, which DKV_KEY shows as \\x00),
-    DKV_KEY_VERSION, DKV_CREATED, DKV_AUTHOR, DKV_WALL and DKV_LEASE. DKV_LAST is 0 if more events
-    from the same revision or more initial keys follow, and 1 otherwise.
+    DKV_KEY_VERSION, DKV_CREATED, DKV_AUTHOR, DKV_WALL (Unix time in ms) and DKV_LEASE. DKV_LAST is
+    0 if more events from the same revision or more initial keys follow, and 1 otherwise.
 
     With --batch, COMMAND runs once for the initial keys, even if there are none. Each later run
     covers all changes since the last run started. COMMAND receives DKV_REVISION, and the latest
@@ -89,6 +89,7 @@ def watch(
                 _print_events(global_options.output_format, events, watch_options["previous"])
             )
     except Compacted as error:
+        # `error.first` is the oldest revision that can still be watched.
         hint = f"use --initial, or --revision {error.first} for what is left"
         message = "the watched revision was compacted, or the cluster was restored or recreated"
         raise CommandError(f"{message}: {hint}", Exit.FAILED) from None
