@@ -243,6 +243,7 @@ def _restored_meta(disk_id: int, seed: ClusterSeed, summary: BackupSummary) -> M
         checksum=base.checksum,
         revision=_provisional_revision(seed, summary),
         compacted_revision=header.compacted,
+        # The sum of all version ids serves as a checksum. The backup format calls it `row_sum`.
         id_sum=summary.row_sum,
         state_hash=header.state_hash,
         last_session_id=_session_id_base(seed),
