@@ -31,15 +31,16 @@ class Code(IntEnum):
     """The result code of a request. Nodes exchange the number, and clients receive the name."""
 
     OK = 0
-    INVALID = 1
+    INVALID = 1  # The operation's arguments contradict each other, or are unusable.
     TOO_LARGE = 2
     CONDITION_FAILED = 3
-    SESSION_LOST = 4
-    STALE = 5
-    SEQUENCE_REUSED = 6
-    SEQUENCE_WINDOW = 7
+    # A client session numbers its writes with sequence numbers, so that retries are deduplicated.
+    SESSION_LOST = 4  # The client session has expired or was evicted.
+    STALE = 5  # The client has already acknowledged the response for this sequence number.
+    SEQUENCE_REUSED = 6  # A different write of the session had this sequence number.
+    SEQUENCE_WINDOW = 7  # The session has too many unacknowledged writes.
     SESSIONS_FULL = 8
-    ANSWER_DROPPED = 9
+    ANSWER_DROPPED = 9  # A transaction was applied, but the results of its reads are unavailable.
     COMPACTED = 10
     FUTURE_REVISION = 11
     NO_SUCH_LEASE = 12
@@ -53,7 +54,7 @@ class Code(IntEnum):
     CERTIFICATE_EXPIRED = 24
     DENIED = 25
     BUSY = 26
-    FORMING = 27
+    FORMING = 27  # The cluster is still bootstrapping.
     NO_LEADER = 28
     NOT_LEADER = 29
     DISK_LOW = 30
@@ -62,18 +63,18 @@ class Code(IntEnum):
     TIMEOUT = 33
     LOST = 34  # Set by the client if the connection closes after the request was sent.
     QUOTA = 35
-    CHANGE_PENDING = 40
+    CHANGE_PENDING = 40  # Another membership change is in progress.
     ALREADY_MEMBER = 41
     NO_SUCH_MEMBER = 42
     NOT_A_LEARNER = 43
     NOT_CAUGHT_UP = 44
     QUORUM_AT_RISK = 45
-    NOT_INVITED = 46
-    ANOTHER_DISK = 47
+    NOT_INVITED = 46  # A node tried to join before an operator added it.
+    ANOTHER_DISK = 47  # A node tried to join with a member's name but a different data directory.
     MEMBERS_FULL = 48
-    SUCCESSOR_UNFIT = 49
-    NEWER_NEEDED = 50
-    CANNOT_GROW = 51
+    SUCCESSOR_UNFIT = 49  # The target of a leadership transfer cannot take over.
+    NEWER_NEEDED = 50  # The joining node's version of dkv is too old.
+    CANNOT_GROW = 51  # The only member is still configured to bootstrap a new cluster by itself.
 
 
 class Rule(NamedTuple):
@@ -162,18 +163,18 @@ class ExitCode(IntEnum):
 
     MISCONFIGURED = 10
     PORT_TAKEN = 11
-    LOCKED = 12
-    WRONG_DIRECTORY = 13
-    DISK_REPLACED = 14
-    CERTIFICATE = 15
+    LOCKED = 12  # Another process uses the data directory.
+    WRONG_DIRECTORY = 13  # The data directory is another node's or cluster's, or is too old.
+    DISK_REPLACED = 14  # The cluster knows this member with a different data directory.
+    CERTIFICATE = 15  # A certificate or key is missing or unusable.
     DISK_UNWRITABLE = 16
     STORAGE_FAULT = 17
-    DIVERGED = 18
-    NEWER_NEEDED = 19
+    DIVERGED = 18  # The log or the state differs from the majority's.
+    NEWER_NEEDED = 19  # The data or the cluster requires a newer version of dkv.
     PORT_OPEN = 20  # Reserved: no longer used, and must not be reassigned.
     REMOVED = 21
-    NOT_JOINED = 22
-    FILES_CHANGED = 23
+    NOT_JOINED = 22  # The cluster refused to let this node join.
+    FILES_CHANGED = 23  # Another program changed the data files while the node was running.
 
 
 class DkvError(Exception):
@@ -201,6 +202,8 @@ class FatalError(DkvError):
 class ObsoleteFeatureLevelError(FatalError):
     """The node would have to replay entries of a feature level that is no longer supported.
 
+    The feature level is the version of the feature set that all members support (`dkv.release`).
+
     Args:
         source: What contains the entries, such as "the data directory".
     """
@@ -219,7 +222,7 @@ class EvictedError(FatalError):
     """The cluster will never accept this data directory as a member.
 
     Either the member was removed, or an initial member lost its data and started with an empty
-    directory. The node can archive its files and join again under a new disk id.
+    directory. The node can archive its files and join again with a new data directory.
     """
 
 
@@ -347,6 +350,7 @@ def parse_error(fields: dict[str, Any]) -> RequestError:
     applied: Applied = fields.get("applied", "unknown")
     if applied not in _APPLIED_VALUES:
         applied = "unknown"
+    # "words" is the protocol's key for the human-readable error message.
     error = request_error(code, fields.get("words", RULES[code].message), applied)
     error.leader = fields.get("leader", "")
     if name not in CODE_BY_NAME:

@@ -23,17 +23,18 @@ PROBE_CACHE_S = 0.25  # Probes are unauthenticated, so results are cached to lim
 MAX_LAG_ENTRIES = 1_000  # A healthy member lags by about 10 entries under load.
 
 # The parts that can stall. Their names appear in metrics and in messages between nodes.
-LOG = "log"  # The Raft log's files and the free-space check.
-STATE = "state"
+LOG = "log"  # The Raft log's files, named log.db and watermark, and the free-space check.
+STATE = "state"  # The key-value database, state.db.
 SNAPSHOT = "snapshot"
 LOG_OUTPUT = "output"
 MAIN_THREAD = "main"  # local_settings.db, certificate files and signals
 EVENT_LOOP = "loop"
-ETCD_PORT = "etcd_port"
+ETCD_PORT = "etcd_port"  # The child process that serves the etcd API.
 REPLICATION = "replication"  # observed by the leader: the member acknowledges no new entries
 
-# Causes are listed before effects: a hung sync can block the event loop, and a blocked log output
-# blocks the main thread. The etcd port is not vital, because the node restarts it.
+# A part is vital if the node needs a restart when that part stalls. The etcd API process is not
+# vital, because the node restarts it. Causes are listed before effects: a hung sync can block the
+# event loop, and a blocked log output blocks the main thread.
 VITAL_PARTS = (LOG, STATE, SNAPSHOT, LOG_OUTPUT, MAIN_THREAD, EVENT_LOOP)
 PARTS = (*VITAL_PARTS, ETCD_PORT)
 
@@ -71,7 +72,7 @@ def stalled_parts(status: Mapping[str, Any]) -> list[str]:
     """Return the stalled parts of a node, given its response to `status`."""
     if "stalled" in status.get("node", {}):
         return list(status["node"]["stalled"])
-    # A node of version 0.4 reports only on its log.
+    # A node of version 0.4 reports only when the current step of its log began.
     start_us = status["log"].get("turn_began_us", 0)
     return [LOG] if start_us and status["gateway"]["now_us"] - start_us > STALL_US else []
 

@@ -14,7 +14,7 @@ from dkv.limits import INT_MAX, MAX_MEMBERS, MAX_NAME_BYTES
 from dkv.packing import pack
 from dkv.redaction import REDACTED, contains_secret_key
 
-UNKNOWN = 0
+UNKNOWN = 0  # An unknown disk id or boot id.
 BACKUP_DIGEST_BYTES = 32
 NONCE_BYTES = 8  # The nonce distinguishes clusters with equal settings (`dkv.kv.incarnation`).
 CLUSTER_ID_BYTES = 16
@@ -232,7 +232,7 @@ class ClusterSeed(NamedTuple):
         names: The names of the initial members.
         salt: Empty for a new cluster, and 16 bytes for a restored or recovered cluster.
         backup: For a restored cluster, the hash of the backup file, so that members restored from
-            different files reject each other. The encoded revision gaps (`dkv.kv.revision_gaps`)
+            different files reject each other. The ranges of revisions that the restore skipped
             follow the hash: dkv 0.4 treats this field as opaque, so they survive a downgrade.
     """
 

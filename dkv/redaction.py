@@ -10,6 +10,7 @@ from binascii import b2a_base64
 from functools import cache
 
 REDACTED = "<redacted>"
+# A bundle is a client's credentials, including its secret key, in a single file.
 SECRET_KEY_ERROR = (
     "it contains a secret key. Give the path of the file instead; only a bundle can also be given "
     "as text, unchanged and not encoded"

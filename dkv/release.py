@@ -1,5 +1,7 @@
 """The version and the feature level of this release.
 
+A feature level is a numbered set of features, like etcd's cluster version.
+
 Feature levels make rolling upgrades safe. The cluster's level is part of the Raft configuration.
 The leader raises it once every member supports the next level and none caps it with
 --feature-level-max. Anything that an older node could not read, or would apply differently, may
@@ -11,15 +13,16 @@ Level 1:
 Level 2 (no longer supported on its own):
     Transactions, leases, watches and history.
 Level 3 (0.4.0):
-    * BOOTSTRAPPED contains a nonce, and session ids skip ahead at a leader's first entry.
+    * BOOTSTRAPPED contains a random nonce that becomes part of the cluster id.
+    * Session ids skip ahead at a leader's first entry, so that a rollback cannot reuse them.
     * Leases are limited per principal, and only its owner may use a lease.
     * Permission grants, certificate revocations and user accounts. Requests record their caller.
-    * The operations `withdraw` and `begin`.
+    * The operations `withdraw` (cancel a watch) and `begin` (move an empty store to revision 1).
 Level 4 (0.5.0; may change until that release):
     * Keys for signing auth tokens. A request with a superseded password is denied.
     * A restored cluster derives its revision from its bootstrap time. Transactions and compaction
       take the skipped revisions into account.
-    * Reserved revocation slots, `access_unrevoke`, and priority for the sessions of admins.
+    * Admins can revoke certificates and open sessions even at the limits, and undo a revocation.
     * Limits on the responses that a user's sessions cache, and on the keys that a request deletes.
 
 A released level never changes. `tests/storage/golden` contains files written at each such level.

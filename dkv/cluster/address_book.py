@@ -1,6 +1,6 @@
 """The addresses and keys of the members, including members that the local log does not list yet.
 
-There are four sources:
+Keys are the public keys that authenticate peer connections. There are four sources:
 
 1. The local settings (options, saved addresses and certificate files), at startup and on reload.
    They override the existing log, because every address may have changed since it was written.

@@ -132,6 +132,7 @@ class Admin:
             return
         self.pending = None
         if is_still_leader:
+            # SUCCESSOR_UNFIT is the error code for a transfer target that cannot take over.
             message = f"the chosen voter did not take over in time; {raft.name} still leads"
             self._respond(pending.origin, Code.SUCCESSOR_UNFIT, message)
         elif state.timeout_now_sent and raft.term > pending.term:
@@ -169,6 +170,7 @@ class Admin:
         raft = self._raft
         is_forwarded = origin.peer != raft.me
         if is_forwarded and leader.request_age_us(raft.now.us, msg.round) > msg.ttl_ms * MS:
+            # The stable counter names call an admin request a "question".
             raft.counters.add("questions_expired")
             raise MembershipError(Code.TIMEOUT, "the request reached the leader after its deadline")
         request = read_request(msg.request)
@@ -180,6 +182,7 @@ class Admin:
             raise MembershipError(Code.UNSUPPORTED, f"this leader does not know {request.op}")
 
         if isinstance(command, MemberList):
+            # The leader must have committed the first entry of its term.
             if raft.commit_index < leader.first_index:
                 message = "this leader is new and does not know yet which members are committed"
                 raise MembershipError(Code.NOT_LEADER, message)
@@ -251,6 +254,7 @@ class Admin:
         self, leader: Leader, command: Join, request: AdminRequest
     ) -> MembershipChange | None:
         raft = self._raft
+        # The node must support the feature level, the version of the features that are in use.
         level = raft.config.feature_level
         if command.level < level:
             message = (
@@ -294,6 +298,7 @@ class Admin:
         return change
 
     def _check_can_grow(self) -> None:
+        """Reject a second member while this node would start a new cluster if it were wiped."""
         if problem := bootstrap_guard.growth_problem(self._raft):
             raise MembershipError(Code.CANNOT_GROW, problem)
 

@@ -31,6 +31,7 @@ class Announcer:
         """
         raft = self._raft
         hello = self._address_book.make_hello(raft.config_history.committed)
+        # A node that has just joined is still replaying configurations from before it joined.
         is_replaying = self._address_book.is_replaying(raft.config)
         for name in self._address_book.names(raft.config):
             if name != raft.name:
@@ -78,6 +79,7 @@ class Announcer:
                 "disk": raft.disk_id,
                 "peer_address": address.peer_address,
                 "client_address": address.client_address,
+                # The newest version of the feature set that this node supports.
                 "level": raft.settings.release.level,
             },
             principal=raft.name,

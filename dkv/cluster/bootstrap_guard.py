@@ -3,7 +3,7 @@
 A new cluster needs the votes of all its initial members. That protects a cluster that started with
 several nodes, but a node whose options name only itself needs nobody's vote. Nothing in its data
 directory can prevent this, because the directory is what gets lost. So its options must change
-before the cluster grows.
+before the cluster grows. The flag `bootstraps_alone` marks a node that still has such options.
 """
 
 from dkv.raft.core import Raft
@@ -38,6 +38,7 @@ def member_warnings(raft: Raft, leader: Leader) -> list[str]:
 
 
 def _has_grown(raft: Raft) -> bool:
+    """Return whether another node has joined, which records the id of its data directory."""
     return any(record.disk_id and record.name != raft.name for record in raft.config.records)
 
 

@@ -3,7 +3,7 @@
 Grants, revocations and users are part of the state, so a node that replays the log passes through
 all their earlier versions, starting with "everybody may do everything". Writes and linearizable
 reads are safe, because they are checked at a log index that the leader chooses. Other requests are
-checked against the local state, so the gateway refuses them until the node has caught up.
+checked against the local state, so the node refuses them until it has caught up.
 
 A node catches up after every start, and after it was cut off from the leader. While it is cut off,
 it serves what it knows to be committed, so that the survivor of a lost quorum can still be read.
@@ -53,8 +53,10 @@ class CatchUp:
         )
 
     def _has_reached_leader_commit(self) -> bool:
-        # A snapshot offer names a leader, too, but not its commit index. That comes with the first
-        # AppendEntries or heartbeat, which also completes the rollback check.
+        # A follower can learn of a leader from a snapshot offer, which lacks the commit index. That
+        # index comes with the first AppendEntries or heartbeat. The same message lets the follower
+        # check that its disk was not rolled back to an older copy, so `passed_rollback_check` shows
+        # that such a message has arrived.
         role = self._raft.role
         if isinstance(role, Follower) and not role.passed_rollback_check:
             return False

@@ -66,7 +66,7 @@ class MemberListResponse(TypedDict):
         index: The log index of the latest configuration.
         pending: Whether that configuration is still uncommitted.
         commit: The leader's commit index.
-        level: The cluster's feature level.
+        level: The cluster's feature level, the version of the feature set that all members support.
         removed: The names of recently removed members.
         members: The current members.
         cannot_grow: Why no member can be added, or ""; see `dkv.cluster.bootstrap_guard`.

@@ -24,6 +24,9 @@ Two kinds of rejected senders receive a notice that makes them exit:
 
 One compromised member must not be able to stop a node that has data. So Removed takes effect only
 when it comes from a majority of the other voters, and DiskReplaced from a majority of all voters.
+
+Counter names are part of the stable `status` output. In these names, a "letter" is a message, and a
+"formation" is one bootstrap of a cluster.
 """
 
 from enum import Enum, auto
@@ -271,6 +274,7 @@ class PeerFilter:
             return messages if is_own_frame else self._drop("peer_has_our_name")
         if (
             envelope.cluster_id != self.identity.cluster_id
+            # The genesis entry is the first log entry, which contains the limits.
             or envelope.genesis_checksum != self.identity.genesis_checksum
         ):
             self._report_cluster_mismatch(sender, messages)
@@ -349,6 +353,7 @@ class PeerFilter:
         elif isinstance(msg, DiskReplaced | Removed):
             if not self._address_book.is_trusted_key(envelope.name, key, self._raft.config):
                 # A node that was only introduced does not count towards a majority.
+                # The counter records a notice to exit that was ignored for this reason.
                 self._raft.counters.add("ended_by_who_was_introduced")
             elif isinstance(msg, Removed):
                 self._handle_removed(envelope.name, msg)
@@ -394,7 +399,8 @@ class PeerFilter:
         raft = self._raft
         directory = self.identity.directory
         if self._address_book.is_replaying(raft.config):
-            # The leader has already let this node join, so the reporter is lagging.
+            # The leader has already let this node join, so the reporter is lagging. The counter
+            # name calls receiving DiskReplaced being "disowned".
             raft.counters.add("disowned_by_who_lags")
             return
         self._replacement_reporters.add(reporter)
@@ -476,6 +482,7 @@ class PeerFilter:
             if isinstance(msg, ClusterMismatched):
                 differences = self.identity.describe_mismatch(msg)
                 message = f"{sender.name} belongs to another cluster than this node: {differences}"
+                # "misfit" is the stable log reason for a node of another cluster.
                 self._raft.send(
                     Local.EVENT_LOOP, LogLine(severity="error", reason="misfit", message=message)
                 )

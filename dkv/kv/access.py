@@ -315,7 +315,7 @@ class Access:
         op: Operation | TxnBody,
         leases: Mapping[int, LeaseRecord] = _NO_LEASES,
     ) -> Denial | None:
-        """Authorize an operation. The gateway has already checked the caller's role.
+        """Authorize an operation. The receiving node has already checked the caller's role.
 
         Args:
             caller: The authenticated sender.
@@ -414,7 +414,7 @@ class Access:
         return self._replace(revoked=tuple(old for old in self.revoked if old.identity != identity))
 
     def revoke_at_level_3(self, new: Revocation) -> "Access":
-        """Add a revocation under the rules of feature level 3.
+        """Add a revocation as dkv 0.4 does, while the cluster runs at that feature level (3).
 
         That level has no reserved slots, and merges revocations with the same principal and key.
         """
@@ -535,7 +535,10 @@ class Access:
 
     @property
     def version(self) -> int:
-        """A fingerprint of the rules that is equal on all nodes. It is never 0 or 1."""
+        """A fingerprint of the rules that is equal on all nodes.
+
+        It is never 0 or 1, so a watch can use those values for "not tracked" and "not known yet".
+        """
         if not self._cached_version:
             self._cached_version = crc32(self.pack()) + 2
         return self._cached_version

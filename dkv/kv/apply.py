@@ -2,10 +2,15 @@
 
 All replicas must reach the same state, even if they run different releases. The effect of an
 operation, including whether it is rejected, may therefore depend only on the log, the cluster-wide
-limits and the feature level at that log position (see `dkv.release`). Existing behavior must never
-change; new behavior needs a higher feature level. Golden logs in the tests enforce this.
+limits and the feature level at that log position: the version of the feature set that all members
+support (`dkv.release`). Existing behavior must never change; new behavior needs a higher feature
+level. Golden logs in the tests enforce this.
 
 Every committed operation gets a result or an error, even if it is malformed.
+
+`state.budget` adds up estimated CPU time, in microseconds, so that long work can pause for other
+requests (`dkv.kv.steps`). Cluster time is a monotonic clock that leaders record in log entries, so
+all replicas agree on it.
 """
 
 from collections.abc import Callable
@@ -48,7 +53,8 @@ from dkv.release import FEATURE_LEVEL_4, TXN_LEVEL
 _UNCOMMITTED_VERSION_BYTES = 512
 # A cached value prefix starts with the full length of the value, in this many bytes.
 _LENGTH_BYTES = 4
-# With this many random bytes per term, session ids wrap around after about a million terms.
+# Each new term skips a random number of session ids, taken from this many bytes. The ids then wrap
+# around after about a million terms.
 _SESSION_SKIP_BYTES = 4
 # The length of ["put", key, value, expected].
 _SIMPLE_PUT_LENGTH = 4
@@ -177,6 +183,7 @@ class Applier:
             self._finalize_restore(entry)
             self._set_feature_level(read_level(entry.payload))
             self._delete_orphaned_keys()
+            # The random nonce distinguishes this cluster from earlier ones with equal settings.
             if nonce := read_nonce(entry.payload):
                 state.set_nonce(nonce)
         elif entry.kind == EntryKind.CONFIG_CHANGE:
@@ -199,7 +206,12 @@ class Applier:
             state.remove_lease(lease)
 
     def _finalize_restore(self, entry: Entry) -> None:
-        """Replace the provisional revision of a restored cluster (see `dkv.kv.revision_gaps`)."""
+        """Set the revision at which a restored cluster continues, from the entry's timestamp.
+
+        A restored cluster skips a range of revisions, called a gap, that the lost cluster may have
+        used. `dkv restore` has provisionally skipped at least FIXED_JUMP revisions. The gaps are
+        kept in `state.incarnation`, the cluster's identity (see `dkv.kv.revision_gaps`).
+        """
         state = self._state
         # No writes precede the BOOTSTRAPPED entry, so only a restore can have raised the revision.
         is_restored = state.revision >= FIXED_JUMP
@@ -292,7 +304,7 @@ class Applier:
             self._raw_op = raw_op
             try:
                 op = state.validator.parse(raw_op)
-                # A correct gateway proposes only writes, but a bad entry must not crash replicas.
+                # A correct node proposes only writes, but a bad entry must not crash replicas.
                 if op.kind.route != "write":
                     raise OperationRejectedError(Code.INVALID)
                 if type(op) is ops.Txn:
@@ -416,7 +428,7 @@ class Applier:
     # -- access control --------------------------------------------------------------------------
     def _change_access(self, op: _AccessChange) -> bool:
         """Change the access rules, and return whether the operation had any effect."""
-        # Check the role again, because an older gateway cannot check operations unknown to it.
+        # Check the role again, because an older node cannot check operations unknown to it.
         if not self._caller.is_admin:
             raise OperationRejectedError(Code.DENIED)
         state = self._state

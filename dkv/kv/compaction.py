@@ -10,6 +10,9 @@ skips the versions that are already gone.
 
 The tombstones of the compacted revision itself are kept, because a watch may start at that
 revision. Each round therefore rescans the last revision of the previous round.
+
+A version is one put or delete of a key, and its id combines its revision and sub-revision.
+`Version.version` counts the puts since the key was created, as in etcd.
 """
 
 from collections.abc import Generator, Iterator

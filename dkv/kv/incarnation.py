@@ -5,8 +5,8 @@ The new cluster must not accept their old sessions, watch cursors and page token
 therefore puts a random nonce into the BOOTSTRAPPED log entry, before any client is served. The
 cluster id, session ids and page tokens all depend on that nonce.
 
-A cluster that was bootstrapped below feature level 3 never gets a nonce, so that its clients'
-cursors and tokens stay valid across upgrades.
+A cluster that was bootstrapped without the features of dkv 0.4 never gets a nonce, so that its
+clients' cursors and tokens stay valid across upgrades.
 """
 
 from typing import NamedTuple

@@ -7,6 +7,8 @@ stay in the index until compaction removes their tombstones. The index is rebuil
 
 The three numbers are packed into one integer, called `latest` throughout this package. That takes
 48 bytes per key and gives the garbage collector nothing to track.
+
+A version is one put or delete of a key, and its id combines its revision and sub-revision.
 """
 
 from collections.abc import Iterator

@@ -7,6 +7,10 @@ of deleted keys to find one live key.
 Two logs record the creations and deletions since the compacted revision. They allow counting keys
 at a past revision without disk reads: take the keys that exist now, subtract those created since,
 and add those deleted since.
+
+A version is one put or delete of a key, and its id combines its revision and sub-revision.
+`Version.version` is 0 for a tombstone and 1 for the put that creates a key. A method that returns
+`Steps` is a generator that yields regularly, so that other work can run.
 """
 
 from array import array

@@ -3,6 +3,8 @@
 Leases are fully replicated. Grants and renewals go through the log, deadlines use the cluster time
 that log entries carry, and a lease expires only when an EXPIRE entry is applied. A leader change
 therefore neither resets a TTL nor loses a renewal.
+
+Cluster time is a monotonic clock that leaders record in log entries, so all replicas agree on it.
 """
 
 from bisect import bisect_left, insort
@@ -17,6 +19,7 @@ from dkv.limits import MAX_LEASE_ID, MAX_SUB_REVISIONS
 from dkv.packing import pack, unpack
 
 # Bounds the work of one EXPIRE entry. A lease without keys counts as one key.
+# The limit equals the number of keys that one revision can change, so the largest lease fits.
 MAX_EXPIRED_KEYS_PER_ENTRY = MAX_SUB_REVISIONS
 _ID_BITS = MAX_LEASE_ID.bit_length()
 

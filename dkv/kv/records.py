@@ -15,9 +15,9 @@ from dkv.limits import MAX_LEASE_ID
 # the session id, which lies between NONCE_RECORD and GAPS_RECORD.
 LEASE_RECORD_BASE = MAX_LEASE_ID + 1
 
-NONCE_RECORD = 0  # See `dkv.kv.incarnation`.
-GAPS_RECORD = LEASE_RECORD_BASE - 1  # See `dkv.kv.revision_gaps`.
-ACCESS_RECORD = LEASE_RECORD_BASE  # See `dkv.kv.access`.
+NONCE_RECORD = 0  # The random part of the cluster's id (`dkv.kv.incarnation`).
+GAPS_RECORD = LEASE_RECORD_BASE - 1  # The revisions skipped by restores (`dkv.kv.revision_gaps`).
+ACCESS_RECORD = LEASE_RECORD_BASE  # The access rules (`dkv.kv.access`).
 
 
 class Packable(Protocol):

@@ -1,7 +1,7 @@
 """The codec for the state machine's responses.
 
 A response is the msgpack array `[errors, revision, results]`. Replies in the client protocol have
-these fields in the same order, so the gateway can copy the bytes without decoding them. `errors` is
+these fields in the same order, so a node can forward the bytes without decoding them. `errors` is
 nil if every operation succeeded.
 
 Responses to writes are cached in sessions and covered by the state hash. They carry error codes but

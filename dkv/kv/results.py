@@ -133,6 +133,6 @@ class WatchResult(Result):
 
 
 class WatchResultWithAccess(WatchResult):
-    """A watch result for a client that also tracks `Access.version`."""
+    """A watch result for a client that also tracks the version of the access rules."""
 
     access_version: int

@@ -1,6 +1,8 @@
 """The auto-compaction policy: when to compact the history, and up to which revision.
 
 This module only computes the revision. The leader then proposes an ordinary `compact` operation.
+
+Ages are measured in cluster time, the monotonic clock that leaders record in log entries.
 """
 
 from collections import deque

@@ -14,6 +14,9 @@ The jump is decided in two steps:
    served. From feature level 4 on, applying it replaces the provisional jump: the revision becomes
    the number of microseconds since 2020. No cluster writes a million revisions per second, so this
    exceeds every revision of every earlier cluster, including revisions that are not in the backup.
+
+The feature level is the version of the feature set that all members support (`dkv.release`). Level
+4 came with dkv 0.5.
 """
 
 from collections.abc import Iterable
@@ -26,7 +29,7 @@ from dkv.packing import pack, unpack
 # Applying the BOOTSTRAPPED entry depends on these constants, so a change needs a new feature level.
 # dkv 0.4 jumps by exactly FIXED_JUMP. It is also the minimum jump if the clock is unusable.
 FIXED_JUMP = 10**9
-_JUMP_SPREAD = 2**40
+_JUMP_SPREAD = 2**40  # A jump without a clock exceeds FIXED_JUMP by less than this.
 # 2020-01-01 UTC. With the Unix epoch, revisions would run out in 2041.
 _EPOCH_MS = 1_577_836_800_000
 _REVISIONS_PER_MS = 1_000
@@ -114,6 +117,7 @@ def gaps_from_pairs(pairs: Iterable[Iterable[int]]) -> RevisionGaps:
 
 def genesis_gaps(seed: ClusterSeed) -> RevisionGaps:
     """Return the gaps that `dkv restore` has put into a cluster's genesis entry."""
+    # The seed holds the bootstrap settings. Its `backup` is the backup's hash, then the gaps.
     return unpack_gaps(seed.backup[BACKUP_DIGEST_BYTES:])
 
 
@@ -152,6 +156,9 @@ def clock_revision(backup_revision: int, wall_ms: int) -> int | None:
 
 def clockless_revision(backup_revision: int, variation: int) -> int:
     """Return the revision to jump to without a usable clock.
+
+    This is the provisional jump of `dkv restore`, and also the final jump if the first leader's
+    clock is implausible.
 
     Args:
         backup_revision: The last revision in the backup.

@@ -20,7 +20,7 @@ OPERATION_US = 10
 STEP_US = 1 * MS
 # The number of keys that a step can process in memory, at about 1 µs each.
 KEYS_PER_STEP = 1_000
-# The time budget that entries, reads and background jobs each get per turn of the event loop.
+# The time budget that entries, reads and background jobs each get per turn (event loop iteration).
 TURN_WORK_US = 10 * STEP_US
 
 
@@ -48,7 +48,8 @@ class StepSizes(NamedTuple):
     Attributes:
         chunk_bytes: The size of one snapshot chunk.
         staged_bytes: How much of an incoming snapshot to receive between two commits.
-        compaction_drops: The calls of `Store.drop` per compaction step. The default takes 1 ms.
+        compaction_drops: The batches of versions to delete per compaction step. The default
+            takes 1 ms.
     """
 
     chunk_bytes: int = CHUNK_BYTES

@@ -1,4 +1,6 @@
-"""The storage interface for key versions, records (see `dkv.kv.records`) and metadata.
+"""The storage interface for key versions, records and metadata.
+
+A version is one put or delete of a key. A record is a mutable item, such as a session or a lease.
 
 Nodes use an SQLite implementation, `dkv_actors.storage.state_db`. The simulator uses an in-memory
 implementation that loses uncommitted changes in a crash. One contract test runs against both.
@@ -19,7 +21,8 @@ from dkv.release import BOOTSTRAP_LEVEL
 
 # The amount of data that one step of a long scan reads.
 SLICE_BYTES = 64 * KIB
-# Half of the apply window is written to disk while the other half is being applied.
+# Raft lets the state machine have at most WINDOW_BYTES of entries that are not durable yet.
+# Committing at half that size lets one half be written while the other half is being applied.
 STATE_COMMIT_BYTES = WINDOW_BYTES // 2
 SUM_MASK = 2**64 - 1
 
@@ -45,10 +48,10 @@ class Meta(NamedTuple):
         diverged: Whether the state differs from the majority's and must not be used.
         record_sum: The sum of all record checksums, verified at startup.
         purged_id: The version id up to which compacted versions have been physically deleted.
-        cluster_time_ms: The cluster time of the last applied entry.
+        cluster_time_ms: The last applied entry's time on the cluster's replicated clock.
         snapshot_index: The log index of the snapshot that this state was installed from, or 0.
         configuration: The serialized cluster membership as of `snapshot_index`.
-        feature_level: The cluster's feature level (see `dkv.release`) as of `applied_index`.
+        feature_level: The version of the feature set in use (`dkv.release`) as of `applied_index`.
     """
 
     disk_id: int

@@ -14,10 +14,10 @@ class Local(Enum):
 
     CONSENSUS = "consensus"
     LOG = "log"
-    STATE_MACHINE = "machine"  # The state machine.
-    GATEWAY = "gateway"
+    STATE_MACHINE = "machine"
+    GATEWAY = "gateway"  # The actor that serves clients.
     EVENT_LOOP = "event_loop"
-    NODE = "node"
+    NODE = "node"  # The main thread.
 
     # Routing hashes the destination of every message, and `Enum.__hash__` is slow Python code.
     __hash__ = object.__hash__
@@ -29,7 +29,7 @@ LOG = Local.LOG
 STATE_MACHINE = Local.STATE_MACHINE
 GATEWAY = Local.GATEWAY
 
-# In the order in which a write passes through the actors.
+# In the order in which a write passes through the actors. "machine" is the state machine.
 ACTOR_NAMES = ("gateway", "consensus", "log", "machine")
 
 
@@ -69,7 +69,7 @@ Outbox = list[tuple[Destination, Message | bytes]]
 class Instant:
     """The current time, as the event loop passes it to an actor.
 
-    The event loop updates the object in place before each turn. To remember a time, copy a field.
+    The event loop updates the object in place before each call. To remember a time, copy a field.
 
     Attributes:
         us: The monotonic clock in microseconds, for timeouts and durations.

@@ -6,6 +6,10 @@ the range of every integer, and the length of every array before allocating it. 
 newer release are ignored, and fields that an older release omits get their defaults.
 
 A local batch is simply `[message, ...]`.
+
+The envelope identifies the sender by its name and by the random ids of its data directory
+(`disk_id`) and its current run (`boot_id`). It identifies the cluster by its id and by the
+checksums of its first log entry (genesis) and its first configuration (bootstrap).
 """
 
 from collections.abc import Iterable, Sequence
@@ -34,7 +38,8 @@ from dkv.packing import unpack
 
 TAGS = {message_type: tag for tag, message_type in PEER_MESSAGE_TYPES.items()}
 MAX_MESSAGES_PER_FRAME = 4_096
-# A session caches one response per sequence number, with a 9-byte integer per transaction part.
+# The largest size of a client session in a snapshot. A session caches up to SEQUENCE_WINDOW
+# responses, each with a 9-byte integer per operation of a transaction, plus some overhead.
 MAX_SESSION_BYTES = SEQUENCE_WINDOW * (9 * MAX_TXN_PARTS + 64)
 
 
@@ -124,8 +129,8 @@ def max_peer_frame_bytes(limits: ClusterLimits) -> int:
     """Return the size limit of a peer frame. libzmq closes a connection that exceeds it.
 
     An `AppendEntries` holds MAX_APPEND_BYTES of entries or a single larger entry, and an entry
-    holds MAX_ENTRY_BYTES of requests or a single larger request. A `Chunk` can be larger still: it
-    holds CHUNK_BYTES, one more key version, and one session.
+    holds MAX_ENTRY_BYTES of requests or a single larger request. A snapshot `Chunk` can be larger
+    still: it holds CHUNK_BYTES, one more key version, and one session.
     """
     largest_entry = max(MAX_ENTRY_BYTES, limits.request_bytes_max) + FRAME_MARGIN_BYTES
     largest_chunk = largest_entry + CHUNK_BYTES + MAX_SESSION_BYTES

@@ -3,6 +3,9 @@
 Each entry's checksum (a short BLAKE2b) covers the entry and the previous checksum. Two logs with
 the same checksum at an index are therefore identical up to that index. The chain also detects
 flipped bits and missing rows, which SQLite's own `integrity_check` does not.
+
+The gateway is the actor that receives a node's client requests. The feature level is the version of
+the feature set that all members support (`dkv.release`). A command is a write operation in the log.
 """
 
 from enum import IntEnum
@@ -182,7 +185,7 @@ def read_genesis(entry: Entry) -> tuple[ClusterSeed, ClusterLimits]:
 
 
 class Caller(Struct, frozen=True, array_like=True, gc=False):
-    """The authenticated identity behind a request: a dkv certificate or a user of the etcd port.
+    """The authenticated identity behind a request: a dkv certificate or a user of the etcd API.
 
     A caller with only a name gets the fewest permissions possible for that name, and counts as
     revoked if any certificate with that name is revoked.
@@ -237,7 +240,10 @@ class Request(Struct, frozen=True, array_like=True, gc=False):
 
 
 def pack_request(author: str, session: int, first: int, lowest: int, ops: tuple[Any, ...]) -> bytes:
-    """Pack a `Request` that has no `caller`, computing its digest."""
+    """Pack a `Request` that has no `caller`, computing its digest.
+
+    `first` and `lowest` are the protocol's names for `first_sequence` and `lowest_sequence`.
+    """
     packed_ops = pack(ops)
     digest = compute_digest(packed_ops) if session else 0
     return join_request(author, session, first, lowest, digest, packed_ops)

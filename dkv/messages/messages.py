@@ -11,6 +11,8 @@ file (see `dkv.messages.codec`). Section numbers refer to Ongaro's Raft thesis.
 
 Terms used throughout:
 
+- The gateway is the actor that serves clients, and consensus is the actor that runs Raft.
+- The watermark is a file that records what the log must at least contain, to detect data loss.
 - A batch is a group of client requests. A gateway numbers its batches from 1 after each start.
 - A disk id is the random id of a data directory, and a boot id that of one run of a node.
 - Cluster time is a monotonic clock that leaders record in log entries. Leases expire by it.
@@ -302,8 +304,7 @@ class Persist(LocalMessage, frozen=True):
         entries: The entries to append.
         term: The current term.
         voted_for: The disk id of the candidate that received this node's vote in `term`.
-        commit_index: Lets the log actor advance its watermark, a separate file that records what
-            the log must at least contain.
+        commit_index: Lets the log actor advance the watermark.
         send_after_sync: Votes, vote requests and acknowledgements. They promise durability, so
             only the log actor sends them, after the fsync.
         acknowledged: Set when changed, and stored with the next write of the watermark.
@@ -652,9 +653,9 @@ class CheckDisk(LocalMessage, frozen=True):
 
 
 class StallChanged(LocalMessage, frozen=True):
-    """Notifies consensus that a vital part of this node has stalled or recovered.
+    """Notifies consensus that an essential component, such as the log, has stalled or recovered.
 
-    `part` names the first stalled part (see `dkv.health`), and is empty after recovery.
+    `part` names the first stalled component (see `dkv.health`), and is empty after recovery.
     """
 
     part: str

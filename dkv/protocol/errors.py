@@ -20,7 +20,8 @@ class InvalidRequestError(Exception):
 class FeatureLevelError(InvalidRequestError):
     """This release knows an operation or argument, but the cluster has not enabled it yet.
 
-    See `dkv.release` for feature levels.
+    Features are enabled by the cluster's feature level, a number that rises once all members have
+    been upgraded (see `dkv.release`).
     """
 
     def __init__(self, feature: str) -> None:

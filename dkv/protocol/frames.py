@@ -4,6 +4,9 @@
     etcd port → node   the same, followed by user, serial, password_id
     node → client      [2, [id, op_index, errors, revision, results], …]
 
+`first` and `lowest` are sequence numbers: `first_sequence` and `lowest_sequence` in
+`RequestMessage`.
+
 The etcd port is the node's child process that serves the etcd API. The fields are specified in
 docs/protocol.md. A request may come from an attacker, so decoding it must use bounded memory: maps
 are forbidden, and a large frame may contain only a few arrays.
@@ -282,6 +285,7 @@ def build_error(code: Code, message: str, applied: Applied, leader: str, **extra
         "applied": applied,
         "retry": rule.retry,
         "leader": leader,
+        # The protocol's key for the human-readable message.
         "words": f"{message}. {rule.message}" if message else rule.message,
         **extra,
     }

@@ -4,6 +4,15 @@ On the wire, an operation is an array: the class name in snake case, then the fi
 argument that is nil, or omitted at the end, has its default value. docs/protocol.md specifies each
 operation in full, and a test compares its tables with these declarations.
 
+Each class has a `kind` with the operation's metadata, and `Rules(minimum, maximum)` bounds the
+value or length of an argument. `dkv.protocol.schema` defines their fields, in particular:
+
+    scope         the keys or lease for which the caller needs permission
+    weight        the extra cost for fair scheduling, where a small put or get costs 1
+    is_sequenced  whether a client session can deduplicate retries by sequence number
+    returns       the shape of the result, with the field names of docs/protocol.md
+    level         the feature level that enables it, once all members support that level
+
 A new operation or argument needs a new feature level (see `dkv.release`). Add arguments at the end.
 """
 
@@ -423,6 +432,7 @@ class Watch(Operation, frozen=True):
 
     kind = replace(
         _READ,
+        # `through` is the last complete revision, and `whole` is false if a revision was cut off.
         returns="[events array, cursor bin, through int, whole bool]",
         is_long_poll=True,
         level=TXN_LEVEL,
@@ -493,7 +503,7 @@ class Snapshot(Operation, frozen=True):
     """Read one page of a backup, starting after the version id `after`.
 
     Requests for later pages repeat `revision`, `index`, `compacted` and `cluster` from the first
-    response, so that all pages describe the same state.
+    response, so that all pages describe the same state. The result's field `of` holds these values.
     """
 
     kind = replace(

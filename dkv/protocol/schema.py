@@ -2,6 +2,9 @@
 
 `dkv.protocol.ops` declares the operations with these types. Validation, access control and routing
 are all driven by the metadata, so that they cannot overlook a new operation.
+
+The feature level is the version of the feature set that all members support (`dkv.release`). Every
+cluster has at least BOOTSTRAP_LEVEL.
 """
 
 import re
@@ -17,7 +20,7 @@ from dkv.release import BOOTSTRAP_LEVEL
 RawOp = tuple[Any, ...]
 
 # Where an operation is executed. "write": on every replica, through the Raft log. "read": in one
-# node's state machine. "local": in the gateway that received it. "leader": on the Raft leader.
+# node's state machine. "local": on the node that received it. "leader": on the Raft leader.
 Route = Literal["write", "read", "local", "leader"]
 
 

@@ -46,6 +46,7 @@ _ALLOWED = READS | {"put", "add", "copy", "delete", "delete_range", "grant", "re
 _MAX_ARRAYS = 1_024
 # A range that covers only the longest key ends one byte after that key.
 _MAX_COMPARE_KEY_BYTES = 4 * KIB + 1
+# The encoded size of a small part. A "part" is a compare or an operation.
 _BYTES_PER_SMALL_PART = 12
 _WRONG_SHAPE_MESSAGE = (
     f"a transaction is msgpack [compares, then, else], with at most {MAX_TXN_LIST_LENGTH} of each"

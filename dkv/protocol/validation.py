@@ -1,7 +1,8 @@
 """Validate untrusted operations: their names, and the number, types and sizes of their arguments.
 
-The result depends only on the operation, the cluster's limits and the cluster's feature level (see
-`dkv.release`). All replicas therefore decide alike, whichever release of dkv they run.
+The result depends only on the operation, the cluster's limits and the cluster's feature level, the
+version of the feature set that all members support. All replicas therefore decide alike,
+whichever release of dkv they run.
 
 msgspec accepts valid operations quickly, using a schema that is derived from `dkv.protocol.ops`.
 Anything else is checked again in Python. That check is authoritative and produces the error.

@@ -1,4 +1,8 @@
-"""Classify a write request before it is proposed, to find its cost and whether it needs space."""
+"""Classify a write request before it is proposed, to find its cost and whether it needs space.
+
+A request that "needs space" is rejected while disk space is low. The feature level is the version
+of the feature set that all members support (`dkv.release`).
+"""
 
 from collections.abc import Sequence
 
@@ -66,6 +70,7 @@ def classify_writes(writes: Sequence[Operation | RawOp], validator: Validator) -
             if isinstance(op, ops.Txn):
                 parts += estimate_part_count(op.body)
             continue
+        # The overhead is mostly compares (conditions), which grow the log but free no space.
         needs_space |= flags.needs_space or overhead_bytes > MAX_CONDITION_BYTES
         if len(writes) == 1:
             return replace(flags, needs_space=needs_space)

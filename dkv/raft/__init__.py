@@ -19,7 +19,7 @@ State lives in classes, and changes only through their methods:
     core                    the state that all roles share, and role changes
     roles                   the state of a follower, a candidate and a leader
     leader_state            pending reads, delayed sends and leadership transfer
-    lease_timer             cluster time and lease expiry
+    lease_timer             the replicated clock, and lease expiry
     progress                the leader's view of one member
     configuration           the member list and its history
     log_tail, log_size      the recent entries, and the size of the log

@@ -39,6 +39,7 @@ def maybe_complete(raft: Raft, leader: Leader) -> None:
         progress.match_index < config.initial_config_index for progress in leader.progress.values()
     ):
         return
+    # The cluster starts at the newest version of the feature set that all members support.
     if feature_level := membership.common_feature_level(raft, leader):
         # The nonce distinguishes this cluster from an earlier cluster with the same settings.
         # The boot id is suitable because every process start generates a random one.

@@ -1,4 +1,9 @@
-"""How the leader counts acknowledgements and advances the commit index (thesis §3.5, §3.6.2)."""
+"""How the leader counts acknowledgements and advances the commit index (thesis §3.5, §3.6.2).
+
+`raft.tail` is the in-memory end of the log. `leader.first_index` is the first entry of the leader's
+term. Acknowledgements are recorded with the id of the member's data directory (`disk_id`), so that
+a wiped member does not inherit them.
+"""
 
 from dkv.messages.address import Peer
 from dkv.messages.messages import AppendAccepted
@@ -20,7 +25,8 @@ def handle_append_accepted(raft: Raft, leader: Leader, sender: Peer, msg: Append
         raft.counters.add("acknowledgements_diverged")
         progress.probe_from(msg.index + 1)
         return
-    # Entries that the leader is deliberately delaying do not count as lag.
+    # The leader may hold back the entries after `flushed_index` in order to send them in one batch.
+    # Those entries do not count as lag.
     expected_index = min(raft.commit_index, leader.send_schedule.flushed_index)
     progress.record_contact(raft.now.us, is_caught_up=msg.index >= expected_index)
     sent_us = progress.record_ack(sender.disk_id, msg.index)

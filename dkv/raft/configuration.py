@@ -82,7 +82,7 @@ class Configuration:
         bootstrapped_index: The index of the BOOTSTRAPPED entry, or 0 if there is none yet.
         index: The index of the entry that created this configuration, or 0 for the initial one.
         removed: The most recently removed members, oldest first.
-        feature_level: The feature level that every member must support.
+        feature_level: The version of the feature set in use, which every member must support.
     """
 
     records: tuple[MemberRecord, ...]

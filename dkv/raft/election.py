@@ -7,6 +7,10 @@ does not disrupt the cluster when it returns.
 
 Votes are cast by and for disk ids, the random ids of data directories, so that a wiped node cannot
 vote twice. The first election of a cluster must be unanimous; see `dkv.raft.bootstrap`.
+
+`raft.tail` is the in-memory end of the log. `raft.member_acks` lists the committed index that each
+member is known to have acknowledged. Election messages carry that list to expose a disk that was
+rolled back.
 """
 
 from dkv.messages.address import Peer
@@ -98,6 +102,7 @@ def _may_campaign(raft: Raft) -> bool:
     Only voters campaign. A removed voter may still do so until its removal is committed, because
     its log may be the only one that can win (§4.2.2).
     """
+    # `exit_at_us` is set once this node's removal is committed.
     if not _may_vote(raft) or raft.exit_at_us:
         return False
     if not raft.config.has_initial_config:

@@ -30,8 +30,9 @@ def forward_read_index(raft: Raft, role: Role, sender: Peer, msg: ReadIndex) -> 
     if sender != raft.me or role.leader is None:
         _reject(raft, sender, msg.batch)
         return
-    # Including the term confirms the leader; see `dkv.raft.reads`. A node whose disk may have been
-    # rolled back must not do that, because it may have forgotten a vote in a later term.
+    # The leader counts a request with the current term like a heartbeat response, as proof that it
+    # still leads (`dkv.raft.reads`). A node must first have checked that its disk was not rolled
+    # back to an older copy, because it could have forgotten a vote in a later term.
     can_confirm = isinstance(role, Follower) and role.passed_rollback_check
     raft.send(role.leader, ReadIndex(msg.batch, term=raft.term if can_confirm else 0))
 

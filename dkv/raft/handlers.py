@@ -74,11 +74,13 @@ MessageWithTerm = (
 )
 MESSAGES_WITH_TERM = frozenset(get_args(MessageWithTerm))
 
-# These messages carry the acknowledged indexes for `dkv.raft.rollback_detection`.
+# These messages list the index that each member's data directory (`disk_id`) has acknowledged, so
+# that a member can notice that it has lost entries (`dkv.raft.rollback_detection`).
 _MessageWithAcks = Heartbeat | PreVote | PreVoteResponse | RequestVote
 _MESSAGES_WITH_ACKS = frozenset(get_args(_MessageWithAcks))
 
-# Reads and writes need only these messages. All others trigger `turn.run_maintenance`.
+# Reads and writes need only these messages. All others also trigger maintenance, the slower pass
+# over timers, membership and log compaction.
 _FAST_PATH_TYPES = frozenset(
     {
         Propose,
@@ -103,7 +105,8 @@ def receive(raft: Raft, sender: Peer, msg: Message) -> None:
         msg: A message of one of the types in `HANDLERS`.
 
     Raises:
-        FatalError: The log has diverged, or the cluster's feature level is not supported.
+        FatalError: The log has diverged, or this release does not support the cluster's feature
+            level (the version of the feature set in use).
     """
     if type(msg) not in _FAST_PATH_TYPES:
         raft.request_maintenance()
@@ -174,6 +177,7 @@ def _reject_stale_message(raft: Raft, sender: Peer, msg: MessageWithTerm) -> Non
         )
         raft.send(sender, response)
     else:
+        # The stable counter name calls messages "letters".
         raft.counters.add("letters_of_older_terms")
 
 
@@ -216,6 +220,7 @@ def _handle_fetched(raft: Raft, role: Role, _sender: Peer, msg: Fetched) -> None
 
 
 def _handle_base_advanced(raft: Raft, _role: Role, _sender: Peer, msg: BaseAdvanced) -> None:
+    """Record that the log on disk was compacted through the entry `msg.base`."""
     raft.complete_trim(msg.base)
 
 
@@ -228,6 +233,7 @@ def _handle_health_report(
 def _handle_state_machine_report(
     raft: Raft, _role: Role, _sender: Peer, msg: Durable | NextExpiry
 ) -> None:
+    """Record how far the state is durable, or when the next lease or session expires."""
     raft.state_machine.observe(msg)
 
 

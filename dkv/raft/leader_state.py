@@ -63,6 +63,9 @@ class ReadIndexQueue:
 class SendSchedule:
     """Decides when the slower members are sent updates; see `dkv.raft.replication`.
 
+    The fastest majority is sent entries at once, and the other members in delayed batches. To find
+    that majority, the leader regularly holds a race: it sends one entry to all members at once.
+
     Attributes:
         flushed_index: Entries through this index are sent to every member without delay.
         flush_deadline_us: When delayed updates must be sent, or NEVER_US if there are none.

@@ -1,4 +1,8 @@
-"""Log compaction policy: when old entries are deleted, and when a follower's log is full."""
+"""Log compaction policy: when old entries are deleted, and when a follower's log is full.
+
+An entry is dispatched once it was sent to the state machine, and durable once the state machine has
+written its effects to disk.
+"""
 
 from dkv.limits import MAX_BACKLOG_BYTES
 from dkv.messages.entries import WINDOW_BYTES
@@ -19,6 +23,8 @@ def trim(raft: Raft) -> None:
     if retention is None or durable_index <= raft.trimmed_index:
         return
 
+    # Keep `retention.tail` entries that all members have, and `retention.entries` at most.
+    # `raft.tail.last` is the last entry of the log.
     index_by_count = max(
         raft.min_match_index - retention.tail, raft.tail.last.index - retention.entries
     )
@@ -26,6 +32,8 @@ def trim(raft: Raft) -> None:
     if index_by_count - raft.trimmed_index < retention.step:
         index_by_count = 0  # Wait until enough entries can be deleted in one transaction.
 
+    # Of the entries that nobody needs, keep one flow control window, or just one AppendEntries if
+    # disk space is low.
     max_recent_bytes = MAX_APPEND_BYTES if raft.disk_pressure else WINDOW_BYTES
     trim_index = max(
         index_by_count,

@@ -23,6 +23,7 @@ def get_health(raft: Raft, leader: Leader, name: str) -> MemberHealth:
         alive=is_alive(raft, progress),
         stalled=progress.status.stalled_component or (REPLICATION if is_stuck else ""),
         space_level=progress.status.disk_pressure,
+        # Whether the member is receiving a snapshot.
         installing=progress.installing,
         lag_entries=max(raft.commit_index - progress.match_index, 0),
     )

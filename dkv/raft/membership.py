@@ -2,7 +2,10 @@
 
 The first part of this module computes the member list after a change, from the configuration alone.
 The second part decides whether the leader may make the change now, and appends it to the log.
-`dkv.raft.configuration` explains the kinds of members and their disk ids.
+
+An operator first invites a member. The node then joins as a learner, which registers its disk id,
+the random id of its data directory. A configuration also holds the feature level, the version of
+the feature set that all members support (`dkv.release`).
 """
 
 from contextlib import suppress
@@ -123,6 +126,7 @@ def allow_replacement(config: Configuration, name: str) -> MembershipChange | No
     record = _require_record(config, name)
     if not record.is_voter or record.is_replaceable:
         return None
+    # On a voter, the stored flag `promote` means `is_replaceable`.
     return _put_record(config, record._replace(promote=True))
 
 
@@ -226,6 +230,7 @@ def check_ready_for_change(raft: Raft, leader: Leader) -> None:
     """
     config = raft.config
     if not raft.is_bootstrapped:
+        # "Forming" is the client protocol's term for bootstrapping.
         raise MembershipError(Code.FORMING, "the cluster is still forming")
     # Without this rule, uncommitted changes by two successive leaders could have disjoint
     # majorities. The thesis omits the rule; see Ongaro's post to raft-dev of 10 July 2015.

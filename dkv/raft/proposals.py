@@ -3,6 +3,10 @@
 Entries are only appended in memory here. After the whole batch of messages has been handled,
 `turn.finish` sends the new entries to the followers and then to the leader's own log, so that the
 disk writes run in parallel (thesis §10.2.1).
+
+Proposals come from a node's gateway, the actor that serves clients. Each entry is stamped with the
+cluster time, a monotonic clock that every leader continues from the last entry. Leases expire by
+that clock.
 """
 
 from dkv.errors import Code
@@ -29,7 +33,8 @@ def handle_propose(raft: Raft, leader: Leader, sender: Peer, msg: Propose) -> No
         code = Code.TIMEOUT
     if code is not None:
         raft.send(sender if is_forwarded else GATEWAY, Refused(batch=msg.batch, code=code))
-        # The batch may have contained lease renewals; see `propose_housekeeping`.
+        # The batch may have contained lease renewals. Maintenance runs `propose_housekeeping`,
+        # which postpones expiry while renewals are rejected.
         raft.request_maintenance()
         return
     payload = pack_batch(sender.name, sender.boot_id, msg.batch, msg.requests)
@@ -45,7 +50,7 @@ def rejection_reason(raft: Raft, leader: Leader, *, needs_space: bool) -> Code |
     accepted when disk space is low, and until the apply backlog reaches twice its limit.
     """
     if not raft.is_bootstrapped:
-        return Code.FORMING
+        return Code.FORMING  # The protocol's term for bootstrapping.
     if leader.transfer.target:
         return Code.NOT_LEADER
     backlog_bytes = raft.log_size.bytes_between(

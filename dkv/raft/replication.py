@@ -9,7 +9,10 @@ A commit needs only a majority, so the leader saves CPU by batching its messages
 
 If a preferred member fails, another member completes the majority after that delay, and is
 preferred from then on. After each periodic heartbeat, all members are sent the next entry at once,
-so that the fastest majority wins. Entries are delayed only in the steady state (`dkv.raft.turn`).
+so that the fastest majority wins. Entries are not delayed while `raft.needs_maintenance` is set,
+as it is during a membership change or a leadership transfer.
+
+`raft.tail` is the in-memory end of the log, and its `base` is the last compacted entry.
 """
 
 from dkv.limits import take_within_size
@@ -184,6 +187,8 @@ def _retransmit(raft: Raft, progress: Progress) -> None:
 # -- Heartbeats ----------------------------------------------------------------------------------
 def broadcast_heartbeat(raft: Raft, leader: Leader) -> None:
     """Send the periodic heartbeat to every member, and retransmit what may have been lost."""
+    # Heartbeats spread the committed index that each member's data directory has acknowledged, so
+    # that a member notices if it has lost entries (`dkv.raft.rollback_detection`).
     acks = [
         DiskAck(progress.acked_disk_id, min(progress.match_index, raft.commit_index))
         for progress in leader.progress.values()
@@ -193,6 +198,7 @@ def broadcast_heartbeat(raft: Raft, leader: Leader) -> None:
 
     _start_round(raft, leader)
     leader.record_periodic_heartbeat(raft.now.us)
+    # Send the next entry to all members at once, to find the fastest majority.
     leader.send_schedule.start_race(raft.tail.last.index)
     timing = raft.timing
     for progress in leader.followers:
@@ -203,8 +209,10 @@ def broadcast_heartbeat(raft: Raft, leader: Leader) -> None:
         if raft.now.us - progress.last_sent_us >= resend_after_us:
             _retransmit(raft, progress)
 
+    # The watermark file records the commit index, to reveal lost entries after a restart.
     raft.persist_watermark()
     raft.emit(HeartbeatEvent(is_caught_up=True))
+    # The gateway, the actor that serves clients, tracks the last contact with a leader.
     raft.send(GATEWAY, LeaderAlive(raft.commit_index))
 
 

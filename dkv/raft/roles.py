@@ -161,6 +161,7 @@ class Leader(Role):
         follower_acks_needed: How many other voters the leader needs for a majority.
         quorum_disk_pressure: The disk pressure of the other voters in the majority with the most
             free space. So one full disk out of three does not stop writes.
+        clock: The cluster time, a monotonic clock that each leader continues from the last entry.
     """
 
     def __init__(
@@ -280,6 +281,8 @@ class Leader(Role):
         """Record the latency of the entries through `index`, and which members committed them."""
         while self._uncommitted and self._uncommitted[0].index <= index:
             latency.add(now_us - self._uncommitted.popleft().appended_us)
+        # The entry at `race_index` went to all members at once. From there on, the members that
+        # acknowledge first are the fastest, and are sent new entries without delay.
         if index >= self.send_schedule.race_index:
             for progress in self.followers:
                 progress.update_write_priority(index)

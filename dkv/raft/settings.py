@@ -1,4 +1,7 @@
-"""The Raft settings, which are fixed for the lifetime of a process."""
+"""The Raft settings, which are fixed for the lifetime of a process.
+
+The feature level is the version of the feature set that all members support (`dkv.release`).
+"""
 
 from typing import NamedTuple
 

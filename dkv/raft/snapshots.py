@@ -8,6 +8,9 @@ messages:
     follower's state machine ◀─────Chunk────── leader's Raft ◀──ChunkRead── leader's state machine
 
 After the last chunk, the follower's state machine reports Installed.
+
+`raft.tail` is the in-memory end of the log, and its `base` is the last compacted entry. The feature
+level is the version of the feature set that all members support (`dkv.release`).
 """
 
 from dkv.errors import ObsoleteFeatureLevelError
@@ -51,6 +54,7 @@ def handle_chunk_request(raft: Raft, leader: Leader, sender: Peer, msg: ChunkReq
     request = ReadChunk(
         member=sender.name,
         configuration=pack_configuration(raft.config_history.committed),
+        # The remaining fields are the follower's position in the snapshot, which is opaque to Raft.
         version_id=msg.version_id,
         copy_index=msg.copy_index,
         session_offset=msg.session_offset,

@@ -45,6 +45,7 @@ class StateMachineTracker:
 
     def record_entry_times(self, index: int, times: EntryTimes) -> None:
         """Keep an entry's timestamps for latency diagnostics, unless it is far from dispatch."""
+        # `dkvctl tail` shows the timestamps. Its page size also bounds how many are kept here.
         if self.dispatched_index < index <= self.dispatched_index + MAX_TAIL_ENTRIES:
             self._entry_times[index] = times
 

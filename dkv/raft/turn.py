@@ -35,7 +35,7 @@ def finish(raft: Raft) -> int:
     """
     role = raft.role
     deadline = role.deadline
-    if raft.exit_at_us:
+    if raft.exit_at_us:  # This node was removed from the cluster, and exits at that time.
         deadline = min(deadline, raft.exit_at_us)
     if isinstance(role, Leader):
         replication.replicate(raft, role)
@@ -49,7 +49,8 @@ def finish(raft: Raft) -> int:
     if raft.state_machine.dispatched_index < ready_index:
         raft.state_machine.dispatch(raft.tail, raft.log_size, ready_index, raft.outbox)
     if raft.tail.bytes > WINDOW_BYTES:
-        # Committed, persisted entries can be read back from disk if they are needed again.
+        # Shrink the in-memory end of the log. Committed, persisted entries can be read back from
+        # disk if they are needed again.
         raft.tail.evict(WINDOW_BYTES, ready_index)
     return deadline
 
@@ -82,6 +83,7 @@ def _is_steady_state(raft: Raft) -> bool:
         and not raft.exit_at_us
         and raft.has_caught_up
         and 0 < config.bootstrapped_index <= config.index <= raft.commit_index
+        # The cluster has enabled all features that this node offers.
         and config.feature_level >= raft.settings.advertised_release.level
     )
 

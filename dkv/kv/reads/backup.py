@@ -5,6 +5,10 @@ versions up to that revision are immutable, so later writes do not affect the re
 
 The replica keeps no state between parts. Each request carries the client's position, so any replica
 that has caught up to the start of the backup can serve the next part.
+
+`state.incarnation` holds what distinguishes this cluster from one that it was restored from or has
+replaced: the cluster id, and the gaps, which are the ranges of revisions that restores have
+skipped.
 """
 
 from typing import NamedTuple, TypedDict
@@ -25,8 +29,8 @@ from dkv.messages.messages import CHUNK_BYTES
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 
-# This extra limit marks a backup that has access rules. dkvctl 0.3 would silently drop the rules as
-# an unknown field, whereas an unknown limit makes it fail.
+# A backup that has access rules gets this extra key in its header's `limits`. dkvctl 0.3 rejects an
+# unknown limit, whereas it would ignore the unknown field `access` and silently lose the rules.
 ACCESS_LIMIT = "grant_bytes_max"
 
 
@@ -81,11 +85,14 @@ def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
         revision = state.revision
         after_id = 0
         metadata = backup_metadata(state)
+        # Collecting the metadata is slow, so count it as a full time slice of the event loop.
         state.budget.charge(TURN_WORK_US)
     elif state.purging_id > max(last_compacted_id(op.compacted), after_id):
+        # Since the backup began, compaction has started deleting versions that are not sent yet.
         message = "versions that the backup still needs were compacted: start it again"
         raise InvalidRequestError(Code.COMPACTED, message)
     versions = state.store.scan(after_id, CHUNK_BYTES, last_id_in(revision))
+    # The budget counts estimated CPU time. Each version takes about a microsecond.
     state.budget.charge(len(versions))
     part = _BackupPart(
         versions=[astuple(version) for version in versions],
@@ -104,6 +111,8 @@ def backup_metadata(state: State) -> BackupMetadata:
         "term": state.term,
         "revision": state.revision,
         "compacted": state.compacted_revision,
+        # "row_sum" is the backup format's name for the sum of all version ids, which reveals
+        # missing versions.
         "row_sum": state.id_sum & SUM_MASK,
         "state_hash": state.state_hash & SUM_MASK,
         "sessions": len(state.sessions),

@@ -1,4 +1,11 @@
-"""Decodes and authorizes read operations, and routes them to their implementations."""
+"""Decodes and authorizes read operations, and routes them to their implementations.
+
+The reads come from the gateway, the actor that receives client requests. It may also send a `Fill`,
+which requests the results of the reads in a transaction that has already been applied.
+
+A long read is a generator (`Steps`) that yields between short steps, so that other work can run.
+`state.budget` adds up the estimated CPU time, in microseconds, that decides when to yield.
+"""
 
 from collections.abc import Callable
 from typing import Any

@@ -1,4 +1,8 @@
-"""Gets at the current revision. This is the hottest read path, so results are cached."""
+"""Gets at the current revision. This is the hottest read path, so results are cached.
+
+`state.budget` adds up estimated CPU time, in microseconds, so that long work can pause for other
+requests (`dkv.kv.steps`).
+"""
 
 from collections.abc import Sequence
 
@@ -10,9 +14,10 @@ from dkv.limits import MAX_DETAILED_ERRORS
 from dkv.messages.entries import Caller
 from dkv.protocol.ops import Get
 
-# Response size is charged as work, which limits the responses of one turn to about 1 MiB.
+# This many response bytes count as one microsecond. Reads get 10 ms per event loop iteration, so
+# one iteration produces about 1 MiB of responses at most.
 RESPONSE_BYTES_PER_US = 100
-# The cost of a denied get, most of which is the gateway building the error.
+# The CPU time for a denied get, most of which goes into building the error for the client.
 _DENIAL_US = 20
 _NO_RESULT = pack_result(None)
 

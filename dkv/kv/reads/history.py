@@ -5,6 +5,9 @@ even if this replica has not purged them yet, so that all nodes return the same 
 
 A page token is the id of the last returned version, followed by the nonce that identifies the
 cluster (see `dkv.kv.incarnation`).
+
+The read is a generator that yields to other work whenever the estimated CPU time in `state.budget`
+has grown by `STEP_US` microseconds.
 """
 
 from dkv.errors import Code
@@ -77,6 +80,7 @@ def _next_id(state: State, key: bytes, last_version: Version | None) -> int:
         is_put = is_live(latest)
     elif last_version.id > state.compacted_id:
         version_id = last_version.previous_id
+        # The put that creates a key has version 1, and only a tombstone can precede that put.
         is_put = last_version.version != 1
     else:
         return 0

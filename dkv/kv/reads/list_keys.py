@@ -3,6 +3,13 @@
 That point is a version id, called `snapshot_id` here: versions with higher ids are invisible. No
 database cursor stays open between steps, and every step checks the compacted revision. A concurrent
 compaction therefore fails the read instead of silently shortening the page.
+
+A version is one put or delete of a key, and its id combines its revision and sub-revision. The read
+is a generator that yields to other work whenever the estimated CPU time in `state.budget` has grown
+by `STEP_US` microseconds.
+
+`state.incarnation` holds what distinguishes this cluster from one that it was restored from or has
+replaced: a random nonce, and the gaps, which are the ranges of revisions lost in restores.
 """
 
 from bisect import bisect_right
@@ -153,7 +160,8 @@ def _read_full_item(state: State, version_id: int, value: bytes | None) -> FullL
 
 def _lost_revision_error(state: State, revision: int) -> InvalidRequestError:
     if not state.is_bootstrapped:
-        # The revision gap is still provisional, so the revision may turn out to be valid.
+        # The end of the gap is not final until the restored cluster has bootstrapped, so the
+        # revision may turn out to be valid.
         return InvalidRequestError(
             Code.FUTURE_REVISION, "this node has not caught up with the restore yet"
         )

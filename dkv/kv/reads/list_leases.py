@@ -20,7 +20,9 @@ from dkv.protocol import ops
 # The list of all leases shows this many keys of each lease.
 _PREVIEW_KEY_COUNT = 4
 _LEASE_ID_BYTES = 8
-# At a microsecond per key, a page may cost as much as the largest possible lease.
+# A page of the lease list ends once its estimated CPU time, which `state.budget` adds up, reaches
+# this limit. Listing a lease is estimated at one microsecond per attached key, so the limit is the
+# time that a single lease with the maximum number of keys takes anyway.
 _PAGE_BUDGET_US = MAX_KEYS_PER_LEASE
 
 
@@ -85,5 +87,6 @@ def _build_row(state: State, lease: int, keys: tuple[bytes, ...]) -> LeaseRow:
     record = state.leases.by_id[lease]
     key_count = state.leased_keys.count(lease)
     state.budget.charge(OPERATION_US + key_count)
+    # Deadlines are in cluster time, the clock that leaders record in log entries.
     remaining_ms = max(record.deadline - state.cluster_time_ms, 0)
     return LeaseRow(lease, record.ttl_ms, remaining_ms, record.owner, key_count, keys)

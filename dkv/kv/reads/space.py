@@ -27,7 +27,7 @@ _SCANNED_BYTES_PER_PAGE = 2 * MAX_LIST_BYTES
 
 
 class _PageToken(NamedTuple):
-    """The version ids left to scan, and the cluster's nonce (see `dkv.kv.incarnation`)."""
+    """The version ids left to scan, and the random nonce that identifies this cluster."""
 
     after_id: int
     through_id: int
@@ -54,6 +54,8 @@ def read_space_usage(state: State, op: ops.Space) -> Steps[bytes]:
     next_token = b""
     scanned_bytes = 0
     while versions := state.store.scan(after_id, SLICE_BYTES, through_id):
+        # Scanning one slice counts as a full step of CPU time. The generator then yields, so that
+        # other requests can run.
         state.budget.charge(STEP_US)
         for version in versions:
             if version.key.startswith(op.prefix):

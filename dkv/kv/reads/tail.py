@@ -3,6 +3,9 @@
 Buffering an entry only stores references. The entry is decoded when a client requests it. Summaries
 never contain values, or operation names other than the known ones. Because the log can contain
 malformed operations, this module inspects them in their raw form.
+
+The `tail` response calls the write operations in an entry "commands", and so do the types that
+mirror it.
 """
 
 from collections.abc import Iterator
@@ -88,6 +91,7 @@ class AppliedEntries:
     """
 
     def __init__(self, limits: ClusterLimits, applied_index: int) -> None:
+        # Accept the operations of every release, even those that the cluster has not enabled.
         self._validator = Validator(limits, INT_MAX)
         self._max_key_bytes = limits.key_bytes_max
         self._by_index: dict[int, _BufferedEntry] = {}

@@ -4,6 +4,10 @@ Applying a transaction leaves a placeholder for each read: the number of changes
 read (see `dkv.kv.txn`). The node that responds to the client later fills in the results from the
 history, and does so again for a retry. This keeps the responses cached in sessions small, and a
 read that fails on one node cannot make the replicas diverge.
+
+The gateway is the actor that receives a node's client requests. `state.budget` adds up estimated
+CPU time, in microseconds, so that long work can pause for other requests (`dkv.kv.steps`). A
+function that can pause is a generator of type `Steps`.
 """
 
 from collections.abc import Iterator
@@ -95,6 +99,7 @@ def execute_read_only_txn(state: State, txn: TxnBody) -> Steps[bytes]:
     """
     if classify_txn(txn).writes:
         raise InvalidRequestError(Code.BAD_REQUEST, "`read` cannot write: send it as `txn`")
+    # The caller only matters for writes, so the node's own identity (NO_CERTIFICATE) will do.
     branch = TxnEvaluator(state, state.value_prefix, NO_CERTIFICATE).evaluate(txn)
     result = TxnResult(branch.succeeded, branch.results, state.revision, change_count=0)
     return (yield from _execute_reads(state, list(_find_reads(txn, result)), result))

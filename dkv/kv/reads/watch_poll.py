@@ -3,6 +3,10 @@
 A watch is a series of polls. The node keeps no state between them: each response has a cursor with
 which the next poll can continue on any node. Events and progress travel in the same response, so a
 progress notification can never overtake an event.
+
+A version is one put or delete of a key, and its id combines its revision and sub-revision.
+`state.incarnation` holds what distinguishes this cluster from one that it was restored from or has
+replaced: the cluster id, and the gaps, which are the ranges of revisions lost in restores.
 """
 
 from itertools import islice
@@ -117,6 +121,7 @@ class WatchPoll:
         if self._is_key_search_too_slow:
             return None
         keys = list(islice(state.keys.between(start, end, self.position), MAX_DIRECT_LOOKUPS + 1))
+        # The budget adds up estimated CPU time in microseconds. The search may take STEP_US.
         state.budget.charge(len(keys) // 2)
         if len(keys) > MAX_DIRECT_LOOKUPS:
             self._is_key_search_too_slow = True
