@@ -312,7 +312,8 @@ class AsyncMethods(ABC):
         # With too many keys the check is skipped, because the cluster rejects the copy anyway.
         page = None
         while 0 < len(leases) <= MAX_TXN_KEYS and (page is None or page.token):
-            # Appending a zero byte instead could exceed the maximum key length.
+            # The range must include the last destination key. The usual exclusive end, that key
+            # plus a zero byte, could exceed the maximum key length.
             end = end_of_prefix(max(leases))
             page = await self._call(calls.keys_after(page, min(leases), end))
             for item in page.items:
@@ -681,7 +682,7 @@ class AsyncMethods(ABC):
     ) -> bool:
         """Revoke certificates.
 
-        Prefer `dkvctl certs revoke`, which also stops the authority from renewing the key.
+        Prefer `dkvctl certs revoke`, which also stops the CA from renewing the key.
 
         Args:
             name: The name in the certificates.

@@ -57,6 +57,7 @@ class BackgroundRunner:
             self._thread.finalizer.detach()
             # Greenlets survive the fork, and some may be waiting for the thread.
             self._thread.finished.set()
+            # Keep the object alive, because closing its event loop would disturb the parent.
             keep_for_parent(self._thread)
         self._mutex = RLock()
         self._thread = None
@@ -79,6 +80,7 @@ class BackgroundRunner:
         if self._is_closed:
             self.close()  # type: ignore[unreachable]
         if thread.id == thread_id():
+            # The thread cannot wait for itself. LOST is the code for client-side failures.
             raise Rejected(Code.LOST, _IN_FINALISER)
         job = _Job(thread, partial(work, *args))
         try:
@@ -148,6 +150,7 @@ class _LoopThread:
         self.finalizer = weakref.finalize(owner, self.call_soon, self.stopping.set)
         self.finalizer.atexit = False
         start_thread(self._run)
+        # gevent's event loop, the hub, must not exit while this thread may still call back.
         keep_hub_alive_until(self.finished)
 
     def _run(self) -> None:

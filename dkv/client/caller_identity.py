@@ -1,4 +1,8 @@
-"""Find out which certificate a client presents, for tasks that depend on the caller's role."""
+"""Find out which certificate a client presents, for tasks that depend on the caller's role.
+
+The certificate is in a file of its own, or in a bundle: one file that also holds the secret key and
+the trust file. The trust file is dkv's equivalent of a CA certificate.
+"""
 
 from pathlib import Path
 from typing import Any, NamedTuple

@@ -47,7 +47,8 @@ T = TypeVar("T")
 LINEARIZABLE = "linearizable"
 SERIALIZABLE = "serializable"
 CONSISTENCY_LEVELS = (LINEARIZABLE, SERIALIZABLE)
-# This must be shorter than the attempt timeout in `retries.py`.
+# How long a node may hold a `tail` request while there are no new log entries. This must be shorter
+# than the time after which `retries.py` resends a request.
 TAIL_WAIT_MS = 1_000
 
 
@@ -228,7 +229,10 @@ def _parse_rows(parse_row: Callable[[Any], T], response: CallResult) -> RowPage[
 
 # -- writes --------------------------------------------------------------------------------------
 def put(key: Key, value: Key, expected: int | None) -> CallSpec[Written]:
-    """Build a put without a lease. `txn.put` handles the lease options."""
+    """Build a put without a lease. `txn.put` handles the lease options.
+
+    If `expected` is set, the put succeeds only if the key was last modified at that revision.
+    """
     op = ops.Put(as_bytes(key), as_bytes(value), expected)
     last_field = "value" if expected is None else "expected"
     return CallSpec(encode(op, last_field), parse_written)
@@ -321,6 +325,7 @@ def page(prefix: Key | None, consistency: str, options: PageOptions) -> CallSpec
 
 def keys_after(previous: Page | None, start: bytes, end: bytes) -> CallSpec[Page]:
     """Build a read of a range's next keys and leases, up to the key limit of a transaction."""
+    # `full` requests all metadata of each key.
     options = PageOptions(start=start, end=end, keys_only=True, full=True, limit=MAX_TXN_KEYS)
     options["token"] = previous.token if previous else None
     return page(None, LINEARIZABLE, options)
@@ -339,7 +344,7 @@ def leases(lease: int, consistency: str, token: bytes) -> CallSpec[RowPage[Lease
 
     def parse_row(row: tuple[Any, ...]) -> LeaseInfo:
         info = parse_record(LeaseInfo, row)
-        # The node reports both durations in milliseconds.
+        # The node reports the TTL and the remaining time (`left`) in milliseconds.
         return info._replace(ttl=info.ttl / 1_000, left=info.left / 1_000)
 
     op = ops.Leases(lease, token, serializable_flag(consistency))
@@ -357,6 +362,8 @@ def access(consistency: str) -> CallSpec[AccessList]:
     """Build a read of the access control rules."""
 
     def parse(response: CallResult) -> AccessList:
+        # "names" holds each principal's grants, and "required" is whether everyone but an admin
+        # needs a grant.
         rules = response.result
         return AccessList(
             required=rules["required"],
@@ -374,7 +381,8 @@ def access(consistency: str) -> CallSpec[AccessList]:
 
 def change_access(op: ops.Operation, last_field: str | None = None) -> CallSpec[bool]:
     """Build a change of the access control rules. `last_field` is passed to `encode`."""
-    # A revocation is sent without a session, so it cannot share a message with other changes.
+    # Other changes are deduplicated through the client's session. A certificate revocation is sent
+    # without a session, so it cannot share a message with them.
     kind = UNBATCHED if isinstance(op, ops.AccessRevoke) else ACCESS
     return CallSpec(encode(op, last_field), raw_result, kind=kind)
 
@@ -419,6 +427,7 @@ def snapshot_part(fields: dict[str, Any], consistency: str) -> CallSpec[Snapshot
 
     def parse(response: CallResult) -> SnapshotPart:
         versions, next_id, metadata, *_ = response.result
+        # `of` is the public name of the metadata of the snapshot that this is a part of.
         return SnapshotPart(versions=versions, next=next_id, of=metadata)
 
     op = ops.operation("snapshot", serializable=serializable_flag(consistency), **fields)
@@ -443,7 +452,8 @@ def execute(op: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallSpec[
     positional = dict(zip(names, args, strict=True))
     # Unlike `|`, this raises `TypeError` if an argument is given twice.
     arguments = dict(**positional, **kwargs)
-    # A put that keeps its value may copy a large value, so nodes accept it only on its own.
+    # With `keep_value` (etcd's `ignore_value`), the node copies the key's current value, which may
+    # be large. Nodes therefore accept such a put only in a message of its own.
     kind = UNBATCHED if arguments.get("keep_value") else None
     wait_ms = arguments.get("wait_ms")
     wait_us = wait_ms * MS if op == "watch" and type(wait_ms) is int else 0

@@ -23,14 +23,15 @@ _REMEDY = "give --endpoint and certificates instead, or set XDG_CONFIG_HOME to a
 class Context(NamedTuple):
     """A cluster's endpoints and the credentials for it.
 
-    The credentials are three files, a bundle, or `insecure`. Paths are absolute, or empty if unset.
+    The credentials are three files, a bundle that combines them in one file, or `insecure`.
+    Paths are absolute, or empty if unset.
 
     Attributes:
         name: The name under which the context is saved, or an empty string.
         endpoints: The node addresses. If empty, the bundle's endpoints are used.
         cert: The path of the client certificate.
         key: The path of its secret key.
-        cacert: The path of the trust file.
+        cacert: The path of the trust file, dkv's equivalent of a CA certificate.
         insecure: Whether to connect without certificates.
         bundle: The path or contents of a credential bundle (`bundle.py`). Only a path is saved.
     """

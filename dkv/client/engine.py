@@ -1,7 +1,7 @@
 """Connect the client's retry logic to real sockets and a real clock.
 
-An engine never blocks. A driver waits for its sockets and timers: `shared_engine.py` for `Client`,
-and `loop_client.py` for `AsyncClient`.
+The `Engine` is the core of a client, and never blocks. A driver waits for its sockets and timers:
+`shared_engine.py` for `Client`, and `loop_client.py` for `AsyncClient`.
 
 The first call opens the sockets. The engine discards its sockets and its session, so that the next
 call starts from scratch:
@@ -12,6 +12,8 @@ call starts from scratch:
 
 Endpoints that the application has configured are never removed. A discovered endpoint is removed
 when its address is no longer in the member list and connecting to it fails.
+
+The session is the cluster's record of this client, with which it deduplicates retried writes.
 """
 
 import time
@@ -51,6 +53,7 @@ def _now_us() -> int:
 
 def closed_error() -> Rejected:
     """Return the exception for a call on a closed client."""
+    # LOST is the code for failures that the client detects itself.
     error = Rejected(Code.LOST, _CLOSED)
     error.retry = "never"
     return error
@@ -113,15 +116,16 @@ class Engine:
         if not addresses and bundle is None:
             raise Misconfigured("no endpoint: name at least one node as host:port")
         self._files = CredentialFiles(cert, key, cacert, insecure, passphrase, roles, bundle)
-        # A node's certificate may only join, and members log a warning for any other request.
+        # A certificate with the role "node" only permits the request to join the cluster. Members
+        # log a warning for any other request.
         self._may_list_members = "node" not in roles
         self._files.load(int(time.time()))
         addresses = addresses or list(self._files.endpoints)
         if not addresses:
             raise Misconfigured(f"{bundle} names no node: give endpoints too, as host:port")
         self._addresses = addresses
-        self._pin = pin
-        self._pipeline = pipeline
+        self._pin = pin  # Whether to use only the configured endpoints.
+        self._pipeline = pipeline  # Whether calls may share a message.
         self.is_closed = False
         self._user = b""  # Set by `act_for`.
         self._last_call_us = 0
@@ -144,7 +148,13 @@ class Engine:
         self._reset_state()
 
     def act_for(self, name: str, serial: int, password_id: bytes) -> None:
-        """Send every message on behalf of a user. Call this before any request."""
+        """Send every message on behalf of a user. Call this before any request.
+
+        Args:
+            name: The user name.
+            serial: When the user's password or certificate was created, in Unix milliseconds.
+            password_id: If set, the node rejects calls once the user's password has changed.
+        """
         self._user = pack(name) + pack(serial) + pack(password_id)
         self._reset_state()
 

@@ -17,7 +17,7 @@ _inherited_objects: list[object] = []
 
 
 def keep_for_parent(*objects: object) -> None:
-    """Keep inherited objects alive in the child, whose finalizers would disturb the parent."""
+    """Keep inherited objects alive in the child, as their finalizers would disturb the parent."""
     _inherited_objects.append(objects)
 
 

@@ -58,6 +58,7 @@ class AsyncLease:
         self._kv = kv
         self._held_leases = held_leases
         self._on_lost = on_lost
+        # A nonzero `lease` is the id of an existing lease, which is renewed instead of granted.
         self._exists = bool(lease)
         self._is_owner = not lease
         self._pid = os.getpid()
@@ -159,6 +160,7 @@ class AsyncLease:
     async def _grant(self, *then: Do) -> Outcome:
         """Grant the lease in one transaction with other operations, and begin to renew it."""
         sent_at = self._kv._clock()
+        # `Do` builds the operations of a transaction.
         outcome = await self._kv.txn(then=[Do.grant(self.id, self.ttl), *then])
         self.ttl = outcome.results[0]
         self._exists = True

@@ -3,6 +3,10 @@
 Each contender puts a key with its own lease under the lock's prefix (`lock_contenders.py`). The
 oldest key holds the lock, and its creation revision is the fencing token. Each waiter watches only
 its predecessor's key, so a release wakes a single client (Hunt et al., "ZooKeeper", §2.4).
+
+A `QueuePosition` records up to which version a key is confirmed to have stayed in the queue. It
+also serves as a transaction condition that the key has never left. `Do` builds a transaction's
+operations, and a list with `full=True` includes all metadata of the keys.
 """
 
 import asyncio
@@ -70,6 +74,7 @@ class _Contender:
         self._ttl = ttl
         self._on_lost = on_lost
         self._leases = leases
+        # The long polls that the client's watches share.
         self._polls = polls
         self._prefix = self._name + b"/"
         # The lease is set from acquisition until release.
@@ -82,8 +87,8 @@ class _Contender:
         # The id of the process that is waiting in `_acquire`, or 0. A plain flag would stay set in
         # a forked child.
         self._waiting_pid = 0
-        # Serializes `proclaim` and reads of this contender's key, because `QueuePosition` tolerates
-        # only one unconfirmed put.
+        # Serializes `proclaim` and reads of this contender's key, because the `QueuePosition`
+        # condition fails if the key is more than one put ahead of the confirmed version.
         self._version_lock = asyncio.Lock()
 
     left = DeprecatedAlias("remaining")
@@ -148,7 +153,7 @@ class _Contender:
             rest = kv.list(prefix, full=True, token=page.token, consistency=LINEARIZABLE)
             items += [item async for item in rest]
         if own_position is not None:
-            # Do not use `confirm`: after a restore, the version may have gone backwards.
+            # `confirm` only raises the version, but restoring a backup may have lowered it.
             own_position.version = next(
                 item.version for item in items if item.key == own_position.key
             )
@@ -433,8 +438,8 @@ class AsyncElection(_Contender):
                 if await self._kv.txn([position], [put]):
                     position.confirm(version + 1)
                     return
-            # Someone else has changed the key. Wait until `_watch_own_key` either confirms the new version
-            # or marks the lease as lost.
+            # Someone else has changed the key. Wait until `_watch_own_key` either confirms the new
+            # version or marks the lease as lost.
             while lease.remaining and position.version == version:
                 await asyncio.sleep(RETRY_DELAY_S)
 
@@ -472,12 +477,12 @@ class AsyncElection(_Contender):
                         created=event.created,
                         version=event.version,
                         author=event.author,
-                        wall=event.wall,
+                        wall=event.wall,  # The wall-clock time of the put.
                         lease=event.lease,
                     )
                 elif event.kind == "delete":
                     del items[event.key]
-                if not event.last:
+                if not event.last:  # The revision, or the initial listing, is still incomplete.
                     continue
                 head = sort_contenders(self._name, items.values())[:1]
                 if head != last_head:

@@ -8,6 +8,9 @@ delays a batch to wait for more calls.
 
 The loop holds only weak references to the client, so an unused client is garbage collected, which
 closes its sockets.
+
+The engine (`engine.py`) is the client's non-blocking core, which holds its sockets and pending
+calls.
 """
 
 import asyncio
@@ -122,6 +125,7 @@ class LoopClient(AsyncMethods):
         """Detach from the previous event loop, and fail the calls that were started in it."""
         if loop.is_running():
             message = "another event loop uses this AsyncClient, and is still running"
+            # LOST is the code for failures that the client detects itself.
             raise Rejected(Code.LOST, f"{message}: make one for each loop")
         engine = self._engine
         engine.retries.fail_all("the event loop in which it was begun has ended")
@@ -144,6 +148,7 @@ class LoopClient(AsyncMethods):
         """Add a connection's descriptors to the loop, and return a function that removes them."""
         loop = self._loop
         assert loop is not None
+        # The monitor is ZeroMQ's socket for a connection's connect and disconnect events.
         descriptors = int(connection.socket.get(zmq.FD)), int(connection.monitor.get(zmq.FD))
         for descriptor, handler in zip(descriptors, (self._read, self._read_monitor), strict=True):
             loop.add_reader(descriptor, _call_weakly, weakref.WeakMethod(handler), endpoint_id)

@@ -1,6 +1,7 @@
 """Choose the node to which a message is sent.
 
-The choice only matters for speed: every node accepts every message.
+The choice only matters for speed: every node accepts every message. A `CallGroup` is the batch of
+calls that one message carries.
 """
 
 from random import Random

@@ -82,7 +82,7 @@ class Pipeline:
         self._run = run
         self._consistency = consistency
         self._results: list[PendingResult[Any]] = []
-        # Only the thread that currently drives the client's engine updates this count.
+        # This needs no lock: only the thread that currently polls the client's sockets updates it.
         self._completed_count = 0
         self._buffered_calls = 0
         self._buffered_bytes = 0
@@ -199,6 +199,7 @@ class Pipeline:
         self._buffered_bytes += self._begin(request, done)
         self._results.append(pending)
         self._buffered_calls += 1
+        # Send as soon as the buffered calls fill one message.
         if self._buffered_calls >= MAX_GROUP_CALLS or self._buffered_bytes >= MAX_GROUP_BYTES:
             self._send(_MAX_IN_FLIGHT)
         return pending

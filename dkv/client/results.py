@@ -288,7 +288,8 @@ class ClusterInfo(TypedDict):
         members: The cluster's members.
         limits: The cluster's limits by name, such as `value_bytes_max`.
         cluster: The cluster id. It is empty until the node knows it.
-        level: The cluster's feature level. Nodes before version 0.5 omit it.
+        level: The cluster's feature level, which like etcd's cluster version determines the
+            features that members may use. Nodes before version 0.5 omit it.
     """
 
     node: str

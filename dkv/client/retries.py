@@ -18,6 +18,10 @@ These rules combine several attempts into one outcome:
 A client authenticates by sending its certificate in a `present` operation, before the first
 request on each connection. If a node rejects the certificate, the client reloads its files, in case
 the certificate has been renewed.
+
+A node's error has two hints. `applied` is "no" if the request certainly had no effect. `retry` is
+"never", "same" (on the same node), "other" (on another node) or "later". `Code.LOST` marks the
+errors that the client creates itself when it gets no response.
 """
 
 import math
@@ -112,8 +116,11 @@ class RetryEngine:
         rng: The source of backoff jitter and of random node choices.
         certificate: The certificate to present, or empty bytes for an insecure cluster.
         pipeline: Whether calls may share a message.
-        user: See `CallGroup.encode`.
+        user: The encoded identity of the user on whose behalf messages are sent, or empty bytes.
         may_list_members: Whether the certificate permits the `members` operation.
+
+    A group's `location` is the id of the endpoint where it is in flight. Otherwise it is READY for
+    the next flush, PAUSED for a backoff, or QUEUED until the session can take more writes.
 
     Attributes:
         now_us: The monotonic time. The owner must update it before calling a method.
@@ -724,6 +731,7 @@ class RetryEngine:
     def _back_off(self, group: CallGroup, endpoint: int, error: RequestError) -> None:
         if error.retry == "other":
             group.avoid_endpoint = endpoint
+        # FORMING means that the cluster is still bootstrapping.
         if error.retry == "other" or error.code in (Code.FORMING, Code.NO_LEADER):
             self.nodes.forget_if_leader(endpoint)
         if error.retry == "same" and group.attempt_count < 3:
@@ -789,7 +797,7 @@ def _parse_rejections(reply: Reply) -> _Rejections | None:
     for fields in reply.errors:
         if type(fields) is not dict:
             return None
-        index = fields.get("place")
+        index = fields.get("place")  # The protocol's name for the operation index.
         if index is not None and type(index) is not int:
             return None
         rejections[index] = fields

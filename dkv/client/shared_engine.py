@@ -1,5 +1,8 @@
 """Let several threads make concurrent calls through one engine.
 
+The engine (`engine.py`) is the client's non-blocking core, which holds its sockets and pending
+calls.
+
 The threads that wait for a result form a queue. The thread at its head is the driver: it polls the
 sockets for everyone, and is the only thread that changes the engine. Other threads submit their
 work through `_actions`. A thread that leaves the queue wakes the next driver. In a single-threaded
@@ -29,6 +32,8 @@ from dkv.client.gevent_compat import Wakeup, current_thread_or_greenlet, get_pol
 from dkv.client.grouping import CallResult, DoneCallback
 from dkv.errors import Code, RequestError, Uncertain
 
+# These are raised as `Uncertain` with the code LOST: the result cannot be delivered, so it is
+# unknown whether the call was applied.
 _NESTED_CALL_MESSAGE = (
     "a signal handler or a finaliser cannot wait for a pipeline while it interrupts another call "
     "of this client"
@@ -143,6 +148,7 @@ class SharedEngine:
 
     def _is_nested(self) -> bool:
         """Return whether the caller is a signal handler or finalizer inside a waiting thread."""
+        # Under gevent, signal handlers may run in the hub, which is gevent's event loop.
         return bool(self._queue) and (
             is_hub() or current_thread_or_greenlet() in [waiter.thread for waiter in self._queue]
         )

@@ -1,6 +1,10 @@
 """The synchronous client.
 
 Most of its methods are in `sync_methods.py`, which is generated from `async_methods.py`.
+
+The engine (`engine.py`) is the client's non-blocking core, which holds its sockets and pending
+calls. Watches, leases and locks run on a background thread with its own `AsyncClient`. The session
+is the cluster's record of this client, with which it deduplicates retried writes.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -29,8 +33,8 @@ class Client(SyncMethods):
     """A thread-safe, blocking client for a dkv cluster.
 
     Without endpoints and credentials, the client finds its cluster as `dkvctl` does: from
-    environment variables such as DKVCTL_BUNDLE, then from the current context. If you pass any
-    endpoint or credential, only the arguments are used.
+    environment variables such as DKVCTL_BUNDLE, then from the current saved context, as in
+    kubectl. If you pass any endpoint or credential, only the arguments are used.
 
     Keys and values are bytes, or text that is encoded as UTF-8. The client retries failed calls on
     other nodes until the timeout, and the cluster executes a retried write only once.

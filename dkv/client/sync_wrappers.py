@@ -41,8 +41,9 @@ class Watch:
     def cursor(self) -> bytes:
         """The position after the last returned event.
 
-        Pass it to `Client.watch` to resume, even in another process. A cursor from the middle of
-        the initial keys resumes with a "reset" event.
+        Pass it to `Client.watch` to resume, even in another process. With the option `initial`, a
+        watch first delivers the existing keys. A cursor from the middle of these resumes with a
+        "reset" event, after which all keys are delivered again.
         """
         return self._inner.cursor
 
@@ -91,7 +92,7 @@ class Watch:
         return self._inner._pop_all()
 
     def close(self) -> None:
-        """Stop the iteration, even in another thread, and cancel the poll on the node."""
+        """Stop the iteration, even in another thread, and cancel the long poll on the node."""
         self._run_cleanup(self._inner.close)
 
     def __enter__(self) -> Self:

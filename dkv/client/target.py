@@ -8,6 +8,10 @@ There are three sources of settings, in order of precedence:
 
 A source is read only if a setting is still missing. Its endpoints are rejected if its trust file
 names a different certificate authority than the credentials from an earlier source.
+
+As in kubectl, a `Context` is a set of endpoints and credentials. The target is the context that
+results from merging the sources. The trust file is dkv's equivalent of a CA certificate. A bundle
+is one file with a certificate, its key, the trust file and optionally endpoints.
 """
 
 import os
@@ -243,6 +247,7 @@ def _check_cluster(target: Context, source: Context, origin: str) -> None:
 
 
 def _absolute(path: str) -> str:
+    # Paths such as `-` and /dev/fd/3 refer to an open file descriptor, and are left unchanged.
     return os.path.abspath(path) if path and inherited_descriptor(Path(path), 0) is None else path
 
 

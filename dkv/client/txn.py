@@ -464,6 +464,8 @@ def transact(transaction: Do, consistency: str = calls.LINEARIZABLE) -> CallSpec
 
 def _choose_kind(flags: WriteFlags) -> str:
     """Return the kind of calls with which a transaction may share a message (`grouping.py`)."""
+    # A node rejects all writes of a message together. PUTS are rejected if the disk is full, so
+    # they are batched separately from other WRITES, such as deletes.
     if flags.must_be_alone:
         return UNBATCHED
     return PUTS if flags.needs_space else WRITES

@@ -6,6 +6,9 @@ unbounded buffering.
 
 A cursor holds the cluster id and a version id. A version id identifies one change: it is the
 revision times MAX_SUB_REVISIONS, plus the index of the change within that revision.
+
+With the option `initial`, a watch first delivers the existing keys, called the initial keys. If it
+then misses changes because of a compaction, it delivers a "reset" event and all keys again.
 """
 
 import asyncio
@@ -41,8 +44,8 @@ class WatchSpec(NamedTuple):
 
     start: bytes
     end: bytes
-    only: str | None
-    previous: bool
+    only: str | None  # "puts" or "deletes", to filter the events.
+    previous: bool  # Like etcd's `prev_kv`.
     wait_ms: int
 
 
@@ -50,6 +53,9 @@ class _WireChange(NamedTuple):
     """A change as a node sends it: the fields of an `Item`, and two more.
 
     Attributes:
+        created: The revision that created the key.
+        author: The certificate name of the client that made the change.
+        wall: The wall-clock time of the change, in Unix milliseconds.
         sub_revision: The index of the change within its revision.
         previous: The fields of the previous item, if it was requested and exists.
     """
@@ -140,6 +146,7 @@ class SharedPolls:
 
     def after_fork(self) -> None:
         """Discard the parent's polls in a forked child."""
+        # Keep the tasks alive, because their finalizers would disturb the parent process.
         keep_for_parent(self._polls)
         self._polls = {}
 
@@ -400,6 +407,7 @@ class AsyncWatch:
 
     def _buffer(self, entries: list[_BufferedEvent], cursor: Cursor) -> None:
         """Queue the events of complete revisions for delivery, and keep the rest in `_partial`."""
+        # This is the last revision whose changes have all been received.
         complete_revision = cursor.through
         if self._partial and entries:
             tail = self._partial[-1]

@@ -1,5 +1,7 @@
 """Per-user resource limits of the etcd port.
 
+The etcd port is the child process that serves etcd's API as a client of its dkv node.
+
 Every user has a `Budget`, and all unauthenticated connections share another. If the port does not
 require authentication, its anonymous callers count as one user. A budget covers:
 
@@ -10,8 +12,8 @@ require authentication, its anonymous callers count as one user. A budget covers
     connections            the user with the most connections loses one (transport/connection.py)
     watches                new watches are rejected (services/watch_feed.py)
 
-Each connection and each call has an `ResourceAccount`, to which it charges memory before keeping it. The
-size of a response from the node is not known in advance, so each request in flight counts as a
+Each connection and each call has a `ResourceAccount`, to which it charges memory before keeping it.
+The size of a response from the node is not known in advance, so each request in flight counts as a
 maximum-size response. When the whole port is short of memory, eviction starts with the user who
 uses the most.
 """
@@ -49,7 +51,7 @@ class BudgetLimits(NamedTuple):
 
 
 class RequestKind(IntEnum):
-    """The kinds of requests to the node. Each has its own window, so none blocks another."""
+    """The kinds of requests to the node. Each has its own limiter, so none blocks another."""
 
     READ = auto()
     READ_WRITE = auto()  # A transaction that also returns values.
@@ -134,7 +136,7 @@ class Budget:
     """The resources that one user consumes.
 
     Attributes:
-        port: The port-wide totals and limits.
+        pool: All users' budgets, with the port-wide totals and limits.
         user: The user's name, or None for the budget of unauthenticated connections.
         used_bytes: The sum over the user's accounts.
         queued_event_bytes: The part of `used_bytes` that is queued watch events.
@@ -146,6 +148,7 @@ class Budget:
         self.pool = pool
         self.user = user
         self.is_authenticated = user is not None
+        # Among unauthenticated connections, new ones are parsed first, so that they can log in.
         self.run_queue = RunQueue(prefers_new_sources=not self.is_authenticated)
         self.limiters = {kind: RequestLimiter(kind, self) for kind in RequestKind}
         self.accounts: dict[ResourceAccount, None] = {}  # An ordered set, oldest first.
@@ -165,6 +168,7 @@ class Budget:
                 return account.used_bytes > _LOGIN_BYTES, 0
             waited_s = account.waited_s(now_s)
             is_protected = account.is_urgent and waited_s < 1
+            # Prefer large accounts whose client is slow, and whose eviction aborts few calls.
             return not is_protected, account.used_bytes * (1 + 10 * waited_s) / (1 + account.calls)
 
         owner = f"user {self.user}" if self.user else "clients without a user"
@@ -176,7 +180,7 @@ class Budget:
 
 
 class ResourceAccount:
-    """The memory of one connection or call, and the `scheduler.Owner` of its tasks.
+    """The memory of one connection or call, and the queue in which its tasks are scheduled.
 
     Args:
         budget: The budget to charge, until `move_to` is called.
@@ -293,8 +297,8 @@ class ResourceAccount:
 class RequestLimiter:
     """Limits one user's requests of one kind that are in flight at the node.
 
-    A sixteenth of the window is always available. The rest is available only to authenticated
-    users, while all of them together have less than two full windows in flight, and while the user
+    A sixteenth of the limit is always available. The rest is available only to authenticated
+    users, while all of them together have less than twice the limit in flight, and while the user
     and the port have memory for the responses.
     """
 
@@ -315,7 +319,7 @@ class RequestLimiter:
 
         Args:
             timeout_s: How long to wait, or None for no limit.
-            has_partial_result: Whether the call already has a partial result, such as its first page.
+            has_partial_result: Whether the call already holds some data, such as its first page.
                 Such calls have priority, so that few partial results are in memory at once.
 
         Raises:

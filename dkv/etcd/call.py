@@ -1,4 +1,9 @@
-"""The context that a handler receives with each etcd call."""
+"""The context that a handler receives with each etcd call.
+
+The etcd port is the child process that serves etcd's API as a client of its dkv node. A
+`ResourceAccount` counts the memory that one call or connection holds against its user's limit (see
+`dkv.etcd.budgets`). To charge memory is to add it to that count.
+"""
 
 from typing import Any
 
@@ -20,6 +25,7 @@ from dkv.protocol.txn import classify_txn
 _LEADERLESS_OPERATIONS = ("members", "status")
 # Handlers keep the results of these operations while they wait for further responses. List pages
 # and watch events are charged by the handlers instead, which know how much of them they keep.
+# "read" is a read-only transaction, and "leases" lists leases.
 _CHARGED_OPERATIONS = ("txn", "read", "leases")
 
 
@@ -99,7 +105,8 @@ class Call:
             reply = await self.kv.request(op, self.timeout, **arguments)
         finally:
             limiter.release()
-        # Follow-up requests have priority, which a long-lived watch stream must not keep forever.
+        # A call that holds a partial result gets priority for its further requests, so that it
+        # frees that memory soon. A long-lived watch stream must not keep this priority forever.
         self._has_partial_result = op != "watch"
         if op in _CHARGED_OPERATIONS:
             self.charge_response(estimate_result_bytes(reply.result))

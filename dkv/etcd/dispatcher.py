@@ -3,6 +3,10 @@
 The dispatcher authenticates the caller from the headers before it reads the request, and then runs
 the handler. It aborts a call when the deadline passes, the call is evicted for exceeding a memory
 budget (see `budgets`), the leader is lost, or the port shuts down.
+
+The etcd port is the child process that serves etcd's API as a client of its dkv node. It gives each
+user a `Budget` of memory and event loop time. Each call and connection charges the memory that it
+holds to a budget, through its `ResourceAccount`.
 """
 
 import asyncio
@@ -189,6 +193,7 @@ class Dispatcher:
         deadline = asyncio.timeout(metadata.timeout)
         connection = metadata.connection
         account = ResourceAccount(connection.account.budget, partial(self._evict, deadline, method))
+        # Schedule this task, and the tasks that it starts, within the account's budget.
         previous_owner = TASK_OWNER.set(account)
         self._running[deadline] = _RunningCall(method, metadata)
         try:
@@ -204,6 +209,7 @@ class Dispatcher:
                     async with authentication as (user, kv):
                         self._assign_budget(connection, account, user)
                         pause.resume()
+                        # Lease renewals are scheduled first and evicted last.
                         account.is_urgent = method.name == _KEEP_ALIVE_METHOD
                         call = Call(
                             self.node, kv, user, metadata.authority, self._is_tls, timeout, account
@@ -231,6 +237,7 @@ class Dispatcher:
 
     def _assign_budget(self, connection: Connection, account: ResourceAccount, user: str) -> None:
         """Charge a call to its user's budget, or to its connection's budget if it has no user."""
+        # If anonymous calls are allowed (`is_open`), they share the budget of the empty user name.
         if user or (self.node.settings.is_open and not connection.account.budget.user):
             connection.assign(self.budgets.for_user(user))
         account.move_to(connection.account.budget)
@@ -311,7 +318,8 @@ class Dispatcher:
     def _abandon(self, budget: Budget, size: int) -> None:
         """Count a cancelled or failed request that may still be queued in libzmq.
 
-        A completed poll proves that the node is reading its socket, so it resets all counts.
+        `NodeView` polls the node periodically. A completed poll proves that the node is reading its
+        socket, so it resets all counts.
         """
         if self._last_poll_count != self.node.poll_count:
             self._last_poll_count = self.node.poll_count

@@ -52,8 +52,12 @@ _ETCD_EQUIVALENTS = {
     Code.DENIED: _Status(PERMISSION_DENIED, "permission denied"),
     Code.STOPPING: _Status(UNAVAILABLE, "server stopped"),
     **dict.fromkeys((Code.QUOTA, Code.DISK_LOW), _NO_SPACE),
+    # The client has too many writes in flight (SEQUENCE_WINDOW), or the cluster has too many
+    # clients (SESSIONS_FULL).
     **dict.fromkeys((Code.BUSY, Code.SEQUENCE_WINDOW, Code.SESSIONS_FULL), _TOO_MANY),
+    # FORMING means that the cluster is still bootstrapping.
     **dict.fromkeys((Code.NO_LEADER, Code.NOT_LEADER, Code.FORMING, Code.NOT_READY), _NO_LEADER),
+    # The connection (LOST) or the session that deduplicates writes (SESSION_LOST) is gone.
     **dict.fromkeys((Code.TIMEOUT, Code.LOST, Code.SESSION_LOST), _TIMED_OUT),
 }
 # Errors without an etcd equivalent keep dkv's message, and only get a gRPC status code.

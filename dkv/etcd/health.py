@@ -2,6 +2,8 @@
 
 The endpoints report on the node behind the port, using the rules in `dkv.health`. They need no
 authentication, so concurrent requests share one check, and its result is cached for a moment.
+
+The etcd port is the child process that serves etcd's API as a client of its dkv node.
 """
 
 import asyncio
@@ -26,7 +28,7 @@ T = TypeVar("T")
 
 
 class _NodeStatus(NamedTuple):
-    stalled: list[str]
+    stalled: list[str]  # The node's components that are hung, such as its event loop or Raft log.
     lacks_space: bool = False
     knows_leader: bool = True
 
@@ -42,6 +44,7 @@ class _SharedCheck(Generic[T]):
     def result(self) -> asyncio.Future[T]:
         """Start the check if necessary, and return its future result."""
         if self._task is None or (self._task.done() and time.monotonic() >= self._expires_s):
+            # A shared task does not count against any one user's share of event loop time.
             self._task = create_shared_task(self._run())
         # Without the shield, a client that disconnects would cancel the check for everyone.
         return asyncio.shield(self._task)

@@ -1,4 +1,4 @@
-"""Entry point of the etcd port's process.
+"""Entry point of the etcd port: the child process that serves etcd's API for a node.
 
 The node starts this process and writes one line of settings to its standard input. Closing
 standard input makes the process shut down.
@@ -41,7 +41,9 @@ def main() -> int:
     line = sys.stdin.buffer.readline()
     if not line:
         return 0
+    # Make malloc use mmap for large blocks, which would otherwise fragment the heap.
     keep_large_blocks_off_heap()
+    # `FairLoop` shares the event loop's time fairly between users.
     with asyncio.Runner(loop_factory=FairLoop) as runner:
         return runner.run(_serve(PortSettings.from_line(line)))
 
@@ -66,6 +68,7 @@ async def _serve(settings: PortSettings) -> int:
     dispatcher = Dispatcher(node)
     port = Port(listener, tls.context if tls else None, dispatcher)
     logger.info("serves etcd's API at %s, %s TLS", settings.listen, "with" if tls else "without")
+    # `is_open` means that anonymous calls are allowed.
     if not settings.is_open and not settings.client_ca:
         logger.info("users need a password: for certificates, give --etcd-client-ca or etcd-ca.crt")
     gc.freeze()  # Exclude the objects created at startup from future collections.
@@ -79,6 +82,7 @@ async def _serve(settings: PortSettings) -> int:
             group.create_task(node.poll_forever()),
             group.create_task(node.singleton(Authenticator).run()),
             group.create_task(dispatcher.abort_calls_without_leader()),
+            # Enforces the per-user memory budgets, by evicting clients that have stopped reading.
             group.create_task(dispatcher.budgets.clean_up_forever()),
             group.create_task(send_heartbeats()),
         ]
@@ -100,7 +104,8 @@ async def _serve(settings: PortSettings) -> int:
 
 
 async def _accept(port: Port, node: NodeView) -> None:
-    # Handlers need the cluster's limits. Until those are known, clients wait in the listen backlog.
+    # Handlers need the cluster's size limits, which the first poll of the node returns. Until then,
+    # clients wait in the listen backlog.
     while not node.poll_count:
         await asyncio.sleep(0.02)
     await port.accept()

@@ -1,4 +1,7 @@
-"""The etcd port's cached view of its node: cluster members, leader, term and limits."""
+"""The etcd port's cached view of its node: cluster members, leader, term and limits.
+
+The etcd port is the child process that serves etcd's API as a client of its dkv node.
+"""
 
 import asyncio
 import logging
@@ -122,7 +125,7 @@ class NodeView:
         async with self._initialize_lock:
             if not self.is_initialized:
                 if not (await self.kv.request("get", key=b"\0", serializable=True)).revision:
-                    await self.kv.request("begin")
+                    await self.kv.request("begin")  # Advances the revision from 0 to 1.
                 await self._refresh()
                 self.is_initialized = True
 

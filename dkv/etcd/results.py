@@ -6,7 +6,8 @@ from typing import Any, NamedTuple
 from dkv.client import Item
 from dkv.etcd.proto import etcd_pb2 as pb
 
-# A `watch` only returns the access version if the request has one. This value is never a real
+# The access version changes whenever the cluster's users or permissions change. A `watch` returns
+# it only if the request includes the version that the caller knows. This value is never a real
 # version, so it requests the current version.
 UNKNOWN_ACCESS_VERSION = 1
 

@@ -2,8 +2,9 @@
 
 asyncio runs all ready callbacks before it polls the sockets again, so a user with 10,000 ready
 tasks would make everybody wait for all of them. Here each user has a `RunQueue`, which runs for a
-few milliseconds in each iteration of the loop. `FairLoop` puts every step of a task into the queue
-of the task's `TASK_OWNER`. Tasks inherit that variable, so handlers need not know about scheduling.
+few milliseconds in each iteration of the loop. That is the queue's turn. `FairLoop` puts every step
+of a task into the queue of the task's `TASK_OWNER`. Tasks inherit that variable, so handlers need
+not know about scheduling.
 
 Time is measured, not estimated. A request or frame that is unexpectedly expensive therefore slows
 down its sender, and a user who is alone gets all the time.
@@ -24,7 +25,9 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 T = TypeVar("T")
 
-_LOGIN_TURNS = 8  # Enough for a TLS handshake, the HTTP/2 settings and one small request.
+# A new connection counts as logging in until its input has been parsed this many times. That is
+# enough for a TLS handshake, the HTTP/2 settings and one small request.
+_LOGIN_TURNS = 8
 # A queue's turn has three time slices: parsing input, urgent tasks and normal tasks.
 SLICE_S = 0.005
 _TURN_S = 3 * SLICE_S
@@ -104,8 +107,9 @@ class RunQueue:
         self._normal: deque[_Step] = deque()
         self._sources: list[_QueuedSource] = []  # A min-heap.
         self._arrivals = count()
+        # As in fair queueing, the source with the lowest virtual time is parsed next.
         self._virtual_time_s = 0.0
-        self._debt_s = 0.0
+        self._debt_s = 0.0  # The time by which earlier turns have overrun.
         self._backlogged_turns = 0
         self._is_scheduled = False
 

@@ -1,5 +1,6 @@
 """The settings that a node passes to its etcd port, as one line of JSON on standard input.
 
+The etcd port is the child process that serves etcd's API as a client of its dkv node.
 The keys travel this way because other programs can read a process's arguments and environment.
 """
 
@@ -32,7 +33,7 @@ class PortSettings(NamedTuple):
         client_ca: Path of the CA bundle for client certificates. Empty disables them.
         is_open: Whether anonymous calls are allowed: the node is insecure or has --etcd-open.
         advertised: Each member's etcd URL from --advertise-etcd; "" if it has no etcd port.
-        token_key: The MAC key of legacy tokens (see `auth.tokens`) in hex; empty if insecure.
+        token_key: The MAC key of auth tokens in dkv 0.4's format, in hex; empty if insecure.
     """
 
     node: str

@@ -9,7 +9,7 @@ _ETCD_MODULES = ("grpclib", "aiohttp", "google", "google.protobuf")
 
 
 def require_etcd_extra() -> None:
-    """Raise `Misconfigured` unless the libraries of the etcd port are installed."""
+    """Raise `Misconfigured` unless the libraries for serving etcd's API are installed."""
     if not all(map(find_spec, _ETCD_MODULES)):
         raise Misconfigured(missing_extra("the etcd port", "etcd"))
 

@@ -24,7 +24,8 @@ def open_input(path: Path) -> Iterator[IO[bytes]]:
     Raises:
         FileError: The file cannot be opened or read.
     """
-    if contains_secret_key(str(path)):  # An OSError would leak the key in its message.
+    # A user may paste a secret key in place of a path. An OSError would leak it in its message.
+    if contains_secret_key(str(path)):
         raise FileError(f"a file name cannot be used: {SECRET_KEY_ERROR}")
     fd = inherited_descriptor(path, 0)
     try:

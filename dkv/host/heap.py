@@ -12,8 +12,8 @@ _M_MMAP_THRESHOLD = -3
 def keep_large_blocks_off_heap() -> None:
     """Give each large block its own mapping, which returns to the system when it is freed.
 
-    By default glibc soon puts blocks of up to 32 MiB on the heap. With mixed sizes, the gaps
-    between them take half as much memory as the blocks.
+    By default glibc soon puts blocks of up to 32 MiB on the heap. With mixed sizes, heap
+    fragmentation then adds about 50 % to the memory that the blocks need.
     """
     with suppress(AttributeError):  # The C library is not glibc.
         mallopt = ctypes.CDLL(None).mallopt

@@ -158,7 +158,7 @@ class Route:
 
     Args:
         resolver: Performs the lookups.
-        text: The address. It may come from the log or from another node, so an invalid address
+        text: The address. It may come from the Raft log or from another node, so an invalid address
             sets `error` instead of raising.
 
     Attributes:

@@ -18,4 +18,4 @@ class CertificateError(Misconfigured):
 
 
 class CorruptFileError(CertificateError):
-    """A certificate, key or trust file cannot be parsed, for example because it is truncated."""
+    """A certificate, key or CA file cannot be parsed, for example because it is truncated."""

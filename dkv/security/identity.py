@@ -1,4 +1,7 @@
-"""Load the certificate, key and trust file of a node or client, and check that they match."""
+"""Load the certificate, key and trust file of a node or client, and check that they match.
+
+The trust file holds the public key of the certificate authority (CA) and the server certificates.
+"""
 
 from pathlib import Path
 from typing import NamedTuple
@@ -10,8 +13,8 @@ from dkv.security.files import read_file
 from dkv.security.secrets import CurvePair, derive_curve_pair, read_secret
 from dkv.security.trust_file import Trust, load_trust
 
-CURVE_KEY_KIND = "curve"
-AUTHORITY_KEY_FILE = "authority.key"
+CURVE_KEY_KIND = "curve"  # Marks a key file as holding a CurveZMQ key.
+AUTHORITY_KEY_FILE = "authority.key"  # The CA's secret key.
 
 
 class Identity(NamedTuple):

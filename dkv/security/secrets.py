@@ -1,7 +1,7 @@
-"""Read secret key files, which may be locked, that is, encrypted with a passphrase.
+"""Read secret key files, which may be encrypted with a passphrase.
 
-A key file is a PEM block that contains a `KeyRecord` as a msgpack array. A locked key is encrypted
-with NaCl's SecretBox, under a key that Argon2id derives from the passphrase.
+A key file is a PEM block that contains a `KeyRecord` as a msgpack array. Encryption uses
+NaCl's SecretBox, under a key that Argon2id derives from the passphrase.
 """
 
 from functools import lru_cache
@@ -19,7 +19,7 @@ from dkv.security.files import read_file
 
 KEY_BYTES = 32
 KEY_PEM_LABEL = "DKV SECRET KEY"
-ENCRYPTED_MARKER = b"(locked)"
+ENCRYPTED_MARKER = b"(locked)"  # Appears in the comment line of an encrypted key file.
 # These limits keep a crafted key file from exhausting CPU or memory.
 _MAX_OPS = pwhash.argon2id.OPSLIMIT_SENSITIVE
 _MAX_MEMORY = pwhash.argon2id.MEMLIMIT_SENSITIVE
@@ -66,7 +66,7 @@ def read_secret(path: Path, kind: str, passphrase: str | None = None) -> bytes:
     Args:
         path: The key file.
         kind: The expected `KeyRecord.kind`.
-        passphrase: The passphrase, if the key is locked.
+        passphrase: The passphrase, if the key is encrypted.
 
     Raises:
         CertificateError: The file is invalid or accessible to others, or the passphrase is wrong.
@@ -92,7 +92,7 @@ def decode_secret(data: bytes, path: Path | str, kind: str, passphrase: str | No
 
 
 def is_encrypted(path: Path) -> bool:
-    """Return whether a key file needs a passphrase. An unreadable file counts as unlocked."""
+    """Return whether a key file needs a passphrase. An unreadable file counts as unencrypted."""
     try:
         return ENCRYPTED_MARKER in path.read_bytes()
     except OSError:
@@ -115,7 +115,8 @@ def _decrypt(record: KeyRecord, path: Path | str, passphrase: str | None) -> byt
         raise CertificateError(f"{path}: the passphrase does not open it") from error
 
 
-# Argon2id is slow, and a client retries an unusable key file each time that it is rejected.
+# Argon2id is slow. Each time that a node rejects a client's certificate, the client may try again
+# to load the same unusable key file.
 @lru_cache(maxsize=1)
 def derive_encryption_key(passphrase: str, salt: bytes, ops: int, memory: int) -> bytes:
     """Derive a SecretBox key from a passphrase. See `KeyRecord` for the parameters."""

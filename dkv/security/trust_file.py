@@ -88,6 +88,7 @@ class Trust(NamedTuple):
         """
         certificate = read_certificate(text, self.authority, source)
         if now_s is not None:
+            # If the local clock is behind the certificate's time of issue, use that time instead.
             self.check_time(certificate.adjust_clock(now_s), source)
             certificate.check_time(now_s, source)
         if certificate.role not in roles:

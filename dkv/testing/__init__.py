@@ -7,7 +7,7 @@
         assert kv.get("session") is None
 
 It runs a real node's request handling and state machine, without Raft or a disk. That is why this
-package imports `dkv_actors`.
+package imports `dkv_actors`, which implements the server.
 """
 
 from dkv.testing.cluster import MemoryCluster

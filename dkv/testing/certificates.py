@@ -54,6 +54,7 @@ class Certificates:
         self._serial = max(self._wall_ms(), self._serial + 1)
         parsed_role = Role[(role or "writer").upper()]
         key = os.urandom(_KEY_BYTES)
+        # Borrow the anonymous admin's expiry time, which is never reached.
         not_after = ANONYMOUS_ADMIN.not_after
         self.owners[key.hex()] = Principal(
             name, parsed_role, not_after, key=key, serial=self._serial
@@ -90,6 +91,7 @@ def build_grants(
                 ops.AccessGrant(owner.name, _validate_prefix(prefix), is_write)
                 for prefix in list_prefixes(prefixes)
             ]
+    # Without any prefix, remove all grants, which leaves the principal with no access.
     return grants or [ops.AccessRemove(owner.name)]
 
 

@@ -67,6 +67,7 @@ class MemoryCluster:
     def __init__(self) -> None:
         self._node = MemoryNode(os.urandom(8).hex())
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        # The server is a real OS thread, so the lock must bypass gevent's monkey patching.
         self._mutex = unpatched("_thread", "allocate_lock")()
         # Each client has its own listening socket, so that it can be disconnected individually.
         # Once a socket is in this list, only the server thread uses it.
@@ -240,6 +241,7 @@ class MemoryCluster:
         """Delete all history before the current revision."""
         with self._mutex:
             self._node.write(ops.Compact())
+            # Compacted versions are deleted (purged) incrementally, so run until all are gone.
             while self._node.state.purged_id < self._node.state.compacted_id:
                 self._node.run()
 
@@ -317,7 +319,7 @@ class MemoryCluster:
         if self._responses_to_lose > 0:
             with suppress(UnreadableFrameError):
                 _message_id, message = read_message(frame)
-                # Only writes carry a session.
+                # Only writes carry a session id, with which the node deduplicates retries.
                 if isinstance(message, RequestMessage) and message.session:
                     self._responses_to_lose -= 1
                     self._lost_message_ids.setdefault(connection, set()).add(message.id)
@@ -350,6 +352,7 @@ def _replace_with_errors(frame: bytes, message_ids: set[int]) -> bytes:
 
 def _list_leases(client: Client | AsyncClient) -> list[AsyncLease]:
     """Return the leases that a client is renewing."""
+    # A synchronous client renews its leases through an `AsyncClient` on a background thread.
     holders = (
         [runner.kv for runner in client._backgrounds] if isinstance(client, Client) else [client]
     )

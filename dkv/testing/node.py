@@ -82,10 +82,12 @@ class MemoryNode:
 
     def __init__(self, token: str) -> None:
         store: Any = DictStore()
+        # The cluster id is derived from the CA's key (none here), the token and the member names.
         seed = ClusterSeed(b"", token, (_NAME,))
         counters = Counters()
         self.state = State(store, _LIMITS, seed.cluster_id())
         self.certificates = Certificates(lambda: _now().wall_ms)
+        # `Admission` authenticates and validates client requests for the gateway.
         admission = Admission(_LIMITS, self.certificates.verify, counters)
         machine = StateMachine(self.state, store, _NAME, 1, Counters())
         self._machine = machine
@@ -96,7 +98,7 @@ class MemoryNode:
             self._status,
             counters,
             seed,
-            no_certificates,
+            no_certificates,  # Rejects the certificates of joining nodes.
         )
         self._actors: dict[Any, Gateway | StateMachine] = {
             gateway.name: gateway,
@@ -107,10 +109,13 @@ class MemoryNode:
         self.replies: deque[ReplyFrame] = deque()
         # Undelivered messages from the actors, as pairs of recipient and message.
         self._messages: deque[tuple[Any, Any]] = deque()
+        # This entry marks the cluster as bootstrapped. It enables all features of this release (its
+        # feature level), and has random bytes that distinguish clusters with equal settings.
         self._append(
             EntryKind.BOOTSTRAPPED,
             pack_bootstrapped(CURRENT_RELEASE.level, os.urandom(NONCE_BYTES)),
         )
+        # The state machine treats its permissions as stale until it has applied this index.
         self._messages.append((Local.STATE_MACHINE, CatchUpTo(self._last_index)))
         self.run(
             LeaderChanged(
@@ -154,6 +159,8 @@ class MemoryNode:
     def write(self, *operations: ops.Operation, user: str = "") -> None:
         """Apply operations directly, on behalf of a user id or by default of the node itself."""
         caller = self.certificates.owners[user].caller if user else replace(NO_CERTIFICATE, name="")
+        # The request is never retried, so its deduplication fields (the session, two sequence
+        # numbers and the digest) are 0.
         request = Request(
             author=caller.name,
             session=0,
@@ -173,6 +180,7 @@ class MemoryNode:
             self.run()
 
     def _status(self) -> dict[str, Any]:
+        # The last, the last persisted and the committed log index are always equal here.
         indexes = dict.fromkeys(("last", "saved", "commit"), self._last_index)
         consensus = {"role": "leader", "leader": _NAME, "term": 1, **indexes}
         machine = self._machine.status()
@@ -193,6 +201,7 @@ class MemoryNode:
 
     def _emulate_consensus(self, msg: Any) -> Any:
         """Handle a message for the consensus or log actor. Return any response for the gateway."""
+        # The gateway numbers its batches of requests, and each response repeats that number.
         match msg:
             case Propose():
                 self._append(EntryKind.COMMANDS, pack_batch(_NAME, 1, msg.batch, msg.requests))

@@ -1,4 +1,7 @@
-"""An in-memory replacement for the state machine's SQLite store."""
+"""An in-memory replacement for the state machine's SQLite store.
+
+A `Version` is one put or delete of a key. Version ids increase in the order of the changes.
+"""
 
 from collections.abc import Iterable
 
@@ -11,10 +14,11 @@ from dkv.limits import INT_MAX
 class DictStore:
     """The part of `dkv.kv.store.Store` that is needed without restarts, snapshots or a disk."""
 
-    errors = ()
-    needs_merge = False
+    errors = ()  # The exception types that indicate a storage failure.
+    needs_merge = False  # Whether `merge` has anything to defragment.
 
     def __init__(self) -> None:
+        # The id normally identifies a node's data directory. Any value will do here.
         self._meta = Meta(disk_id=1)
         self._versions: dict[int, Version] = {}
         self._ids = SortedSet(0)
@@ -50,7 +54,10 @@ class DictStore:
         return versions
 
     def drop(self, ids: list[int]) -> tuple[int, int]:
-        """Delete versions. Return the number of ids processed and the sum of the deleted ids."""
+        """Delete versions. Return the number of ids processed and the sum of the deleted ids.
+
+        The caller maintains the sum of all stored ids as a checksum.
+        """
         deleted_ids = [version_id for version_id in ids if self._versions.pop(version_id, None)]
         for version_id in deleted_ids:
             self._ids.remove(version_id)

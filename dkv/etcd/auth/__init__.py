@@ -1,1 +1,1 @@
-"""Authentication at the etcd port: passwords, tokens and client certificates."""
+"""Authentication of etcd clients: passwords, tokens and client certificates."""

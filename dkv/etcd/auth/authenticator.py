@@ -1,8 +1,14 @@
 """Authenticates callers by token or client certificate.
 
+The etcd port is the child process that serves etcd's API as a client of its dkv node.
+
 The port only establishes identity. Each request to the node carries the user's name, and the node
 authorizes it. The port keeps a copy of the cluster's users in order to check passwords and tokens,
 and to abort the streams of users whose credentials are no longer valid.
+
+Tokens are signed with a key that is derived from the user's password. The cluster stores the public
+half, called the token key. That needs feature level 4, which a cluster reaches after all members
+have been upgraded from dkv 0.4. Until then, legacy tokens with a shared MAC key are issued.
 """
 
 import asyncio
@@ -80,7 +86,7 @@ class Authenticator:
         self._node = node
         self._clock = clock
         self._is_secured = node.settings.keys is not None
-        self._access = UNRESTRICTED
+        self._access = UNRESTRICTED  # The copy of the users and permissions; initially empty.
         self._feature_level = 0  # The cluster's feature level when `_access` was read.
         self._version = 0  # The version of `_access`; 0 before the first read.
         self._refresh_lock = asyncio.Lock()
@@ -95,7 +101,7 @@ class Authenticator:
         """Return whether clients can log in.
 
         The port behaves like etcd with authentication disabled if the node is insecure, or if it
-        runs with --etcd-open and has no users.
+        allows anonymous calls (--etcd-open, `settings.is_open`) and has no users.
 
         Raises:
             RequestError: The users could not be read from the node.

@@ -1,4 +1,4 @@
-"""Hash and check the passwords of the etcd port's users, with argon2id."""
+"""Hash and check the passwords of etcd API users, with argon2id."""
 
 import asyncio
 import re
@@ -121,7 +121,7 @@ class PasswordChecker:
         if len(password_bytes) > MAX_PASSWORD_BYTES:
             return None
         jobs = self._waiting.setdefault(login.host, {})
-        # First attempts are limited by the number of connections.
+        # A connection's first attempt is never rejected: the connection limit bounds their number.
         if login.attempts and len(jobs) >= ETCD_MAX_LOGINS:
             raise too_many_requests()
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
@@ -141,7 +141,8 @@ class PasswordChecker:
                 result = _pick_next_job(jobs)
                 self._running += 1
                 check = result.get_loop().run_in_executor(self._threads, jobs.pop(result).check)
-                # Bypass per-user scheduling, so that the next job does not wait for this caller.
+                # The event loop queues callbacks by the user in their context. An empty context
+                # bypasses those queues, so that the next job does not wait for this caller.
                 check.add_done_callback(partial(self._finish, result), context=Context())
 
     def _finish(self, result: asyncio.Future[Any], check: asyncio.Future[Any]) -> None:
@@ -192,6 +193,7 @@ def _derive_signing_key(
     costs = _HASH_FORMAT.fullmatch(user.password)
     if costs is None or not _is_usable(user.password):
         return None
+    # The password id changes whenever the password is set.
     salt = user.password_id[: argon2id.SALTBYTES]
     seed = argon2id.kdf(
         _SEED_BYTES, password_bytes, salt, int(costs["passes"]), int(costs["kib"]) * 1_024

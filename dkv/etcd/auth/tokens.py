@@ -1,11 +1,11 @@
-"""Auth tokens for password logins. A token from one node's etcd port is valid on all nodes.
+"""Auth tokens for password logins. A token that one node has issued is valid on all nodes.
 
 A token is `NAME.EXPIRY.SIGNATURE`, signed with an Ed25519 key that is derived from the password at
 each login. The cluster stores only the public key, the user's *token key*. So nothing on a node or
 in a backup can sign a token, and a token contains nothing that could sign another one.
 
-Until the whole cluster is upgraded to feature level 4, it cannot store token keys, and nodes that
-run dkv 0.4 must accept the tokens too. These *legacy* tokens have a MAC instead of the signature,
+Until all members have been upgraded from dkv 0.4, the cluster cannot store token keys, and
+the old nodes must accept the tokens too. These *legacy* tokens have a MAC instead of the signature,
 and every node has the MAC key.
 """
 
@@ -85,6 +85,7 @@ class Tokens:
             self._last_used_s.popitem(last=False)
 
     def _mac(self, user: User, expiry: str) -> str:
+        # `serial` is when the password was set, and `password` is its hash.
         payload = f"{user.name} {user.serial} {user.password} {expiry}".encode()
         return hmac.digest(self._legacy_key, payload, "sha256").hex()
 

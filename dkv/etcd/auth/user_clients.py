@@ -29,7 +29,7 @@ class UserClients:
     """The client pool.
 
     Args:
-        kv: The port's own client, from which the per-user clients are derived.
+        kv: This process's own admin client, from which the per-user clients are derived.
     """
 
     def __init__(self, kv: AsyncClient) -> None:

@@ -24,7 +24,8 @@ async def authenticate(call: Call, request: pb.AuthenticateRequest) -> pb.Authen
     attempts = connection.login_attempts
     connection.login_attempts += 1
     token = await authenticator.log_in(request.name, request.password, connection.host, attempts)
-    # From here on, the connection no longer shares the limits of unauthenticated connections.
+    # From here on, count the memory and CPU time of the connection and of this call against the
+    # user's own budget, instead of the budget that all unauthenticated connections share.
     budget = call.node.singleton(Budgets).for_user(request.name)
     connection.assign(budget)
     call.account.move_to(budget)
@@ -111,6 +112,8 @@ def _etcd_role(access: Access, name: str) -> str:
     role = access.user_role(name)
     if role == "admin":
         return "root"
+    # A user is restricted to granted prefixes if the cluster requires grants from everyone, or if
+    # the user is listed in `principals`.
     return f"{role}:{name}" if access.required or name in access.principals else role
 
 

@@ -31,6 +31,7 @@ async def member_list(call: Call, _request: pb.MemberListRequest) -> pb.MemberLi
     for member in members:
         name = member["name"]
         peer_address = member["peer_address"]
+        # An invited member has been added to the cluster, but its node has not joined yet.
         has_joined = roles.get(name) != "invited"
         response.members.append(
             pb.Member(
@@ -49,6 +50,7 @@ async def fetch_members_from_leader(call: Call) -> tuple[dict[str, Any], ...]:
     """Return the leader's member list, or an empty tuple if no leader responds promptly."""
     if call.node.has_leader:
         with suppress(RequestError):
+            # Count the request against the user's limit of concurrent reads.
             async with call.limiter(RequestKind.READ):
                 return tuple(
                     (await call.kv.request("member_list", _LEADER_TIMEOUT_S)).result["members"]

@@ -45,6 +45,7 @@ async def range_(call: Call, request: pb.RangeRequest) -> pb.RangeResponse:
             if request.revision > 0:
                 raise
             # The store was compacted between two pages. Start over at the latest revision.
+            # The discarded pages no longer count against the user's memory limit.
             call.account.resize_response(0)
     return await _read_range(call, request)
 
@@ -65,7 +66,8 @@ async def put(call: Call, request: pb.PutRequest) -> pb.PutResponse:
     """Write a key."""
     check_put(request, call.node)
     try:
-        # Use the result, because the reply's revision may belong to a later write in the batch.
+        # The result is the put's own revision. The dkv client batches concurrent writes, so the
+        # reply's `revision` may belong to a later write.
         revision = (await call.execute(translate_put(request))).result
     except ConditionFailed as error:
         raise invalid_argument(KEY_NOT_FOUND) from error

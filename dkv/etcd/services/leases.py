@@ -1,4 +1,7 @@
-"""etcd's Lease service. etcd leases are dkv leases with the same IDs, and TTLs in whole seconds."""
+"""etcd's Lease service. etcd leases are dkv leases with the same IDs, and TTLs in whole seconds.
+
+To charge memory is to count it, in `call.account`, against the calling user's memory budget.
+"""
 
 import asyncio
 import random

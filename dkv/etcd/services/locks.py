@@ -3,6 +3,9 @@
 A contender puts the key NAME/LEASE, with its lease ID in hex, and the oldest key under NAME/ holds
 the lock. etcd's client libraries and `dkv.client` use the same keys, so they exclude each other.
 All requests run as the caller, who only needs write permission for NAME/.
+
+To charge memory is to count it, in `call.account`, against the calling user's memory budget.
+`call.limiter` bounds the user's concurrent requests to the node.
 """
 
 import asyncio
@@ -50,7 +53,7 @@ class _QueuePosition(NamedTuple):
 
 
 class RecentHolders(deque[int]):
-    """The create revisions of the keys that most recently acquired a lock through this port.
+    """The create revisions of the keys that most recently acquired a lock through this process.
 
     If such a holder repeats its request, nothing is written, as in etcd.
     """

@@ -1,4 +1,8 @@
-"""The read-only part of etcd's Maintenance service: status, alarms and hashes."""
+"""The read-only part of etcd's Maintenance service: status, alarms and hashes.
+
+A node's status has one section per component: "consensus" for Raft, "log" for the Raft log on disk,
+and "machine" for the key-value state machine. A nonzero "space_level" means that disk space is low.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -20,6 +24,7 @@ async def status(call: Call, _request: pb.StatusRequest) -> pb.StatusResponse:
     state_machine = node_status["machine"]
     node = call.node
     errors = [] if consensus["leader"] else [no_leader().message]
+    # Report a hung component, which keeps the node from serving reads.
     if problem := read_problem(stalled_parts(node_status)):
         errors.append(f"etcdserver: dkv: {node.settings.node} {problem}")
     if lacks_space(node_status):

@@ -1,7 +1,9 @@
 """Reads a key range as etcd does: filtered, sorted, limited, and in a single response.
 
-The node returns pages, which all show the store at the revision of the first page. The port
+The node returns pages, which all show the store at the revision of the first page. This module
 collects these pages. With a limit, it keeps only the items that can still be part of the response.
+
+To charge memory is to count it, in `call.account`, against the calling user's memory budget.
 """
 
 import asyncio

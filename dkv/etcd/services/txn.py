@@ -1,7 +1,7 @@
 """Translates a validated `TxnRequest` to a dkv transaction, and its result back.
 
 Every range becomes a `list`, even for one key: if the results are too large for one message, the
-node can paginate a `list`, but must fail a `get`. `prev_kv` adds no operation. Instead, the port
+node can paginate a `list`, but must fail a `get`. `prev_kv` adds no operation. Instead, this module
 reads the previous values afterwards, at the revision before the transaction.
 """
 
@@ -95,6 +95,7 @@ async def commit_txn(call: Call, request: pb.TxnRequest) -> TxnResult:
         if classify_txn(body).writes:
             reply = await call.request("txn", body=body)
         else:
+            # "read" is dkv's read-only transaction, which bypasses the Raft log.
             reply = await call.request("read", body=body, serializable=_is_serializable(request))
     except Rejected as error:
         if error.code == Code.TXN_TOO_LARGE:
@@ -130,6 +131,7 @@ def _translate_compare(compare: pb.Compare, max_key_bytes: int) -> Compare:
     # With an empty range or a negative operand, the outcome does not depend on the store.
     # Substitute a constant compare on the same key, so that the node still checks permissions.
     is_true = isinstance(operand, int) and _OPERATORS[relation](0, operand)
+    # The count of a single key is 0 or 1, so "< 2" is always true and "< 0" is always false.
     return Compare("count", "<", 2 if is_true else 0, compare.key[:max_key_bytes])
 
 

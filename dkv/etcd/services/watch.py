@@ -1,9 +1,14 @@
 """etcd's Watch service. Each stream multiplexes many watches.
 
 All responses of a stream pass through one queue, so a progress notification cannot overtake an
-event. The shared feed (see `watch_feed`) queues the events of synced watches. Whenever the stream
-has sent a round of responses, it reads from history for one unsynced watch. A client that does not
-read therefore causes no work.
+event. The feed, a single long poll of all keys that all streams share (see `watch_feed`), queues
+the events of synced watches. Whenever the stream has sent a round of responses, it reads from
+history for one unsynced watch. A client that does not read therefore causes no work.
+
+To charge memory is to count it, in `call.account`, against the calling user's memory budget.
+`budget.pool` holds the totals and limits of the port, which is the process that serves etcd's API.
+The access version is a number that changes whenever the cluster's permissions change. A watch's
+position includes the version under which it was authorized.
 """
 
 import asyncio
@@ -166,7 +171,7 @@ class _Stream:
         self._watches: dict[int, _Watch] = {}
         self._unsynced: OrderedDict[int, _Watch] = OrderedDict()  # In round-robin order.
         self._next_id = 0
-        self._weight = 0  # The total of `watch_weight` over the stream's watches.
+        self._weight = 0  # The number of watches, where a watch with long keys counts as several.
         self._queue: deque[_QueuedResponse] = deque()
         self._queued_bytes = 0  # Includes the response that is being sent.
         self._sending_bytes = 0
@@ -187,7 +192,8 @@ class _Stream:
     def has_capacity(self) -> bool:
         """Return whether a watch may queue another batch.
 
-        The last part of a user's queue capacity is reserved for streams with an empty queue.
+        The last part of a user's queue capacity (from `shared_bytes` to `total_bytes`) is reserved
+        for streams with an empty queue.
         """
         limits = self.feed.limits
         budget = self.call.account.budget
@@ -239,6 +245,8 @@ class _Stream:
                 await self._has_work.wait()
             elif self.has_capacity():
                 await asyncio.sleep(0)
+            # The user's other streams fill the queues. They are evicted if their clients read
+            # nothing for `stall_s`, so wait longer than that.
             elif monotonic() - last_capacity_s < 2 * self.call.account.budget.pool.limits.stall_s:
                 await asyncio.sleep(_RETRY_S)
                 continue
@@ -522,8 +530,8 @@ def _start_position(start_revision: int, current: WatchPosition) -> WatchPositio
     """Return the position just before a new watch's first revision."""
     if not start_revision:
         return current
-    # UNKNOWN_ACCESS_VERSION forces a read from history. Only such a read reveals whether the revision was
-    # compacted, or was lost when the cluster was restored from a backup.
+    # UNKNOWN_ACCESS_VERSION forces a read from history. Only such a read reveals whether the
+    # revision was compacted, or was lost when the cluster was restored from a backup.
     is_upcoming = 0 < start_revision - current.revision <= MAX_WATCH_AHEAD_REVISIONS
     access_version = current.access_version if is_upcoming else UNKNOWN_ACCESS_VERSION
     return WatchPosition(current.cluster, min(start_revision, MAX_REVISION - 1) - 1, access_version)

@@ -1,12 +1,13 @@
-"""The feed: a single long poll of all keys, whose events are fanned out to the port's watches.
+"""The feed: a single long poll of all keys, whose events are fanned out to all etcd watches.
 
 As in etcd, a watch is either *synced* and gets its events from the feed, or *unsynced*: its stream
 then reads from history, as the watch's user, until the watch has caught up. A watch becomes
 unsynced when its stream's queue is full, when the feed skips revisions, and when permissions
 change. So a watch never misses an event, and a slow watch never blocks the feed.
 
-The feed reads as an admin. Each poll returns the version of the cluster's permissions, and a user's
-watch stays synced only while that is the version under which the node authorized its key range.
+The feed reads as an admin. Each poll returns the version of the cluster's permissions
+(`access_version`), and a user's watch stays synced only while that is the version under which the
+node authorized its key range.
 """
 
 import asyncio
@@ -51,7 +52,17 @@ class _RecentBatch(NamedTuple):
 
 
 class WatchLimits(NamedTuple):
-    """Limits of the Watch service (see `dkv.limits`). Watches are counted by `watch_weight`."""
+    """Limits of the Watch service (see `dkv.limits`). Watches are counted by `watch_weight`.
+
+    Attributes:
+        stream_bytes: The limit on one stream's queued events.
+        shared_bytes: Once a user has queued this much, only streams with an empty queue get events.
+        total_bytes: The limit on the queued events of all streams of a user.
+        recent_bytes: The size of the feed's cache of recent events.
+        revision_bytes: The limit on the events of one revision.
+        fragment_bytes: Larger responses are fragmented, if the watch allows that.
+        progress_s: The interval between progress notifications.
+    """
 
     watches: int = limits.MAX_WATCHES
     watches_per_user: int = limits.MAX_WATCHES_PER_PRINCIPAL
@@ -74,7 +85,7 @@ class Watcher(Protocol):
 
     keys: KeyRange
     user: str
-    budget: Budget
+    budget: Budget  # The resource usage of the watch's user. There is one such object per user.
     position: WatchPosition
 
     def has_capacity(self) -> bool:
@@ -91,7 +102,7 @@ class Watcher(Protocol):
 
 
 class Feed:
-    """The port's feed, which polls only while there are watches.
+    """The process-wide feed, which polls only while there are watches.
 
     Attributes:
         position: How far the feed has read.

@@ -112,6 +112,8 @@ async def read_changes(
         # revision even if it still has the changes in memory.
         origin = {"revision": after.revision + 1}
     else:
+        # A cursor addresses one change, as revision * MAX_SUB_REVISIONS + sub-revision. Continue
+        # after the last possible change of `after.revision`.
         origin = {
             "cursor": Cursor(after.cluster, (after.revision + 1) * MAX_SUB_REVISIONS - 1).pack()
         }
@@ -123,6 +125,8 @@ async def read_changes(
         new_changes = [KeyChange(event) for event in result.events]
         changes += new_changes
         size += sum(change.size() for change in new_changes)
+        # All events up to `through_revision` have been returned. `is_complete` is false if the
+        # events stop in the middle of a revision.
         if result.through_revision >= reply.revision or (result.is_complete and not new_changes):
             break
         has_complete_revision = result.through_revision > after.revision

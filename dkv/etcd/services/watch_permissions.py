@@ -27,6 +27,7 @@ async def authorize_ranges(call: Call, ranges: Iterable[KeyRange]) -> dict[KeyRa
     """
     access_versions: dict[KeyRange, int] = {}
     with suppress(Denied):
+        # "names" lists the granted key prefixes of each restricted user.
         grants = dict((await call.request("access")).result["names"]).get(call.user)
         prefixes = [b""] if grants is None else sorted(prefix for prefix, *_details in grants)
         groups: dict[KeyRange, list[KeyRange]] = {}
@@ -37,6 +38,7 @@ async def authorize_ranges(call: Call, ranges: Iterable[KeyRange]) -> dict[KeyRa
                 if not prefix_range.end or (keys.end and keys.end <= prefix_range.end):
                     groups.setdefault(prefix_range, []).append(keys)
         for prefix_range, covered_ranges in groups.items():
+            # This sends a watch request, which raises `Denied` unless the user may read the range.
             position = await read_current_position(call.request, prefix_range)
             access_versions |= dict.fromkeys(covered_ranges, position.access_version)
     return access_versions

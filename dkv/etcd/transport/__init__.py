@@ -1,1 +1,1 @@
-"""The etcd port's network layer: connections, TLS, gRPC, the JSON gateway and their codecs."""
+"""The network layer of the etcd API: connections, TLS, gRPC, the JSON gateway and their codecs."""

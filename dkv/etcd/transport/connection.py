@@ -1,4 +1,4 @@
-"""Connection limits, buffer accounting and input scheduling for the etcd port.
+"""Connection limits, buffer accounting and input scheduling for etcd clients.
 
 A `Connection` sits between a socket and an HTTP protocol object from grpclib or aiohttp. It
 decrypts and parses input only when its user is scheduled (see `scheduler`), and charges its buffers
@@ -6,6 +6,9 @@ to that user (see `budgets`). The limits are therefore the same for gRPC and JSO
 on the behavior of either library.
 
 A connection counts as unauthenticated until one of its calls has been authenticated.
+
+A `Budget` is one user's allowance of memory and event loop time. The connection's `ResourceAccount`
+counts the bytes that it has charged to that budget.
 """
 
 import asyncio
@@ -25,7 +28,8 @@ from dkv.limits import ETCD_LOGIN_CONNECTIONS, ETCD_MAX_CONNECTIONS, KIB
 
 IO_CHUNK_BYTES = 32 * KIB  # Size of one socket read or write.
 CALL_BYTES = 20 * KIB  # Memory overhead of a call: its task, stream and headers.
-# Parsing cannot be interrupted, and every nine bytes can be a frame that starts a call.
+# Parsing cannot be interrupted, and an HTTP/2 frame that starts a call can be as short as nine
+# bytes. Input is therefore parsed in small pieces.
 _PARSE_BYTES = 4 * KIB
 _UNAUTHENTICATED_PARSE_BYTES = 512
 _UNAUTHENTICATED_READ_BYTES = 4 * KIB
@@ -85,7 +89,7 @@ class Connections:
         return connection
 
     def assign(self, connection: "Connection", budget: Budget) -> None:
-        """See `Connection.assign`."""
+        """Move a connection to a user's budget, closing another connection if necessary."""
         is_new = connection in self.unauthenticated
         if is_new and len(self.all) - len(self.unauthenticated) >= self._authenticated_capacity:
             self._free_slot_for(budget)
@@ -136,6 +140,8 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
         account: Tracks the memory of the connection and of its HTTP protocol.
         certificate: The client's certificate, if TLS has verified one.
         login_attempts: The number of failed or pending logins on this connection.
+        turns: How many times the scheduler has called `parse_input`.
+        virtual_time_s: The parsing time by which the scheduler orders a user's connections.
     """
 
     def __init__(self, connections: Connections, host: str, tls: SSLContext | None) -> None:
@@ -266,7 +272,7 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
 
     # -- Input -----------------------------------------------------------------------------------
     def parse_input(self) -> None:
-        """See `scheduler.Source`."""
+        """Parse buffered input for about one time slice (SLICE_S). The scheduler calls this."""
         self._queued_in = None
         try:
             self._context.run(self._parse)

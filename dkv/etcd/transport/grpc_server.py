@@ -2,6 +2,10 @@
 
 grpclib's own `Server` is not used: it accepts messages of any size, it leaks a stream that is reset
 before its task has started, and Go clients cannot parse its response to an unknown method.
+
+A `ResourceAccount` counts the memory that one call or connection holds against its user's limit
+(see `dkv.etcd.budgets`). Each stream is charged CALL_BYTES for its task and headers, plus its
+buffered input.
 """
 
 import asyncio
@@ -51,8 +55,8 @@ _OK_TRAILERS = [("grpc-status", "0")]
 _PREFIX_BYTES = 5  # Each gRPC message starts with a compression flag and a 4-byte length.
 _MAX_UNREAD_BYTES = 2 * ETCD_MAX_REQUEST_BYTES
 
-# Control frames are rate-limited by a token bucket. Responses refill the bucket as well as time,
-# because clients ping when data arrives, and may reset every stream.
+# Control frames are rate-limited by a token bucket. The bucket refills over time, and also with
+# each response, because clients ping when data arrives, and may reset every stream.
 _FRAME_COSTS: dict[type, int] = {
     events.StreamReset: 1,
     events.PingReceived: 1,
@@ -119,6 +123,7 @@ class GrpcConnection(H2Protocol, AbstractHandler):
             return
         output = self._h2.data_to_send()
         if h2_events or output:  # Data for a reset stream produces output but no event.
+            # h2 has consumed its buffered input, so stop charging for it.
             self._client.mark_parsed()
         self._client.write(output)
 
@@ -202,7 +207,7 @@ def _find_method(headers: dict[str, str]) -> Method:
 
 
 class _Exchange:
-    """Implements `dispatcher.Exchange` for one HTTP/2 stream."""
+    """Receives and sends the messages of one HTTP/2 stream, as a `dispatcher.Exchange`."""
 
     def __init__(
         self, server: GrpcConnection, stream: Stream, method: Method, inbox: "_Inbox"
@@ -231,6 +236,7 @@ class _Exchange:
         self._server.record_response(body.size)
         try:
             for chunk in body.chunks():
+                # Start the timeout after which a client that does not read is evicted.
                 account.begin_stall(self._is_waiting_for_others)
                 if not self.has_sent_headers:
                     await self._stream.send_headers(_RESPONSE_HEADERS)

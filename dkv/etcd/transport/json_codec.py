@@ -64,6 +64,7 @@ async def write_json(response: Message, body: ResponseBody) -> None:
     Raises:
         EtcdError: The response is too large.
     """
+    # A large response is encoded field by field, so that other tasks can run in between.
     if not body.is_large:
         body.append(dump(to_json(response)))
         return
@@ -85,6 +86,7 @@ async def _write_values(field: FieldDescriptor, values: Sequence[Any], body: Res
     def encode_element(index: int) -> bytes:
         return _separator(index) + dump(_value_to_json(field, values[index]))
 
+    # These message types can contain long lists themselves.
     if field.message_type in LARGE_NESTED_TYPES:
         for index, nested in enumerate(values):
             body.append(_separator(index))
@@ -115,6 +117,7 @@ def from_json(message_type: type[MessageT], body: bytes | bytearray) -> list[Mes
     Raises:
         EtcdError: The body is malformed, or contains too many values.
     """
+    # Bound the number of JSON values before parsing, because each value takes memory.
     if sum(map(body.count, (b",", b"{", b"["))) > ETCD_MAX_REQUEST_PARTS:
         raise invalid_argument("too many operations in txn request")
     descriptor = cast(Descriptor, message_type.DESCRIPTOR)

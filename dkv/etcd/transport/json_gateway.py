@@ -1,4 +1,9 @@
-"""Serves etcd's JSON gateway over HTTP/1.1: the same methods as gRPC, /version and /health."""
+"""Serves etcd's JSON gateway over HTTP/1.1: the same methods as gRPC, /version and /health.
+
+A `ResourceAccount` counts the memory that one call or connection holds against its user's limit
+(see `dkv.etcd.budgets`). Each request is charged CALL_BYTES for its task and headers. Raw input
+stays charged to the connection until `mark_parsed` is called.
+"""
 
 import logging
 from contextlib import suppress
@@ -142,7 +147,7 @@ class JsonGateway:
 
 
 class _Exchange:
-    """Implements `dispatcher.Exchange` for one HTTP request."""
+    """Receives and sends the messages of one HTTP request, as a `dispatcher.Exchange`."""
 
     def __init__(self, method: Method, request: web.BaseRequest, body: "_RequestBody") -> None:
         # A `Response` would keep its body for as long as the connection waits for its next request.
@@ -159,6 +164,7 @@ class _Exchange:
         return message
 
     async def encode(self, response: Message, account: ResourceAccount) -> ResponseBody:
+        # Deferring the encoding until it is sent saves memory only if the body is sent in pieces.
         body = ResponseBody(account, may_defer=not self._method.streams_responses)
         if self._method.streams_responses:
             body.append(b'{"result":')

@@ -1,4 +1,4 @@
-"""The etcd port's listener, which passes connections to the gRPC server or the JSON gateway."""
+"""Accepts etcd client connections, and passes them to the gRPC server or the JSON gateway."""
 
 import asyncio
 import resource
@@ -18,16 +18,18 @@ from dkv.limits import (
     KIB,
 )
 
-# File descriptors for the per-user clients of the node, and for connections that are closing.
+# This process reaches its node through a pool of dkv clients, one per user credential, with spare
+# slots for new users and for admins. These descriptors are for that pool and for closing sockets.
 _RESERVED_FILES = 10 * (ETCD_MAX_USER_CLIENTS + 2 * ETCD_SPARE_CLIENTS) + 256
-# At the connection limit, accepting slows down, so that a new client has this long to log in.
+# At the connection limit, each new connection displaces an unauthenticated one. Accepting then
+# slows down, so that a new client has this long to log in.
 _LOGIN_GRACE_S = 1.0
 _TCP_OPTIONS = {
     # Keepalives detect vanished clients, which frees their watches and lock requests.
     "TCP_KEEPIDLE": 30,
     "TCP_KEEPINTVL": 10,
     "TCP_KEEPCNT": 3,
-    # The kernel would otherwise buffer unaccounted megabytes, and hide a slow reader's progress.
+    # The kernel would otherwise buffer megabytes per socket, and hide a slow reader's progress.
     "TCP_NOTSENT_LOWAT": 64 * KIB,
 }
 
@@ -41,6 +43,7 @@ class Port:
         self._tls = tls
         self._dispatcher = dispatcher
         self._json = JsonGateway(dispatcher)
+        # Each connection's buffers count against its user's memory budget.
         self._connections = Connections(
             _raise_connection_limit(), dispatcher.budgets, self._create_protocol
         )
@@ -94,6 +97,7 @@ class Port:
 def _raise_connection_limit() -> int:
     """Raise the open file limit, and return how many connections it allows."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    # ETCD_LOGIN_CONNECTIONS are additional slots for clients that have not authenticated yet.
     files = ETCD_MAX_CONNECTIONS + ETCD_LOGIN_CONNECTIONS + _RESERVED_FILES
     if hard != resource.RLIM_INFINITY:
         files = min(files, hard)

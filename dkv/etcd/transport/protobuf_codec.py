@@ -62,7 +62,7 @@ async def write_protobuf(response: Message, body: ResponseBody) -> None:
         return
     # An encoded message is the concatenation of its encoded fields and list elements.
     for field, value in response.ListFields():
-        if field.message_type in LARGE_NESTED_TYPES:
+        if field.message_type in LARGE_NESTED_TYPES:  # These can contain long lists themselves.
             for nested in value if is_repeated(field) else [value]:
                 placeholder = body.add_placeholder()
                 start = body.size

@@ -19,7 +19,8 @@ from dkv.limits import ETCD_MAX_REPLY_BYTES, KIB, MIB
 
 _LARGE_BYTES = 256 * KIB
 _CHUNK_BYTES = 32 * KIB  # How much is encoded or sent at once.
-# Smaller elements are not deferred: the overhead that handlers charge per element covers them.
+# Smaller elements are not deferred. Handlers count a fixed overhead per element against the user's
+# memory limit, which already covers an encoded copy of this size.
 _MIN_DEFERRED_ELEMENT_BYTES = 256
 
 
@@ -35,7 +36,7 @@ class ResponseBody:
     """The bytes of one response, which are charged to the call's account until they are sent.
 
     Args:
-        account: The call's memory account (see `budgets`).
+        account: Counts the memory that the call holds against its user's limit (see `budgets`).
         may_defer: False if the body will be sent in one piece, so deferring would save nothing.
 
     Attributes:

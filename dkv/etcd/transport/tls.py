@@ -1,4 +1,4 @@
-"""TLS for the etcd port, with certificates that are reloaded when their files change."""
+"""TLS for the etcd API, with certificates that are reloaded when their files change."""
 
 import asyncio
 import logging
@@ -33,7 +33,7 @@ class _ReloadableContext(ssl.SSLContext):
 
 
 class ServerTls:
-    """The port's TLS configuration.
+    """The server's TLS configuration.
 
     Args:
         cert: The server certificate, optionally followed by its chain.
@@ -124,7 +124,7 @@ class TlsSession:
     """The server's side of one TLS connection, without I/O. Its methods raise `ssl.SSLError`.
 
     asyncio's own TLS runs the handshake and decrypts as soon as bytes arrive, and buffers 256 KiB
-    for a paused connection. Neither that time nor that memory could be charged to a user.
+    for a paused connection. Neither that time nor that memory would count against a user's limits.
     """
 
     def __init__(self, context: ssl.SSLContext) -> None:

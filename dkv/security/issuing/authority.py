@@ -1,6 +1,10 @@
 """The certificate authority (CA), which signs all certificates of a cluster.
 
 Nodes do not need the CA's secret key, so it should not be stored on them.
+
+The CA's self-signed public key is distributed in the trust file (`Trust`), dkv's equivalent of a CA
+certificate. Signed data starts with a prefix for domain separation, followed by a msgpack array
+whose first element is the format version.
 """
 
 from hashlib import blake2b
@@ -57,7 +61,7 @@ class Authority:
 
         Args:
             name: The name of the node or client.
-            curve_key: The subject's public key, 32 bytes.
+            curve_key: The subject's public CurveZMQ key, 32 bytes.
             role: One of `ROLES`.
             now_ms: The current Unix time, which becomes the serial.
             days: The lifetime.

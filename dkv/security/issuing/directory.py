@@ -253,7 +253,7 @@ class CertificateDirectory:
         append_revocations(self.path, records)
 
     def has_x509(self, name: str) -> bool:
-        """Return whether `name` has an X.509 certificate for the etcd port."""
+        """Return whether `name` has an X.509 certificate for the etcd-compatible API."""
         return (self.path / f"{name}.etcd.crt").exists()
 
     def newest(self, name: str) -> Certificate | None:
@@ -285,6 +285,7 @@ class CertificateDirectory:
             *self._read_all_certificates(),
             *read_revocations(self.path),
         ]
+        # A serial is the time of issue, in Unix milliseconds.
         last_serial = max((item.serial for item in history if item.name == name), default=0)
         # Serials must increase even if the clock has gone backwards.
         serial = max(self._now_ms, last_serial + 1)

@@ -1,4 +1,4 @@
-"""Issue and renew dkv's own certificates together with the X.509 ones of the etcd port."""
+"""Issue and renew dkv's own certificates together with the X.509 certificates for its etcd API."""
 
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path

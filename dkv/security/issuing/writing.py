@@ -28,13 +28,14 @@ def write_secret(path: Path, kind: str, key: bytes, passphrase: str | None) -> N
 
     Args:
         path: The file to create.
-        kind: See `KeyRecord.kind`.
+        kind: "curve" for a CurveZMQ key, or "authority" for the CA's signing key.
         key: The secret key, 32 bytes.
         passphrase: If given, the key is encrypted with it.
 
     Raises:
         CertificateError: The file exists or cannot be written.
     """
+    # `ops` and `memory` are Argon2id's cost parameters. They are 0 for an unencrypted key.
     record = KeyRecord(version=1, kind=kind, ops=0, memory=0, salt=b"", payload=key)
     if passphrase:
         salt = os.urandom(pwhash.argon2id.SALTBYTES)
@@ -43,6 +44,7 @@ def write_secret(path: Path, kind: str, key: bytes, passphrase: str | None) -> N
         record = record._replace(
             ops=_ARGON2_OPS, memory=_ARGON2_MEMORY, salt=salt, payload=ciphertext
         )
+    # "(locked)" is the file format's marker for an encrypted key.
     comment = f"{kind} key of dkv: keep it secret" + (" (locked)" if passphrase else "")
     create_file(path, encode_pem(KEY_PEM_LABEL, pack(record), [comment]), 0o600)
 

@@ -3,10 +3,10 @@
     etcd-ca.crt                    The X.509 CA certificate.
     NAME.etcd.crt, NAME.etcd.key   A node's server certificate or a user's client certificate.
 
-The X.509 CA's key is derived from authority.key, so a cluster has a single root secret and
-passphrase. Every certificate gets a new key, so a renewal can never reinstate a stolen key. The
-key is written before the certificate. After an interruption the two do not match, and the next run
-replaces both.
+The X.509 CA's key is derived from authority.key, the key of dkv's native CA, so a cluster has a
+single root secret and passphrase. Every certificate gets a new key, so a renewal can never
+reinstate a stolen key. The key is written before the certificate. After an interruption the two do
+not match, and the next run replaces both.
 """
 
 import re
@@ -125,6 +125,8 @@ class X509Issuer:
         path = self._cert_path(check_name(name))
         old = _load_certificate(path)
         key_path = path.with_suffix(".key")
+        # A native dkv key for the name "NAME.etcd" has the same file name, and must not be
+        # replaced.
         if key_path.exists() and b"BEGIN DKV" in read_file(key_path):
             raise CertificateError(f"{key_path} is the key of {name}.etcd: choose another name")
         if old is None:
@@ -260,6 +262,7 @@ class X509Issuer:
         return is_user and start * 1_000 <= self._last_revocation_ms(name)
 
     def _last_revocation_ms(self, name: str) -> int:
+        # dkv's serials are Unix milliseconds, and a revocation covers everything up to its serial.
         serials = [
             record.serial
             for record in read_revocations(self._directory.path)
