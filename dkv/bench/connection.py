@@ -224,7 +224,7 @@ class LoadConnection:
         )
         # The header also carries the lowest sequence number that still awaits a reply.
         session_id = session.id if session else 0
-        lowest = session.lowest_pending_sequence if session else 0
+        lowest = session.lowest_sequence if session else 0
         self._message_id += 1
         op = self._load.put if is_put else self._load.get
         frame = op.build_message(

@@ -436,9 +436,7 @@ class RetryEngine:
         session = self._session
         frame = group.encode(
             message_id,
-            session.lowest_pending_sequence
-            if group.session == session.id
-            else group.first_sequence,
+            session.lowest_sequence if group.session == session.id else group.first_sequence,
             self.now_us,
             self._user,
         )

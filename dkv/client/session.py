@@ -43,7 +43,7 @@ class SessionSequence:
         return bool(self._in_flight) or now_us - self._last_used_us < self._ttl_us // 2
 
     @property
-    def lowest_pending_sequence(self) -> int:
+    def lowest_sequence(self) -> int:
         """The lowest sequence number in flight, or the next number if none is in flight."""
         return next(iter(self._in_flight), self._next_sequence)
 
@@ -59,7 +59,7 @@ class SessionSequence:
             The first sequence number, or 0 if the window is full.
         """
         first_sequence = self._next_sequence
-        if first_sequence + count - self.lowest_pending_sequence > SEQUENCE_WINDOW:
+        if first_sequence + count - self.lowest_sequence > SEQUENCE_WINDOW:
             return 0
         if self._in_flight and self._in_flight_bytes + size > CLIENT_WINDOW_BYTES:
             return 0

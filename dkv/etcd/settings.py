@@ -1,7 +1,8 @@
 """The settings that a node passes to its etcd port, as one line of JSON on standard input.
 
 The etcd port is the child process that serves etcd's API as a client of its dkv node.
-The keys travel this way because other programs can read a process's arguments and environment.
+
+The settings include secret keys, and other programs can read a process's arguments and environment.
 """
 
 import json
