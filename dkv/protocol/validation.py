@@ -55,8 +55,9 @@ class Validator:
                 case ("put", key, value) if type(key) is bytes and type(value) is bytes:
                     if 0 < len(key) <= self._max_key_bytes and len(value) <= self._max_value_bytes:
                         return Put(key, value)
-                case ("get", key) if type(key) is bytes and 0 < len(key) <= self._max_key_bytes:
-                    return Get(key)
+                case ("get", key) | ("get", key, False) if type(key) is bytes:
+                    if 0 < len(key) <= self._max_key_bytes:
+                        return Get(key)
         try:
             name = raw[0]
             # Without `builtin_types`, msgspec would accept base64 text instead of bytes.

@@ -110,7 +110,7 @@ def receive(raft: Raft, sender: Peer, msg: Message) -> None:
     """
     if type(msg) not in _FAST_PATH_TYPES:
         raft.request_maintenance()
-    if isinstance(msg, AppendEntries) and not _is_well_formed(msg):
+    if type(msg) is AppendEntries and not _is_well_formed(msg):
         raft.counters.add("appends_incoherent")
         return
     # Acknowledged indexes refer to committed entries, so they are valid regardless of the term.
@@ -120,7 +120,7 @@ def receive(raft: Raft, sender: Peer, msg: Message) -> None:
             return
     if _has_term(msg) and not _accept_term(raft, sender, msg):
         return
-    if isinstance(msg, PreVoteResponse) and raft.term < msg.term <= MAX_TERM:
+    if type(msg) is PreVoteResponse and raft.term < msg.term <= MAX_TERM:
         raft.become_follower(msg.term)
     handler = HANDLERS[type(raft.role), type(msg)]
     handler(raft, raft.role, sender, msg)

@@ -29,20 +29,18 @@ class ReadIndexQueue:
 
     Attributes:
         confirmed_round: The latest heartbeat round that a majority has acknowledged.
+        required_round: The round that would confirm all pending reads, or 0 if there are none.
     """
 
     def __init__(self) -> None:
         self.confirmed_round = 0
+        self.required_round = 0
         self._reads: deque[PendingRead] = deque()
-
-    @property
-    def required_round(self) -> int:
-        """The heartbeat round that would confirm all pending reads, or 0 if there are none."""
-        return self._reads[-1].round if self._reads else 0
 
     def add(self, read: PendingRead) -> None:
         """Queue a batch of reads."""
         self._reads.append(read)
+        self.required_round = read.round
 
     def advance(self, confirmed_round: int, commit_index: int) -> list[PendingRead]:
         """Remove and return the reads whose round is confirmed and whose index is committed."""
@@ -51,12 +49,15 @@ class ReadIndexQueue:
         ready_reads = []
         while reads and reads[0].round <= confirmed_round and reads[0].read_index <= commit_index:
             ready_reads.append(reads.popleft())
+        if not reads:
+            self.required_round = 0
         return ready_reads
 
     def drain(self) -> list[PendingRead]:
         """Remove and return all pending reads."""
         reads = list(self._reads)
         self._reads.clear()
+        self.required_round = 0
         return reads
 
 

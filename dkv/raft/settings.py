@@ -39,5 +39,6 @@ class RaftSettings(NamedTuple):
         The leader does not raise the cluster's feature level above the advertised level. The node
         can still read and apply everything up to the level of `release`.
         """
-        level, version = self.release
-        return Release(min(level, self.max_feature_level or level), version)
+        if not self.max_feature_level:
+            return self.release
+        return Release(min(self.release.level, self.max_feature_level), self.release.version)

@@ -65,6 +65,8 @@ class ReplySender:
 
     def flush(self) -> None:
         """Move the buffered replies to the outbox, keeping their order per connection."""
+        if not self._replies_by_client:
+            return
         for client, replies in self._replies_by_client.items():
             connection = ClientConnection(client)
             while replies:

@@ -16,6 +16,7 @@ from dkv_actors.gateway.pending import PendingRequest
 # A route is the way in which a request is served: as a write, as a read, by the leader, or locally
 # by the gateway. The values are the routes' stable labels in the metrics and the node status.
 ROUTE_LABELS = {"write": "write", "read": "read", "leader": "lead", "local": "here"}
+_OK = Code.OK  # Looking up an enum member is too slow to do for every request.
 
 
 class RequestStats:
@@ -55,7 +56,7 @@ class RequestStats:
             code: The outcome of the request.
             codes_by_index: The outcomes of individual operations that differ from `code`.
         """
-        if code is Code.OK and codes_by_index is None:
+        if code is _OK and codes_by_index is None:
             for name in request.op_names:
                 self._success_counts[name] += 1
         else:

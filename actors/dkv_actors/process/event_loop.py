@@ -18,6 +18,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from queue import SimpleQueue
+from typing import Any
 
 from zmq.backend import zmq_poll
 
@@ -47,6 +48,7 @@ from dkv_actors.net.mailbox import POLLIN, Context, Mailbox, ReadLimit
 from dkv_actors.net.peer_links import PeerLinks
 from dkv_actors.net.sockets import ClientPort, PeerPort
 from dkv_actors.process.crash_dump import ActorFailed
+from dkv_actors.process.waker import Waker
 from dkv_actors.process.watchdog import Watchdog
 
 _PEER_READ_LIMIT = ReadLimit(messages=256, bytes=4 * MIB)
@@ -114,8 +116,7 @@ class EventLoop:
         slots = [self._consensus, self._log, self._machine, self._gateway]
         self._slots: dict[Destination, _ActorSlot] = {slot.actor.name: slot for slot in slots}
         self._turn_order = slots * 2
-        # Other threads send an empty batch here to interrupt the loop's poll.
-        self._wakeup = Mailbox(context, "event_loop")
+        self._waker = Waker()
         self._log_may_be_slow = actors.log.may_be_slow
         self._background_batches: SimpleQueue[list[Message] | None] = SimpleQueue()
         self._background_results: deque[Outbox] = deque()
@@ -128,7 +129,7 @@ class EventLoop:
     def send(self, to: Local, msg: Message) -> None:
         """Send a message to an actor. Any thread may call this."""
         self._slots[to].mailbox.send([msg])
-        self._wakeup.send([])
+        self._waker.wake()
 
     def run(self) -> None:
         """Run until both the log actor and the state machine have stopped or failed."""
@@ -142,14 +143,14 @@ class EventLoop:
         background.join()
 
     def close(self) -> None:
-        """Close the mailboxes. Call this after `run` has returned."""
-        self._wakeup.close()
+        """Close the local sockets. Call this after `run` has returned."""
+        self._waker.close()
         for slot in self._slots.values():
             slot.mailbox.close()
 
     def _run_until_stopped(self) -> None:
-        sources = (self._peers, self._wakeup, self._clients)
-        poll_items = [(source.socket, POLLIN) for source in sources]
+        sources = (self._peers.socket, self._waker.fileno(), self._clients.socket)
+        poll_items: list[tuple[Any, int]] = [(source, POLLIN) for source in sources]
         timeout_ms = 0
         while not (self._log.has_stopped and self._machine.has_stopped):
             for socket, _event in zmq_poll(poll_items, timeout_ms):
@@ -165,7 +166,7 @@ class EventLoop:
             timeout_ms = self._compute_timeout_ms(now_us)
 
     def _handle_wakeup(self) -> None:
-        self._wakeup.receive()
+        self._waker.clear()
         if self._background_results:
             self._dispatch(self._background_results.popleft())
             self._log.is_in_background = False
@@ -229,7 +230,7 @@ class EventLoop:
         while (batch := self._background_batches.get()) is not None:
             # The loop's thread dispatches the outbox, because it owns the TCP sockets.
             self._background_results.append(self._run_turn(self._log, batch))
-            self._wakeup.send([])
+            self._waker.wake()
 
     def _run_turn(self, slot: _ActorSlot, batch: list[Message]) -> Outbox:
         actor = slot.actor
@@ -254,7 +255,7 @@ class EventLoop:
         """Send an outbox: frames immediately, and then one batch to each local actor."""
         batches: dict[Destination, list[Message]] = {}
         for to, item in outbox:
-            if isinstance(item, Message):
+            if not isinstance(item, bytes):
                 if to in self._slots:
                     batches.setdefault(to, []).append(item)
                 else:

@@ -46,7 +46,7 @@ _MAX_LONG_READS = 64
 _MAX_LONG_READS_PER_USER = _MAX_LONG_READS // 4
 
 
-class _QueueId(Struct, frozen=True, gc=False):
+class _QueueId(Struct, frozen=True, gc=False, cache_hash=True):
     """Identifies a queue, and is also the name of its job.
 
     Attributes:
