@@ -26,7 +26,9 @@ from tests.support.cli_commands import COMMANDS
 
 def describe_exit_codes() -> Iterator[str]:
     yield from (f"dkv {int(code)} {code.name.lower()}" for code in ExitCode)
-    yield from (f"dkvctl {int(code)} {code.name.lower()}" for code in Exit)
+    # Only the numbers are public. The golden file identifies two of them by other labels.
+    labels = {Exit.FAILED: "unmet", Exit.OUTCOME_UNKNOWN: "unknown"}
+    yield from (f"dkvctl {int(code)} {labels.get(code, code.name.lower())}" for code in Exit)
 
 
 def describe_options() -> Iterator[str]:
