@@ -193,8 +193,8 @@ def _bootstrap(log: _LogBuilder) -> None:
 
 def _write_keys(log: _LogBuilder) -> None:
     log.write(
-        "new keys, an empty value, bytes that are no text",
-        _request(_put(b"a"), _put(b"\xff", b"new keys, an empty value and a binary key")),
+        "new keys, an empty value and a binary key",
+        _request(_put(b"a"), _put(b"\xff", b"")),
     )
     log.write("several requests", _request(_put(b"a", b"2")), _request(_put(b"b"), author="bert"))
     log.write("conditions that hold", _request(_put(b"a", b"3", 3), _put(b"c", b"1", 0)))

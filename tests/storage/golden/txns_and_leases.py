@@ -124,9 +124,9 @@ STEPS: dict[str, list[RawOp] | int] = {
         for n in (5, 4, 3)
     ],
     "no lease expires yet": 1_999,
-    "one is renewed": [("one lease is renewed", 3)],
+    "one lease is renewed": [("renew", 3)],
     "the others expire, in the order of their ids": 1,
-    "history ends with an expiry": [("compaction at the revision of an expiry",)],
+    "compaction at the revision of an expiry": [("compact",)],
     "a key of that revision is created again": [_put(b"x5"), ("renew", 5)],
     "the renewed lease expires": 1_999,
     "a lease reaches its key limit": [
