@@ -30,7 +30,16 @@ def client(**options):
 def async_client(**options):
     return AsyncClient(ENDPOINT, **{"insecure": True, "timeout": 10, **options})
 def resource_counts():
-    return len(os.listdir("/proc/self/fd")), len(os.listdir("/proc/self/task"))
+    return len(os.listdir("/proc/self/fd")), sum(map(is_live, os.listdir("/proc/self/task")))
+def is_live(thread):
+    # Linux may still list a thread after it has been joined, but flags the thread as exiting.
+    PF_EXITING = 4
+    try:
+        with open(f"/proc/self/task/{thread}/stat") as stat:
+            flags = int(stat.read().rpartition(")")[2].split()[6])
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+    return not flags & PF_EXITING
 def resources_return_to(counts):
     deadline = time.monotonic() + 15
     while resource_counts() != counts and time.monotonic() < deadline:

@@ -72,7 +72,8 @@ def test_interrupted_command_keeps_the_previous_file(shell: Shell, signum: int) 
             )
             process.send_signal(signum)
             process.communicate()
-        if process.returncode != Exit.DONE:
+        # A signal that arrives between the rename and the exit is also too late.
+        if (shell.directory / "all").read_bytes() == b"good":
             break
     assert process.returncode == (-signum if signum == signal.SIGKILL else Exit.INTERRUPTED)
     assert (shell.directory / "all").read_bytes() == b"good"

@@ -111,6 +111,8 @@ def test_tail_and_top_follow_membership_changes(cluster: Cluster, tmp_path: Path
 
     with ctl.start("tail", "-o", "jsonl") as tail, ctl.start("top", "-o", "jsonl") as top:
         read_json_until(top, lambda frame: node_names(frame) == {"n1", "n2", "n3"})
+        # `tail` only reports members that join after it has started.
+        read_json_until(tail, lambda line: line.get("event") == "leader")
         assert operator.add_next() == "n4"
         read_json_until(top, lambda frame: "n4" in node_names(frame))
         read_json_until(tail, lambda line: line.get("event") == "joined" and line["node"] == "n4")

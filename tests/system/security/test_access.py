@@ -103,7 +103,7 @@ def test_an_empty_list_of_prefixes_does_not_mean_all(admin: Client, name: str) -
 
 
 def test_denied_renewal_loses_lease(admin: Client, app: Client, name: str) -> None:
-    lease = app.lease(2)
+    lease = app.lease(10)  # The denial must arrive before the lease expires, even under load.
     admin.access_remove(name)
     assert lease.lost.wait(WAIT_TIMEOUT_S)
     with pytest.raises(LeaseLost, match=f"renewal was denied .{name} has no grant"):
