@@ -1,4 +1,10 @@
-"""Contract test steps that compare log.db and the watermark file with their in-memory fakes."""
+"""Contract test steps that compare log.db and the watermark file with their in-memory fakes.
+
+The watermark file records the log's commit index, term and vote separately, so that a node can
+detect a log that has lost data. `GENESIS` is a log's first entry, derived from the cluster's
+bootstrap settings (`ClusterSeed`). A log's `base` is the position of the last entry that was
+trimmed from its start.
+"""
 
 import shutil
 from collections.abc import Callable
@@ -27,7 +33,7 @@ from tests.support.stores import MemoryLogStore, MemoryWatermarkStore, SimDisk
 GENESIS = genesis(ClusterSeed(b"", "contract", ("n1",)), ClusterLimits())
 HARD_STATE = HardState(DIRECTORY_FORMAT, "n1", 7, False, GENESIS.payload, GENESIS.checksum)
 _MAX_INDEX = 2**62
-_SIZES = (0, 20, 20, 300, 300, 5_000)
+_PAYLOAD_SIZES = (0, 20, 20, 300, 300, 5_000)
 
 
 def _commit(log_store: Any) -> None:
@@ -112,7 +118,7 @@ class LogPair:
         entries: list[Entry] = []
         for _ in range(rng.choice((0, 1, 1, 2, 4))):
             kind = rng.choice(list(EntryKind))
-            payload = rng.randbytes(rng.choice(_SIZES))
+            payload = rng.randbytes(rng.choice(_PAYLOAD_SIZES))
             if kind == EntryKind.INITIAL_CONFIG:
                 payload = pack_members([("n1", 7)])
             entries.append(
@@ -171,6 +177,7 @@ class LogPair:
 
     def _watermark(self, rng: Random) -> None:
         position = rng.randint(0, 2**60), rng.randint(0, 9), rng.randbytes(8)
+        # The file also stores the index that each peer's disk has acknowledged.
         acknowledged = tuple(
             DiskAck(rng.randint(1, 2**63 - 1), index) for index in range(rng.randint(0, 9))
         )

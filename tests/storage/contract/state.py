@@ -1,4 +1,10 @@
-"""Contract test steps that compare state.db with its in-memory fake."""
+"""Contract test steps that compare state.db with its in-memory fake.
+
+A version is one write to a key, and its id combines the revision and the sub-revision. The real
+store packs consecutive versions into rows called chunks. `Meta` is the metadata, such as the
+applied index, that each commit stores. A disk id is the random number that identifies a member's
+data directory.
+"""
 
 import shutil
 from collections.abc import Callable
@@ -17,7 +23,7 @@ from tests.support.stores import MemoryStateStore, SimDisk
 
 DISK_ID = 7
 KEYS = (b"", b"\0", b"a", b"a\0", b"a\0b", b"ab", b"b", b"long" * 60, b"\x7f", b"\x80", b"\xff\xff")
-_SIZES = (0, 0, 10, 10, 500, 500, 2_000, 6_000, 9_000)
+_VALUE_SIZES = (0, 0, 10, 10, 500, 500, 2_000, 6_000, 9_000)
 
 
 def _read_all(read: Callable[[int], list[Any]]) -> list[Any]:
@@ -112,12 +118,12 @@ class StatePair:
 
     def _add_to_revision(self, rng: Random) -> None:
         """Add another version at the same revision."""
-        revision, sub = self._last_revision()
-        if revision and sub + 1 < MAX_SUB_REVISIONS:
-            self._put(rng, revision, sub + 1)
+        revision, sub_revision = self._last_revision()
+        if revision and sub_revision + 1 < MAX_SUB_REVISIONS:
+            self._put(rng, revision, sub_revision + 1)
 
-    def _put(self, rng: Random, revision: int, sub: int) -> None:
-        value = rng.choice((None, *(rng.randbytes(n) for n in _SIZES)))
+    def _put(self, rng: Random, revision: int, sub_revision: int) -> None:
+        value = rng.choice((None, *(rng.randbytes(n) for n in _VALUE_SIZES)))
         author = rng.choice(("", "anna", "жа", "n" * 90))
         numbers = [rng.choice((0, 1, rng.randint(0, 2**60))) for _ in range(5)]
         created, count, lease, cluster_time_ms, wall_ms = numbers
@@ -126,7 +132,7 @@ class StatePair:
             version_id for version_id, (v, _checksum) in self._disk.versions.items() if v.key == key
         ]
         previous = max(earlier_ids, default=0)
-        version_id = id_at(revision, sub)
+        version_id = id_at(revision, sub_revision)
         version = Version(
             version_id,
             key,
@@ -217,7 +223,7 @@ class StatePair:
         self._open()
 
     def _diverge(self, rng: Random) -> None:
-        """Mark the state as diverged. The mark must survive without a clean shutdown."""
+        """Flag the state as differing from other replicas. The flag must survive a crash."""
         meta = self._meta(rng)._replace(diverged=True)
         self.compare("diverge", lambda state_store: state_store.mark_diverged(meta))
         self._kill(rng)

@@ -5,6 +5,9 @@ both implementations, and their visible state is compared after each step. A fai
 minimal sequence of steps and the seed that reproduces it:
 
     DKV_SEED=71 pytest tests/storage/contract
+
+The watermark file records the log's commit index, term and vote separately, so that a node can
+detect a log that has lost data.
 """
 
 from functools import partial
@@ -107,7 +110,7 @@ class _NoBufferReadStateStore(SqliteStateStore):
 
 
 class _NoPartialDropStateStore(SqliteStateStore):
-    """Does not update a chunk if only some of its versions are deleted."""
+    """Does not update a chunk (a row of several versions) if it is only partly deleted."""
 
     def drop(self, ids: list[int]) -> tuple[int, int]:
         result = super().drop(ids)

@@ -2,6 +2,9 @@
 
 A turn is one call of an actor's `handle`. Its writes are only certain to be durable when it is
 over.
+
+The watermark file records the log's commit index, term and vote separately, so that a node can
+detect a log that has lost data.
 """
 
 from collections.abc import Callable
@@ -26,6 +29,7 @@ from tests.support.stores import (
 )
 from tests.support.stores.disk import LOG, STATE, WATERMARK
 
+# The first entry of the log, derived from the cluster's bootstrap settings.
 GENESIS = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
 SECOND_ENTRY = create_entry(
     GENESIS.checksum,
@@ -79,6 +83,7 @@ def test_crash_during_turn_keeps_commits_atomic_and_ordered() -> None:
         assert (disk.term, disk.durable_votes()["watermark"]) == (0, (0, 0))
         disk.lose_unsynced(Random(seed))
         outcomes.add(read_log_state(disk))
+        # The watermark file has two slots, and a torn slot is None.
         torn_writes += None in disk.slots
     nothing_written = (False, 0, INITIAL_WATERMARK)
     log_written = (True, 1, INITIAL_WATERMARK)
@@ -157,18 +162,18 @@ def test_an_image_equals_the_disk_after_a_power_cut_and_can_be_restored() -> Non
 
 
 @pytest.mark.parametrize("part", [LOG, WATERMARK])
-@pytest.mark.parametrize("done", [False, True])
-def test_a_failed_sync_may_have_written_the_data(part: str, done: bool) -> None:
+@pytest.mark.parametrize("is_written", [False, True])
+def test_a_failed_sync_may_have_written_the_data(part: str, is_written: bool) -> None:
     disk = create_disk()
-    disk.fail_sync(part, done=done)
+    disk.fail_sync(part, done=is_written)
     with pytest.raises((DiskError, FatalError)):
         persist_entry(disk)
     disk.lose_unsynced()
     has_entry, term, watermark = read_log_state(disk)
-    assert has_entry == bool(term) == (part == WATERMARK or done)
+    assert has_entry == bool(term) == (part == WATERMARK or is_written)
     assert watermark == (
         INITIAL_WATERMARK._replace(current_term=1)
-        if done and part == WATERMARK
+        if is_written and part == WATERMARK
         else INITIAL_WATERMARK
     )
 
@@ -199,6 +204,7 @@ def test_every_write_to_a_full_disk_fails_with_that_reason() -> None:
 def test_corruption_is_tracked_per_file() -> None:
     disk = create_disk()
     image = disk.copy()
+    # Corrupt Raft's hard state in log.db, and the metadata in state.db.
     disk.corrupt("hard", Random(1))
     disk.corrupt("meta", Random(1))
     corrupt_image = disk.copy()

@@ -5,6 +5,11 @@ The directories are written by the real actors, which are shut down in one of th
     stopped   A clean shutdown, which leaves no WAL.
     idle      Killed after a pause, so the watermark file is up to date with the log.
     busy      Killed under load, so the watermark file lags behind the log.
+
+The watermark file records the log's commit index, term and vote separately, so that a node can
+detect a log that has lost data. In a turn, the log actor or the state machine handles one batch of
+messages. The workload records its progress, such as acknowledgements, as "marks" in a file of that
+name.
 """
 
 import tempfile

@@ -104,6 +104,7 @@ class Node:
         self._directory = data_directory
         self._open_files = open_files
         disk_space = MemoryDiskSpace(SimDisk())
+        # Create the node's actors from the workload's node configuration.
         self.actors = assemble(
             build_plan(directory),
             self.log_store,
@@ -114,6 +115,7 @@ class Node:
         )
 
     def _stores(self) -> Any:
+        # `staged` returns the store of a partially received snapshot.
         return SimpleNamespace(state_store=self._open_state_store, staged=self._directory.staged)
 
     def _open_state_store(self, disk_id: int) -> SqliteStateStore:
@@ -127,6 +129,7 @@ class Node:
     def replay_and_check_reads(self, baseline: Baseline) -> None:
         """Apply all committed entries of the log, and read everything."""
         applied = self.actors.machine._runner.state.applied_index
+        # `dispatched_index` is the last entry that the original state machine received.
         entries = [e for e in self._entries() if applied < e.index <= baseline.dispatched_index]
         applied_index = entries[-1].index if entries else applied
         messages: list[Any] = [Apply(tuple(entries))] if entries else []
@@ -148,6 +151,7 @@ class Node:
                 tuple(ClientRead(b"", NEVER_US, read, NO_CERTIFICATE) for read in reads),
             ),
         ]
+        # A deadline of 0 means that the state machine has more work to do.
         while batch or self.actors.machine.deadline == 0:
             outbox = self.actors.machine.handle(batch, _NOW)
             for _to, msg in outbox:
@@ -179,6 +183,7 @@ class Node:
     def compare_state(self, baseline: Baseline) -> None:
         state = self.actors.machine._runner.state
         model = baseline.history.model
+        # The data directory's id is random, but the model always uses 1.
         if state.meta()._replace(disk_id=1) != model.meta():
             raise UndetectedCorruptionError(f"metadata is {state.meta()}, expected {model.meta()}")
         actual = _sessions(state)

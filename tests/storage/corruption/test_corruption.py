@@ -4,6 +4,8 @@ The tests flip bits, zero, swap or revert pages, and truncate, delete or revert 
 must be detected at startup or on the leader's first heartbeat. A failure prints its seed:
 
     DKV_SEED=71 pytest tests/storage/corruption
+
+A baseline is an intact data directory, with an older copy and a record of its expected contents.
 """
 
 from collections import Counter
@@ -26,11 +28,11 @@ from tests.support.scratch import scratch_directory
 from tests.support.seeds import seed_ranges
 
 BASELINES_PER_MODE = 8
-CONTROL_RUNS = 100
+INTACT_RUNS = 100
 EXPECTED_EXIT_CODES = {
     "STORAGE_FAULT",
     "WRONG_DIRECTORY",
-    "NEWER_NEEDED",
+    "NEWER_NEEDED",  # A corrupt format version can look like that of a newer release.
     "DISK_UNWRITABLE",
     "MISCONFIGURED",
 }
@@ -82,7 +84,7 @@ def test_corrupt_directory_recovers_fully_or_is_refused(
 
 
 def test_intact_directory_starts(scratch: Path, baselines: list[Baseline]) -> None:
-    for seed in range(CONTROL_RUNS):
+    for seed in range(INTACT_RUNS):
         baseline = baselines[seed % len(baselines)]
         assert check_startup(scratch, baseline, baseline.files) == (STARTED, "")
 

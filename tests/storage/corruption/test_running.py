@@ -5,6 +5,9 @@ be detected too, because they would silently truncate lists, usage totals and ba
 prints its seed:
 
     DKV_SEED=71 pytest tests/storage/corruption
+
+A baseline is an intact data directory, with an older copy and a record of its expected contents.
+Tests marked `scalable` run at a larger size under `make test-long`, which sets `IS_LONG`.
 """
 
 import os
@@ -51,6 +54,7 @@ class RunningNode:
         self._node.state_store._read("PRAGMA shrink_memory")
         self._node.state_store._last_read = []
         self._node.compare_versions(self.baseline)
+        # The operation "space" totals the storage usage.
         self._node.check_reads(
             self.baseline, self._state.applied_index, reads=(*READS, pack((operation("space"),)))
         )

@@ -1,4 +1,8 @@
-"""Runs the real startup code on a crash image and checks that no acknowledged data is lost."""
+"""Runs the real startup code on a crash image and checks that no acknowledged data is lost.
+
+The watermark file records the log's commit index, term and vote separately, so that a node can
+detect a log that has lost data.
+"""
 
 from contextlib import ExitStack
 from pathlib import Path
@@ -40,6 +44,7 @@ class _RecoveredNode:
         self._directory = data_directory
         self._files = files
         disk_space = MemoryDiskSpace(SimDisk())
+        # Create the node's actors from the workload's node configuration.
         self.actors = assemble(
             build_plan(directory),
             self.log_store,
@@ -52,6 +57,7 @@ class _RecoveredNode:
         self._scan()
 
     def _stores(self) -> Any:
+        # `staged` returns the store of a partially received snapshot.
         return SimpleNamespace(state_store=self._open_state_store, staged=self._directory.staged)
 
     def _open_state_store(self, disk_id: int) -> SqliteStateStore:
@@ -61,6 +67,7 @@ class _RecoveredNode:
 
     def _scan(self) -> None:
         """Run the state machine until it has finished its startup scan of state.db."""
+        # A deadline of 0 means that the state machine has more work to do.
         while self.actors.machine.deadline == 0:
             self.actors.machine.handle([], _NOW)
 
@@ -107,7 +114,8 @@ class _RecoveredNode:
         if expected is None:
             return f"state.db has {meta}, which was never applied"
         # Compaction may have made any amount of progress, so its fields are ignored. The startup
-        # scan has verified `id_sum`, and the next check ensures that no deleted key has reappeared.
+        # scan has verified the sum of all version ids, and the next check ensures that no deleted
+        # key has reappeared. The data directory's id is random, but the model always uses 1.
         if expected != meta._replace(
             disk_id=1, id_sum=expected.id_sum, purged_id=expected.purged_id
         ):

@@ -77,9 +77,8 @@ class Disk:
                 self._names[name].unsynced.append(Change(offset, None))
             case EventKind.SYNC:
                 self._names[name].sync()
-            case (
-                EventKind.FAILED_SYNC
-            ):  # Linux reports a failed sync once, and then discards the dirty pages.
+            case EventKind.FAILED_SYNC:
+                # Linux reports a failed sync once, and then discards the dirty pages.
                 self._names[name].unsynced.clear()
 
     def _rename(self, change: dict[str, File | None]) -> None:

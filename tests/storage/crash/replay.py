@@ -1,4 +1,7 @@
-"""Replays a trace on the disk model and checks recovery from simulated power cuts."""
+"""Replays a trace on the disk model and checks recovery from simulated power cuts.
+
+The workload records its progress, such as acknowledgements, as "marks" in a file of that name.
+"""
 
 import shutil
 from pathlib import Path

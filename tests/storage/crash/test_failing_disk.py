@@ -1,4 +1,9 @@
-"""After a failed sync or a partial write, a node exits without acknowledging anything more."""
+"""After a failed sync or a partial write, a node exits without acknowledging anything more.
+
+The watermark file records the log's commit index, term and vote separately, so that a node can
+detect a log that has lost data. The workload records its progress, such as acknowledgements, as
+"marks" in a file of that name.
+"""
 
 from pathlib import Path
 from random import Random

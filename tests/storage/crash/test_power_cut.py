@@ -5,6 +5,9 @@ crash images: directories as a power cut could have left them. The real startup 
 image.
 
     DKV_SEED=7 DKV_IMAGES=100000 pytest tests/storage/crash
+
+The workload records its progress, such as acknowledgements, as "marks" in a file of that name.
+Tests marked `scalable` run at a larger size under `make test-long`, which sets `IS_LONG`.
 """
 
 import os
@@ -66,6 +69,7 @@ def choose_crash_points(events: list[Event], seed: int, images: int) -> list[int
     first_acks = []
     just_started = True
     for number, event in enumerate(events):
+        # A node opens its lock file first.
         just_started |= event.name == "lock"
         if (event.kind, event.name) == (EventKind.WRITE, "marks") and type(
             unpack(event.content)
@@ -165,6 +169,7 @@ def test_commit_is_reported_even_if_store_polled_it_first(scratch: Path) -> None
     workload = Workload(scratch, 1, 1, "concurrent")
     workload.acknowledge_recovered_log()
     while (index := workload.machine._commits.in_flight_index) is None:
+        # In a turn, the actors handle one batch of messages.
         workload.turn()
     # Compaction waits like this before it deletes a version that belongs to the running commit.
     workload.state_store.poll_commit(wait=True)

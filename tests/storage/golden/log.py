@@ -3,6 +3,10 @@
 `generate_records` builds the log for the current release. `replay` applies a recorded log with the
 current code, so that the results can be compared. In a record, "about" describes the entry and
 "answers" holds its responses.
+
+The feature level is dkv's equivalent of etcd's cluster version. A session deduplicates retried
+writes by their sequence numbers and a digest of their operations. A grant gives a principal access
+to a key prefix, whereas the operation "grant" creates a lease.
 """
 
 from collections.abc import Iterator
@@ -162,7 +166,7 @@ def _request(
     )
     if level >= FEATURE_LEVEL_3 or not session:
         return request
-    # A gateway of dkv 0.4 writes a short digest until it learns the cluster's level.
+    # A node of dkv 0.4 writes a short digest until it learns the cluster's level.
     author, session, sequence, lowest_pending, digest, ops = unpack(request, use_list=False)
     return pack((author, session, sequence, lowest_pending, int.from_bytes(digest[:7]), ops))
 
@@ -180,6 +184,7 @@ def _put(key: bytes, value: bytes = b"v", expected: int | None = None) -> RawOp:
 
 
 def _bootstrap(log: _LogBuilder) -> None:
+    # The seed holds the bootstrap settings: CA key, cluster token and member names.
     seed = ClusterSeed(b"", "golden", ("n1", "n2"))
     log.apply_entry(
         "the cluster's seed and limits", EntryKind.GENESIS, genesis(seed, LIMITS).payload
@@ -353,6 +358,7 @@ def _upgrade_to_current_level(log: _LogBuilder) -> None:
         ],
     )
     log.apply_entry(
+        # The random nonce distinguishes clusters that have the same bootstrap settings.
         "the nonce of a new cluster",
         EntryKind.BOOTSTRAPPED,
         pack_bootstrapped(CURRENT_RELEASE.level, b"a nonce."),
@@ -428,6 +434,8 @@ def _add_users(log: _LogBuilder) -> None:
     put = _request_from(user, _put(b"pg"))
     log.write("a user writes once it exists", put, _request_from(ADMIN, add, add, ("begin",)), put)
     password_id = log.replica.state.access.users["pg"].password_id
+    # Only the process that serves etcd's API, which has no certificate, may store a key for auth
+    # tokens.
     store = ("access_token_key", "pg", password_id, b"k" * 32)
     stale = ("access_token_key", "pg", bytes(32), b"k" * 32)
     log.write(

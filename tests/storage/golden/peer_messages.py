@@ -14,6 +14,7 @@ from dkv.messages.codec import encode_frame
 from dkv.messages.entries import CHECKSUM_BYTES
 from dkv.messages.messages import PEER_MESSAGE_TYPES, Envelope
 
+# The header of each frame, which identifies the cluster, the sender and the receiver.
 ENVELOPE = Envelope(
     bytes(range(CLUSTER_ID_BYTES)),
     b"\1" * CHECKSUM_BYTES,

@@ -1,4 +1,9 @@
-"""Runs a node with sample data to record golden files, and reads the same data back."""
+"""Runs a node with sample data to record golden files, and reads the same data back.
+
+The JSON keys are fixed by the recorded files: "answer" is a response, "earlier" a read at the
+compacted revision, "disk" the id of the data directory, and "formed" the log positions of the
+bootstrap.
+"""
 
 import tarfile
 import tempfile
@@ -18,6 +23,7 @@ from tests.support.raw_client import RawClient, RawConnection, expect_ok, open_s
 from tests.support.requests import txn
 from tests.support.waiting import WAIT_TIMEOUT_S
 
+# The watermark file records the log's commit index, so that a node can detect lost entries.
 FILES = ("log.db", "state.db", "watermark")
 COMPACTED_REVISION = 11  # The oldest revision that can still be read.
 RETRIED_WRITE = ("put", b"in a session", b"once")
@@ -129,6 +135,7 @@ def read_access(cluster: Cluster) -> dict[str, Any]:
 
 def exchange(connection: RawConnection, op: Any, session: int) -> dict[str, Any]:
     """Send an operation and return it together with its result as JSON."""
+    # `first` is the sequence number within the session, or 0 without a session.
     result = expect_ok(connection.send(op, session=session, first=min(session, 1)))
     return {"op": to_json(op), "session": session, "result": to_json(result)}
 
@@ -199,6 +206,7 @@ def inspect_directory(directory: Path) -> dict[str, Any]:
         "disk": hard_state.disk_id,
         "term": hard_state.term,
         "last": [recovered.last.index, recovered.last.term, recovered.last.checksum.hex()],
+        # The seed holds the bootstrap settings.
         "cluster": recovered.seed.cluster_id().hex(),
         "limits": recovered.limits._asdict(),
         "members": [list(member) for member in config.members],

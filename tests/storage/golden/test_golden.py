@@ -2,6 +2,9 @@
 
 A later release may add fields to a response, but must not remove or change any. The package
 docstring describes the files.
+
+The JSON keys of the recorded files are fixed: "about" is a description, "answer" a response, and
+"letter" a message type.
 """
 
 import json
@@ -117,11 +120,11 @@ def test_node_serves_recorded_data_directory(release: Path, tmp_path: Path) -> N
 
 def check_leases_and_txns(cluster: Cluster, exchanges: list[dict[str, Any]]) -> None:
     assert sample_node.read_leases(cluster) == sample_node.LEASES
-    with sample_node.connect(cluster) as caller:
+    with sample_node.connect(cluster) as connection:
         for expected in exchanges:
             assert (
                 sample_node.exchange(
-                    caller, peer_messages.from_json(expected["op"]), expected["session"]
+                    connection, peer_messages.from_json(expected["op"]), expected["session"]
                 )
                 == expected
             )

@@ -1,6 +1,6 @@
 """Obsolete formats are refused without being modified, and dkv 0.4.0 can convert them.
 
-"Level" is the cluster's feature level (see `dkv.release`). Level 2 is no longer supported.
+"Level" is the cluster's feature level, like etcd's cluster version. Level 2 is no longer supported.
 """
 
 import json
@@ -40,6 +40,7 @@ def restore(cluster: MixedVersionCluster, backup: Path) -> subprocess.CompletedP
 
 
 def read_data_files(directory: Path) -> list[bytes]:
+    # The watermark file records the log's commit index, so that a node can detect lost entries.
     return [(directory / name).read_bytes() for name in ("log.db", "state.db", "watermark")]
 
 
@@ -96,8 +97,8 @@ def test_a_directory_at_level_2_is_refused_until_0_4_upgrades_it(
     cluster.wait_serving()
     expected = json.loads((RELEASES / "0.3" / "expected.json").read_text())
     assert sample_node.read_leases(cluster) == sample_node.LEASES
-    # The session stores this write with the old, short digest. The retry must still be
-    # deduplicated.
+    # A session recognizes a retry by a digest of its operations, which was shorter at level 2. The
+    # retry must still get the recorded response ("answer").
     assert (
         sample_node.send_session_write(cluster, expected["session"]["session"])
         == expected["session"]["answer"]

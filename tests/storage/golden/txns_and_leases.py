@@ -1,4 +1,4 @@
-"""The part of the golden log that covers transactions and leases (feature level 2).
+"""The part of the golden log that covers transactions and leases.
 
 Each step is either the operations of one request, or the number of milliseconds that pass before an
 EXPIRE entry.
@@ -31,6 +31,7 @@ _PUTS_TO_FILL_LEASE = [
     _put(b"m" + number.to_bytes(2), lease=8) for number in range(MAX_KEYS_PER_LEASE)
 ]
 
+# One example of each write operation that was introduced together with transactions.
 ONE_OF_EACH = (
     ("grant", 1, 0),
     _put(b"o", lease=1),
@@ -60,6 +61,7 @@ STEPS: dict[str, list[RawOp] | int] = {
         _put(b"t/1", b"5", keep_lease=True),
         _put(b"t/2", lease=1, keep_value=True),
         _put(b"t/2", b"detached"),
+        # `stamp` appends a unique, increasing suffix to the key.
         _put(b"q/", stamp=True),
         txn(*[_put(b"q/", stamp=True)] * 11),
     ],

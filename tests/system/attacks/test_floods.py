@@ -1,4 +1,7 @@
-"""Connections that send faster than a node reads must not exhaust its memory or starve others."""
+"""Connections that send faster than a node reads must not exhaust its memory or starve others.
+
+The `node` fixture is a running single-node cluster.
+"""
 
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, suppress
@@ -100,6 +103,7 @@ def test_messages_of_one_connection_stay_in_order(node: Cluster) -> None:
 
 def test_full_client_window_is_accepted(node: Cluster) -> None:
     put = operation("put", key=b"k", value=bytes(MIB - KIB))
+    # The window is the number of request bytes that a client may have in flight.
     count = CLIENT_WINDOW_BYTES // MIB
     with ProtocolClient(node, "n1", "writer") as client:
         for _ in range(count):

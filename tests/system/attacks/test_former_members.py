@@ -1,6 +1,9 @@
 """An attacker with the key of a removed or stopped member sends forged peer messages.
 
 The attacker also has that member's data directory, and so knows the ids that peers check.
+
+A disk id is the random number that identifies a member's data directory. A boot id identifies one
+run of its process, and the genesis checksum identifies the cluster's first log entry.
 """
 
 import shutil
@@ -85,6 +88,7 @@ def forge_messages(term: int) -> Iterator[Any]:
     yield Heartbeat(
         term=term + 1, round=1, commit_index=0, match_index=FAR_FUTURE, min_match_index=0
     )
+    # `Hello` advertises member addresses. The last two messages make their receiver exit.
     yield Hello(
         FAR_FUTURE, (MemberWithDiskId(7, MemberAddress("n9", "127.0.0.1:1", b"k" * 32, "")),)
     )
@@ -154,6 +158,7 @@ def test_key_of_removed_member_is_rejected(cluster: Cluster) -> None:
         Client(cluster.endpoints("n1"), role="node", cacert=certs / "trust", **files) as kv,  # type: ignore[arg-type]
         pytest.raises(RequestError) as exc_info,
     ):
+        # A joining node requests the cluster's settings with this operation.
         kv.execute("introduce")
     assert exc_info.value.code is Code.NOT_INVITED
 

@@ -1,4 +1,7 @@
-"""An authenticated client cannot exhaust a node's request slots or connection slots."""
+"""An authenticated client cannot exhaust a node's request slots or connection slots.
+
+The `node` fixture is a running single-node cluster.
+"""
 
 from collections.abc import Iterator
 from contextlib import ExitStack

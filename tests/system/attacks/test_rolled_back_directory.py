@@ -2,6 +2,8 @@
 
 It has lost entries that it acknowledged. Its peers detect that even after a restart, because they
 persist each member's acknowledged index in their watermark file.
+
+A disk id is the random number that identifies a member's data directory.
 """
 
 import shutil

@@ -1,4 +1,7 @@
-"""After a member's key has been rotated, the old key can no longer act for that member."""
+"""After a member's key has been rotated, the old key can no longer act for that member.
+
+A disk id is the random number that identifies a member's data directory.
+"""
 
 import signal
 from typing import Any
@@ -40,6 +43,7 @@ def test_old_key_cannot_change_member_address(cluster: Cluster) -> None:
 
     forged_addresses = {"peer_address": "127.0.0.1:1", "client_address": "127.0.0.1:2"}
     with ProtocolClient(cluster, cluster.leader(), pair=stolen_pair) as attacker:
+        # A client authenticates by presenting its certificate.
         assert reply_code(attacker.present(stolen_certificate)) == "ok"
 
         # The old key works until the member has reported its new key to the leader. Polling with
@@ -50,6 +54,7 @@ def test_old_key_cannot_change_member_address(cluster: Cluster) -> None:
                 "join",
                 name=name,
                 disk=member["disk"],
+                # The highest feature level (cluster version) that the node supports.
                 level=CURRENT_RELEASE.level,
                 **real_addresses,
             )

@@ -2,6 +2,8 @@
 
 Any CURVE key completes the handshake. A client authenticates afterwards, by presenting its
 certificate in a request.
+
+The `node` fixture is a running single-node cluster.
 """
 
 import ctypes
@@ -131,6 +133,7 @@ def test_reply_is_not_delivered_to_another_key(node: Cluster) -> None:
     """An admin disconnects during a long poll, and an attacker reuses the admin's routing id."""
     same_routing_id = [(zmq.ROUTING_ID, b"app-1")]
     with ProtocolClient(node, "n1", "admin", options=same_routing_id) as admin:
+        # `tail` is a long poll for new log entries.
         admin.send(operation("tail", wait_ms=8_000), ttl_ms=10_000)
         assert reply_code(admin.request("members")) == "ok"
     with ProtocolClient(node, "n1", options=same_routing_id) as attacker, node.client() as kv:
@@ -203,6 +206,7 @@ def test_connection_with_self_chosen_routing_id_is_closed() -> None:
         assert port.socket.poll(5_000)
         assert port.drain(ReadLimit(10, 1_000)) == []
         dealer.wait_for_disconnect()
+    # A "foreign id" is a routing id that the node has not assigned.
     wait_until(lambda: counters.get("messages_under_a_foreign_id"), "the message is counted")
     shutdown_thread = threading.Thread(target=context.term, daemon=True)
     shutdown_thread.start()
@@ -231,6 +235,7 @@ def test_too_many_unauthenticated_messages_close_connection(node: Cluster) -> No
             attacker.send_frames(b"noise")
         attacker.wait_for_disconnect()
         kv.put(b"k", b"v")
+        # This counter is the number of unauthenticated connections that the node has closed.
         assert kv.status()["gateway"]["counters"]["guests_ended"] == 1
 
 

@@ -1,4 +1,7 @@
-"""Backups of real nodes: saving under load, restoring, and rejecting corrupt files."""
+"""Backups of real nodes: saving under load, restoring, and rejecting corrupt files.
+
+The `node` fixture is a running single-node cluster.
+"""
 
 import json
 import os
@@ -103,6 +106,7 @@ def test_backup_taken_under_load_restores_to_the_same_hash(
                 assert summarize(kv.list(b"key/")) == expected
                 assert summarize(kv.list(b"")) == items_at_backup
         with new_cluster.client() as kv:
+            # A restore skips at least FIXED_JUMP revisions, so that no revision is used twice.
             assert kv.put(b"new", b"v").revision > metadata["revision"] + FIXED_JUMP
         assert Ctl(new_cluster, tmp_path).run("check", "hash").code == Exit.DONE
         new_cluster.stop("n2")

@@ -40,6 +40,7 @@ def test_one_surviving_data_directory_recovers_all_data(cluster: Cluster, tmp_pa
     )
     assert result.returncode == 0, result.stderr
     assert f"The newest data: {old_dir}" in result.stdout
+    # All members must restore with the same random salt, which determines the new cluster id.
     salt = result.stdout.split("--salt ")[1].split()[0]
     for name in ("n2", "n3"):
         assert restore(cluster, file, name, "--salt", salt).returncode == 0
@@ -60,4 +61,5 @@ def test_one_surviving_data_directory_recovers_all_data(cluster: Cluster, tmp_pa
         with cluster.client(name) as kv:
             assert read_items(kv) == expected
     with cluster.client() as kv:
+        # A restore skips at least FIXED_JUMP revisions, so that no revision is used twice.
         assert kv.put(b"new", b"v").revision > FIXED_JUMP + 200

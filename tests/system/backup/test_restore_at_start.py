@@ -1,4 +1,7 @@
-"""`dkv restore --if-empty` runs before every node start, as in a Kubernetes init container."""
+"""`dkv restore --if-empty` runs before every node start, as in a Kubernetes init container.
+
+The nodes of a `UniformCluster` have identical options, and are named 1, 2, 3 and so on.
+"""
 
 import subprocess
 import sys
@@ -93,6 +96,7 @@ def test_joining_node_without_the_backup_hash_restarts_its_join(tmp_path: Path) 
         with closing(SqliteLogStore(pods.data_dir("4") / "log.db")) as log:
             hard_state = log.hard_state()
             assert hard_state is not None
+            # The first log entry (genesis) is derived from the bootstrap settings (seed).
             seed, limits = read_seed(hard_state)
             first_entry = genesis(seed._replace(backup=b""), limits)
             log.set_hard_state(

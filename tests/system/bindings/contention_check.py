@@ -2,6 +2,9 @@
 
 Mutual exclusion is checked in two independent ways: by the contenders' timestamps, and by the order
 in which the store applied their writes, which are guarded by the lock.
+
+A holder writes `enter:NAME:TOKEN` after acquiring the lock, and `leave:NAME:TOKEN` before releasing
+it.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,6 +1,9 @@
 """The contention checker accepts a correct run, and detects each violation in a corrupted run.
 
 The run has two contenders, a and b. contender.py describes the format of their output.
+
+A turn is one period of holding the lock. Its holder writes `enter:NAME:TOKEN` and then
+`leave:NAME:TOKEN`, where TOKEN is the fencing token.
 """
 
 import pytest

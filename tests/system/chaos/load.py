@@ -1,4 +1,8 @@
-"""The workload of a chaos run: clients that read and write a few keys and record a history."""
+"""The workload of a chaos run: clients that read and write a few keys and record a history.
+
+In a history entry, "call" and "ret" are the invocation and return times, and "ret" is None without
+a successful response. "out" is the value that was read, and "store" is the store's revision.
+"""
 
 import asyncio
 import time

@@ -10,6 +10,10 @@ A write with an unknown outcome is removed from the history if it is not in the 
 gets its revision from the log, and its return time from the first read that observed it, if any.
 As in etcd's robustness tests, this shrinks the search space of the linearizability checker, which
 verifies the order of the operations afterwards.
+
+In a history entry, "call" and "ret" are the invocation and return times, and "ret" is None without
+a successful response. "out" is the value that was read, and the operation "cap" is a
+compare-and-put.
 """
 
 from collections import Counter, defaultdict
@@ -54,6 +58,7 @@ class Replay(NamedTuple):
 
 def replay(entries: list[Entry]) -> Replay:
     disk = SimDisk()
+    # The first entry holds the cluster's bootstrap settings and limits.
     _bootstrap, limits = read_genesis(entries[0])
     state = State(MemoryStateStore(disk, 1), limits)
     for entry in entries:
@@ -122,6 +127,7 @@ class _LogIndex:
 
 def client_name(operation: HistoryEntry) -> str:
     """Return the certificate name of the client that sent the operation."""
+    # A worker's id is 100 times its client's number, plus its own number.
     return f"c{operation['client'] // 100}"
 
 

@@ -1,4 +1,7 @@
-"""Performs one chaos run: starts a cluster and a workload, injects faults, and verifies."""
+"""Performs one chaos run: starts a cluster and a workload, injects faults, and verifies.
+
+Reconciliation compares the clients' history with the Raft log, and resolves unknown outcomes.
+"""
 
 import asyncio
 import json
@@ -91,6 +94,7 @@ async def _run_load_with_faults(
 
 
 def _summarize(load: Load, result: Reconciliation, cluster: ChaosCluster) -> str:
+    # "ret" is the return time, which only acknowledged operations have.
     ack_count = sum(1 for entry in load.history if entry["ret"] is not None)
     failures = "".join(
         f"; {name} failed, {reason}" for name, reason in cluster.failed_nodes.items()

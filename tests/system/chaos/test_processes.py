@@ -1,4 +1,7 @@
-"""Runs the chaos test for each kind of fault: once briefly, or twice at length with DKV_LONG."""
+"""Runs the chaos test for each kind of fault: once briefly, or twice at length with DKV_LONG.
+
+Tests marked `scalable` run at a larger size under `make test-long`, which sets `IS_LONG`.
+"""
 
 import os
 import tempfile

@@ -1,6 +1,10 @@
 """Tests of the chaos checker that compares a client history with the Raft log.
 
 `tests.system.chaos.history` describes the fields of a history entry.
+
+In a history entry, "call" and "ret" are the invocation and return times, and "ret" is None without
+a successful response. "out" is the value that was read, and the operation "cap" is a
+compare-and-put.
 """
 
 from typing import Any

@@ -1,6 +1,8 @@
 """The checks at the end of a chaos run, after all faults have been repaired.
 
 The replicas are compared with each other, with their Raft logs and with the clients' history.
+
+Reconciliation compares the clients' history with the Raft log, and resolves unknown outcomes.
 """
 
 import json

@@ -1,4 +1,7 @@
-"""`dkvctl bench` reports consistent numbers on a running cluster, with and without faults."""
+"""`dkvctl bench` reports consistent numbers on a running cluster, with and without faults.
+
+The `node` fixture is a running single-node cluster.
+"""
 
 import json
 import signal
@@ -36,11 +39,13 @@ def test_each_put_is_one_revision_and_no_key_is_left_behind(
         report = run_bench(ctl, "put", "--seconds=1.5", "--warmup=0.2", *extra_args)
         assert report["errors"] == {}
         assert report["puts"]["count"] == report["operations"] > 20
+        # "all" also counts the puts outside the measured interval.
         assert count_new_revisions(report) == report["all"]["puts"] >= report["puts"]["count"]
         assert report["nodes"].keys() == set(cluster.names)
         roles = [node["role"] for node in report["nodes"].values()]
         assert roles.count("leader") == 1
         for node in report["nodes"].values():
+            # CPU microseconds for the whole process, and for each of its parts.
             cpu_us = node["us"]
             assert cpu_us["process"] == pytest.approx(
                 sum(cpu_us.values()) - cpu_us["process"], abs=0.1
@@ -51,6 +56,7 @@ def test_each_put_is_one_revision_and_no_key_is_left_behind(
             assert node["us_per_sync"] > 0
     with cluster.client() as kv:
         assert kv.count(b"bench/") == 0
+        # "machine" is the status of the state machine.
         assert kv.status()["machine"]["sessions"] <= 1  # The benchmark closed its sessions.
 
 

@@ -1,4 +1,7 @@
-"""`dkvctl check` on a running cluster."""
+"""`dkvctl check` on a running cluster.
+
+The `node` fixture is a running single-node cluster.
+"""
 
 import json
 import signal
@@ -23,6 +26,7 @@ def test_linearizability_check_passes_and_removes_its_keys(
     history = read_history((tmp_path / "h.jsonl").read_text().splitlines())
     assert len(history) > 50
     assert {operation.node for operation in history} >= set(cluster.names)
+    # "cap" is a compare-and-put.
     assert {operation.op for operation in history} == {"get", "put", "cap", "delete"}
     assert check(history).verdict is KeyVerdict.LINEARIZABLE
     with cluster.client() as kv:

@@ -1,4 +1,8 @@
-"""`dkv local` and `dkvctl`, as a new user would use them."""
+"""`dkv local` and `dkvctl`, as a new user would use them.
+
+`Local` runs the development cluster of `dkv local`. Its `terminal` executes the commands of a
+documentation page, and checks their output.
+"""
 
 import json
 import os

@@ -2,6 +2,8 @@
 
 `dkvctl` starts the command through a guard process, which kills the command and its descendants if
 the lock is lost or `dkvctl` dies.
+
+The `start` fixture runs `dkvctl` in the background, optionally with a shell script as its command.
 """
 
 import fcntl

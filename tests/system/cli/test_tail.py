@@ -1,4 +1,9 @@
-"""`dkvctl tail`, `dkvctl top` and their `NodeSet`, during failover and membership changes."""
+"""`dkvctl tail`, `dkvctl top` and their `NodeSet`, during failover and membership changes.
+
+`tail` streams committed operations and node events, such as "away" (unreachable) and "back". `top`
+shows the load of each node, one frame per interval. `NodeSet` keeps a client for each member. The
+`node` fixture is a running single-node cluster.
+"""
 
 import asyncio
 import json

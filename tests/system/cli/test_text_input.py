@@ -86,9 +86,8 @@ def test_invalid_env_file_is_reported(
     (standalone_shell.directory / ".env").write_bytes(content)
     assert message in _last_error_line(standalone_shell.run("dkv", "--insecure"))
     (standalone_shell.directory / ".env").unlink()
-    (
-        standalone_shell.directory / ".env"
-    ).mkdir()  # This is a common name for a virtual environment.
+    # A virtual environment is often named .env.
+    (standalone_shell.directory / ".env").mkdir()
     assert b"Three ways to begin" in standalone_shell.run("dkv").stdout
 
 

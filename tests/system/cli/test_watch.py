@@ -1,4 +1,7 @@
-"""`dkvctl watch` writing to a pipe, and running a command for each event."""
+"""`dkvctl watch` writing to a pipe, and running a command for each event.
+
+The `start` fixture runs `dkvctl` in the background, optionally with a shell script as its command.
+"""
 
 import json
 import os

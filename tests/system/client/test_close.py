@@ -1,4 +1,10 @@
-"""Closing a client: twice, from another thread or task, during calls, and using it afterwards."""
+"""Closing a client: twice, from another thread or task, during calls, and using it afterwards.
+
+Each test runs a script in a new process, where `client()` connects to a running node. `outcome()`
+calls a function, and returns its error as text or "done". `resource_counts()` counts open file
+descriptors and threads. `NODE` is the node's process id. Tailing the Raft log (`tails`) serves as a
+call that blocks.
+"""
 
 from tests.support.processes.programs import Programs
 
@@ -76,6 +82,7 @@ outcomes = []
 kv.put("k", "v")
 
 def calls_in_flight():
+    # A `CallGroup` is a batch of calls. Its `location` is not negative while it is in flight.
     groups = [obj for obj in gc.get_objects() if type(obj) is CallGroup and obj.location >= 0]
     return {call.name for group in groups for call in group.pending_calls()} >= {"get", "put"}
 

@@ -1,4 +1,9 @@
-"""Clients with several event loops, under pickling, and when file descriptors run out."""
+"""Clients with several event loops, under pickling, and when file descriptors run out.
+
+Each test runs a script in a new process, where `client()` connects to a running node. `outcome()`
+calls a function, and returns its error as text or "done". `resource_counts()` counts open file
+descriptors and threads. Tailing the Raft log (`tail`) serves as a call that blocks.
+"""
 
 from tests.support.processes.programs import Programs
 

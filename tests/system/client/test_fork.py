@@ -1,4 +1,9 @@
-"""Clients inherited across `fork`, as in pre-forking servers and worker pools."""
+"""Clients inherited across `fork`, as in pre-forking servers and worker pools.
+
+Each test runs a script in a new process, where `client()` connects to a running node. `outcome()`
+calls a function, and returns its error as text or "done". `in_child()` runs a function in a forked
+child. Tailing the Raft log (`tail`) serves as a call that blocks.
+"""
 
 from tests.support.processes.programs import Programs
 from tests.system.client.forking import FORK_HELPER

@@ -1,4 +1,9 @@
-"""Clients that are never closed still release their threads and file descriptors."""
+"""Clients that are never closed still release their threads and file descriptors.
+
+Each test runs a script in a new process, where `client()` connects to a running node.
+`resource_counts()` counts open file descriptors and threads. Tailing the Raft log (`tails`) serves
+as a call that blocks.
+"""
 
 from tests.support.processes.programs import Programs
 

@@ -1,4 +1,8 @@
-"""`Client` under gevent's monkey patching, applied before or after dkv is imported."""
+"""`Client` under gevent's monkey patching, applied before or after dkv is imported.
+
+Each test runs a script in a new process, where `client()` connects to a running node.
+`resource_counts()` counts open file descriptors and threads.
+"""
 
 import pytest
 
@@ -93,10 +97,10 @@ import gevent
 from dkv.testing import MemoryCluster
 
 with client() as kv, kv.lease(2) as lease:
-    lowest = lease.remaining
-    while 0 < (remaining := lease.remaining) <= lowest:
-        lowest = remaining
-    print(remaining > lowest)
+    min_remaining = lease.remaining
+    while 0 < (remaining := lease.remaining) <= min_remaining:
+        min_remaining = remaining
+    print(remaining > min_remaining)
     lock = kv.lock("handler", ttl=600)
     lock.acquire()
     signal.signal(signal.SIGALRM, lambda *_: (print(kv.count("handler/")), lock.release()))

@@ -1,12 +1,19 @@
-"""Calls that are interrupted by Ctrl-C, a signal handler or task cancellation."""
+"""Calls that are interrupted by Ctrl-C, a signal handler or task cancellation.
+
+Each test runs a script in a new process, where `client()` connects to a running node. `outcome()`
+calls a function, and returns its error as text or "done". `resource_counts()` counts open file
+descriptors and threads. `NODE` is the node's process id. Tailing the Raft log (`tails`) serves as a
+call that blocks. Tests marked `scalable` run at a larger size under `make test-long`, which sets
+`IS_LONG`.
+"""
 
 import pytest
 
 from tests.support.processes.programs import Programs
 from tests.support.sizes import IS_LONG
 
-SECONDS = 30 if IS_LONG else 2
-STEP = 1 if IS_LONG else 3  # The short run tries only every third interruption point.
+DURATION_S = 30 if IS_LONG else 2
+POSITION_STRIDE = 1 if IS_LONG else 3  # The short run tries only every third interruption point.
 
 
 def test_call_after_ctrl_c_works(programs: Programs) -> None:
@@ -47,7 +54,7 @@ def test_random_interruptions_keep_write_results_correct(programs: Programs) -> 
     """
     output = programs.run(
         f"""
-SECONDS = {SECONDS}
+DURATION_S = {DURATION_S}
 """
         """
 import random
@@ -89,7 +96,7 @@ def write(number):
 threads = [threading.Thread(target=write, args=(number,)) for number in range(3)]
 for thread in threads:
     thread.start()
-end = time.monotonic() + SECONDS
+end = time.monotonic() + DURATION_S
 interrupted = 0
 while time.monotonic() < end:
     try:
@@ -114,7 +121,7 @@ print(
 )
 kv.close()
 """,
-        timeout_s=SECONDS + 60,
+        timeout_s=DURATION_S + 60,
     )
     assert output == ["True True True True"]
 
@@ -163,7 +170,7 @@ def test_program_exits_wherever_ctrl_c_interrupts_it(programs: Programs) -> None
     A partly initialized socket must not make the program hang.
     """
     output = programs.run(
-        f"STEP = {STEP}"
+        f"POSITION_STRIDE = {POSITION_STRIDE}"
         """
 class Stop(BaseException):
     pass
@@ -208,7 +215,7 @@ def run_in_child(method, position):
 for method in "get", "close":
     position = 1
     while not (exit_code := run_in_child(method, position)):
-        position += STEP
+        position += POSITION_STRIDE
     print(method, position > 50, exit_code)
 """
     )

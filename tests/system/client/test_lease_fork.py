@@ -1,4 +1,9 @@
-"""Leases, locks and watches of a process that forks."""
+"""Leases, locks and watches of a process that forks.
+
+Each test runs a script in a new process, where `client()` connects to a running node. `outcome()`
+calls a function, and returns its error as text or "done". `in_child()` runs a function in a forked
+child.
+"""
 
 from tests.support.processes.programs import Programs
 from tests.system.client.forking import FORK_HELPER

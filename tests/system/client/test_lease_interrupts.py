@@ -1,11 +1,17 @@
-"""Leases, locks and watches under Ctrl-C, and in signal handlers and `on_lost`."""
+"""Leases, locks and watches under Ctrl-C, and in signal handlers and `on_lost`.
+
+Each test runs a script in a new process, where `client()` connects to a running node. `outcome()`
+calls a function, and returns its error as text or "done". `resource_counts()` counts open file
+descriptors and threads. `NODE` is the node's process id. Tests marked `scalable` run at a larger
+size under `make test-long`, which sets `IS_LONG`.
+"""
 
 import pytest
 
 from tests.support.processes.programs import Programs
 from tests.support.sizes import IS_LONG
 
-STEP = 1 if IS_LONG else 5  # The short run tries only every fifth interruption point.
+POSITION_STRIDE = 1 if IS_LONG else 5  # The short run tries only every fifth interruption point.
 CLOSED = "Rejected: the client is closed: make a new one"
 SIGNAL_HELPERS = """
 def signal_when_queued(name, signum):
@@ -110,7 +116,7 @@ def test_signal_handler_can_run_at_any_point(programs: Programs) -> None:
     The handler raises an exception, uses the client, or closes the client.
     """
     output = programs.run(
-        f"STEP = {STEP}"
+        f"POSITION_STRIDE = {POSITION_STRIDE}"
         """
 def fail():
     raise TimeoutError
@@ -153,7 +159,7 @@ kv = client()
 for handler in fail, use, close:
     position = 1
     while run_handler_at(handler, position):
-        position += STEP
+        position += POSITION_STRIDE
         if handler is close:
             kv = client()
     print(position > 20)

@@ -1,4 +1,7 @@
-"""Pipelined calls against real nodes are executed exactly once, even across a failover."""
+"""Pipelined calls against real nodes are executed exactly once, even across a failover.
+
+The `node` fixture is a running single-node cluster.
+"""
 
 import asyncio
 from collections.abc import Coroutine, Iterable
@@ -67,6 +70,7 @@ def test_pipeline_returns_results_in_call_order(node: Cluster, pipelining: bool)
             pipeline.get("nowhere")
             pipeline.delete("nothing")
             large = pipeline.put("large", bytes(300_000))
+        # Leaving the block waits until the result of every call is known.
         assert first.is_known
         assert large.is_known
         put, conflict, item, missing_item, delete, large_put = pipeline.results()

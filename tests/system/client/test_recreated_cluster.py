@@ -1,4 +1,7 @@
-"""Programs keep running while their cluster is wiped and started again."""
+"""Programs keep running while their cluster is wiped and started again.
+
+`dkvctl tail` streams committed operations. `add` increments a counter and returns its new value.
+"""
 
 import json
 import shutil

@@ -1,4 +1,7 @@
-"""Threads that share a client."""
+"""Threads that share a client.
+
+Each test runs a script in a new process, where `client()` connects to a running node.
+"""
 
 from tests.support.processes.programs import Programs
 
@@ -34,6 +37,7 @@ from concurrent.futures import ThreadPoolExecutor
 with client(timeout=30) as kv, ThreadPoolExecutor(1) as pool:
     revision = kv.put("k", "v").revision
     poll = pool.submit(kv.execute, "watch", start=b"k", revision=revision + 1, wait_ms=20_000)
+    # "machine" is the status of the state machine.
     while not kv.status()["machine"]["watches"]:
         time.sleep(0.01)
     for _ in range(20):

@@ -1,6 +1,8 @@
 """The dkv equivalent of each etcd RPC, as listed in docs/from-etcd.md.
 
 There is one test per RPC of the KV, Watch, Lease, Lock and Election services, named after the RPC.
+
+`If` builds a transaction's comparisons, and `Do` builds its operations.
 """
 
 import re
@@ -73,6 +75,7 @@ def test_compact(kv: Client) -> None:
         kv.get("k", revision=old)
     with pytest.raises(Compacted) as exc_info:
         kv.watch("k", revision=old)
+    # `first` is the oldest revision that is still available.
     assert kv.watch("k", revision=exc_info.value.first).next(WAIT_TIMEOUT_S).kind == "delete"
 
 
@@ -83,6 +86,7 @@ def test_watch(kv: Client) -> None:
         kv.txn(then=[Do.put("w/b", "1"), Do.put("x", "1"), Do.delete("w/a")])
         put = next(watch)
         delete = next(watch)
+    # `last` marks the last event of a revision.
     assert (put.kind, put.key, put.previous, put.last) == ("put", b"w/b", None, False)
     assert (delete.kind, delete.previous.value, delete.last) == ("delete", b"0", True)
     assert [*watch] == []
@@ -96,6 +100,7 @@ def test_lease_grant(kv: Client) -> None:
     assert kv.txn(then=[Do.grant(lease ^ 1, 0.5)]).results == (2.0,)
     with pytest.raises(Rejected) as exc_info:
         kv.txn(then=[Do.put("k", "v"), Do.grant(lease, 5)])
+    # `at` is the index of the operation that failed.
     assert (exc_info.value.code, exc_info.value.at, kv.get("k")) == (Code.LEASE_EXISTS, 1, None)
 
 
@@ -128,6 +133,7 @@ def test_lease_time_to_live(kv: Client) -> None:
         kv.txn(then=[Do.put(key, "", lease=lease) for key in keys[offset : offset + 100]])
     info = kv.lease_info(lease)
     assert (info.ttl, info.count, [*info.keys]) == (600, 300, keys)
+    # `left` is the remaining TTL in seconds.
     assert 0 < info.left <= 600
     assert kv.lease_info(lease ^ 1) is None
 

@@ -1,4 +1,7 @@
-"""Key history, diffs, reverts, and the client methods built on transactions."""
+"""Key history, diffs, reverts, and the client methods built on transactions.
+
+`If` builds a transaction's comparisons, and `Do` builds its operations.
+"""
 
 import pytest
 
@@ -88,4 +91,5 @@ def test_space_merges_a_paginated_response(kv: Client) -> None:
     with kv.pipeline() as pipeline:
         for name in names:
             pipeline.put(name + b"k", "v")
+    # `space` reports the storage usage of each child prefix.
     assert [(row.name, row.keys) for row in kv.space("s/")] == [(name, 1) for name in names]

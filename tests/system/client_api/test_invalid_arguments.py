@@ -1,4 +1,7 @@
-"""An invalid argument raises an error, and leaves the object usable."""
+"""An invalid argument raises an error, and leaves the object usable.
+
+The `memory` fixture is an in-process cluster.
+"""
 
 from collections.abc import Callable
 from typing import Any

@@ -85,9 +85,9 @@ def test_principal_has_its_role_until_grants_are_required(memory: MemoryCluster)
     admin = memory.client()
     web = memory.client(name="web")
     web.put("k", "v")
-    assert memory.client(name="eye", role="reader").get("k").author == "web"
-    with pytest.raises(Denied, match="eye has the role reader"):
-        memory.client(name="eye", role="reader").put("k", "w")
+    assert memory.client(name="viewer", role="reader").get("k").author == "web"
+    with pytest.raises(Denied, match="viewer has the role reader"):
+        memory.client(name="viewer", role="reader").put("k", "w")
     with pytest.raises(Denied, match="web has the role writer"):
         web.compact()
     admin.access_require(True)

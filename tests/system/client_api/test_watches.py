@@ -1,4 +1,9 @@
-"""Client watches: cursors, revision boundaries, compaction, and shared long polls."""
+"""Client watches: cursors, revision boundaries, compaction, and shared long polls.
+
+The `memory` fixture is an in-process cluster. A cursor is an opaque position from which a watch
+resumes. `initial=True` first delivers the existing keys, and a "reset" event tells the application
+to discard its copy of them. `event.last` marks the last event of a revision.
+"""
 
 import asyncio
 import sys
@@ -101,6 +106,7 @@ def test_watches_of_the_same_keys_share_a_poll(memory: MemoryCluster) -> None:
                 await kv.put("other", "so that their cursors differ")
             for _ in range(3):
                 assert not any(await asyncio.gather(*[watch.next(0.01) for watch in watches]))
+            # "machine" is the status of the state machine.
             assert (await kv.status())["machine"]["watches"] == 1
             await kv.put("k", "v")
             assert [(await anext(watch)).value for watch in watches] == [b"v"] * 20

@@ -1,6 +1,8 @@
 """Faults and maintenance on the Docker Compose cluster, under a continuous write load.
 
 The tests run in order on one cluster. The last two verify the load's writes and restore a backup.
+
+The feature level is dkv's equivalent of etcd's cluster version.
 """
 
 import re
@@ -203,6 +205,7 @@ def test_new_operation_is_enabled_once_all_nodes_are_upgraded(project: Project, 
         for member in INITIAL_MEMBERS:
             error = project.send(member, "put_new", b"upgrade", b"v").message_error or {}
             assert error.get("code") == "unsupported"
+            # "words" is the protocol's field for the error message.
             message = error["words"]
         with load.step(f"{node} gets the next release"):
             project.install(node, project.next_image)

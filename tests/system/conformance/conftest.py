@@ -1,4 +1,7 @@
-"""Fixtures that provide raw protocol connections to a real cluster."""
+"""Fixtures that provide raw protocol connections to a real cluster.
+
+The feature level is dkv's equivalent of etcd's cluster version.
+"""
 
 import time
 from collections.abc import Iterator

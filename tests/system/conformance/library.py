@@ -4,6 +4,9 @@
 
 The driver translates the JSON commands of docs/protocol.md into calls of `AsyncClient`. It adds no
 retries or ordering of its own, so that the kit tests only the library.
+
+In that JSON, "n" is the id of a command, "words" is an error message, "guard" makes a transaction
+conditional on holding the lock, and "outstanding" is the supported number of concurrent commands.
 """
 
 import asyncio
@@ -26,7 +29,7 @@ from dkv.client import (
 from dkv.errors import DkvError
 
 JsonObject = dict[str, Any]
-resources: list[AsyncLease | AsyncLock] = []  # The driver holds at most one lease or lock.
+held_resources: list[AsyncLease | AsyncLock] = []  # The driver holds at most one lease or lock.
 
 
 def write_line(message: JsonObject) -> None:
@@ -51,14 +54,14 @@ def error_to_json(error: DkvError) -> JsonObject:
 
 
 async def release() -> None:
-    while resources:
-        await resources.pop().__aexit__()
+    while held_resources:
+        await held_resources.pop().__aexit__()
 
 
 async def transact(kv: AsyncClient, key: bytes, value: bytes, command: JsonObject) -> JsonObject:
     when = [If.revision(key) == command["expected"]] if "expected" in command else []
     if command.get("guard"):
-        when += [lock.held for lock in resources if isinstance(lock, AsyncLock)]
+        when += [lock.held for lock in held_resources if isinstance(lock, AsyncLock)]
     outcome = await kv.txn(when, [Do.put(key, value)], [Do.get(key)])
     item = None if outcome else outcome.results[0]
     fields = {"succeeded": outcome.succeeded, "revision": outcome.revision}
@@ -96,13 +99,13 @@ async def execute(kv: AsyncClient, command: JsonObject) -> JsonObject:
     if op == "txn":
         return await transact(kv, key, read_bytes("value") or b"", command)
     if op == "lease":
-        resources.append(await kv.lease(command["ttl_ms"] / 1_000))
+        held_resources.append(await kv.lease(command["ttl_ms"] / 1_000))
         return {}
     if op == "lock":
-        resources.append(lock := kv.lock(key, ttl=command["ttl_ms"] / 1_000))
+        held_resources.append(lock := kv.lock(key, ttl=command["ttl_ms"] / 1_000))
         return {"token": await lock.acquire(command["wait_ms"] / 1_000)}
     if op == "held":
-        return {"held": any(resource.remaining for resource in resources)}
+        return {"held": any(resource.remaining for resource in held_resources)}
     if op == "release":
         await release()
         return {}

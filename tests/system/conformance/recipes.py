@@ -18,6 +18,7 @@ T = TypeVar("T")
 Op = tuple[Any, ...]
 JsonObject = dict[str, Any]
 Recipe = Generator[Op | None, Any, T]
+# The optional features that this client announces to the kit.
 OFFERS = ("txn", "lease", "watch", "lock")
 COMMANDS = (*OFFERS, "held", "release")
 WAIT_MS = 500  # A long poll must return before the client's attempt timeout.
@@ -65,6 +66,7 @@ def watch(prefix: bytes, revision: int, count: int) -> Recipe[list[Any]]:
         except OperationError as failure:
             if failure.error["code"] != "compacted" or not has_fault("skips_compacted_events"):
                 raise
+            # "first" is the oldest revision that is still available.
             revision = failure.error["first"]
             cursor = b""
             continue
@@ -248,6 +250,7 @@ class Recipes:
         when: list[Op] = (
             [("revision", "=", command["expected"], key)] if "expected" in command else []
         )
+        # "guard" makes the transaction conditional on holding the lock.
         if command.get("guard"):
             assert isinstance(self.lease, Contender)
             when += self.lease.fence

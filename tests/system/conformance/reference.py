@@ -6,6 +6,10 @@ The program reads the kit's JSON commands from stdin. Each FAULT enables a delib
 kit must detect. This module must not import `dkv.client`, or the two could share a bug unnoticed.
 
 In errors on the wire, "words" is the error text, and "place" is the index of the failed operation.
+
+A session deduplicates writes by their sequence numbers. Each message carries the lowest number that
+is still pending, so that the node can discard older responses. A recipe is a multi-step command,
+such as acquiring a lock.
 """
 
 import base64
@@ -42,7 +46,7 @@ from tests.system.conformance.recipes import (
 Op = tuple[Any, ...]
 Error = dict[str, Any]
 ATTEMPT_TIMEOUT_S = 1.2
-GRACE_S = 0.25
+REPLY_GRACE_S = 0.25
 RECONNECT_DELAY_S = 0.3
 MAX_BATCH_CALLS = 64
 MAX_BATCH_BYTES = 128 * 1024
@@ -233,16 +237,18 @@ class Message:
     """A batch of calls. Within a session, every retry must contain the same operations.
 
     Attributes:
-        first: The sequence number of the first operation.
+        first_sequence: The sequence number of the first operation.
         connection: The connection on which an attempt is in flight, if any.
         avoid: A connection that the next attempt should not use.
         outcome_unknown: Whether an earlier attempt may have been applied.
     """
 
-    def __init__(self, calls: list[Call], session: int = 0, first: int = 0, tries: int = 0) -> None:
+    def __init__(
+        self, calls: list[Call], session: int = 0, first_sequence: int = 0, tries: int = 0
+    ) -> None:
         self.calls = calls
         self.session = session
-        self.first = first
+        self.first_sequence = first_sequence
         self.tries = tries
         self.ops = [call.op for call in calls]
         self.connection: Connection | None = None
@@ -336,10 +342,12 @@ class Client:
         is_up = any(connection.is_up for connection in self.connections)
         self.messages += [Message(batch) for batch in split_batches(reads if is_up else [])]
         for batch in split_batches(sequenced) if sequenced and self._ensure_session() else ():
-            lowest = min((m.first for m in self.messages if m.session == self.session), default=0)
+            lowest_pending = min(
+                (m.first_sequence for m in self.messages if m.session == self.session), default=0
+            )
             if (
-                lowest
-                and self.next_sequence + len(batch) - lowest > SEQUENCE_WINDOW
+                lowest_pending
+                and self.next_sequence + len(batch) - lowest_pending > SEQUENCE_WINDOW
                 and not has_fault("ignores_sequence_window")
             ):
                 break
@@ -422,16 +430,23 @@ class Client:
             ops = [(*op[:2], b"again") for op in ops]
         if message.tries and has_fault("splits_messages"):
             ops = ops[:1]
-        waiting = [other.first for other in self.messages if other.session == message.session]
-        lowest = message.first if has_fault("advances_lowest_early") else min(waiting)
+        pending_sequences = [
+            other.first_sequence for other in self.messages if other.session == message.session
+        ]
+        lowest_pending = (
+            message.first_sequence if has_fault("advances_lowest_early") else min(pending_sequences)
+        )
         if has_fault("never_advances_lowest"):
-            lowest = min(message.first, 1)
+            lowest_pending = min(message.first_sequence, 1)
         if has_fault("sends_lowest_zero"):
-            lowest = 0
+            lowest_pending = 0
         message.tries += 1
         timeout_s = 0.3 if has_fault("times_out_early") else ATTEMPT_TIMEOUT_S
         self.attempts[message_id] = Attempt(message, now + timeout_s)
-        self._send(connection, [2, message_id, message.session, message.first, lowest, ttl_ms, ops])
+        self._send(
+            connection,
+            [2, message_id, message.session, message.first_sequence, lowest_pending, ttl_ms, ops],
+        )
 
     def _send(self, connection: Connection, message: list[Any]) -> None:
         if has_fault("wrong_protocol_version"):
@@ -647,13 +662,13 @@ class Client:
             return 0.6
         if retry in ("same", "other") and message.tries < 3:
             return 0.0
-        longest = min(0.02 * 2 ** max(message.tries - 1, 0), 0.5)
+        max_delay_s = min(0.02 * 2 ** max(message.tries - 1, 0), 0.5)
         if has_fault("constant_backoff"):
-            longest = 0.05
+            max_delay_s = 0.05
         if has_fault("no_jitter"):
             # The delay is doubled so that scheduling noise does not look like jitter.
-            return min(2 * longest, 0.5)
-        return random.uniform(longest / 2, longest)
+            return min(2 * max_delay_s, 0.5)
+        return random.uniform(max_delay_s / 2, max_delay_s)
 
     def _schedule_retry(
         self, message: Message, calls: list[Call], pause_s: float, avoid: Connection | None
@@ -709,7 +724,7 @@ class Client:
                 self._handle_lost_attempt(message, "timeout")
         for call in list(self.calls):
             is_sent = call.message is not None and call.message.connection is not None
-            grace_s = GRACE_S if is_sent else 0.0
+            grace_s = REPLY_GRACE_S if is_sent else 0.0
             if has_fault("forgets_the_deadline"):
                 grace_s = 5.0
             if now >= call.deadline + grace_s:
@@ -847,21 +862,25 @@ def serve(client: Client, timeout_ms: int) -> None:
     poller.register(0, zmq.POLLIN)
     buffer = b""
     is_open = True
-    closing = None
+    close_session_call = None
     recipes = Recipes()
-    releasing = None
+    release_task = None
     tasks: list[Task] = []
     while True:
         ready = client.poll_once(poller)
         while recipes.background:
             tasks.append(Task(recipes.background.pop()))
         tasks = [task for task in tasks if task.advance(client, timeout_ms)]
-        is_busy = any(task.call_id or task is releasing for task in tasks)
-        is_busy |= any(call.call_id or call is closing for call in client.calls)
+        is_busy = any(task.call_id or task is release_task for task in tasks)
+        is_busy |= any(call.call_id or call is close_session_call for call in client.calls)
         if not is_open and not is_busy:
-            if closing is not None or not client.session or has_fault("never_closes_session"):
+            if (
+                close_session_call is not None
+                or not client.session
+                or has_fault("never_closes_session")
+            ):
                 break
-            closing = client.submit(Call(("close_session", client.session), 0.5))
+            close_session_call = client.submit(Call(("close_session", client.session), 0.5))
         if 0 in ready:
             data = os.read(0, 1 << 20)
             *command_lines, buffer = (buffer + data).split(b"\n")
@@ -873,8 +892,8 @@ def serve(client: Client, timeout_ms: int) -> None:
                     client.submit(parse_call(command, timeout_ms))
             if not data:
                 is_open = False
-                releasing = Task(recipes.execute({"op": "release"}))
-                tasks.append(releasing)
+                release_task = Task(recipes.execute({"op": "release"}))
+                tasks.append(release_task)
                 poller.unregister(0)
     for connection in client.connections:
         connection.close()

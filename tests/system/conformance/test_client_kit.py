@@ -2,6 +2,10 @@
 
 The cases mostly wait, so one fixture runs them all in parallel. This file should therefore be
 assigned to a single pytest worker (`--dist loadfile`).
+
+The kit runs a client against fake nodes, through a small "driver" program, and checks the numbered
+rules of docs/protocol.md. The outcome is `BROKEN` for a violated requirement, and `ADVICE` for an
+ignored recommendation.
 """
 
 import sys
@@ -46,6 +50,7 @@ FAULTS = (
     Fault("ignores_batch_limits", "C3"),
     Fault("never_authenticates", "C4", "C10"),
     Fault("reuses_sequences", "C5", "C10"),
+    # "lowest" is the lowest sequence number of a session that still awaits its response.
     Fault("sends_lowest_zero", "C6", "C10"),
     Fault("ignores_sequence_window", "C6"),
     Fault("splits_messages", "C7", "C20"),

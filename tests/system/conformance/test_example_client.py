@@ -43,6 +43,8 @@ def test_example_client_works(secure: bool, tmp_path: Path) -> None:
 
 def test_conformance_kit_traces_example_client() -> None:
     command = [sys.executable, "-c", PROGRAM.replace(CONNECT, SECURE_CONNECT)]
+    # The example does not implement the kit's command interface, so it fails any rule, such as C11.
+    # The report must still show its requests and its output.
     (verdict,) = check_client(command, ["C11"])
     assert (verdict.outcome, verdict.message) == (
         BROKEN,

@@ -6,6 +6,9 @@ and a slow frame is measured again to rule out noise.
 Memory is measured with tracemalloc, which is slow, so only the long run traces every frame below
 4 KiB. Such a frame cannot need a megabyte, because one byte of msgpack becomes at most a 64-byte
 object and a pointer.
+
+The gateway is the actor that serves a node's clients, and `Admission` is its parser. Tests marked
+`scalable` run at a larger size under `make test-long`, which sets `IS_LONG`.
 """
 
 import gc

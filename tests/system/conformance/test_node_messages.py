@@ -1,4 +1,10 @@
-"""Tests a real node's handling of raw frames: ids, types, limits and errors (docs/protocol.md)."""
+"""Tests a real node's handling of raw frames: ids, types, limits and errors (docs/protocol.md).
+
+A session deduplicates writes: `first` is the sequence number of a message's first write, and
+`lowest` is the lowest number that still awaits its response. In an error, "words" is the message,
+and "at" is the index of the failed operation in a transaction. The operation "present" sends a
+client's certificate.
+"""
 
 from typing import Any
 

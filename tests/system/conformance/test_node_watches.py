@@ -2,6 +2,9 @@
 
 A watch is a series of long polls. Each returns the events, a cursor for the next poll, the revision
 up to which all events were delivered, and whether the cursor is at the end of a revision.
+
+An event is an array of key, value, revision, create revision, version, author, time, lease,
+sub-revision and previous version.
 """
 
 from typing import Any
@@ -145,6 +148,7 @@ def test_poll_can_only_be_cancelled_by_its_connection(
             msgpack.packb((PROTOCOL_VERSION, message_id, 0, 0, 0, MAX_REQUEST_TTL_MS, (poll,)))
         )
         expect_ok(watcher.send(("get", key)))  # This round trip ensures that the poll has arrived.
+        # "withdraw" cancels a poll, and returns whether the poll was found.
         assert expect_ok(connection.send(("withdraw", message_id))) is False
         assert expect_ok(watcher.send(("withdraw", message_id))) is True
         assert expect_ok(watcher.send(("withdraw", message_id))) is False

@@ -24,6 +24,7 @@ VALIDATOR = Validator(ClusterLimits(), CURRENT_RELEASE.level)
 
 def load_vector(name: str) -> tuple[bytes, Any]:
     """Return a vector's frame and its expected decoding."""
+    # "means" holds the decoded frame, which starts with the protocol version.
     return bytes.fromhex(VECTORS[name]["frame"]), from_json(VECTORS[name]["means"])
 
 

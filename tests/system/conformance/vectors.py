@@ -4,6 +4,10 @@ The files in docs/vectors are never modified, and the vectors' names identify th
 operation, write the missing vectors to a new file, NAME.json:
 
     python -m tests.system.conformance.vectors NAME
+
+A vector stores its decoded frame under "means". In an error, `place` is the index of the failed
+operation in its message, `at` is its index in a transaction, and `first` is the oldest available
+revision.
 """
 
 import json
@@ -44,8 +48,8 @@ _ARGUMENT_OVERRIDES = {
     "only": "puts",
     "cursor": b"",
 }
-_VERSION = (b"a", b"2", 8, 5, 2, "app", 1_700_000_000_000, 9)
-_EXPIRED = (b"a", None, 9, 0, 0, "", 1_700_000_010_000, 9)
+_KEY_VERSION = (b"a", b"2", 8, 5, 2, "app", 1_700_000_000_000, 9)
+_EXPIRY_TOMBSTONE = (b"a", None, 9, 0, 0, "", 1_700_000_010_000, 9)
 _REVOCATION = (
     "anna",
     1_700_000_000_000,
@@ -66,7 +70,7 @@ _SAMPLE_RESULTS: dict[str, Any] = {
 }
 _ITEMS = [(b"config/a", b"1", 5, 5, 1), (b"config/b", None, 2**40, 6, 2**32)]
 _PUTS = (("put", b"a", b"1"), ("put", b"b", b"2", 0), ("delete", b"c"))
-_FAILED = build_error(Code.CONDITION_FAILED, "", "no", "n1", place=1, key_revision=6)
+_CONDITION_ERROR = build_error(Code.CONDITION_FAILED, "", "no", "n1", place=1, key_revision=6)
 
 
 def sample_messages() -> Iterator[tuple[str, Any]]:
@@ -86,6 +90,7 @@ def sample_messages() -> Iterator[tuple[str, Any]]:
     for name, op in {
         "a nested transaction": ("txn", TXN_BODY),
         "a negative amount": ("add", b"n", -(2**63)),
+        # A stamped put appends a unique, increasing suffix to its key.
         "a stamped put with a lease": ("put", b"q/", b"v", None, 2**62 - 1, False, False, True),
         "a get as of a revision": ("get", b"a", None, 7),
         "a full list with its total": ("list", *[None] * 8, True, True),
@@ -101,7 +106,7 @@ def sample_replies() -> Iterator[tuple[str, Any]]:
         yield name, (PROTOCOL_VERSION, (1, 0, None, 300, (result,)))
     yield "items of a list", (PROTOCOL_VERSION, (1, 0, None, 7, ((_ITEMS, 2, b""),)))
     yield "serializable gets", (PROTOCOL_VERSION, (1, 2, None, 7, (None, None), 40))
-    yield "one of three refused", (PROTOCOL_VERSION, (1, 0, (_FAILED,), 8, (7, None, 8)))
+    yield "one of three refused", (PROTOCOL_VERSION, (1, 0, (_CONDITION_ERROR,), 8, (7, None, 8)))
     for code, applied in ((Code.BUSY, "no"), (Code.TIMEOUT, "unknown")):
         error = build_error(code, "", applied, "n1")  # type: ignore[arg-type]
         yield f"all refused: {code.name.lower()}", (PROTOCOL_VERSION, (1, 0, (error,), 0, ()))
@@ -118,17 +123,18 @@ def sample_replies() -> Iterator[tuple[str, Any]]:
 
 def _txn_lease_and_watch_replies() -> Iterator[tuple[str, Any]]:
     for name, result in {
-        "a nested transaction": (True, (1, (True, (-1,)), _VERSION[1:]), 8, 2),
-        "a get with a lease": _VERSION[1:],
-        "a full list with its total": ((_VERSION,), 1, b"", 1, 9),
-        "events of a watch": (((*_EXPIRED, 0, _VERSION),), _CURSOR, 9, True),
-        "versions of a key": ((_EXPIRED, _VERSION), b""),
+        "a nested transaction": (True, (1, (True, (-1,)), _KEY_VERSION[1:]), 8, 2),
+        "a get with a lease": _KEY_VERSION[1:],
+        "a full list with its total": ((_KEY_VERSION,), 1, b"", 1, 9),
+        "events of a watch": (((*_EXPIRY_TOMBSTONE, 0, _KEY_VERSION),), _CURSOR, 9, True),
+        "versions of a key": ((_EXPIRY_TOMBSTONE, _KEY_VERSION), b""),
         "rows of leases": (((9, 10_000, 7_500, "app", 1, (b"a",)),), b""),
     }.items():
         yield name, (PROTOCOL_VERSION, (1, 0, None, 9, (result,)))
     for name, error in {
         "a transaction is refused": build_error(Code.NO_SUCH_LEASE, "", "no", "n1", place=0, at=2),
         "a watch is compacted": build_error(Code.COMPACTED, "", "no", "n1", first=7),
+        # The transaction was applied, but the results of its reads are unavailable.
         "an answer is dropped": build_error(Code.ANSWER_DROPPED, "", "yes", "n1"),
     }.items():
         yield name, (PROTOCOL_VERSION, (1, 0, (error,), 9, (None,) if "place" in error else ()))

@@ -1,4 +1,7 @@
-"""The dashboard's Cluster, Leases and Access views, in a real browser with three nodes."""
+"""The dashboard's Cluster, Leases and Access views, in a real browser with three nodes.
+
+Tests marked `scalable` run at a larger size under `make test-long`, which sets `IS_LONG`.
+"""
 
 import json
 import re

@@ -1,4 +1,7 @@
-"""The dashboard's Keys view, in a real browser."""
+"""The dashboard's Keys view, in a real browser.
+
+Tests marked `scalable` run at a larger size under `make test-long`, which sets `IS_LONG`.
+"""
 
 import json
 import re

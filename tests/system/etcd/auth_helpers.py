@@ -1,4 +1,7 @@
-"""Expected errors and request helpers for the etcd port's authentication tests."""
+"""Expected errors and request helpers for the etcd port's authentication tests.
+
+A node's etcd port is the child process that serves etcd's API.
+"""
 
 from base64 import b64encode
 from typing import Any, NamedTuple

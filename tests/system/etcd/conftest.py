@@ -1,4 +1,7 @@
-"""Clusters with etcd ports. Tests on a shared cluster use unique keys and inject no faults."""
+"""Clusters with etcd ports. Tests on a shared cluster use unique keys and inject no faults.
+
+A node's etcd port is the child process that serves etcd's API.
+"""
 
 from collections.abc import Iterator
 from pathlib import Path

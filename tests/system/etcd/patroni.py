@@ -18,7 +18,9 @@ from tests.system.etcd.programs import find_program
 NAMES = ("pg1", "pg2", "pg3")
 # Simulates a separate host. It maps the user because PostgreSQL refuses to run as root. Killing
 # this command kills all its descendants at once, like a power failure.
-_UNSHARE = "unshare --map-user=65534 --map-group=65534 --ipc --pid --mount-proc --kill-child"
+_UNSHARE_COMMAND = (
+    "unshare --map-user=65534 --map-group=65534 --ipc --pid --mount-proc --kill-child"
+)
 _INSTALL_HINT = "pip install 'patroni[etcd3,psycopg3]' in a virtual environment"
 
 
@@ -93,7 +95,7 @@ class Patroni:
         settings = self._directory / f"{name}.yml"
         settings.write_text(json.dumps(self._settings(name)))
         with (self._directory / f"{name}.log").open("ab") as log, privileges():
-            command = [*_UNSHARE.split(), self._patroni, settings]
+            command = [*_UNSHARE_COMMAND.split(), self._patroni, settings]
             self._processes[name] = subprocess.Popen(command, stdout=log, stderr=log)
 
     def kill(self, name: str) -> None:

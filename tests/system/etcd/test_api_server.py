@@ -1,6 +1,9 @@
 """A real Kubernetes API server that stores its data in three secured nodes with default limits.
 
 The tests run in order and build on each other, first with one etcd endpoint and then with three.
+
+A node's etcd port is the child process that serves etcd's API. `--etcd-open` allows etcd clients
+without credentials.
 """
 
 import re

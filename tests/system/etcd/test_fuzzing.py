@@ -1,6 +1,8 @@
 """Fuzzes the etcd port with mutated requests while 2,000 idle connections are open.
 
 The port must keep serving with bounded memory, and a native client of the node must be unaffected.
+
+A node's etcd port is the child process that serves etcd's API.
 """
 
 import asyncio
@@ -54,10 +56,10 @@ _LONG_LIVED_REQUESTS = [
 ]
 _JSON_EDGE_CASES = [b"null", b"-1", b"1e999", b"[]", b"{}", b'""', b"true", b'"\\ud800"', b"9" * 19]
 # Each connection sends this many calls with mutated bodies, then one with mutated framing too.
-_CALLS = 8
+_CALLS_PER_CONNECTION = 8
 
 
-class Seed:
+class SeedRequest:
     """A valid request, from which mutated gRPC and JSON calls are derived."""
 
     def __init__(self, name: str, request: dict) -> None:
@@ -86,8 +88,8 @@ class Seed:
         return head + b"Content-Length: %d\r\n\r\n%s" % (len(body), body)
 
 
-UNARY_SEEDS = [Seed(*seed) for seed in _UNARY_REQUESTS]
-ALL_SEEDS = UNARY_SEEDS + [Seed(*seed) for seed in _LONG_LIVED_REQUESTS]
+UNARY_SEEDS = [SeedRequest(*seed) for seed in _UNARY_REQUESTS]
+ALL_SEEDS = UNARY_SEEDS + [SeedRequest(*seed) for seed in _LONG_LIVED_REQUESTS]
 
 
 def mutate(valid: bytes, random: Random) -> bytes:
@@ -111,10 +113,11 @@ def mutate(valid: bytes, random: Random) -> bytes:
 
 async def fuzz_http2(reader: asyncio.StreamReader, send, random: Random, counts: Counter) -> None:
     calls = [
-        random.choice(UNARY_SEEDS).mutated_http2_call(2 * i + 1, random) for i in range(_CALLS)
+        random.choice(UNARY_SEEDS).mutated_http2_call(2 * i + 1, random)
+        for i in range(_CALLS_PER_CONNECTION)
     ]
     send(raw.PREFACE + raw.OPEN_CONNECTION_WINDOW + b"".join(calls))
-    pending_calls = _CALLS
+    pending_calls = _CALLS_PER_CONNECTION
     while pending_calls:
         head = await reader.readexactly(9)
         await reader.readexactly(int.from_bytes(head[:3]))
@@ -123,7 +126,7 @@ async def fuzz_http2(reader: asyncio.StreamReader, send, random: Random, counts:
             pending_calls -= 1
         elif frame_type == raw.DATA:
             counts["gRPC replies"] += 1
-    stream = 2 * _CALLS + 1
+    stream = 2 * _CALLS_PER_CONNECTION + 1
     last = random.choice(ALL_SEEDS).mutated_http2_call(stream, random)
     if random.random() < 0.5:
         payload = random.randbytes(random.choice((0, 4, 5, 6, 8, 20)))
@@ -132,12 +135,17 @@ async def fuzz_http2(reader: asyncio.StreamReader, send, random: Random, counts:
         send(last + raw.frame(kind, flags, random.choice((0, 1, stream, stream + 2)), payload))
     else:
         send(mutate(last, random))
-    counts["HTTP/2"] += _CALLS + 1
+    counts["HTTP/2"] += _CALLS_PER_CONNECTION + 1
 
 
 async def fuzz_http1(reader: asyncio.StreamReader, send, random: Random, counts: Counter) -> None:
-    send(b"".join(random.choice(UNARY_SEEDS).mutated_http1_call(random) for _ in range(_CALLS)))
-    for _ in range(_CALLS):
+    send(
+        b"".join(
+            random.choice(UNARY_SEEDS).mutated_http1_call(random)
+            for _ in range(_CALLS_PER_CONNECTION)
+        )
+    )
+    for _ in range(_CALLS_PER_CONNECTION):
         head = await reader.readuntil(b"\r\n\r\n")
         body = await reader.readexactly(int(head.partition(b"Content-Length: ")[2].split()[0]))
         assert b"internal error" not in body, body
@@ -145,7 +153,7 @@ async def fuzz_http1(reader: asyncio.StreamReader, send, random: Random, counts:
         counts["JSON replies"] += head.startswith(b"HTTP/1.1 200")
     last = random.choice(ALL_SEEDS).mutated_http1_call(random)
     send(last if random.random() < 0.2 else mutate(last, random))
-    counts["HTTP/1"] += _CALLS + 1
+    counts["HTTP/1"] += _CALLS_PER_CONNECTION + 1
 
 
 async def send_garbage(

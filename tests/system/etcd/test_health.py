@@ -1,4 +1,7 @@
-"""Every health probe of a real node fails while a component hangs, and recovers afterwards."""
+"""Every health probe of a real node fails while a component hangs, and recovers afterwards.
+
+A node's etcd port is the child process that serves etcd's API.
+"""
 
 import os
 import signal
@@ -10,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from dkv_cli.exit_codes import Exit
 from tests.support.c_compiler import find_c_compiler
 from tests.support.etcd.secured import SecuredEtcdCluster
 from tests.support.processes.ports import free_ports
@@ -92,6 +96,7 @@ def node(module_node: StallableNode) -> Iterator[StallableNode]:
     ("target", "part", "message"),
     [
         ("/state.db", "state", "state.db"),
+        # The log actor writes this file, which records the log's commit index.
         ("/watermark", "log", "watermark"),
         pytest.param("statvfs", "log", "free space", marks=pytest.mark.long),
         pytest.param("stderr", "output", "log output", marks=pytest.mark.long),
@@ -113,7 +118,7 @@ def test_every_probe_reports_stalled_component(
             assert message in body
         wait_until(lambda: node.port_statuses() == {503}, "the etcd port is unhealthy")
         for option in ("--live", "--ready"):
-            assert message in node.ctl(f"health {option}", code=8)
+            assert message in node.ctl(f"health {option}", code=Exit.UNHEALTHY)
         if part == "state":
             # Probes query the stall watchdog directly, but Raft learns of stalls only periodically.
             with node.client() as kv:
@@ -121,7 +126,7 @@ def test_every_probe_reports_stalled_component(
                     lambda: kv.execute("member_list")["members"][0]["stalled"] == part,
                     "the leader knows of the stall",
                 )
-            assert "0 of 1 voters" in node.ctl("health", code=8)
+            assert "0 of 1 voters" in node.ctl("health", code=Exit.UNHEALTHY)
             wait_until(
                 lambda: "stalled: this node has waited" in node.read_log("n1"),
                 "the stall is logged",
@@ -138,7 +143,7 @@ def test_node_with_unresponsive_etcd_port_is_live_but_not_ready(node: StallableN
         node.wait_stalled("etcd_port")
         assert node.get_node_page("/readyz")[0] == 503
         assert node.get_node_page("/livez")[0] == 200
-        assert "etcd port" in node.ctl("health", code=8)
+        assert "etcd port" in node.ctl("health", code=Exit.UNHEALTHY)
 
 
 @pytest.mark.long

@@ -1,4 +1,7 @@
-"""An idle secured cluster makes only the periodic requests that it needs."""
+"""An idle secured cluster makes only the periodic requests that it needs.
+
+A node's etcd port is the child process that serves etcd's API.
+"""
 
 import time
 from collections import Counter

@@ -1,4 +1,8 @@
-"""Linearizability, watches and locks stay correct while nodes and their etcd ports are killed."""
+"""Linearizability, watches and locks stay correct while nodes and their etcd ports are killed.
+
+A node's etcd port is the child process that serves etcd's API. `--etcd-open` allows etcd clients
+without credentials.
+"""
 
 import os
 import signal
@@ -21,9 +25,8 @@ from tests.system.etcd.workload import Change, FailoverClient, LockInterval
 # Pairs of (kill the whole node rather than its etcd port, choose the leader).
 _VICTIMS = [(is_node, is_leader) for is_leader in (True, False) for is_node in (False, True)]
 _WATCHED_RANGES = [(b"\0", b"\0"), (b"key/0/", b"key/1"), (b"key/0/", b"key/1")]
-_SENTINEL_KEY = (
-    b"key/0/last"  # This key is in every watched range, and writing it stops the watchers.
-)
+# This key is in every watched range, and writing it stops the watchers.
+_SENTINEL_KEY = b"key/0/last"
 
 
 @pytest.mark.parametrize("seconds", [10, pytest.param(300, marks=pytest.mark.etcd_long)])
@@ -76,6 +79,7 @@ def test_guarantees_hold_while_nodes_and_ports_are_killed(tmp_path: Path, second
     assert not _overlaps(intervals)
     assert not nodes_with_bugs
     assert len(kinds) == 3
+    # "cap" is a compare-and-put.
     assert {o.op for o in history if o.is_known} == {"get", "put", "cap", "delete"}
 
 

@@ -3,6 +3,8 @@
 Writers create, update and delete objects with optimistic transactions on three nodes. Meanwhile,
 watch caches list the objects in pages at one revision, and watch from the next revision. Each event
 must match the cache's contents, and be newer than any earlier progress notification.
+
+Tests marked `scalable` run at a larger size under `make test-long`, which sets `IS_LONG`.
 """
 
 from collections import Counter
@@ -22,9 +24,9 @@ from tests.support.sizes import IS_LONG
 
 PREFIX = b"/registry/pods/"
 END = b"/registry/pods0"
-# targets of a compare
-VERSION = 0
-MOD = 2
+# Values of etcd's `Compare.CompareTarget`.
+COMPARE_VERSION = 0
+COMPARE_MOD_REVISION = 2
 WRITES = 3_000 if IS_LONG else 100  # per writer
 Objects = dict[bytes, tuple[int, bytes]]  # key → revision and value
 
@@ -41,7 +43,7 @@ def write(etcd: GrpcClient, seed: int, lease: int) -> Counter[str]:
         put = {"key": key, "value": rng.randbytes(300), "lease": lease * (rng.random() < 0.2)}
         reply = etcd(
             "KV.Txn",
-            compare=[{"key": key, "target": MOD, "mod_revision": revision}],
+            compare=[{"key": key, "target": COMPARE_MOD_REVISION, "mod_revision": revision}],
             success=[{"request_delete_range": {"key": key}} if is_delete else {"request_put": put}],
             failure=[{"request_range": {"key": key}}],
         )
@@ -123,7 +125,7 @@ def compact(etcd: GrpcClient, version: int, revision: int) -> bool:
     key = b"compact_rev_key"
     reply = etcd(
         "KV.Txn",
-        compare=[{"key": key, "target": VERSION, "version": version}],
+        compare=[{"key": key, "target": COMPARE_VERSION, "version": version}],
         success=[{"request_put": {"key": key, "value": b"%d" % revision}}],
         failure=[{"request_range": {"key": key}}],
     )

@@ -1,4 +1,7 @@
-"""The etcd port enforces each of its resource limits, and keeps serving other clients."""
+"""The etcd port enforces each of its resource limits, and keeps serving other clients.
+
+A node's etcd port is the child process that serves etcd's API.
+"""
 
 import json
 import socket
@@ -293,6 +296,7 @@ def test_unread_response_is_retained_only_in_encoded_form(fresh_node: EtcdCluste
 
 
 def test_json_stream_does_not_retain_served_requests(fresh_node: EtcdCluster) -> None:
+    # The "parts" of a request are the elements of all its repeated fields.
     body = b"{}" * (ETCD_MAX_REQUEST_PARTS - 2) + b'{"create_request": {"key": "aw=="}}'
     memory = MemoryMonitor(fresh_node.etcd_pid())
     with ExitStack() as stack:
@@ -310,6 +314,7 @@ def test_partial_requests_use_bounded_memory_and_block_no_client(node: EtcdClust
     partial_json = b"POST /v3/kv/put HTTP/1.1\r\nHost: h\r\nContent-Length: 2000000\r\n\r\n"
     with ExitStack() as stack, node.json() as bystander:
         assert bystander("/v3/kv/range", {"key": "aw=="})[0] == 200
+        # Send twice as much as the port will buffer for one user.
         for _ in range(ETCD_MAX_USER_BYTES // MIB):
             stack.enter_context(raw.connect(node.address(), partial_json + bytes(MIB)))
             last = stack.enter_context(raw.connect(node.address(), partial_grpc + PING))

@@ -1,4 +1,7 @@
-"""The etcd ports of the development cluster that `dkv local` runs."""
+"""The etcd ports of the development cluster that `dkv local` runs.
+
+A node's etcd port is the child process that serves etcd's API.
+"""
 
 import re
 import shutil

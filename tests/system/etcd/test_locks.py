@@ -1,4 +1,7 @@
-"""Locks, leases and members through real etcd ports."""
+"""Locks, leases and members through real etcd ports.
+
+A node's etcd port is the child process that serves etcd's API.
+"""
 
 import json
 import sys

@@ -1,6 +1,8 @@
 """PostgreSQL under Patroni fails over on dkv as it does on etcd. The five runs happen in order.
 
 The dkv and etcd deployments fail over at the same time, so that machine load affects both equally.
+
+`--etcd-open` allows etcd clients without credentials.
 """
 
 import time

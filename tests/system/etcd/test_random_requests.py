@@ -1,4 +1,7 @@
-"""Differential test: the etcd port and a real etcd must respond alike to random requests."""
+"""Differential test: the etcd port and a real etcd must respond alike to random requests.
+
+A node's etcd port is the child process that serves etcd's API.
+"""
 
 from pathlib import Path
 from typing import Any

@@ -1,4 +1,7 @@
-"""A node starts, restarts and stops the child process that serves its etcd port."""
+"""A node starts, restarts and stops the child process that serves its etcd port.
+
+`--etcd-open` allows etcd clients without credentials.
+"""
 
 import json
 import os
@@ -131,6 +134,8 @@ def test_re_executed_node_leaves_no_child_behind(tmp_path: Path) -> None:
         cluster.serve()
         cluster.kill("n2")
         shutil.rmtree(cluster.data_dir("n2"))
+        # After losing its disk, the node re-executes itself to switch from bootstrapping to
+        # joining.
         cluster.start("n2")
         wait_until(lambda: "waits to join" in cluster.read_log("n2"), "n2 has re-executed itself")
         tasks = Path(f"/proc/{cluster.processes['n2'].pid}/task")

@@ -1,6 +1,8 @@
 """Passwords and auth tokens during a rolling upgrade from 0.4.0.
 
 The token format changes when the cluster's feature level rises, after all nodes are upgraded.
+
+The feature level is dkv's equivalent of etcd's cluster version.
 """
 
 from pathlib import Path

@@ -1,4 +1,7 @@
-"""The etcd port's responses match a transcript recorded from etcd (see `transcript.py`)."""
+"""The etcd port's responses match a transcript recorded from etcd (see `transcript.py`).
+
+A node's etcd port is the child process that serves etcd's API.
+"""
 
 from pathlib import Path
 

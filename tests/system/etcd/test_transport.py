@@ -1,4 +1,7 @@
-"""The etcd port serves gRPC and etcd's JSON gateway to real clients on a single TCP port."""
+"""The etcd port serves gRPC and etcd's JSON gateway to real clients on a single TCP port.
+
+A node's etcd port is the child process that serves etcd's API.
+"""
 
 import json
 import shutil

@@ -1,6 +1,9 @@
 """Authentication and authorization at the etcd port, with passwords and client certificates.
 
 The tests share two nodes. Each test has its own user, and prefixes its keys with the user's name.
+
+A node's etcd port is the child process that serves etcd's API. `--etcd-open` allows etcd clients
+without credentials.
 """
 
 import json
@@ -86,6 +89,7 @@ def test_only_public_methods_work_without_credentials(
 
 def test_every_credential_type_identifies_the_user(secured: SecuredEtcdCluster, name: str) -> None:
     pair = secured.certify(name)
+    # `secured.other` is a second CA that the nodes trust. `certify` uses the cluster's own CA.
     other = secured.other.issue(name)
     token = secured.log_in(name)
     clients = [
@@ -125,6 +129,7 @@ def test_failed_login_does_not_reveal_the_reason(secured: SecuredEtcdCluster, na
 
 def test_token_cannot_be_forged_from_server_key(secured: SecuredEtcdCluster, name: str) -> None:
     server_key = z85.encode(read_key_pair(secured, "server").secret)
+    # dkv 0.4 derived the key that signs tokens from the server key in this way.
     forger = Tokens(blake2b(key=server_key, person=b"etcd tokens", digest_size=32).digest())
     with secured.client() as kv:
         user = access_from_dict(kv.execute("access")).users[name]

@@ -1,4 +1,7 @@
-"""Watches on a real etcd port: with etcdctl, with the JSON gateway, and during leader loss."""
+"""Watches on a real etcd port: with etcdctl, with the JSON gateway, and during leader loss.
+
+A node's etcd port is the child process that serves etcd's API.
+"""
 
 import json
 import shutil

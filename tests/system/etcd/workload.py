@@ -2,6 +2,8 @@
 
 Each workload runs in a thread until `stop` is set. Like etcd's clients, it fails over to the next
 node after an error.
+
+A node's etcd port is the child process that serves etcd's API.
 """
 
 import time
@@ -101,6 +103,7 @@ def _execute(etcd: FailoverClient, operation: Operation) -> dict[str, Any]:
     """Send an operation, and return the result fields of `Operation` from the response."""
     key = {"key": operation.key}
     put = key | {"value": operation.value}
+    # "out" is the value that was read, and "store" is the store's revision.
     if operation.op == "get":
         reply = etcd("KV.Range", **key)
         return {

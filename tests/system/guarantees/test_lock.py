@@ -1,4 +1,7 @@
-"""Mutual exclusion and fencing tokens under crashes, process pauses and clock skew."""
+"""Mutual exclusion and fencing tokens under crashes, process pauses and clock skew.
+
+Tests marked `scalable` run at a larger size under `make test-long`, which sets `IS_LONG`.
+"""
 
 import shutil
 from concurrent.futures import ThreadPoolExecutor

@@ -2,6 +2,8 @@
 
 One watcher is deliberately left behind. Compaction never overtakes the other watchers, so they
 must receive every event.
+
+Tests marked `scalable` run at a larger size under `make test-long`, which sets `IS_LONG`.
 """
 
 from collections import Counter

@@ -23,6 +23,7 @@ def assert_next_events(watch: Watch, changes: list[Change]) -> None:
     for change, event in zip(changes, watch, strict=False):
         previous = event.previous.value if event.previous else None
         assert (event.revision, event.key, event.value, previous) == change, (event, change)
+        # `last` marks the last event of a revision.
         assert event.last == (change is changes[-1]), event
 
 
@@ -49,6 +50,7 @@ def main() -> None:
                             verified_revision = revision
                             report("on_progress", name, verified_revision, len(changes))
             except Compacted as error:
+                # `error.first` is the oldest revision that is still available.
                 report("on_compacted", name, verified_revision + 1, error.first)
                 verified_revision = error.first - 1
 

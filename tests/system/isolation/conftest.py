@@ -1,4 +1,7 @@
-"""The tests of a module share one node, so that any resources leaked by their floods add up."""
+"""The tests of a module share one node, so that any resources leaked by their floods add up.
+
+The victim is an ordinary user who holds a lock, and must make progress during a flood.
+"""
 
 from collections.abc import Iterator
 

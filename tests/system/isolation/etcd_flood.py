@@ -1,4 +1,7 @@
-"""Floods the etcd port with calls of one method, over gRPC and JSON at the same time."""
+"""Floods the etcd port with calls of one method, over gRPC and JSON at the same time.
+
+A node's etcd port is the child process that serves etcd's API.
+"""
 
 import socket
 import ssl

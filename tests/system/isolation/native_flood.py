@@ -79,6 +79,7 @@ def sample_operation(kind: OperationKind, prefix: bytes) -> RawOp:
 
 def _sample_argument(kind: OperationKind, argument: Argument, prefix: bytes) -> Any:
     data = prefix + b"data/"
+    # The scope says which keys an argument refers to. BODY is the body of a transaction.
     if argument.scope is Scope.BODY:
         keys = [b"%b0/%d" % (data, n) for n in range(_TXN_OPERATIONS)]
         ops = [("put", key, b"v") if kind.route == "write" else ("get", key) for key in keys]
@@ -151,6 +152,7 @@ def unacknowledged_writes(sessions: list[int]) -> Iterator[bytes]:
     put = operation("put", key=ATTACKER_PREFIX + b"key", value=b"")
     for sequence in cycle(range(1, SEQUENCE_WINDOW + 1)):
         for session in sessions:
+            # The lowest pending sequence number stays at 1, so no response is ever acknowledged.
             yield pack_message(1, (put,), session, first=sequence, lowest=1)
 
 

@@ -2,6 +2,10 @@
 
 Every method is flooded by four kinds of attackers at once: with and without credentials, and
 reading or ignoring their responses. `make test-long` also runs each kind on its own.
+
+A node's etcd port is the child process that serves etcd's API. The victim is an ordinary user who
+holds a lock, and must make progress during a flood. Tests marked `scalable` run at a larger size
+under `make test-long`, which sets `IS_LONG`.
 """
 
 import re
@@ -122,24 +126,26 @@ def _senders(methods: list[str], token: str, *reads: bool) -> list[Sender]:
 
 
 # All methods without a handler are rejected by the same code, so they share one flood.
-_GROUPS = {name: [name] for name in HANDLERS} | {"unsupported": sorted(METHODS.keys() - HANDLERS)}
+_METHOD_GROUPS = {name: [name] for name in HANDLERS} | {
+    "unsupported": sorted(METHODS.keys() - HANDLERS)
+}
 
 
-@pytest.mark.parametrize("group", _GROUPS)
+@pytest.mark.parametrize("group", _METHOD_GROUPS)
 def test_method_flood_harms_no_other_user(node: SharedNode, victim: Victim, group: str) -> None:
-    unauthenticated = _senders(_GROUPS[group], "wrong", True, False)
-    unprivileged = _senders(_GROUPS[group], "", True, False)
+    unauthenticated = _senders(_METHOD_GROUPS[group], "wrong", True, False)
+    unprivileged = _senders(_METHOD_GROUPS[group], "", True, False)
     assert_harmless(node, victim, unauthenticated=unauthenticated, unprivileged=unprivileged)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("reads", [True, False], ids=["reading", "not reading"])
 @pytest.mark.parametrize("has_user", [False, True], ids=["unauthenticated", "unprivileged"])
-@pytest.mark.parametrize("group", _GROUPS)
+@pytest.mark.parametrize("group", _METHOD_GROUPS)
 def test_single_attacker_harms_no_other_user(
     node: SharedNode, victim: Victim, group: str, has_user: bool, reads: bool
 ) -> None:
-    senders = _senders(_GROUPS[group], "", reads)
+    senders = _senders(_METHOD_GROUPS[group], "", reads)
     if has_user:
         assert_harmless(node, victim, unauthenticated=[], unprivileged=senders)
     else:

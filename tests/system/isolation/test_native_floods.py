@@ -1,4 +1,8 @@
-"""No flood of any operation of the native protocol harms another user."""
+"""No flood of any operation of the native protocol harms another user.
+
+The victim is an ordinary user who holds a lock, and must make progress during a flood. Tests marked
+`scalable` run at a larger size under `make test-long`.
+"""
 
 from itertools import repeat
 

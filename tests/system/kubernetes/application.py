@@ -89,6 +89,7 @@ class Application:
     async def _wait_for_puts(self) -> None:
         start_ns = time.monotonic_ns()
         for recorder in self._writers:
+            # An operation "is known" if its outcome is known.
             while not any(op.is_known and op.call_time > start_ns for op in recorder.history[-1:]):
                 waited_s = (time.monotonic_ns() - start_ns) / 1e9
                 assert waited_s < _TIMEOUT_S, f"no put is acknowledged: {recorder.errors[-1:]}"

@@ -57,6 +57,7 @@ class Load:
 
     def acknowledged_puts(self) -> dict[str, str]:
         """Return the write-once keys that have been reported as acknowledged, with their values."""
+        # An operation "is known" if its outcome is known.
         puts = (op for op in self.history if op.op == "put" and op.is_known and b"/once/" in op.key)
         return {op.key.decode(): op.value.decode() for op in puts}
 

@@ -1,4 +1,7 @@
-"""The chart's etcd port, set up as described in docs/kubernetes.md."""
+"""The chart's etcd port, set up as described in docs/kubernetes.md.
+
+The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv.
+"""
 
 from tests.support.external_commands import eventually
 from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace

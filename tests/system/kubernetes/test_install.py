@@ -1,4 +1,8 @@
-"""Installation as described in docs/kubernetes.md, and access from outside Kubernetes."""
+"""Installation as described in docs/kubernetes.md, and access from outside Kubernetes.
+
+The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `checked_load`
+runs clients during its block, and then checks that their history is linearizable.
+"""
 
 import json
 import time

@@ -1,4 +1,8 @@
-"""Verifies that `checked_load`, on which the other tests rely, detects data loss."""
+"""Verifies that `checked_load`, on which the other tests rely, detects data loss.
+
+The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `checked_load`
+runs clients during its block, and then checks that their history is linearizable.
+"""
 
 import pytest
 

@@ -1,4 +1,9 @@
-"""Upgrade, rollback and certificate renewal, as described in docs/kubernetes.md."""
+"""Upgrade, rollback and certificate renewal, as described in docs/kubernetes.md.
+
+The feature level is dkv's equivalent of etcd's cluster version. The `dkv` fixture is an empty
+Kubernetes namespace in which the test installs dkv. `checked_load` runs clients during its block,
+and then checks that their history is linearizable.
+"""
 
 import json
 from pathlib import Path

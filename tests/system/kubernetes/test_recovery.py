@@ -1,4 +1,8 @@
-"""Recovery from a lost volume and from a backup, as described in docs/kubernetes.md."""
+"""Recovery from a lost volume and from a backup, as described in docs/kubernetes.md.
+
+The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `checked_load`
+runs clients during its block, and then checks that their history is linearizable.
+"""
 
 import json
 from collections.abc import Callable

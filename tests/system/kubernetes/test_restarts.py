@@ -1,4 +1,8 @@
-"""Pods are deleted, and come back on their volumes with new addresses."""
+"""Pods are deleted, and come back on their volumes with new addresses.
+
+The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `checked_load`
+runs clients during its block, and then checks that their history is linearizable.
+"""
 
 from tests.system.kubernetes.load import Load, checked_load
 from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace

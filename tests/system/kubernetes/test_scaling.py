@@ -1,4 +1,8 @@
-"""Scaling with Helm changes the membership. `kubectl scale` changes only the number of pods."""
+"""Scaling with Helm changes the membership. `kubectl scale` changes only the number of pods.
+
+The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `checked_load`
+runs clients during its block, and then checks that their history is linearizable.
+"""
 
 import json
 

@@ -1,4 +1,8 @@
-"""All nodes of a cluster move to new addresses at the same time."""
+"""All nodes of a cluster move to new addresses at the same time.
+
+`Operator` performs an administrator's membership changes. Its `add_next` adds and starts a new
+node.
+"""
 
 from pathlib import Path
 

@@ -110,6 +110,7 @@ class Scenario:
         cluster = self.cluster
         assert cluster.stop(name) == {name: 0}
         first_missing_index = self.kv.state_hash()["index"] + 1
+        # "base" is the index of the last entry that was trimmed from the log.
         while any(
             self.status(other)["log"]["base"] <= first_missing_index for other in cluster.processes
         ):

@@ -1,4 +1,8 @@
-"""A node restarts after the membership has changed during its downtime."""
+"""A node restarts after the membership has changed during its downtime.
+
+`Operator` performs an administrator's membership changes. Its `add_next` adds and starts a new
+node.
+"""
 
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator

@@ -1,4 +1,8 @@
-"""`dkvctl member`, `leader` and `health` with real nodes: correct and mistyped commands."""
+"""`dkvctl member`, `leader` and `health` with real nodes: correct and mistyped commands.
+
+In the output, a member is "invited" if it was added but has not joined yet, and "survives" is the
+number of further voter failures that the cluster tolerates.
+"""
 
 import json
 import time

@@ -1,4 +1,8 @@
-"""Real nodes: members are added, removed, moved and replaced, and no acknowledged write is lost."""
+"""Real nodes: members are added, removed, moved and replaced, and no acknowledged write is lost.
+
+`Operator` performs an administrator's membership changes. Its `add_next` adds and starts a new
+node. The `node` fixture is a running single-node cluster.
+"""
 
 import asyncio
 import shutil
@@ -125,6 +129,7 @@ def test_leadership_is_transferred_on_request_and_when_the_leader_stops(cluster:
         kv.put(b"k", b"v")
         status = [kv.status(index) for index in range(len(others))]
     counters = [s["consensus"]["counters"] for s in status]
+    # "takeovers" counts the elections that a leadership transfer has started.
     assert sum(c.get("takeovers", 0) for c in counters) >= 1
 
 
@@ -144,6 +149,9 @@ def test_invalid_membership_requests_return_specific_codes(node: Cluster) -> Non
         garbage = b"no certificate"
         fields = {"name": "n1", "certificate": garbage}
         assert error_code(lambda: kv.execute("member_update", **fields)) is Code.CERTIFICATE_REFUSED
+        # A join carries the id of the node's data directory and its feature level (cluster
+        # version). CANNOT_GROW means that the only member is still configured to bootstrap a
+        # cluster by itself.
         join_fields = {"name": "n4", "disk": 5, "level": CURRENT_RELEASE.level}
         assert error_code(lambda: kv.execute("join", **join_fields)) is Code.CANNOT_GROW
 

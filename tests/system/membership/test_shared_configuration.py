@@ -184,6 +184,7 @@ def test_node_that_must_join_without_peers_exits_uninitialized(
 
     with SingleMemberCluster(tmp_path) as cluster:
         if is_evicted:
+            # Mark the directory as that of a removed member, which must never bootstrap again.
             archive.mark_evicted(cluster.data_dir("1"), 7)
         cluster.start("1")
         wait_until(
@@ -192,6 +193,7 @@ def test_node_that_must_join_without_peers_exits_uninitialized(
         )
         assert "--initial-cluster" in cluster.read_log("1")
         assert cluster.wait("1") == ExitCode.MISCONFIGURED
+        # Initializing a data directory would create this file.
         assert not (cluster.data_dir("1") / "watermark").exists()
 
 

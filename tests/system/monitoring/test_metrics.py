@@ -125,6 +125,7 @@ def test_metrics_port_in_use_fails_startup(tmp_path: Path) -> None:
         cluster.start(log_format="json")
         assert cluster.wait("n1") == ExitCode.PORT_TAKEN
         last_record = json.loads(cluster.read_log("n1").splitlines()[-1])
+        # "ended" is the log event for the exit of a node.
         assert (last_record["reason"], last_record["level"]) == ("ended", "error")
         assert "for metrics: Address already in use" in last_record["message"]
 

@@ -99,6 +99,7 @@ def reset_after_heartbeats(kind: str) -> int:
     message_count = 0
     while server.port.socket.poll(200):
         message_count += len(server.port.drain(ReadLimit(1_000, MIB)))
+    # The port counts and drops the messages of connections that have closed.
     return message_count + server.port.counters.get("messages_of_ended_connections")
 
 

@@ -82,6 +82,7 @@ def test_link_to_removed_member_sends_but_does_not_buffer_input(context: Context
 
             def try_deliver() -> bool:
                 links.poll()
+                # The link to a removed member is replaced by one that queues only a single frame.
                 if links._links["n2"].is_distrusted:
                     links.send("n2", b"removed")
                 return bool(removed_peer.poll(0))

@@ -1,4 +1,7 @@
-"""Real nodes are killed, wiped and restarted: no acknowledged write is lost."""
+"""Real nodes are killed, wiped and restarted: no acknowledged write is lost.
+
+The `node` fixture is a running single-node cluster.
+"""
 
 import asyncio
 import itertools

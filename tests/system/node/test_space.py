@@ -14,6 +14,7 @@ from tests.support.waiting import wait_until
 
 def is_compaction_done(kv: Client) -> bool:
     """Whether a compaction has happened and its background deletion has finished."""
+    # "machine" is the status of the state machine.
     status = kv.status()["machine"]
     return status["compacted"] > 0 and not status["sweeping"]
 
@@ -39,6 +40,7 @@ def test_compaction_deletes_history_keeps_keys_and_survives_a_restart(tmp_path: 
             with pytest.raises(Rejected) as exc_info:
                 kv.page(limit=5, token=first_page.token)
             assert exc_info.value.code is Code.COMPACTED
+            # `space` reports the storage usage of each top-level prefix.
             rows = kv.space()
             assert [(row.name, row.keys, row.history_bytes) for row in rows] == [
                 (b"", 1, 0),

@@ -271,6 +271,7 @@ def test_revocation_covers_future_dated_certificate_until_it_expires(
     cluster: Cluster, ctl: InProcessCtl, name: str
 ) -> None:
     key = ctl.certificate().curve_key
+    # A certificate's serial number is its time of issue in milliseconds.
     future_ms = time.time_ns() // 1_000_000 + 600_000
     long_lived_cert = cluster.authority.certify(name, key, "writer", future_ms - 1, AUTHORITY_DAYS)
     renewed_cert = cluster.authority.certify(name, key, "writer", future_ms, 1)
@@ -348,12 +349,14 @@ def test_prune_undoes_revocation_changes_of_compromised_admin(
 
 
 def test_a_revocation_needs_no_session(admin: Client, name: str) -> None:
+    # "machine" is the status of the state machine.
     before = admin.status()["machine"]["sessions"]
     assert admin.access_revoke(name, serial=1, until=2**40)
     assert admin.status()["machine"]["sessions"] <= before
 
 
 def test_revoked_node_needs_new_key(ctl: InProcessCtl, cluster: Cluster, name: str) -> None:
+    # A joining node requests the cluster's settings with the operation "introduce".
     def introduce() -> Any:
         files: dict[str, Any] = cluster.client_options(f"{name}-node")
         with Client(cluster.endpoints(), role="node", timeout=WAIT_TIMEOUT_S, **files) as kv:

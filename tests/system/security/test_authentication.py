@@ -188,6 +188,7 @@ def test_an_expired_certificate_has_its_own_error(cluster: Cluster, tmp_path: Pa
         reply = client.present(certificate.text)
         assert reply_code(reply) == "certificate_expired"
         assert reply.errors is not None
+        # "words" is the protocol's field for the error message.
         assert "expired on" in reply.errors[0]["words"]
         assert reply_code(client.request("get", key=b"k")) == "certificate_needed"
 
@@ -276,9 +277,12 @@ def test_a_server_certificate_is_refused_for_a_client(cluster: Cluster) -> None:
 def test_a_node_certificate_only_allows_its_node_to_join(cluster: Cluster) -> None:
     with ProtocolClient(cluster, "n1", pair=read_key_pair(cluster, "n2")) as client:
         assert reply_code(client.present(read_certificate_file(cluster, "n2"))) == "ok"
+        # A joining node requests the cluster's settings with this operation.
         assert reply_code(client.request("introduce")) == "ok"
         assert reply_code(client.request("get", key=b"k")) == "denied"
         assert reply_code(client.request("put", key=b"k", value=b"v")) == "denied"
+        # `disk` is the id of the node's data directory. "another_disk" means that the member is
+        # registered with a different id.
         assert reply_code(client.request("join", name="n3", disk=5)) == "denied"
         assert (
             reply_code(client.request("join", name="n2", disk=5, level=CURRENT_RELEASE.level))

@@ -13,6 +13,7 @@ def test_cluster_serves_when_clocks_are_behind(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         issued_at_s = time.time() + 2 * DAY_S
         for name, role in (("n1", "node"), ("n2", "node"), ("writer", "writer")):
+            # The last argument is the expiry, and the certificate is valid for ten days.
             reissue_certificate(tmp_path / "certs", name, role, issued_at_s + 10 * DAY_S)
         cluster.start()
         cluster.wait_serving("n3")

@@ -1,4 +1,7 @@
-"""A revoked key stays revoked across renewals, restarts, snapshots and a restore from backup."""
+"""A revoked key stays revoked across renewals, restarts, snapshots and a restore from backup.
+
+In command lines, DIR stands for the directory of the certificate authority (CA).
+"""
 
 import shutil
 from concurrent.futures import ThreadPoolExecutor
@@ -63,6 +66,7 @@ def add_member_by_snapshot(cluster: Cluster) -> None:
 
         def is_trimmed() -> bool:
             kv.put("filler", "")
+            # "base" is the index of the last entry that was trimmed from the log.
             return bool(kv.status()["log"]["base"] > last_index)
 
         wait_until(is_trimmed, "the revocation is trimmed from the log")
@@ -90,6 +94,7 @@ def test_revoked_key_stays_revoked(tmp_path: Path) -> None:
 
         # An outdated copy of the CA directory would issue a newer certificate for the stolen key.
         # Certificates are public, so the attacker could obtain it.
+        # A serial number is the time of issue in milliseconds.
         newer_serial = ctl.certificate().serial + 1
         renewed_cert = cluster.authority.certify(
             "web", stolen_cert.curve_key, "writer", newer_serial, 1

@@ -1,4 +1,8 @@
-"""A node closes the connections of a revoked key, and clients report that or switch keys."""
+"""A node closes the connections of a revoked key, and clients report that or switch keys.
+
+The operation "present" authenticates a connection with a certificate. The `node` fixture is a
+running single-node cluster.
+"""
 
 import subprocess
 import sys
