@@ -103,7 +103,6 @@ def _execute(etcd: FailoverClient, operation: Operation) -> dict[str, Any]:
     """Send an operation, and return the result fields of `Operation` from the response."""
     key = {"key": operation.key}
     put = key | {"value": operation.value}
-    # "out" is the value that was read, and "store" is the store's revision.
     if operation.op == "get":
         reply = etcd("KV.Range", **key)
         return {
