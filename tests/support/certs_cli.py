@@ -49,7 +49,7 @@ class CertsCli:
         return {path.name: path.read_bytes() for path in self.path.iterdir()}
 
     def servers(self) -> tuple[Certificate, ...]:
-        """Return the valid server certificates in the trust file, newest first."""
+        """Return the valid server certificates in the trust file (the CA bundle), newest first."""
         return load_trust(self.path / "trust").servers(int(time.time()))
 
 

@@ -1,6 +1,8 @@
 """Drives the client's `RetryEngine` without a network.
 
 Tests inspect the requests that the engine sends, and supply the nodes' replies.
+
+Writes are numbered within a session, so that the cluster can deduplicate retries.
 """
 
 from random import Random
@@ -113,6 +115,7 @@ class ClientHarness:
     def start(
         self, op: str, timeout_us: int = 5 * SECOND, only: int | None = None, value: bytes = b"v"
     ) -> Call:
+        """Start a call. `only` restricts it to the endpoint with that index."""
         raw_op = ("put", b"k", value) if op == "put" else _OPERATIONS.get(op, (op,))
         call = self.retries.start(raw_op, self._on_done, timeout_us, only)
         self._flush_if_ready()
@@ -202,6 +205,7 @@ def pack_replies(*replies: Any) -> bytes:
 
 def build_reply(sent: SentOperation, *results: Any) -> tuple[Any, ...]:
     """Build the wire form of a reply. See `ClientHarness.respond` for `results`."""
+    # "place" is the protocol's name for the index of the failed operation.
     errors = [
         {"place": op_index, **build_error(result)}
         for op_index, result in enumerate(results, sent.op_index)
@@ -213,10 +217,11 @@ def build_reply(sent: SentOperation, *results: Any) -> tuple[Any, ...]:
 
 
 def build_error(code: Code, applied: Applied = "no", leader: str = "") -> dict[str, Any]:
+    """Build the wire form of an error. `applied` states whether the operation took effect."""
     return {
         "code": code.name.lower(),
         "applied": applied,
         "retry": RULES[code].retry,
         "leader": leader,
-        "words": "no",
+        "words": "no",  # The error message.
     }

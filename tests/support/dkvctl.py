@@ -33,7 +33,7 @@ class Ctl:
 
     Args:
         cluster: The cluster to connect to.
-        directory: The working directory, which also holds any saved contexts.
+        directory: The working directory, which also holds any saved connection settings.
         principal: The name of the client certificate to use.
     """
 

@@ -1,6 +1,10 @@
 """Drives a gateway actor without a network.
 
 Tests send client requests, and inspect the responses and the messages to the other actors.
+
+The gateway is the part of a node that serves clients. It passes their requests, in numbered
+batches, to the consensus and state machine actors. `user` is ZeroMQ's term for the public key of a
+connection.
 """
 
 from typing import Any, NamedTuple
@@ -49,6 +53,7 @@ def verify(text: bytes, user: str, wall_s: int) -> Principal:
     )
 
 
+# A `ClusterSeed` determines the cluster id: the CA key, cluster token and initial members.
 CLUSTER_SEED = ClusterSeed(b"authority", "token", ("n1", "n2", "n3"))
 
 
@@ -68,6 +73,7 @@ class ClientResponse(NamedTuple):
 
 def fake_actor_status() -> dict[str, Any]:
     consensus = {"role": "leader", "leader": "n1", "term": 1, "last": 0, "saved": 0, "commit": 0}
+    # "machine" is the state machine's section of the status.
     return {"node": {"name": "n1"}, "consensus": consensus, "log": {}, "machine": {"revision": 0}}
 
 
@@ -151,7 +157,7 @@ class GatewayHarness:
 
     # -- assertions --------------------------------------------------------------------------------
     def error(self) -> tuple[str, str]:
-        """Assert that the only output is one error, and return its `code` and `applied`."""
+        """Assert that the only output is one error, and return its code and applied status."""
         assert self.actor_messages == []
         (response,) = self.responses
         self.responses.clear()

@@ -12,7 +12,8 @@ from random import Random
 
 from dkv.linearizability import Operation
 
-# The operations of each kind of history. "cas" compares the value, and "cap" the revision.
+# The operations of each kind of history. "cas" (compare-and-set) is conditional on the key's value,
+# and "cap" (compare-and-put) on its revision.
 KINDS = {
     "revisions": ("get", "get", "put", "cap", "cap", "delete"),
     "values": ("get", "get", "put", "cas", "cas", "delete"),  # The responses have no revisions.

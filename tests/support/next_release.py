@@ -6,6 +6,8 @@ deletes a key only if its revision is lower.
 
 `write` produces the patches for real nodes. `assemble` builds the actors for the simulator, where
 both releases run in one process.
+
+The feature level is dkv's equivalent of etcd's cluster version.
 """
 
 import ast

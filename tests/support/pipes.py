@@ -1,4 +1,7 @@
-"""Fake client connections for testing backpressure from clients that read slowly."""
+"""Fake client connections for testing backpressure from clients that read slowly.
+
+A node counts each client's queued response bytes in `UnsentResponses`.
+"""
 
 from collections import deque
 

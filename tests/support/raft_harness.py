@@ -1,6 +1,8 @@
 """Drives one node's Raft core without a network or disk.
 
 Tests deliver messages and inspect the outbox, a list of (destination, message) pairs.
+
+A turn handles one batch of messages and then produces the outbox.
 """
 
 from random import Random
@@ -26,16 +28,18 @@ from dkv.raft.log_writer import WriteRequest
 from dkv.raft.roles import Leader
 from dkv.raft.settings import RaftSettings
 
+# Each peer has a name, the id of its data directory (disk id) and the id of its run (boot id).
 N1 = Peer("n1", 11, 101)
 N2 = Peer("n2", 12, 102)
 N3 = Peer("n3", 13, 103)
 MEMBERS = (("n1", 11), ("n2", 12), ("n3", 13))
+# Stands in for the checksum of the entry that holds the initial configuration.
 BOOTSTRAP_CHECKSUM = bytes(7) + b"f"
 CONFIG = Configuration(tuple(MemberRecord(*member) for member in MEMBERS), 1, BOOTSTRAP_CHECKSUM, 1)
 
 
 def build_log(*terms: int) -> list[Entry]:
-    """Return a log with the genesis entry followed by one entry for each of `terms`."""
+    """Return a log with the fixed first (genesis) entry, and one entry for each of `terms`."""
     entries = [
         create_entry(
             bytes(8),
@@ -79,7 +83,7 @@ def build_recovered_state(
         term=term or max(terms, default=0),
         voted_for=0,
         base=LogPosition(0, 0, bytes(8)),
-        term_runs=tuple((entry.index, entry.term) for entry in entries),
+        term_runs=tuple((entry.index, entry.term) for entry in entries),  # Where terms begin.
         entries=tuple(entries),
         config_history=(CONFIG if bootstrapped else initial_config,),
         commit_index=commit,
@@ -102,7 +106,7 @@ class RaftHarness:
         start = build_recovered_state(*terms, term=term, commit=commit, bootstrapped=bootstrapped)
         self.raft = Raft(start, 101, RaftSettings(retention=retention), Random(1))
         self.counters = self.raft.counters
-        self.raft.peers = {"n2": N2, "n3": N3}  # Normally set by the peer filter.
+        self.raft.peers = {"n2": N2, "n3": N3}  # Normally learned from incoming messages.
         self.raft.start()
         self.finish_turn()
 
@@ -130,6 +134,7 @@ class RaftHarness:
         self, *terms: int, prev: int, term: int, commit: int = 0, match: int = 0
     ) -> AppendEntries:
         """Build an AppendEntries that follows index `prev` of this node's log."""
+        # `raft.tail` is the node's in-memory view of its Raft log.
         tail = self.raft.tail
         prev_entry = tail.get(prev)
         prev_checksum = prev_entry.checksum if prev_entry else bytes(8)
@@ -139,7 +144,7 @@ class RaftHarness:
         )
 
     def heartbeat(self, acknowledged: tuple[DiskAck, ...] = ()) -> Heartbeat:
-        """Return a heartbeat of this node's own term."""
+        """Return a heartbeat of this node's term, with the index that each disk has acked."""
         return Heartbeat(self.raft.term, 1, 1, 0, 0, acknowledged)
 
     def become_leader(self) -> None:

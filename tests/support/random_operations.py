@@ -15,6 +15,7 @@ from dkv.protocol.schema import Argument, RawOp
 from dkv.protocol.txn import RELATIONS, TARGETS
 
 KEYS = (b"a", b"a\0", b"a/1", b"a/2", b"b", b"b/1", b"\xff")
+# The writes that a transaction may contain.
 CHANGES = ("put", "put", "add", "delete", "delete_range", "copy", "grant", "revoke", "txn")
 WRITES = (*CHANGES, "put", "txn", "txn", "renew")
 
@@ -55,6 +56,7 @@ class RandomOperations:
         return rng.choice(values[argument.type])
 
     def _body(self, changes: tuple[str, ...], depth: int) -> bytes:
+        """Return a packed transaction whose branches have reads and the writes in `changes`."""
         names = (*changes, "get", "list")
         branches = [[self.op(names, depth) for _ in range(self.rng.randrange(4))] for _ in range(2)]
         return pack(([self._compare() for _ in range(self.rng.randrange(3))], *branches))

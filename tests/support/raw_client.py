@@ -1,4 +1,7 @@
-"""A minimal client that sends hand-built frames to a real node, for protocol-level tests."""
+"""A minimal client that sends hand-built frames to a real node, for protocol-level tests.
+
+Writes may be numbered within a session, so that the cluster can deduplicate retries.
+"""
 
 import itertools
 import time
@@ -203,6 +206,7 @@ def expect_rejected(response: RawResponse, *codes: str, index: int | None = None
     error = response.message_error if index is None else response.errors.get(index)
     assert error, f"expected {' or '.join(codes)}, got {response.errors or response.results}"[:300]
     assert error["code"] in codes, error
+    # The node must guarantee that the rejected operation had no effect.
     assert error["applied"] == "no", error
     return error
 

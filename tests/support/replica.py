@@ -1,4 +1,8 @@
-"""A single state machine on an in-memory disk, without Raft or a network."""
+"""A single state machine on an in-memory disk, without Raft or a network.
+
+The feature level is dkv's equivalent of etcd's cluster version. Long reads are generators (`Steps`)
+that a node interleaves with other work. A session deduplicates a client's retries.
+"""
 
 from typing import Any, NamedTuple
 
@@ -86,7 +90,7 @@ class Replica:
         self.disk = disk or SimDisk()
         self.limits = limits or ClusterLimits()
         self.state = State(MemoryStateStore(self.disk, 1), self.limits)
-        self.cluster_time_ms = 0
+        self.cluster_time_ms = 0  # The next entry's timestamp, by which leases expire.
 
     def apply_entry(self, kind: int, payload: bytes = b"") -> EntryResults:
         """Apply the next entry."""
@@ -111,7 +115,7 @@ class Replica:
         first: int = 0,
         lowest: int = 1,
     ) -> list[OpResponse]:
-        """Apply a request, packed as the gateway packs it.
+        """Apply a request, packed as a node packs it for the log.
 
         `first` is the session's sequence number for the first operation, and `lowest` is the lowest
         sequence number for which the client still awaits a response.

@@ -25,7 +25,7 @@ class WatchEvent(NamedTuple):
     key: bytes
     value: bytes | None
     revision: int
-    created: int
+    created: int  # The revision that created the key.
     version: int
     author: str
     wall_ms: int
@@ -85,7 +85,7 @@ def parse_watch(outcome: Outcome) -> WatchPage:
 
 
 def parse_result_type(returns: str) -> list[tuple[str, str]]:
-    """Split `OperationKind.returns` into (name, type) pairs. A scalar has an empty name."""
+    """Split a result schema like "[id int, key bin]" into (name, type). A scalar has no name."""
     if returns[0] not in "[{":
         return [("", returns)]
     return [(part.split()[0], part.split()[1]) for part in returns[1:-1].split(", ")]

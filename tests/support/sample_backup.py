@@ -24,6 +24,7 @@ from dkv_actors.storage.restore import restore
 from tests.support.replica import Replica
 
 LIMITS = ClusterLimits(value_bytes_max=2_000_000, request_bytes_max=2_100_000)
+# A `ClusterSeed` determines the cluster id: the CA key, cluster token and initial members.
 SEED = ClusterSeed(b"a" * 32, "token", ("n1", "n2"), b"s" * 16)
 
 
@@ -38,6 +39,7 @@ def build_replica() -> Replica:
 def back_up(replica: Replica) -> bytes:
     file = io.BytesIO()
     parts = []
+    # Each `snapshot` read returns some key versions, and the position at which to continue.
     versions, after, _metadata = replica.read("snapshot").result
     while versions:
         parts.append([Version(*fields) for fields in versions])
@@ -93,5 +95,5 @@ def read_genesis_entry(directory: Path) -> Entry:
 
 
 def until_option(hours: float) -> str:
-    """Return the `--until` option of `dkv restore` for a deadline `hours` from now."""
+    """Return the `--until` option that allows `dkv restore` to run for the next `hours`."""
     return f"--until={datetime.now(UTC) + timedelta(hours=hours):%Y-%m-%dT%H:%M:%SZ}"

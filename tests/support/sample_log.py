@@ -5,12 +5,13 @@ from dkv.limits import ClusterLimits
 from dkv.messages.entries import genesis
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 
+# A `ClusterSeed` determines the cluster id: the CA key, cluster token and initial members.
 GENESIS = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
 HARD_STATE = HardState(
     format=DIRECTORY_FORMAT,
     name="n1",
-    disk_id=7,
-    joining=False,
+    disk_id=7,  # Identifies the data directory.
+    joining=False,  # The node is an initial member.
     genesis=GENESIS.payload,
     genesis_checksum=GENESIS.checksum,
 )

@@ -22,6 +22,7 @@ def seeds(count: int) -> list[Any]:
         return [int(os.environ["DKV_SEED"])]
     extra_seeds = range(2, int(os.environ.get("DKV_SEEDS", count)) + 1)
     slow = pytest.mark.slow
+    # `make test-long` selects the tests with this marker.
     scalable = pytest.mark.scalable
     return [
         1,

@@ -2,5 +2,6 @@
 
 import os
 
-# True under `make test-long`. A test that reads this flag must be marked `scalable`.
+# True under `make test-long`. A test that reads this flag needs the pytest marker `scalable`,
+# by which that target selects it.
 IS_LONG = bool(os.environ.get("DKV_LONG"))

@@ -44,7 +44,8 @@ class Mutant(NamedTuple):
         name: A unique identifier.
         description: What the bug does, and which rule it violates.
         profile: The simulation that should detect the bug, or a function that takes a seed and
-            raises an exception if it detects the bug.
+            raises an exception if it detects the bug. A `Profile` generates a fault script, and a
+            `Focus` runs selected client applications under faults.
         edits: The source changes.
     """
 

@@ -7,6 +7,10 @@ NAME ...        only these mutants
 --control 100   run that many seeds of each profile without a bug: all must pass
 --wide 100      use the general randomized simulation instead of each mutant's profile
 --show NAME     print a minimal script that detects this mutant
+
+A mutant is a deliberate bug, made of edits to the source, that a simulation must detect. Its
+profile selects the workload and faults of that simulation. A `Focus` is a profile that runs client
+applications instead of a generated script.
 """
 
 import argparse

@@ -3,6 +3,12 @@
 Section numbers refer to the Raft paper or, for membership changes, to the Raft thesis. The
 watermark is a file that records the log's position and vote, so that lost log data is detected.
 state.db holds the state machine's data.
+
+A disk id is the random id of a member's data directory. A boot id identifies one run of a node.
+Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
+edits of the form (owner, function, old source, new source). A session caches responses by sequence
+number to deduplicate retries. The gateway is the actor that serves clients. A speculative read runs
+while its ReadIndex is still being confirmed.
 """
 
 from dkv.cluster import address_book, peer_filter
@@ -349,6 +355,7 @@ CATALOGUE = (
                 replication,
                 "_send_updates",
                 "Commit(term=raft.term, commit_index=raft.commit_index)",
+                # `raft.tail` is the node's in-memory view of its Raft log.
                 "Commit(term=raft.term, commit_index=raft.tail.last.index)",
             ),
         ),

@@ -1,4 +1,9 @@
-"""Mutants of transactions, leases, watches and locks, which the reference model must detect."""
+"""Mutants of transactions, leases, watches and locks, which the reference model must detect.
+
+The feature level is dkv's equivalent of etcd's cluster version. Each mutant is a deliberate bug: a
+name, a description, the simulation that must detect it, and edits of the form (owner, function, old
+source, new source).
+"""
 
 from dkv.client.lease import AsyncLease
 from dkv.client.lock import _Contender
@@ -17,6 +22,7 @@ from tests.simulation.scenarios.test_lease_share import check_lease_fair_share
 from tests.simulation.scenarios.test_reads_change_nothing import read_at_one_replica
 from tests.support.simulator import fault_profiles
 
+# The leader forgets the next expiry deadline as soon as it proposes the EXPIRE entry for it.
 EXPIRY_FORGOTTEN = Edit(
     proposals,
     "_propose_expiry",

@@ -1,4 +1,7 @@
-"""Reads and writes detections.json: the seed that detects each mutant, and the expected failure."""
+"""Reads and writes detections.json: the seed that detects each mutant, and the expected failure.
+
+A mutant is a deliberate bug, made of edits to the source, that a simulation must detect.
+"""
 
 import json
 from pathlib import Path

@@ -1,4 +1,8 @@
-"""Mutants of the rules by which a member counts as able to persist a write."""
+"""Mutants of the rules by which a member counts as able to persist a write.
+
+Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
+edits of the form (owner, function, old source, new source).
+"""
 
 from dkv.raft import member_health, transfer
 from tests.simulation.mutants import Edit, Mutant

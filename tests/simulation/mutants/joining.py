@@ -1,4 +1,8 @@
-"""Mutants that affect new members and cluster growth."""
+"""Mutants that affect new members and cluster growth.
+
+Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
+edits of the form (owner, function, old source, new source).
+"""
 
 from dkv.cluster import bootstrap_guard
 from dkv.cluster.address_book import AddressBook
@@ -34,6 +38,7 @@ JOINING = (
         "unsafe_single_node_grows",
         "A node that would bootstrap again after losing its disk accepts other members.",
         growth_needs_safe_options,
+        # `bootstraps_alone` is set if the options would create a new single-node cluster.
         (Edit(bootstrap_guard, "growth_problem", "raft.settings.bootstraps_alone", "False"),),
     ),
 )

@@ -1,4 +1,8 @@
-"""Mutants of access control: grants, certificate revocation and lease ownership."""
+"""Mutants of access control: grants, certificate revocation and lease ownership.
+
+Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
+edits of the form (owner, function, old source, new source).
+"""
 
 from dkv.cluster.address_book import AddressBook
 from dkv.kv import access

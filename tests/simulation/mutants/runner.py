@@ -1,4 +1,9 @@
-"""Runs one seed with or without a mutant, and reports which check fails."""
+"""Runs one seed with or without a mutant, and reports which check fails.
+
+A mutant is a deliberate bug, made of edits to the source, that a simulation must detect. Its
+profile selects the workload and faults of that simulation. A `Focus` is a profile that runs client
+applications instead of a generated script.
+"""
 
 import re
 import traceback

@@ -1,4 +1,8 @@
-"""Mutants that break the limits on disk space and memory, or the handling of overload."""
+"""Mutants that break the limits on disk space and memory, or the handling of overload.
+
+Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
+edits of the form (owner, function, old source, new source).
+"""
 
 from dkv.raft import log_retention, proposals, turn
 from dkv.raft.state_machine_tracker import StateMachineTracker
@@ -19,6 +23,7 @@ SPACE = (
                 log_retention,
                 "trim",
                 "(retention.bytes, durable_index)",
+                # `retention.tail` is the number of recent entries that the log normally keeps.
                 "(retention.bytes, durable_index - retention.tail)",
             ),
         ),
@@ -31,6 +36,7 @@ SPACE = (
             Edit(
                 turn,
                 "finish",
+                # WINDOW_BYTES limits the entries that are cached in memory.
                 "WINDOW_BYTES, ready_index",
                 "WINDOW_BYTES, raft.state_machine.dispatched_index",
             ),
@@ -57,6 +63,7 @@ SPACE = (
             Edit(
                 proposals,
                 "rejection_reason",
+                # `raft.tail` is the node's in-memory view of its Raft log.
                 "raft.tail.last.index",
                 "raft.state_machine.dispatched_index",
             ),
@@ -72,6 +79,7 @@ SPACE = (
         "renewals_exempt_from_limits",
         "Lease renewals are admitted without a limit, so one user can fill a node with them.",
         test_overload.renewals_respect_principal_limit,
+        # Renewals may use a bounded reserve beyond the user's normal request limit.
         (Edit(ClientLimiter, "fits_reserve", "2 * cost <= available", "True"),),
     ),
     Mutant(

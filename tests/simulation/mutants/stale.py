@@ -1,4 +1,7 @@
-"""Finds mutants that no longer fit the code, without running a simulation."""
+"""Finds mutants that no longer fit the code, without running a simulation.
+
+A mutant is a deliberate bug, made of edits to the source, that a simulation must detect.
+"""
 
 import builtins
 import dis

@@ -1,6 +1,9 @@
 """Every mutant is detected with its recorded seed, and that seed passes without the mutant.
 
 If a change to the code invalidates the seeds, `make mutants` searches for new ones.
+
+A mutant is a deliberate bug, made of edits to the source, that a simulation must detect. Its
+profile selects the workload and faults of that simulation.
 """
 
 import builtins

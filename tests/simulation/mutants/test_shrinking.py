@@ -1,4 +1,9 @@
-"""A failing schedule or seed can be shrunk to a short script that reproduces the failure."""
+"""A failing schedule or seed can be shrunk to a short script that reproduces the failure.
+
+A plan is the cluster configuration and fault schedule that a random seed determines. A mutant is a
+deliberate bug, made of edits to the source, that a simulation must detect. A schedule is a list of
+timed script commands, and a trace is a hash of all messages of a run.
+"""
 
 import pytest
 

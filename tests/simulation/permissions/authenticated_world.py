@@ -18,7 +18,7 @@ class AuthenticatedWorld(SeedWorld):
 
     def __init__(self, *values: Any, **options: Any) -> None:
         super().__init__(*values, traced=False, **options)
-        # The authenticated connections, as (identity, node name, node incarnation).
+        # The authenticated connections, as (identity, node name, the node's restart counter).
         self._authenticated: set[tuple[Identity, str, int]] = set()
 
     def send_as(self, identity: Identity, node: str, *ops: RawOp, **header: int) -> int:
@@ -29,7 +29,9 @@ class AuthenticatedWorld(SeedWorld):
             self.send_as(identity, node, ("present", identity.certificate))
         self._last_request_id += 1
         frame = pack_message(self._last_request_id, ops, **header)
+        # The certificate also serves as the connection's routing id and public key.
         user = identity.certificate
+        # The gateway is the actor that serves a node's clients.
         self.deliver(node, Local.GATEWAY, FromClient(user, user.decode(), frame))
         return self._last_request_id
 

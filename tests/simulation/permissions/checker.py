@@ -3,6 +3,9 @@
 A write must return the model's result for its log entry. A linearizable read must match the model
 at some point between request and response. Any other read may be as old as the state of the node
 that served it.
+
+A session numbers a client's writes, so that the cluster can deduplicate retries. `world` is the
+simulated cluster.
 """
 
 from collections import Counter, defaultdict
@@ -24,8 +27,9 @@ from tests.support.outcome import Outcome
 from tests.support.simulator.randomized.checks.transactions import CallRecord
 from tests.support.simulator.randomized.checks.watches import check_poll
 
+# "forming" means that the cluster has not finished bootstrapping.
 _UNAVAILABLE_CODES = ("busy", "forming", "no_leader", "not_leader", "not_ready", "timeout")
-# The number of entries by which a gateway may lag behind its node's state machine.
+# The number of entries by which a node's gateway, which serves clients, may lag its state machine.
 _MAX_GATEWAY_LAG = 4
 
 
@@ -104,6 +108,7 @@ class PermissionChecker:
         elif entry.kind == EntryKind.EXPIRE:
             self.counts["expiries"] += len(model.expire(entry))
         elif entry.kind in (EntryKind.BOOTSTRAPPED, EntryKind.CONFIG_CHANGE):
+            # These entries set the feature level, which is like etcd's cluster version.
             model.set_level(read_level(entry.payload))
         self._states.append(
             ModelState(entry.index, model.revision, model.compacted, model.ttls, model.rules)
@@ -160,6 +165,7 @@ class PermissionChecker:
                 f"In the log: {self._executions[message]}. "
                 f"Sent at entry {state_at_send.entry_index}; now {self._states[-1]}"
             )
+            # "answer_dropped" means that a write was applied, but its read results are unavailable.
             if outcome.code in ("ok", "denied", "answer_dropped"):
                 self.counts[f"{op[0]} {outcome.code}"] += 1
         callback(outcomes)

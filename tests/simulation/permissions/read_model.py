@@ -1,4 +1,8 @@
-"""Checks the result of a read against the model's state at one log index."""
+"""Checks the result of a read against the model's state at one log index.
+
+The operation "read" is a read-only transaction, "space" reports disk usage by key prefix, and
+"access" lists the access rules.
+"""
 
 from collections import Counter
 from typing import Any, NamedTuple
@@ -92,6 +96,7 @@ class ReadModel:
                 for version_id, item in enumerate(changes, revision * MAX_SUB_REVISIONS)
                 if item.key == key
             }
+        # A token starts with a version id, which combines a revision and an index within it.
         end_id = int.from_bytes(token[:8]) or 2**63
         if token:
             reject_if(end_id // MAX_SUB_REVISIONS <= state.compacted, "compacted")

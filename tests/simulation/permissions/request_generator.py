@@ -2,6 +2,9 @@
 
 Most parts of a request are permitted, so that a single part determines whether it is denied.
 Clients also reuse and tamper with each other's page tokens and watch cursors.
+
+The operation "read" is a read-only transaction, "space" reports disk usage by key prefix, and
+"access" lists the access rules.
 """
 
 from collections.abc import Callable
@@ -71,6 +74,8 @@ class RequestGenerator(TxnGenerator):
         grants = sorted(self._store.rules.grants.get(name, ()))
         new_grant = rng.choice(_GRANT_PREFIXES), rng.random() < 0.7
         serial, key = rng.choice(((0, None), (0, identity.key), (-1, None), (-1, identity.key)))
+        # "access_forget" deletes a principal's entry with all its grants. "access_require" sets
+        # whether principals without an entry are denied.
         weights = {
             ("access_grant", name, *new_grant): 10,
             ("access_remove", name, *rng.choice([*grants, *grants, new_grant])): 5,

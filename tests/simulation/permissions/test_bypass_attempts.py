@@ -2,6 +2,9 @@
 
 `web` may write `web/` and read `config/`. `bank` may write `secret/` and `web/shared/`. `anybody`
 has no grants, and is therefore not restricted to any prefix.
+
+The operation "read" is a read-only transaction, "space" reports disk usage by key prefix, and
+"access" lists the access rules. `world` is a simulated cluster that runs in virtual time.
 """
 
 from typing import Any
@@ -304,6 +307,7 @@ def test_denial_leaks_neither_revision_nor_existence(world: AuthenticatedWorld) 
 def execute_in_session(world: AuthenticatedWorld, op: RawOp) -> dict[str, Any]:
     """Execute a write as `web` in a new session, and return the header for retrying it."""
     session, _ttl_ms = world.call_as(WEB, ("open_session",)).result
+    # The session header numbers the write, so that the cluster can deduplicate retries.
     header = session_header(session)
     assert world.call_as(WEB, op, **header).ok
     return header
@@ -314,6 +318,7 @@ def test_retry_does_not_read_what_its_sender_may_no_longer_read(world: Authentic
     header = execute_in_session(world, op)
     world.execute_all(("access_remove", "web"))
     outcome = world.call_as(WEB, op, **header)
+    # "answer_dropped" means that a write was applied, but its read results are unavailable.
     assert (outcome.code, outcome.applied, outcome.result) == ("answer_dropped", "yes", None)
 
 

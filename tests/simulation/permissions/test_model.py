@@ -8,6 +8,7 @@ from tests.simulation.permissions.workload import find_coverage_gaps, run_worklo
 from tests.support.seeds import seed_ranges
 
 
+# The numbers are the last random seeds of the quick, slow and long test suites.
 @pytest.mark.parametrize("seeds", seed_ranges(3, 20, 300))
 def test_responses_match_permission_model(seeds: range) -> None:
     counts = sum(map(run_workload, seeds), Counter[str]())

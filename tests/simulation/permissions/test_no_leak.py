@@ -6,6 +6,8 @@ equal length. The restricted client must receive identical bytes from both.
 A watch event includes its index within the revision, and a lease deletes its keys in sorted order.
 With odd seeds, hidden keys share leases with visible keys, so each keeps its position relative to
 the visible keys. With even seeds, they use a separate lease and are chosen freely.
+
+`world` is a simulated cluster that runs in virtual time.
 """
 
 from random import Random
@@ -22,7 +24,7 @@ from tests.support.model.permissions import Identity
 from tests.support.outcome import Outcome, parse_outcomes
 from tests.support.seeds import seed_ranges
 
-SPY = Identity("spy")
+SPY = Identity("spy")  # The restricted client.
 # Hidden keys that sort before, between and after the two visible prefixes.
 _HIDDEN_KEY_GROUPS = [
     [KEY_ROOT + name for name in (b"0/1", b"a.1", b"a.2")],
@@ -35,7 +37,7 @@ _VALUES = (b"1", b"2", b"7", b"x")
 _STEPS = 200
 
 
-class History:
+class ClusterVariant:
     """A single-node cluster. `variant` determines the names and values of the hidden keys."""
 
     def __init__(self, seed: int, variant: int) -> None:
@@ -72,15 +74,15 @@ class History:
 def check_no_leak(seed: int) -> None:
     """Run the same requests on both clusters, and compare what the spy receives."""
     rng = Random(f"leak {seed}")
-    first = History(seed, 1)
-    second = History(seed, 2)
+    first = ClusterVariant(seed, 1)
+    second = ClusterVariant(seed, 2)
     generator = RequestGenerator(rng, first.checker.model)
 
     def execute(identity: Identity, *ops: RawOp) -> None:
         generator.record_response(ops[0], first.execute(identity, *ops)[0])
         second.execute(identity, *ops)
         outcomes = [
-            [*parse_outcomes(history.frames[-1])] for history in (first, second) if history.frames
+            [*parse_outcomes(variant.frames[-1])] for variant in (first, second) if variant.frames
         ]
         assert first.frames == second.frames, f"seed {seed}: {ops} returned {outcomes}"
 

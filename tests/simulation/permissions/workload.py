@@ -1,4 +1,8 @@
-"""A workload in which clients send random requests while permissions change and nodes fail."""
+"""A workload in which clients send random requests while permissions change and nodes fail.
+
+A session numbers a client's writes, so that the cluster can deduplicate retries. `world` is the
+simulated cluster.
+"""
 
 from collections import Counter
 from functools import partial
@@ -24,6 +28,7 @@ class Workload:
     """The clients, admin and faults of one seed."""
 
     def __init__(self, seed: int) -> None:
+        # The label in the seed is arbitrary, but changing it would alter every recorded run.
         self._rng = Random(f"rights {seed}")
         self._world = AuthenticatedWorld(seed, retention=LogRetention(tail=2, entries=4, step=1))
         self._checker = PermissionChecker(self._world)
@@ -61,6 +66,7 @@ class Workload:
         for name in world.names:
             world.crash(name)  # A crash adds the node's counters to `world.counters`.
         fault_counts = {"snapshots": world.counters["snapshots_installed"]}
+        # `invariants.leaders` records the leader of every term so far.
         return self._checker.counts + Counter(
             fault_counts, new_leaders=len(world.invariants.leaders) - 1
         )

@@ -1,4 +1,9 @@
-"""Tests of the simulator itself: determinism, coverage requirements and the history check."""
+"""Tests of the simulator itself: determinism, coverage requirements and the history check.
+
+A plan is the cluster configuration and fault schedule that a random seed determines. The oracle
+checks client applications against a reference model. A trace is a hash of all messages. `world` is
+a simulated cluster that runs in virtual time.
+"""
 
 import os
 import subprocess
@@ -105,25 +110,29 @@ def _create_disk() -> tuple[SimDisk, int]:
     """Return a disk with k = 1, then 2, then deleted, and the revision of the first put."""
     world = World(seed=1, names=("n1",))
     world.serve()
-    first = world.put("n1", b"k", b"1").revision
+    revision = world.put("n1", b"k", b"1").revision
     world.put("n1", b"k", b"2")
     world.call("n1", "delete", key=b"k")
     world.put("n1", b"kept", b"3")
-    return world.nodes["n1"].disk, first
+    return world.nodes["n1"].disk, revision
 
 
 def test_consistent_history_is_accepted() -> None:
-    disk, first = _create_disk()
+    disk, revision = _create_disk()
     history = ClientHistory(1)
-    history.record(Operation("put", b"k", 1, 2, value=b"1", revision=first, store_revision=first))
+    history.record(
+        Operation("put", b"k", 1, 2, value=b"1", revision=revision, store_revision=revision)
+    )
     history.record(Operation("put", b"k", 3, None, value=b"2"))
     history.record(
-        Operation("delete", b"k", 5, 6, found=True, revision=first + 2, store_revision=first + 2)
+        Operation(
+            "delete", b"k", 5, 6, found=True, revision=revision + 2, store_revision=revision + 2
+        )
     )
     history.record(
-        Operation("get", b"k", 9, 10, read_value=None, revision=0, store_revision=first + 2)
+        Operation("get", b"k", 9, 10, read_value=None, revision=0, store_revision=revision + 2)
     )
-    history.serializable_reads.append(SerializableRead(b"k", b"2", first + 1, first + 1))
+    history.serializable_reads.append(SerializableRead(b"k", b"2", revision + 1, revision + 1))
     history.check(disk)
 
 
@@ -131,12 +140,12 @@ def test_consistent_history_is_accepted() -> None:
     "anomaly", ["lost", "duplicated", "missing", "rejected", "partial", "read", "history"]
 )
 def test_anomaly_is_detected(anomaly: str) -> None:
-    disk, first = _create_disk()
+    disk, revision = _create_disk()
     history = ClientHistory(1)
     match anomaly:
         case "lost":
             history.record(
-                Operation("put", b"k", 1, 2, value=b"x", revision=first + 9, store_revision=9)
+                Operation("put", b"k", 1, 2, value=b"x", revision=revision + 9, store_revision=9)
             )
         case "duplicated":
             version_id, version = max(disk.all_versions.items())
@@ -149,14 +158,16 @@ def test_anomaly_is_detected(anomaly: str) -> None:
         case "partial":
             history.atomic_batches.append([b"2", b"never"])
         case "read":
-            history.serializable_reads.append(SerializableRead(b"k", b"1", first, first + 1))
+            history.serializable_reads.append(SerializableRead(b"k", b"1", revision, revision + 1))
         # A read after the second put returns the first value.
         case "history":
             history.record(
-                Operation("put", b"k", 3, 4, value=b"2", revision=first + 1, store_revision=9)
+                Operation("put", b"k", 3, 4, value=b"2", revision=revision + 1, store_revision=9)
             )
             history.record(
-                Operation("get", b"k", 5, 6, read_value=b"1", revision=first, store_revision=first)
+                Operation(
+                    "get", b"k", 5, 6, read_value=b"1", revision=revision, store_revision=revision
+                )
             )
     messages = {
         "lost": "acknowledged but lost",

@@ -1,4 +1,8 @@
-"""Takes backups of simulated clusters and restores them."""
+"""Takes backups of simulated clusters and restores them.
+
+The watermark is a small file that records the Raft log's position and vote, so that a node can
+detect lost log data.
+"""
 
 import io
 from collections.abc import Callable
@@ -54,10 +58,12 @@ def take_backup(
 
 def restore_node(world: World, name: str, data: bytes, salt: bytes = SALT) -> BackupSummary:
     """Replace a node's disk with one that is restored from the backup."""
+    # A `ClusterSeed` determines the cluster id: the CA key, cluster token and initial members.
     cluster_seed = ClusterSeed(b"", "", world.names, salt)
     summary = verify_backup(BackupReader(io.BytesIO(data), "f"))
     world.wipe(name)
     disk = world.nodes[name].disk
+    # Each data directory needs a unique id.
     disk_id = 50 + world.names.index(name)
     store = MemoryStateStore(disk, disk_id)
     write_state(store, cluster_seed, summary, BackupReader(io.BytesIO(data), "f").versions())

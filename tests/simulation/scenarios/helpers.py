@@ -1,4 +1,10 @@
-"""Setup steps and checks that several scenarios share."""
+"""Setup steps and checks that several scenarios share.
+
+The feature level is dkv's equivalent of etcd's cluster version.
+
+`world` is the simulated cluster. Messages between nodes are held back if its `peer_filter` returns
+False.
+"""
 
 from dkv.errors import Code, ExitCode, FatalError
 from dkv.limits import SECOND, LogRetention
@@ -28,6 +34,7 @@ def check_convergence(world: World) -> None:
     )
     world.run(SECOND)
     states = [node.state for node in nodes]
+    # `id_sum` is a checksum of the stored key versions. `records` include sessions and leases.
     fingerprints = {
         (state.state_hash, state.id_sum, state.records.checksum(), len(state.key_index))
         for state in states
@@ -37,6 +44,8 @@ def check_convergence(world: World) -> None:
 
 def is_purged(world: World) -> bool:
     """Return whether all running nodes have durably deleted all compacted versions."""
+    # A node's `actors` are None while the node is down.
+    # Compacted versions are deleted in the background. `purged_id` tracks the progress.
     return all(
         node.disk.meta.purged_id == node.state.compacted_id  # type: ignore[union-attr]
         for node in world.nodes.values()
@@ -46,6 +55,7 @@ def is_purged(world: World) -> bool:
 
 def set_max_feature_level(world: World, name: str, level: int | None) -> None:
     """Set --feature-level-max for the node's next start."""
+    # A node's `plan` is the configuration with which it starts.
     world.nodes[name].plan = update_plan(world.nodes[name].plan, max_feature_level=level)
 
 

@@ -3,6 +3,8 @@
 The model is two lists: every revision that any cluster has shown to a client, and the revisions
 that the current cluster has inherited or written. Each run restores the same backup twice, a backup
 of a restored cluster, and an older backup after a newer one.
+
+`world` is the simulated cluster.
 """
 
 from random import Random
@@ -82,7 +84,7 @@ def check_lost_revisions(seed: int) -> None:
         history = [*backup.history, start, *new_revisions]
         node = rng.choice(world.names)
         if rng.random() < 0.5:
-            # Depending on the delay, state.db may or may not include the BOOTSTRAPPED entry.
+            # Depending on the delay, state.db may or may not have persisted the revision jump.
             world.run(rng.randrange(2 * SECOND))
             world.restart(node)
             world.run_until(world.is_serving)

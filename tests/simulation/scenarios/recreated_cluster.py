@@ -3,6 +3,8 @@
 Both clusters get the same settings and the same writes, so any id that is a plain counter would be
 equal in both. The seed chooses the cluster size, the release that bootstraps the first cluster,
 whether both are restored from the same backup, and the faults during the second bootstrap.
+
+The feature level is dkv's equivalent of etcd's cluster version. `world` is the simulated cluster.
 """
 
 from contextlib import ExitStack
@@ -56,6 +58,7 @@ def collect_follow_ups(world: World) -> dict[str, RawOp]:
         "history": ("history", {"key": b"k", "limit": 1}),
         "leases": ("leases", {}),
         "keys of a lease": ("leases", {"lease": 1}),
+        # `space` reports disk usage by key prefix.
         "space": ("space", {}),
     }
     for kind, (name, fields) in paginated_reads.items():
@@ -132,6 +135,7 @@ class _Application:
 
 def check_recreated_cluster(seed: int) -> None:
     """Recreate a cluster under a running client, and check that no client state carries over."""
+    # The label in the seed is arbitrary, but changing it would alter every recorded run.
     rng = Random(f"anew {seed}")
     size = (1, 3)[seed % 2]
     initial_release = (CURRENT_RELEASE, CURRENT_RELEASE, RELEASE_0_4)[seed % 3]
@@ -146,6 +150,7 @@ def check_recreated_cluster(seed: int) -> None:
         # Without certificates all clients are the same principal, like two runs of one program.
         old = _Application(processes.enter_context(ClientProcess(world, "old")))
         old.start("old")
+        # The fence is a transaction condition that is true only while the lock is held.
         fence = old.lock.held
         token = old.lock.token
         assert old.increment() == 1
@@ -172,17 +177,19 @@ def check_recreated_cluster(seed: int) -> None:
 
 
 def _check_during_bootstrap(world: World, rng: Random) -> None:
-    """Send an old cursor to a node that serves clients but has not applied BOOTSTRAPPED yet."""
+    """Send an old cursor to a node that serves clients but has not applied the bootstrap yet."""
     world.run(rng.randrange(1_000) * MS)
     world.restart(rng.choice(world.names))
     lagging = rng.choice(world.names)
     world.restart(lagging)
     world.run(1)  # Let the actors start.
+    # `runners` holds the simulator's scheduling state for each of a node's actors.
     world.nodes[lagging].runners[Local.STATE_MACHINE].busy_until = world.now_us + 3 * SECOND
     world.run_until(world.is_serving)
     world.run(200 * MS)
     # A cluster that was bootstrapped by 0.4 has no random nonce in its id, so its cursors contain
-    # only the bootstrap id, which is equal in both clusters.
+    # only the bootstrap id, which is derived from the settings and so is equal in both clusters.
+    # `incarnation` holds both parts of the id.
     cursor = Cursor(world.nodes[lagging].state.incarnation.bootstrap_id, last_id_in(1))
     poll = operation("watch", cursor=cursor.pack())
     assert not execute_op(world, lagging, poll).ok, (

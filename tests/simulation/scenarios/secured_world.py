@@ -50,6 +50,7 @@ class SecuredWorld(World):
         self.disconnects: list[Disconnect] = []
         self._delayed_applies: list[tuple[str, Apply]] = []
         for node in self.nodes.values():
+            # A node's `plan` is the configuration with which it starts.
             node.plan = node.plan._replace(verify=verifier)
         self.initial_leader = self.serve()
         self.follower = next(name for name in self.names if name != self.initial_leader)
@@ -74,6 +75,7 @@ class SecuredWorld(World):
         """Send an operation on the certificate's connection, and return the request id."""
         self._last_request_id += 1
         frame = pack_message(self._last_request_id, (operation(op, **values),))
+        # The gateway is the actor that serves a node's clients.
         self.deliver(
             node, Local.GATEWAY, FromClient(certificate.encode(), certificate, frame, "10.0.0.7")
         )
@@ -124,4 +126,4 @@ class SecuredWorld(World):
 
 def is_revoked(outcome: Outcome) -> bool:
     """Return whether the request was denied because of a revoked certificate."""
-    return outcome.code == "denied" and "is revoked" in outcome.error["words"]
+    return outcome.code == "denied" and "is revoked" in outcome.error_message

@@ -1,4 +1,7 @@
-"""A client of the `tail` operation, which lists the entries that a node has recently applied."""
+"""A client of the `tail` operation, which lists the entries that a node has recently applied.
+
+`world` is the simulated cluster.
+"""
 
 from typing import Any
 
@@ -46,7 +49,7 @@ class TailReader:
 
     @property
     def commands(self) -> list[CommandSummary]:
-        """The commands of all entries received so far, in log order."""
+        """The client operations in all entries received so far, in log order."""
         return [
             CommandSummary(*fields)
             for _index, entry in sorted(self.entries.items())

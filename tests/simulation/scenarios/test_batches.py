@@ -1,4 +1,8 @@
-"""Tests that concurrent writes are batched into entries and frames within the size limits."""
+"""Tests that concurrent writes are batched into entries and frames within the size limits.
+
+`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
+its `peer_filter` returns False.
+"""
 
 from typing import Any, NamedTuple
 

@@ -1,4 +1,12 @@
-"""Tests that losing disks, during or after bootstrap, never creates a second cluster."""
+"""Tests that losing disks, during or after bootstrap, never creates a second cluster.
+
+A disk id is the random id of a member's data directory. Bootstrap commits the initial members with
+their disk ids (INITIAL_CONFIG), and completes once all members have that entry. Until then, the
+error code and log reason are "forming".
+
+`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
+its `peer_filter` returns False.
+"""
 
 from functools import partial
 
@@ -25,10 +33,11 @@ def test_bootstrap_waits_for_all_initial_members() -> None:
     world = World(seed=1)
     world.start("n1", "n2")
     world.run(20 * SECOND)
+    # `invariants.leaders` records the leader of every term so far.
     assert world.invariants.leaders == {}
     reply = world.put("n1", b"k", b"v")
     assert (reply.code, reply.applied) == ("forming", "no")
-    assert "it waits for n3" in reply.error["words"]
+    assert "it waits for n3" in reply.error_message
     world.start("n3")
     world.run_until(world.is_serving)
     assert not world.get("n1", b"k").item
@@ -107,6 +116,7 @@ def test_isolated_wiped_members_do_not_bootstrap_and_can_rejoin(seed: int) -> No
     for name in wiped:
         world.create_joining_node(name)
         world.start(name)
+        # ANOTHER_DISK means that the member is registered with a different data directory.
         assert world.request_join(name, survivor) is Code.ANOTHER_DISK
         world.call_admin(survivor, "member_replace", name=name)
         world.request_join(name, survivor)
@@ -185,7 +195,7 @@ def test_bootstrap_completes_only_when_third_node_has_initial_config() -> None:
     assert raft.config.bootstrapped_index == 0
     reply = world.put(second, b"k", b"v")
     assert (reply.code, reply.applied) == ("forming", "no")
-    assert f"it waits for {third}" in reply.error["words"]
+    assert f"it waits for {third}" in reply.error_message
     world.heal()
     world.run_until(world.is_serving)
     assert world.put(third, b"k", b"v").ok

@@ -1,4 +1,9 @@
-"""Tests that a node that is replaying the log does not act on outdated permissions or members."""
+"""Tests that a node that is replaying the log does not act on outdated permissions or members.
+
+`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
+its `peer_filter` returns False. Messages to a node's actors (its internal components) are dropped
+if `message_filter` returns False.
+"""
 
 import pytest
 
@@ -20,6 +25,7 @@ from tests.support.simulator.forgery import send_forged_messages
 from tests.support.simulator.plans import update_plan
 from tests.support.simulator.world import World, accept_all
 
+# The fake certificate of the node's own etcd API server. EVE and ROOT are those of two admins.
 ETCD_SERVER = "port"
 JOINING_NODE = "n9"
 # Requests that a node serves without the leader, as (certificate, operation, arguments).
@@ -27,10 +33,10 @@ LOCAL_REQUESTS = (
     (EVE, "get", {"key": b"secret", "serializable": True}),
     (EVE, "list", {"serializable": True}),
     (EVE, "watch", {"revision": 1}),
-    (EVE, "tail", {"after": 1}),
+    (EVE, "tail", {"after": 1}),  # Lists recent log entries.
     (EVE, "member_list", {}),
     (ETCD_SERVER, "access", {"serializable": True}),
-    (JOINING_NODE, "introduce", {}),
+    (JOINING_NODE, "introduce", {}),  # Reads the settings that a new node needs.
 )
 
 
@@ -44,6 +50,7 @@ def verify_all(text: bytes, user: str, wall_s: int) -> Principal:
 def send_entries_singly(world: World) -> None:
     """Limit AppendEntries to one entry, so that a test can stop replication at any index."""
     for node in world.nodes.values():
+        # A node's `plan` is the configuration with which it starts.
         node.plan = update_plan(node.plan, max_append_bytes=1)
         node.raft.settings = node.plan.settings.raft
 
@@ -71,6 +78,7 @@ def assert_not_served(world: SecuredWorld, name: str) -> None:
     for certificate, op, arguments in LOCAL_REQUESTS:
         assert world.authenticate(certificate, name).ok
         assert world.call_as(certificate, name, op, **arguments).code == "not_ready", op
+    # "machine" is the state machine's section of the status.
     assert world.call_as(EVE, name, "status").result["machine"]["state_hash"] is None
 
 
@@ -173,6 +181,7 @@ def new_member_ignores_former_members(seed: int, *, is_replaced: bool = True) ->
         world.run(100 * MS)
         assert node.exit_error is None
         assert node.raft.term == world.nodes[leader].raft.term
+        # `raft.tail` is the node's in-memory view of its Raft log.
         assert node.raft.tail.last.index == last
     world.peer_filter = accept_all
     assert world.put("n4", b"k", b"v").ok

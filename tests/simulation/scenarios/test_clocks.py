@@ -1,4 +1,8 @@
-"""Tests that clock jumps, clock drift and outages neither expire sessions nor break elections."""
+"""Tests that clock jumps, clock drift and outages neither expire sessions nor break elections.
+
+A session numbers a client's writes, so that the cluster can deduplicate retries. `world` is a
+simulated cluster that runs in virtual time.
+"""
 
 from dkv.limits import SECOND, ClusterLimits
 from tests.support.requests import session_header
@@ -12,6 +16,7 @@ def test_wall_clock_jump_affects_only_key_timestamps() -> None:
     leader = world.serve()
     session = world.open_session(leader)
     start_us = world.now_us
+    # `invariants.leaders` records the leader of every term so far.
     terms = dict(world.invariants.leaders)
     world.nodes[leader].wall_offset_ms = TEN_YEARS_MS
     assert world.put(leader, b"during", b"").ok
@@ -19,9 +24,11 @@ def test_wall_clock_jump_affects_only_key_timestamps() -> None:
     world.nodes[leader].wall_offset_ms = 0
     header = session_header(session)
     assert world.put(leader, b"after", b"", **header).ok
+    # `wall` is the Unix time of the write, in milliseconds.
     during = world.get(leader, b"during").item.wall
     after = world.get(leader, b"after").item.wall
     assert TEN_YEARS_MS - 10_000 < during - after < TEN_YEARS_MS
+    # Cluster time, the replicated clock that expires sessions, must not have jumped.
     assert world.nodes[leader].raft.cluster_time_ms <= (world.now_us - start_us) // 1_000 + 1_000
     world.run(5 * SECOND)
     assert world.call(leader, "keep_alive", session=session).ok

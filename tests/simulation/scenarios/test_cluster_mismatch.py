@@ -1,4 +1,8 @@
-"""Tests that data directories and settings from another cluster are rejected with a reason."""
+"""Tests that data directories and settings from another cluster are rejected with a reason.
+
+A disk id is the random id of a member's data directory. `world` is a simulated cluster that runs in
+virtual time.
+"""
 
 from typing import Any
 
@@ -59,6 +63,7 @@ def test_disk_of_earlier_cluster_raises_no_term() -> None:
 
 
 # For each setting: a change to the node's configuration, and the expected error message.
+# A `ClusterSeed` determines the cluster id: the CA key, cluster token and initial members.
 RESTART_MISMATCHES: dict[str, tuple[dict[str, Any], str]] = {
     "token": (
         {"seed": ClusterSeed(b"", "other", ("n1", "n2", "n3"))},
@@ -78,6 +83,7 @@ def test_existing_data_directory_rejects_changed_settings(setting: str) -> None:
     world.serve()
     world.crash("n2")
     changes, expected_message = RESTART_MISMATCHES[setting]
+    # A node's `plan` is the configuration with which it starts.
     plan = world.nodes["n2"].plan
     world.start_node("n2", update_plan(plan, **changes))
     error = world.nodes["n2"].exit_error
@@ -137,7 +143,9 @@ def test_bootstrap_logs_which_settings_differ(setting: str) -> None:
     world.start("n1", "n3")
     world.start_node("n2", update_plan(plan, **changes))
     world.run(10 * SECOND)
+    # `invariants.leaders` records the leader of every term so far.
     assert world.invariants.leaders == {}
+    # "misfit" is the log reason for a peer that belongs to a different cluster.
     messages = [
         line.message
         for name in ("n1", "n3")

@@ -1,4 +1,7 @@
-"""Tests compaction: all nodes compact at the same entry, then purge old versions independently."""
+"""Tests compaction: all nodes compact at the same entry, then purge old versions independently.
+
+`world` is a simulated cluster that runs in virtual time.
+"""
 
 from typing import Any
 
@@ -22,11 +25,12 @@ KEYS = [b"k%02d" % n for n in range(12)]
 def create_world(policy: RetentionPolicy, seed: int) -> World:
     world = World(seed)
     for node in world.nodes.values():
+        # A node's `plan` is the configuration with which it starts.
         node.plan = update_plan(node.plan, policy=policy)
     return world
 
 
-def churn(world: World, node: str, rounds: int, delete_count: int = 3) -> None:
+def write_history(world: World, node: str, rounds: int, delete_count: int = 3) -> None:
     """Put every key `rounds` times, and delete the last `delete_count` keys after each round."""
     for number in range(rounds):
         request_ids = [world.submit(node, "put", key=key, value=b"%d" % number) for key in KEYS]
@@ -43,12 +47,12 @@ def count_versions(world: World, name: str) -> int:
 def test_all_nodes_purge_the_same_versions(seed: int) -> None:
     world = World(seed)
     leader = world.serve()
-    churn(world, leader, 6)
+    write_history(world, leader, 6)
     before = parse_list(world.call(leader, "list")).keys
     offline_node = next(name for name in world.names if name != leader)
     world.crash(offline_node)
     assert world.call(leader, "compact").ok
-    churn(world, leader, 2)
+    write_history(world, leader, 2)
     world.run_until(lambda: is_purged(world))
     world.start(offline_node)
     assert world.call(leader, "compact").ok
@@ -65,10 +69,10 @@ def test_all_nodes_purge_the_same_versions(seed: int) -> None:
 def test_paginated_list_fails_once_its_revision_is_compacted(seed: int) -> None:
     world = World(seed)
     leader = world.serve()
-    churn(world, leader, 3)
+    write_history(world, leader, 3)
     first = world.call(leader, "list", limit=4)
     expected = parse_list(world.call(leader, "list")).keys
-    churn(world, leader, 1)
+    write_history(world, leader, 1)
     second = world.call(leader, "list", limit=4, token=parse_list(first).token)
     # The compacted revision itself remains readable.
     assert world.call(leader, "compact", revision=first.revision).ok
@@ -86,7 +90,7 @@ def test_paginated_list_fails_once_its_revision_is_compacted(seed: int) -> None:
 def test_crash_during_purge_does_not_resurrect_keys(seed: int) -> None:
     world = World(seed)
     leader = world.serve()
-    churn(world, leader, 8, delete_count=6)
+    write_history(world, leader, 8, delete_count=6)
     expected = parse_list(world.call(leader, "list")).items
     assert world.call(leader, "compact").ok
     for _ in range(6):
@@ -108,7 +112,7 @@ def test_running_backup_pauses_compaction() -> None:
     """Purging versions between two parts of a backup would invalidate its checksums."""
     world = World(seed=1, names=["n1"])
     world.serve()
-    churn(world, "n1", 3)
+    write_history(world, "n1", 3)
     version_count = count_versions(world, "n1")
 
     def compact_between_parts() -> None:
@@ -127,7 +131,7 @@ def test_running_backup_pauses_compaction() -> None:
 def test_leader_compacts_automatically_by_retention_policy() -> None:
     world = create_world(RetentionPolicy(keep_revisions=50, keep_age_ms=0), seed=3)
     leader = world.serve()
-    churn(world, leader, 30)
+    write_history(world, leader, 30)
     world.run_until(lambda: world.nodes[leader].state.compacted_revision > 0)
     world.run(3 * SECOND)
     state = world.nodes[leader].state
@@ -140,17 +144,17 @@ def test_leader_compacts_automatically_by_retention_policy() -> None:
 def test_auto_compaction_keeps_history_younger_than_retention_age() -> None:
     world = create_world(RetentionPolicy(keep_revisions=10, keep_age_ms=60_000), seed=4)
     leader = world.serve()
-    # An open session makes the leader advance cluster time even when idle.
+    # An open session makes the leader advance the log's clock, which measures age, even when idle.
     assert world.call(leader, "open_session").ok
-    churn(world, leader, 20)
+    write_history(world, leader, 20)
     world.run(30 * SECOND)
-    churn(world, leader, 1)
+    write_history(world, leader, 1)
     assert world.nodes[leader].state.compacted_revision == 0
     recent_revision = world.nodes[leader].state.revision
     world.run(60 * SECOND)
     for _ in range(6):
         world.run(5 * SECOND)
-        churn(world, leader, 1)
+        write_history(world, leader, 1)
     world.run(3 * SECOND)
     assert world.nodes[leader].state.compacted_revision > 0
     assert world.nodes[leader].state.compacted_revision >= recent_revision - len(KEYS) - 3
@@ -176,6 +180,7 @@ def test_puts_over_quota_are_rejected_until_space_is_freed(endpoint: str, seed: 
         world.run_until(lambda: raft.state_machine.durable_index >= raft.commit_index)
     assert (reply.code, reply.applied) == ("quota", "no")
     assert put_count == 8  # The eighth value crosses the quota.
+    # "machine" is the state machine's section of the status.
     status = world.call(leader, "status").result["machine"]
     assert status["quota_reached"] is True
     assert world.get(node, b"big0").ok
@@ -189,10 +194,11 @@ def test_retried_compaction_returns_the_same_result() -> None:
     world = World(seed=6)
     leader = world.serve()
     session = world.open_session(leader)
-    churn(world, leader, 1)
+    write_history(world, leader, 1)
+    # The session header numbers the write, so that the cluster can deduplicate retries.
     header = session_header(session)
     first = world.call(leader, "compact", header, keep=1)
-    churn(world, leader, 1)
+    write_history(world, leader, 1)
     retry = world.call(leader, "compact", header, keep=1)
     assert retry.result == first.result
     future_compaction = world.call(leader, "compact", revision=10_000)

@@ -1,4 +1,8 @@
-"""Tests that a node with a corrupt or failing disk exits rather than serve incorrect data."""
+"""Tests that a node with a corrupt or failing disk exits rather than serve incorrect data.
+
+The watermark is a small file that records the Raft log's position and vote, so that a node can
+detect lost log data. `world` is a simulated cluster that runs in virtual time.
+"""
 
 from random import Random
 
@@ -23,6 +27,7 @@ def start_with_data(seed: int) -> tuple[World, str, str]:
     leader = world.serve()
     session = world.open_session(leader)
     for number in range(12):
+        # The session header numbers the write, so that the cluster can deduplicate retries.
         header = session_header(session, sequence=number + 1, lowest=number + 1)
         assert world.put(leader, b"%d" % (number % 5), b"of %d" % number, **header).ok
     world.run(5 * SECOND)  # Wait for the commit to state.db, even if fsync is slow.
@@ -83,12 +88,12 @@ def test_running_node_never_serves_corrupt_data(corruption: str, seed: int) -> N
     assert world.put(other, b"and more", b"").ok
 
 
-@pytest.mark.parametrize("part", [LOG, STATE, WATERMARK])
+@pytest.mark.parametrize("file", [LOG, STATE, WATERMARK])
 @pytest.mark.parametrize("is_data_written", [False, True])
-def test_node_exits_on_fsync_failure_and_can_restart(part: str, is_data_written: bool) -> None:
+def test_node_exits_on_fsync_failure_and_can_restart(file: str, is_data_written: bool) -> None:
     world, victim, other = start_with_data(7)
     disk = world.nodes[victim].disk
-    disk.fail_sync(part, done=is_data_written)
+    disk.fail_sync(file, done=is_data_written)
     assert world.put(other, b"more", b"").ok
     world.run_until(lambda: world.nodes[victim].exit_error is not None)
     error = world.nodes[victim].exit_error
@@ -125,4 +130,5 @@ def test_full_rollback_is_detected_from_leaders_first_message() -> None:
     assert "lost entries it had acknowledged" in str(world.nodes[victim].exit_error)
     world.start(victim)
     # The node has recorded the loss on disk, so it refuses to start.
+    # A node's `actors` are None while the node is down.
     assert world.nodes[victim].actors is None

@@ -4,6 +4,8 @@ The node is a deposed leader. It replaces its uncommitted entries, votes, and ma
 This covers log truncation, appends, the term and vote, state.db, and the watermark (a separate file
 that records how far the log has been synced). After any crash the node must recover everything that
 it acknowledged, and converge with the other nodes.
+
+`world` is a simulated cluster that runs in virtual time.
 """
 
 import pytest
@@ -32,6 +34,7 @@ def run_scenario(injector: FaultInjector) -> list[str]:
     world.run(300 * MS)
     world.crash(new_leader)  # The old leader must now vote or campaign.
     world.run(2 * SECOND)
+    # A node's `actors` are None while the node is down.
     if world.nodes[old_leader].actors is not None:
         world.submit(old_leader, "put", key=b"perhaps", value=b"")
         world.run(2 * SECOND)  # Wait for the periodic commit of state.db.
@@ -63,7 +66,7 @@ STEPS = run_scenario(FaultInjector())
 
 
 def test_scenario_covers_every_kind_of_disk_operation() -> None:
-    kinds = {"log.replace", "log.keep", "log.commit", "watermark.write"}
+    kinds = {"log.replace", "log.set_hard_state", "log.commit", "watermark.write"}
     assert kinds | {"state.add", "state.commit"} == set(STEPS)
     commit_step = STEPS.index("log.commit")
     # A new term is written to the watermark immediately.

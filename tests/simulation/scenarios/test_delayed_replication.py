@@ -3,6 +3,10 @@
 The leader sends immediately only to the fastest majority and to followers with waiting clients. The
 other followers get batches every `append_delay_us`. This must save work without adding latency. All
 durations are in simulated time.
+
+`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
+its `peer_filter` returns False. Messages to a node's actors (its internal components) are dropped
+if `message_filter` returns False.
 """
 
 from itertools import pairwise
@@ -16,8 +20,8 @@ from dkv.messages.messages import AppendEntries, Commit, Heartbeat, LeaderAlive
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 
-# An actor's turn takes at most 80 us, a network hop 300 us, and waking an actor 60 us. A follower
-# can therefore reply within a millisecond of the commit at the leader.
+# Handling a message takes at most 80 us, a network hop 300 us, and waking an actor 60 us. A
+# follower can therefore reply within a millisecond of the commit at the leader.
 MAX_REPLY_DELAY_US = 1 * MS
 
 
@@ -129,6 +133,7 @@ def test_leader_switches_to_faster_follower_within_a_heartbeat(op: str) -> None:
     """The slower follower still responds within the append delay, so it never times out."""
     world, leader, follower, other = start_idle_cluster(14)
     for slow, fast in ((follower, other), (other, follower)):
+        # `runners` holds the simulator's scheduling state for each of a node's actors.
         world.nodes[slow].runners[Local.CONSENSUS].slow_us = 4 * MS
         world.nodes[fast].runners[Local.CONSENSUS].slow_us = 0
         start_us = world.now_us
@@ -180,7 +185,7 @@ def test_single_node_commits_without_delay() -> None:
 
 
 def test_read_index_heartbeats_do_not_wake_follower_gateway() -> None:
-    """The gateway gets `LeaderAlive` regularly, but at most twice per heartbeat interval."""
+    """The client-facing actor gets `LeaderAlive` regularly, but at most twice per heartbeat."""
     world = World(seed=7)
     leader = world.serve()
     follower, other = (name for name in world.names if name != leader)
@@ -210,7 +215,7 @@ def test_read_index_heartbeats_do_not_wake_follower_gateway() -> None:
     assert len(heartbeat_times) > 500
     half_us = world.timing.heartbeat_us // 2
     gaps = [later - earlier for earlier, later in pairwise(leader_alive_times)]
-    assert min(gaps) >= half_us - 1 * MS  # Turns and deliveries vary in length.
+    assert min(gaps) >= half_us - 1 * MS  # Processing and delivery times vary.
     assert max(gaps) <= 2 * world.timing.heartbeat_us
     # An empty AppendEntries reaches the log actor every half second.
     assert len(log_write_times) <= 3

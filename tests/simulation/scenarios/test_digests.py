@@ -2,6 +2,12 @@
 
 A dkv 0.4 gateway may write a short digest, for which a client can find collisions. The client then
 gets the cached response to a different request, which must not harm the node or other clients.
+
+A session caches responses by sequence number. The gateway is the actor that serves clients, and
+`tail` lists the operations (commands) in recent log entries.
+
+`world` is a simulated cluster that runs in virtual time. Messages to a node's actors (its internal
+components) are dropped if `message_filter` returns False.
 """
 
 from typing import Any
@@ -83,7 +89,7 @@ def force_collisions(world: World) -> None:
 
 
 def test_digest_collision_neither_crashes_node_nor_changes_state() -> None:
-    # Only operations from before feature level 3 can have a short digest.
+    # Only operations older than feature level 3 (dkv 0.4's cluster version) can have a short digest.
     old_types = [kind for kind in OPERATIONS.values() if kind.level < FEATURE_LEVEL_3]
     assert {name for name, *_ in SINGLE_OPS} == {
         kind.name for kind in old_types if kind.is_sequenced

@@ -1,4 +1,7 @@
-"""Tests disks that fail, stall or fill up, on one node or on all nodes."""
+"""Tests disks that fail, stall or fill up, on one node or on all nodes.
+
+`world` is a simulated cluster that runs in virtual time.
+"""
 
 import pytest
 
@@ -31,6 +34,7 @@ def test_failed_disk_write_exits_node_without_data_loss(kind: str, victim: str) 
     )
     for number in range(10):  # These writes stay in state.db's open transaction.
         assert world.put(leader, b"%d" % number, b"").ok
+    # Undo records exist only while the transaction is open.
     assert world.nodes[name].disk.state_undo
     fail_next(world, name, kind)
     other = next(n for n in world.names if n not in (leader, name))
@@ -65,6 +69,7 @@ def test_low_disks_reject_only_writes_that_need_space() -> None:
     assert world.call(leader, "keep_alive", session=session).ok
     world.run(SECOND)
     for name in world.names:
+        # The session header numbers the write, so that the cluster can deduplicate retries.
         session_fields = session_header(session)
         for header in ({}, session_fields):
             rejection = world.put(name, b"more", b"v", **header)
@@ -96,6 +101,7 @@ def test_full_disks_reject_all_writes_but_serve_reads() -> None:
     set_disk_pressure(world, CRITICAL)
     assert world.call(leader, "delete", key=b"nothing").ok
     world.run(SECOND)
+    # `raft.tail` is the node's in-memory view of its Raft log.
     last = world.nodes[leader].raft.tail.last.index
     for name in world.names:
         put = world.submit(name, "put", key=b"k", value=b"w")
@@ -125,6 +131,7 @@ def test_leader_low_on_space_transfers_leadership(level: DiskPressure) -> None:
         # The full node cannot append entries, so it cannot serve linearizable reads either.
         for rejection in (world.put(name, b"k", b"v"), world.get(name, b"k")):
             assert (rejection.code, rejection.applied) == ("disk_low", "no")
+    # This counts the leadership transfers that a lack of disk space has caused.
     assert world.nodes[leader].raft.counters.get("transfers_for_room") == 1
 
 
@@ -229,6 +236,7 @@ def test_retained_log_is_bounded_and_shrinks_on_low_disk() -> None:
     world = World(seed=1, names=["n1"], traced=False)
     world.serve()
     disk = world.nodes["n1"].disk
+    # WINDOW_BYTES limits the entries that are in flight or cached in memory.
     for _ in range(WINDOW_BYTES // MIB + 6):
         assert world.put("n1", b"k", bytes(MIB)).ok
     for level, max_bytes in ((DiskPressure.NONE, WINDOW_BYTES), (LOW, MAX_APPEND_BYTES)):

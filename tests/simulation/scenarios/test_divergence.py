@@ -2,6 +2,9 @@
 
 A replica that differs from the majority exits, and the others continue. If no hash has a majority,
 all replicas continue and the leader reports the divergence.
+
+`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
+its `peer_filter` returns False.
 """
 
 import pytest
@@ -31,6 +34,7 @@ def test_diverged_replica_exits_and_others_continue(victim: str) -> None:
         leader if victim == "the leader" else next(name for name in world.names if name != leader)
     )
     others = [n for n in world.names if n != name]
+    # Nodes in `tampered_nodes` are exempt from the simulator's checks of disk and state.
     world.invariants.tampered_nodes.add(name)
     world.run(SECOND)
     state = world.nodes[name].state
@@ -90,6 +94,7 @@ def get_diverged_members(world: World) -> list[str]:
         member["name"] for member in members if "Replicas differ" in problem_seen_by_leader(member)
     )
     node = world.nodes[leader]
+    # A node's `actors` are None while the node is down.
     assert node.actors is not None
     assert len(node.actors.consensus.status()["differing"]) == len(names)
     assert [*world.call(leader, "status").result["consensus"]["differing"]] == names

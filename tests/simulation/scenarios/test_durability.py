@@ -2,6 +2,9 @@
 
 Every simulation checks this (`tests.support.simulator.invariants`). These tests set up the timings
 that are most likely to violate it.
+
+`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
+its `peer_filter` returns False.
 """
 
 from typing import Any
@@ -38,6 +41,7 @@ def test_empty_append_during_sync_is_acknowledged_only_after_next_sync() -> None
     # The follower is now syncing "a", so "b" has to wait for the next fsync.
     world.run(20 * MS)
     second = world.submit(leader, "put", key=b"b", value=b"")
+    # `raft.tail` is the node's in-memory view of its Raft log.
     index = world.nodes[leader].raft.tail.last.index + 1
 
     def has_sent_empty_append() -> bool:

@@ -1,6 +1,8 @@
 """Tests that the feature level rises only when all members run the new release.
 
 Like etcd's cluster version, the feature level determines which features the cluster may use.
+
+`world` is a simulated cluster that runs in virtual time.
 """
 
 from typing import Any
@@ -30,7 +32,7 @@ def list_members(world: World, node: str) -> Any:
     return world.call_admin(node, "member_list")
 
 
-def error(world: World, name: str) -> ExitCode | None:
+def get_exit_code(world: World, name: str) -> ExitCode | None:
     error = world.nodes[name].exit_error
     return error.exit_code if isinstance(error, FatalError) else None
 
@@ -95,7 +97,8 @@ def test_old_node_is_rejected_once_level_is_raised(seed: int) -> None:
     follower = next(name for name in world.names if name != leader)
     world.run(SECOND)
     world.reinstall(follower, CURRENT_RELEASE)
-    assert error(world, follower) is ExitCode.NEWER_NEEDED
+    # NEWER_NEEDED means that the node's release is too old for the cluster.
+    assert get_exit_code(world, follower) is ExitCode.NEWER_NEEDED
     assert "install the version that the other members run" in str(world.nodes[follower].exit_error)
     # The failed start must have left the data directory usable.
     world.install(follower, NEXT)
@@ -114,7 +117,7 @@ def test_downgraded_node_exits_when_it_learns_of_raised_level() -> None:
     assert world.nodes["n3"].raft.config.feature_level == CURRENT_RELEASE.level
     world.reinstall("n3", CURRENT_RELEASE)
     world.run_until(lambda: world.nodes["n3"].exit_error is not None)
-    assert error(world, "n3") is ExitCode.NEWER_NEEDED
+    assert get_exit_code(world, "n3") is ExitCode.NEWER_NEEDED
     world.install("n3", NEXT)
     world.start("n3")
     world.run_until(lambda: world.feature_levels() == {NEXT.level} and world.is_serving())
@@ -127,6 +130,7 @@ def test_joining_node_with_old_release_is_rejected() -> None:
     world.install("n4", CURRENT_RELEASE)
     world.start("n4")
     assert world.request_join("n4", leader) is Code.NEWER_NEEDED
+    # No data directory has been registered for the member.
     assert world.nodes[leader].raft.config.record("n4").disk_id == 0
     world.reinstall("n4")
     assert not isinstance(world.request_join("n4", leader), Code)
@@ -162,6 +166,8 @@ def test_level_survives_log_truncation() -> None:
 def test_new_cluster_bootstraps_at_level_of_its_members(seed: int) -> None:
     world = create_world(seed, n1=NEXT, n2=NEXT, n3=NEXT)
     leader = world.serve()
+    # Only NEXT, a made-up future release, has the operation "put_new".
     assert world.call_many(leader, ("put_new", b"k", b"v"))[0].ok
     config = world.nodes[leader].raft.config
+    # No configuration change was needed after the bootstrap.
     assert config.index == config.bootstrapped_index

@@ -1,4 +1,7 @@
-"""Tests the `hash` operation, which returns a replica's state hash at a given log index."""
+"""Tests the `hash` operation, which returns a replica's state hash at a given log index.
+
+`world` is a simulated cluster that runs in virtual time.
+"""
 
 from tests.support.simulator.world import World
 

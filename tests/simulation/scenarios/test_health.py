@@ -1,4 +1,8 @@
-"""Tests that health and quorum checks count exactly the members that can persist a write."""
+"""Tests that health and quorum checks count exactly the members that can persist a write.
+
+A quorum's `margin` is the number of further voters that may fail. `preview` is dkvctl's dry run of
+a membership change. `world` is a simulated cluster that runs in virtual time.
+"""
 
 from random import Random
 from typing import Any
@@ -62,6 +66,7 @@ def test_may_stop_check_predicts_write_availability(size: int) -> None:
     raise AssertionError("the leader wrote alone")
 
 
+# "hung log" and "hung state" are stalled writes to the Raft log and to state.db.
 FAULTS = ("low disk", "full disk", "hung log", "hung state")
 
 
@@ -111,6 +116,7 @@ def no_check_relies_on_an_unhealthy_voter(seed: int, fault: str = "low disk") ->
         )
         assert response.code == Code.QUORUM_AT_RISK
         assert unhealthy.encode() in response.result
+    # SUCCESSOR_UNFIT means that the target of the transfer cannot take over.
     assert world.call_admin(leader, "leader_transfer", name=unhealthy) == Code.SUCCESSOR_UNFIT
     assert world.call_admin(leader, "leader_transfer") == {"leader": other}
     assert check_may_stop(member_list, {unhealthy}).problems == []
@@ -153,6 +159,7 @@ def test_cluster_with_low_disks_can_migrate_to_new_member() -> None:
 
 
 def test_dkvctl_checks_quorum_for_older_leader() -> None:
+    # A "space_level" of 1 means that the member is low on disk space.
     members = [
         {"name": name, "role": "voter", "alive": True, "space_level": int(name == "n3")}
         for name in ("n1", "n2", "n3")

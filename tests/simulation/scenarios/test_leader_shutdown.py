@@ -1,4 +1,8 @@
-"""Tests that a leader transfers leadership when it shuts down, so writes pause only briefly."""
+"""Tests that a leader transfers leadership when it shuts down, so writes pause only briefly.
+
+`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
+its `peer_filter` returns False.
+"""
 
 import pytest
 
@@ -32,6 +36,7 @@ def stop_and_write(world: World, leader: str, endpoint: str, crashing_node: str 
     if crashing_node:
         world.crash(crashing_node)
     world.stop(leader)
+    # The session header numbers the write, so that the cluster can deduplicate retries.
     assert world.put(endpoint, b"k", b"v", **session_header(session)).ok
     assert world.nodes[endpoint].raft.term == term + 1
     assert world.now_us - start_us < 500 * MS
@@ -112,6 +117,7 @@ def test_in_flight_writes_complete_during_shutdown(seed: int) -> None:
         world.submit(leader, "put", key=b"%d" % number, value=b"v") for number in range(20)
     ]
     raft = world.nodes[leader].raft
+    # `raft.tail` is the node's in-memory view of its Raft log.
     world.run_until(lambda: raft.commit_index < raft.tail.last.index)
     world.stop(leader)
     assert all(world.wait_for_outcome(request_id).ok for request_id in request_ids)

@@ -1,4 +1,8 @@
-"""Tests leader elections and the forwarding of writes to the leader."""
+"""Tests leader elections and the forwarding of writes to the leader.
+
+`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
+its `peer_filter` returns False.
+"""
 
 import pytest
 
@@ -20,6 +24,7 @@ def test_write_is_immediately_readable_at_the_same_node() -> None:
 def test_writes_through_followers_are_batched_into_few_entries() -> None:
     world = World(seed=2)
     leader = world.serve()
+    # `raft.tail` is the node's in-memory view of its Raft log.
     before = world.nodes[leader].raft.tail.last.index
     request_ids = [
         world.submit(name, "put", key=b"%d" % i, value=b"")
@@ -37,6 +42,7 @@ def test_session_writes_survive_leader_crash(seed: int, proposal_state: str) -> 
     leader = world.serve()
     follower = next(name for name in world.names if name != leader)
     session = world.open_session(follower)
+    # The session header numbers the write, so that the cluster can deduplicate retries.
     request_ids = [
         world.submit(
             follower,
@@ -85,6 +91,7 @@ def test_leader_steps_down_without_quorum(direction: str) -> None:
 def test_leader_continues_with_one_of_two_followers() -> None:
     world = World(seed=4)
     leader = world.serve()
+    # `invariants.leaders` records the leader of every term so far.
     terms = dict(world.invariants.leaders)
     follower = next(name for name in world.names if name != leader)
     world.crash(follower)

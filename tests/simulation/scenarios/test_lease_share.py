@@ -20,6 +20,7 @@ def check_lease_fair_share(seed: int) -> None:
     """Grant, renew and revoke leases at random while one principal is close to its share."""
     rng = Random(seed)
     replica = Replica()
+    # Bootstrap at the cluster version of dkv 0.4. The nonce is the random part of the cluster id.
     replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3, b"nonce"))
     # These leases never expire. The loop below uses only the ids 1 to 20.
     permanent_count = MAX_LEASES // 2 - 4
@@ -37,6 +38,7 @@ def check_lease_fair_share(seed: int) -> None:
             expected_code = Code.OK if owned_count < MAX_LEASES - len(leases) else Code.LEASES_FULL
             assert replica.request(("grant", lease, 5_000), author=author)[0].code == expected_code
             covered_cases.add((author, expected_code))
+        # Advance the timestamp of the log entries, and expire the leases that are then due.
         replica.cluster_time_ms += rng.randrange(300)
         replica.apply_entry(EntryKind.EXPIRE)
         if step == 150:

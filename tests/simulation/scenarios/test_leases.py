@@ -1,6 +1,12 @@
 """Tests that leases expire on time and never early.
 
 docs/decisions/data-model.md lists the failure modes that these tests cover.
+
+The leader expires leases by appending an EXPIRE entry. The gateway is the part of a node that
+serves clients.
+
+`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
+its `peer_filter` returns False.
 """
 
 import pytest
@@ -163,6 +169,7 @@ def test_plain_put_detaches_key_from_lease_even_after_restart() -> None:
     replica = replica.restart()
     replica.put(b"b", b"plain")
     replica.execute("put", key=b"c", value=b"kept", keep_lease=True)
+    # Advance the timestamp of the log entries, and expire the leases that are then due.
     replica.cluster_time_ms = 2_000
     replica.apply_entry(EntryKind.EXPIRE)
     assert [replica.value(key) for key in (b"a", b"b", b"c")] == [b"plain", b"plain", None]

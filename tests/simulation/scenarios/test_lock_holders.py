@@ -1,4 +1,8 @@
-"""Tests lock and lease holders that are suspended, blocked or partitioned."""
+"""Tests lock and lease holders that are suspended, blocked or partitioned.
+
+A blocked process runs no code. A suspended process also has its event loop's clock stopped, as
+during system sleep. `world` is a simulated cluster that runs in virtual time.
+"""
 
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -135,6 +139,7 @@ def test_suspended_holder_detects_lost_lock_on_resume(scenario: Scenario) -> Non
     world.run(1_100 * MS)
     assert loss_reports == [lock]
     anna.heal()
+    # `lock.held` is a transaction condition that is true only while the lock is held.
     assert not anna.run(anna.kv.txn([lock.held], [Do.put("result", "late")]))
 
 

@@ -1,6 +1,8 @@
 """Tests locks and elections whose keys are modified by other clients, using the real client.
 
 A fence (`lock.held`) is a transaction condition that is true only while the lock is held.
+
+`world` is a simulated cluster that runs in virtual time.
 """
 
 import asyncio
@@ -58,6 +60,7 @@ def scenario() -> Iterator[Scenario]:
 
 @pytest.mark.parametrize("seed", seeds(3))
 def test_locks_stay_safe_and_live_under_random_writes_to_their_keys(seed: int) -> None:
+    # Run the randomized simulation, and make sure that it has checked some lock acquisitions.
     assert SeedRun(LOCK_TAMPERING.plan(seed)).run().checked["locks"]
 
 

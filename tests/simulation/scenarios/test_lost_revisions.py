@@ -1,7 +1,10 @@
 """Tests clients that have seen revisions which were lost by restoring an older backup.
 
-A restore makes the revision jump ahead. The skipped range is called a gap, and reads and watches
-inside a gap fail with `compacted`.
+A restore makes the revision jump ahead, by an amount that depends on the wall clock. The skipped
+range is called a gap, and reads and watches inside a gap fail with `compacted`.
+
+The feature level is dkv's equivalent of etcd's cluster version. `world` is a simulated cluster that
+runs in virtual time.
 """
 
 import io
@@ -92,6 +95,7 @@ def test_watch_from_lost_revision_fails_at_capped_feature_level(world: World) ->
     data = back_up(world)
     seen_revisions = write(world, 1)
     set_max_feature_level(world, "n1", FEATURE_LEVEL_3)
+    # The salt gives each restored cluster a different id.
     for salt in (b"a" * 16, b"b" * 16, b"c" * 16):
         start = restore_cluster(world, data, salt)
         assert world.nodes["n1"].state.feature_level == FEATURE_LEVEL_3
@@ -105,6 +109,7 @@ def test_watch_from_lost_revision_fails_at_capped_feature_level(world: World) ->
 def test_snapshot_includes_revision_gaps(level: int | None) -> None:
     world = World(1, traced=False)
     for name, node in world.nodes.items():
+        # A node's `plan` is the configuration with which it starts.
         node.plan = update_plan(node.plan, retention=LogRetention(tail=4, entries=8, step=4))
         set_max_feature_level(world, name, level)
     world.serve()

@@ -1,6 +1,11 @@
 """Tests that session expiry and automatic compaction are proposed again after a failure.
 
 No client retries these entries, so the leader must do so if one is lost or cannot be written.
+
+A session numbers a client's writes, so that the cluster can deduplicate retries.
+
+`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
+its `peer_filter` returns False.
 """
 
 import pytest
@@ -16,17 +21,20 @@ from tests.support.simulator.world import World, accept_all
 @pytest.mark.parametrize("seed", seeds(3))
 def test_session_expires_although_expire_entry_was_lost_with_leader(seed: int) -> None:
     world = World(seed, limits=ClusterLimits(session_ttl_ms=3_000))
-    first = world.serve()
-    assert world.call(first, "open_session").ok
-    raft = world.nodes[first].raft
+    old_leader = world.serve()
+    assert world.call(old_leader, "open_session").ok
+    raft = world.nodes[old_leader].raft
+    # Run until the leader's clock, in milliseconds, is just short of the session's TTL.
     world.run_until(lambda: raft.role.clock.advance(raft.now.us) > 2_900)
-    world.peer_filter = lambda sender, receiver, _msg: first not in (sender, receiver)
-    world.run_until(lambda: world.leader() not in (None, first))
+    world.peer_filter = lambda sender, receiver, _msg: old_leader not in (sender, receiver)
+    world.run_until(lambda: world.leader() not in (None, old_leader))
     world.held_frames.clear()
     world.peer_filter = accept_all
     world.run_until(world.is_serving)
-    second = world.leader() or ""
-    assert world.call_admin(second, "leader_transfer", name=first) == {"leader": first}
+    new_leader = world.leader() or ""
+    assert world.call_admin(new_leader, "leader_transfer", name=old_leader) == {
+        "leader": old_leader
+    }
     world.run_until(world.is_serving)
     world.run(5 * SECOND)
     assert {name: len(world.nodes[name].state.sessions) for name in world.names} == dict.fromkeys(
@@ -41,6 +49,7 @@ def test_compaction_for_quota_is_retried_after_disk_was_full(
     """The quota rejects all puts, so no new entry triggers another retention check."""
     world = World(seed)
     for node in world.nodes.values():
+        # A node's `plan` is the configuration with which it starts.
         node.plan = update_plan(
             node.plan,
             policy=RetentionPolicy(keep_revisions=100_000, keep_age_ms=600_000, quota=50_000),

@@ -3,6 +3,9 @@
 The feature level (like etcd's cluster version) normally rises once all members are upgraded. These
 tests use the current release and `tests.support.next_release`. A downgrade to the real 0.4.0 is
 tested in tests/system/membership/test_downgrade.py.
+
+`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
+its `peer_filter` returns False.
 """
 
 from random import Random
@@ -97,6 +100,7 @@ def test_cap_below_current_level_is_logged_and_ignored() -> None:
     world.call_admin("n1", "member_add", name="n4")
     assert (world.feature_levels(), world.exits) == ({CURRENT_RELEASE.level}, [])
     assert all(get_cap_log_severities(world, name) == ["warning"] for name in ("n1", "n2", "n3"))
+    # This operation, which cancels a pending watch, is not available at level 3.
     assert world.call_many("n1", ("withdraw", 1))[0].ok
 
 

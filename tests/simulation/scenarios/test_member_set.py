@@ -1,4 +1,7 @@
-"""Tests that `dkvctl member set` reaches the target membership, or fails before any change."""
+"""Tests that `dkvctl member set` reaches the target membership, or fails before any change.
+
+`world` is a simulated cluster that runs in virtual time.
+"""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -70,6 +73,7 @@ class MemberSetHarness:
         world.run_until(lambda: request_id in world.admin_responses or world.now_us > deadline_us)
         response = world.admin_responses.get(request_id)
         if response is None:
+            # LOST means that the connection closed, so the outcome is unknown.
             raise request_error(Code.LOST, "no response", "unknown")
         if response.code != Code.OK:
             raise request_error(Code(response.code), msgpack.unpackb(response.result), "no")
@@ -80,6 +84,7 @@ class MemberSetHarness:
         world = self.world
         leader = self.world.leader()
         records = world.nodes[leader].raft.config.records if leader and self.starts_nodes else ()
+        # A member has no disk id (the id of its data directory) until it has joined.
         for name in [record.name for record in records if not record.disk_id]:
             if name not in world.running():
                 world.create_joining_node(name)

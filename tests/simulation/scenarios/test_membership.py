@@ -2,6 +2,9 @@
 
 A member is identified by its name and by the random id of its data directory (its disk id).
 `member_add` invites a name, and the node then joins with its disk id.
+
+`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
+its `peer_filter` returns False.
 """
 
 from dataclasses import replace
@@ -85,6 +88,7 @@ def test_join_is_rejected_for_uninvited_node_or_unknown_disk() -> None:
     response = world.wait_for_admin_response(
         world.submit_admin(leader, "join", name=follower, **join_fields(follower, disk=99))
     )
+    # ANOTHER_DISK means that the member is registered with a different data directory.
     assert response.code == Code.ANOTHER_DISK
     assert f"dkvctl member replace {follower}`".encode() in response.result
 
@@ -106,6 +110,7 @@ def test_learner_unaware_of_its_promotion_still_votes(seed: int) -> None:
     other = next(name for name in ("n1", "n2", "n3") if name != leader)
     world.crash(leader)
     world.crash(other)
+    # A node's `actors` are None while the node is down.
     survivor = next(name for name in ("n1", "n2", "n3") if world.nodes[name].actors is not None)
     assert world.nodes["n4"].raft.config.voters == ("n1", "n2", "n3")
     world.start(other)
@@ -468,6 +473,7 @@ def test_transfer_to_unreachable_or_unknown_member_is_rejected() -> None:
     down, up = (name for name in world.names if name != leader)
     world.crash(down)
     world.run(SECOND)
+    # SUCCESSOR_UNFIT means that the target of the transfer cannot take over.
     assert world.call_admin(leader, "leader_transfer", name=down) is Code.SUCCESSOR_UNFIT
     assert world.call_admin(leader, "leader_transfer", name="n9") is Code.NO_SUCH_MEMBER
     world.peer_filter = lambda _sender, _receiver, msg: not isinstance(msg, TimeoutNow)
@@ -481,6 +487,7 @@ def test_transfer_during_writes_loses_none() -> None:
     session = world.open_session(leader)
     request_ids = []
     for number in range(1, 41):
+        # The session header numbers the write, so that the cluster can deduplicate retries.
         header = session_header(session, sequence=number) | {"ttl_ms": 10_000}
         node = world.names[number % 3]
         request_ids.append(world.submit(node, "put", header, key=b"%d" % number, value=b"v"))
@@ -537,6 +544,7 @@ def test_member_with_new_address_announces_it_to_all() -> None:
 def restart_with_address(world: World, name: str, peer: str) -> None:
     """Restart a node so that it advertises the given peer address, reachable or not."""
     node = world.nodes[name]
+    # A node's `plan` is the configuration with which it starts.
     members = tuple(
         member._replace(peer_address=peer) if member.name == name else member
         for member in node.plan.peer_list.members
@@ -603,6 +611,7 @@ def test_member_list_shows_roles_liveness_and_lag() -> None:
     assert [members[name]["alive"] for name in (leader, up, down)] == [True, True, False]
     assert members[up]["lag_entries"] == 0
     assert members[down]["lag_entries"] >= 5
+    # "heard_ms" is the time since the leader's last contact with the member.
     assert members[down]["heard_ms"] >= 2_000
     assert members[down]["lag_ms"] >= 1_000
 

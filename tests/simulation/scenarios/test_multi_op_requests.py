@@ -1,6 +1,9 @@
 """Tests requests that contain several operations.
 
 Each operation gets its own result. Within a session, the request is executed as a unit, once.
+
+A session numbers a client's writes, so that the cluster can deduplicate retries. `world` is a
+simulated cluster that runs in virtual time.
 """
 
 import pytest
@@ -45,8 +48,10 @@ def test_retried_request_is_executed_exactly_once(seed: int) -> None:
     assert world.get(others[0], b"b").item.version == 1
 
 
-@pytest.mark.parametrize("first", [1, 3, 5, 7])
-def test_request_with_overlapping_sequence_numbers_is_rejected_entirely(first: int) -> None:
+@pytest.mark.parametrize("first_sequence", [1, 3, 5, 7])
+def test_request_with_overlapping_sequence_numbers_is_rejected_entirely(
+    first_sequence: int,
+) -> None:
     world = World(seed=5)
     leader = world.serve()
     session = world.open_session(leader)
@@ -54,7 +59,7 @@ def test_request_with_overlapping_sequence_numbers_is_rejected_entirely(first: i
     first_request_id = world.send(leader, *WRITES, **session_header(session, sequence=3))
     assert world.wait_for_outcome(first_request_id).ok
     puts = [operation("put", key=b"%d" % n, value=b"") for n in range(3)]
-    request_id = world.send(leader, *puts, **session_header(session, sequence=first))
+    request_id = world.send(leader, *puts, **session_header(session, sequence=first_sequence))
     rejection = world.wait_for_outcome(request_id)
     assert (rejection.code, rejection.applied) == ("sequence_reused", "no")
     # An operation index of None means that the error applies to the whole request.

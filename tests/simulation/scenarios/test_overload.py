@@ -1,4 +1,10 @@
-"""Tests that overload keeps the log and memory within their limits, and expires no lease."""
+"""Tests that overload keeps the log and memory within their limits, and expires no lease.
+
+The gateway is the actor that serves clients.
+
+`world` is a simulated cluster that runs in virtual time. Messages to a node's actors (its internal
+components) are dropped if `message_filter` returns False.
+"""
 
 from random import Random
 
@@ -37,6 +43,7 @@ def log_bytes(node: Node) -> int:
 
 def have_applied_all(world: World) -> bool:
     nodes = [world.nodes[name] for name in world.running()]
+    # `raft.tail` is the node's in-memory view of its Raft log.
     last = max(node.raft.tail.last.index for node in nodes)
     return all(node.state.applied_index == last for node in nodes)
 
@@ -80,6 +87,7 @@ def test_restart_with_lower_limit_trims_idle_log() -> None:
     for _ in range(3):
         assert world.put(leader, b"k", bytes(MIB)).ok
     world.run(5 * SECOND)
+    # A node's `plan` is the configuration with which it starts.
     follower.plan = update_plan(follower.plan, retention=RETENTION._replace(bytes=2 * MIB))
     world.restart(follower.name)
     world.run(SECOND)
@@ -87,6 +95,7 @@ def test_restart_with_lower_limit_trims_idle_log() -> None:
 
 
 def test_member_catches_up_with_entries_that_are_larger_than_fetch() -> None:
+    # MAX_FETCH_BYTES limits one read of entries from the log on disk.
     limits = ClusterLimits(value_bytes_max=MAX_FETCH_BYTES, request_bytes_max=2 * MAX_FETCH_BYTES)
     world = World(1, limits=limits, traced=False)
     leader = world.serve()
@@ -98,6 +107,7 @@ def test_member_catches_up_with_entries_that_are_larger_than_fetch() -> None:
     for name in world.names:  # Now the entries are only on disk.
         world.restart(name)
         # A slow log actor keeps the test short if a bug causes an endless fetch loop.
+        # `runners` holds the simulator's scheduling state for each of a node's actors.
         world.nodes[name].runners[Local.LOG].slow_us = 20 * MS
     world.run_until(lambda: have_applied_all(world), 3 * SECOND)
 
@@ -143,6 +153,7 @@ def overload(seed: int, *, at_leader: bool, mib: int) -> list[str]:
                 "the lease was not renewed"
             )
         memory_bytes = entries_in_memory(slow_node)
+        # WINDOW_BYTES limits the entries that are in flight or cached in memory.
         bound = 2 * WINDOW_BYTES + 2 * _SLACK_BYTES
         assert memory_bytes <= bound, f"{memory_bytes // MIB} MiB of entries are in memory"
         if at_leader:
@@ -232,6 +243,7 @@ def lease_survives_request_flood(seed: int) -> None:
             "the lease was not renewed"
         )
         world.run(500 * MS)
+    # A deadline of 0 means that the gateway still has queued work.
     assert gateway.actor.deadline == 0, "the flood has ended too early"
     assert world.get(min(set(world.names) - {endpoint}), b"held").item
 
@@ -249,6 +261,7 @@ def renewals_respect_principal_limit(seed: int) -> None:
     for number in range(100):
         harness.send(*[("renew", 7)] * rng.randint(1, 1_024), user="a", client=b"%d" % number)
     in_flight = harness.gateway.status()["in_flight"]
+    # Renewals may use a reserve of half the principal's normal limit.
     assert in_flight <= 1.5 * MAX_REQUESTS_PER_PRINCIPAL, (
         "renewals exceed their user's share and reserve"
     )

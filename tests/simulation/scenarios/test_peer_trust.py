@@ -3,6 +3,11 @@
 A node accepts messages only from members, identified by name, key and disk id (the random id of the
 data directory). A member may introduce other members to a lagging node in a `Hello`, but introduced
 members count towards no quorum. A node exits as removed only if a majority reports it.
+
+The envelope is the header of a peer frame. Its boot id identifies one run of the sender.
+
+`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
+its `peer_filter` returns False.
 """
 
 from typing import Any
@@ -141,6 +146,7 @@ ATTACKER_FIELDS = {
 def rotate_key(world: World, leader: str, name: str) -> None:
     """Give a member a new key, and make all nodes reload their certificates."""
     for node in world.nodes.values():
+        # A node's `plan` is the configuration with which it starts.
         members = tuple(
             member._replace(key=fake_key(name, 1)) if member.name == name else member
             for member in node.plan.peer_list.members
@@ -478,6 +484,7 @@ def test_introduced_members_cannot_complete_commit_quorum() -> None:
     world.run_until(lambda: raft.persisted_index > commit_index)
     world.deliver(leader, Local.CONSENSUS, frame)
     for record in forged_records:
+        # `raft.tail` is the node's in-memory view of its Raft log.
         last = raft.tail.last
         ack = AppendAccepted(raft.term, last.index, last.checksum)
         world.deliver(leader, Local.CONSENSUS, impersonate(frame, record, ack))

@@ -1,6 +1,9 @@
 """Tests that linearizable reads are never stale (ReadIndex, Raft thesis §6.4).
 
 CheckQuorum would hide most bugs here, so isolated leaders do not step down for a minute.
+
+`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
+its `peer_filter` returns False.
 """
 
 from collections.abc import Callable

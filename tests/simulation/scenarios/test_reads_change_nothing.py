@@ -3,6 +3,8 @@
 One replica serves every kind of read while the others serve none, and their states must stay equal.
 The reads come from `OPERATIONS` and the comparison covers every attribute of the state, so new
 operations and attributes are tested automatically.
+
+`world` is a simulated cluster that runs in virtual time.
 """
 
 import inspect
@@ -78,6 +80,7 @@ class ReadWorkload(RandomOperations):
         lease = self.rng.randint(1, 3)
         # `leases` and `space` paginate only with a lot of data, so construct their tokens here.
         state = self.world.nodes[self.reader].state
+        # Every token includes the random nonce that identifies this cluster.
         nonce = state.incarnation.nonce
         version_id = rng.randint(0, state.last_id)
         self.tokens["leases"].append(rng.choice(KEYS) + nonce)
@@ -118,6 +121,7 @@ class ReadWorkload(RandomOperations):
     def compare(self) -> None:
         """Wait until the replicas have applied and purged equally far, then compare them."""
         states = [node.state for node in self.world.nodes.values()]
+        # Compacted versions are deleted in the background. `purged_id` tracks the progress.
         self.world.run_until(
             lambda: all(
                 (state.applied_index, state.purged_id)

@@ -1,4 +1,7 @@
-"""Tests clients that keep running while their cluster is wiped and recreated."""
+"""Tests clients that keep running while their cluster is wiped and recreated.
+
+`world` is a simulated cluster that runs in virtual time.
+"""
 
 import pytest
 
@@ -57,9 +60,11 @@ def test_cluster_id_is_empty_until_bootstrap() -> None:
 def test_new_member_gets_cluster_id_from_snapshot() -> None:
     world = create_world(1, CURRENT_RELEASE)
     node = world.nodes["n1"]
+    # A node's `plan` is the configuration with which it starts.
     node.plan = update_plan(node.plan, retention=LogRetention(tail=4, entries=8, step=4))
     world.serve()
     fill(world)
+    # These requests use sessions, cursors and page tokens, which are valid only in this cluster.
     follow_ups = collect_follow_ups(world)
     world.run(3 * SECOND)
     world.join("n2", "n1")

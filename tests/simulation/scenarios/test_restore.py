@@ -1,4 +1,7 @@
-"""Tests that a restored cluster has the backup's data and is isolated from the original cluster."""
+"""Tests that a restored cluster has the backup's data and is isolated from the original cluster.
+
+`world` is a simulated cluster that runs in virtual time.
+"""
 
 from typing import Any
 
@@ -51,6 +54,7 @@ def test_restored_cluster_has_keys_revisions_and_hash_of_backup(seed: int) -> No
     assert len(list_items(world, "n1")) == len(expected) + 1
 
 
+# Feature levels are like etcd's cluster versions. Level 3 is that of dkv 0.4.
 @pytest.mark.parametrize("level", [None, FEATURE_LEVEL_3])
 def test_restored_keys_whose_lease_is_not_in_backup_are_deleted(level: int | None) -> None:
     original = World(1, ["n1"])
@@ -81,7 +85,7 @@ def test_access_rules_are_restored() -> None:
 
 
 def test_backup_stays_consistent_across_node_failover() -> None:
-    world = start_with_data(4, keys=1_300)  # Three parts.
+    world = start_with_data(4, keys=1_300)  # The backup then takes three reads.
     expected = list_items(world, "n1")
 
     def crash_and_write() -> None:
@@ -127,7 +131,9 @@ def test_restored_cluster_waits_for_all_members() -> None:
     world.reset_history()
     world.start("n1", "n2")
     world.run(10 * SECOND)
+    # `invariants.leaders` records the leader of every term so far.
     assert world.invariants.leaders == {}
+    # "forming" means that the cluster has not finished bootstrapping.
     assert world.get("n1", b"1").code == "forming"
     world.start("n3")
     world.run_until(world.is_serving)
@@ -149,6 +155,7 @@ def test_node_that_was_not_restored_from_same_backup_is_ignored(mismatch: str) -
             world.nodes["n3"].disk = original_disk
         case "an empty one":
             world.wipe("n3")
+        # The salt is a random value that is mixed into the restored cluster's id.
         case "another salt":
             restore_node(world, "n3", data, b"t" * 16)
         case "another file":
@@ -159,6 +166,7 @@ def test_node_that_was_not_restored_from_same_backup_is_ignored(mismatch: str) -
     world.start()
     world.run(10 * SECOND)
     assert world.invariants.leaders == {}
+    # "misfit" is the log reason for a peer that belongs to a different cluster.
     messages = [line.message for line in world.nodes["n1"].log_lines if line.reason == "misfit"]
     assert any(
         "n3 belongs to another cluster" in message and "restored from a backup" in message
@@ -203,6 +211,7 @@ def test_member_of_original_cluster_cannot_disrupt_restored_cluster() -> None:
 def test_restore_drops_sessions_and_does_not_reuse_their_ids() -> None:
     world = start_with_data(8)
     session = world.open_session("n1")
+    # The session header numbers the write, so that the cluster can deduplicate retries.
     header = session_header(session)
     assert world.call("n1", "put", header, key=b"once", value=b"v").ok
     data = take_backup(world, lambda _: "n1")

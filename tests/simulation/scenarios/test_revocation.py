@@ -1,4 +1,11 @@
-"""Tests that grants and certificate revocations are enforced, even on a lagging node."""
+"""Tests that grants and certificate revocations are enforced, even on a lagging node.
+
+ROOT and EVE are the certificates of two admins, and WEB is that of a writer. `tail` lists recent
+log entries. The gateway is the actor that serves clients.
+
+`world` is a simulated cluster that runs in virtual time. Messages to a node's actors (its internal
+components) are dropped if `message_filter` returns False.
+"""
 
 from typing import Any
 
@@ -66,10 +73,12 @@ def test_lagging_follower_does_not_serve_revoked_admin(op: str) -> None:
     world.revoke("eve")
     leader = world.nodes[world.initial_leader].raft
     before = leader.term, leader.config
+    # The follower first waits to catch up with the leader, for at most BARRIER_TIMEOUT_US.
     outcome = world.wait_for_outcome(
         world.submit_as(EVE, world.follower, op, **ADMIN_REQUESTS.get(op, {})),
         2 * BARRIER_TIMEOUT_US,
     )
+    # The retry hint "other" tells the client to try another node.
     assert (outcome.code, outcome.applied, outcome.error["retry"]) == ("not_ready", "no", "other")
     request_id = world.submit_as(EVE, world.follower, op, **ADMIN_REQUESTS.get(op, {}))
     world.wait(100 * MS)
@@ -173,6 +182,7 @@ def test_watch_is_denied_soon_after_grant_is_removed() -> None:
 # -- Status and the log ----------------------------------------------------------------------------
 def test_status_hides_key_statistics_from_restricted_principal() -> None:
     world = SecuredWorld()
+    # "machine" is the state machine's section of the status.
     assert world.call_as(WEB, world.initial_leader, "status").result["machine"]["state_hash"]
     world.change_access("access_grant", name="web", prefix=b"a")
     request_ids = [
@@ -222,9 +232,10 @@ def test_denials_and_admin_actions_are_logged_without_values() -> None:
 def test_write_in_another_principals_session_is_denied_and_logged() -> None:
     world = SecuredWorld()
     session, _ttl_ms = world.call_as(EVE, world.initial_leader, "open_session").result
+    # The session header numbers the write, so that the cluster can deduplicate retries.
     frame = pack_message(999, (("put", b"k", b"v"),), **session_header(session))
     world.deliver(world.initial_leader, Local.GATEWAY, FromClient(WEB.encode(), WEB, frame))
-    assert "belongs to another name" in world.wait_for_outcome(999).error["words"]
+    assert "belongs to another name" in world.wait_for_outcome(999).error_message
     assert "belongs to another name" in world.get_log_messages(world.initial_leader, "denied")[0]
 
 

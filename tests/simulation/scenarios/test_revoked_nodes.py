@@ -1,4 +1,7 @@
-"""Tests that a node with a revoked certificate cannot join, and that revoking keeps the quorum."""
+"""Tests that a node with a revoked certificate cannot join, and that revoking keeps the quorum.
+
+`world` is a simulated cluster that runs in virtual time.
+"""
 
 from dkv.errors import Code
 from dkv.limits import INT_MAX, MS, SECOND
@@ -46,6 +49,7 @@ def test_follower_that_lags_does_not_forward_join_of_revoked_node() -> None:
     assert world.call_as(ROOT, world.initial_leader, "member_add", name="n4").ok
     world.pause_apply()
     world.revoke("n4")
+    # `disk` is the id of the joining node's data directory.
     request_id = world.submit_as("n4:node", world.follower, "join", name="n4", disk=1)
     world.wait(100 * MS)
     world.resume_apply()
@@ -64,6 +68,7 @@ def test_peer_port_ignores_revoked_key_from_certificate_directory() -> None:
     world.deliver(leader, Local.CONSENSUS, peer_list)
     node = world.nodes[name]
     # From now on, the node sends its messages with the revoked key.
+    # A node's `plan` is the configuration with which it starts.
     node.plan = node.plan._replace(peer_list=peer_list)
     world.run(2 * SECOND)
     members = world.call_admin(leader, "member_list")["members"]

@@ -3,6 +3,9 @@
 Causes include a controller that ignores fsync, a volume restored from a backup, and a lost file.
 SQLite opens such files without an error. The loss is detected either by the watermark (a separate
 file that records the log's last index, term and vote) or by the other members.
+
+`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
+its `peer_filter` returns False.
 """
 
 from collections.abc import Callable
@@ -58,6 +61,7 @@ def expect_storage_fault(scenario: Scenario, disk: SimDisk) -> str:
     """
     world = scenario.world
     victim = scenario.victim
+    # Nodes in `tampered_nodes` are exempt from the simulator's checks of disk and state.
     world.invariants.tampered_nodes.add(victim)
     world.nodes[victim].disk = disk
     message = ""
@@ -87,6 +91,7 @@ def test_log_rolled_back_is_detected_by_its_watermark() -> None:
     disk = scenario.current_disk
     disk.hard_state = scenario.old_disk.hard_state
     disk.entries = scenario.old_disk.entries
+    # `meta` is the metadata of state.db, which includes the applied index.
     disk.meta = scenario.old_disk.meta
     assert "shows that it had entry" in expect_storage_fault(scenario, disk)
 
@@ -125,6 +130,7 @@ def test_forgotten_term_and_vote_are_detected_by_watermark() -> None:
 
 def test_log_without_its_watermark_is_rejected() -> None:
     scenario = create_scenario(7)
+    # The watermark file stores its record in two slots.
     scenario.current_disk.slots = [None, None]
     assert "cannot tell whether its log" in expect_storage_fault(scenario, scenario.current_disk)
 
@@ -289,6 +295,7 @@ def test_rolled_back_disk_neither_acknowledges_nor_votes_before_it_is_detected(
     world.start(victim)
     world.run_until(lambda: world.nodes[victim].exit_error is not None, 3 * SECOND)
     world.run(3 * SECOND)
+    # `invariants.leaders` records the leader of every term so far.
     assert set(world.invariants.leaders.values()) == {leader}
     world.heal()
     world.run_until(lambda: world.is_serving(leader, third))
@@ -362,6 +369,7 @@ def test_state_older_than_base_of_its_log_is_rejected() -> None:
     world.crash(victim)
     disk = world.nodes[victim].disk
     assert disk.hard_state is not None
+    # The log's base is the last entry that was trimmed.
     assert disk.hard_state.base > LogPosition(256, 0, b"")
     current_disk = disk.copy()
     disk.meta = old_disk.meta

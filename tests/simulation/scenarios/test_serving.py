@@ -1,4 +1,10 @@
-"""Tests how a node reports, in its log and to clients, whether it is ready to serve."""
+"""Tests how a node reports, in its log and to clients, whether it is ready to serve.
+
+Each log line has a reason tag: "open" when the node begins to serve, and "waiting" while it cannot.
+
+`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
+its `peer_filter` returns False.
+"""
 
 from dkv.limits import MS, SECOND
 from dkv.messages.messages import PreVoteResponse
@@ -55,6 +61,7 @@ def test_starting_node_without_leader_redirects_clients_immediately() -> None:
         outcome = world.wait_for_outcome(world.submit(follower, op, **values), 10 * MS)
         assert outcome.code == "not_ready"
         assert outcome.applied == "no"
+        # The retry hint "other" tells the client to try another node.
         assert outcome.error["retry"] == "other"
     assert world.get(follower, b"k", serializable=True).item.value == b"v"
     world.heal()

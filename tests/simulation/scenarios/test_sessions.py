@@ -1,4 +1,8 @@
-"""Tests the eviction of idle sessions, which clients leave behind when they exit uncleanly."""
+"""Tests the eviction of idle sessions, which clients leave behind when they exit uncleanly.
+
+A session numbers a client's writes, so that the cluster can deduplicate retries. `world` is a
+simulated cluster that runs in virtual time.
+"""
 
 import pytest
 
@@ -7,6 +11,7 @@ from tests.support.requests import session_header
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 
+# Each principal may have three sessions.
 LIMITS = ClusterLimits(sessions_per_name_max=3)
 IDLE_US = (SESSION_IDLE_MS + 100) * MS
 
@@ -39,7 +44,7 @@ def test_retry_in_evicted_session_is_rejected_and_not_executed(seed: int) -> Non
     assert world.get(leader, b"k").item.version == 1
     rejection = world.call(leader, "open_session")  # All three are in use.
     assert rejection.code == "sessions_full"
-    assert "has as many sessions as it may, and all are in use" in rejection.error["words"]
+    assert "has as many sessions as it may, and all are in use" in rejection.error_message
     assert all(
         world.put(leader, b"k", b"more", **session_header(session)).ok
         for session in active_sessions

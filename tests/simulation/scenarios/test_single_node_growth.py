@@ -2,6 +2,8 @@
 
 `bootstraps_alone` means that the node's options would make it start a new single-node cluster if it
 lost its data directory. With other members, that would be a split brain.
+
+`world` is a simulated cluster that runs in virtual time.
 """
 
 from dkv.errors import Code
@@ -12,6 +14,7 @@ from tests.support.simulator.world import World
 
 def restart_first_node(world: World, *, bootstraps_alone: bool) -> None:
     world.crash("n1")
+    # A node's `plan` is the configuration with which it starts.
     world.start_node("n1", update_plan(world.nodes["n1"].plan, bootstraps_alone=bootstraps_alone))
     world.run(3 * SECOND)
 

@@ -1,6 +1,10 @@
 """Tests snapshot transfer to members that need entries which the leader has already trimmed.
 
 The chunk size is tiny, so that a few values need many chunks.
+
+`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
+its `peer_filter` returns False. Messages to a node's actors (its internal components) are dropped
+if `message_filter` returns False.
 """
 
 import pytest
@@ -17,6 +21,7 @@ from tests.support.simulator.plans import update_plan
 from tests.support.simulator.world import World, accept_all
 from tests.support.stores import FaultInjector
 
+# The receiver commits after every `staged_bytes` of a snapshot.
 SMALL_CHUNKS = StepSizes(chunk_bytes=200, staged_bytes=500)
 
 
@@ -34,6 +39,7 @@ def start_with_lagging_follower(world: World, values: int = 30) -> tuple[str, st
 
 
 def needs_snapshot(world: World, leader: str, lagging: str) -> bool:
+    # `raft.tail` is the node's in-memory view of its Raft log.
     base = world.nodes[leader].raft.tail.base.index
     return bool(base > world.nodes[lagging].raft.tail.last.index)
 
@@ -145,6 +151,7 @@ def test_lost_duplicated_and_late_chunks_do_no_harm(seed: int) -> None:
 def test_late_snapshot_does_not_replace_newer_state() -> None:
     world = World(1, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
     leader, lagging = start_with_lagging_follower(world)
+    # Only the final chunks of a snapshot carry the store's metadata.
     world.peer_filter = lambda _sender, _receiver, msg: (
         not (isinstance(msg, Chunk) and msg.meta and not msg.has_more)
     )
@@ -235,6 +242,7 @@ def run_scenario(injector: FaultInjector) -> list[str]:
     world.nodes[lagging].disk.injector = injector
     world.heal()
     node = world.nodes[lagging]
+    # A node's `actors` are None while the node is down.
     world.run_until(lambda: node.actors is None or count_installs(world, lagging) == 1)
     world.run(300 * MS)
     steps = [*injector.steps]
@@ -253,7 +261,7 @@ def steps() -> list[str]:
 def test_install_covers_every_kind_of_disk_operation(steps: list[str]) -> None:
     commit = len(steps) - 1 - steps[::-1].index("state.commit")
     assert {"state.add", "state.commit"} <= set(steps[:commit])
-    assert {"log.keep", "log.replace", "log.commit"} <= set(steps)
+    assert {"log.set_hard_state", "log.replace", "log.commit"} <= set(steps)
 
 
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
@@ -268,6 +276,7 @@ def test_node_recovers_from_power_loss_at_any_install_step(steps: list[str], aft
 def test_corrupt_snapshot_is_logged() -> None:
     world = World(1, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
     leader, lagging = start_with_lagging_follower(world)
+    # `id_sum`, the sum of all version ids, is a checksum that reveals missing versions.
     world.nodes[leader].state.id_sum += 1
     world.heal()
     world.run_until(
@@ -283,6 +292,7 @@ def test_last_chunk_is_ignored_after_catching_up_from_log() -> None:
     world = World(3, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
     leader = world.serve()
     lagging, full_log_node = (name for name in world.names if name != leader)
+    # A node's `plan` is the configuration with which it starts.
     world.nodes[full_log_node].plan = update_plan(world.nodes[full_log_node].plan, retention=None)
     world.restart(full_log_node)
     world.run(SECOND)
@@ -360,6 +370,7 @@ def test_member_stops_waiting_for_space_after_catching_up_from_log() -> None:
     world.nodes[lagging].disk.pressure = DiskPressure.LOW
     world.heal()
     world.run(SECOND)
+    # "machine" is the state machine's section of the status.
     assert world.call(lagging, "status").result["machine"]["waiting_for_space"]
     world.crash(leader)
     world.run_until(lambda: world.leader() == full_log_node)

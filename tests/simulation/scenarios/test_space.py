@@ -68,6 +68,7 @@ class StateMachineHarness:
         outbox = self._machine.handle(list(messages), Instant(self.now_us, 0))
         self.store.poll_commit(wait=True)
         for _to, msg in outbox:
+            # The state machine sends `Durable` after each commit. `is_full` is the quota alarm.
             match msg:
                 case Durable(is_full=is_full):
                     self.is_full = is_full
@@ -94,6 +95,7 @@ class StateMachineHarness:
         self._handle(Apply((entry,)))
 
     def execute(self, *ops: RawOp, session: int = 0, first: int = 0) -> None:
+        """Apply a request. A session caches its response under the sequence number `first`."""
         request = pack_request("anna", session, first, max(first, 1), ops)
         self.apply_entry(EntryKind.COMMANDS, pack_batch("n2", 1, 1, (request,)))
 
@@ -225,6 +227,7 @@ def test_fragmented_file_is_defragmented_while_idle(tmp_path: Path) -> None:
     with closing(sqlite3.connect(tmp_path / "state.db")) as file, file:
         for first, body in file.execute("SELECT id, body FROM chunks").fetchall():
             survivor, *purged_versions = unpack_versions(body)
+            # `id_sum`, the sum of all version ids, is a checksum that reveals missing versions.
             meta = meta._replace(
                 id_sum=meta.id_sum - sum(version.id for version in purged_versions)
             )

@@ -2,6 +2,9 @@
 
 The feature level determines which operations are available. If such a node responded with
 `unsupported`, clients would abandon their watches and locks whenever a member joins.
+
+`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
+its `peer_filter` returns False.
 """
 
 from dkv.limits import SECOND
@@ -25,6 +28,7 @@ def test_joining_node_responds_not_ready_to_watches() -> None:
 
 def test_node_that_missed_upgrade_responds_not_ready_to_new_operations() -> None:
     def try_new_operation(node: str) -> str:
+        # Only NEXT, a made-up future release, has the operation "put_new".
         return world.call_many(node, ("put_new", b"k", b"v"))[0].code
 
     world = World(1)

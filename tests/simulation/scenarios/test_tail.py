@@ -1,4 +1,9 @@
-"""Tests the `tail` operation, which lists a node's recently applied entries once and in order."""
+"""Tests the `tail` operation, which lists a node's recently applied entries once and in order.
+
+A command is one client operation in an entry. A page reports log indexes: "first" (the oldest
+available), "last", "saved" (persisted), "commit", "applied", and "after" (where to continue).
+`world` is a simulated cluster that runs in virtual time.
+"""
 
 from typing import Any
 
@@ -41,6 +46,7 @@ def test_put_is_shown_at_every_node_with_its_author_and_times() -> None:
         page = reader.read(wait_ms=1_000)
         (item,) = page["items"]
         assert item["commands"] == (put_summary(b"key", value_bytes=5),)
+        # The origin is the node that received the request from the client.
         assert (item["origin"], item["kind"], item["count"]) == (follower, "commands", 1)
         assert item["saved_us"] >= 0
         assert 0 < item["committed_us"] <= item["applied_us"]
@@ -276,6 +282,7 @@ def test_filters_leave_out_commands_and_position_advances() -> None:
     assert page["after"] == page["last"]
     assert TailReader(world, leader, author="nobody").read(after=1)["items"] == ()
     assert len(TailReader(world, leader, author="insecure").read(after=1)["items"]) == 4
+    # With `brief`, entries have only the number of their commands.
     brief = TailReader(world, leader, prefix=b"b/", brief=True).read(after=1)["items"]
     assert [(i["count"], "commands" in i) for i in brief] == [(1, False)]
 
@@ -299,6 +306,7 @@ def test_large_entries_come_one_at_time() -> None:
     for n in range(3):
         assert world.put(leader, b"%d" % n, bytes(400_000)).ok
     reader = TailReader(world, leader)
+    # `raft.tail` is the node's in-memory view of its Raft log.
     first = world.nodes[leader].raft.tail.last.index - 3
     assert [len(reader.read(after=first + n)["items"]) for n in range(4)] == [1, 1, 1, 0]
 
@@ -326,6 +334,7 @@ def test_extreme_arguments_do_not_crash_node() -> None:
         (1, largest, 0),
         (1, 0, 3),
     ):
+        # The node ignores "after_term" and "settled", but the protocol still accepts them.
         fields = {"after": after, "after_term": term, "settled": settled}
         assert world.wait_for_outcome(world.submit(leader, "tail", **fields, wait_ms=10)).ok
     for invalid_fields in (

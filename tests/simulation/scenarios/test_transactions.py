@@ -1,6 +1,8 @@
 """Tests that transactions are deterministic across replicas and stay within their limits.
 
 docs/decisions/data-model.md lists the failure modes that these tests cover.
+
+`world` is a simulated cluster that runs in virtual time.
 """
 
 import pytest
@@ -26,9 +28,11 @@ def test_new_operations_are_rejected_until_all_members_support_them() -> None:
     for name in ("n1", "n2"):
         world.install(name, NEXT)
     world.serve()
+    # Only NEXT, a made-up future release, has the operation "put_new".
     new_operation = ("put_new", b"new", b"v")
     new_argument = ("delete", b"k", None, 1)
-    assert "until every member" in execute_op(world, "n1", new_operation).error["words"]
+    assert "until every member" in execute_op(world, "n1", new_operation).error_message
+    # The session header numbers the write, so that the cluster can deduplicate retries.
     header = session_header(world.open_session("n1"))
     outcomes = world.call_many("n1", PUT, new_operation, new_argument, **header)
     assert [outcome.code for outcome in outcomes] == ["ok", "unsupported", "unsupported"]
@@ -38,7 +42,7 @@ def test_new_operations_are_rejected_until_all_members_support_them() -> None:
 
 
 def test_replicated_results_contain_no_error_text() -> None:
-    """Rewording an error must not change the state hash. Golden logs pin the limits and results."""
+    """Rewording an error must not change the state hash. Golden tests cover the results."""
     replica = create_bootstrapped_replica()
     invalid_ops = ("txn", b"junk"), txn(PUT, PUT), txn(("fly",)), ("revoke", 9), txn(*[PUT] * 129)
     responses = replica.request(*invalid_ops, session=replica.session(), first=1)
@@ -63,6 +67,7 @@ def test_deleted_keys_do_not_count_against_txn_limit() -> None:
 @pytest.mark.parametrize(
     "ops",
     [
+        # `stamp` appends the revision and the index within it, so both puts have the same key.
         (("put", b"q%016x-001" % 2, b""), operation("put", key=b"q", value=b"", stamp=True)),
         (("put", b"b/k", b""), ("copy", b"a/", b"b/")),
         (("copy", b"a/", b"b/"), ("put", b"a/new", b"")),
@@ -110,6 +115,7 @@ def test_retried_txn_repeats_its_reads_unless_compacted() -> None:
     assert execute_op(world, "n2", op, **header) == first
     assert world.call("n2", "compact").ok
     late_retry = execute_op(world, "n3", op, **header)
+    # "answer_dropped" means that a write was applied, but its read results are unavailable.
     assert (late_retry.code, late_retry.applied) == ("answer_dropped", "yes")
     assert world.get("n3", b"n").item.value == b"2"
 
@@ -136,7 +142,7 @@ def test_potentially_large_write_must_be_alone_in_session_request(op: RawOp) -> 
     world = World(4, ["n1"])
     world.serve()
     header = session_header(world.open_session("n1"))
-    assert "must be alone" in world.call_many("n1", op, op, **header)[0].error["words"]
+    assert "must be alone" in world.call_many("n1", op, op, **header)[0].error_message
     assert [outcome.ok for outcome in world.call_many("n1", op, op)] == [True, True]
 
 
@@ -164,6 +170,7 @@ def test_tail_shows_no_value_of_transaction() -> None:
         txn(("put", b"a", b"secret"), ("add", b"b", 77), when=(("version", "=", 0, b"c"),)),
     )
     execute_op(world, "n1", ("add", b"b"))
+    # `tail` lists the operations ("commands") in recent log entries.
     items = world.call("n1", "tail", after=1, prefix=b"b").result["items"]
     commands = [CommandSummary(*row) for item in items for row in item["commands"]]
     assert commands == [

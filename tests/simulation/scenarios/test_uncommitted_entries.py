@@ -4,6 +4,10 @@ The logs look like this:
 
     old leader   1 .. k  u1 u2 u3        partitioned, so never committed
     other nodes  1 .. k  c1 c2 c3 ...    committed under a new leader
+
+`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
+its `peer_filter` returns False. Messages to a node's actors (its internal components) are dropped
+if `message_filter` returns False.
 """
 
 from typing import Any
@@ -28,6 +32,7 @@ def create_conflicting_logs(seed: int) -> tuple[World, str, int]:
     for key in UNCOMMITTED_KEYS:
         world.submit(old_leader, "put", {"ttl_ms": 500}, key=key, value=b"")
         world.run(1_000)
+    # `raft.tail` is the node's in-memory view of its Raft log.
     assert world.nodes[old_leader].raft.tail.last.index == shared_index + len(UNCOMMITTED_KEYS)
     world.run_until(lambda: world.leader() != old_leader)
     new_leader = world.leader()
@@ -114,6 +119,7 @@ def test_late_persisted_message_does_not_confirm_replacement_entries() -> None:
         world.deliver(old_leader, Local.CONSENSUS, msg)
     world.run(20_000)
     assert node.raft.persisted_index == shared_index
+    # No later entry has been sent to the state machine.
     assert node.raft.state_machine.dispatched_index == shared_index
     assert node.state.applied_index == shared_index
     # The crash loses the delayed writes, so the disk still has the uncommitted entries.

@@ -2,6 +2,9 @@
 
 The new release is `tests.support.next_release`, which adds an operation and an argument. `World`
 compares the states of all nodes after every entry.
+
+The feature level is dkv's equivalent of etcd's cluster version. `world` is a simulated cluster that
+runs in virtual time.
 """
 
 from random import Random
@@ -24,8 +27,9 @@ DELETE_BEFORE = ("delete", b"old", None, 1)  # Only the next release has the las
 class NewFeatureClient:
     """A client that keeps using the next release's features through random nodes.
 
-    Sent alone, an unsupported operation is rejected by the gateway. The client also sends them in a
-    session between supported operations, which is the only way for them to reach the log.
+    Sent alone, an unsupported operation is rejected by the gateway (a node's client-facing actor).
+    A request in a session is proposed as a unit, so the client also sends the new operations
+    there, between supported operations, which is the only way for them to reach the log.
     """
 
     def __init__(self, world: World) -> None:
@@ -77,6 +81,7 @@ class NewFeatureClient:
 
     def _was_executed(self, outcome: Outcome) -> bool:
         """Return whether the operation was executed, which requires all nodes to be upgraded."""
+        # A node's `plan` is the configuration with which it starts.
         releases = {node.plan.settings.raft.release for node in self._world.nodes.values()}
         assert not outcome.ok or releases == {NEXT}, f"seed {self._world.seed}: {releases}"
         return outcome.ok
@@ -173,6 +178,7 @@ def test_downgraded_node_exits_without_applying_new_entries(
     last = max(disk.entries)
     world.reinstall(follower, CURRENT_RELEASE)
     world.run_until(lambda: world.nodes[follower].exit_error is not None)
+    # NEWER_NEEDED means that the node's release is too old for the cluster.
     assert world.exits == [(follower, ExitCode.NEWER_NEEDED.name.lower())]
     assert (disk.meta.applied_index, max(disk.entries)) == (applied_index, last)
     world.reinstall(follower)

@@ -2,6 +2,8 @@
 
 The etcd API server is a privileged client of its node. It authenticates etcd users and forwards
 their requests with the user's name, but the node decides what each user may do.
+
+`world` is a simulated cluster that runs in virtual time.
 """
 
 from typing import Any
@@ -21,6 +23,7 @@ from tests.simulation.scenarios.secured_world import ROOT, SecuredWorld, parse_c
 from tests.support.outcome import Outcome
 from tests.support.results import parse_list
 
+# The fake certificate of the etcd API server. ROOT is the certificate of an ordinary admin.
 ETCD_SERVER = "port"
 PUT = ("put", b"pg/a", b"1")
 GET = ("get", b"pg/a")
@@ -61,6 +64,7 @@ class EtcdUserWorld(SecuredWorld):
                 password_id,
             )
         )
+        # The gateway is the actor that serves a node's clients.
         self.deliver(
             node or self.initial_leader, Local.GATEWAY, FromClient(sender.encode(), sender, frame)
         )
@@ -142,6 +146,7 @@ def test_old_password_is_denied_on_lagging_node(is_recreated: bool) -> None:
 
 
 def test_token_key_requires_etcd_server_and_current_password() -> None:
+    """A token key is the public key that verifies a user's auth tokens."""
     world = EtcdUserWorld()
     fields = {"name": "pg", "password_id": world.set_password("old"), "public_key": bytes(32)}
     assert world.call_as(ROOT, world.initial_leader, "access_token_key", **fields).code == "denied"

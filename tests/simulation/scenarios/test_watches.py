@@ -2,6 +2,9 @@
 
 A watch is a series of long polls, each of which continues from the previous poll's cursor.
 docs/decisions/data-model.md lists the failure modes that these tests cover.
+
+The gateway is the part of a node that serves clients. It accepts polls only while `LeaderAlive`
+messages show contact with a leader. `world` is a simulated cluster that runs in virtual time.
 """
 
 from cProfile import Profile
@@ -64,6 +67,7 @@ def test_watch_of_few_keys_does_not_scan_other_history() -> None:
     world.call_many("n1", ("put", b"k/b", b""), ("put", b"k/a", b""), ("delete", b"k/b"))
     execute_writes(world, "n1", [("put", b"other/%d" % number, b"") for number in range(300)])
     state = world.nodes["n1"].state
+    # The budget adds up the estimated CPU time of the state machine's work.
     start_us = state.budget.spent_us
     outcome = world.wait_for_outcome(poll(world, "n1", revision=1, **prefix_range(b"k/")))
     assert event_keys(outcome) == [b"k/b", b"k/a", b"k/b"]
@@ -129,6 +133,7 @@ def test_deletion_at_compacted_revision_is_delivered() -> None:
     world.call_many("n1", ("put", b"k", bytes(KIB)), ("delete", b"k"), ("compact",))
     world.run_until(lambda: is_purged(world))
     assert event_keys(world.call("n1", "watch", revision=2)) == [b"k"]
+    # "first" is the oldest revision that can still be watched.
     assert world.call("n1", "watch", revision=1).error["first"] == 2
     assert world.call("n1", "watch", revision=2, previous=True).error["first"] == 3
     # Only the tombstone remains, so the value's space has been freed.
@@ -152,6 +157,7 @@ def test_compacted_revision_cannot_be_watched_after_restore_at_level_3() -> None
     original = start_single_node(7)
     original.call_many("n1", ("put", b"k", b""), ("delete", b"k"), ("compact",))
     world = World(7, ["n1"])
+    # Feature levels are like etcd's cluster versions. Level 3 is that of dkv 0.4.
     world.install("n1", Release(FEATURE_LEVEL_3, "0.4.0"))
     restore_node(world, "n1", take_backup(original, lambda _part: "n1"))
     world.serve()
@@ -258,6 +264,7 @@ def test_client_that_stops_reading_gets_no_more_events() -> None:
     harness = GatewayHarness()
     harness.handle(LeaderAlive(1))
     harness.send(operation("watch", revision=1))
+    # Fill the connection's send queue with responses that the client does not read.
     Pipe(harness.gateway.unsent, b"c1").send(9 * MIB)
     harness.handle(
         ReadResponse(harness.actor_messages[0].batch, (0,), (pack_response(1, (bytes(MIB),)),))

@@ -2,6 +2,8 @@
 
 Only a client with write permission can cause a log entry. When the cluster is out of space, any
 large payload is rejected, even if it belongs to an invalid or failing operation.
+
+`world` is a simulated cluster that runs in virtual time.
 """
 
 import asyncio
@@ -27,6 +29,7 @@ from tests.support.simulator.intruder import INTRUDERS, send_unauthorized_reques
 from tests.support.simulator.randomized.seed_world import SeedWorld
 from tests.support.simulator.world import World
 
+# Feature levels are like etcd's cluster versions. Level 3 is that of dkv 0.4.
 RELEASE_0_4 = Release(FEATURE_LEVEL_3, "0.4.0")
 LARGE_PAYLOAD = bytes(200 * KIB)
 DELETE = ("delete", b"k")
@@ -34,12 +37,14 @@ UNKNOWN_OPS = ("secret", LARGE_PAYLOAD), ("secret",)
 
 
 def last_index(world: World) -> int:
+    # `raft.tail` is the node's in-memory view of its Raft log.
     return max(int(world.nodes[name].raft.tail.last.index) for name in world.running())
 
 
 @pytest.mark.parametrize("release", [RELEASE_0_4, CURRENT_RELEASE], ids=["level 3", "this level"])
 @pytest.mark.parametrize("seed", seeds(1))
 def test_only_writers_can_cause_log_entries(seed: int, release: Release) -> None:
+    # Unlike a plain `World`, a `SeedWorld` authenticates its clients.
     world = SeedWorld(seed, ("n1", "n2", "n3", "n4"), traced=False)
     rng = Random(seed)
     for name in world.names:
@@ -73,12 +78,14 @@ def conditional_delete(size: int) -> RawOp:
 
 @pytest.mark.parametrize(
     ("full_message", "code"),
+    # These internal messages report an exhausted quota and a nearly full disk.
     [(Durable(0, is_full=True), "quota"), (DiskSpaceChanged(DiskPressure.LOW), "disk_low")],
 )
 def test_full_cluster_accepts_deletes_but_no_large_payloads(full_message: Any, code: str) -> None:
     world = World(seed=1)
     leader = world.serve()
     node = pick_follower(world)
+    # `first` and `lowest` are sequence numbers, by which a session deduplicates retries.
     header = {"session": world.open_session(node), "lowest": 1}
     for name in world.names:
         world.deliver(name, Local.CONSENSUS, full_message)
@@ -89,6 +96,7 @@ def test_full_cluster_accepts_deletes_but_no_large_payloads(full_message: Any, c
         (DELETE, ("delete", LARGE_PAYLOAD)),
         (DELETE, ("txn", LARGE_PAYLOAD)),
         (("put", b"k", LARGE_PAYLOAD, None, "no lease"), DELETE),
+        # A full cluster accepts at most MAX_CONDITION_BYTES of conditions per request.
         (conditional_delete(MAX_CONDITION_BYTES),),
         (conditional_delete(MAX_CONDITION_BYTES // 2),) * 2,
         (txn(*[("get", bytes(4 * KIB))] * 40),),
@@ -128,6 +136,7 @@ def test_tail_hides_unknown_operation_names_and_oversized_keys() -> None:
     before = last_index(world)
     ops = DELETE, ("secret", b"value"), (b"put", b"k"), ("delete", LARGE_PAYLOAD)
     world.call_many(leader, *ops, **session_header(session))
+    # `tail` lists the operations ("commands") in recent log entries.
     (item,) = world.call(leader, "tail", after=before).result["items"]
     commands = [(op, key) for op, key, *_ in item["commands"]]
     assert commands == [("delete", b"k"), ("unknown", b""), ("unknown", b""), ("delete", b"")]

@@ -1,6 +1,12 @@
 """Tests that each write is applied at most once and that its client gets the correct outcome.
 
 `origin` is the node that receives a write from the client and forwards it to the leader.
+
+A session numbers a client's writes, so that the cluster can deduplicate retries. An outcome's
+`applied` states whether the write took effect: "yes", "no" or "unknown".
+
+`world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
+its `peer_filter` returns False.
 """
 
 import pytest
@@ -31,6 +37,7 @@ def test_result_from_before_restart_is_not_matched_to_new_request() -> None:
     world.run_until(world.is_serving)
     second = world.submit(origin, "put", key=b"second", value=b"")
     world.run(20 * MS)
+    # `raft.tail` is the node's in-memory view of its Raft log.
     assert world.nodes[leader].raft.tail.last.index == world.nodes[leader].raft.commit_index + 2
     world.release_held_frames()
     assert world.wait_for_outcome(second).result == 2
@@ -41,7 +48,7 @@ def test_result_from_before_restart_is_not_matched_to_new_request() -> None:
 
 
 @pytest.mark.parametrize("endpoint", ["the same node", "two nodes"])
-def test_only_one_of_two_commands_with_same_sequence_is_executed(endpoint: str) -> None:
+def test_only_one_of_two_writes_with_same_sequence_is_executed(endpoint: str) -> None:
     world = World(seed=2)
     leader = world.serve()
     session = world.open_session(leader)

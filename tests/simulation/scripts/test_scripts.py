@@ -1,4 +1,8 @@
-"""Runs every script in this directory, and tests how script errors are reported."""
+"""Runs every script in this directory, and tests how script errors are reported.
+
+A script drives a simulated cluster. Its first line is a summary, lines with ">" are commands, and
+lines with "=" are assertions.
+"""
 
 from pathlib import Path
 
@@ -21,7 +25,7 @@ def test_failed_assertion_reports_its_line() -> None:
     assert failure.value.__notes__ == ["line 5: = all: leader"]
 
 
-@pytest.mark.parametrize("text", ["> world 2 nodes\n= all: down", "It shows nothing.\n> start"])
+@pytest.mark.parametrize("text", ["> create 2 nodes\n= all: down", "It shows nothing.\n> start"])
 def test_script_requires_summary_and_assertion(text: str) -> None:
     with pytest.raises(AssertionError, match="a script"):
         run_script(text)

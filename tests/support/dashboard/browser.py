@@ -69,6 +69,7 @@ def assert_no_console_errors(page: Page, ignore: tuple[str, ...] = ()) -> Iterat
 
 def expect_healthy(page: Page) -> None:
     """Wait until the dashboard is connected and reports a healthy cluster."""
+    # "well" is the word that the page shows for a healthy cluster.
     expect(page.locator("#health-status")).to_contain_text("well")
 
 

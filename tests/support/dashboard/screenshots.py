@@ -3,7 +3,7 @@
     python -m tests.support.dashboard.screenshots [DIRECTORY]
 
 The script runs a three-node cluster under load and forces one failover. By default it updates the
-images in docs/pictures. Given a directory, it captures every view on every screen.
+images in docs/pictures. Given a directory, it captures every view in every size and theme.
 """
 
 import json

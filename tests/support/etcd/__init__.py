@@ -1,1 +1,1 @@
-"""Clients, clusters and fixtures for tests of the etcd port."""
+"""Clients, clusters and fixtures for tests of dkv's etcd-compatible API."""

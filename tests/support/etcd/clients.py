@@ -1,4 +1,4 @@
-"""Small clients of the etcd port, for gRPC and for JSON. They work with a real etcd, too."""
+"""Small gRPC and JSON clients for dkv's etcd-compatible API. They work with a real etcd, too."""
 
 import http.client
 import json

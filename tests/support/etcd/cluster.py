@@ -1,4 +1,8 @@
-"""A cluster of real node processes, each with an etcd port."""
+"""A cluster of real node processes, each with an etcd port.
+
+An etcd port is the process that serves the etcd API for a node, as a client of that node. The
+option `--etcd-open` lets clients use that API without authentication.
+"""
 
 import time
 from collections.abc import Iterable

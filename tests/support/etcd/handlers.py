@@ -1,4 +1,8 @@
-"""Runs the etcd port's handlers against a `MemoryCluster`, without a network server."""
+"""Runs the etcd port's handlers against a `MemoryCluster`, without a network server.
+
+An etcd port is the process that serves the etcd API for a node, as a client of that node. Its
+`Budgets` limit the memory of each user, and its `NodeView` holds the state that all calls share.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -56,12 +60,13 @@ class PortFixture:
 
     async def wait_for_watches(self, count: int) -> None:
         """Wait until exactly `count` watches are waiting at the node."""
+        # "machine" is the state machine's section of the status.
         while (await self.kv.status())["machine"]["watches"] != count:
             pass
 
 
 class FakeExchange:
-    """An `Exchange` that always returns the same request, and records the responses."""
+    """A call's transport that always returns the same request, and records the responses."""
 
     def __init__(self, request: Message) -> None:
         self.request = request
@@ -73,6 +78,7 @@ class FakeExchange:
         return self.request
 
     async def encode(self, response: Message, account: ResourceAccount) -> ResponseBody:
+        """Record a response. `account` tracks the memory that the call uses."""
         self.responses.put_nowait(response)
         return ResponseBody(account)
 

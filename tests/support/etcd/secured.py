@@ -1,4 +1,8 @@
-"""A cluster of real nodes whose etcd ports require TLS and authentication."""
+"""A cluster of real nodes whose etcd ports require TLS and authentication.
+
+An etcd port is the process that serves the etcd API for a node, as a client of that node. The
+option `--etcd-open` lets clients use that API without authentication.
+"""
 
 import ssl
 from pathlib import Path
@@ -27,7 +31,7 @@ class SecuredEtcdCluster(EtcdCluster):
         self.certs = directory / "certs"
         self.ctl(f"certs etcd --dir {self.certs} --node " + " --node ".join(self.names))
         self.ca = self.certs / "etcd-ca.crt"
-        self.other = ExternalAuthority(directory, "other")
+        self.other = ExternalAuthority(directory, "other")  # The external CA.
         (directory / "both.crt").write_bytes(self.ca.read_bytes() + self.other.file.read_bytes())
 
     def flags(self, name: str, **changes: str) -> list[str]:
@@ -44,6 +48,7 @@ class SecuredEtcdCluster(EtcdCluster):
         super().wait_ports(*names, tls=self.tls())
 
     def pair(self, name: str) -> CertFiles:
+        """Return the certificate and key files of a node or user."""
         return CertFiles(self.certs / f"{name}.etcd.crt", self.certs / f"{name}.etcd.key")
 
     def tls(self, pair: CertFiles | None = None) -> ssl.SSLContext:
@@ -72,6 +77,7 @@ class SecuredEtcdCluster(EtcdCluster):
         return result.output
 
     def certify(self, name: str) -> CertFiles:
+        """Issue a client certificate for the user `name`."""
         self.ctl(f"certs etcd {name} --dir {self.certs}")
         return self.pair(name)
 

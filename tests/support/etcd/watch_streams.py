@@ -1,4 +1,9 @@
-"""Runs Watch streams against a `MemoryCluster`, without a network server."""
+"""Runs Watch streams against a `MemoryCluster`, without a network server.
+
+An etcd port is the process that serves the etcd API for a node, as a client of that node. Its
+`Budgets` limit the memory of each user, and its `NodeView` holds the state that all calls share.
+Its `Feed` long-polls the node for changes on behalf of all watches.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -22,6 +27,8 @@ WAIT_TIMEOUT_S = 20  # Only a failing test waits this long.
 
 
 class CountingCall(Call):
+    """An etcd call that counts its requests to the node."""
+
     request_count = 0
 
     async def request(self, op: str, **arguments: Any) -> Response:
@@ -115,6 +122,7 @@ class WatchFixture:
 
     async def count_polls(self) -> int:
         """Return the number of long polls that are waiting at the node."""
+        # "machine" is the state machine's section of the status.
         return int((await self.kv.status())["machine"]["watches"])
 
 

@@ -2,6 +2,9 @@
 
 Responses, key versions, leases and lease deadlines must be equal. The model relies on the replica
 only to know whether a session still exists, and detects retries by itself.
+
+A session deduplicates retries by numbering a client's writes. A COMMANDS entry holds a batch of
+client requests, and an EXPIRE entry expires the leases that are due.
 """
 
 from typing import Any
@@ -48,6 +51,7 @@ class Comparison:
         elif entry.kind == EntryKind.EXPIRE:
             self.expired = model.expire(entry)
         elif entry.kind in (EntryKind.BOOTSTRAPPED, EntryKind.CONFIG_CHANGE):
+            # These entries set the feature level, which is like etcd's cluster version.
             model.set_level(read_level(entry.payload))
         self._compare(replica, previous_revision)
 

@@ -93,11 +93,13 @@ class TxnGenerator:
                 return operation(name, key=item.key, revision=self._revision())
         start, end = self._range()
         flags = {flag: self._maybe(True) for flag in ("keys_only", "count_only")}
+        # With `full`, each item includes its author, time and lease.
         flags |= {"full": rng.random() < 0.5, "limit": self._maybe(2)}
         return operation("list", start=start, end=end, revision=self._revision(), **flags)
 
     def _put_options(self) -> dict[str, Any]:
         rng = self._rng
+        # `stamp` appends the revision to the key, like a ZooKeeper sequential node.
         options = {flag: self._maybe(True, 0.05) for flag in ("keep_lease", "keep_value", "stamp")}
         options["lease"] = self._maybe(self._lease(exists=True), 0.3)
         is_empty = options["keep_value"] and rng.random() < 0.9
@@ -108,6 +110,7 @@ class TxnGenerator:
         return value if self._rng.random() < chance else None
 
     def _item(self) -> Item:
+        """Return the current version of a random key."""
         key = self._rng.choice(KEYS)
         return self._model.keys.get(key, Item(key))
 

@@ -22,10 +22,10 @@ class Item(NamedTuple):
     key: bytes
     value: bytes | None = None
     revision: int = 0
-    created: int = 0
+    created: int = 0  # The revision that created the key.
     version: int = 0
     author: str = ""
-    wall: int = 0
+    wall: int = 0  # The Unix time of the write, in milliseconds.
     lease: int = 0
 
 
@@ -135,6 +135,7 @@ class Interpreter:
         keep_lease = flags["keep_lease"]
         keep_value = flags["keep_value"]
         reject_if((keep_lease and lease) or (keep_value and value), "invalid")
+        # `stamp` makes the key unique by appending the revision and the index within it.
         if flags["stamp"]:
             key += f"{self._revision:016x}-{len(self.changes):03x}".encode()
         old = self._get_for_write(key)
@@ -146,6 +147,7 @@ class Interpreter:
         return 1
 
     def _add(self, key: bytes, by: int) -> int:
+        """Increment a key's decimal value, and return the new value."""
         old = self._get_for_write(key)
         text = b"0" if old.value is None else old.value
         reject_if(not re.fullmatch(rb"-?\d+", text), "condition_failed")

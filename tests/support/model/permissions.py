@@ -1,6 +1,9 @@
 """A reference model of access control, as docs/security.md specifies it.
 
 The permissions of each operation are spelled out here, independently of dkv's declarations.
+
+A grant gives a principal access to a key prefix, whereas the operations "grant" and "revoke" act on
+leases. "read" is a read-only transaction, and "space" reports the disk usage under a prefix.
 """
 
 from collections.abc import Iterator
@@ -121,6 +124,7 @@ class Rules(NamedTuple):
             case "hash":
                 yield self.can_access_prefix(caller, b"")
             case "put":
+                # With `stamp`, the store appends a suffix to the key, so the key acts as a prefix.
                 can_access = self.can_access_prefix if fields["stamp"] else self.can_access_key
                 yield can_access(caller, fields["key"], True)
                 yield self.owns(caller, fields["lease"])

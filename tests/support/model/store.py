@@ -1,4 +1,9 @@
-"""The model's keys, leases and history. It keeps a copy of all keys for every revision."""
+"""The model's keys, leases and history. It keeps a copy of all keys for every revision.
+
+Lease deadlines are in cluster time, a clock that the leader records in each log entry. The leader
+appends an EXPIRE entry when a deadline has passed. The feature level is dkv's equivalent of etcd's
+cluster version.
+"""
 
 from typing import Any
 
@@ -29,6 +34,7 @@ class ModelStore:
     def write(self, op: tuple[Any, ...], author: str, entry: Entry) -> Any:
         """Execute a write, and return its result or a `RejectedError`."""
         try:
+            # This operation, which undoes a certificate revocation, was added in feature level 4.
             reject_if(self.level < 4 and op[0] == "access_unrevoke", "unsupported")
             if op[0] == "compact":
                 return self._compact(**named_arguments(op))

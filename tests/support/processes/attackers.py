@@ -1,6 +1,8 @@
 """Low-level clients for sending hostile input to the client port and the peer port of a node.
 
 They use raw sockets and hand-built frames, so they bypass all checks of the client library.
+
+A session lets the cluster deduplicate a client's numbered writes.
 """
 
 import itertools
@@ -229,6 +231,7 @@ def forge_envelope(cluster: Cluster, name: str, template: Envelope) -> Envelope:
     """Return the header that the running node `name` would send, based on a captured header."""
     with cluster.client(name) as kv:
         status = kv.status()["consensus"]
+    # A disk id identifies a data directory and a boot id one run of a node. 0 matches any id.
     return replace(
         template,
         name=name,
@@ -239,7 +242,7 @@ def forge_envelope(cluster: Cluster, name: str, template: Envelope) -> Envelope:
     )
 
 
-# -- plain TCP ----------------- -------------------------------------------------------------------
+# -- plain TCP ------------------------------------------------------------------------------------
 def greeting(mechanism: bytes, version: bytes = b"\3\1") -> bytes:
     """Return the 64 bytes that open a connection in ZMTP 3, ZeroMQ's wire protocol."""
     return b"\xff" + bytes(8) + b"\x7f" + version + mechanism.ljust(20, b"\0") + bytes(32)

@@ -1,4 +1,7 @@
-"""Running `dkv local`, the three-node development cluster, from a test."""
+"""Running `dkv local`, the three-node development cluster, from a test.
+
+A context is a saved set of connection settings for dkvctl, as in kubectl.
+"""
 
 import os
 import re

@@ -11,12 +11,12 @@ from tests.support.waiting import wait_until
 _RETRY_TIMEOUT_S = 30.0
 _TRANSIENT_ERRORS = (
     Code.TIMEOUT,
-    Code.LOST,
+    Code.LOST,  # The connection closed before the response arrived.
     Code.NO_LEADER,
     Code.NOT_LEADER,
     Code.CHANGE_PENDING,
     Code.STOPPING,
-    Code.SUCCESSOR_UNFIT,
+    Code.SUCCESSOR_UNFIT,  # The target of a leadership transfer is down or lagging.
 )
 # For each operation, the error that a retry gets if an earlier attempt has succeeded.
 _ALREADY_APPLIED_ERRORS = {"member_add": Code.ALREADY_MEMBER, "member_remove": Code.NO_SUCH_MEMBER}

@@ -62,6 +62,7 @@ class UniformCluster(Cluster):
 
             def voters() -> set[str]:
                 member_list = kv.execute("member_list")
+                # "pending" means that a membership change is not committed yet.
                 members = () if member_list["pending"] else member_list["members"]
                 return {m["name"] for m in members if m["role"] in ("voter", "leader")}
 

@@ -2,6 +2,9 @@
 
 Requests bypass the client protocol: they go straight to a node's consensus actor, as if its gateway
 had forwarded them.
+
+The feature level is dkv's equivalent of etcd's cluster version. The gateway is the actor that
+serves clients. A disk id is the random id of a member's data directory.
 """
 
 from hashlib import blake2b
@@ -84,6 +87,7 @@ class AdminMixin:
             MemberCertificate(peer, text) for peer, text in certificates.items()
         )
         peer_list = PeerList(members, certificates=member_certificates)
+        # A node's `plan` is the configuration with which it starts.
         plan = next(iter(self.nodes.values())).plan
         plan = update_plan(
             plan, name=name, peer_list=peer_list, data_dir=Path("/data", name), joining=True
@@ -92,6 +96,7 @@ class AdminMixin:
         old_node = self.nodes.get(name)
         self.nodes[name] = type(next(iter(self.nodes.values())))(plan)
         if old_node is not None:
+            # A node's `incarnation` changes at every start and crash.
             self.nodes[name].incarnation = old_node.incarnation
         if name not in self.names:
             self.names = (*self.names, name)

@@ -41,12 +41,13 @@ class SimulatedEngine:
 
     sockets_changed = False
     is_closed = False
-    connections = True
+    connections = True  # Stands in for the real engine's sockets. False once they are released.
 
     def __init__(self, world: World, loop: VirtualLoop, name: str, certificate: bytes) -> None:
         self._world = world
         self._loop = loop
         self._name = name
+        # The label in the seed is arbitrary, but changing it would alter every recorded run.
         rng = Random(f"core {world.seed} {name}")
         self.retries = RetryEngine([*world.names], self, rng, certificate=certificate)
         self.can_send = True
@@ -54,7 +55,7 @@ class SimulatedEngine:
         self.request_us = 200
         self.reply_us = 200
         self.on_activity: Any = None  # Notifies the client that there may be requests to flush.
-        # The incarnation of the node behind each endpoint, or 0 while disconnected.
+        # The incarnation (restart counter) of each endpoint's node, or 0 while disconnected.
         self._incarnations: dict[int, int] = {}
         self._broken: set[int] = set()
         # The arrival time of the latest frame, by endpoint and direction.
@@ -136,6 +137,7 @@ class SimulatedEngine:
         if world.nodes[node].incarnation == incarnation:
             routing_id = f"{self._name} {node}".encode()
             world.connections[routing_id] = partial(self._on_reply, endpoint)
+            # The gateway is the actor that serves a node's clients.
             world.deliver(node, Local.GATEWAY, FromClient(routing_id, self._name, frame))
 
     def _on_reply(self, endpoint: int, frame: bytes) -> None:

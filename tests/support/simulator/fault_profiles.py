@@ -1,6 +1,9 @@
 """Fault profiles, each tuned to expose certain bugs (see tests/simulation/mutants).
 
 `scripting.generator` defines the faults of a `Profile`, and `randomized.faults` those of a `Focus`.
+
+A `Profile` generates a script of requests and faults; its `first` is the first leader, and `gap_ms`
+the interval between faults. A `Focus` runs selected client applications under selected faults.
 """
 
 from dkv.limits import LogRetention
@@ -9,6 +12,7 @@ from tests.support.simulator.scripting.generator import GENERAL_FAULTS, Profile
 
 GENERAL = Profile(GENERAL_FAULTS)
 SLOW_SYNCS = Profile(("partition", "slow_disk", "crash", "pause"), slow_syncs=True)
+# "block" is a one-way partition.
 DIVERGENT_LOGS = Profile(("partition", "block", "pause"), reads=0.1, gap_ms=(200, 1_500))
 SMALL_APPENDS = Profile(
     ("partition", "block", "pause"),
@@ -19,6 +23,7 @@ SMALL_APPENDS = Profile(
 )
 # An interval longer than the run, so that a scripted fault sequence occurs exactly once.
 ONCE = (10_000, 10_000)
+# Figure 8 of the Raft paper.
 FIGURE_8 = Profile(
     ("figure_8",),
     first="n1",
@@ -45,6 +50,7 @@ STALE_HEARTBEATS = Profile(
     delays=("30us 300us",),
 )
 READS = Profile(("paused_leader", "isolated_leader"), reads=0.6)
+# "hold" delays messages.
 SLOW_READS = Profile(("hold", "slow_disk", "crash", "pause"), reads=0.6, slow_syncs=True)
 DELAYED_MESSAGES = Profile(("hold", "partition", "crash", "pause"), reads=0.3)
 CRASHES = Profile(("crash", "power_cut", "crash_during_write"), gap_ms=(100, 700))
@@ -70,6 +76,7 @@ SNAPSHOTS = Profile(
     reads=0.1,
     gap_ms=(400, 1_500),
 )
+# "change" is a random membership change.
 CHURN = Profile(
     ("change", "change", "partition", "crash"), sizes=(3,), gap_ms=(150, 700), seconds=9
 )
@@ -80,6 +87,7 @@ ROLLED_BACK = Profile(
 ROLLED_BACK_MAJORITY = Profile(
     ("rolled_back_majority",), sizes=(5,), seconds=8, gap_ms=ONCE, loss=0.0
 )
+# Two successive leaders each add a different member.
 TWO_ADDS = Profile(
     ("two_adds",), first="n1", sizes=(4,), seconds=4, gap_ms=ONCE, requests_per_second=10, loss=0.0
 )
@@ -119,6 +127,7 @@ LEADER_REMOVAL = Profile(
     requests_per_second=30,
     loss=0.0,
 )
+# An attacker uses the key of a replaced node.
 COPIED_KEY = Profile(
     ("copied_key",),
     first="n1",
@@ -128,10 +137,13 @@ COPIED_KEY = Profile(
     requests_per_second=30,
     loss=0.0,
 )
+# Compaction deletes one version per step, so that crashes can interrupt it.
 COMPACTION = Profile(("compaction",), settings="compaction_drops=1", gap_ms=(200, 900))
 FULL_DISK = Profile(("full_disk", "crash"))
 
 # -- profiles that run applications against the reference model ------------------------------------
+# A transactor sends transactions, a registrant keeps keys under a lease, a contender acquires a
+# lock, and a meddler tampers with the keys of that lock.
 TRANSACTIONS = Focus(("transactor",) * 2, size=1)
 INTRUDERS = Focus((), ("attack",), size=1, seconds=4)
 UPGRADE = Focus((), seconds=0, upgrades=True)

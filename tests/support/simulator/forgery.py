@@ -4,6 +4,9 @@ The attacker knows the target's Raft state, and forges a maximally harmful messa
 cases are outside the threat model and are skipped. A node that has not learned of a removal still
 treats the removed node as a member, as Raft requires. A bootstrapping node knows no disk ids yet,
 so it cannot distinguish the attacker from a member that still uses the same key.
+
+A disk id is the random id of a member's data directory. A boot id identifies one run of a node.
+`world` is the simulated cluster.
 """
 
 from collections.abc import Iterator
@@ -60,6 +63,7 @@ _NON_MEMBER = MemberRecord("n0", 7, key=fake_key("n0"))
 def forge_messages(raft: Any, stolen_identity: MemberRecord, rng: Random) -> list[Any]:
     """Return forged messages that are tailored to the target's Raft state."""
     term = raft.term
+    # `raft.tail` is the node's in-memory view of its Raft log.
     last = raft.tail.last
     batch = rng.randint(1, 50)
     request = pack_write_request(ATTACKER, 0, 0, 0, (("put", b"forged", b"forged"),))
@@ -72,6 +76,7 @@ def forge_messages(raft: Any, stolen_identity: MemberRecord, rng: Random) -> lis
     )
     victim = raft.config.names[0] if raft.config.names else raft.name
     removal = pack_request(AdminRequest("member_remove", {"name": victim, "force": True}, ATTACKER))
+    # Claim that the target has acknowledged entries that it lacks, as if it had lost data.
     acks = (DiskAck(raft.disk_id, _HUGE),)
     member = MemberWithDiskId(
         7, MemberAddress(stolen_identity.name, "elsewhere:1", stolen_identity.key, "")
@@ -101,6 +106,7 @@ def forge_messages(raft: Any, stolen_identity: MemberRecord, rng: Random) -> lis
         ReadIndexResponse(batch, 0),
         Refused(batch, 0),
         AdminResponse(batch, 0, b"\x80", "yes"),
+        # These introduce a fake member, and claim that the target does not belong to the cluster.
         Hello(_HUGE, (member,)),
         DiskReplaced(True),
         Removed(_HUGE),
@@ -116,6 +122,7 @@ def send_forged_messages(world: Any, rng: Random, *others: MemberRecord) -> bool
     has_sent = False
     for name in world.running():
         node = world.nodes[name]
+        # A node that has just started has no Raft role yet.
         if hasattr(node.raft, "role"):
             for stolen_identity in (
                 *_get_effective_config(node, node.raft.config_history.committed).removed,
@@ -132,6 +139,7 @@ def send_forged_messages(world: Any, rng: Random, *others: MemberRecord) -> bool
 
 def _get_effective_config(node: Any, config: Any) -> Any:
     """Return `config`, or the configuration that the node received on joining if that is newer."""
+    # A node's `plan` is the configuration with which it starts.
     return max(config, node.plan.join_config or config, key=lambda candidate: candidate.index)
 
 

@@ -2,6 +2,8 @@
 
 Certificates in the simulator are plain text of the form `name:role[:serial[:key_name]]`, which
 `verify` parses. The role `node` marks a node's certificate.
+
+`world` is the simulated cluster.
 """
 
 from random import Random
@@ -21,6 +23,7 @@ from tests.support.simulator.forgery import ATTACKER
 UNAUTHENTICATED = ""  # This client presents no certificate.
 INTRUDERS = (f"{ATTACKER}:reader", f"{ATTACKER}:node", UNAUTHENTICATED)
 _WRITES = [name for name, kind in OPERATIONS.items() if kind.route == "write"]
+# The operation "present" authenticates a connection with a certificate.
 _NON_WRITES = [name for name in OPERATIONS if name not in _WRITES and name != "present"]
 _JUNK_VALUES = (
     None,
@@ -63,6 +66,7 @@ def send_unauthorized_requests(
     for frame in frames + [
         _generate_message(rng, request_id, name) for request_id in range(1, count + 1)
     ]:
+        # The gateway is the actor that serves a node's clients.
         world.deliver(node, Local.GATEWAY, FromClient(client.encode(), client, frame))
     return replies
 
@@ -75,6 +79,7 @@ def _generate_message(rng: Random, request_id: int, name: str) -> bytes:
     ops = tuple(
         rng.choice(generators)(rng, name) for _ in range(rng.choice((0, 1, 1, 2, 2, 3, 20)))
     )
+    # The header for deduplication: a session id, and its first and lowest pending sequence numbers.
     session, first, lowest = rng.choice(((0, 0, 0), (0, 1, 1), (1, 1, 1), (999, 7, 1), (999, 0, 0)))
     frame = pack_message(request_id, ops, session, first, lowest, ttl_ms=500)
     # Occasionally corrupt the frame.

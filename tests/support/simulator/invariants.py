@@ -16,6 +16,8 @@
 
 A message may carry an older term than its sender's disk, which is equivalent to a network delay.
 The disks of `tampered_nodes` are exempt from the checks, but their messages are not.
+
+A disk id is the random id of a member's data directory. A boot id identifies one run of a node.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -42,7 +44,7 @@ from tests.support.simulator.forgery import ATTACKER
 _MESSAGES_WITH_ACKS = (Heartbeat, PreVote, PreVoteResponse, RequestVote)
 # Enum lookups are slow, and these are used after every event.
 _CONSENSUS = Local.CONSENSUS
-_MACHINE = Local.STATE_MACHINE
+_STATE_MACHINE = Local.STATE_MACHINE
 
 
 class Invariants:
@@ -96,6 +98,7 @@ class Invariants:
         name = node.name
         if address is _CONSENSUS:
             raft = node.raft
+            # A node's `incarnation` changes at every start and crash.
             current = node.incarnation, raft.term, raft.commit_index, getattr(raft, "role", None)
             if current != self._last_checked.get(name):
                 self._last_checked[name] = current
@@ -103,7 +106,7 @@ class Invariants:
                 self._check_monotonic((name, node.incarnation, "commit"), raft.commit_index)
                 if node.is_leader:
                     self._check_new_leader(node)
-        elif address is _MACHINE and name not in self.tampered_nodes:
+        elif address is _STATE_MACHINE and name not in self.tampered_nodes:
             self._check_state_agreement(node)
 
     def after_sync(self, node: Any, part: str) -> None:
@@ -133,6 +136,7 @@ class Invariants:
 
     def _check_leader_completeness(self, leader: Any, index: int) -> None:
         """Check the leader's log up to `index`. Checksums are chained, so one is enough."""
+        # `raft.tail` is the node's in-memory view of its Raft log.
         tail = leader.raft.tail
         if index <= tail.base.index:
             return
@@ -146,7 +150,8 @@ class Invariants:
 
     def _check_state_agreement(self, node: Any) -> None:
         # Skip the check while an entry is partly applied.
-        if node.runners[_MACHINE].actor._entries.applying is not None:
+        # `runners` holds the simulator's scheduling state for each of a node's actors.
+        if node.runners[_STATE_MACHINE].actor._entries.applying is not None:
             return
         state = node.state
         current = state.checksum, state.revision, state.state_hash, state.sessions.last_id
@@ -222,6 +227,7 @@ class Invariants:
                 if index > self._config.index and entry.kind in CONFIGURATION_KINDS:
                     yield apply_entry(entry, self._config)
             # A configuration takes effect before its entry is persisted.
+            # A node's `actors` are None while the node is down.
             if node.actors is not None:
                 newest = node.raft.tail.get(node.raft.config.index)
                 if newest is not None and newest.index > self._config.index:

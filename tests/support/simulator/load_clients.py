@@ -6,6 +6,9 @@ Each client opens a session and retries like the client library. It mixes two wo
   acknowledged increment, and may include those whose outcome is unknown.
 - Each client writes increasing values to its own key. The final value must be the last
   acknowledged value or a later one.
+
+A session numbers a client's writes, so that the cluster can deduplicate retries. `world` is the
+simulated cluster.
 """
 
 from collections.abc import Callable
@@ -85,6 +88,7 @@ class LoadClient:
         self._send("open_session", on_outcome, {})
 
     def _session_header(self) -> dict[str, int]:
+        """Return a header with the request's sequence number, which is also the lowest pending."""
         return {"session": self.session, "first": self.sequence, "lowest": self.sequence}
 
     def _put(self) -> None:

@@ -100,6 +100,7 @@ class Network:
             self.receive(sender, receiver, frame)
         elif self.queues_frames:
             queue = self._queued.setdefault(link, [])
+            # ZeroMQ drops frames once the queue reaches its high-water mark (HWM).
             if len(queue) < PEER_HWM:
                 queue.append(frame)
 

@@ -1,4 +1,4 @@
-"""Modifies a `NodeSpec`, the nested configuration from which a node's actors are built."""
+"""Modifies a simulated node's plan: the `NodeSpec`, or configuration, with which it starts."""
 
 from typing import Any
 

@@ -3,6 +3,8 @@
 A rolled-back disk has lost entries that it acknowledged. To detect this, every member records in
 its watermark file the highest index that each other disk has acknowledged. Detection is guaranteed
 if the rolled-back node cannot form a majority without a member that has recorded a lost index.
+
+A disk id is the random id of a member's data directory. `world` is the simulated cluster.
 """
 
 from typing import Any

@@ -7,6 +7,9 @@ turn's writes happen immediately, but its messages are sent only after the turn'
 duration, so a crash in between loses unsynced data. Actors take their turns in random order, which
 includes the order of the real event loop.
 
+A disk id is the random id of a member's data directory. A node has four actors: consensus, the log,
+the state machine, and the gateway, which serves clients.
+
 Example:
     world = World(seed=7)  # n1, n2 and n3, with empty disks
     world.start()
@@ -189,6 +192,7 @@ class World(AdminMixin, Network):
             tuple(MemberAddress(n, f"{n}:2380", fake_key(n), f"{n}:3000") for n in self.names),
             certificates=tuple(MemberCertificate(n, fake_certificate(n)) for n in self.names),
         )
+        # A `ClusterSeed` determines the cluster id: the CA key, cluster token and initial members.
         cluster_seed = ClusterSeed(b"", token, self.names)
         raft = RaftSettings(self.timing, retention, max_append_bytes=append_bytes)
         self.nodes = {
@@ -244,6 +248,7 @@ class World(AdminMixin, Network):
             else:
                 raft = node.raft
                 role = type(raft.role).__name__
+                # `raft.tail` is the node's in-memory view of its Raft log.
                 summary[name] = (
                     role,
                     raft.term,
@@ -260,6 +265,7 @@ class World(AdminMixin, Network):
 
     def start_node(self, name: str, plan: NodeSpec | None = None) -> None:
         node = self.nodes[name]
+        # A node's `plan` is the configuration with which it starts.
         node.plan = plan or node.plan
         node.incarnation += 1
         node.exit_error = None

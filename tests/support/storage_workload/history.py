@@ -1,4 +1,8 @@
-"""Derives from a workload's marks (see marks.py) what a node must recover after a crash."""
+"""Derives from a workload's progress records (marks) what a node must recover after a crash.
+
+The watermark is a small file that records the Raft log's position and vote, so that a node can
+detect lost log data.
+"""
 
 from dkv.kv.apply import Applier
 from dkv.kv.key_index import is_live
@@ -21,7 +25,11 @@ from tests.support.stores import MemoryStateStore, SimDisk
 
 def live_data(state: State) -> tuple[object, ...]:
     """Return the keys and leases that exist, the lease of each key, and the next deadline."""
-    keys = {key: head for key, head in state.key_index.items() if is_live(head)}
+    keys = {
+        key: latest_version
+        for key, latest_version in state.key_index.items()
+        if is_live(latest_version)
+    }
     return (
         keys,
         dict(state.leases.by_id),

@@ -2,9 +2,10 @@
 
 Marks are appended to the file `marks` in the data directory. tests/storage/crash/recorder.c traces
 these writes like any others, which orders the marks relative to the node's writes and syncs.
-"""
 
-# Fields named `index` shadow `tuple.index`.
+The watermark is a small file that records the Raft log's position and vote, so that a node can
+detect lost log data.
+"""
 
 from pathlib import Path
 from typing import NamedTuple

@@ -11,6 +11,9 @@ MODE is one of these values:
     concurrent   state.db commits in the background while the log actor works, as in a node.
     sequential   Each commit is awaited, so that the order of system calls is reproducible.
     unsynced     log.db does not sync its commits. The tests must detect this deliberate bug.
+
+The watermark is a small file that records the Raft log's position and vote, so that a node can
+detect lost log data.
 """
 
 import faulthandler
@@ -74,7 +77,7 @@ TURNS = 25
 # The preallocated WAL is smaller than in a real node, so that the workload outgrows it.
 WAL_BYTES = 256 * KIB
 _VALUE_SIZES = (0, 60, 700, 6_000)
-_ENTRY_MS = 200  # Cluster time advances this much per entry, so that leases expire.
+_ENTRY_MS = 200  # Each entry's timestamp advances by this much, so that leases expire.
 _LEASES = (1, 2, 3, 4)
 # Shorter than pytest's timeout, so that a hang reports the seed and stack traces.
 _HANG_TIMEOUT_S = 150
@@ -84,6 +87,7 @@ def build_plan(directory: Path) -> NodeSpec:
     peer_list = PeerList(
         tuple(MemberAddress(name, f"{name}:2380", b"", f"{name}:3000") for name in NAMES)
     )
+    # A `ClusterSeed` determines the cluster id: the CA key, cluster token and initial members.
     seed = ClusterSeed(b"", "crash", NAMES)
     return NodeSpec(Settings("n1", directory), seed, peer_list)
 
@@ -125,6 +129,7 @@ class Workload:
             self.state_store = data_directory.state_store(disk_id)
             return self.state_store
 
+        # `staged` opens a partly received snapshot, if there is one.
         return SimpleNamespace(state_store=open_state_store, staged=data_directory.staged)
 
     def abandon(self) -> None:
@@ -329,6 +334,7 @@ class Workload:
                     self.durable_index = msg.index
                     self.mark(StateDurable(msg.index))
             batch = []
+            # A deadline of 0 means that the actor has more work to do immediately.
             if self.machine.deadline:
                 return
 
@@ -367,7 +373,7 @@ class Workload:
             raise self.log_store.to_fatal_error(error) from error
 
     def run(self) -> None:
-        """Run until a clean shutdown, unless the recorder kills the process first."""
+        """Run until a clean shutdown, unless the crash test kills the process first."""
         self.acknowledge_recovered_log()
         self.machine_turn()
         for _ in range(TURNS):

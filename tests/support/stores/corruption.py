@@ -4,6 +4,9 @@ SQLite returns a row with a flipped bit without complaint, so only dkv's checksu
 corrupt page either hides rows or makes SQLite fail. A corrupt watermark slot is ignored.
 
 Each function in `CORRUPTIONS` returns a description, or "" if there was nothing to corrupt.
+
+The watermark is a small file that records the Raft log's position and vote, so that a node can
+detect lost log data.
 """
 
 from __future__ import annotations

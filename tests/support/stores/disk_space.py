@@ -1,4 +1,4 @@
-"""Reports the disk pressure that a test has set on a simulated disk."""
+"""Reports the disk pressure (shortage of space) that a test has set on a simulated disk."""
 
 from dkv.messages.messages import DiskPressure
 from tests.support.stores.disk import SimDisk

@@ -1,4 +1,8 @@
-"""An in-memory implementation of the Raft log store (log.db)."""
+"""An in-memory implementation of the Raft log store (log.db).
+
+Each write is a named `disk.step`, at which a test can inject a fault. Undo records let a simulated
+crash roll back uncommitted writes.
+"""
 
 from collections.abc import Iterable, Iterator
 
@@ -16,6 +20,7 @@ class MemoryLogStore(MemoryStoreBase):
     part = LOG
 
     def hard_state(self) -> HardState | None:
+        # This raises an error if a test has corrupted a page of the file.
         self.read_pages()
         if _HARD_STATE in self.disk.corrupt_items:
             raise FatalError(ExitCode.STORAGE_FAULT, "the hard state (term and vote) is damaged")
@@ -33,6 +38,8 @@ class MemoryLogStore(MemoryStoreBase):
         return iter([entries[i] for i in range(first, last + 1) if i in entries])
 
     def replace(self, truncate_from: int, entries: Iterable[Entry]) -> None:
+        """Delete the entries from `truncate_from` on, unless it is 0, and append `entries`."""
+
         def write() -> None:
             if truncate_from:
                 self._drop([i for i in self.disk.entries if i >= truncate_from])
@@ -45,7 +52,7 @@ class MemoryLogStore(MemoryStoreBase):
 
     def trim(self, through: int) -> None:
         indexes = [i for i in self.disk.entries if i <= through]
-        self.disk.step("log.cut", lambda: self._drop(indexes))
+        self.disk.step("log.trim", lambda: self._drop(indexes))
 
     def _drop(self, indexes: list[int]) -> None:
         for index in indexes:
@@ -57,12 +64,13 @@ class MemoryLogStore(MemoryStoreBase):
             self.disk.hard_state = hard_state
             self.disk.corrupt_items.discard(_HARD_STATE)
 
-        self.disk.step("log.keep", write)
+        self.disk.step("log.set_hard_state", write)
 
     def _record_undo(self, kind: str, row_id: int, old_value: object) -> None:
         self.disk.undo.append(UndoRecord(kind, row_id, old_value))
 
     def commit(self) -> int:
+        """Commit, and return the simulated duration of the fsync in microseconds."""
         if not self.disk.undo:
             return 0
 
@@ -74,6 +82,7 @@ class MemoryLogStore(MemoryStoreBase):
         return self.disk.sync_us
 
     def shrink(self) -> bool:
+        """Return False, because there are no free pages to release."""
         return False
 
     def sizes(self) -> dict[str, int]:

@@ -1,4 +1,9 @@
-"""An in-memory implementation of the state machine's store (state.db)."""
+"""An in-memory implementation of the state machine's store (state.db).
+
+A disk id is the random id of a member's data directory. The store holds key versions, a metadata
+row (`Meta`), and opaque records such as client sessions and leases. `file.sessions` holds records
+of all kinds. Each `disk.step` is a point at which a test can inject a fault.
+"""
 
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -144,6 +149,7 @@ class MemoryStateStore(MemoryStoreBase):
             sessions[record_id] = packed
 
     def mark_diverged(self, meta: Meta) -> None:
+        """Discard uncommitted changes, and record that this replica differs from the majority."""
         self.poll_commit(wait=True)
         self.file.forget()
         self.file.meta = meta
@@ -162,7 +168,11 @@ class MemoryStateStore(MemoryStoreBase):
 
     # -- compaction --------------------------------------------------------------------------------
     def drop(self, ids: list[int]) -> tuple[int, int]:
-        """Delete only the first version, because this store does not pack versions into rows."""
+        """Delete only the first version, because this store does not pack versions into rows.
+
+        Returns:
+            The number of ids that were handled, and the sum of the deleted ids.
+        """
         version_id = ids[0]
         if version_id not in self._version_ids:
             return 1, 0
@@ -216,6 +226,7 @@ class MemoryStores:
         return self._open(self._disk.staged)
 
     def adopt(self) -> None:
+        """Replace the current store with the staged store."""
         self._disk.adopt()
 
     def discard(self) -> None:

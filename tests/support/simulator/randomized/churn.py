@@ -2,7 +2,9 @@
 
 Like an operator, `Churn` makes one change at a time, and retries on random nodes until the change
 succeeds or is rejected. It removes a voter only while the others have a majority of healthy disks.
-`plan` schedules the changes.
+The module `plan` schedules the changes.
+
+A disk id is the random id of a member's data directory. `world` is the simulated cluster.
 """
 
 from collections import Counter
@@ -29,6 +31,8 @@ _ALREADY_DONE_CODES = {
     "member_add": Code.ALREADY_MEMBER,
     "member_remove": Code.NO_SUCH_MEMBER,
 }
+# In order: the transfer target cannot lead, the change would endanger the quorum, the joining node
+# was never added, or its name is registered with a different disk id.
 _PERMANENT_ERRORS = frozenset(
     (Code.SUCCESSOR_UNFIT, Code.QUORUM_AT_RISK, Code.NOT_INVITED, Code.ANOTHER_DISK)
 )
@@ -54,6 +58,7 @@ class Churn:
     def config(self) -> Configuration:
         """Return the newest configuration that any node has known to be committed."""
         nodes = [self.world.nodes[n] for n in self.world.running()]
+        # A node that has just started has no Raft role yet.
         configs = [n.raft.config_history.committed for n in nodes if hasattr(n.raft, "role")]
         self._latest_config = max(
             [self._latest_config, *configs],
@@ -129,6 +134,7 @@ class Churn:
         def on_added() -> None:
             if name not in self.world.nodes:
                 self.world.create_joining_node(name)
+            # A node's `actors` are None while the node is down.
             if self.world.nodes[name].actors is None:
                 self.world.start(name)
             self._request("join", self._build_join_fields(name), lambda: self._finish(change))
@@ -185,6 +191,7 @@ class Churn:
             # Call this only after the old disk has left the configuration. Until then its
             # acknowledgements still count towards a quorum.
             self.lost_disks.discard(name)
+            # Nodes in `tampered_nodes` are exempt from the simulator's checks of disk and state.
             self.world.invariants.tampered_nodes.discard(name)
 
         def on_removed() -> None:

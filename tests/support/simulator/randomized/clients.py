@@ -3,6 +3,9 @@
 They retry like the client library, on random nodes, with or without a session. A client's workers
 share its session and run concurrently, so requests of one session can overtake each other. Some
 requests contain several operations, and are retried as a whole.
+
+A session numbers a client's writes, so that the cluster can deduplicate retries. `world` is the
+simulated cluster.
 """
 
 from random import Random
@@ -60,6 +63,7 @@ class Client:
         self.keys = [PREFIX + b"%d" % i for i in range(rng.choice((2, 6, 12)))]
         self.key_revisions: dict[bytes, int] = {}  # The last observed revision of each key.
         # A separate generator keeps compaction from shifting the other random choices.
+        # The label in the seed is arbitrary, but changing it would alter every recorded run.
         self.compaction_rng = Random(f"historian {number} {rng.random()}") if compacts else None
         self.workers = [Worker(self, i) for i in range(rng.choice((1, 2, 3)))]
 
@@ -81,7 +85,7 @@ class Call:
         self.deadline_us = deadline_us
         self.started_us = 0  # The time of a write's first attempt, or of a read's latest attempt.
         self.session: Session | None = None
-        self.first = 0
+        self.first = 0  # The sequence number of the first write.
         self.may_have_applied = False
         self.attempt = 0
 
@@ -92,6 +96,7 @@ class Call:
     def header(self) -> dict[str, int]:
         header = {"ttl_ms": ATTEMPT_TIMEOUT_MS}
         if self.session:
+            # The cluster may discard its cached responses below the lowest pending sequence number.
             lowest = min(self.session.pending)
             header |= {"session": self.session.id, "first": self.first, "lowest": lowest}
         return header
@@ -210,6 +215,7 @@ class Worker:
         )
         # Without a session, retrying a write could execute it twice.
         is_retry_unsafe = not call.session and not call.is_read and call.may_have_applied
+        # "stale" means that the session has already discarded the response to this request.
         session_lost = any(outcome.code in ("session_lost", "stale") for outcome in outcomes)
         if is_retry_unsafe or session_lost or self.world.now_us >= call.deadline_us:
             self._finish(call)
@@ -293,6 +299,7 @@ class Worker:
         """Build a history record. Without `store_revision`, the outcome is unknown."""
         fields = named_arguments(op)
         expected = fields["expected"]
+        # "cap" (compare-and-put) is a put that is conditional on the key's revision.
         return Operation(
             "cap" if op[0] == "put" and expected is not None else op[0],
             fields["key"],

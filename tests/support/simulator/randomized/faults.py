@@ -1,4 +1,4 @@
-"""The faults of the randomized simulation. `plan` decides when they occur.
+"""The faults of the randomized simulation. The module `plan` decides when they occur.
 
 Each fault is a method of `Faults` that also schedules its own recovery, and returns whether it had
 any effect. `target` is a node's index, or LEADER. At most a minority of the disks is lost at a
@@ -6,6 +6,8 @@ time.
 
 The watermark is a small file beside the log. It records the log's position and the indexes that
 other members have acknowledged, so that lost or rolled-back data can be detected.
+
+`world` is the simulated cluster.
 """
 
 from collections import Counter
@@ -58,6 +60,7 @@ class Faults:
         self.world.after(ms * MS, lambda: None if self.is_stopped else callback())
 
     def start(self, name: str) -> None:
+        # A node's `actors` are None while the node is down.
         if self.world.nodes[name].actors is None:
             self.world.start(name)
 
@@ -87,6 +90,7 @@ class Faults:
     def pause(self, target: int, ms: int) -> bool:
         name = self._resolve(target)
         node = self.world.nodes[name]
+        # A node's `incarnation` changes at every start and crash.
         incarnation = node.incarnation
         self.world.pause(name)
         self._schedule(ms, lambda: node.incarnation == incarnation and self.world.resume(name))
@@ -192,7 +196,10 @@ class Faults:
         return True
 
     def failing_sync(self, target: int, part: str, done: bool, down_ms: int) -> bool:
-        """Fail a sync. The node exits, because it cannot know what has reached the disk."""
+        """Fail a sync. The node exits, because it cannot know what has reached the disk.
+
+        `part` names the file. With `done`, the data is written despite the error.
+        """
         name = self._resolve(target)
         if self.world.nodes[name].actors is None:
             return False
@@ -305,6 +312,7 @@ class Faults:
     # -- unrecoverable disk faults -----------------------------------------------------------------
     def mark_lost(self, name: str) -> None:
         self.lost_disks.add(name)
+        # Nodes in `tampered_nodes` are exempt from the simulator's checks of disk and state.
         self.world.invariants.tampered_nodes.add(name)
 
     def corrupt(self, target: int, kind: str, while_down: bool) -> bool:

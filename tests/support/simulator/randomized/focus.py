@@ -1,4 +1,7 @@
-"""Short runs of the randomized simulation, limited to selected applications and faults."""
+"""Short runs of the randomized simulation, limited to selected applications and faults.
+
+A plan is the cluster configuration and fault schedule that a random seed determines.
+"""
 
 from random import Random
 from typing import NamedTuple
@@ -13,11 +16,11 @@ class Focus(NamedTuple):
 
     applications: tuple[str, ...]
     faults: tuple[str, ...] = ("crash", "partition")
-    size: int = 3
+    size: int = 3  # The number of nodes.
     seconds: int = 8
-    compacts: bool = False
+    compacts: bool = False  # Whether clients request compactions.
     retention: LogRetention = RETENTION
-    upgrades: bool = False
+    upgrades: bool = False  # Whether the run begins with a version upgrade.
 
     def plan(self, seed: int) -> Plan:
         rng = Random(f"focus {seed}")
@@ -26,6 +29,7 @@ class Focus(NamedTuple):
         names = rng.choices(fields.pop("faults"), k=len(times_ms))
         steps = tuple(generate_faults(rng, self.size, times_ms, names))
         clients = 2 if self.compacts else 0  # Only protocol-level clients request compactions.
+        # Disable membership changes (`churns`), and use the default size for snapshot chunks.
         return generate_plan(seed)._replace(
             steps=steps, clients=clients, churns=False, chunk_bytes=CHUNK_BYTES, **fields
         )

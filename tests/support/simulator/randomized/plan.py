@@ -4,7 +4,12 @@ Each seed omits some kinds of fault (swarm testing), because a fault that occurs
 the bugs that other faults would find. The plan is fixed before the run starts, so a failing plan
 can be shrunk by removing steps.
 
-Each aspect has its own random generator, so that adding an aspect does not change the others.
+Each aspect has its own random generator, so that adding an aspect does not change the others. The
+labels that seed the generators ("crowd", "thieves", ...) are arbitrary, but recorded seeds depend
+on them.
+
+The feature level is dkv's equivalent of etcd's cluster version. The watermark is a small file that
+records the Raft log's position and vote, so that a node can detect lost log data.
 """
 
 from collections.abc import Callable
@@ -22,6 +27,7 @@ CHURN_PROBABILITY = 0.3
 CHANGES = ("grow", "grow", "shrink", "shrink", "replace", "replace", "transfer")
 COMPACTION_PROBABILITY = 0.4
 UPGRADE_PROBABILITY = 0.1
+# Client programs that use transactions, watches, leases and a lock, respectively.
 APPLICATIONS = ("transactor", "watcher", "registrant", *["contender"] * 3)
 
 
@@ -37,9 +43,9 @@ class Plan(NamedTuple):
     seed: int
     size: int
     clients: int
-    queues: bool  # See `Network.queues_frames`.
+    queues: bool  # Whether frames for an unreachable node are queued instead of dropped.
     limits: ClusterLimits
-    sync_us: tuple[int, int]
+    sync_us: tuple[int, int]  # The minimum and maximum duration of an fsync.
     steps: tuple[Step, ...]
     compacts: bool  # Whether clients request compactions.
     retention: LogRetention  # With a short log, members often need a snapshot.

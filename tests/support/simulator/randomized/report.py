@@ -1,6 +1,8 @@
 """Statistics and coverage requirements of the randomized simulation.
 
 A run in which important events such as elections hardly occur proves little, so it fails.
+
+The oracle compares what client applications observe with a reference model of the store.
 """
 
 from collections import Counter
@@ -18,6 +20,8 @@ MUST_OCCUR = (
     "aborted_listings",
 )
 # For each event that the oracle checks, the minimum fraction of seeds in which it must occur.
+# "events" are watch events, "revisions_split" are watch responses that end within a revision, and
+# "writes_fenced" are rejected writes of former lock holders.
 MUST_BE_CHECKED = {
     **dict.fromkeys(("transactions", "events", "renewals", "locks"), 0.9),
     **dict.fromkeys(("transactions_rejected", "expiries", "locks_awaited", "client_faults"), 0.5),
@@ -39,14 +43,14 @@ class Report(NamedTuple):
     unknown: int  # Operations with an unknown outcome.
     elections: int  # Successful elections, excluding the first.
     truncations: int
-    retries: int  # Requests that a session deduplicated.
+    retries: int  # Retried requests that the cluster deduplicated.
     snapshot_installs: int
     fatal_exits: int  # Fatal errors at startup or while running.
     compactions: int  # Acknowledged compactions.
     aborted_listings: int  # Listings that a compaction aborted.
     faults: dict[str, int]
     exits: dict[str, int]  # The fatal exits, by exit code.
-    trace: str
+    trace: str  # A hash of all messages, for checking determinism.
     changes: dict[str, int] = {}  # Completed membership changes.
     checked: dict[str, int] = {}  # Events that the oracle checked.
 

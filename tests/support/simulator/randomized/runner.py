@@ -5,6 +5,10 @@
    nodes stay down or partitioned. Then the other nodes are healed too.
 3. Final checks: every node exit has a legitimate cause, the clients' history is linearizable, every
    application still makes progress, and all leases expire.
+
+The feature level is dkv's equivalent of etcd's cluster version. A plan is the cluster configuration
+and fault schedule that a random seed determines. Churn means membership changes. The oracle checks
+the applications against a reference model. `world` is the simulated cluster.
 """
 
 from collections.abc import Iterable
@@ -56,6 +60,7 @@ class SeedRun:
             traced=traced,
         )
         self.world.queues_frames = plan.queues
+        # The label in the seed is arbitrary, but changing it would alter every recorded run.
         self.rng = Random(f"game {plan.seed}")
         self.history = ClientHistory(plan.seed)
         self.faults = Faults(self.world, self.rng)
@@ -95,6 +100,7 @@ class SeedRun:
         world = self.world
         for node in world.nodes.values():
             node.sync_us = self.plan.sync_us
+            # With even seeds, fast fsyncs block the node's event loop.
             node.syncs_inline = self.plan.seed % 2 == 0
         if self.plan.upgrades:
             world.install("n1", Release(FEATURE_LEVEL_3, "0.4.0"))
@@ -197,6 +203,7 @@ class SeedRun:
     def _bring_up(self, names: list[str]) -> None:
         for name in names:
             node = self.world.nodes[name]
+            # A node's `actors` are None while the node is down.
             if node.actors is None:
                 self.world.start(name)
             elif node.paused:
@@ -298,8 +305,10 @@ class SeedRun:
     def _has_converged(self) -> bool:
         """Return whether all nodes have applied the leader's log and finished compaction."""
         leader = self.world.leader()
+        # `raft.tail` is the node's in-memory view of its Raft log.
         last = self.world.nodes[leader].raft.tail.last.index if leader else 0
         states = [self.world.nodes[name].state for name in self.healthy_members]
+        # Compacted versions are deleted in the background. `purged_id` tracks the progress.
         is_compacted = all(state.purged_id == state.compacted_id for state in states)
         return (
             leader is not None

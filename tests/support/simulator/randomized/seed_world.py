@@ -26,6 +26,7 @@ class SeedWorld(World):
         self._max_rate = max(1.0, *[node.clock_rate for node in self.nodes.values()])
 
     def start_node(self, name: str, plan: NodeSpec | None = None) -> None:
+        # A node's `plan` is the configuration with which it starts.
         super().start_node(name, (plan or self.nodes[name].plan)._replace(verify=verify))
-        # Authenticate the connection that `send` uses.
+        # Authenticate the connection that `send` uses, by presenting a fake admin certificate.
         self.send(name, ("present", f"{INSECURE_PRINCIPAL}:admin".encode()))

@@ -14,6 +14,8 @@ Other assertions:
     equal n1 n2                                 The nodes have the same log and state.
     log n1: 1 1 1 4 4                           The terms of the entries on disk.
     history: valid                              All responses match the stored versions.
+
+`world` is the simulated cluster.
 """
 
 import operator
@@ -81,6 +83,7 @@ def _resolve_names(cluster: ScriptCluster, tokens: list[str]) -> list[str]:
 def inspect_node(cluster: ScriptCluster, name: str) -> dict[str, Any]:
     """Return the properties of a node that assertions can refer to."""
     node = cluster.world.nodes[name]
+    # A node's `actors` are None while the node is down.
     if node.actors is None or getattr(node.raft, "role", None) is None:
         return {"role": "exited" if node.exit_error else "down"}
     raft = node.raft
@@ -91,6 +94,7 @@ def inspect_node(cluster: ScriptCluster, name: str) -> dict[str, Any]:
         "term": raft.term,
         "vote": cluster.find_disk_owner(raft.voted_for),
         "leader": role.leader.name if role.leader else "none",
+        # `raft.tail` is the node's in-memory view of its Raft log.
         "last": f"{raft.tail.last.index}/{raft.tail.last.term}",
         "last-index": raft.tail.last.index,
         "trimmed-index": raft.tail.base.index,
@@ -98,6 +102,7 @@ def inspect_node(cluster: ScriptCluster, name: str) -> dict[str, Any]:
         "commit": raft.commit_index,
         "persisted": raft.persisted_index,
         "applied": node.state.applied_index,
+        # The disk has undo records only while a transaction is open.
         "disk-index": max(node.disk.entries, default=0) if not node.disk.undo else "syncing",
         "disk-term": hard_state.term if hard_state else 0,
         "match": {n: p.match_index for n, p in role.progress.items()} if node.is_leader else {},

@@ -2,6 +2,8 @@
 
 It can hold back or drop selected messages, and it records peer messages, client requests and
 response times for the script's assertions.
+
+A disk id is the random id of a member's data directory.
 """
 
 from collections.abc import Callable, Iterator
@@ -92,6 +94,7 @@ class ScriptWorld(World):
         self._match_indexes: dict[tuple[str, int, str, int], int] = {}
 
     def _turn(self, node: Any, runner: Any) -> None:
+        """Let an actor handle one batch of messages, and then check the leader."""
         super()._turn(node, runner)
         if node.is_leader:
             self._check_match_indexes(node.name, node.raft)
@@ -223,7 +226,9 @@ class ScriptCluster:
     # -- time ------------------------------------------------------------------------------------
     def wake_consensus(self, name: str) -> None:
         node = self.world.nodes[name]
+        # A node's `actors` are None while the node is down.
         if node.actors is not None:
+            # `runners` holds the simulator's scheduling state for each of a node's actors.
             self.world._wake(node, node.runners[Local.CONSENSUS], self.world.now_us)
 
     def until(self, condition: Callable[[], bool], within_us: int) -> bool:

@@ -2,6 +2,10 @@
 
 A command that does not apply, such as pausing a stopped node, does nothing, because shrinking
 removes arbitrary steps from a script.
+
+The watermark is a small file that records the Raft log's position and vote, so that a node can
+detect lost log data. A session numbers a client's writes, so that the cluster can deduplicate
+retries. `world` is the simulated cluster.
 """
 
 from random import Random
@@ -98,6 +102,7 @@ class Interpreter:
             if "log_entries" in options
             else RETENTION
         )
+        # The size of a snapshot chunk, and the number of deletions per compaction step.
         size_options = ("chunk_bytes", "compaction_drops")
         sizes = StepSizes(**{name: int(options[name]) for name in size_options if name in options})
         names = tuple(f"n{i}" for i in range(1, int(size) + 1))
@@ -171,6 +176,7 @@ class Interpreter:
             self._logs = {}
         for name in names or self._world.names:
             node = self._world.nodes[name]
+            # A node's `actors` are None while the node is down.
             if node.actors is None and (
                 node.exit_error is None or name in self.cluster.faulty_disks
             ):
@@ -199,6 +205,7 @@ class Interpreter:
         """Let the election timeouts of these nodes expire."""
         for name in names:
             node = self._world.nodes[name]
+            # A node that has just started has no Raft role yet.
             if node.actors is not None and hasattr(node.raft, "role") and not node.is_leader:
                 node.raft.role.deadline = node.raft.now.us
             self.cluster.wake_consensus(name)
@@ -251,7 +258,7 @@ class Interpreter:
         self.cluster.resume_log(name, int(count) if count else None)
 
     def crash_at_step(self, name: str, steps: str, when: str) -> None:
-        """Cut the node's power `baseline` or `after` the disk write that is `steps` from now."""
+        """Cut the node's power `before` or `after` the disk write that is `steps` from now."""
         injector: FaultInjector = self._world.nodes[name].disk.injector
         injector.crash_at = len(injector.steps) + int(steps)
         injector.crash_after = when == "after"
@@ -321,6 +328,7 @@ class Interpreter:
         if name in self.cluster.faulty_disks or 2 * len(faulty) >= len(self._world.names):
             return False
         self.cluster.faulty_disks.add(name)
+        # Nodes in `tampered_nodes` are exempt from the simulator's checks of disk and state.
         self._world.invariants.tampered_nodes.add(name)
         return True
 
@@ -457,7 +465,8 @@ class Interpreter:
         """Parse a client request's options and send it.
 
         The options are `and KEY VALUE`, `as LABEL`, `ttl 500ms`, `session s1 3 [lowest 2]`,
-        `expected 7` and `serializable`.
+        `expected 7` and `serializable`. In `session`, 3 is the first write's sequence number, and 2
+        is the lowest number that the client may still retry.
         """
         header = {"ttl_ms": DEFAULT_REQUEST_TTL_MS}
         ops = [fields]

@@ -1,4 +1,7 @@
-"""Reduces a failing `Schedule` to a short script that reproduces the failure."""
+"""Reduces a failing `Schedule` to a short script that reproduces the failure.
+
+A schedule is a list of timed client requests and faults for a simulated cluster.
+"""
 
 from collections.abc import Sequence
 

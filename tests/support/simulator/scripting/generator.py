@@ -2,6 +2,8 @@
 
 A profile selects a few kinds of fault, as in swarm testing: the fewer kinds a run mixes, the deeper
 it explores each. The steps are script commands (see `commands`).
+
+A session numbers a client's writes, so that the cluster can deduplicate retries.
 """
 
 from random import Random
@@ -70,6 +72,7 @@ GENERAL_FAULTS = (
 class ScheduleGenerator:
     def __init__(self, profile: Profile, seed: int) -> None:
         self.profile = profile
+        # The label in the seed is arbitrary, but changing it would alter every recorded run.
         self.rng = Random(f"storm {seed}")
         self.names = [f"n{i}" for i in range(1, self.rng.choice(profile.sizes) + 1)]
         self.seed = seed

@@ -10,6 +10,9 @@ Revisions give the order of all writes, so no search for a linearization is need
 - All serving replicas have the same versions and state hash.
 - A node that has lost durable data exits.
 - An idle session expires on time.
+
+A disk id is the random id of a member's data directory. A session numbers a client's writes, so
+that the cluster can deduplicate retries. `world` is the simulated cluster.
 """
 
 from collections.abc import Iterator

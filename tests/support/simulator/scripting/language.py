@@ -37,8 +37,8 @@ def parse_script(text: str) -> Script:
 
 def parse_duration(text: str) -> int:
     """Convert a duration such as `30us`, `500ms` or `2s` to microseconds."""
-    for retry_key, factor in (("us", 1), ("ms", 1_000), ("s", 1_000_000)):
-        number = text.removesuffix(retry_key)
+    for unit, factor in (("us", 1), ("ms", 1_000), ("s", 1_000_000)):
+        number = text.removesuffix(unit)
         if number != text and number.lstrip("-").isdigit():
             return int(number) * factor
     raise ValueError(f"{text!r} is not a duration: write 30us, 500ms or 2s")

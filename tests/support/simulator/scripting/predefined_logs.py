@@ -5,6 +5,10 @@ on all nodes, as Raft guarantees.
 
 Every log starts with an implicit genesis entry (index 1, term 0), so entry k of a figure has index
 k + 1. The first two specified entries bootstrap the cluster, and the rest are puts.
+
+The watermark is a small file that records the Raft log's position and vote, so that a node can
+detect lost log data. A disk id is the random id of a member's data directory. `world` is the
+simulated cluster.
 """
 
 from dkv.ids import generate_id
@@ -39,6 +43,7 @@ def write_logs(world: World, logs: dict[str, list[int]], current_terms: dict[str
 def _build_disk(
     world: World, name: str, disk_ids: dict[str, int], terms: list[int], term: int
 ) -> SimDisk:
+    # A node's `plan` is the configuration with which it starts.
     plan = world.nodes[name].plan
     genesis_entry = genesis(plan.seed, plan.settings.limits)
     entries = [genesis_entry]

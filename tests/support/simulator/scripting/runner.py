@@ -1,4 +1,8 @@
-"""Runs the commands and assertions of a script, and reports the line that fails."""
+"""Runs the commands and assertions of a script, and reports the line that fails.
+
+A plan is the cluster configuration and fault schedule that a random seed determines. `world` is the
+simulated cluster.
+"""
 
 from tests.support.simulator.randomized.plan import generate_plan
 from tests.support.simulator.scripting.assertions import check_assertion

@@ -1,5 +1,7 @@
 """A schedule of timed script commands, which can be run, shrunk or printed as a script.
 
+`world` is the simulated cluster.
+
 Example:
     schedule = Schedule(("create 3 nodes seed=7", "start"), (Step(1_500_000, "crash", ("n1",)),))
     replay(schedule)

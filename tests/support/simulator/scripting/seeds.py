@@ -3,6 +3,8 @@
 Each `at` command is a fault of `randomized.faults`, with its arguments as JSON. The
 seed determines everything else.
 
+A plan is the cluster configuration and fault schedule that a random seed determines.
+
 Example:
     > seed 71
     > at 1200ms crash [0,500]

@@ -1,4 +1,8 @@
-"""The base class of simulated applications, whose processes hang, disconnect and restart."""
+"""The base class of simulated applications, whose processes hang, disconnect and restart.
+
+The oracle compares every result with a reference model of the store. `world` is the simulated
+cluster.
+"""
 
 import asyncio
 from contextlib import suppress
@@ -12,7 +16,9 @@ from dkv.limits import MS
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.randomized.checks.oracle import Oracle
 
+# `Uncertain` means that a write may or may not have been applied.
 OUTAGE_ERRORS = Unavailable, Uncertain
+# "block" stops the event loop, and "suspend" also stops the loop's clock.
 _PROCESS_FAULTS = ("block", "suspend", "partition", "drop_replies", "delay_then_partition", "kill")
 
 

@@ -16,6 +16,7 @@ from tests.support.simulator.randomized.checks.locks import LOCK, RESOURCE
 class Contender(Application):
     async def work(self) -> bool:
         rng = self.rng
+        # The test oracle tracks the lock's queue and verifies mutual exclusion.
         check = self.oracle.locks
         await self.random_sleep(3.0)
         if rng.random() < 0.1:
@@ -34,6 +35,7 @@ class Contender(Application):
                 while rng.random() < 0.2:
                     await lock.proclaim(self.unique_value())
             put = Do.put(RESOURCE, b"%d %b" % (token, self.unique_value()))
+            # `lock.held` is a transaction condition that is true only while the lock is held.
             if not await self.kv.txn([lock.held], [put]):
                 self.counts["writes_fenced"] += 1
             if token not in check.queue():

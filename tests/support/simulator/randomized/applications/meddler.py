@@ -20,6 +20,7 @@ class Meddler(Application):
 async def meddle(app: Application) -> None:
     """Apply a random sequence of transactions to the key of the lock's holder or of a waiter."""
     rng = app.rng
+    # The test oracle knows the lock's current keys. The oldest leased key is the holder's.
     keys = app.oracle.locks.keys()
     leased_items = sorted((item for item in keys if item.lease), key=lambda item: item.created)
     if app.is_finishing or not leased_items:
@@ -34,6 +35,7 @@ async def meddle(app: Application) -> None:
     foreign_key = _QUEUE_PREFIX + rng.choice(
         (b"7", b"x", b"inner/%x" % other_lease, b"0%x" % other_lease)
     )
+    # Each list is one transaction, and `Do` builds its operations.
     sequences = (
         ([Do.put(key, value)], [restore]),
         ([Do.put(key, value)], [Do.put(key, value)], [restore]),

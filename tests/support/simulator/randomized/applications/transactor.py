@@ -1,4 +1,7 @@
-"""An application that sends random transactions and writes, which the `Oracle` checks."""
+"""An application that sends random transactions and writes, which the `Oracle` checks.
+
+The oracle compares every result with a reference model of the store.
+"""
 
 from contextlib import suppress
 
@@ -19,7 +22,9 @@ class Transactor(Application):
                 await self.kv.execute("txn", generator.body(tag=self.unique_value()))
                 return True
             if roll < 0.8:
+                # "read" is a read-only transaction.
                 await self.kv.execute("read", generator.body(writes=False))
             else:
+                # Send one write outside any transaction.
                 await self.kv.execute(*generator.single())
         return False

@@ -2,6 +2,10 @@
 
 It sometimes resumes a watch from its cursor. Its two tasks often use the same options, so that the
 library shares one long poll between them.
+
+The oracle compares every result with a reference model of the store. The option `initial` makes a
+watch begin with the existing keys. If such a watch is compacted, it yields a "reset" event and
+lists the keys again.
 """
 
 from contextlib import suppress
@@ -55,6 +59,7 @@ class Watcher(Application):
         check = WatchCheck(model, options | {"start": start, "end": end}, None)
         watch = await self.kv.watch(revision=revision, **options)
         if not options["initial"]:
+            # A position is a version id, which combines a revision and an index within it.
             check.position = (
                 last_id_before(revision) if revision else read_cursor(watch.cursor).version_id
             )

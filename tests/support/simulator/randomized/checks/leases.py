@@ -6,6 +6,8 @@
   `remaining` is positive, unless a node's clock ran more than 5% fast.
 - No lease expires within the grace period of 3 s after an election.
 - Without faults, a lease expires at most 1 s after both its TTL and the grace period have elapsed.
+
+`world` is the simulated cluster.
 """
 
 from collections import Counter
@@ -42,6 +44,7 @@ class LeaseCheck:
         self.exempt_leases: set[int] = set()
         # The last acknowledged grant or renewal of each lease, with its TTL in milliseconds.
         self._acknowledged: dict[int, tuple[CallRecord, int]] = {}
+        # `fastest_us` is the time on a clock that always runs as fast as the fastest node's.
         self._expired_at: dict[int, float] = {}  # By lease, on the fastest clock.
         self._elected_at: dict[int, float] = {}  # By term, on the fastest clock.
         self._renewals: dict[int, _Renewal] = {}

@@ -7,6 +7,9 @@
 
 A client may wrongly consider itself the holder only if another client removed its key from the
 queue, or a node's clock ran too fast. A process pause is no excuse. Fencing must always work.
+
+A fencing token is the create revision of a holder's key. `exempt_leases` are the leases of the
+clients that have one of the two excuses.
 """
 
 from typing import Any, NamedTuple

@@ -1,4 +1,7 @@
-"""The test oracle, which checks applications against a reference model of the store."""
+"""The test oracle, which checks applications against a reference model of the store.
+
+`world` is the simulated cluster.
+"""
 
 from collections import Counter
 from typing import Any
@@ -43,6 +46,7 @@ class Oracle:
         self.locks.on_commit()
 
     def record_call(self, op: RawOp) -> CallRecord:
+        """Record the virtual time, the fastest node clock and the revision as a call starts."""
         return CallRecord(op, self.world.now_us, self.world.fastest_us, self.model.revision)
 
     def check_result(self, call: CallRecord, result: Any) -> None:

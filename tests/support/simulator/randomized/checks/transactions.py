@@ -51,6 +51,7 @@ class TransactionCheck:
 
     def check_result(self, call: CallRecord, actual: Any) -> None:
         name = call.op[0]
+        # "read" is a read-only transaction.
         if name == "read":
             _name, body, *_options = call.op
             _succeeded, _results, revision, _change_count = actual
@@ -65,6 +66,7 @@ class TransactionCheck:
         self._counts["transactions"] += name in ("txn", "read")
 
     def check_error(self, call: CallRecord, error: RequestError) -> None:
+        # `error.applied` states whether the write took effect: "yes", "no" or "unknown".
         if call.op[0] != "txn" or error.applied == "unknown":
             return
         results = self._results(call)
@@ -74,6 +76,7 @@ class TransactionCheck:
         elif not results and (isinstance(error, Unavailable) or error.name == "session_lost"):
             self._not_applied.append(call)
         else:
+            # `error.at` is the index of the transaction's operation that failed.
             is_match = any(
                 isinstance(result, RejectedError) and result.matches(error.name, error.at)
                 for result in results

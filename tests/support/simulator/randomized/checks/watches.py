@@ -51,6 +51,8 @@ def check_poll(model: ModelStore, call: CallRecord, result: Any, counts: Counter
     after_id = (
         read_cursor(cursor).version_id if cursor else last_id_before(revision or call.revision + 1)
     )
+    # The client sends RESET_CURSOR to provoke this error. `result.first` is the oldest revision
+    # that can still be watched.
     if isinstance(result, Compacted) and cursor != RESET_CURSOR:
         oldest_revision = model.compacted + fields["previous"]
         assert (after_id + 1) // MAX_SUB_REVISIONS < result.first <= oldest_revision, (
@@ -59,6 +61,7 @@ def check_poll(model: ModelStore, call: CallRecord, result: Any, counts: Counter
         counts["watches_compacted"] += 1
     if isinstance(result, RequestError):
         return
+    # `through` is the last revision whose events have all been delivered.
     events, next_cursor, through, is_revision_complete = result
     end_id = read_cursor(next_cursor).version_id
     newest_id = max(after_id, last_id_before(model.revision + 1))
@@ -102,6 +105,7 @@ class WatchCheck:
 
     def check_event(self, event: Event, cursor: bytes) -> None:
         """Check the next event. `cursor` is the watch's cursor after that event."""
+        # After a reset, the watch lists all keys again. `event.last` ends a listing or a revision.
         if event.kind == "reset":
             self.position = None
             self._initial = []
