@@ -47,7 +47,7 @@ def verify(text: bytes, user: str, wall_s: int) -> Principal:
     if key != user:
         raise InvalidRequestError(Code.CERTIFICATE_REFUSED, f"at {wall_s} another connection's key")
     return (
-        ETCD_PORT_PRINCIPAL
+        ETCD_PORT_PRINCIPAL  # The identity of the node's own etcd API server.
         if name == ETCD_PORT_PRINCIPAL.name
         else Principal(name, ROLES[role], 2**40)
     )

@@ -89,7 +89,7 @@ def force_collisions(world: World) -> None:
 
 
 def test_digest_collision_neither_crashes_node_nor_changes_state() -> None:
-    # Only operations older than feature level 3 (dkv 0.4's cluster version) can have a short digest.
+    # Only operations below feature level 3 (dkv 0.4's cluster version) can have a short digest.
     old_types = [kind for kind in OPERATIONS.values() if kind.level < FEATURE_LEVEL_3]
     assert {name for name, *_ in SINGLE_OPS} == {
         kind.name for kind in old_types if kind.is_sequenced

@@ -48,18 +48,18 @@ class Rule(NamedTuple):
 
 
 class ClientRequest(NamedTuple):
-    """A client request. `first` is its first sequence number; without a session, it is 0."""
+    """A client request. Without a session, `session` and `first_sequence` are 0."""
 
     id: int
     sent_us: int
     ops: tuple[RawOp, ...]
     session: int
-    first: int
+    first_sequence: int
 
     @property
     def retry_key(self) -> tuple[Any, ...]:
         """A key that is equal for all retries of this request."""
-        return (self.session, self.first, self.ops) if self.session else (0, self.id)
+        return (self.session, self.first_sequence, self.ops) if self.session else (0, self.id)
 
 
 class CompletedOp(NamedTuple):
