@@ -172,7 +172,7 @@ def test_invalid_certificate_is_rejected_without_contacting_leader() -> None:
     def reject_certificate(_text: bytes, name: str, _wall_s: int) -> bytes:
         raise InvalidRequestError(Code.CERTIFICATE_REFUSED, f"not {name}'s")
 
-    harness.gateway._leader_requests._read_key = reject_certificate
+    harness.gateway._leader_requests._verify_member = reject_certificate
     harness.send(operation("member_update", name="n2", certificate=b"text"), user="k")
     assert harness.error() == ("certificate_refused", "no")
 
