@@ -9,6 +9,9 @@ file has an input and the `expected` output. Bytes are stored as hex, long ones 
 
 `python -m tests.golden.behaviour` records the outputs again. Use it only after adding inputs or
 rewording an error message.
+
+A feature level is the counterpart of etcd's cluster version. A "poll" record is one long-poll
+request of a watch.
 """
 
 import json
@@ -41,7 +44,7 @@ Record = dict[str, Any]
 
 DIRECTORY = Path(__file__).parent
 VALIDATION_LIMITS = ClusterLimits(key_bytes_max=8, value_bytes_max=12, request_bytes_max=4_096)
-_COMPRESSED = "zlib:"
+_COMPRESSED_PREFIX = "zlib:"
 
 
 def load(name: str) -> list[Record]:
@@ -51,8 +54,8 @@ def load(name: str) -> list[Record]:
 
 def input_bytes(text: str) -> bytes:
     """Return the bytes of a recorded input."""
-    data = bytes.fromhex(text.removeprefix(_COMPRESSED))
-    return zlib.decompress(data) if text.startswith(_COMPRESSED) else data
+    data = bytes.fromhex(text.removeprefix(_COMPRESSED_PREFIX))
+    return zlib.decompress(data) if text.startswith(_COMPRESSED_PREFIX) else data
 
 
 def unpack_input(text: str) -> Any:
@@ -73,7 +76,8 @@ def reencode_frames(records: list[Record]) -> Iterator[Any]:
 
 def replay_log(records: list[Record]) -> Iterator[Any]:
     """Apply the entries and execute the reads, and yield the outcome of each."""
-    _seed, limits = read_genesis(Entry(*unpack_input(records[0]["entry"])))
+    # The first log entry, the genesis entry, holds the cluster's limits.
+    _bootstrap_settings, limits = read_genesis(Entry(*unpack_input(records[0]["entry"])))
     state = Replica(limits).state
     for record in records:
         if "entry" in record:

@@ -39,7 +39,7 @@ COMMANDS = {
     "lease list": "",
     "lease show": "1",
     "lease revoke": "3",
-    "elect --observe": "led --limit 1",
+    "elect --observe": "election --limit 1",
     "list": "--limit 1",
     "list --count-only": "",
     "delete": "a/b",
@@ -69,7 +69,7 @@ COMMANDS = {
 }
 # These objects are keyed by data, such as node names, so their keys are recorded as "*".
 DYNAMIC_OBJECTS = (
-    "certificate_ends",
+    "certificate_ends",  # The expiry time of each certificate.
     "errors",
     "histogram",
     "members",
@@ -111,7 +111,10 @@ def _write_history(cluster: Cluster) -> None:
     """Grant leases 1 to 3 and write revisions 1 to 3, which `COMMANDS` refers to."""
     with cluster.client(timeout=20) as kv:
         kv.txn(
-            then=[*(Do.grant(lease, 3_600) for lease in (1, 2, 3)), Do.put("led/1", "n1", lease=1)]
+            then=[
+                *(Do.grant(lease, 3_600) for lease in (1, 2, 3)),
+                Do.put("election/1", "n1", lease=1),
+            ]
         )
         for value in "ab":
             kv.txn(then=[Do.put("old/leased", value, lease=1), Do.put("old/plain", value)])

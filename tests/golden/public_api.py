@@ -66,6 +66,7 @@ def describe_log_lines() -> Iterator[str]:
     stderr = StringIO()
     with redirect_stderr(stderr):
         configure_logging("n1", "info", "json")
+        # Any line will do. The arguments are severity, reason, message and request id.
         log_event("info", "open", "it serves", b"\1")
     yield from (f"field {name}" for name in json.loads(stderr.getvalue()))
     yield from (f"reason {reason}" for reason in get_args(Reason))
@@ -83,6 +84,7 @@ def describe_protocol() -> Iterator[str]:
         for position, part in enumerate(parts, 1):
             label = f"result {position}" if is_array else "result"
             yield f"{name} {label}: {part}"
+    # `RULES` specifies for each error code whether a client may retry.
     yield from (f"code {code.name.lower()}: retry {rule.retry}" for code, rule in RULES.items())
 
 

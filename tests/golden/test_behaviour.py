@@ -26,7 +26,7 @@ def test_every_peer_message_is_recorded() -> None:
     assert {tag for _version, _envelope, [(tag, *_fields)] in frames} == set(PEER_MESSAGE_TYPES)
 
 
-def test_every_operation_has_a_recorded_verdict() -> None:
+def test_every_operation_has_a_recorded_valid_example() -> None:
     valid = [record for record in load("validation.jsonl") if record["expected"][-1] == "ok"]
     assert {unpack_input(record["op"])[0] for record in valid} == set(OPERATIONS)
 

@@ -2,6 +2,9 @@
 
 ZeroMQ does not report the size of a send queue. `UnsentResponses` estimates it by tracking when
 ZeroMQ releases an occasional message.
+
+A `Pipe` simulates one connection's send queue: `send` queues a response of a given size, and `take`
+lets the client read responses.
 """
 
 from dkv.limits import KIB, MAX_UNSENT_BYTES, MAX_UNSENT_BYTES_PER_CONNECTION, MIB

@@ -1,4 +1,8 @@
-"""Error messages that are joined from several parts are punctuated correctly."""
+"""Error messages that are joined from several parts are punctuated correctly.
+
+`RULES` has the default message of each error code. `Applied` lists the possible answers to whether
+a failed request took effect, which the message also mentions.
+"""
 
 import re
 from typing import get_args

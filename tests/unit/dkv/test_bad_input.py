@@ -1,8 +1,13 @@
 """Invalid input from clients and peers is rejected, or dropped and counted.
 
 It never raises an exception or reaches the Raft log. The gateway is the actor that serves clients.
-A peer's frame has an envelope that identifies the cluster, the sender and the recipient;
-`dkv.cluster.peer_filter` explains its fields.
+A client authenticates by sending its certificate in a `present` operation.
+
+A peer's frame has an envelope that identifies the cluster, the sender and the recipient. A disk id
+identifies a member's data directory, and a boot id one run of its process. The genesis and
+bootstrap checksums are those of the first log entry and of the initial configuration. In the names
+of counters, which are part of the status output, "letter" means message and "formation" means
+bootstrap.
 """
 
 from random import Random
@@ -125,6 +130,7 @@ def test_unknown_operation_is_rejected() -> None:
 
 
 # -- Peer messages ---------------------------------------------------------------------------------
+# The bootstrap settings, from which the cluster id is derived.
 SEED = ClusterSeed(b"", "token", ("n1", "n2", "n3"))
 IDENTITY = ClusterIdentity(SEED, ClusterLimits(), SEED.cluster_id(), bytes(8), "/data/n1")
 LEADER_ENVELOPE = Envelope(
@@ -247,6 +253,7 @@ def test_message_for_other_disk_id_or_boot_id_is_dropped(field: str, counter: st
     node = ConsensusHarness()
     overrides: dict[str, Any] = {field: 5}
     outbox = node.receive(replace(LEADER_ENVELOPE, **overrides), HIGH_TERM_VOTE_REQUEST)
+    # `Hello` informs the sender of this node's actual ids.
     assert [type(msg) for msg in sent_to_peers(outbox)] == [Hello]
     assert node.raft_state() == node.initial_state
     assert node.counters.as_dict() == {counter: 1}
@@ -395,6 +402,7 @@ def test_commit_index_is_capped_at_last_matched_entry() -> None:
 @pytest.mark.parametrize("address", ["n2", "n2:0", "n2:2380/x", "n 2:2380", ":2380"])
 def test_join_request_with_invalid_address_is_rejected(address: str) -> None:
     """A member's key may be stolen, and an invalid address in the log would crash every node."""
+    # "level" is the highest cluster version that the node supports, and "disk" is its disk id.
     fields = {"name": "n2", "level": 2, "disk": 12, "peer_address": "n2:2380", "client_address": ""}
     assert (
         admin_requests.read_request(admin_requests.pack_request(AdminRequest("join", fields, "n2")))
@@ -450,7 +458,7 @@ CONTROL_TEXT = "n2\x1b[2J\x07\r\n"
 def test_control_characters_from_client_are_escaped() -> None:
     gateway = GatewayHarness()
     gateway.send((f"get{CONTROL_TEXT}",))
-    message = gateway.responses[0].outcome.error["words"]  # type: ignore[index]
+    message = gateway.responses[0].outcome.error_message
     assert message.isprintable()
     assert repr(CONTROL_TEXT)[1:-1] in message
 

@@ -18,11 +18,12 @@ from dkv_cli.node.main import dkv
 
 ROOT = Path(__file__).resolve().parents[3]
 CHART = ROOT / "kubernetes/dkv"
+# The optional parts of the chart. "outside" exposes the nodes to clients outside Kubernetes.
 FEATURES = ("outside", "etcd", "dashboard", "backup", "networkPolicy", "monitoring")
 ALL_FEATURES = (
     *(f"{feature}.enabled=true" for feature in FEATURES),
     "replicas=5",
-    "featureLevelMax=3",
+    "featureLevelMax=3",  # Caps the cluster version, which keeps a downgrade possible.
     "restore.until=2030-01-31T12:00:00Z",
     "dashboard.hosts={dkv.example}",
 )
@@ -149,6 +150,7 @@ def test_node_mounts_only_its_own_key() -> None:
 
 
 def test_dashboard_has_own_key_and_network_policy_and_logs_no_link() -> None:
+    """The dashboard's login link contains a secret, so it goes to a file instead of the log."""
     objects = _render(*ALL_FEATURES)
     pod = _pods(objects)["Deployment/dkv-dashboard"]
     secrets = [v["secret"]["secretName"] for v in pod["spec"]["volumes"] if "secret" in v]
@@ -262,6 +264,7 @@ def test_zero_removes_the_feature_level_cap() -> None:
 
 @pytest.mark.parametrize("count", [1, 3, 5])
 def test_deprecated_alias_sets_initial_members(count: int) -> None:
+    """`founders` is the deprecated name of `initialMembers`."""
     values = (*ALL_FEATURES, f"replicas={count}")
     expected = _render(*values, f"initialMembers={count}")
     assert _render(*values, f"founders={count}") == expected

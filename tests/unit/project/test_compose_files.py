@@ -19,6 +19,7 @@ from tests.support.external_commands import MissingPrerequisiteError
 
 COMPOSE_FILES = sorted(COMPOSE_DIRECTORY.glob("*.yaml"))
 DASHBOARD = json.loads((COMPOSE_DIRECTORY / "grafana/dkv.json").read_text())
+# The files that extend compose.yaml. "five" grows the cluster to five nodes.
 OVERLAYS = ("five", "chaos", "monitoring", "etcd", "patroni")
 
 
@@ -110,6 +111,7 @@ def test_only_the_certs_service_mounts_the_ca(services: dict[str, Any]) -> None:
 
 
 def test_dashboard_has_own_key_and_logs_no_link() -> None:
+    """The dashboard's login link contains a secret, so it goes to a file instead of the log."""
     yaml = pytest.importorskip("yaml", reason="PyYAML is not installed")
     dashboard = yaml.safe_load((COMPOSE_DIRECTORY / "compose.yaml").read_text())["services"][
         "dashboard"

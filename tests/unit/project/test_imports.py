@@ -34,6 +34,7 @@ def find_imports(path: Path) -> Iterator[str]:
 
 
 def test_only_mutants_import_test_modules() -> None:
+    """A mutant is a deliberately injected bug. It imports the test that must detect the bug."""
     violations = [
         f"{path} imports {name}"
         for path in TESTS.rglob("*.py")

@@ -16,7 +16,8 @@ from tests.support.results import parse_result_type
 DOCS = Path(__file__).parents[3] / "docs"
 PAGE = (DOCS / "protocol.md").read_text()
 TYPE_NAMES = {bytes: "bin", int: "int", str: "str", bool: "bool"}
-# The page omits an operation's required role if that is the default for the operation's route.
+# The page omits an operation's required role if that is the default for the operation's route,
+# which is where it executes: through the log, as a read, on the contacted node, or on the leader.
 DEFAULT_ROLES = {
     "write": Role.WRITER,
     "read": Role.READER,
@@ -111,6 +112,7 @@ def test_documented_fixed_limits_match_constants() -> None:
 
 
 def test_every_client_rule_is_documented() -> None:
+    """The rules that a client library must follow are numbered C1, C2 and so on."""
     assert set(re.findall(r"\bC\d{1,3}\b", PAGE)) == set(rules.RULES)
 
 

@@ -1,4 +1,7 @@
-"""Tests that an open connection loses its permissions when its certificate expires."""
+"""Tests that an open connection loses its permissions when its certificate expires.
+
+`Admission` authenticates, validates and authorizes each client request that reaches a node.
+"""
 
 import pytest
 

@@ -1,4 +1,9 @@
-"""Tests for the rate limits of the audit log, which records denials and admin actions."""
+"""Tests for the rate limits of the audit log, which records denials and admin actions.
+
+The gateway is the actor that serves a node's clients. `harness.present(name, role, key)`
+authenticates a connection key by presenting a certificate, and `user=` selects the key that sends a
+request.
+"""
 
 import pytest
 
@@ -27,6 +32,7 @@ def test_flood_of_denials_is_counted_and_does_not_hide_admin_actions(
     harness = create_secure_gateway()
     for _ in range(MAX_DENIED_LINES_PER_S + 5):
         harness.send(PUT, user="w")
+    # `first` and `lowest` are sequence numbers, by which the session deduplicates writes.
     harness.send(("put", b"k", b"v"), COMPACT, COMPACT, user="r", session=1, first=1, lowest=1)
     harness.wait(SECOND)
     harness.send(PUT, user="w")

@@ -1,4 +1,8 @@
-"""Tests for the fair queue, which gives equal shares to users and to each user's connections."""
+"""Tests for the fair queue, which gives equal shares to users and to each user's connections.
+
+A flow is the queue of one connection's urgent or regular items. Urgent items, such as lease
+renewals, may get ahead of regular items by a total cost of `MAX_URGENT_LEAD`.
+"""
 
 from collections import Counter
 from typing import NamedTuple

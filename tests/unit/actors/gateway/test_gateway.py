@@ -2,6 +2,10 @@
 
 A session deduplicates retried writes by their sequence numbers. `harness.error()` returns an error
 code and whether the write was applied: "no" if it certainly was not, and otherwise "unknown".
+
+The gateway is the actor that serves a node's clients. `harness.present(name, role, key)`
+authenticates a connection key by presenting a certificate, and `user=` selects the key that sends a
+request.
 """
 
 import pytest
@@ -96,6 +100,7 @@ def test_rejection_of_request_does_not_apply_to_its_retry() -> None:
     first = harness.take_actor_message()
     harness.send(PUT, **SESSION_HEADER, client=b"c2")
     second = harness.take_actor_message()
+    # This code means that the session has too many unacknowledged writes.
     harness.apply(first.batch, Code.SEQUENCE_WINDOW)
     assert [response.client for response in harness.responses] == [b"c1"]
     harness.apply(second.batch)
@@ -159,6 +164,7 @@ def test_sessions_opened_per_message_are_limited() -> None:
     assert harness.codes() == ["bad_request"]
 
 
+# STALE means that the sequence number is below the lowest one that the client still awaits.
 @pytest.mark.parametrize("code", [Code.SESSION_LOST, Code.STALE])
 def test_session_error_on_first_attempt_means_not_applied(code: Code) -> None:
     harness = GatewayHarness()
@@ -249,6 +255,7 @@ def test_rejection_before_bootstrap_lists_missing_members() -> None:
     harness.handle(LeaderChanged(1, "n1", False, ("n2", "n3")))
     harness.send(PUT)
     assert "it waits for n2, n3" in harness.responses[0].outcome.error_message
+    # "forming" is the error code of a cluster that is still bootstrapping.
     assert harness.error() == ("forming", "no")
 
 

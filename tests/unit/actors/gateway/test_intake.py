@@ -1,6 +1,10 @@
 """Tests that the gateway decodes messages fairly, so that a flood delays only its sender.
 
 Each turn (one call of `Gateway.handle`) decodes messages up to a budget, and queues the rest.
+
+The gateway is the actor that serves a node's clients. `harness.present(name, role, key)`
+authenticates a connection key by presenting a certificate, and `user=` selects the key that sends a
+request.
 """
 
 import pytest
@@ -85,6 +89,7 @@ def test_turn_decodes_few_large_transactions(last_op: RawOp, session: int) -> No
     ops = [txn(*deletes, last_op)]
     if session:
         ops.append(PUT)
+    # A session deduplicates writes. `first` and `lowest` are its sequence numbers.
     frame = pack_message(1, ops, session=session, first=1, lowest=1)
     harness.handle(*[FromClient(FLOODING_CLIENT, "insecure", frame)] * 100)
     assert 0 < len(take_proposed_requests(harness)) + len(harness.responses) <= 12
@@ -151,6 +156,7 @@ def test_queued_messages_of_closed_connection_are_dropped() -> None:
 
 def test_client_that_reads_no_replies_is_rejected_without_decoding() -> None:
     harness = GatewayHarness()
+    # The pipe simulates the connection's queue of replies that the client has not read.
     pipe = Pipe(harness.gateway.unsent, b"c1")
     pipe.send(2 * MAX_UNSENT_BYTES_PER_CONNECTION)
     harness.send(MEMBERS, MEMBERS)

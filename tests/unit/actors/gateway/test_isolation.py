@@ -2,6 +2,10 @@
 
 The proposal window limits the writes that are proposed but not yet applied. The etcd port is the
 process that serves the etcd API, and forwards its users' requests to the gateway.
+
+The gateway is the actor that serves a node's clients. `harness.present(name, role, key)`
+authenticates a connection key by presenting a certificate, and `user=` selects the key that sends a
+request.
 """
 
 import gc
@@ -117,6 +121,7 @@ def test_etcd_users_have_separate_limits_on_unsent_responses(harness: GatewayHar
     harness.handle(
         build_etcd_message("anna", b"slow", PUT), build_etcd_message("bert", LIGHT_CLIENT, PUT)
     )
+    # The pipe simulates the connection's queue of replies that the client has not read.
     Pipe(harness.gateway.unsent, b"slow").send(MAX_UNSENT_BYTES // 4)
     assert not harness.gateway.unsent.is_full(LIGHT_CLIENT)
 

@@ -1,6 +1,10 @@
 """Tests for administrative requests, which the gateway forwards to the leader.
 
 `harness.error()` returns an error code and whether the request was applied: "no" or "unknown".
+
+The gateway is the actor that serves a node's clients. `harness.present` authenticates a connection
+by presenting a certificate. In a `join`, `disk` is the random id of the new node's data directory,
+and `level` is the highest feature level (cluster version) that the node supports.
 """
 
 from typing import Any

@@ -1,6 +1,10 @@
 """Tests for the limits on requests in flight, per connection and per principal.
 
 A large or expensive request counts as several ordinary requests.
+
+The gateway is the actor that serves a node's clients. `harness.present(name, role, key)`
+authenticates a connection key by presenting a certificate, and `user=` selects the key that sends a
+request.
 """
 
 import pytest
@@ -97,6 +101,7 @@ def test_connection_can_have_few_expensive_requests_in_flight(op: RawOp) -> None
 def test_join_costs_more_than_other_expensive_requests() -> None:
     harness = create_secure_gateway()
     harness.present("anna", "admin", "root")
+    # `disk` identifies the joining node's data directory, and `level` its supported features.
     harness.send(*[operation("join", name="n1", disk=5, level=1)] * 1_000, user="root")
     assert 0 < 1_000 - harness.codes().count("busy") < MAX_EXPENSIVE_REQUESTS_PER_CONNECTION
 
@@ -134,6 +139,7 @@ def test_closing_connection_releases_its_capacity(op: RawOp, leader: str) -> Non
 
 
 def test_reconnecting_does_not_bypass_limit_on_proposed_writes() -> None:
+    """At most `MAX_WINDOW` puts may be proposed but not yet applied."""
     harness = create_secure_gateway()
     for number in range(10):
         harness.send(

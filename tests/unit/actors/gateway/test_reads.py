@@ -2,6 +2,8 @@
 
 The leader executes a single get speculatively, while it obtains the read index. The result may be
 sent only once that index is known, and only if the state that was read had applied the index.
+
+The gateway is the actor that serves a node's clients. It groups reads into numbered batches.
 """
 
 import pytest

@@ -1,4 +1,8 @@
-"""Tests for the slow request log, and for the text and JSON formats of its lines."""
+"""Tests for the slow request log, and for the text and JSON formats of its lines.
+
+The gateway is the actor that serves a node's clients. `log_event` takes a severity, a reason (the
+kind of event, such as "open" for a node that starts serving), a message and a request id.
+"""
 
 import json
 
@@ -35,7 +39,7 @@ class SlowLogHarness(GatewayHarness):
             Admission(self.limits, None, counters),
             fake_actor_status,
             counters,
-            CLUSTER_SEED,
+            CLUSTER_SEED,  # The bootstrap settings, which these tests do not use.
             fake_member_key,
             slow_us=100 * MS,
         )

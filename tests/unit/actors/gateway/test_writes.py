@@ -2,6 +2,8 @@
 
 The window limits the total cost of the writes that are proposed but not yet applied. Further
 writes wait in a fair queue.
+
+The gateway is the actor that serves a node's clients. `harness.wait` advances its simulated clock.
 """
 
 import pytest

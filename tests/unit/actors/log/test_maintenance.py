@@ -24,7 +24,8 @@ class LogHarness:
 
     def __init__(self) -> None:
         self.disk = SimDisk()
-        self._last = GENESIS
+        # The genesis entry is the first entry of every log.
+        self._last_entry = GENESIS
         self.now_us = 0
         self.disk.sync_us = 300
         store = MemoryLogStore(self.disk)
@@ -35,9 +36,9 @@ class LogHarness:
         self.handle(self.next_persist())
 
     def next_persist(self, size: int = 0) -> Persist:
-        index = self._last.index + 1
-        self._last = create_entry(
-            self._last.checksum,
+        index = self._last_entry.index + 1
+        self._last_entry = create_entry(
+            self._last_entry.checksum,
             index=index,
             term=1,
             kind=EntryKind.NOOP,
@@ -45,7 +46,7 @@ class LogHarness:
             wall_ms=6,
             payload=bytes(size),
         )
-        return Persist(index - 1, 0, (self._last,), 0, 0, index, ())
+        return Persist(index - 1, 0, (self._last_entry,), 0, 0, index, ())
 
     def handle(self, *messages: Any) -> list[Any]:
         return [msg for _to, msg in self.log.handle(list(messages), Instant(self.now_us, 0))]
@@ -87,6 +88,7 @@ def test_only_small_writes_to_fast_disk_are_predicted_fast() -> None:
 
 
 def test_status_reports_start_time_of_blocked_write() -> None:
+    """`turn_began_us` is when the actor began its current batch of messages, or 0 if it is idle."""
     start_times = []
 
     class ObservingStore(MemoryLogStore):

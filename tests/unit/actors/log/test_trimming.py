@@ -2,6 +2,10 @@
 
 The cluster configuration in trimmed entries moves into the hard state, so those entries are
 verified first. Most tests use the in-memory store, where a corrupt row looks as it does in SQLite.
+
+The genesis entry is the first entry of every log. The INITIAL_CONFIG and BOOTSTRAPPED entries
+follow while a cluster bootstraps. The watermark is a separately stored lower bound on the log,
+which reveals lost entries.
 """
 
 from collections.abc import Callable
@@ -181,7 +185,7 @@ def test_trim_releases_disk_space(tmp_path: Path, is_idle: bool) -> None:
 def test_the_first_entry_after_the_base_can_be_replaced(
     disk: SimDisk, watermark_index: int
 ) -> None:
-    """The watermark (a lower bound on the log) is written lazily, so it may precede the base."""
+    """The watermark is written lazily, so it may precede the base."""
     hard_state = trim(disk, 6)
     entries = build_entries()
     watermark = Watermark(*entry_position(entries[watermark_index - 1]), 0, 0)

@@ -2,6 +2,9 @@
 
 A connection is unauthenticated until its key has presented a certificate, and silent until it has
 sent its first byte.
+
+A routing id is ZeroMQ's name for a connection. A `KeyHolder` is the principal that has
+authenticated with a public key. Admins have the name "", which exempts them from the quota.
 """
 
 import pytest

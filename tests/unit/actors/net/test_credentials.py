@@ -1,4 +1,8 @@
-"""Reloading a running node's certificates, automatically or on SIGHUP, and related warnings."""
+"""Reloading a running node's certificates, automatically or on SIGHUP, and related warnings.
+
+The trust file holds the CA's public key and the server certificates that clients accept. All nodes
+share the "server" certificate, with which they serve clients.
+"""
 
 import time
 from pathlib import Path
@@ -52,6 +56,7 @@ def test_renewed_certificates_load_without_sighup(certs: NodeCertificates) -> No
         directory.certify("n1", "node", renew=True)
         directory.certify("n2", "node", renew=True)
     certs.credentials.use_renewed()
+    # Another node's certificate is listed as "of NAME", which is how warnings describe it.
     assert certs.expiries["n1.cert"] == certs.expiries["of n2"] == NOW_S + 374 * DAY_S
     assert key_material(certs.credentials.keys) == key_material(before)
 

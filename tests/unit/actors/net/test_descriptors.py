@@ -1,4 +1,4 @@
-"""File descriptor budgets, and controlling a connection through its descriptor."""
+"""Dividing the open file limit among connections, and controlling sockets by descriptor."""
 
 import os
 import socket

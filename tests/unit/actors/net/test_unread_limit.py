@@ -2,6 +2,10 @@
 
 Connections with too much unread data are closed. Frames that a closed connection leaves in the
 queue are orphaned, and a key with too many orphaned frames is blocked from reconnecting.
+
+A user is identified by the public key of its connection, and a `KeyHolder` is the principal that
+has authenticated with that key. `WINDOW_BYTES` and `CLIENT_WINDOW_BYTES` are how much a
+well-behaved peer or client sends without an acknowledgement.
 """
 
 import pytest
@@ -28,7 +32,7 @@ from dkv_actors.net.unread_limit import select_connections_to_close
 _DAY_S = 24 * 3_600
 
 
-class FakePort:
+class FakeListener:
     """One connection per user, with fake kernel counters of received and acknowledged bytes.
 
     Users whose names start with "app" are authenticated.
@@ -57,57 +61,57 @@ class FakePort:
 
 
 def test_connection_over_unread_limit_is_closed() -> None:
-    port = FakePort("app")
-    port.received[0] = MAX_UNREAD_BYTES_PER_CONNECTION
-    assert port.check() == []
-    port.received[0] += MIB
-    assert port.check() == [0]
-    port.connections[0].bytes_read = MIB
-    assert port.check() == []
+    listener = FakeListener("app")
+    listener.received[0] = MAX_UNREAD_BYTES_PER_CONNECTION
+    assert listener.check() == []
+    listener.received[0] += MIB
+    assert listener.check() == [0]
+    listener.connections[0].bytes_read = MIB
+    assert listener.check() == []
 
 
 def test_connections_within_flow_control_window_stay_open() -> None:
     largest = max_peer_frame_bytes(ClusterLimits(request_bytes_max=24 * MIB))
-    port = FakePort("app", "app", "anonymous")
-    port.received = [WINDOW_BYTES + largest, largest, CLIENT_WINDOW_BYTES + MIB]
-    assert port.check() == []
+    listener = FakeListener("app", "app", "anonymous")
+    listener.received = [WINDOW_BYTES + largest, largest, CLIENT_WINDOW_BYTES + MIB]
+    assert listener.check() == []
 
 
 @pytest.mark.parametrize(
     ("user", "limit"), [("", MAX_UNAUTHENTICATED_UNREAD_BYTES), ("app", MAX_UNREAD_BYTES)]
 )
 def test_total_limit_closes_largest_backlogs_first(user: str, limit: int) -> None:
-    port = FakePort(*[user] * 13)
-    port.received = [limit // 10 + KIB * number for number in range(12)] + [100 * KIB]
-    assert port.check() == [11, 10, 9]
+    listener = FakeListener(*[user] * 13)
+    listener.received = [limit // 10 + KIB * number for number in range(12)] + [100 * KIB]
+    assert listener.check() == [11, 10, 9]
 
 
 def test_unauthenticated_flood_spares_authenticated_client() -> None:
-    port = FakePort("app", *["anonymous"] * 200)
-    port.received = [CLIENT_WINDOW_BYTES] + [MIB] * 200
-    assert sorted(port.check()) == list(range(21, 201))
+    listener = FakeListener("app", *["anonymous"] * 200)
+    listener.received = [CLIENT_WINDOW_BYTES] + [MIB] * 200
+    assert sorted(listener.check()) == list(range(21, 201))
 
 
 @pytest.mark.parametrize(("checks_per_round", "heartbeats"), [(20, 1), (1, _DAY_S)])
 def test_heartbeats_do_not_count_as_unread(checks_per_round: int, heartbeats: int) -> None:
-    port = FakePort("app")
-    port.received[0] = MAX_UNREAD_BYTES_PER_CONNECTION
+    listener = FakeListener("app")
+    listener.received[0] = MAX_UNREAD_BYTES_PER_CONNECTION
     for _ in range(100):
         # ZeroMQ handles heartbeats itself. Each adds about 40 bytes in both directions.
-        port.received[0] += heartbeats * 42
-        port.acked[0] += heartbeats * 40
+        listener.received[0] += heartbeats * 42
+        listener.acked[0] += heartbeats * 40
         for _ in range(checks_per_round):
-            assert port.check(heartbeats * SECOND // checks_per_round) == []
+            assert listener.check(heartbeats * SECOND // checks_per_round) == []
 
 
 @pytest.mark.parametrize(("received", "acked"), [(42, 0), (4_200, 4_200)])
 def test_traffic_that_cannot_be_heartbeats_counts_as_unread(received: int, acked: int) -> None:
-    port = FakePort("app")
+    listener = FakeListener("app")
     for _ in range(20):
-        port.received[0] += _DAY_S * received
-        port.acked[0] += _DAY_S * acked
-        port.check(_DAY_S * SECOND)
-    assert port.check() == [0]
+        listener.received[0] += _DAY_S * received
+        listener.acked[0] += _DAY_S * acked
+        listener.check(_DAY_S * SECOND)
+    assert listener.check() == [0]
 
 
 @pytest.mark.parametrize(
@@ -121,7 +125,7 @@ def test_key_with_too_many_orphaned_frames_is_blocked(
     users: list[str], closed: list[int], blocked: list[str]
 ) -> None:
     """All unauthenticated keys share one count and are blocked together."""
-    table = FakePort("app1", "app2", "anonymous", "").table
+    table = FakeListener("app1", "app2", "anonymous", "").table
     for number in range(MAX_ORPHANED_FRAMES):
         assert not table.count_orphaned_frame(users[number % len(users)], 40)
     assert not table.is_blocked(users[0])
@@ -135,39 +139,39 @@ def test_key_with_too_many_orphaned_frames_is_blocked(
 
 
 def test_a_flood_on_many_connections_closes_none_of_another_user() -> None:
-    port = FakePort("app1", *["app2"] * 200)
-    port.received = [2 * MIB] + [MIB // 2] * 200
-    closed = port.check()
+    listener = FakeListener("app1", *["app2"] * 200)
+    listener.received = [2 * MIB] + [MIB // 2] * 200
+    closed = listener.check()
     assert closed
     assert 0 not in closed
 
 
-def _read(port: FakePort, frames: int, size: int) -> None:
-    for connection in port.connections:
+def _record_reads(listener: FakeListener, frames: int, size: int) -> None:
+    for connection in listener.connections:
         connection.frames_read += frames
         connection.bytes_read += frames * size
 
 
 @pytest.mark.parametrize(("size", "survivors"), [(64, 32), (4 * KIB, 80)])
 def test_a_backlog_of_tiny_messages_counts_by_its_memory(size: int, survivors: int) -> None:
-    port = FakePort(*["app"] * 80)
-    port.received = [MIB] * 80
-    assert port.check() == []
-    _read(port, 10, size)
-    assert len(port.check()) == 80 - survivors
+    listener = FakeListener(*["app"] * 80)
+    listener.received = [MIB] * 80
+    assert listener.check() == []
+    _record_reads(listener, 10, size)
+    assert len(listener.check()) == 80 - survivors
 
 
 def test_small_requests_before_a_backlog_do_not_inflate_it() -> None:
-    port = FakePort(*["app"] * 80)
-    assert port.check() == []
-    _read(port, 1_000, 64)
-    port.received = [MIB] * 80
-    assert port.check() == []
-    assert port.check() == []
+    listener = FakeListener(*["app"] * 80)
+    assert listener.check() == []
+    _record_reads(listener, 1_000, 64)
+    listener.received = [MIB] * 80
+    assert listener.check() == []
+    assert listener.check() == []
 
 
 def test_new_clients_do_not_wait_for_the_backlog_of_another_user() -> None:
-    table = FakePort().table
+    table = FakeListener().table
     for _ in range(MAX_ORPHANED_FRAMES + 1):
         for user in ("anonymous", "app"):
             table.note_read(user.encode())

@@ -1,4 +1,7 @@
-"""Supervision of the node's child process (the etcd port): restarts, shutdown and output."""
+"""Supervision of the node's child process (the etcd port): restarts, shutdown and output.
+
+The etcd port is the process that serves the etcd API.
+"""
 
 import os
 import signal

@@ -1,4 +1,7 @@
-"""The file that a node writes when an actor fails."""
+"""The file that a node writes when an actor fails.
+
+The dump contains the batch of messages that the actor was handling. Any messages will do here.
+"""
 
 import runpy
 from pathlib import Path

@@ -1,6 +1,10 @@
 """The event loop: the order of turns, the background thread, and delivery over sockets.
 
 The actors here are stubs. Their messages are log lines, which the tests identify by their text.
+
+A turn is one call of an actor with a batch of messages. The gateway is the actor that serves
+clients. A port is the socket on which a node receives from its peers or clients, and a `Pipe`
+simulates the replies that one client has not read.
 """
 
 import threading
@@ -47,7 +51,7 @@ class StubPort(Mailbox):
         super().__init__(context, name)
         self.unsent = UnsentResponses()
 
-    def drain(self, _budget: ReadLimit) -> list[Message]:
+    def drain(self, _limit: ReadLimit) -> list[Message]:
         return self.receive()
 
 

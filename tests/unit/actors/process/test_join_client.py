@@ -1,4 +1,7 @@
-"""Tests for the membership that a new node learns from the join response."""
+"""Tests for the membership that a new node learns from the join response.
+
+`World` is a simulated cluster, and `serve` runs it until it accepts requests.
+"""
 
 from pathlib import Path
 
@@ -17,14 +20,14 @@ from tests.support.simulator.world import World
 from tests.support.stores import MemoryLogStore
 
 
-@pytest.mark.parametrize("leader_runs_0_4", [False, True])
+@pytest.mark.parametrize("leader_runs_version_0_4", [False, True])
 def test_join_response_overrides_stale_certificates_after_restart(
-    tmp_path: Path, leader_runs_0_4: bool
+    tmp_path: Path, leader_runs_version_0_4: bool
 ) -> None:
     world = World(seed=1, names=("n1",))
     world.serve()
     response = world.join("n2", "n1", learner=True)
-    if leader_runs_0_4:
+    if leader_runs_version_0_4:
         del response["configuration"]
     settings = Settings("n2", tmp_path)
     members = MemberAddresses(settings, is_member=False)
@@ -42,9 +45,9 @@ def test_join_response_overrides_stale_certificates_after_restart(
         certificates=(MemberCertificate("n1", fake_certificate("n1", -1)),),
     )
     initial_config = initial_configuration(("n1", "n9"))
-    disk = world.nodes["n2"].raft.disk_id
+    disk_id = world.nodes["n2"].raft.disk_id  # The random id of its data directory.
     address_book = AddressBook(
-        "n2", disk, initial_config, stale_peers, parse_serial, restarted.join_config
+        "n2", disk_id, initial_config, stale_peers, parse_serial, restarted.join_config
     )
     assert not address_book.is_bootstrapping(initial_config)
     assert (
@@ -56,6 +59,7 @@ def test_join_response_overrides_stale_certificates_after_restart(
 
 
 def test_lacks_own_entry_until_membership_change_is_replicated() -> None:
+    """A node's own entry is the configuration change that made the node a member."""
     world = World(seed=1, names=("n1",))
     world.serve()
     world.join("n2", "n1")

@@ -1,4 +1,7 @@
-"""The names, types and values of the Prometheus metrics."""
+"""The names, types and values of the Prometheus metrics.
+
+The gateway is the actor that serves a node's clients.
+"""
 
 from pathlib import Path
 
@@ -18,6 +21,7 @@ def build_sources(directory: Path, harness: GatewayHarness | None = None) -> Met
     for duration_us in (0, 63, 64, 100, 2**24, 2**40):
         syncs.add(duration_us)
     handshakes = Counters()
+    # This counts peer handshakes with status 300 of ZAP, ZeroMQ's authentication protocol.
     handshakes.add("zap_peer_300", 2)
     consensus = {**fake_actor_status()["consensus"], "term": 7, "members": {}}
     return MetricSources(

@@ -1,4 +1,8 @@
-"""Tests that state.db is committed in the background, and that durability is reported correctly."""
+"""Tests that state.db is committed in the background, and that durability is reported correctly.
+
+"Commit" here means a database commit, not a Raft commit. The state machine starts one after
+`STATE_COMMIT_US` microseconds, `STATE_COMMIT_OPERATIONS` operations or `STATE_COMMIT_BYTES` bytes.
+"""
 
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -68,9 +72,11 @@ class CommitHarness:
 
     def build_puts(self, put_counts: Iterable[int]) -> tuple[Entry, ...]:
         """Return the next log entries, given the number of puts in each."""
-        return tuple(self.build_commands(*[("put", b"k", b"v")] * count) for count in put_counts)
+        return tuple(
+            self.build_request_entry(*[("put", b"k", b"v")] * count) for count in put_counts
+        )
 
-    def build_commands(self, *ops: RawOp) -> Entry:
+    def build_request_entry(self, *ops: RawOp) -> Entry:
         """Return the next log entry, which contains one request with these operations."""
         request = pack_request("", 0, 0, 0, ops)
         return self.build_entry(EntryKind.COMMANDS, pack_batch("n2", 1, 1, (request,)))
@@ -149,11 +155,12 @@ def test_slow_disk_delays_entries_but_not_reads() -> None:
 def test_slow_disk_delays_small_entries_that_write_much_data() -> None:
     """Raft's flow control counts only the size of entries, so it would not delay these copies."""
     harness = CommitHarness()
+    # Raise the feature level (the cluster version) to one that supports `copy`.
     Applier(harness.state).apply(
         harness.build_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3))
     )
-    harness.run(Apply((harness.build_commands(("put", b"k", bytes(MIB))),)))
-    copies = [harness.build_commands(("copy", b"k", b"%d" % number)) for number in range(100)]
+    harness.run(Apply((harness.build_request_entry(("put", b"k", bytes(MIB))),)))
+    copies = [harness.build_request_entry(("copy", b"k", b"%d" % number)) for number in range(100)]
     harness.run(Apply(tuple(copies)))
     assert harness.state.revision == 2 * STATE_COMMIT_BYTES // MIB
 

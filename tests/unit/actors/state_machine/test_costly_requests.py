@@ -2,6 +2,9 @@
 
 A turn is one call of `StateMachine.handle`, and must stay short. A poll is one long-poll request
 of a watch. Work is measured in function calls and store reads, because both are deterministic.
+
+The BOOTSTRAPPED entry sets a new cluster's feature level, the counterpart of etcd's cluster
+version. Cluster time is the replicated clock in log entries, by which leases and sessions expire.
 """
 
 import weakref
@@ -357,6 +360,7 @@ def test_repeatedly_recreated_key_is_stored_once_in_memory() -> None:
 
 
 def test_search_of_recent_deletions_is_charged_to_work_budget() -> None:
+    """The budget adds up the estimated CPU time of a turn, and ends the turn when it is spent."""
     replica, _store = create_replica(1_000, b"")
     replica.execute("delete_range", limit=1_000)
     spent_before_us = replica.state.budget.spent_us

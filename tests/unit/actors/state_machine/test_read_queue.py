@@ -1,6 +1,7 @@
 """Tests that reads are served fairly, and only as fast as clients receive the responses.
 
-A gateway and a state machine run together without I/O. A turn is one call of an actor's `handle`.
+A gateway (the actor that serves clients) and a state machine run together without I/O. A turn is
+one call of an actor's `handle`.
 """
 
 from collections import Counter
@@ -40,6 +41,7 @@ from tests.support.sizes import IS_LONG
 from tests.support.stores import MemoryStores
 
 TTL_MS = 60_000
+# The long test suite runs the tests that are marked `scalable` with more random seeds.
 SEEDS = range(8 if IS_LONG else 2)
 LARGE_GET = ("get", b"big")
 SMALL_GET = ("get", b"small")
@@ -198,7 +200,6 @@ def test_unread_rejections_use_bounded_memory() -> None:
 
 
 def test_gets_per_turn_are_limited_even_if_results_are_small() -> None:
-    """Although the results of these are small."""
     harness = ReadHarness()
     gets = [operation("get", key=b"absent", serializable=True)] * MAX_OPERATIONS_PER_MESSAGE
     for number in range(30):
@@ -435,6 +436,7 @@ def test_stalled_connection_is_not_polled_in_every_turn() -> None:
     harness = ReadHarness()
     harness.send_reads(b"slow", LARGE_GET, 20)
     harness.run(50)
+    # Unsent data is counted in segments. A tracker reports when ZeroMQ has sent its segment.
     segments = harness.gateway.unsent._segments[b"slow"]
     tracker = segments[0].tracker
     polled_turns: list[int] = []

@@ -44,6 +44,7 @@ WEB = Caller("web", is_admin=False, serial=1, key=b"w" * 32)
 def create_restricted_replica() -> Replica:
     """Return a replica on which the principal "web" can access only the prefix "web/"."""
     replica = create_bootstrapped_replica()
+    # NO_CERTIFICATE is the caller in a cluster without security, and has admin permissions.
     write_as(replica, NO_CERTIFICATE, ("access_grant", "web", b"web/", True))
     return replica
 
@@ -116,9 +117,10 @@ def test_page_token_does_not_leak_lease_id_of_other_principal() -> None:
 
 
 def test_writer_cannot_change_access_through_older_gateway() -> None:
-    """A gateway of an older version forwards unknown operations unchecked."""
+    """An older gateway (the actor that serves clients) forwards unknown operations unchecked."""
     replica = create_restricted_replica()
     original_access = replica.state.access
+    # `access_forget` would lift the restriction, and `access_revoke` would lock out the admin.
     ops = ("put", b"web/a", b""), ("access_forget", "web"), ("access_revoke", "admin", 2**62, 2**62)
     responses = replica.request(*ops, author="web", session=replica.session("web"), first=1)
     assert [response.code for response in responses] == [Code.OK, Code.DENIED, Code.DENIED]

@@ -2,6 +2,10 @@
 
 The key versions are transferred first. The metadata and the client sessions follow, from a copy
 that the sender makes for each receiver.
+
+The receiver writes to a staged store, which replaces the active store once it is complete.
+`records` are the serialized sessions. A version id combines a revision and a sub-revision, as in
+`id_at(revision, sub_revision)`.
 """
 
 from collections.abc import Callable, Iterator
@@ -27,7 +31,7 @@ from dkv_actors.storage.data_dir import DataDirectory
 from tests.support.replica import Replica
 from tests.support.stores import MemoryStores, SimDisk
 
-DISK_ID = 9
+DISK_ID = 9  # The random id of the node's data directory.
 # These sizes are tiny, so that a small state needs many chunks and commits.
 CHUNK_BYTES = 150
 STAGED_BYTES = 300
@@ -81,6 +85,7 @@ def source() -> Replica:
     replica.execute("delete", key=b"3")
     for author in AUTHORS:
         session = replica.session(author)
+        # "first" is the sequence number of the write in its session.
         header = {"author": author, "session": session, "first": 1}
         replica.execute("put", header, key=author.encode(), value=b"1")
     return replica
@@ -128,7 +133,7 @@ class Transfer:
 def assert_same_state(actual: State, expected: State) -> None:
     assert actual.applied_index == expected.applied_index
     assert actual.checksum == expected.checksum
-    assert actual.id_sum == expected.id_sum
+    assert actual.id_sum == expected.id_sum  # The sum of all version ids.
     assert actual.state_hash == expected.state_hash
     assert dict(actual.key_index.items()) == dict(expected.key_index.items())
     assert actual.records.packed() == expected.records.packed()

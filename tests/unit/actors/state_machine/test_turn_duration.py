@@ -3,6 +3,9 @@
 All actors share a thread, so a long turn (one call of `handle`) would delay Raft's heartbeats.
 Turns are measured in thread CPU time. A busy host can still inflate that time, so a phase of the
 workload fails only if it is too slow in all of three runs. Run pytest with `-s` to see the times.
+
+The BOOTSTRAPPED entry sets a new cluster's feature level, the counterpart of etcd's cluster
+version. Cluster time is the replicated clock in log entries, by which leases and sessions expire.
 """
 
 import gc

@@ -1,4 +1,8 @@
-"""Compares the long polls of watches, with random ranges and cursors, to the history of writes."""
+"""Compares the long polls of watches, with random ranges and cursors, to the history of writes.
+
+A cursor is the position after which a watch resumes. `JobRunner` runs the background work of the
+state machine, which includes responding to polls.
+"""
 
 from random import Random
 from typing import NamedTuple
@@ -91,6 +95,8 @@ def test_each_poll_receives_exactly_the_changes_in_its_range(seed: int) -> None:
             start, end = generate_range(rng)
             after_id = rng.choice(history).version_id
             polls[batch] = Poll(start, end, after_id)
+            # A cursor includes the cluster id, which differs for each incarnation (bootstrap or
+            # restore) of a cluster.
             cursor = Cursor(state.incarnation.cluster_id, after_id).pack()
             limit = rng.choice((1, 99))
             op = operation("watch", start=start, end=end, cursor=cursor, limit=limit)

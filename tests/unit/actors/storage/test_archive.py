@@ -1,6 +1,9 @@
 """Archiving the files of a node that the cluster has evicted into the subdirectory `former`.
 
 A disk id is the random id of one data directory. Only files with the evicted id may be archived.
+
+A node is evicted when the cluster no longer accepts its data directory. The files first move to
+`former/moving-DISK_ID`, which is then renamed to the next archive number.
 """
 
 from contextlib import closing
@@ -17,10 +20,12 @@ from dkv_actors.storage.data_dir import list_node_files
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from dkv_actors.storage.log_db import SqliteLogStore
 
+# The watermark is a separately stored lower bound on the log, which reveals lost entries.
 FILES = ["log.db", "state.db", "watermark"]
 
 
 def create_node_files(directory: Path, disk_id: int, entries: int = 2) -> None:
+    # The first log entry holds the cluster's bootstrap settings (the seed) and limits.
     first_entry = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
     hard_state = HardState(
         DIRECTORY_FORMAT, "n1", disk_id, False, first_entry.payload, first_entry.checksum

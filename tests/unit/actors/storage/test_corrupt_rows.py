@@ -3,6 +3,9 @@
 A flipped bit can change a column's type or the schema. That must not surface as an arbitrary
 exception, which would look like a bug in dkv. A chunk is a row of state.db with several key
 versions.
+
+The column `chk` holds a checksum, and the table `hard` holds Raft's hard state. A version id
+combines a revision and a sub-revision, as in `id_at(revision, sub_revision)`.
 """
 
 import shutil
@@ -28,6 +31,7 @@ from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.state_db import SqliteStateStore
 
+# The first log entry holds the cluster's bootstrap settings (the seed) and limits.
 GENESIS = genesis(ClusterSeed(b"", "dkv", ("n1",)), ClusterLimits())
 
 
@@ -61,6 +65,7 @@ def make_state(directory: Path) -> Path:
         key = b"k%d" % (n % 9)
         value = b"v" * n if n % 5 else None
         store.add(Version(id_at(n, 0), key, value, n, 1, 0, "a", n, n, previous))
+    # At startup, the sum of all version ids reveals missing versions.
     id_sum = sum(id_at(n, 0) for n in range(1, 80))
     store.commit(Meta(7, applied_index=59, revision=79, id_sum=id_sum), [(1, b"session")], [])
     store.close()

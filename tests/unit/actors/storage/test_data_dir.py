@@ -1,4 +1,8 @@
-"""Locking of the data directory, and handling of corrupt snapshot files in it."""
+"""Locking of the data directory, and handling of corrupt snapshot files in it.
+
+An incoming snapshot is staged in state.NUMBER.db. `adopt` makes that file the current state, and
+deletes the previous state file.
+"""
 
 import shutil
 import subprocess
@@ -13,7 +17,7 @@ from dkv.kv.store import Meta
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 
-DISK_ID = 7
+DISK_ID = 7  # The random id of the node's data directory.
 SNAPSHOT_META = Meta(DISK_ID, applied_index=5, snapshot_index=5)
 _OPEN_SCRIPT = """
 import sqlite3, sys

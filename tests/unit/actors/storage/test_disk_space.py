@@ -1,6 +1,8 @@
 """Disk pressure relative to the low-water mark, and the reserve file.
 
 The reserve file holds space that the node releases when the disk is almost full.
+
+`space.mark` is the low-water mark: with fewer free bytes, the pressure is LOW.
 """
 
 import os

@@ -1,4 +1,8 @@
-"""Files that another program deletes, renames or replaces while a node uses them."""
+"""Files that another program deletes, renames or replaces while a node uses them.
+
+A `FileGuard` remembers the files that are added to it, and `check` raises if a path no longer
+refers to the same file.
+"""
 
 import shutil
 import subprocess

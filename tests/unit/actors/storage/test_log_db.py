@@ -1,4 +1,13 @@
-"""The log store. Tests of its interface run against both SQLite and the simulator's fake."""
+"""The log store. Tests of its interface run against both SQLite and the simulator's fake.
+
+The genesis entry is the first entry of every log. The INITIAL_CONFIG and BOOTSTRAPPED entries
+follow while a cluster bootstraps. The base is the last entry that was trimmed. The watermark is a
+separately stored lower bound on the log, which reveals lost entries. `replace(index, entries)`
+truncates the log from `index`, unless that is 0, and then appends.
+
+In the SQL schema, `hard` is Raft's hard state, `chk` is a checksum, and `tick` is an entry's
+`cluster_time_ms`, the replicated clock by which leases expire.
+"""
 
 import shutil
 import sqlite3
@@ -200,6 +209,7 @@ def test_commits_do_not_grow_preallocated_wal(tmp_path: Path) -> None:
 
 
 def test_wal_padding_stops_counting_as_pending_after_restart(tmp_path: Path) -> None:
+    """Pending bytes are WAL contents that the next checkpoint copies to the database file."""
     log_store = SqliteLogStore(tmp_path / "log.db")
     log_store.create(HARD_STATE, LOG[:1])
     log_store.preallocate_wal(100 * PAGE_BYTES)
@@ -292,6 +302,7 @@ def test_corrupt_hard_state_is_a_storage_fault(file: Path, statement: str) -> No
 
 @pytest.mark.parametrize(
     ("format_delta", "code", "advice"),
+    # NEWER_NEEDED means that a newer version of dkv is required.
     [(-1, ExitCode.WRONG_DIRECTORY, "dkv restore"), (2, ExitCode.NEWER_NEEDED, "install")],
 )
 def test_another_format_is_refused_with_advice(

@@ -1,4 +1,10 @@
-"""Tests for creating a data directory from a backup."""
+"""Tests for creating a data directory from a backup.
+
+The seed holds the bootstrap settings from which the new cluster's id is derived, including a random
+salt. The restored log is empty and starts after its base position. A disk id is the random id of
+one data directory. The watermark is a separately stored lower bound on the log, which reveals lost
+entries.
+"""
 
 import os
 from collections.abc import Iterator
@@ -59,6 +65,7 @@ def test_restored_directory_passes_start_checks_and_has_all_data(tmp_path: Path)
     assert dict(state.key_index.items()) == dict(replica.state.key_index.items())
     assert state.applied_index == replica.state.applied_index
     assert state.revision >= replica.state.revision + 10**9
+    # `id_sum` is a checksum over the ids of all stored key versions.
     assert (state.state_hash, state.id_sum) == (replica.state.state_hash, replica.state.id_sum)
     assert len(state.sessions) == 0
     for resource in (state_store, log_store, watermark_store, data_directory):

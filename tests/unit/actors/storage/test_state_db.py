@@ -1,6 +1,11 @@
 """The state store. Tests of its interface run against both SQLite and the simulator's fake.
 
 In SQLite, consecutive key versions are packed together into rows called chunks.
+
+A version id combines a revision and a sub-revision, as in `id_at(revision, sub_revision)`. The id
+is 4096 times the revision if the sub-revision is 0. `Meta` is the metadata that each commit stores,
+and its `id_sum`, the sum of all version ids, reveals missing versions. Records are other serialized
+state, such as client sessions. The column `chk` holds a row's checksum.
 """
 
 import sqlite3
@@ -25,7 +30,7 @@ from dkv_actors.storage.state_db import FORMAT, SqliteStateStore
 from tests.support.stores import MemoryStateStore, SimDisk
 
 Reopen = Callable[[], Store]
-DISK_ID = 7
+DISK_ID = 7  # The random id of the node's data directory.
 
 
 def make_version(
@@ -387,6 +392,7 @@ def test_unsupported_format_is_refused(tmp_path: Path, number: int) -> None:
     store.close()
     with pytest.raises(FatalError, match=f"format {number}") as caught:
         SqliteStateStore(tmp_path / "state.db", DISK_ID)
+    # This exit code tells the operator to install a newer version of dkv.
     assert caught.value.exit_code is ExitCode.NEWER_NEEDED
 
 

@@ -14,10 +14,12 @@ from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.state_db import SqliteStateStore
 from dkv_actors.storage.state_writer import STATE_CHECKPOINT_PAGES
 
+# The metadata that each commit stores: the data directory's id, applied index and revision.
 META = Meta(7, 1, revision=1)
 
 
 def make_version(revision: int, value: bytes = b"v") -> Version:
+    """Return the version of the key "k" that was written at this revision."""
     return Version(
         id_at(revision, 0), b"k", value, 1, revision, 0, "anna", 5, 6, id_at(revision - 1, 0)
     )
@@ -106,6 +108,7 @@ def test_commit_is_reported_after_its_checkpoint(
 
 
 def test_unwritten_versions_count_as_pending_bytes(store: SqliteStateStore) -> None:
+    """Pending bytes are the disk space that the store is about to need."""
     before = store.pending_bytes
     store.add(make_version(1, bytes(100_000)))
     # The value needs space twice: in the WAL and in the database file.

@@ -29,12 +29,14 @@ from tests.support.stores import (
     SimDisk,
 )
 
+# The fields are a committed entry's index, term and checksum, the current term, the vote, and
+# optionally the index that each member has acknowledged.
 OLD = Watermark(4, 2, b"checkold", 2, 7)
 NEW = Watermark(9, 3, b"checknew", 3, 0)
 NEWEST = Watermark(10, 3, b"newest!!", 3, 0, ((2**62, 10), (7, 9)))
 
 
-class Slots:
+class WatermarkHarness:
     """Controls a watermark store: `open` reopens it, and `tear` corrupts slot 0 or 1."""
 
     def __init__(self, open_: Callable[[], WatermarkStore], tear: Callable[[int], None]) -> None:
@@ -43,7 +45,7 @@ class Slots:
 
 
 @pytest.fixture(params=["memory", "file"])
-def slots(request: pytest.FixtureRequest, tmp_path: Path) -> Slots:
+def harness(request: pytest.FixtureRequest, tmp_path: Path) -> WatermarkHarness:
     disk = SimDisk()
     path = tmp_path / "watermark"
 
@@ -57,47 +59,47 @@ def slots(request: pytest.FixtureRequest, tmp_path: Path) -> Slots:
         return FileWatermarkStore(path)
 
     if request.param == "file":
-        return Slots(open_file, tear)
-    return Slots(
+        return WatermarkHarness(open_file, tear)
+    return WatermarkHarness(
         lambda: MemoryWatermarkStore(disk), lambda slot: disk.slots.__setitem__(slot, None)
     )
 
 
-def write_and_reopen(slots: Slots, *watermarks: Watermark) -> WatermarkStore:
-    watermark_store = slots.open()
+def write_and_reopen(harness: WatermarkHarness, *watermarks: Watermark) -> WatermarkStore:
+    watermark_store = harness.open()
     watermark_store.read()
     for watermark in watermarks:
         watermark_store.write(watermark)
     watermark_store.close()
-    return slots.open()
+    return harness.open()
 
 
-def test_a_new_watermark_store_is_empty(slots: Slots) -> None:
-    assert slots.open().read() is None
+def test_a_new_watermark_store_is_empty(harness: WatermarkHarness) -> None:
+    assert harness.open().read() is None
 
 
-def test_the_newest_watermark_is_read(slots: Slots) -> None:
-    assert write_and_reopen(slots, OLD).read() == OLD
-    assert write_and_reopen(slots, NEW).read() == NEW
-    assert write_and_reopen(slots, OLD, NEW, NEWEST).read() == NEWEST
+def test_the_newest_watermark_is_read(harness: WatermarkHarness) -> None:
+    assert write_and_reopen(harness, OLD).read() == OLD
+    assert write_and_reopen(harness, NEW).read() == NEW
+    assert write_and_reopen(harness, OLD, NEW, NEWEST).read() == NEWEST
 
 
-def test_write_never_overwrites_only_intact_slot(slots: Slots) -> None:
-    write_and_reopen(slots, OLD, NEW).close()  # OLD goes to slot 1, and NEW to slot 0.
-    slots.tear(0)
-    watermark_store = slots.open()
+def test_write_never_overwrites_only_intact_slot(harness: WatermarkHarness) -> None:
+    write_and_reopen(harness, OLD, NEW).close()  # OLD goes to slot 1, and NEW to slot 0.
+    harness.tear(0)
+    watermark_store = harness.open()
     assert watermark_store.read() == OLD
     watermark_store.write(NEWEST)  # This must overwrite the torn slot.
     watermark_store.close()
-    slots.tear(0)
-    assert slots.open().read() == OLD
+    harness.tear(0)
+    assert harness.open().read() == OLD
 
 
-def test_two_corrupt_slots_read_as_none(slots: Slots) -> None:
-    write_and_reopen(slots, OLD, NEW).close()
-    slots.tear(0)
-    slots.tear(1)
-    assert slots.open().read() is None
+def test_two_corrupt_slots_read_as_none(harness: WatermarkHarness) -> None:
+    write_and_reopen(harness, OLD, NEW).close()
+    harness.tear(0)
+    harness.tear(1)
+    assert harness.open().read() is None
 
 
 @pytest.mark.parametrize("byte", range(0, 72, 5))
@@ -177,6 +179,7 @@ def test_a_power_cut_during_a_write_leaves_the_older_slot() -> None:
     assert MemoryWatermarkStore(disk).read() == OLD
 
 
+# The first log entry holds the cluster's bootstrap settings (the seed) and limits.
 GENESIS = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
 HARD_STATE = HardState(
     DIRECTORY_FORMAT, "n1", 7, False, GENESIS.payload, GENESIS.checksum, term=5, voted_for=7
@@ -185,20 +188,23 @@ WATERMARK = Watermark(*entry_position(GENESIS), 5, 7)
 
 
 def run_startup_checks(
-    slots: Slots, hard_state: HardState, *watermarks: Watermark
+    harness: WatermarkHarness, hard_state: HardState, *watermarks: Watermark
 ) -> start_checks.Recovered:
     """Verify a log that has only its first entry, after writing these watermarks."""
     log_store = MemoryLogStore(SimDisk())
     log_store.create(hard_state, (GENESIS,))
-    return start_checks.verify(log_store, write_and_reopen(slots, *watermarks), Meta(7))
+    return start_checks.verify(log_store, write_and_reopen(harness, *watermarks), Meta(7))
 
 
-def test_log_consistent_with_watermark_is_accepted(slots: Slots) -> None:
-    assert run_startup_checks(slots, HARD_STATE, WATERMARK).last == entry_position(GENESIS)
+def test_log_consistent_with_watermark_is_accepted(harness: WatermarkHarness) -> None:
+    assert run_startup_checks(harness, HARD_STATE, WATERMARK).last == entry_position(GENESIS)
     assert (
-        run_startup_checks(slots, HARD_STATE, WATERMARK._replace(voted_for=0)).start.voted_for == 7
+        run_startup_checks(harness, HARD_STATE, WATERMARK._replace(voted_for=0)).start.voted_for
+        == 7
     )
-    assert run_startup_checks(slots, HARD_STATE, WATERMARK._replace(current_term=4)).start.term == 5
+    assert (
+        run_startup_checks(harness, HARD_STATE, WATERMARK._replace(current_term=4)).start.term == 5
+    )
 
 
 @pytest.mark.parametrize(
@@ -212,38 +218,40 @@ def test_log_consistent_with_watermark_is_accepted(slots: Slots) -> None:
     ],
 )
 def test_a_log_that_contradicts_its_watermark_is_a_fault(
-    slots: Slots, watermark: Watermark, message: str
+    harness: WatermarkHarness, watermark: Watermark, message: str
 ) -> None:
     with pytest.raises(FatalError, match=message) as caught:
-        run_startup_checks(slots, HARD_STATE, watermark)
+        run_startup_checks(harness, HARD_STATE, watermark)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
 
 
-def test_a_log_without_a_readable_watermark_is_a_fault(slots: Slots) -> None:
+def test_a_log_without_a_readable_watermark_is_a_fault(harness: WatermarkHarness) -> None:
     with pytest.raises(FatalError, match="cannot tell whether its log"):
-        run_startup_checks(slots, HARD_STATE)
+        run_startup_checks(harness, HARD_STATE)
 
 
 def test_missing_log_is_not_recreated_if_watermark_has_entries(
-    slots: Slots,
+    harness: WatermarkHarness,
 ) -> None:
     with pytest.raises(FatalError, match="the log is gone"):
         start_checks.create(
-            MemoryLogStore(SimDisk()), write_and_reopen(slots, WATERMARK), HARD_STATE, GENESIS
+            MemoryLogStore(SimDisk()), write_and_reopen(harness, WATERMARK), HARD_STATE, GENESIS
         )
     start_checks.create(
         MemoryLogStore(SimDisk()),
-        write_and_reopen(slots, start_checks.EMPTY_WATERMARK),
+        write_and_reopen(harness, start_checks.EMPTY_WATERMARK),
         HARD_STATE,
         GENESIS,
     )
 
 
 @pytest.mark.parametrize("torn", [None, 0, 1])
-def test_declared_data_loss_is_recorded_in_both_slots(slots: Slots, torn: int | None) -> None:
+def test_declared_data_loss_is_recorded_in_both_slots(
+    harness: WatermarkHarness, torn: int | None
+) -> None:
     disk = SimDisk()
     log_store = MemoryLogStore(disk)
-    watermark_store = write_and_reopen(slots, WATERMARK)
+    watermark_store = write_and_reopen(harness, WATERMARK)
     log_store.create(HARD_STATE, (GENESIS,))
     watermark_store.read()
     space = MemoryDiskSpace(disk)
@@ -253,7 +261,7 @@ def test_declared_data_loss_is_recorded_in_both_slots(slots: Slots, torn: int | 
         log.handle([DeclareDataLost(1, "lost what it had acknowledged")], Instant(0, 0))
     watermark_store.close()
     if torn is not None:
-        slots.tear(torn)
+        harness.tear(torn)
     with pytest.raises(FatalError) as caught:
-        start_checks.verify(log_store, slots.open(), Meta(7))
+        start_checks.verify(log_store, harness.open(), Meta(7))
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT

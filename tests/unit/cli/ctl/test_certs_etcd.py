@@ -1,4 +1,7 @@
-"""Tests for the X.509 certificates that `dkvctl certs` issues for the etcd port."""
+"""Tests for the X.509 certificates that `dkvctl certs` issues for the etcd port.
+
+The etcd port is the process that serves the etcd API. `--lock` encrypts a key with a passphrase.
+"""
 
 import stat
 import subprocess
@@ -100,6 +103,7 @@ def test_expiring_certificates_are_renewed_and_ca_keeps_its_key(
 def test_reissued_certificate_starts_after_revocation(
     certs: CertsCli, args: tuple[str, ...]
 ) -> None:
+    # A revocation covers serial numbers up to this one, which are issue times in milliseconds.
     serial = time.time_ns() // 1_000_000 - 5_000
     append_revocations(certs.path, [RevocationRecord("admin", serial, None)])
     assert files_changed_by(certs, *args) == {"admin.etcd.crt", "admin.etcd.key"}

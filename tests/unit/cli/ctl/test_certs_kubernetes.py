@@ -1,4 +1,8 @@
-"""Tests for `dkvctl certs kubernetes`, which prints certificates as Kubernetes Secrets."""
+"""Tests for `dkvctl certs kubernetes`, which prints certificates as Kubernetes Secrets.
+
+The trust file holds the CA's public key and the server certificates that clients accept. `--lock`
+encrypts a key with a passphrase.
+"""
 
 import re
 from pathlib import Path

@@ -1,4 +1,7 @@
-"""Output and exit codes of the `dkvctl` commands for keys, transactions, leases and history."""
+"""Output and exit codes of the `dkvctl` commands for keys, transactions, leases and history.
+
+`Exit.FAILED` is the exit code for a condition that does not hold, such as an expected revision.
+"""
 
 import json
 import shlex
@@ -281,6 +284,7 @@ def test_key_is_reverted_unless_its_lease_has_expired(ctl: Ctl) -> None:
 
 def test_missing_program_is_reported_before_any_waiting(ctl: Ctl) -> None:
     for line in ("lock k", "elect k", "watch k"):
+        # As in shells, the exit codes distinguish a missing from a non-executable program.
         ctl.run(f"{line} -- no-such-program", Exit.NO_PROGRAM)
         ctl.run(f"{line} -- /etc/passwd", Exit.NOT_STARTED)
 

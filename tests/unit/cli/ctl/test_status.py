@@ -1,4 +1,8 @@
-"""The rows that `dkvctl status --actors` builds from a node's status."""
+"""The rows that `dkvctl status --actors` builds from a node's status.
+
+A node has four actors: gateway (serves clients), consensus, log and "machine" (the state machine).
+A turn is one call of an actor with a batch of messages.
+"""
 
 from typing import Any
 

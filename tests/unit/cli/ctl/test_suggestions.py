@@ -21,16 +21,18 @@ def _option_names(command: str) -> set[str]:
     return {"--help"} | {name for param in COMMANDS[command].params for name in param.opts}
 
 
-@pytest.mark.parametrize(("spelling", "suggestion"), EQUIVALENTS.items())
-def test_foreign_syntax_is_rejected_with_a_valid_suggestion(spelling: str, suggestion: str) -> None:
-    stderr = _get_usage_error(spelling)
+@pytest.mark.parametrize(("foreign_syntax", "suggestion"), EQUIVALENTS.items())
+def test_foreign_syntax_is_rejected_with_a_valid_suggestion(
+    foreign_syntax: str, suggestion: str
+) -> None:
+    stderr = _get_usage_error(foreign_syntax)
     assert "No such " in stderr
-    assert stderr.endswith(f"Instead of `{spelling}`, use: {suggestion}\n")
+    assert stderr.endswith(f"Instead of `{foreign_syntax}`, use: {suggestion}\n")
     command = " ".join(takewhile(str.isalpha, takewhile(str.islower, suggestion.split())))
     options = {word for word in suggestion.split() if word.startswith("-")}
     assert options <= _option_names(command or "dkvctl get")
-    if spelling.startswith("-"):
-        assert [name for name in COMMANDS if spelling in _option_names(name)] == []
+    if foreign_syntax.startswith("-"):
+        assert [name for name in COMMANDS if foreign_syntax in _option_names(name)] == []
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,7 @@
-"""How `dkvctl tail` merges the logs of several nodes, and how `dkvctl top` computes rates."""
+"""How `dkvctl tail` merges the logs of several nodes, and how `dkvctl top` computes rates.
+
+In the JSON output of `tail`, the field "words" holds the message of an event.
+"""
 
 import json
 from typing import Any
@@ -154,6 +157,9 @@ def make_status(
     name: str, pid: int, commands: int, busy_us: int, applied: int = 90, write_histogram: Any = None
 ) -> Any:
     """Build a node's status. `write_histogram` counts latencies in power-of-two buckets."""
+    # The status has a section for each of the node's actors; "machine" is the state machine.
+    # "letters" counts an actor's messages, "turns" counts the batches in which it handled them, and
+    # "took" holds the latency histograms.
     counters = {"turns": commands, "letters": 3 * commands, "busy_us": busy_us}
     common = {"counters": counters}
     return {
@@ -249,5 +255,5 @@ def test_screen_fits_80_columns_without_truncation() -> None:
 
 
 def test_sizes_have_three_digits_at_most() -> None:
-    sizes = [top._format_size(n) for n in (0, 999, 1_000, 12_345_678, 999_600, 2 * 10**15)]
+    sizes = [top._format_si(n) for n in (0, 999, 1_000, 12_345_678, 999_600, 2 * 10**15)]
     assert sizes == ["0", "999", "1.0k", "12M", "1.0M", "2000T"]

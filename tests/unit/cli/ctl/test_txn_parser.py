@@ -1,4 +1,8 @@
-"""Parsing the comparisons and operations of `dkvctl txn`."""
+"""Parsing the comparisons and operations of `dkvctl txn`.
+
+The client's `If` and `Do` build comparisons and operations. `--stamp` appends a unique, increasing
+suffix to the key. Lease ids are hexadecimal.
+"""
 
 import click
 import pytest

@@ -1,4 +1,9 @@
-"""`dkvctl` without a cluster: usage errors, saved contexts and exit codes."""
+"""`dkvctl` without a cluster: usage errors, saved contexts and exit codes.
+
+A context is a saved set of endpoints and credentials, as in kubectl. `Exit.FAILED` is the exit code
+for a condition that does not hold, such as an expected revision. `Exit.OUTCOME_UNKNOWN` means that
+a write may or may not have been applied.
+"""
 
 import json
 import re

@@ -13,6 +13,7 @@ from dkv_cli.node.main import dkv
 @pytest.mark.parametrize(
     ("command_line", "variable", "parameter", "value"),
     [
+        # FORM, FOLDER and MADE are the names that these parameters had in version 0.4.
         ("inspect data", "DKV_INSPECT_FORM", "output_format", "json"),
         ("local", "DKV_LOCAL_FOLDER", "directory", "cluster"),
         ("recover data", "DKV_RECOVER_MADE", "new_directory", "recovered"),

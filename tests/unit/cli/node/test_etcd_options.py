@@ -1,4 +1,8 @@
-"""Tests for `--listen-etcd` and the related options of `dkv`."""
+"""Tests for `--listen-etcd` and the related options of `dkv`.
+
+The options configure the etcd port, a child process that serves the etcd API. An open port
+(`--etcd-open`) does not authenticate its clients.
+"""
 
 import sys
 from pathlib import Path

@@ -1,4 +1,8 @@
-"""Tests for converting the options and environment variables of `dkv` to node settings."""
+"""Tests for converting the options and environment variables of `dkv` to node settings.
+
+A member is written as NAME[=HOST[:PEER_PORT[/CLIENT_PORT]]]. Contacts are the client addresses of
+other nodes, through which this node may join.
+"""
 
 from pathlib import Path
 
@@ -113,4 +117,5 @@ def test_options_do_not_clash_with_kubernetes_variables() -> None:
 def test_options_determine_single_node_bootstrap(
     monkeypatch: pytest.MonkeyPatch, args: str, bootstraps_alone: bool
 ) -> None:
+    """`bootstraps_alone` is whether an empty data directory would start a single-node cluster."""
     assert parse_settings(monkeypatch, *args.split()).raft.bootstraps_alone is bootstraps_alone

@@ -1,4 +1,10 @@
-"""Tests for `dkv recover`, which salvages data after a permanent loss of quorum."""
+"""Tests for `dkv recover`, which salvages data after a permanent loss of quorum.
+
+A survivor is the summary of one intact data directory. The watermark is a separately stored lower
+bound on the log, which reveals lost entries. The genesis entry is the first entry of every log. It
+holds the seed: the bootstrap settings from which the cluster id is derived. `--salt` gives all
+recovered members the same new cluster id.
+"""
 
 import fcntl
 import hashlib
@@ -108,9 +114,9 @@ class Log(NamedTuple):
         return entries
 
 
-SHORT = Log((1, 1, 1), committed=3, applied=3)
-LONG = Log((1, 1, 1, 2, 0), committed=3, applied=2)
-STALE = Log((1, 1, 1, 1, 1, 1, 1), committed=4, applied=4)  # Longer, but in an older term.
+SHORT_LOG = Log((1, 1, 1), committed=3, applied=3)
+LONG_LOG = Log((1, 1, 1, 2, 0), committed=3, applied=2)
+STALE_LOG = Log((1, 1, 1, 1, 1, 1, 1), committed=4, applied=4)  # Longer, but in an older term.
 
 
 def create_directory(directory: Path, log: Log) -> Path:
@@ -168,13 +174,13 @@ def measure_loss(directory: Path, chosen: Log, best: Log) -> Loss:
 
 
 def test_logs_are_compared_by_term_then_length(tmp_path: Path) -> None:
-    assert measure_loss(tmp_path / "1", SHORT, LONG) == Loss(
+    assert measure_loss(tmp_path / "1", SHORT_LOG, LONG_LOG) == Loss(
         common_index=4, entries=2, revisions=2, divergent_entries=0
     )
-    assert measure_loss(tmp_path / "2", STALE, LONG) == Loss(
+    assert measure_loss(tmp_path / "2", STALE_LOG, LONG_LOG) == Loss(
         common_index=4, entries=2, revisions=2, divergent_entries=4
     )
-    assert measure_loss(tmp_path / "3", SHORT, STALE) == Loss(
+    assert measure_loss(tmp_path / "3", SHORT_LOG, STALE_LOG) == Loss(
         common_index=4, entries=4, revisions=4, divergent_entries=0
     )
 
@@ -183,12 +189,12 @@ def test_logs_without_overlap_are_compared_by_commit_index(
     tmp_path: Path,
 ) -> None:
     with (
-        copy_data_directory(create_directory(tmp_path / "a", SHORT)) as copy,
+        copy_data_directory(create_directory(tmp_path / "a", SHORT_LOG)) as copy,
         replay_directory(copy) as (short, _state),
     ):
         pass
     with (
-        copy_data_directory(create_directory(tmp_path / "b", LONG)) as copy,
+        copy_data_directory(create_directory(tmp_path / "b", LONG_LOG)) as copy,
         replay_directory(copy) as (long, _state),
     ):
         pass
@@ -213,8 +219,8 @@ def test_describe_loss() -> None:
 
 
 def test_comparison_does_not_modify_directories(tmp_path: Path) -> None:
-    dir_a = create_directory(tmp_path / "a", SHORT)
-    dir_b = create_directory(tmp_path / "b", LONG)
+    dir_a = create_directory(tmp_path / "a", SHORT_LOG)
+    dir_b = create_directory(tmp_path / "b", LONG_LOG)
     before = hash_files(dir_a), hash_files(dir_b)
     result = run_recover(dir_a, dir_b)
     assert result.exit_code == 0, result.output
@@ -229,8 +235,8 @@ def test_comparison_does_not_modify_directories(tmp_path: Path) -> None:
 
 
 def test_backup_includes_uncommitted_entries(tmp_path: Path) -> None:
-    dir_a = create_directory(tmp_path / "a", SHORT)
-    dir_b = create_directory(tmp_path / "b", LONG)
+    dir_a = create_directory(tmp_path / "a", SHORT_LOG)
+    dir_b = create_directory(tmp_path / "b", LONG_LOG)
     file = tmp_path / "f"
     result = run_recover(dir_a, dir_b, "--save", file)
     assert result.exit_code == 0, result.output
@@ -246,7 +252,7 @@ def test_backup_includes_uncommitted_entries(tmp_path: Path) -> None:
 
 
 def test_restored_members_form_one_new_cluster(tmp_path: Path) -> None:
-    dir_b = create_directory(tmp_path / "b", LONG)
+    dir_b = create_directory(tmp_path / "b", LONG_LOG)
     file = tmp_path / "f"
     (tmp_path / "n1").mkdir()
     cluster_options = (
@@ -295,7 +301,7 @@ def test_contradictory_options_are_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, extra_args: list[str], message: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    result = run_recover(create_directory(tmp_path / "a", SHORT), *extra_args)
+    result = run_recover(create_directory(tmp_path / "a", SHORT_LOG), *extra_args)
     assert isinstance(result.exception, Misconfigured)
     assert message in str(result.exception)
     assert [path.name for path in tmp_path.iterdir()] == ["a"]
@@ -303,15 +309,15 @@ def test_contradictory_options_are_rejected(
 
 def test_directories_of_different_clusters_are_rejected(tmp_path: Path) -> None:
     result = run_recover(
-        create_directory(tmp_path / "a", SHORT),
-        create_directory(tmp_path / "b", SHORT._replace(token="another")),
+        create_directory(tmp_path / "a", SHORT_LOG),
+        create_directory(tmp_path / "b", SHORT_LOG._replace(token="another")),
     )
     assert "to different clusters" in str(result.exception)
 
 
 def test_directories_of_recreated_cluster_are_rejected(tmp_path: Path) -> None:
     old, new, lagging = (
-        create_directory(tmp_path / name, SHORT._replace(nonce=nonce))
+        create_directory(tmp_path / name, SHORT_LOG._replace(nonce=nonce))
         for name, nonce in (("a", b"earlier."), ("b", b"present."), ("c", b""))
     )
     assert "to different clusters" in str(run_recover(old, new).exception)
@@ -322,9 +328,10 @@ def test_directories_of_recreated_cluster_are_rejected(tmp_path: Path) -> None:
 def test_uncommitted_revisions_are_recorded_as_gap(
     tmp_path: Path, committed: int, gaps: tuple[Gap, ...]
 ) -> None:
+    """A gap is a range of revisions that the recovered cluster rejects as compacted."""
     file = tmp_path / "backup"
     run_recover(
-        create_directory(tmp_path / "a", STALE._replace(committed=committed)), "--save", file
+        create_directory(tmp_path / "a", STALE_LOG._replace(committed=committed)), "--save", file
     )
     summary = verify_backup(open_backup(file.read_bytes()))
     assert summary.keys == 7
@@ -332,10 +339,10 @@ def test_uncommitted_revisions_are_recorded_as_gap(
 
 
 def test_locked_directory_is_rejected(tmp_path: Path) -> None:
-    dir_a = create_directory(tmp_path / "a", SHORT)
+    dir_a = create_directory(tmp_path / "a", SHORT_LOG)
     with (dir_a / "lock").open("rb") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        result = run_recover(create_directory(tmp_path / "b", LONG), dir_a)
+        result = run_recover(create_directory(tmp_path / "b", LONG_LOG), dir_a)
     assert isinstance(result.exception, FatalError)
     assert result.exception.exit_code is ExitCode.LOCKED
     assert str(dir_a) in str(result.exception)
@@ -344,8 +351,8 @@ def test_locked_directory_is_rejected(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ["log.db", "state.db", "watermark"])
 def test_corrupt_directory_is_reported_and_never_chosen(tmp_path: Path, name: str) -> None:
     """The corrupt directory may have had newer data, so using another one requires --from."""
-    dir_a = create_directory(tmp_path / "a", SHORT)
-    dir_b = create_directory(tmp_path / "b", LONG)
+    dir_a = create_directory(tmp_path / "a", SHORT_LOG)
+    dir_b = create_directory(tmp_path / "b", LONG_LOG)
     file = tmp_path / "f"
     data = bytearray((dir_b / name).read_bytes())
     data[:] = bytes(len(data)) if name == "watermark" else data.replace(b"k2", b"k0")
@@ -375,7 +382,7 @@ def test_joining_node_without_data_cannot_be_recovered(tmp_path: Path) -> None:
     )
     for resource in (log_store, watermark_store, state_store, data_directory):
         resource.close()
-    dir_b = create_directory(tmp_path / "b", SHORT)
+    dir_b = create_directory(tmp_path / "b", SHORT_LOG)
     assert f"The newest data: {dir_b}" in run_recover(tmp_path / "a", dir_b).output
     result = run_recover(tmp_path / "a", "--save", tmp_path / "f")
     assert "not received any data yet" in str(result.exception)
@@ -387,7 +394,7 @@ def test_unapplied_access_rules_are_recovered(tmp_path: Path) -> None:
     old = tmp_path / "old"
     new = tmp_path / "new"
     file = tmp_path / "a.dkv"
-    create_directory(old, SHORT._replace(nonce=b"n" * 8, admin_ops=ops))
+    create_directory(old, SHORT_LOG._replace(nonce=b"n" * 8, admin_ops=ops))
     cluster_options = "--name=n1", "--initial-cluster=n1=h:1", "--insecure"
     assert (
         "access      1 grant, 1 revocation"

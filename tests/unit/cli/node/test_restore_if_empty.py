@@ -1,4 +1,9 @@
-"""Tests for `dkv restore --if-empty`, which runs before every start of a pod."""
+"""Tests for `dkv restore --if-empty`, which runs before every start of a pod.
+
+The command restores only before the deadline in `--until`, so that a member that later loses its
+disk does not return with old data. The files of a node are log.db, state.db and `watermark`, which
+records how long the log must be.
+"""
 
 import os
 import shutil
@@ -34,8 +39,8 @@ def build_backup(value: bytes) -> bytes:
 
 
 ONE_KEY_BACKUP = build_backup(b"v")
-SOON = until_option(12)
-PAST = until_option(-1)
+UNTIL_SOON = until_option(12)
+UNTIL_PAST = until_option(-1)
 INVALID_BACKUP = b"no backup"
 
 
@@ -60,6 +65,7 @@ def run_restore(
 
 
 def read_seed(directory: Path) -> ClusterSeed:
+    """Return the bootstrap settings in the first log entry, which determine the cluster id."""
     seed, _limits = read_genesis(read_genesis_entry(directory))
     return seed
 
@@ -67,9 +73,9 @@ def read_seed(directory: Path) -> ClusterSeed:
 def test_cluster_id_depends_on_backup_and_deadline(tmp_path: Path) -> None:
     make_certificates(tmp_path / "certs", ())
     cases = {
-        "a/dkv-0": (SOON, ONE_KEY_BACKUP),
-        "a/dkv-1": (SOON, ONE_KEY_BACKUP),
-        "b/dkv-1": (SOON, build_backup(b"w")),
+        "a/dkv-0": (UNTIL_SOON, ONE_KEY_BACKUP),
+        "a/dkv-1": (UNTIL_SOON, ONE_KEY_BACKUP),
+        "b/dkv-1": (UNTIL_SOON, build_backup(b"w")),
         "c/dkv-1": (until_option(2), ONE_KEY_BACKUP),
     }
     for directory, (until, data) in cases.items():
@@ -83,34 +89,35 @@ def test_cluster_id_depends_on_backup_and_deadline(tmp_path: Path) -> None:
 
 def test_restore_skips_existing_data_and_non_initial_members(tmp_path: Path) -> None:
     directory = tmp_path / "dkv-0"
-    run_restore(directory, SOON)
+    run_restore(directory, UNTIL_SOON)
     disk_id = read_disk_id(directory)
-    for until in (SOON, PAST, until_option(1_000)):
+    for until in (UNTIL_SOON, UNTIL_PAST, until_option(1_000)):
         assert "has a node's data" in run_restore(directory, until, data=INVALID_BACKUP)
     assert read_disk_id(directory) == disk_id
-    assert "no founder" in run_restore(tmp_path / "dkv-3", SOON, data=INVALID_BACKUP)
+    # The message calls an initial member a founder.
+    assert "no founder" in run_restore(tmp_path / "dkv-3", UNTIL_SOON, data=INVALID_BACKUP)
     assert not (tmp_path / "dkv-3").exists()
 
 
 @pytest.mark.parametrize("remaining_file", ["log.db", "state.db", "watermark"])
 def test_partial_node_data_is_never_replaced(tmp_path: Path, remaining_file: str) -> None:
     directory = tmp_path / "dkv-0"
-    run_restore(directory, SOON)
+    run_restore(directory, UNTIL_SOON)
     for path in list_node_files(directory):
         if path.name != remaining_file:
             path.unlink()
-    assert "has a node's data" in run_restore(directory, SOON)
+    assert "has a node's data" in run_restore(directory, UNTIL_SOON)
     assert (directory / remaining_file).exists()
 
 
 def test_lost_disk_is_restored_only_with_new_deadline(tmp_path: Path) -> None:
     directory = tmp_path / "dkv-1"
-    assert "`dkvctl member replace dkv-1`" in run_restore(directory, PAST)
+    assert "`dkvctl member replace dkv-1`" in run_restore(directory, UNTIL_PAST)
     assert not directory.exists()
     with closing(DataDirectory(directory)) as data_directory:  # As a node that waits to join.
         data_directory.log_store().close()
         data_directory.watermark_store().close()
-    assert "1 key" in run_restore(directory, SOON)
+    assert "1 key" in run_restore(directory, UNTIL_SOON)
 
 
 def test_truncated_or_interrupted_restore_counts_as_empty(
@@ -119,11 +126,11 @@ def test_truncated_or_interrupted_restore_counts_as_empty(
     directory = tmp_path / "dkv-0"
     for truncated in (b"", ONE_KEY_BACKUP[:-1]):
         with pytest.raises(BackupError):
-            run_restore(directory, SOON, data=truncated)
+            run_restore(directory, UNTIL_SOON, data=truncated)
         assert not directory.exists()
-    run_restore(tmp_path / "dkv-1", SOON)
+    run_restore(tmp_path / "dkv-1", UNTIL_SOON)
     directory.mkdir()
-    for until, output in ((PAST, "has passed"), (SOON, "1 key")):
+    for until, output in ((UNTIL_PAST, "has passed"), (UNTIL_SOON, "1 key")):
         shutil.copy(tmp_path / "dkv-1" / "state.db", directory)
         (directory / "unfinished").touch()
         assert output in run_restore(directory, until)
@@ -134,7 +141,7 @@ def test_truncated_or_interrupted_restore_counts_as_empty(
     [
         ((), "need each other"),
         ((until_option(MAX_RESTORE_AHEAD_HOURS + 12),), "hours ahead"),
-        ((SOON, "--salt=" + "0" * 32), "excludes --salt"),
+        ((UNTIL_SOON, "--salt=" + "0" * 32), "excludes --salt"),
     ],
     ids=["no time", "a distant time", "a salt"],
 )
@@ -152,11 +159,11 @@ def test_stale_unfinished_marker_does_not_delete_node_data(
 ) -> None:
     """A node can start and store data in a directory that has only the `unfinished` marker."""
     directory = tmp_path / "dkv-0"
-    run_restore(directory, SOON)
+    run_restore(directory, UNTIL_SOON)
     (directory / "unfinished").touch()
     (directory / missing_file).unlink(missing_ok=True)
     state = (directory / "state.db").read_bytes()
-    assert "has a node's data" in run_restore(directory, SOON)
+    assert "has a node's data" in run_restore(directory, UNTIL_SOON)
     with pytest.raises(Misconfigured, match="is a node's data directory already"):
         restore_sample(directory)
     assert (directory / "state.db").read_bytes() == state

@@ -23,7 +23,8 @@ def restore_and_read_limits(directory: Path, *args: str, **variables: str) -> Cl
     arguments = [str(directory / "backup"), *member_options, *args]
     result = CliRunner().invoke(restore, arguments, env=variables, catch_exceptions=False)
     assert result.exit_code == 0, result.output
-    _seed, limits = read_genesis(read_genesis_entry(directory / "n1"))
+    # The first log entry, the genesis entry, holds the cluster's limits.
+    _bootstrap_settings, limits = read_genesis(read_genesis_entry(directory / "n1"))
     assert f"--value-bytes-max {limits.value_bytes_max} " in result.output
     return limits
 

@@ -64,6 +64,7 @@ def test_replacement_is_promoted_before_removal_unless_it_reuses_the_name() -> N
 
 def test_writes_stop_without_a_quorum() -> None:
     last = _step_to_json(preview.plan_removal(make_member_list(THREE_VOTERS, ("n3",)), "n2")[-1])
+    # The JSON fields state whether writes are possible, and how many failures are tolerated.
     assert (last["writes"], last["survives"]) == (False, 0)
 
 
@@ -106,6 +107,7 @@ def test_change_is_rejected_while_another_is_pending() -> None:
         ("leader", "is a member already", "votes already", ""),
         ("voter", "is a member already", "votes already", ""),
         ("learner", "", "", ""),
+        # An invited member has been added by an operator, but its node has not joined yet.
         ("invited", "", "has not joined yet", ""),
         ("", "", "is not a member; the members are n1, n2, n3", "is not a member"),
     ],

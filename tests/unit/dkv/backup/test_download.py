@@ -8,18 +8,20 @@ from dkv.limits import MAX_SUB_REVISIONS
 
 
 def test_progress_excludes_revisions_skipped_by_a_restore() -> None:
+    # A restored cluster skips a range of revisions, called a gap. 100 revisions remain here.
     gap_end = 10**14
     metadata = {"cluster": b"", "index": 1, "revision": gap_end + 60, "compacted": 0}
     metadata["gaps"] = [(41, gap_end)]
     version = (0,) * len(Version.__struct_fields__)
-    first, *rest = [
+    # A backup arrives in parts. "of" holds its metadata, and "next" the position to resume from.
+    first_part, *other_parts = [
         {"of": metadata, "versions": [version], "next": revision * MAX_SUB_REVISIONS}
         for revision in (20, gap_end + 10, gap_end + 60)
     ]
     kv = Mock()
-    kv.snapshot_part.side_effect = [*rest, {"versions": []}]
+    kv.snapshot_part.side_effect = [*other_parts, {"versions": []}]
     on_progress = Mock()
-    list(fetch_versions(kv, first, on_progress))
+    list(fetch_versions(kv, first_part, on_progress))
     assert [call.args[1:] for call in on_progress.call_args_list] == [
         (20, 100),
         (50, 100),

@@ -1,4 +1,9 @@
-"""Tests for writing backup files and detecting corruption in them."""
+"""Tests for writing backup files and detecting corruption in them.
+
+A backup consists of a format line, a header, batches of key versions, and a trailer with a hash.
+The header's `row_sum` is the sum of all version ids, and reveals missing versions. Cluster time is
+the replicated clock in log entries, by which leases and sessions expire.
+"""
 
 import io
 import math
@@ -26,13 +31,14 @@ from dkv.packing import pack, unpack
 from tests.support.replica import Replica
 
 FIRST_LINE_BYTES = len(b"dkv-backup 2\n")
-CLUSTER = bytes(range(16))
+CLUSTER_ID = bytes(range(16))
 
 
 def build_replica() -> Replica:
     """Build a store with overwritten, deleted, recreated and binary keys, and a range delete."""
     replica = Replica()
-    replica.state.incarnation = Incarnation(CLUSTER)
+    # The incarnation is the cluster's identity from its bootstrap until it is restored.
+    replica.state.incarnation = Incarnation(CLUSTER_ID)
     replica.cluster_time_ms = 70
     replica.session()
     for key in (b"a", b"b", b"c", b"\xff"):
@@ -68,7 +74,7 @@ def test_backup_round_trip() -> None:
     summary = verify(BACKUP)
     replica = build_replica()
     assert summary.header == build_header(replica)
-    assert (summary.header.cluster, summary.header.sessions) == (CLUSTER, 1)
+    assert (summary.header.cluster, summary.header.sessions) == (CLUSTER_ID, 1)
     assert (summary.header.index, summary.header.revision) == (8, 7)
     assert (summary.versions, summary.keys, summary.cluster_time_ms, summary.size) == (
         8,
@@ -246,6 +252,7 @@ def test_leased_keys_require_leases_field_in_header() -> None:
 
     replica = build_replica()
     versions = [replace(v, lease=7) for v in replica.state.store.scan(0)]
+    # Orphans are keys whose lease is not in the backup.
     assert save_backup(io.BytesIO(), build_header(replica), [versions]).orphans == (
         b"a",
         b"b",

@@ -1,4 +1,8 @@
-"""Two sample statuses of one node, from before and after a benchmark."""
+"""Two sample statuses of one node, from before and after a benchmark.
+
+A node has four actors: gateway (serves clients), consensus, log and "machine" (the state machine).
+A turn is one call of an actor with a batch of messages.
+"""
 
 from typing import Any
 

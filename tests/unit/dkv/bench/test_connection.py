@@ -1,4 +1,11 @@
-"""Tests of `LoadConnection` against a fake node, over a real socket."""
+"""Tests of `LoadConnection` against a fake node, over a real socket.
+
+`fill` sends operations until `capacity` is used up, and `move` switches to another node. A client
+authenticates by sending its certificate in a `present` operation. In an error on the wire, "words"
+is the message and "place" is the index of the failed operation. A session deduplicates puts by
+sequence number: each message has the number of its first put, and the lowest number that still
+awaits a reply.
+"""
 
 from collections.abc import Iterator
 from itertools import cycle
@@ -71,7 +78,7 @@ class FakeNode:
         return NodeSocket(self._context, Resolver(), address, None, -1)
 
     def receive(self) -> RequestMessage:
-        """The next message."""
+        """Wait for the next request message, and return it."""
         self._sender, frame = self._router.recv_multipart()
         _number, message = read_message(frame)
         assert isinstance(message, RequestMessage)
@@ -83,9 +90,9 @@ class FakeNode:
         assert self.connection.socket.poll(10_000)
         self.connection.read()
 
-    def reply(self, message: RequestMessage, *results: Any, place: int = 0) -> None:
-        """Send the results of the message's operations from index `place` on."""
-        self.send(pack((PROTOCOL_VERSION, (message.id, place, None, 4, results))))
+    def reply(self, message: RequestMessage, *results: Any, op_index: int = 0) -> None:
+        """Send the results of the message's operations from `op_index` on."""
+        self.send(pack((PROTOCOL_VERSION, (message.id, op_index, None, 4, results))))
 
     def reject(self, message: RequestMessage, *errors: dict[str, Any], results: Any = ()) -> None:
         self.send(pack((PROTOCOL_VERSION, (message.id, 0, errors, 4, results))))
@@ -134,7 +141,7 @@ def test_gets_accept_partial_replies(node: FakeNode) -> None:
     connection = node.open(puts=False, batch_size=4, capacity=4)
     connection.fill()
     sent = node.receive()
-    node.reply(sent, GET_RESULT, place=3)
+    node.reply(sent, GET_RESULT, op_index=3)
     node.reply(sent, GET_RESULT, GET_RESULT)
     assert (node.counts.gets.count, connection.capacity) == (3, 3)
     connection.move(now_us())

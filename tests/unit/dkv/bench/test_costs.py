@@ -1,4 +1,9 @@
-"""Costs per operation, from two statuses of a node and the number of operations."""
+"""Costs per operation, from two statuses of a node and the number of operations.
+
+A node has four actors: gateway (serves clients), consensus, log and "machine" (the state machine).
+A turn is one call of an actor with a batch of messages. `cost.us` is the CPU time per operation in
+microseconds.
+"""
 
 from copy import deepcopy
 

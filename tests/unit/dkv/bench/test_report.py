@@ -11,9 +11,10 @@ from dkv.formatting.text import format_duration
 from dkv_cli.ctl.bench_report import format_histogram, format_report, report_to_json
 from tests.unit.dkv.bench.statuses import AFTER, BEFORE
 
-PLAN: dict[str, Any] = {"outstanding": 4, "clients": 2, "single": True}
+# "outstanding" is the number of operations in flight, and "single" disables batching.
+BENCH_OPTIONS: dict[str, Any] = {"outstanding": 4, "clients": 2, "single": True}
 
-EXPECTED = """\
+EXPECTED_REPORT = """\
 30 operations in 2.00 s: 15 per second (4 at a time on 2 connections, one per message)
       per second    mean     p50      p90      p99    p99.9      max
 puts          10  370 us  100 us  1.00 ms  1.00 ms  1.00 ms  1.00 ms
@@ -80,12 +81,13 @@ def build_measurement(**changes: Any) -> Measurement:
 
 
 def render(measurement: Measurement, *, stages: bool = False) -> str:
-    return format_report(report_to_json(PLAN, measurement), measurement, stages=stages)
+    """Return the text report. `stages` adds statistics on the components of each node."""
+    return format_report(report_to_json(BENCH_OPTIONS, measurement), measurement, stages=stages)
 
 
 def test_text_report() -> None:
     text = render(build_measurement())
-    assert text == EXPECTED.rstrip()
+    assert text == EXPECTED_REPORT.rstrip()
 
 
 def test_errors_and_unknown_outcomes_are_printed_at_the_end() -> None:
@@ -105,7 +107,7 @@ def test_a_run_without_operations_does_not_divide_by_zero() -> None:
     empty = build_measurement(
         seconds=0.0, puts=LatencyHistogram(), gets=LatencyHistogram(), total_puts=0, total_gets=0
     )
-    record = report_to_json(PLAN, empty)
+    record = report_to_json(BENCH_OPTIONS, empty)
     assert (record["per_second"], record["client_us"]["thread"]) == (0.0, None)
     assert "0 operations" in render(empty, stages=True)
 

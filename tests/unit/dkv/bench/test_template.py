@@ -1,4 +1,8 @@
-"""Tests that the load generator's pre-encoded messages pass the node's decoder."""
+"""Tests that the load generator's pre-encoded messages pass the node's decoder.
+
+A session deduplicates writes. A message carries the session id, the sequence number of its first
+write, and the lowest sequence number that still awaits a reply.
+"""
 
 from typing import Any
 
@@ -34,12 +38,18 @@ def decode_message(frame: bytes) -> tuple[Any, ...]:
 
 @given(st.binary(max_size=300), st.lists(st.integers(0, 99_999_999), min_size=1), NUMBERS, NUMBERS)
 def test_a_message_of_puts_has_the_expected_fields(
-    value: bytes, numbers: list[int], session: int, first: int
+    value: bytes, numbers: list[int], session: int, first_sequence: int
 ) -> None:
     template = build_template("put", format_key(PREFIX, 1), value=value)
     keys = [format_key(PREFIX, number) for number in numbers]
-    fields = decode_message(template.build_message(7, session, first, 1, 70_000, keys))
-    assert fields == (session, first, 1, 70_000, tuple(("put", key, value) for key in keys))
+    fields = decode_message(template.build_message(7, session, first_sequence, 1, 70_000, keys))
+    assert fields == (
+        session,
+        first_sequence,
+        1,
+        70_000,
+        tuple(("put", key, value) for key in keys),
+    )
 
 
 @pytest.mark.parametrize("count", [1, 15, 16, 1024])

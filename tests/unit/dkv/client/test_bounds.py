@@ -46,6 +46,8 @@ def test_watch_does_not_join_poll_more_than_1000_revisions_behind() -> None:
     async def joins_poll(lag: int) -> bool:
         polls = SharedPolls()
         spec = WatchSpec(b"", b"", None, previous=False, wait_ms=1)
+        # A `_Fetch` is a poll in flight. A cursor is a position in the history, which advances by
+        # MAX_SUB_REVISIONS per revision.
         poll = _Fetch(asyncio.Event().wait())
         poll.watch_count = 1
         polls.add(spec, Cursor(b"cluster", MAX_SUB_REVISIONS), poll)

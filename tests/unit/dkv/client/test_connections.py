@@ -1,4 +1,8 @@
-"""Client connections over real sockets: reconnecting, and discovering and dropping endpoints."""
+"""Client connections over real sockets: reconnecting, and discovering and dropping endpoints.
+
+The engine holds a client's connections, credentials and pending calls. `pin=True` restricts it to
+the configured endpoints, and `release` closes its sockets.
+"""
 
 import time
 from collections.abc import Callable, Iterator

@@ -1,4 +1,8 @@
-"""Programs written for version 0.4 still work. Renamed methods and keywords emit a warning."""
+"""Programs written for version 0.4 still work. Renamed methods and keywords emit a warning.
+
+The old names are `level` and `read_level` (now `consistency`), `ask` (now `execute`), `left` (the
+remaining time of a lease), `Answer` (now `Response`) and `lose_answers` (now `lose_responses`).
+"""
 
 import asyncio
 import inspect

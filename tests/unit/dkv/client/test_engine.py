@@ -1,4 +1,8 @@
-"""When the client engine opens and closes its sockets. No node is running in these tests."""
+"""When the client engine opens and closes its sockets. No node is running in these tests.
+
+The engine holds a client's connections, credentials and pending calls. `pin=True` restricts it to
+the configured endpoints, and `release` closes its sockets.
+"""
 
 import os
 import shutil

@@ -2,6 +2,10 @@
 
 The cluster deduplicates writes by session and sequence number. `sequence_numbers` is the triple
 (session id, the write's sequence number, lowest pending sequence number). The session id is 7.
+
+The session window limits how far a sequence number may be ahead of the lowest pending one. A write
+fails with `Uncertain` if it may have been applied. A client authenticates by sending its
+certificate in a `present` operation.
 """
 
 from collections import Counter
@@ -257,6 +261,7 @@ def test_rejected_retry_makes_all_its_writes_uncertain() -> None:
     client.start_together("put", "put")
     client.sent.clear()
     client.wait(1_600 * MS)
+    # STALE means that the sequence number is below the lowest one that the client still awaits.
     client.reject(client.take("put"), Code.STALE)
     assert error_types(client) == [Uncertain] * 2
 

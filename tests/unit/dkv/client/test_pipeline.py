@@ -55,6 +55,7 @@ def test_results_keep_call_order_and_include_errors() -> None:
         pipeline.put("b", "1")
     assert client.completed_count == 3
     first, second, third = pipeline.results()
+    # The result of a put has the store's revision, the key's revision and the node's name.
     assert (first, third) == (Written(9, 1, "n1"), Written(9, 3, "n1"))
     assert isinstance(second, Unavailable)
     with pytest.raises(RequestError):
@@ -75,6 +76,7 @@ def test_result_waits_only_for_its_own_call() -> None:
         first = pipeline.put("a", "1")
         second = pipeline.put("b", "1")
         assert first.result().key_revision == 1
+        # `is_known` is whether the result has arrived.
         assert (first.is_known, second.is_known) == (True, False)
     assert second.is_known
 

@@ -88,6 +88,7 @@ def test_both_clients_have_the_same_methods_and_parameters() -> None:
         return {
             name: str(inspect.signature(method)).replace("Async", "").rpartition(" -> ")[0]
             for name, method in inspect.getmembers(cls, inspect.isfunction)
+            # These methods are specific to one of the two clients.
             if not name.startswith("_") and name not in ("pipeline", "after_fork", "acting_for")
         }
 

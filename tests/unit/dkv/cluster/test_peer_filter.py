@@ -2,6 +2,10 @@
 
 A frame's envelope identifies the sender by name, disk id (its data directory) and boot id (its
 process). The filter caches its decision for an envelope, so the tests send each frame twice.
+
+The envelope also identifies the cluster: by its id, which is derived from the bootstrap settings
+(the seed), and by the checksums of the first log entry (genesis) and of the initial configuration
+entry (bootstrap). `DiskReplaced` notifies a sender that its name belongs to another data directory.
 """
 
 from dataclasses import replace
@@ -34,6 +38,7 @@ MESSAGE = PreVoteResponse(term=1, requested_term=2, granted=True)
 
 
 def create_filter(harness: RaftHarness) -> PeerFilter:
+    # The cluster has no certificates, so `no_serial` stands in for reading their serial numbers.
     address_book = AddressBook("n1", 11, harness.raft.config, PeerList(()), no_serial)
     return PeerFilter(
         harness.raft,

@@ -1,4 +1,8 @@
-"""The dashboard shows access control rules, and only data that its certificate may read."""
+"""The dashboard shows access control rules, and only data that its certificate may read.
+
+`access_forget` lifts all restrictions of a principal, and `access_require` denies all keys to
+principals without grants. A `Feed` produces the updates for one browser.
+"""
 
 import asyncio
 from collections.abc import Iterator

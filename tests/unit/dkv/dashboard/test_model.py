@@ -1,4 +1,9 @@
-"""The dashboard's cluster model: the log cache, leader history, update feed and log polling."""
+"""The dashboard's cluster model: the log cache, leader history, update feed and log polling.
+
+A command is one client operation in a Raft log entry. The dashboard reads entries with the `tail`
+operation, whose responses use "saved" for persisted. The log source is the one node from which it
+reads the commands. A `Feed` produces the updates for one browser.
+"""
 
 import asyncio
 import gc
@@ -184,6 +189,7 @@ def test_first_update_is_complete_and_later_updates_are_incremental() -> None:
     model.take_sample(7)
     feed = Feed(model, NO_FILTER, "token")
     first = feed.next_update(9)
+    # "whole" marks a complete update, and "marks" has each node's persisted and applied index.
     assert first["whole"]
     assert (first["token"], first["now"]) == ("token", 9)
     assert row_keys(first["rows"]) == ["a"]
@@ -366,6 +372,7 @@ def test_only_log_source_is_polled_for_commands(log: FakeLog) -> None:
     log.write()
     run_polls(log, LogPoller(model, model.nodes["n2"]), 1)
     run_polls(log, LogPoller(model, model.nodes["n1"]), 1)
+    # A brief response omits the commands of each entry.
     assert [fields["brief"] for fields in log.requests] == [False, True]
 
 

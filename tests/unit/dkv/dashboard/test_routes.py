@@ -1,4 +1,8 @@
-"""The dashboard's HTTP API: authentication, security headers, reads, writes and streaming."""
+"""The dashboard's HTTP API: authentication, security headers, reads, writes and streaming.
+
+In an error response, the JSON field "words" holds the message. In a write, "expected" is the
+revision that the key must have. /enter is the login page.
+"""
 
 import json
 from base64 import b64encode
@@ -381,9 +385,8 @@ def test_streams_are_limited_and_closing_frees_a_slot() -> None:
         index = 0
         while (new_stream := await dashboard.get("/api/stream")).status == 503:
             index += 1
-            add_log_entry(
-                dashboard, index
-            )  # The server notices a closed stream when it writes to it.
+            # The server notices a closed stream when it writes to it.
+            add_log_entry(dashboard, index)
         streams.append(new_stream)
         for stream in streams:
             stream.close()

@@ -1,4 +1,7 @@
-"""The dashboard's key tree: its rows, pagination, scan cost and live updates."""
+"""The dashboard's key tree: its rows, pagination, scan cost and live updates.
+
+A folder is a key prefix that ends with "/". A listing is "partial" if permissions may hide keys.
+"""
 
 import asyncio
 from base64 import b64decode

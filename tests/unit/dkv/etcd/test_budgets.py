@@ -1,4 +1,9 @@
-"""Fair sharing of memory, connections, in-flight requests and CPU time at the etcd port."""
+"""Fair sharing of memory, connections, in-flight requests and CPU time at the etcd port.
+
+The etcd port is the process that serves the etcd API by forwarding calls to a dkv node. A `Budget`
+tracks the resources of one user, and `Budgets` those of the whole port. An account holds the memory
+of one call or connection, and is closed when it is evicted. Lease renewals are urgent.
+"""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -144,10 +149,11 @@ async def test_full_limiter_blocks_no_other_user_and_leaks_no_slot(budgets: Budg
     with pytest.raises(EtcdError, match="too many requests"):
         await limiter.acquire(timeout_s=0)
     early, late, last = (asyncio.create_task(limiter.acquire()) for _ in range(3))
-    follow_up = asyncio.create_task(limiter.acquire(has_partial_result=True))
+    # A request for a call that already has part of its result goes first.
+    continuation = asyncio.create_task(limiter.acquire(has_partial_result=True))
     await asyncio.sleep(0)
     limiter.release()
-    await follow_up
+    await continuation
     early.cancel()
     limiter.release()
     late.cancel()  # This waiter was already granted the slot, and must pass it on.

@@ -1,4 +1,7 @@
-"""The client URLs in etcd's member list. In the expected values, "-" means no URL."""
+"""The client URLs in etcd's member list. In the expected values, "-" means no URL.
+
+`PortSettings` configures the etcd API of node n1, which listens on port 9 in these tests.
+"""
 
 import pytest
 

@@ -160,6 +160,7 @@ def test_incremental_encoding_produces_same_bytes(length: int) -> None:
             write_json: dump(to_json(response)),
         }
         for write, expected in encodings.items():
+            # A body charges its memory to an account in a user's memory budget.
             body = ResponseBody(ResourceAccount(Budgets().for_user("")))
             body.is_large = True
             asyncio.run(write(response, body))

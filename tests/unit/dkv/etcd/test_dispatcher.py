@@ -1,4 +1,10 @@
-"""How the dispatcher aborts calls."""
+"""How the dispatcher aborts calls.
+
+The etcd port is the process that serves the etcd API by forwarding calls to a dkv node. Its
+dispatcher runs the handler of each call, within per-user resource limits (`budgets`). An exchange
+is a call's transport: it supplies requests and accepts responses. `port.node.kv` is the port's
+client of the node.
+"""
 
 import asyncio
 import weakref

@@ -27,10 +27,12 @@ def test_call_finishes_if_stalled_connection_closes_while_call_is_aborted() -> N
             except TimeoutError:
                 raise too_many_requests() from None
 
+        # `Budgets` enforces the per-user resource limits, which play no role here.
         connection = Connections(10, Budgets(), Mock()).open()
         server = GrpcConnection(Mock(serve=serve), connection)
         server.connection_made(connection)
         server.pause_writing()
+        # Send the raw HTTP/2 frames that open a connection and start a call.
         server.data_received(raw.PREFACE + raw.call(1, raw.header_block("KV.Range"), b""))
 
         [task] = await async_wait_until(lambda: call_tasks, "the call starts")

@@ -1,4 +1,8 @@
-"""The etcd port's health endpoints."""
+"""The etcd port's health endpoints.
+
+The etcd port is the process that serves the etcd API by forwarding calls to a dkv node. `port.node`
+is the port's view of that node.
+"""
 
 import asyncio
 
@@ -12,10 +16,10 @@ from tests.support.etcd.handlers import PortFixture, with_port
 async def test_concurrent_probes_share_one_check_that_no_client_can_cancel(
     port: PortFixture,
 ) -> None:
-    pages = HealthEndpoints(port.node)
+    endpoints = HealthEndpoints(port.node)
     request = make_mocked_request("GET", "/health")
     tasks_before = asyncio.all_tasks()
-    probes = [asyncio.create_task(pages.respond(request)) for _ in range(100)]
+    probes = [asyncio.create_task(endpoints.respond(request)) for _ in range(100)]
     await asyncio.sleep(0)
     assert len(asyncio.all_tasks() - tasks_before - set(probes)) == 2  # one status and one read
     probes[0].cancel()

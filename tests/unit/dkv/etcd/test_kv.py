@@ -2,6 +2,9 @@
 
 These tests cover what is specific to dkv: limits, pagination, permissions, lost responses, and the
 cost of a call. `tests/system/etcd/` compares the ordinary responses with those of a real etcd.
+
+The etcd port is the process that serves the etcd API by forwarding calls to a dkv node. Each call
+charges its memory to an `account`, which is closed if the user exceeds the limits in `Budgets`.
 """
 
 import asyncio
@@ -212,6 +215,7 @@ def test_concurrent_writes_share_log_entry_but_have_distinct_revisions(port: KvF
             *[kv.delete_range(port.call, pb.DeleteRangeRequest(key=key)) for key in keys[5:]],
         )
 
+    # A client's first write takes an extra log entry, to open a session for deduplication.
     first = port.invoke(kv.put, key=b"opens the session").header.revision + 1
     entries = port.admin.state_hash()["index"]
     revisions = [response.header.revision for response in port.run(write())]

@@ -1,4 +1,10 @@
-"""etcd's Lease service on a `MemoryCluster`."""
+"""etcd's Lease service on a `MemoryCluster`.
+
+The etcd port is the process that serves the etcd API by forwarding calls to a dkv node. In the
+`port` fixture, `call` is the context that a handler takes, `kv` is a dkv admin client that bypasses
+the port, and `node` is the state that all calls share. A call charges its memory to an `account` in
+its user's `budget`. A user may have `SEQUENCE_WINDOW` writes in flight.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -61,9 +67,8 @@ async def test_generated_ids_increase_and_skip_existing_leases(port: PortFixture
     ids = [reply.ID for reply in replies]
     assert ids == sorted(set(ids))
     future_id = MAX_LEASE_ID - 9
-    port.node.singleton(
-        leases.LeaseIdGenerator
-    )._last_id = future_id  # As if the clock had jumped back.
+    # Simulate a clock that has jumped back.
+    port.node.singleton(leases.LeaseIdGenerator)._last_id = future_id
     await leases.grant(port.call, pb.LeaseGrantRequest(ID=future_id + 1))
     assert future_id + 2 == (await leases.grant(port.call, pb.LeaseGrantRequest())).ID
 

@@ -1,4 +1,9 @@
-"""etcd's Lock and Election services on a `MemoryCluster`."""
+"""etcd's Lock and Election services on a `MemoryCluster`.
+
+The etcd port is the process that serves the etcd API by forwarding calls to a dkv node. In the
+`port` fixture, `call` is the context that a handler takes, `kv` is a dkv admin client that bypasses
+the port, and `node` is the state that all calls share. A call's `account` tracks its memory.
+"""
 
 import asyncio
 from contextlib import aclosing
@@ -239,6 +244,7 @@ async def test_an_observer_is_charged_for_the_events_that_it_has_not_read(
 
 @with_port
 async def test_an_observer_that_cannot_watch_gets_an_error(port: PortFixture) -> None:
+    # The feed distributes events to all watches of the port.
     port.node.singleton(Feed).limits = WatchLimits(watches=0)
     _code, message = await expect_error(
         anext(locks.observe(port.call, pb.LeaderRequest(name=b"a")))

@@ -1,4 +1,7 @@
-"""The order in which the etcd port parses the input of unauthenticated connections."""
+"""The order in which the etcd port parses the input of unauthenticated connections.
+
+The etcd port is the process that serves the etcd API by forwarding calls to a dkv node.
+"""
 
 import asyncio
 from dataclasses import dataclass
@@ -8,6 +11,15 @@ from dkv.etcd.scheduler import RunQueue
 
 @dataclass
 class RecordingSource:
+    """A connection with pending input.
+
+    Attributes:
+        name: Identifies the connection in `parsed`.
+        parsed: Receives the name when the scheduler lets the connection parse its input.
+        turns: How often the connection has parsed input. A login takes only a few turns.
+        virtual_time_s: The parsing time that the scheduler has charged to the connection.
+    """
+
     name: str
     parsed: asyncio.Queue[str]
     turns: int = 0

@@ -1,4 +1,10 @@
-"""Passwords, auth tokens, and the pool of per-user clients."""
+"""Passwords, auth tokens, and the pool of per-user clients.
+
+The etcd API forwards each user's calls to the node through a dkv client, which is pooled by user
+name and certificate serial number. A token is signed with a key that is derived from the user's
+password. A legacy token, the format of dkv 0.4, uses a cluster-wide key instead. `Tokens.verify`
+returns the user and whether the token is a legacy token. `Access` holds the access control rules.
+"""
 
 import asyncio
 import threading
@@ -29,11 +35,15 @@ from dkv.limits import (
 )
 from tests.support.etcd.passwords import cheap_hash
 
-WEB = User("web.1", "writer", "a hash", 7, "admin", 7)
+WEB_USER = User("web.1", "writer", "a hash", 7, "admin", 7)
 KEY = SigningKey(bytes(32))
 PUBLIC_KEY = bytes(KEY.verify_key)
 ACCESS = Access(
-    False, {}, (), [WEB, WEB._replace(name="root")], dict.fromkeys((WEB.name, "root"), PUBLIC_KEY)
+    False,
+    {},
+    (),
+    [WEB_USER, WEB_USER._replace(name="root")],
+    dict.fromkeys((WEB_USER.name, "root"), PUBLIC_KEY),
 )
 
 
@@ -74,9 +84,8 @@ def test_too_many_concurrent_logins_are_rejected() -> None:
             for n in range(_THREADS + ETCD_MAX_LOGINS + 1)
         ]
         results = asyncio.gather(*logins, return_exceptions=True)
-        asyncio.get_running_loop().call_soon(
-            release_threads.set
-        )  # Runs after all logins have queued.
+        # The callback runs after all logins have queued.
+        asyncio.get_running_loop().call_soon(release_threads.set)
         *first, last = await results
         assert (set(first), str(last)) == ({True}, "etcdserver: too many requests")
         assert await checker.verify("x", password_hash)
@@ -85,47 +94,58 @@ def test_too_many_concurrent_logins_are_rejected() -> None:
 
 
 def test_token_is_valid_only_for_its_user_and_password() -> None:
-    token = Tokens(b"key").issue(WEB, KEY, 0)
-    other_port = Tokens(b"another key")
-    assert other_port.verify(token, ACCESS, 1) == (WEB, False)
-    assert other_port.verify(token, ACCESS.set_user(WEB.name, "reader", None, "admin", 8), 1)
+    token = Tokens(b"key").issue(WEB_USER, KEY, 0)
+    other_issuer = Tokens(b"another key")
+    assert other_issuer.verify(token, ACCESS, 1) == (WEB_USER, False)
+    assert other_issuer.verify(token, ACCESS.set_user(WEB_USER.name, "reader", None, "admin", 8), 1)
     for password in ("another", ""):
-        assert not other_port.verify(token, ACCESS.set_user(WEB.name, "writer", password, "", 7), 1)
+        assert not other_issuer.verify(
+            token, ACCESS.set_user(WEB_USER.name, "writer", password, "", 7), 1
+        )
     longer = token.replace(f".{ETCD_TOKEN_TTL_S}.", ".99999.")
-    for forged in (token.replace(WEB.name, "root"), longer, token[:-1], "root.x.é", "root..", "."):
-        assert not other_port.verify(forged, ACCESS, 1)
+    for forged in (
+        token.replace(WEB_USER.name, "root"),
+        longer,
+        token[:-1],
+        "root.x.é",
+        "root..",
+        ".",
+    ):
+        assert not other_issuer.verify(forged, ACCESS, 1)
 
 
 def test_token_expires_only_when_old_and_idle() -> None:
-    port = Tokens(b"key")
-    token = port.issue(WEB, KEY, 0)
+    issuer = Tokens(b"key")
+    token = issuer.issue(WEB_USER, KEY, 0)
     assert not Tokens(b"key").verify(token, ACCESS, ETCD_TOKEN_TTL_S + 1)
     for pauses in range(3):
-        assert port.verify(token, ACCESS, ETCD_TOKEN_TTL_S + pauses * ETCD_TOKEN_IDLE_S)
-    assert not port.verify(token, ACCESS, ETCD_TOKEN_TTL_S + 3 * ETCD_TOKEN_IDLE_S + 1)
+        assert issuer.verify(token, ACCESS, ETCD_TOKEN_TTL_S + pauses * ETCD_TOKEN_IDLE_S)
+    assert not issuer.verify(token, ACCESS, ETCD_TOKEN_TTL_S + 3 * ETCD_TOKEN_IDLE_S + 1)
 
 
 def test_least_recently_used_token_loses_its_extension() -> None:
-    port = Tokens(b"key")
-    first, second = (port.issue(WEB, KEY, now_s) for now_s in range(2))
+    issuer = Tokens(b"key")
+    first, second = (issuer.issue(WEB_USER, KEY, now_s) for now_s in range(2))
     for token in (first, second, *map(str, range(ETCD_MAX_TOKENS_IN_USE - 1))):
-        port.record_use(token, ETCD_TOKEN_TTL_S)
-    assert not port.verify(first, ACCESS, ETCD_TOKEN_TTL_S + 2)
-    assert port.verify(second, ACCESS, ETCD_TOKEN_TTL_S + 2)
+        issuer.record_use(token, ETCD_TOKEN_TTL_S)
+    assert not issuer.verify(first, ACCESS, ETCD_TOKEN_TTL_S + 2)
+    assert issuer.verify(second, ACCESS, ETCD_TOKEN_TTL_S + 2)
 
 
 def test_a_legacy_token_needs_a_password_and_the_clusters_key() -> None:
-    port = Tokens(b"key")
-    token = port.issue_legacy(WEB, 0)
-    assert port.verify(token, ACCESS, 1, allow_legacy=True) == (WEB, True)
-    assert not port.verify(token, ACCESS, 1)
+    issuer = Tokens(b"key")
+    token = issuer.issue_legacy(WEB_USER, 0)
+    assert issuer.verify(token, ACCESS, 1, allow_legacy=True) == (WEB_USER, True)
+    assert not issuer.verify(token, ACCESS, 1)
     assert not Tokens(b"another key").verify(token, ACCESS, 1, allow_legacy=True)
     access = ACCESS.set_user("kube", "admin", None, "admin", 8)
-    assert not port.verify(port.issue_legacy(access.users["kube"], 0), access, 1, allow_legacy=True)
+    assert not issuer.verify(
+        issuer.issue_legacy(access.users["kube"], 0), access, 1, allow_legacy=True
+    )
 
 
 def test_signing_key_requires_correct_password() -> None:
-    user = WEB._replace(password=cheap_hash("sesame"))
+    user = WEB_USER._replace(password=cheap_hash("sesame"))
 
     def derive(password: str, token_key: bytes | None) -> SigningKey | None:
         return asyncio.run(PasswordChecker().derive_signing_key(password, user, token_key))

@@ -1,4 +1,7 @@
-"""Memory use and accounting while a large response is encoded and sent."""
+"""Memory use and accounting while a large response is encoded and sent.
+
+An account tracks the memory of one etcd call, which counts against its user's limit in `Budgets`.
+"""
 
 import asyncio
 import tracemalloc

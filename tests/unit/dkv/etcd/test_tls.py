@@ -1,4 +1,7 @@
-"""Handshakes with the etcd port's TLS, in memory."""
+"""Handshakes with the etcd port's TLS, in memory.
+
+The etcd port is the process that serves the etcd API by forwarding calls to a dkv node.
+"""
 
 import ssl
 import time

@@ -1,6 +1,12 @@
 """etcd's Watch service: responses, progress, compaction, permissions and limits.
 
-The "feed" is the port's single long poll of the node, which all synced watches share.
+The etcd port is the process that serves the etcd API by forwarding calls to a dkv node. The "feed"
+is the port's single long poll of the node, which all synced watches share. The feed uses the client
+`port.node.kv`, while `port.kv` is an admin client that bypasses the port. `port.budgets` tracks the
+memory of all users.
+
+Queued events are limited per stream (`stream_bytes`) and per user (the soft limit `shared_bytes`
+and the hard limit `total_bytes`). `recent_bytes` limits the feed's cache of recent events.
 """
 
 import asyncio
@@ -154,11 +160,11 @@ async def test_progress_reports_store_revision_even_without_watches(port: WatchF
 @with_watch_port
 async def test_later_progress_requests_do_not_delay_earlier_responses(port: WatchFixture) -> None:
     stream = port.stream()
-    late = port.node.kv
+    delayed_client = port.node.kv
     await stream.create(b"k")
     while not await port.count_polls():
         pass
-    port.cluster.disconnect(late)
+    port.cluster.disconnect(delayed_client)
     port.node.kv = port.kv
     for _ in range(2):
         await port.kv.put("other", "v")  # The first put completes the feed's poll.
@@ -166,7 +172,7 @@ async def test_later_progress_requests_do_not_delay_earlier_responses(port: Watc
         stream.send(cancel_request={"watch_id": 9})  # Only read after the progress request.
         await async_wait_until(lambda: not stream.unread_requests(), "all requests are read")
     port.cluster.disconnect(port.kv)  # Delays the feed's next poll too.
-    port.cluster.reconnect(late)
+    port.cluster.reconnect(delayed_client)
     assert await stream.read() == {"revision": 2, "watch_id": -1}
     port.cluster.reconnect(port.kv)
     assert await stream.read() == {"revision": 3, "watch_id": -1}
@@ -225,6 +231,8 @@ async def test_watch_from_revision_lost_in_restore_is_cancelled_as_compacted(
     port: WatchFixture,
 ) -> None:
     state = port.cluster._node.state
+    # Pretend that this incarnation of the cluster began with a restore that skipped revisions 2 to
+    # 99.
     state.incarnation = state.incarnation._replace(gaps=RevisionGaps((Gap(2, 99),)))
     state.revision = 100
     stream = port.stream()
@@ -313,6 +321,7 @@ async def test_event_polled_together_with_revocation_is_not_delivered(port: Watc
 
 @with_watch_port
 async def test_poll_with_access_version_returns_when_permissions_change(port: WatchFixture) -> None:
+    """A poll that passes a version of the access rules gets the current version as field 4."""
     kv = port.node.kv
     version = (await kv.access()).version
     assert len(await kv.execute("watch")) == 4
@@ -379,8 +388,8 @@ async def test_concurrent_history_reads_stay_within_memory_limit(port: WatchFixt
     port.set_limits(shared_bytes=100_000, total_bytes=200_000)
     await port.kv.put("k", bytes(100_000))
     streams = [port.stream() for _ in range(40)]
-    await asyncio.gather(*[message.create(b"k", start_revision=2) for message in streams])
-    await asyncio.gather(*[message.read_within(0.2) for message in streams])
+    await asyncio.gather(*[stream.create(b"k", start_revision=2) for stream in streams])
+    await asyncio.gather(*[stream.read_within(0.2) for stream in streams])
     await async_wait_until(lambda: port.budgets.used_bytes > 100_000, "events are buffered")
     assert port.budgets.used_bytes < 600_000  # At most 3 reads are in flight.
 

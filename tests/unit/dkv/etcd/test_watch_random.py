@@ -1,6 +1,9 @@
 """Randomized test of watches with slow readers, delays, compactions and permission changes.
 
 No event may be missed, duplicated or sent without permission, and progress must never be early.
+
+The etcd port is the process that serves the etcd API by forwarding calls to a dkv node.
+`port.node.kv` is its client of the node, while `port.kv` is an admin client that bypasses the port.
 """
 
 from collections import deque
@@ -172,6 +175,7 @@ class Reader:
 
 
 async def run_scenario(port: WatchFixture, rng: Random) -> None:
+    # Vary the size of each stream's queue, and of the cache of recent events.
     port.set_limits(
         stream_bytes=rng.choice((1, 5_000, 10**6)),
         recent_bytes=rng.choice((0, 5_000, 10**6)),

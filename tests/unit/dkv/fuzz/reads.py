@@ -1,4 +1,8 @@
-"""Runs read operations on a replica, for the fuzz tests."""
+"""Runs read operations on a replica, for the fuzz tests.
+
+The state machine executes a long read in small steps, and serves watches as background jobs of a
+`JobRunner`.
+"""
 
 from dkv.messages.entries import Caller
 from dkv.messages.messages import AwaitChanges
@@ -25,6 +29,7 @@ def execute_read(replica: Replica, op: RawOp) -> bytes:
 
 def _poll_watch(replica: Replica, op: RawOp) -> bytes:
     """Return a watch's packed response without waiting for new events."""
+    # Discard the changes that the state has collected for the watches of an earlier call.
     replica.state.stop_recording()
     runner = JobRunner(replica.state)
     request = AwaitChanges(batch=1, wait_ms=0, read=pack((op,)), caller=Caller(""), ttl_ms=60_000)

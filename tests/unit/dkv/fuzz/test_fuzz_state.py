@@ -31,7 +31,8 @@ from tests.support.replica import Replica, create_bootstrapped_replica
 from tests.support.sizes import IS_LONG
 from tests.unit.dkv.fuzz.reads import execute_read
 
-SEEDS = 100 if IS_LONG else 2
+# The long test suite runs the tests that are marked `scalable` with more random seeds.
+SEED_COUNT = 100 if IS_LONG else 2
 STEPS = 2_000
 READS = ("get", "list", "read", "watch", "history", "leases")
 # The position of the page token or watch cursor in each operation's result.
@@ -73,6 +74,7 @@ class Fuzzer(RandomOperations):
         if self.rng.random() < 0.05:
             self._write(("compact", None, self.rng.randrange(15)))
             for replica in (self.reference, self.subject):
+                # Advance the replicated clock, so that leases expire.
                 replica.cluster_time_ms += 900
                 replica.apply_entry(EntryKind.EXPIRE)
             self.subject.run_compaction()
@@ -90,6 +92,8 @@ class Fuzzer(RandomOperations):
         if op[0] == "txn":
             # FILL executes the reads of a transaction that has been applied.
             assert self._read_both((FILL, op[1], response)), op
+            # A session recognizes a retry by the digest of its request, and returns the cached
+            # response.
             # After a request digest collision, FILL would be given another write's cached response.
             self._read_both((FILL, op[1], self.last_response))
         self.last_response = response
@@ -127,7 +131,7 @@ class Fuzzer(RandomOperations):
         return result
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", range(SEED_COUNT))
 @pytest.mark.scalable
 def test_replicas_respond_identically_to_random_operations(seed: int) -> None:
     fuzzer = Fuzzer(seed)
@@ -158,7 +162,8 @@ def test_largest_session_fits_in_snapshot_chunk() -> None:
     assert not unpack_response(response).errors
     session = replica.state.sessions.use(session_id, "anna", 0)
     assert not isinstance(session, Code)
-    for first in range(INT_MAX - SEQUENCE_WINDOW, INT_MAX):
-        session.add(CachedResponse(first, count=1, digest=compute_digest(b""), packed=response))
+    # A session caches the responses of up to SEQUENCE_WINDOW writes, to deduplicate retries.
+    for sequence in range(INT_MAX - SEQUENCE_WINDOW, INT_MAX):
+        session.add(CachedResponse(sequence, count=1, digest=compute_digest(b""), packed=response))
     max_version_bytes = CHUNK_BYTES + replica.limits.value_bytes_max
     assert max_version_bytes + len(session.pack()) < max_peer_frame_bytes(replica.limits)

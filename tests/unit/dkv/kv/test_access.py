@@ -2,6 +2,11 @@
 
 A revocation applies to a principal's certificates up to a serial number, which is the time of issue
 in milliseconds, and optionally to a public key. It expires at `until`, in Unix seconds.
+
+With `required`, a principal without grants is denied all keys. `NO_CERTIFICATE` is the admin caller
+in a cluster without security. A feature level is the counterpart of etcd's cluster version. Level 3
+is that of dkv 0.4. For a user who logged in with a password, `Caller.key` holds an id of that
+password.
 """
 
 import pytest
@@ -186,7 +191,7 @@ def test_password_hashes_are_persisted_and_visible_only_to_admins() -> None:
 def test_feature_level_3_treats_password_id_as_certificate_key() -> None:
     """Version 0.4 checks only whether `Caller.key` is revoked, and all replicas must agree."""
     replica = Replica()
-    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3, b"a nonce."))
+    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3, b"randomid"))
     admin = Caller("root", is_admin=True)
     user = Caller("pg", is_admin=False, serial=5, key=b"p" * 32, user_role="writer")
     write_as(replica, admin, ("access_user", "pg", "writer"))

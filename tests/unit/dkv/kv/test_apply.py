@@ -1,4 +1,8 @@
-"""Applying log entries: puts, deletes, conditions, determinism and corruption detection."""
+"""Applying log entries: puts, deletes, conditions, determinism and corruption detection.
+
+A `Replica` is a state machine on a simulated disk. `state.commit()` makes its state durable, and
+`state.meta()` returns its metadata, which includes a hash of all changes.
+"""
 
 import pytest
 from hypothesis import given, settings
@@ -17,7 +21,14 @@ def test_each_put_has_the_next_revision_and_returns_it() -> None:
     replica = Replica()
     assert [replica.put(b"a", b"%d" % i).revision for i in range(3)] == [1, 2, 3]
     assert replica.read("get", key=b"a").result == GetResult(
-        value=b"2", key_revision=3, created=1, version=3, author="anna", wall=1_000, lease=0
+        # `created` is the create revision, and `wall` is the Unix time of the put in milliseconds.
+        value=b"2",
+        key_revision=3,
+        created=1,
+        version=3,
+        author="anna",
+        wall=1_000,
+        lease=0,
     )
 
 
@@ -111,6 +122,7 @@ def test_unknown_kind_of_entry_stops_the_node() -> None:
     replica = Replica()
     with pytest.raises(FatalError, match="newer version") as raised:
         replica.apply_entry(max(EntryKind) + 1)
+    # This exit code tells the operator to install a newer version of dkv.
     assert raised.value.exit_code is ExitCode.NEWER_NEEDED
     assert replica.state.applied_index == 0
 
@@ -202,6 +214,7 @@ def create_replica_with_sessions() -> tuple[Replica, dict[int, bytes]]:
     replica = Replica()
     replica.session()
     replica.session()
+    # A session deduplicates retried writes. "first" is the write's sequence number.
     replica.execute("put", {"session": 1, "first": 1}, key=b"a", value=b"1")
     replica.state.commit()
     stale_rows = dict(replica.disk.sessions)

@@ -2,6 +2,9 @@
 
 Each result is (key versions, position to continue after, metadata). Only the first part has
 metadata. Any replica can serve the next part.
+
+The position is a version id, which `id_at` builds from a revision and a sub-revision. Cluster time
+is the replicated clock in log entries, by which leases and sessions expire.
 """
 
 import io
@@ -34,6 +37,7 @@ class SqliteReplica(Replica):
 
 def fill(replica: Replica, start: int, stop: int, size: int = 40) -> None:
     """Set the cluster id, and apply a deterministic mix of puts and range deletes."""
+    # The incarnation is the cluster's identity from its bootstrap until it is restored.
     replica.state.incarnation = Incarnation(CLUSTER_ID)
     for number in range(start, stop):
         replica.cluster_time_ms += 1

@@ -87,9 +87,9 @@ def test_state_hash_is_independent_of_purge_progress(seed: int) -> None:
     replicas = [Replica() for _ in range(3)]
     purge_probabilities = (1.0, 0.2, 0.0)
     for _ in range(120):
-        command = _generate_op(rng)
+        op = _generate_op(rng)
         for number, probability in enumerate(purge_probabilities):
-            replicas[number].request(command)
+            replicas[number].request(op)
             steps = compact(replicas[number].state)
             while rng.random() < probability and next(steps, None) is not None:
                 pass
@@ -100,6 +100,7 @@ def test_state_hash_is_independent_of_purge_progress(seed: int) -> None:
         assert len({tuple(_list_keys(r)) for r in replicas}) == 1
     for replica in replicas:
         replica.run_compaction()
+        # `id_sum` is a checksum: the sum of the ids of all stored versions.
         assert replica.state.id_sum == sum(replica.disk.versions)
     assert len({(r.state.id_sum, *stored_versions(r), *indexed_keys(r)) for r in replicas}) == 1
 
@@ -134,7 +135,7 @@ def test_crash_during_compaction_does_not_resurrect_keys(steps: int) -> None:
     compaction = compact(replica.state)
     for _ in range(steps):
         next(compaction)
-    # The compaction has not finished.
+    # `purged_id`, the version up to which history is deleted, advances only at the end.
     assert replica.state.purged_id == 0
     replica.state.commit()
     restarted_replica = replica.restart()

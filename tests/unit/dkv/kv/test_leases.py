@@ -1,4 +1,8 @@
-"""The per-principal lease limit, which stops one client identity from taking all leases."""
+"""The per-principal lease limit, which stops one client identity from taking all leases.
+
+The BOOTSTRAPPED entry sets a new cluster's feature level, the counterpart of etcd's cluster
+version. Cluster time is the replicated clock in log entries, by which leases and sessions expire.
+"""
 
 from dkv.errors import Code
 from dkv.ids import INSECURE_PRINCIPAL
@@ -15,6 +19,7 @@ HALF_OF_LEASES = MAX_LEASES // 2
 
 def create_replica(feature_level: int) -> Replica:
     replica = Replica()
+    # The nonce is the random part of the cluster id.
     replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(feature_level, b"nonce"))
     return replica
 

@@ -2,6 +2,11 @@
 
 A request's header has the session id, the sequence number of its `first` write, and the `lowest`
 sequence number for which the client still awaits a response. `author` is the client's principal.
+
+A sequence number below `lowest` is rejected as STALE, and one that is `SEQUENCE_WINDOW` or more
+above it is rejected too. `Records` stores the serialized sessions. Cluster time is the replicated
+clock in log entries, by which leases and sessions expire. The BOOTSTRAPPED entry sets a new
+cluster's feature level, the counterpart of etcd's cluster version.
 """
 
 import pytest
@@ -288,6 +293,7 @@ def test_state_hash_covers_cached_responses() -> None:
     replicas = Replica(), Replica()
     for sequence, replica in enumerate(replicas, 1):
         put_in_session(replica, replica.session(), sequence, b"1")
+    # Equal sums of version ids show that both replicas store the same key versions.
     assert replicas[0].state.id_sum == replicas[1].state.id_sum
     assert replicas[0].state.state_hash != replicas[1].state.state_hash
 
@@ -323,7 +329,7 @@ def test_session_ids_skip_ahead_only_in_new_term() -> None:
 )
 def test_admin_gets_session_at_global_limit_from_feature_level_4(level: int, code: Code) -> None:
     replica = Replica(ClusterLimits(sessions_max=2, sessions_per_name_max=2))
-    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(level, b"a nonce."))
+    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(level, b"randomid"))
     write_as(replica, Caller("flood"), ("open_session",), ("open_session",))
     assert write_as(replica, Caller("web"), ("open_session",))[0].code is Code.SESSIONS_FULL
     assert write_as(replica, Caller("root", is_admin=True), ("open_session",))[0].code is code
@@ -334,7 +340,7 @@ def test_admin_gets_session_at_global_limit_from_feature_level_4(level: int, cod
 @pytest.mark.parametrize("level", [FEATURE_LEVEL_3, FEATURE_LEVEL_4])
 def test_principal_over_memory_limit_loses_oldest_session(level: int, restarts: bool) -> None:
     replica = Replica()
-    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(level, b"a nonce."))
+    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(level, b"randomid"))
     other = replica.session("bert")
     oldest, newer, current = (replica.session("anna") for _ in range(3))
     for session_id in (oldest, newer):

@@ -27,6 +27,7 @@ OUTCOMES = {
     "then",
     "else",
     "expired",
+    # Two operations of one transaction conflict.
     CONFLICT,
     "invalid",
     "condition_failed",
@@ -56,11 +57,13 @@ class ModelChecker:
         self.generator = TxnGenerator(self.rng, self.model)
         self.outcome_counts: Counter[str] = Counter()
         self._executed: list[ExecutedTxn] = []
+        # Start at a feature level (cluster version) that supports transactions.
         self._apply(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3))
 
     def _apply(self, kind: EntryKind, payload: bytes = b"") -> tuple[bytes, ...]:
         replica = self.replica
         state = self.replica.state
+        # Advance the replicated clock, so that leases expire.
         replica.cluster_time_ms += self.rng.randint(0, 100)
         entry = create_entry(
             state.checksum,
@@ -85,7 +88,8 @@ class ModelChecker:
         """Execute the reads of an applied transaction, and compare the result with the model's.
 
         Applying a transaction leaves placeholders for its reads, which FILL resolves from the
-        history. With `may_drop`, that history may already have been compacted.
+        history. With `may_drop`, that history may already have been compacted, which the error
+        code ANSWER_DROPPED reports.
         """
         stepped_read = SteppedRead(self.replica.state, ((FILL, body, packed_response),))
         while (packed := stepped_read.step()) is None:

@@ -2,6 +2,10 @@
 
 The histories come from Porcupine's test data, and from a simulated atomic store, with and without
 one corrupted response.
+
+In a history file, "call" and "ret" are the invocation and return times, "out" is the value that a
+get returned, and "cap" is a put that is conditional on a revision (compare-and-put). `KINDS` are
+the simulated workloads, and `MUTATIONS` the ways to corrupt a response in each.
 """
 
 from pathlib import Path
@@ -31,12 +35,12 @@ def test_recorded_histories_get_their_known_verdict(name: str) -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_atomic_store_is_linearizable(kind: str) -> None:
-    unknown = 0
+    unknown_outcome_count = 0
     for seed in range(VALID_HISTORIES // len(KINDS) + 1):
         report = check(simulate_history(seed, kind))
         assert report.verdict is KeyVerdict.LINEARIZABLE, (kind, seed, list(report.lines()))
-        unknown += report.unknown
-    assert unknown > 300
+        unknown_outcome_count += report.unknown
+    assert unknown_outcome_count > 300
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,10 @@
 """Compares the optimized linearizability search with a brute-force checker.
 
 The brute-force checker tries every order of a tiny history, and every revision for each write.
+
+"cas" is a put that is conditional on the key's value, and "cap" (compare-and-put) one that is
+conditional on its `expected` revision. An operation `is_known` if its response arrived, and `found`
+is whether a delete found its key.
 """
 
 from collections.abc import Iterator, Sequence
@@ -97,8 +101,8 @@ def _next_states(operation: Operation, state: State, revision_limit: int) -> Ite
 def generate_history(rng: Random, with_revisions: bool) -> list[Operation]:
     history = []
     for client in range(rng.randint(2, 6)):
-        call = rng.randint(0, 8)
-        ret = call + rng.randint(0, 4) if rng.random() < 0.75 else None
+        call_time = rng.randint(0, 8)
+        return_time = call_time + rng.randint(0, 4) if rng.random() < 0.75 else None
         ops = (
             "get",
             "get",
@@ -106,7 +110,7 @@ def generate_history(rng: Random, with_revisions: bool) -> list[Operation]:
             "delete",
             *(("cap",) * 2 if with_revisions else ("cas", "append")),
         )
-        operation = Operation(rng.choice(ops), b"k", call, ret, client=client)
+        operation = Operation(rng.choice(ops), b"k", call_time, return_time, client=client)
         history.append(_randomize_fields(operation, rng, with_revisions))
     return history
 
@@ -129,8 +133,8 @@ def _randomize_fields(operation: Operation, rng: Random, with_revisions: bool) -
     if operation.op == "delete" and operation.ok and rng.random() < 0.5:
         operation = operation._replace(found=rng.random() < 0.5)
     if with_revisions and rng.random() < 0.5 and operation.found is not False:
-        lowest = 0 if operation.op == "get" or not operation.ok else 1
-        operation = operation._replace(revision=rng.randint(lowest, 4))
+        min_revision = 0 if operation.op == "get" or not operation.ok else 1
+        operation = operation._replace(revision=rng.randint(min_revision, 4))
     return operation
 
 
@@ -151,7 +155,7 @@ def test_the_search_agrees_with_the_definition(with_revisions: bool) -> None:
 def test_counterexample_fails_regardless_of_omitted_writes(
     with_revisions: bool,
 ) -> None:
-    shorter = 0
+    shortened_count = 0
     for seed in range(600):
         history = generate_history(Random(seed), with_revisions)
         outcome = search(history)
@@ -161,6 +165,7 @@ def test_counterexample_fails_regardless_of_omitted_writes(
         assert counterexample is not None
         if "order" not in counterexample.message:
             continue  # This counterexample comes from the revision check, not from the search.
+        # `blocked_at` is the time beyond which the search could not extend any order.
         started = [
             operation
             for operation in history
@@ -168,8 +173,8 @@ def test_counterexample_fails_regardless_of_omitted_writes(
         ]
         others = [operation for operation in started if operation not in counterexample.operations]
         assert not is_linearizable(counterexample.operations, others), (seed, history)
-        shorter += len(counterexample.operations) < len(history)
-    assert shorter > 50
+        shortened_count += len(counterexample.operations) < len(history)
+    assert shortened_count > 50
 
 
 def test_a_search_that_reaches_its_limit_gives_no_verdict() -> None:

@@ -1,4 +1,13 @@
-"""The rules that derive a member's health from the leader's view and from its own status."""
+"""The rules that derive a member's health from the leader's view and from its own status.
+
+In the leader's view, `heard_ms` is the time since the member's last message, and `promote` marks a
+learner that awaits promotion. An invited member was added but has not joined. `space_level` is the
+disk pressure: 0 for none, 1 for low space and 2 for critical.
+
+A node's own status has a section for each of its actors; "machine" is the state machine. `waits`
+explains why the node cannot serve, and `checking` is set while it verifies its data at startup.
+`turn_began_us` is when the log actor began its current work, or 0 if it is idle.
+"""
 
 from typing import Any
 

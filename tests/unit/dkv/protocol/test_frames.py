@@ -1,4 +1,8 @@
-"""Encoding and decoding of client requests and replies, including malformed frames."""
+"""Encoding and decoding of client requests and replies, including malformed frames.
+
+A session deduplicates writes. A request carries the sequence number of its first write, and the
+lowest number that still awaits a reply. The lag in a reply is the staleness of a serializable read.
+"""
 
 import tracemalloc
 from typing import Any
@@ -41,12 +45,12 @@ BOUNDARY_INTEGERS = st.sampled_from(
     st.integers(0, MAX_REQUEST_TTL_MS),
 )
 def test_request_round_trips(
-    request_id: int, session: int, first: int, lowest: int, ttl_ms: int
+    request_id: int, session: int, first_sequence: int, lowest_sequence: int, ttl_ms: int
 ) -> None:
-    frame = pack_message(request_id, (OP,), session, first, lowest, ttl_ms)
+    frame = pack_message(request_id, (OP,), session, first_sequence, lowest_sequence, ttl_ms)
     assert read_message(frame) == (
         request_id,
-        RequestMessage(request_id, session, first, lowest, ttl_ms, (OP,)),
+        RequestMessage(request_id, session, first_sequence, lowest_sequence, ttl_ms, (OP,)),
     )
     assert read_id(frame) == request_id
 

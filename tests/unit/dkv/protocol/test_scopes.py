@@ -14,15 +14,17 @@ from dkv.protocol.schema import Argument, OperationKind, Role, Scope
 from dkv.protocol.txn import _ALLOWED, TARGETS, Compare, TxnBody
 
 _UNSCOPED_ARGUMENTS = {
+    # These refer to no key. `by` is the increment of `add`.
     *("value", "by", "ttl_ms", "session", "id", "certificate"),
-    # These apply to the operation's key, which has a scope.
+    # These apply to the operation's key, which has a scope. `stamp` appends a unique suffix to it.
     *("expected", "keep_lease", "keep_value", "stamp"),
     # These select within the operation's range, which has a scope.
     *("token", "cursor", "limit", "depth"),
     *("revision", "index", "serializable", "wait_ms"),
+    # These only select which details or kinds of events the response includes.
     *("keys_only", "count_only", "full", "total", "only", "previous", "access"),
 }
-# These scopes also cover a second argument.
+# These scopes also cover a second argument. SOURCE is the prefix that is copied or moved.
 _COMPANION_ARGUMENTS = {Scope.RANGE: "end", Scope.SOURCE: "move"}
 # For these (operation, argument) pairs, the response is filtered by the caller's permissions.
 _FILTERED_ARGUMENTS = {("leases", "lease")}
@@ -82,6 +84,7 @@ def build_minimal_txns() -> list[TxnBody]:
             compare = Compare(target, "=", operand_type(), *keys)
             txns.append(replace(empty, compares=(compare,)))
     branches = [field for field in TxnBody.__struct_fields__ if field != "compares"]
+    # `_ALLOWED` names the operations that a transaction may contain.
     for name in sorted(_ALLOWED - {"txn"}):
         values = [
             b"k" if argument.type is bytes else 1
@@ -94,6 +97,7 @@ def build_minimal_txns() -> list[TxnBody]:
 
 
 def test_every_part_of_transaction_is_denied_without_grants() -> None:
+    # Require grants, so that a principal without any grant may access no key.
     access = UNRESTRICTED.require(True)
     caller = Caller("web")
     empty = TxnBody((), (), ())

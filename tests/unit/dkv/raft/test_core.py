@@ -4,6 +4,9 @@
 Messages from `N1` come from the node's own actors: the log, the state machine, and the gateway,
 which serves clients. A disk id identifies a member's data directory. Heartbeats are numbered in
 rounds, with which the leader confirms its leadership for reads.
+
+`raft.tail` is the in-memory end of the log. A boot id identifies one run of a member's process. A
+heartbeat carries the follower's `match_index`, and in `min_match_index` that of the slowest member.
 """
 
 from typing import Any
@@ -325,6 +328,7 @@ def test_term_above_maximum_is_dropped() -> None:
         assert harness.receive(N2, msg) == []
     harness.receive(N2, PreVoteResponse(term=2**62, requested_term=2, granted=False))
     assert harness.raft.term == 1
+    # This counts messages whose term exceeds MAX_TERM.
     assert harness.counters.get("terms_absurd") == 2
 
 
@@ -389,6 +393,7 @@ def test_acknowledgement_of_an_older_term_is_ignored() -> None:
     harness.receive(N2, AppendAccepted(term=1, index=2, checksum=build_log(1)[1].checksum))
     assert isinstance(harness.raft.role, Leader)
     assert harness.raft.role.progress["n2"].match_index == 0
+    # This counts messages with a stale term. The name is part of the status output.
     assert harness.counters.get("letters_of_older_terms") == 1
 
 
@@ -579,6 +584,7 @@ def test_commit_is_announced_if_queued_append_has_older_commit_index() -> None:
     )
     entry = raft.tail.get(raft.tail.last.index)
     leader.progress["n3"].probe_from(entry.index)
+    # The leader is waiting for the log actor to read this entry from disk for n3.
     leader.progress["n3"].fetch_index = entry.index
     handlers.receive(raft, N1, Fetched(entry.index, (entry,)))
     outbox = acknowledge_last(harness, N1, N2)
@@ -643,6 +649,7 @@ def test_follower_behind_trimmed_log_gets_snapshot_even_if_entries_are_cached() 
         )
     last = harness.raft.tail.last
     harness.raft.now = Instant(harness.raft.now.us + 500 * MS, wall_ms=0)
+    # The log's base is its last trimmed entry.
     outbox = harness.receive(N1, BaseAdvanced(last))
     assert InstallSnapshot(harness.raft.term, last.index) in sent_to(N3, outbox)
 

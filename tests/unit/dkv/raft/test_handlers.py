@@ -1,4 +1,9 @@
-"""Raft's handler table covers every combination of role and message type."""
+"""Raft's handler table covers every combination of role and message type.
+
+Raft runs in the consensus actor. Local messages come from the node's other actors, and peer
+messages from other nodes. Only the classification of each type matters here;
+`dkv.messages.messages` documents what the types mean.
+"""
 
 import pytest
 

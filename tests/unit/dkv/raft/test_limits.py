@@ -1,4 +1,8 @@
-"""Limits on cluster membership and on the state that a leader keeps."""
+"""Limits on cluster membership and on the state that a leader keeps.
+
+`RaftHarness(*terms)` is node n1 of three, with a fixed first log entry followed by entries of these
+terms. `membership.invite` adds a member that has not joined yet.
+"""
 
 from dataclasses import replace
 
@@ -53,6 +57,7 @@ def test_leader_truncates_long_version_string() -> None:
             term=harness.raft.term, round=1, disk_pressure=0, feature_level=2, version="9" * 65
         ),
     )
+    # A release is the member's highest supported cluster version (feature level) and its version.
     assert leader.progress["n2"].status.release == (2, "9" * 64)
 
 

@@ -3,6 +3,11 @@
 The state machine reports with `Durable` how far its database is on disk. Raft then sends
 `AdvanceBase` to the log actor to delete entries. `min_match_index` is the index that all members
 have reached.
+
+`LogRetention` keeps the newest `tail` entries, or up to `entries` for a lagging member, within a
+limit of `bytes`. It trims `step` entries at a time. `raft.tail` is the in-memory cache of the log.
+`RaftHarness(*terms)` is node n1 of three, with a fixed first log entry followed by entries of these
+terms.
 """
 
 import pytest

@@ -1,4 +1,8 @@
-"""`LogSize`, which tracks the log's size in segments of about 1 MiB of consecutive entries."""
+"""`LogSize`, which tracks the log's size in segments of about 1 MiB of consecutive entries.
+
+`trim_index_for` takes a size limit and the highest index that may be trimmed, and returns the index
+through which to trim.
+"""
 
 from dkv.limits import MIB
 from dkv.raft.log_size import LogSize

@@ -1,4 +1,9 @@
-"""Tests for parsing and verifying certificates and trust files."""
+"""Tests for parsing and verifying certificates and trust files.
+
+dkv's certificates are not X.509: each is a signed msgpack array of format version, name, CurveZMQ
+public key, role, validity period and serial number. `blob` is the binary form and `text` the PEM
+form. The trust file holds the CA's public key and the server certificates that clients accept.
+"""
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -37,12 +42,12 @@ from dkv.security.trust_file import (
 )
 
 NOW_S = 1_800_000_000
-SEED = bytes(range(32))
-AUTHORITY = Authority(SEED)
+CA_SECRET_KEY = bytes(range(32))
+AUTHORITY = Authority(CA_SECRET_KEY)
 OTHER_AUTHORITY = Authority(bytes(32))
-PAIR = derive_curve_pair(b"\7" * 32)
+KEY_PAIR = derive_curve_pair(b"\7" * 32)
 TRUST = AUTHORITY.create_trust(NOW_S, 3_650)
-CERTIFICATE = AUTHORITY.certify("anna", PAIR.public, "writer", NOW_S * 1_000 + 5, 365)
+CERTIFICATE = AUTHORITY.certify("anna", KEY_PAIR.public, "writer", NOW_S * 1_000 + 5, 365)
 
 
 def assert_rejected(call: Callable[..., object], *args: object) -> CertificateError:
@@ -53,7 +58,7 @@ def assert_rejected(call: Callable[..., object], *args: object) -> CertificateEr
 
 def sign(body: object, prefix: bytes = SIGNATURE_PREFIX) -> bytes:
     packed = bytes(msgpack.packb(body))
-    return bytes(SigningKey(SEED).sign(prefix + packed).signature) + packed
+    return bytes(SigningKey(CA_SECRET_KEY).sign(prefix + packed).signature) + packed
 
 
 def one_bit_flips(data: bytes) -> list[bytes]:
@@ -67,10 +72,10 @@ def one_bit_flips(data: bytes) -> list[bytes]:
 
 @pytest.mark.parametrize("role", ROLES)
 def test_certificate_round_trip(role: str) -> None:
-    certificate = AUTHORITY.certify("n1", PAIR.public, role, NOW_S * 1_000 + 5, 365)
+    certificate = AUTHORITY.certify("n1", KEY_PAIR.public, role, NOW_S * 1_000 + 5, 365)
     parsed = read_certificate(certificate.text, AUTHORITY.public)
     assert parsed == certificate
-    assert (parsed.name, parsed.curve_key, parsed.role) == ("n1", PAIR.public, role)
+    assert (parsed.name, parsed.curve_key, parsed.role) == ("n1", KEY_PAIR.public, role)
     assert parsed.not_before <= NOW_S < parsed.not_after == NOW_S + 365 * DAY_S
     assert parsed.serial == NOW_S * 1_000 + 5
 
@@ -104,14 +109,14 @@ def test_trailing_bytes_are_rejected() -> None:
 
 
 def test_certificate_of_another_ca_is_rejected() -> None:
-    foreign = OTHER_AUTHORITY.certify("anna", PAIR.public, "admin", NOW_S * 1_000, 365)
+    foreign = OTHER_AUTHORITY.certify("anna", KEY_PAIR.public, "admin", NOW_S * 1_000, 365)
     error = assert_rejected(TRUST.verify_certificate, foreign.text, "a.cert", NOW_S, ROLES)
     assert error.code is Code.CERTIFICATE_REFUSED
     assert "a.cert is not signed by this cluster's authority" in str(error)
 
 
 def test_trust_file_signature_is_invalid_for_certificates() -> None:
-    body = [1, "anna", PAIR.public, "admin", 0, INT_MAX, 1]
+    body = [1, "anna", KEY_PAIR.public, "admin", 0, INT_MAX, 1]
     assert decode_certificate(sign(body), AUTHORITY.public, "test").role == "admin"
     assert_rejected(
         decode_certificate, sign(body, AUTHORITY_SIGNATURE_PREFIX), AUTHORITY.public, "test"
@@ -121,17 +126,17 @@ def test_trust_file_signature_is_invalid_for_certificates() -> None:
 @pytest.mark.parametrize(
     "body",
     [
-        [1, "anna", PAIR.public, "root", 0, 1, 1],
-        [1, "../anna", PAIR.public, "admin", 0, 1, 1],
-        [1, "anna", PAIR.public[:31], "admin", 0, 1, 1],
+        [1, "anna", KEY_PAIR.public, "root", 0, 1, 1],
+        [1, "../anna", KEY_PAIR.public, "admin", 0, 1, 1],
+        [1, "anna", KEY_PAIR.public[:31], "admin", 0, 1, 1],
         [1, "anna", "k" * 32, "admin", 0, 1, 1],
-        [1, "anna", PAIR.public, ["admin"], 0, 1, 1],
-        [1, "anna", PAIR.public, "admin", -1, 1, 1],
-        [1, "anna", PAIR.public, "admin", 0, 2**63, 1],
-        [1, "anna", PAIR.public, "admin", 0, 1, True],
-        [1, "anna", PAIR.public, "admin", 0, 1],
-        [1, "anna", PAIR.public, "admin", 0, 1, 1, 1],
-        [2, "anna", PAIR.public, "admin", 0, 1, 1],
+        [1, "anna", KEY_PAIR.public, ["admin"], 0, 1, 1],
+        [1, "anna", KEY_PAIR.public, "admin", -1, 1, 1],
+        [1, "anna", KEY_PAIR.public, "admin", 0, 2**63, 1],
+        [1, "anna", KEY_PAIR.public, "admin", 0, 1, True],
+        [1, "anna", KEY_PAIR.public, "admin", 0, 1],
+        [1, "anna", KEY_PAIR.public, "admin", 0, 1, 1, 1],
+        [2, "anna", KEY_PAIR.public, "admin", 0, 1, 1],
         {"version": 1},
         [],
         7,
@@ -146,11 +151,11 @@ def test_signed_certificate_with_invalid_fields_is_rejected(body: object) -> Non
 @pytest.mark.parametrize("name", ["", "../x", "a b", "a\x1b[2J", "x" * 64])
 def test_ca_rejects_invalid_name(name: str) -> None:
     with pytest.raises(Exception, match="name"):
-        AUTHORITY.certify(name, PAIR.public, "writer", 0, 1)
+        AUTHORITY.certify(name, KEY_PAIR.public, "writer", 0, 1)
 
 
 def test_ca_rejects_unknown_role() -> None:
-    assert "root" in str(assert_rejected(AUTHORITY.certify, "anna", PAIR.public, "root", 0, 1))
+    assert "root" in str(assert_rejected(AUTHORITY.certify, "anna", KEY_PAIR.public, "root", 0, 1))
 
 
 def test_text_must_contain_exactly_one_certificate() -> None:
@@ -188,7 +193,7 @@ def test_slow_clock_does_not_invalidate_certificate() -> None:
 
 
 def test_postdated_certificate_is_rejected_until_valid() -> None:
-    body = [1, "anna", PAIR.public, "admin", NOW_S + DAY_S, NOW_S + 9 * DAY_S, NOW_S * 1_000]
+    body = [1, "anna", KEY_PAIR.public, "admin", NOW_S + DAY_S, NOW_S + 9 * DAY_S, NOW_S * 1_000]
     certificate = decode_certificate(sign(body), AUTHORITY.public, "test")
     error = assert_rejected(TRUST.verify_certificate, certificate.text, "test", NOW_S, ROLES)
     assert "valid only from" in str(error)
@@ -222,7 +227,7 @@ def test_client_rejects_node_and_server_certificates(tmp_path: Path, role: str) 
 
 def test_mismatched_key_is_rejected(tmp_path: Path) -> None:
     cert, key, trust = write_identity_files(tmp_path, "writer")
-    assert load_identity(cert, key, trust, NOW_S).pair == PAIR
+    assert load_identity(cert, key, trust, NOW_S).pair == KEY_PAIR
     other = tmp_path / "other.key"
     write_secret(other, CURVE_KEY_KIND, generate_curve_pair().secret, None)
     error = assert_rejected(load_identity, cert, other, trust, NOW_S)
@@ -230,7 +235,7 @@ def test_mismatched_key_is_rejected(tmp_path: Path) -> None:
 
 
 def write_identity_files(
-    directory: Path, role: str, pair: CurvePair = PAIR
+    directory: Path, role: str, pair: CurvePair = KEY_PAIR
 ) -> tuple[Path, Path, Path]:
     certificate = AUTHORITY.certify("anna", pair.public, role, NOW_S * 1_000, 365)
     cert = directory / "anna.cert"
@@ -265,12 +270,12 @@ def test_servers_are_sorted_newest_first_without_expired_ones() -> None:
 
 
 def test_node_certificate_in_trust_file_is_ignored() -> None:
-    node = AUTHORITY.certify("n1", PAIR.public, "node", NOW_S * 1_000, 365)
+    node = AUTHORITY.certify("n1", KEY_PAIR.public, "node", NOW_S * 1_000, 365)
     assert read_trust(TRUST.text + node.text, "test").servers(NOW_S) == ()
 
 
 def test_trust_file_with_server_of_another_ca_is_rejected() -> None:
-    foreign = OTHER_AUTHORITY.certify("server", PAIR.public, "server", NOW_S * 1_000, 365)
+    foreign = OTHER_AUTHORITY.certify("server", KEY_PAIR.public, "server", NOW_S * 1_000, 365)
     assert_rejected(read_trust, TRUST.text + foreign.text, "test")
 
 
@@ -308,7 +313,7 @@ def test_load_node_certificates_returns_newest_per_node(
     newest = write("new.cert", issue_node_certificate("n1", NOW_S))
     expired = write("expired.cert", issue_node_certificate("n2", NOW_S - 9 * DAY_S, days=1))
     write("foreign.cert", issue_node_certificate("n3", NOW_S, issuer=OTHER_AUTHORITY))
-    write("client.cert", AUTHORITY.certify("n4", PAIR.public, "admin", NOW_S * 1_000, 9))
+    write("client.cert", AUTHORITY.certify("n4", KEY_PAIR.public, "admin", NOW_S * 1_000, 9))
     (tmp_path / "junk.cert").write_bytes(b"\xff")
     certificates, errors = load_node_certificates(tmp_path, TRUST)
     assert certificates == {"n1": newest, "n2": expired}, "expired certificates must be included"
@@ -362,7 +367,7 @@ MSGPACK = st.recursive(
     | st.floats()
     | st.text(max_size=9)
     | st.binary(max_size=40)
-    | st.just(PAIR.public)
+    | st.just(KEY_PAIR.public)
     | st.sampled_from((1, "anna", "admin")),
     lambda inner: st.lists(inner, max_size=8),
     max_leaves=12,

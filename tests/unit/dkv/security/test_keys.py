@@ -1,4 +1,8 @@
-"""Tests for the format, permissions and encryption of secret key files."""
+"""Tests for the format, permissions and encryption of secret key files.
+
+A key file is a `KeyRecord` in PEM. Its `kind` distinguishes CurveZMQ keys from the CA's key, and
+`ops` and `memory` are the Argon2 costs of deriving the encryption key from a passphrase.
+"""
 
 import stat
 from contextlib import suppress

@@ -1,4 +1,9 @@
-"""Tests for `CertificateDirectory`: crash recovery, revocation, repair and renewal."""
+"""Tests for `CertificateDirectory`: crash recovery, revocation, repair and renewal.
+
+The trust file holds the CA's public key and the server certificates that clients accept. A
+certificate's `curve_key` is its CurveZMQ public key, and its serial number is the time of issue in
+milliseconds. The action "" means that a certificate was left unchanged.
+"""
 
 import os
 import resource
@@ -67,8 +72,8 @@ def certs(tmp_path: Path) -> Iterator[CaFixture]:
         yield CaFixture(Path(directory) / "certs")
 
 
-def run_until_crash(event: int, work: Callable[[], object]) -> bool:
-    """Run `work` in a child that dies at file operation number `event`. Return True if it died."""
+def run_until_crash(crash_point: int, work: Callable[[], object]) -> bool:
+    """Run `work` in a child that dies at file operation `crash_point`. Return True if it died."""
     child = os.fork()
     if not child:
         operation_count = 0
@@ -76,7 +81,7 @@ def run_until_crash(event: int, work: Callable[[], object]) -> bool:
         def count(name: str, _arguments: object) -> None:
             nonlocal operation_count
             operation_count += name in ("open", "os.rename", "os.remove", "os.mkdir")
-            if operation_count == event:
+            if operation_count == crash_point:
                 os._exit(9)
 
         sys.addaudithook(count)
@@ -90,16 +95,16 @@ def run_until_crash(event: int, work: Callable[[], object]) -> bool:
 
 def iter_crash_states(directory: Path, work: Callable[[CaFixture], object]) -> Iterator[CaFixture]:
     """Yield a copy of the directory for each point at which `work` can crash."""
-    event = 1
+    crash_point = 1
     while True:
-        certs = CaFixture(directory.with_name(f"interrupted-{event}"))
+        certs = CaFixture(directory.with_name(f"interrupted-{crash_point}"))
         if directory.exists():
             shutil.copytree(directory, certs.path)
-        if not run_until_crash(event, lambda certs=certs: work(certs)):  # type: ignore[misc]
-            assert event > 10
+        if not run_until_crash(crash_point, lambda certs=certs: work(certs)):  # type: ignore[misc]
+            assert crash_point > 10
             return
         yield certs
-        event += 1
+        crash_point += 1
 
 
 def test_provisioning_recovers_from_crash_at_any_point(certs: CaFixture) -> None:
@@ -129,8 +134,8 @@ def test_interrupted_rekey_never_reuses_old_key(certs: CaFixture) -> None:
     certs.provision()
     old = certs.load("server")
     for interrupted in iter_crash_states(certs.path, rekey):
-        was_done = (interrupted.path / "server.cert").exists()
-        if not was_done or interrupted.load("server") == old:
+        has_certificate = (interrupted.path / "server.cert").exists()
+        if not has_certificate or interrupted.load("server") == old:
             rekey(interrupted)
         interrupted.assert_usable()
         assert interrupted.load("server").curve_key != old.curve_key
