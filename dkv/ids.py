@@ -16,7 +16,7 @@ from dkv.redaction import REDACTED, contains_secret_key
 
 UNKNOWN = 0  # An unknown disk id or boot id.
 BACKUP_DIGEST_BYTES = 32
-NONCE_BYTES = 8  # The nonce distinguishes clusters with equal settings (`dkv.kv.incarnation`).
+NONCE_BYTES = 8  # The size of the value that tells apart clusters bootstrapped with equal settings.
 CLUSTER_ID_BYTES = 16
 
 INSECURE_PRINCIPAL = "insecure"  # The identity of every client in a cluster without certificates.
@@ -232,8 +232,9 @@ class ClusterSeed(NamedTuple):
         names: The names of the initial members.
         salt: Empty for a new cluster, and 16 bytes for a restored or recovered cluster.
         backup: For a restored cluster, the hash of the backup file, so that members restored from
-            different files reject each other. The ranges of revisions that the restore skipped
-            follow the hash: dkv 0.4 treats this field as opaque, so they survive a downgrade.
+            different files reject each other. A restore skips ranges of revisions to avoid reusing
+            lost ones. These ranges are appended to the hash, where they survive a downgrade,
+            because dkv 0.4 preserves this field without parsing it.
     """
 
     authority: bytes

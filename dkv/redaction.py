@@ -2,7 +2,8 @@
 
 Error messages quote their input, and users do paste a key where a path belongs. CI systems may
 also have replaced its line breaks, or encoded it. So keys are found by the fixed parts of their
-formats, in each of these encodings. A password can only be recognised as part of an address.
+formats, in each of these encodings. A password can only be recognised as part of an address,
+such as user:password@host:2379.
 """
 
 import re

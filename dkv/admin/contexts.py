@@ -86,6 +86,7 @@ def offer_context(context: Context) -> ContextUsage:
     try:
         existing_text = read_if_exists(context_path(name))
         existing = existing_text and parse_context(name, existing_text)
+        # The path of the trust file (`cacert`) tells whether both contexts are for one cluster.
         if existing_text is not None and not (existing and existing.cacert == context.cacert):
             message = f"The context {name} belongs to another cluster, and was not changed"
             hint = f"`dkvctl context delete {name}` frees the name"

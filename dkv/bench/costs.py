@@ -23,7 +23,7 @@ class NodeCost(NamedTuple):
         role: The node's Raft role after the run.
         us: CPU microseconds per operation, by stage. The total is under "process".
         entries: The number of log entries written.
-        commands_per_entry: The mean number of commands batched into an applied entry.
+        commands_per_entry: The mean number of write operations batched into an applied entry.
         turns_per_entry: How often each of the node's actors ran per log entry.
         syncs_per_entry: The number of disk syncs per log entry.
         us_per_sync: The mean duration of a sync.

@@ -17,9 +17,9 @@ MAX_KEYS = 10**KEY_DIGITS
 _HEADER = struct.Struct(">BBBQBQBQBQBIBH")
 # These are msgpack's type markers.
 _ARRAY_OF_7 = 0x97
-_INT_64 = 0xCF
-_INT_32 = 0xCE
-_ARRAY = 0xDC
+_UINT_64 = 0xCF
+_UINT_32 = 0xCE
+_ARRAY_16 = 0xDC  # An array with a 16-bit length.
 
 
 def format_key(prefix: bytes, number: int) -> bytes:
@@ -44,22 +44,23 @@ class OperationTemplate(NamedTuple):
     ) -> bytes:
         """Encode a message with one operation per key.
 
-        `dkv.protocol.frames.RequestMessage` describes the other arguments.
+        Writes are numbered from `first_sequence` within the client's `session`, so that the cluster
+        can deduplicate retries. `ttl_ms` is the request's timeout.
         """
         header = _HEADER.pack(
             _ARRAY_OF_7,
             PROTOCOL_VERSION,
-            _INT_64,
+            _UINT_64,
             message_id,
-            _INT_64,
+            _UINT_64,
             session,
-            _INT_64,
+            _UINT_64,
             first_sequence,
-            _INT_64,
+            _UINT_64,
             lowest_unacknowledged,
-            _INT_32,
+            _UINT_32,
             ttl_ms,
-            _ARRAY,
+            _ARRAY_16,
             len(keys),
         )
         return b"".join((header, self.head, (self.tail + self.head).join(keys), self.tail))

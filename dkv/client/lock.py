@@ -149,11 +149,12 @@ class _Contender:
                 raise LeaseLost(_OUT_OF_QUEUE)
             page = outcome.results[0]
         items = [*page.items]
-        if page.token:
+        if page.token:  # A pagination token, unrelated to the fencing token.
             rest = kv.list(prefix, full=True, token=page.token, consistency=LINEARIZABLE)
             items += [item async for item in rest]
         if own_position is not None:
-            # `confirm` only raises the version, but restoring a backup may have lowered it.
+            # Assign the version directly: `QueuePosition.confirm` never decreases it, but the key's
+            # version may have gone back if the cluster was restored from a backup.
             own_position.version = next(
                 item.version for item in items if item.key == own_position.key
             )
@@ -220,9 +221,11 @@ class _Contender:
         """
         lease = AsyncLease(self._kv, self._leases, self._ttl, self._mark_lost)
         key = contender_key(self._name, lease.id)
+        # Revoking the lease then also deletes this key, even if a put has detached it.
         lease._lock_key = key
         try:
             put = Do.put(key, value, lease=lease)
+            # Grant the lease, put the key and read the queue in one transaction.
             outcome = await lease._grant(put, Do.list(self._prefix, full=True))
             token = outcome.revision
             _ttl, _put_count, first_page = outcome.results

@@ -94,9 +94,11 @@ class Client(SyncMethods):
         self._engine = Engine(
             endpoints, cert, key, cacert, insecure, pin, passphrase, pipeline, roles, bundle
         )
+        # The driver runs the engine on behalf of all threads that call this client.
         self._driver = SharedEngine(self._engine)
-        # The runner is created on first use. If threads race to create it, all use the first
-        # element, which avoids a lock.
+        # A `BackgroundRunner` owns the background thread and its `AsyncClient` (`kv`). It is
+        # created on first use. Racing threads may each append one, but all of them then use the
+        # first in the list, so no lock is needed.
         self._backgrounds: list[BackgroundRunner] = []
 
     def __enter__(self) -> Self:
@@ -130,7 +132,8 @@ class Client(SyncMethods):
         Args:
             key: The key to watch. Pass either this or `prefix`.
             prefix: The prefix to watch. An empty prefix watches the entire store.
-            revision: Start at this revision instead of now. It excludes `cursor` and `initial`.
+            revision: Start at this revision instead of now. It cannot be combined with `cursor` or
+                `initial`.
             cursor: Resume from the `cursor` of an earlier watch.
             initial: First deliver the current keys as puts, or a "progress" event if there are
                 none. If compaction causes changes to be missed, deliver a "reset" event and the

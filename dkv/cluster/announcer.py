@@ -10,8 +10,8 @@ from dkv.raft.configuration import MemberRecord
 from dkv.raft.core import Raft
 
 _REQUEST_TTL_MS = 1_000
-# The leader estimates a request's age from the last heartbeat round that its sender has seen.
-# A request that claims this round never counts as expired.
+# The leader numbers its heartbeats (rounds). A request carries the last round that its sender has
+# seen, from which the leader estimates its age. With this round, a request never counts as expired.
 _FAR_FUTURE_ROUND = 2**62
 
 
@@ -25,7 +25,7 @@ class Announcer:
         self._next_check_us = 0
 
     def broadcast_hello(self) -> None:
-        """Send Hello to every known node.
+        """Introduce this node to every known node with a Hello message.
 
         The responses reveal whether this node was removed or has missed a membership change.
         """
@@ -48,9 +48,10 @@ class Announcer:
         is_first_check = self._next_check_us == 0
         self._next_check_us = raft.now.us + raft.timing.election_us_max
         if is_first_check:
-            return  # The log may be about to catch up with an earlier update.
+            return  # The record may already be updated in entries that this node has yet to get.
 
         record = raft.config.record(raft.name)
+        # A record with another `disk_id` belongs to a different data directory of this member.
         if raft.role.leader is None or record is None or record.disk_id != raft.disk_id:
             return
         address = self._address_book.own_address
@@ -87,7 +88,7 @@ class Announcer:
             certificate=self._address_book.certificate(raft.name),
         )
         msg = AdminCall(
-            batch=INTERNAL_BATCH_ID,
+            batch=INTERNAL_BATCH_ID,  # No client waits for the response.
             ttl_ms=_REQUEST_TTL_MS,
             round=_FAR_FUTURE_ROUND,
             request=pack_request(request),

@@ -15,7 +15,7 @@ class ClusterIdentity(NamedTuple):
 
     Attributes:
         seed: The bootstrap settings: initial members, cluster token and certificate authority.
-        limits: The limits that must be the same on all members.
+        limits: The limits, such as the maximum key size, that must be the same on all members.
         cluster_id: The id that is derived from `seed`.
         genesis_checksum: The checksum of the first log entry, which contains `seed` and `limits`.
         directory: The path of the data directory, for error messages.
@@ -33,6 +33,7 @@ class ClusterIdentity(NamedTuple):
         token_hash = blake2b(
             self.seed.token.encode(), digest_size=_FINGERPRINT_BYTES, person=b"dkv token"
         )
+        # The `_check` fields are fingerprints of the token and of the CA's public key.
         return ClusterMismatched(
             names=tuple(sorted(self.seed.names)),
             token_check=token_hash.digest(),

@@ -38,6 +38,7 @@ class LeaderNotifier:
         role = raft.role
         waiting_for: tuple[str, ...] = ()
         if isinstance(role, Leader):
+            # The initial members that a new cluster still needs to complete its bootstrap.
             waiting_for = bootstrap.missing_members(raft, role)
         elif role.leader is None:
             waiting_for = self._unreachable_members()
@@ -52,6 +53,7 @@ class LeaderNotifier:
             is_bootstrapped=raft.is_bootstrapped,
             waiting_for=waiting_for,
             feature_level=level,
+            # This node supports a higher level, which entries that it lacks may have enabled.
             is_level_stale=level < raft.settings.release.level and not is_caught_up,
         )
         previous = self._last_update
@@ -69,6 +71,7 @@ class LeaderNotifier:
         The node keeps serving in both cases, because its software supports the cluster's level.
         """
         settings = self._raft.settings
+        # `release` is what this software supports. The node advertises it with the cap applied.
         cap = settings.advertised_release.level
         if cap == settings.release.level:
             return
@@ -84,6 +87,7 @@ class LeaderNotifier:
                 f"--feature-level-max holds the cluster at feature level {cap}, so that you can "
                 f"go back. For level {settings.release.level}, take it away on every member"
             )
+        # The event loop writes the process's log messages.
         self._raft.send(
             Local.EVENT_LOOP, LogLine(severity=severity, reason="level_held", message=message)
         )
@@ -97,8 +101,8 @@ class LeaderNotifier:
             if raft.joining:
                 return ()
             return tuple(name for name in other_voters if name not in raft.peers)
-        # Followers exchange no messages while they have a leader. Silence is meaningful only after
-        # this node has asked for votes twice.
+        # Followers do not talk to each other while they have a leader. So a member's silence means
+        # something only after two election timeouts, in which this node has asked for its vote.
         cutoff_us = raft.now.us - 2 * raft.timing.election_us_max
         if self._leaderless_since_us > cutoff_us:
             return ()

@@ -82,7 +82,7 @@ class Feed:
                 update["nodes"] = nodes
         if self._history_version != model.leader_history.version:
             self._history_version = model.leader_history.version
-            update["terms"] = model.leader_history.periods
+            update["terms"] = model.leader_history.periods  # Which node led, and when.
 
     def _add_log(self, update: Update, entry_filter: EntryFilter) -> None:
         if self._model.is_log_loaded and not self._is_log_loaded:
@@ -105,6 +105,8 @@ class Feed:
         self._log_version = recent_log.version
 
     def _add_samples(self, update: Update) -> None:
+        # Samples are the data points of the plots. The model keeps only the latest ones, while
+        # `total_samples` counts all that were ever taken.
         new_count = self._model.total_samples - self._total_samples
         self._total_samples = self._model.total_samples
         if new_count:

@@ -58,6 +58,8 @@ class EntryTiming(NamedTuple):
 class EntryView:
     """A cached log entry.
 
+    `latency_ms` is the time from receiving the entry to applying it on the leader that proposed it.
+
     Attributes:
         rows: One row per command.
         keys: The raw key of each row, for filtering.
@@ -182,7 +184,8 @@ class RecentLog:
         """Add an entry if it is newer than all cached entries, and return whether it was."""
         if entry.index <= self.last_index:
             return False
-        # An entry without rows is needed only while it marks the end of the log.
+        # An entry without rows, such as a no-op, is kept only while it is the newest, because it
+        # then provides the log's last index and term.
         if self._entries and not self._entries[-1].rows:
             self._discard(self._entries.pop())
         self.version += 1

@@ -2,7 +2,7 @@
 
 The dispatcher authenticates the caller from the headers before it reads the request, and then runs
 the handler. It aborts a call when the deadline passes, the call is evicted for exceeding a memory
-budget (see `budgets`), the leader is lost, or the port shuts down.
+budget (see `budgets`), the leader is lost, or the process shuts down.
 
 The etcd port is the child process that serves etcd's API as a client of its dkv node. It gives each
 user a `Budget` of memory and event loop time. Each call and connection charges the memory that it
@@ -56,9 +56,8 @@ from dkv.limits import (
 
 _LEADER_CHECK_INTERVAL_S = 0.5
 _EVENT_STREAMS = ("Watch.Watch", "Election.Observe")
-_RANGE_METHOD = (
-    "KV.Range"  # Unlike a write, a read can safely fail with "no leader" while in flight.
-)
+# Unlike a write, a read can safely fail with "no leader" while in flight.
+_RANGE_METHOD = "KV.Range"
 _KEEP_ALIVE_METHOD = "Lease.LeaseKeepAlive"
 # A request is in memory as a protobuf message, as Python values, and encoded for the node.
 _REQUEST_COPIES = 3
@@ -169,11 +168,11 @@ class Dispatcher:
         try:
             await self._serve(method, metadata, exchange)
         except EtcdError as error:
-            if self._should_resume(method) and error.message == no_leader().message:
+            if self._is_stream_to_retry(method) and error.message == no_leader().message:
                 raise EtcdError(UNAVAILABLE, _STARTING) from None
             raise
 
-    def _should_resume(self, method: Method) -> bool:
+    def _is_stream_to_retry(self, method: Method) -> bool:
         """Return whether this is a stream at a node that is merely starting or catching up.
 
         Clients permanently give up a stream after "no leader". That never happens while etcd
@@ -198,14 +197,16 @@ class Dispatcher:
         self._running[deadline] = _RunningCall(method, metadata)
         try:
             async with deadline:
-                # A stream that will resume fails in its handler instead, which paces retries.
-                may_proceed = self.node.has_leader or self._should_resume(method)
+                # A stream that the client will retry is left to fail in its handler. The handler
+                # delays the error, because some clients reopen a stream without any backoff.
+                may_proceed = self.node.has_leader or self._is_stream_to_retry(method)
                 if metadata.needs_leader and not may_proceed:
                     raise no_leader()
                 authentication = self._authenticator.authenticate(
                     method.name, metadata.token, connection.certificate
                 )
                 with _InputPause(connection) as pause:
+                    # `kv` is the dkv client through which the handler acts for this user.
                     async with authentication as (user, kv):
                         self._assign_budget(connection, account, user)
                         pause.resume()
@@ -273,7 +274,8 @@ class Dispatcher:
                 del response  # Only the body is charged from here on.
                 await exchange.send(body)
         except (asyncio.CancelledError, RequestError) as error:
-            if account.budget.is_authenticated:  # Other callers' requests are not forwarded.
+            # Only authenticated callers' requests are forwarded to the node.
+            if account.budget.is_authenticated:
                 self._abandon(account.budget, size + KIB)
             # A task or future keeps this exception, in a reference cycle. Its traceback would keep
             # the request and the response in memory after the account has released them.

@@ -7,7 +7,7 @@ of a task into the queue of the task's `TASK_OWNER`. Tasks inherit that variable
 not know about scheduling.
 
 Time is measured, not estimated. A request or frame that is unexpectedly expensive therefore slows
-down its sender, and a user who is alone gets all the time.
+down its sender. If only one user has work, that user gets all of the loop's time.
 
 A task with an owner may wait long for its next step. So it must not hold a lock that other users
 need: run shared work with `create_shared_task`.
@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 # A new connection counts as logging in until its input has been parsed this many times. That is
 # enough for a TLS handshake, the HTTP/2 settings and one small request.
-_LOGIN_TURNS = 8
+_LOGIN_PARSE_CALLS = 8
 # A queue's turn has three time slices: parsing input, urgent tasks and normal tasks.
 SLICE_S = 0.005
 _TURN_S = 3 * SLICE_S
@@ -62,7 +62,7 @@ class Owner(Protocol):
 class Source(Protocol):
     """A connection with unparsed input. The queue adds its parsing time to `virtual_time_s`."""
 
-    turns: int  # How many times `parse_input` has been called.
+    turns: int  # How many times `parse_input` has been called; not the queue's turns.
     virtual_time_s: float
 
     def parse_input(self) -> None:
@@ -125,7 +125,7 @@ class RunQueue:
             source.virtual_time_s = max(source.virtual_time_s, self._virtual_time_s)
         # A login in progress has priority. Otherwise a steady stream of new connections would
         # keep every client from finishing its handshake and sending its credentials.
-        is_logging_in = self._prefers_new_sources and 0 < source.turns < _LOGIN_TURNS
+        is_logging_in = self._prefers_new_sources and 0 < source.turns < _LOGIN_PARSE_CALLS
         priority = -1.0 if is_logging_in else source.virtual_time_s
         heappush(self._sources, _QueuedSource(priority, next(self._arrivals), source))
         if not self._is_scheduled:

@@ -51,7 +51,7 @@ def write_export(
                 writer.add(item.key, item.value)
         label = f"exporting, {format_count(writer.key_count, 'key')}"
         progress.show(label, writer.key_count + leased_count, total)
-        if not page.token:
+        if not page.token:  # The last page has no continuation token.
             break
         page = client.page(prefix, full=True, revision=revision, token=page.token)
     writer.finish()

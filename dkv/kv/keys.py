@@ -62,17 +62,19 @@ class Keys:
     """All indexes over a replica's keys.
 
     To build the indexes, pass every stored version to `load` and then run `sort`. Afterwards
-    `State` keeps the indexes up to date.
+    the state machine keeps the indexes up to date.
 
     Attributes:
-        index: The latest version of each key.
+        index: The id, create revision and version count of each key's latest version, packed into
+            one integer that is called `latest`.
         leased: The lease of each live key.
         live: The keys that exist.
         deleted: The keys whose latest version is a tombstone.
         creations: The versions that created a key.
         deletions: The versions that deleted a key.
         last_loaded_id: The highest version id passed to `load`.
-        id_sum: The sum of the ids passed to `load`, for comparison with `Meta.id_sum`.
+        id_sum: The sum of the ids passed to `load`, modulo 2**64. Comparing it with the sum in the
+            store's metadata reveals missing versions.
     """
 
     def __init__(self) -> None:
@@ -122,6 +124,7 @@ class Keys:
         while batch := list(islice(items, 2 * KEYS_PER_STEP)):
             live_keys = sorted([key for key, latest in batch if is_live(latest)])
             deleted_keys = sorted([key for key, latest in batch if not is_live(latest)])
+            # `register_block` triggers small garbage collections early, to avoid one long pause.
             live_runs.append(register_block(tuple(live_keys)))
             deleted_runs.append(register_block(tuple(deleted_keys)))
             yield
@@ -182,7 +185,8 @@ class Keys:
         The caller must abandon the generator if `version_id` is compacted between two steps.
         """
         count = self.live.count(start, end or None)
-        # The logs can grow between steps. Only the changes that `count` includes may be undone.
+        # The logs can grow between steps, but `count` does not reflect those later changes. So
+        # remember where each log ends now, and correct `count` only up to there.
         signed_logs = (self.creations, -1), (self.deletions, 1)
         corrections = [(log, sign, log.ids[-1]) for log, sign in signed_logs if log.ids]
         for log, sign, last_id in corrections:

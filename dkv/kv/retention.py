@@ -13,7 +13,8 @@ from dkv.kv.revision_gaps import NO_GAPS, RevisionGaps
 # The revision is sampled this many times per `keep_age_ms`, but at most once per second.
 _SAMPLES_PER_PERIOD = 16
 _MIN_SAMPLE_INTERVAL_MS = 1_000
-# Each compaction costs a log entry, so compact at most this often per `keep_revisions` revisions.
+# Each compaction costs a log entry, so compact at most this many times while the store advances by
+# `keep_revisions` revisions.
 _COMPACTIONS_PER_WINDOW = 10
 
 
@@ -71,7 +72,8 @@ class HistoryRetention:
             compacted: The current compacted revision.
             is_full: Whether the quota is reached. If so, all history is compacted, because nothing
                 else can be freed without losing keys.
-            gaps: The revisions skipped by restores, which do not count toward `keep_revisions`.
+            gaps: The revision numbers that were skipped when the cluster was restored from a
+                backup. They do not count toward `keep_revisions`.
 
         Returns:
             The revision to compact to, or None if no compaction is due.

@@ -4,6 +4,9 @@
 2. Revisions respect real time. If operation B starts after A returned, B's revision is at least
    A's, and strictly higher if B is a write.
 3. A read at store revision R reflects every acknowledged write of its key up to R.
+
+An operation's `store_revision` is the revision in its response header. Its `revision` is the one
+that it created if it wrote, and otherwise the key's mod revision, or 0 for an absent key.
 """
 
 from bisect import bisect_right
@@ -17,6 +20,7 @@ from dkv.linearizability.operation import Operation
 
 def find_revision_violation(operations: Sequence[Operation]) -> Counterexample | None:
     """Return the first pair of operations that violates a rule, or None."""
+    # An outcome is known if the client received a response.
     completed = [op for op in operations if op.is_known]
     violations = chain(
         _find_duplicate_revisions(operations),
@@ -47,7 +51,7 @@ def _find_regressions(completed: list[Operation]) -> Iterator[Counterexample]:
     """Find operations whose revision is behind one that was reported before they started."""
     by_return_time = sorted(completed, key=lambda op: op.return_time or 0)
     highest = 0
-    witness = None
+    highest_reporter = None
     index = 0
     for operation in sorted(completed, key=lambda op: op.call_time):
         while (
@@ -59,11 +63,11 @@ def _find_regressions(completed: list[Operation]) -> Iterator[Counterexample]:
             )
             if reported > highest:
                 highest = reported
-                witness = by_return_time[index]
+                highest_reporter = by_return_time[index]
             index += 1
         write_revision = _write_revision(operation)
         revision = operation.store_revision if write_revision is None else write_revision
-        if witness is None or revision is None:
+        if highest_reporter is None or revision is None:
             continue
         if revision < highest or (write_revision is not None and revision == highest):
             message = "The second began after the first had ended, and is not at a later revision:"
@@ -71,7 +75,7 @@ def _find_regressions(completed: list[Operation]) -> Iterator[Counterexample]:
                 message = (
                     "The second began after the first had ended, and is at an earlier revision:"
                 )
-            yield Counterexample(message, (witness, operation))
+            yield Counterexample(message, (highest_reporter, operation))
 
 
 def _find_missed_writes(completed: list[Operation]) -> Iterator[Counterexample]:

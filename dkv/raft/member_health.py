@@ -1,4 +1,8 @@
-"""The leader's view of each member's health, including its own. `dkv.health` has the rules."""
+"""The leader's view of each member's health, including its own. `dkv.health` has the rules.
+
+In a `MemberHealth`, `stalled` names a component of the member that makes no progress, or is empty.
+`space_level` says how full the member's disk is. `raft.tail` is the in-memory end of the log.
+"""
 
 from dkv.health import REPLICATION, MemberHealth
 from dkv.raft.core import Raft
@@ -8,6 +12,7 @@ from dkv.raft.roles import Leader
 
 def is_alive(raft: Raft, progress: Progress) -> bool:
     """Return whether a member responds to heartbeats. It does so even with a hung or full disk."""
+    # Use the same timeout after which a leader that hears from no quorum steps down.
     return raft.now.us - progress.last_contact_us < raft.timing.step_down_us
 
 

@@ -71,7 +71,7 @@ class WatchRunner:
                 "DKV_KEY": os.fsdecode(event.key.replace(b"\0", b"\\x00")),
                 "DKV_KEY_HEX": event.key.hex(),
                 "DKV_KEY_VERSION": str(event.version),
-                "DKV_CREATED": str(event.created),
+                "DKV_CREATED": str(event.created),  # The key's create revision.
                 "DKV_AUTHOR": event.author,
                 "DKV_WALL": str(event.wall),  # The time of the write, in Unix milliseconds.
                 "DKV_LEASE": format_lease_id(event.lease) or "",

@@ -21,7 +21,7 @@ class DictStore:
         # The id normally identifies a node's data directory. Any value will do here.
         self._meta = Meta(disk_id=1)
         self._versions: dict[int, Version] = {}
-        self._ids = SortedSet(0)
+        self._ids = SortedSet(0)  # The argument is a lower bound for the values.
 
     def meta(self) -> Meta:
         """Return the metadata of the last commit."""

@@ -1,7 +1,7 @@
 """Explain to a client why the state machine rejected a write.
 
 The response to a write is part of the replicated state, so it contains only an error code. The
-gateway reconstructs the explanation from that code and the operation.
+gateway, which serves clients, reconstructs the explanation from that code and the operation.
 
 In these messages, a "name" is a principal: the name in a certificate, or a user of the etcd API.
 The `access_*` operations manage permissions, users, and the keys for authentication tokens.
@@ -64,8 +64,8 @@ def explain_write_error(
         raw_op: The operation, which may be invalid.
         code: The state machine's error code.
         caller: The sender of the operation.
-        validator: Reproduces validation errors.
-        access: Reproduces permission errors.
+        validator: Validates the operation again, to obtain the text of a validation error.
+        access: The access control rules, which tell why the caller was denied.
     """
     if code is Code.SESSIONS_FULL:
         return f"{caller.name}, or the cluster, has as many sessions as it may, and all are in use"

@@ -1,8 +1,13 @@
 """Track the requests that are in flight at the gateway, and when to retry them.
 
-A write may be reported as "not applied" only if every attempt to propose it was rejected by a
-consensus actor that neither appended nor forwarded it. Each `PendingRequest` therefore counts its
-attempts and their rejections.
+The gateway is the actor that serves clients. It proposes their writes to the consensus actor, which
+runs Raft. A write may be reported as "not applied" only if every attempt to propose it was rejected
+without being appended or forwarded. Each `PendingRequest` therefore counts its attempts and their
+rejections.
+
+A client numbers its writes within a session, so that the cluster can deduplicate retries. In a
+message, `first_sequence` numbers the first write, and `lowest_sequence` is the lowest number that
+the client may still retry.
 """
 
 from copy import copy
@@ -39,7 +44,8 @@ TXN_PARTS_PER_COST_UNIT = 4
 RANGE_OPERATION_WEIGHT = 249
 # How often to recheck requests that wait for a leader or for capacity.
 RECHECK_INTERVAL_US = 50 * MS
-# This is shorter than a client's timeout, so that the client still has time to try another node.
+# The timeout of a read barrier (see `create_barrier`). It is shorter than a client's timeout, so
+# that the client still has time to try another node.
 BARRIER_TIMEOUT_US = 1_000 * MS
 TRANSIENT_CODES = frozenset((Code.NO_LEADER, Code.NOT_LEADER))
 
@@ -66,6 +72,7 @@ _BARRIER_TIMED_OUT = Rejection(
 
 def parse_leader_code(number: int) -> Code:
     """Convert a leader's error code. An unknown code from a newer release becomes NO_LEADER."""
+    # `RULES` has an entry for every error code that this release knows.
     return Code(number) if number in RULES else Code.NO_LEADER
 
 
@@ -106,8 +113,10 @@ class PendingRequest:
         principal: The sender.
         client: The routing id of the sender's connection.
         charged_principal: The principal that limits and fair queues charge; "" without security.
-        kind: The description of the first known operation.
-        flags: What the writes may do.
+        kind: The static properties of the first operation whose name this node recognizes. Its
+            `route`, such as "read" or "write", selects how the request is executed.
+        flags: Whether the writes also read keys (`reads`), may visit thousands of keys or copy
+            large values (`is_heavy`), or revoke a lease inside a transaction (`revokes`).
         op: The first operation. To save memory, it is None for writes that contain no reads.
         raw_op: `op` as the client sent it, or an empty tuple.
         op_names: The name of each operation, or UNKNOWN_OPERATION.
@@ -129,7 +138,8 @@ class PendingRequest:
         blocked_request: If this request is a read barrier (see `create_barrier`), the request that
             waits for it.
         has_passed_barrier: Whether a read barrier for this request has completed.
-        was_denied: Whether this is a watch that possibly stale permissions have denied once.
+        was_denied: Whether this is a watch that has been denied once already, based on this node's
+            copy of the permissions, which may have been stale.
     """
 
     def __init__(
@@ -174,7 +184,7 @@ class PendingRequest:
                 message.lowest_sequence,
                 digest or 0,
                 self.payload,
-                principal.packed_caller,
+                principal.packed_caller,  # The credentials for checking permissions.
             )
         self.size = len(self.payload)
 
@@ -314,6 +324,7 @@ class RequestTracker:
             connection=MAX_REQUESTS_PER_CONNECTION,
             principal=MAX_REQUESTS_PER_PRINCIPAL,
             node=MAX_REQUESTS_IN_FLIGHT,
+            # Principals with very little in flight are admitted up to twice the node's limit.
             admits_light_users=True,
         )
         self.by_dedup_key: dict[DedupKey, list[PendingRequest]] = {}
@@ -345,8 +356,8 @@ class RequestTracker:
     def drop_clients(self, clients: set[bytes]) -> None:
         """Close the batched requests of closed connections.
 
-        Their writes still count against the limit on proposals in flight, so reconnecting gains
-        nothing.
+        Their writes still count against the limit on proposals in flight, so a client cannot evade
+        that limit by reconnecting.
         """
         for number, batch in list(self.batches.items()):
             orphans = [

@@ -25,7 +25,7 @@ class Principal:
             with.
         certificate: The certificate itself, for nodes only.
         serial: The certificate's serial number, or when a user's credentials were created.
-            Revocations are matched against this number.
+            Both are issue times. Revoking a name rejects its credentials up to a given serial.
         user_role: The name of the role, for users of the etcd API only.
     """
 
@@ -45,7 +45,7 @@ class Principal:
 
     @cached_property
     def packed_caller(self) -> bytes:
-        """The encoded `Request.caller` for log entries, which store the name separately."""
+        """`caller` encoded for a log entry, without the name, which the entry stores separately."""
         return pack(self.caller.credentials)
 
 
@@ -61,7 +61,7 @@ class KeyHolder(NamedTuple):
     is_node: bool = False
 
 
-# The principal of every client when security is disabled.
+# The principal of every client when security is disabled. Its serial is too high to be revoked.
 ANONYMOUS_ADMIN = Principal(
     INSECURE_PRINCIPAL, Role.ADMIN, _NEVER_EXPIRES, serial=NO_CERTIFICATE.serial
 )

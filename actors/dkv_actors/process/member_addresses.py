@@ -48,7 +48,8 @@ class MemberAddresses:
         }
         self.resolver = Resolver(self._load(_DNS_CACHE_KEY))
         for address in self.addresses.values():
-            Route(self.resolver, address)  # Start the DNS lookups while the node reads its files.
+            # Creating a `Route` starts a DNS lookup, which runs while the node reads its files.
+            Route(self.resolver, address)
 
     def _initial_addresses(self, *, is_member: bool) -> dict[str, str]:
         """Return the addresses from --initial-cluster, else the saved ones, else only this node's.
@@ -86,7 +87,7 @@ class MemberAddresses:
             MemberAddress(
                 name,
                 address,
-                credentials.by_name.get(name, b""),
+                credentials.by_name.get(name, b""),  # The member's public key.
                 self._client_addresses.get(name, ""),
             )
             for name, address in self.addresses.items()

@@ -33,7 +33,7 @@ from dkv.health import PARTS
 from dkv.limits import SECOND
 from dkv_actors.gateway.request_stats import RequestStats
 
-# The range of `Histogram` buckets that is exported: 64 µs to 34 s.
+# Bucket n of a `Histogram` ends at 2**n µs. The exported buckets range from 64 µs to 34 s.
 _FIRST_BUCKET = 6
 _LAST_BUCKET = 25
 _STORAGE_TIMEOUT_S = 0.5
@@ -286,11 +286,11 @@ class MetricSources(NamedTuple):
         counters: Event counters by actor name.
         status: Returns a section of the node's status, for each actor and for "connections".
         histograms: Returns the current histogram, by metric name.
-        requests: The gateway's request statistics.
+        requests: The request statistics of the gateway, the actor that serves clients.
         handshakes: The counters of the connection authenticator.
         certificate_expiries: Returns each certificate's expiry in Unix seconds.
         directory: The data directory.
-        etcd_restarts: Returns how often the etcd port's process has failed.
+        etcd_restarts: Returns how often the child process that serves etcd's API has failed.
         stalled: Returns the node's stalled parts.
     """
 
@@ -354,7 +354,7 @@ class MetricsCollector(Collector):
         yield from self._storage_samples()
 
     def _storage_samples(self) -> list[_Sample]:
-        """Query the file system on another thread, so that a hung disk cannot block the probes."""
+        """Query the file system on another thread, so a hung disk cannot block the HTTP server."""
         samples: list[_Sample] = []
         if self._storage_reader is None or not self._storage_reader.is_alive():
             lazy_samples = _read_storage_samples(self._sources.directory)

@@ -48,6 +48,7 @@ class Compactor:
         if gaps.ranges and not state.is_bootstrapped:
             # A restored cluster's revision is provisional until the bootstrap completes.
             return ()
+        # Record the revision's age on the cluster's replicated clock.
         self._retention.observe(state.revision, state.cluster_time_ms)
         target = self._retention.compaction_target(
             state.revision, state.compacted_revision, is_full, gaps
@@ -76,6 +77,7 @@ class Compactor:
         steps = compact(state, self._updates_per_step)
         last_applied_index = state.applied_index
         while True:
+            # `has_capacity` is false while too many changes wait to be committed to disk.
             while runner.now_us < self._paused_until_us or not self._commits.has_capacity:
                 yield max(self._paused_until_us, runner.now_us + TURN_WORK_US)
             deleted_count = next(steps, None)
@@ -84,6 +86,7 @@ class Compactor:
             self._counters.add("versions_deleted", deleted_count)
             # A step that deletes nothing may still have rewritten data to defragment the store.
             changes = max(deleted_count, self._updates_per_step)
+            # Count each change as a quarter of a client's write toward the next disk commit.
             self._commits.add(changes * NOMINAL_OPERATION_BYTES // 4, runner.now_us)
             is_idle = state.applied_index == last_applied_index
             last_applied_index = state.applied_index

@@ -1,4 +1,4 @@
-"""The storage interfaces of the log actor.
+"""The storage interfaces of the log actor, which persists the Raft log.
 
 A real node implements them with SQLite and a small file. The simulator implements them in memory,
 and drops unsynced data in a crash. The same contract tests run against both.
@@ -16,7 +16,9 @@ from dkv.raft.configuration import Configuration, initial_configuration, read_re
 from dkv.release import BOOTSTRAP_LEVEL
 
 DIRECTORY_FORMAT = 2  # The format version of log.db.
-MAX_DIRECTORY_FORMAT = 3  # Same layout as format 2. dkv 0.4 writes it when it restores grants.
+# The newest readable version, with the same layout as format 2. dkv 0.4 writes it when it restores
+# a backup that contains access permissions.
+MAX_DIRECTORY_FORMAT = 3
 
 
 class HardState(NamedTuple):
@@ -43,6 +45,7 @@ class HardState(NamedTuple):
         config_index: The index of the latest configuration entry.
         removed: The encoded records of removed members.
         feature_level: The cluster's feature level, the counterpart of etcd's cluster version.
+            It is `BOOTSTRAP_LEVEL` until the cluster has been bootstrapped.
     """
 
     format: int
@@ -176,7 +179,9 @@ class LogStore(Protocol):
 
 
 class Watermark(NamedTuple):
-    """A lower bound on the log's content, stored separately in order to detect data loss.
+    """A record of how far the log must at least reach, kept in a file outside log.db.
+
+    If the log ends before this entry after a restart, the disk has lost data.
 
     Attributes:
         index: The index of the last entry that is known to be both committed and persisted.
@@ -217,4 +222,4 @@ class DiskSpace(Protocol):
     """Monitors the free space of the data directory's file system."""
 
     def measure(self) -> DiskPressure:
-        """Return the current disk pressure (see `dkv_actors.storage.disk_space`)."""
+        """Return whether the free space is sufficient, low or critical."""

@@ -34,7 +34,8 @@ CREATE TABLE hard (id INTEGER PRIMARY KEY CHECK (id = 1), state BLOB NOT NULL, c
 
 _INSERT = "INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?, ?)"
 _SELECT_WHERE = "SELECT idx, term, kind, tick, wall, payload, chk FROM entries WHERE"
-# The WAL's preallocated size. A small entry counts as four dirty pages but writes only about one.
+# The WAL's preallocated size. `_dirty_pages` estimates four pages for committing a small entry, but
+# only about one is written. So the WAL holds far fewer than CHECKPOINT_PAGES at a checkpoint.
 WAL_BYTES = CHECKPOINT_PAGES // 3 * PAGE_BYTES
 
 
@@ -59,7 +60,9 @@ class SqliteLogStore:
         self._db = Database(path, _CACHE_KIB, guard)
         self.is_new = self._db.was_empty
         self._buffered_entries: list[Entry] = []  # Not yet inserted into SQLite.
-        self._dirty_pages = self._db.wal_pages()  # An upper bound until the first checkpoint.
+        # An estimate of the pages written since the last checkpoint. At first, assume that the
+        # whole WAL is in use.
+        self._dirty_pages = self._db.wal_pages()
         self._preallocated_pages = 0
         self.syncs = Histogram()
         self._last_sync_us = 0  # The duration of the last sync.
@@ -174,7 +177,8 @@ class SqliteLogStore:
         self._db.check_lengths()
         start_ns = time.monotonic_ns()
         if len(self._buffered_entries) == 1 and not self._db.connection.in_transaction:
-            # Use autocommit for this common case: each statement has to reacquire the GIL.
+            # Autocommit saves the BEGIN and COMMIT statements in this common case. That matters
+            # because the thread has to wait for the GIL again after each statement.
             self._db.execute(_INSERT, astuple(self._buffered_entries.pop()))
         else:
             self._begin()

@@ -31,7 +31,7 @@ from dkv_actors.storage.file_guard import FileGuard
 PAGE_BYTES = 4096
 VACUUM_PAGES = 256  # Free pages that one vacuum step returns to the file system.
 _WAL_HEADER_BYTES = 32
-_SPILL_CACHE_PAGES = 10
+_SPILL_CACHE_PAGES = 10  # The tiny page cache with which `grow_wal` forces pages into the WAL.
 _BUSY_TIMEOUT_S = 1.0  # How long to wait for another process's lock.
 
 # The write and read versions at offset 18 of the header (https://sqlite.org/fileformat.html).
@@ -133,7 +133,7 @@ class Database:
         """Sync an existing WAL before SQLite reads it.
 
         A killed process may have written a commit without syncing it. This process would see the
-        commit and acknowledge it.
+        commit and acknowledge it, although a power failure could still lose it.
 
         Raises:
             FatalError: The WAL exists without its database, in which case SQLite would delete it.

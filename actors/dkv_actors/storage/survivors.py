@@ -1,6 +1,7 @@
 """Compare and back up the data directories that survive a loss of quorum.
 
-These functions run `dkv_actors.storage.quorum_loss` on copies, so the originals stay unmodified.
+Replaying a directory applies its whole log to its state, and yields a summary called a `Survivor`.
+These functions replay temporary copies, so the originals stay unmodified.
 """
 
 import time

@@ -2,6 +2,10 @@
 
 `dkv.client.target` combines them with environment variables and saved contexts. The client library
 is imported lazily, to keep `--help` and shell completion fast.
+
+The target is the selected cluster's endpoints and credentials. A context is a target that is saved
+under a name, as in kubectl. A bundle is one file with a certificate, its key, the trust file
+(`cacert`) and endpoints, and `BundleText` is such a file's content given in place of its path.
 """
 
 import os

@@ -4,6 +4,10 @@ The argument NAME is a principal: the name in a client's certificate.
 
 Grants, users and revocations record who made them (`author`) and when (`wall`, in Unix
 milliseconds).
+
+In an `AccessList`, `names` maps principals to their grants, and `required` says whether all other
+principals, except admins, are denied access. `load_caller_identity` returns None if the client
+connects without a certificate.
 """
 
 import shlex

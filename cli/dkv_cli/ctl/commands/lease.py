@@ -122,7 +122,7 @@ def _lease_to_json(info: LeaseInfo) -> JsonObject:
         "lease": format_lease_id(info.id),
         **times,
         "owner": info.owner,
-        "count": info.count,
+        "count": info.count,  # The number of attached keys. `keys` may list only some of them.
         "keys": info.keys,
     }
 

@@ -111,6 +111,7 @@ def _describe_file_sizes(status: NodeStatus) -> str:
     state_machine = status["machine"]
     log = status["log"]
     total = decimal(state_machine["state_bytes"])
+    # Here "live_bytes" is all space in use in state.db, including history.
     live = decimal(state_machine["live_bytes"])
     free = decimal(state_machine["free_bytes"])
     message = f"{status['node']['name']}: state.db {total}, in use {live}, free {free}"
