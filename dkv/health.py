@@ -25,9 +25,9 @@ MAX_LAG_ENTRIES = 1_000  # A healthy member lags by about 10 entries under load.
 # The parts that can stall. Their names appear in metrics and in messages between nodes.
 LOG = "log"  # The Raft log's files, named log.db and watermark, and the free-space check.
 STATE = "state"  # The key-value database, state.db.
-SNAPSHOT = "snapshot"
-LOG_OUTPUT = "output"
-MAIN_THREAD = "main"  # local_settings.db, certificate files and signals
+SNAPSHOT = "snapshot"  # Writing a snapshot that is being received from the leader.
+LOG_OUTPUT = "output"  # Writing diagnostic log lines. Unrelated to the Raft log.
+MAIN_THREAD = "main"  # Saves member addresses, reads certificate files and handles signals.
 EVENT_LOOP = "loop"
 ETCD_PORT = "etcd_port"  # The child process that serves the etcd API.
 REPLICATION = "replication"  # observed by the leader: the member acknowledges no new entries

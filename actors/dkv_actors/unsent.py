@@ -4,6 +4,8 @@ libzmq does not report this number, and its high-water marks count messages, not
 report when it has released a particular message, though, and each connection sends in order. So the
 node tracks an occasional message: once that is released, so is everything before it. Closing a
 connection releases all its messages.
+
+Limits apply per connection, per principal (the authenticated name of a client) and per node.
 """
 
 from collections import deque

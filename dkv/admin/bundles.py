@@ -81,6 +81,7 @@ def _choose_endpoints(
         origin = " (as before)"
     else:
         try:
+            # The target is the cluster that dkvctl would connect to with these options.
             target = find_target(target_options)
         except Misconfigured as error:
             return (), f"no endpoints ({error}); --endpoint adds them"

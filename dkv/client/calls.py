@@ -70,8 +70,8 @@ class PageOptions(TypedDict, total=False):
     revision: int | None
     keys_only: bool
     count_only: bool
-    full: bool
-    total: bool
+    full: bool  # Include all metadata of each key.
+    total: bool  # Also count the keys of all later pages.
 
 
 class ListOptions(PageOptions, total=False):
@@ -290,7 +290,7 @@ def delete_prefix(prefix: Key) -> CallSpec[Deleted]:
 
 
 def compact(revision: int | None, keep: int | None) -> CallSpec[int]:
-    """Build a compaction."""
+    """Build a compaction up to `revision`, or of all but the last `keep` revisions."""
 
     def parse(response: CallResult) -> int:
         oldest_revision, *_ = response.result
@@ -324,8 +324,8 @@ def page(prefix: Key | None, consistency: str, options: PageOptions) -> CallSpec
 
 
 def keys_after(previous: Page | None, start: bytes, end: bytes) -> CallSpec[Page]:
-    """Build a read of a range's next keys and leases, up to the key limit of a transaction."""
-    # `full` requests all metadata of each key.
+    """Build a read of the page after `previous`, with as many keys as a transaction may change."""
+    # `full` is needed to learn each key's lease.
     options = PageOptions(start=start, end=end, keys_only=True, full=True, limit=MAX_TXN_KEYS)
     options["token"] = previous.token if previous else None
     return page(None, LINEARIZABLE, options)

@@ -68,7 +68,7 @@ class Engine:
     """A client's connections, credentials and pending calls.
 
     The arguments are those of `Client`, except for `roles`: the roles that the certificate may
-    have.
+    have. A `bundle` is a single file with a client's credentials and endpoints.
 
     Attributes:
         connections: The sockets. Empty until the first call.
@@ -99,6 +99,7 @@ class Engine:
             # Import lazily, because most programs pass their endpoints explicitly.
             from dkv.client.target import find_for_client
 
+            # Use the cluster and credentials that the environment selects.
             target = find_for_client()
             endpoints = target.endpoints
             insecure = target.insecure

@@ -9,6 +9,8 @@ revision times MAX_SUB_REVISIONS, plus the index of the change within that revis
 
 With the option `initial`, a watch first delivers the existing keys, called the initial keys. If it
 then misses changes because of a compaction, it delivers a "reset" event and all keys again.
+
+`Event.last` marks the final event of a revision, or of the initial keys.
 """
 
 import asyncio

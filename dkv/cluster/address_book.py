@@ -205,7 +205,8 @@ class AddressBook:
         effective_config = self.effective_config(config)
         record = effective_config.record(name)
         if self.is_replaying(config) and record and record.key and not record.certificate:
-            # A leader running dkv 0.4 sends no certificate to compare with, so its key wins.
+            # Certificate serial numbers normally show which key is newer. A leader running dkv 0.4
+            # sends a joining node no certificates, so assume that the key it reported is newer.
             return True
         if key in effective_config.retired_keys:
             return True
@@ -299,7 +300,8 @@ class AddressBook:
             elif msg.index < introduction.config.index:
                 return  # The same member has already reported a newer list.
         new_introduction = Introduction(introducer, _to_configuration(msg))
-        # Assigning a new tuple invalidates the peer filter's cache, so skip a mere repetition.
+        # `PeerFilter`, which authenticates incoming frames, drops its cache whenever this tuple is
+        # replaced. So keep the tuple if the introduction is a mere repetition.
         if not self.introductions or self.introductions[0] != new_introduction:
             self.introductions = (new_introduction, *other_introductions)
 

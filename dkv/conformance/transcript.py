@@ -1,4 +1,7 @@
-"""Formats the traffic of the fake nodes for `dkvctl conformance client --verbose`."""
+"""Formats the traffic of the fake nodes for `dkvctl conformance client --verbose`.
+
+That command tests a client implementation by running it against scripted, fake nodes.
+"""
 
 from typing import Any, NamedTuple
 
@@ -37,6 +40,7 @@ def describe_reply(reply: tuple[Any, ...]) -> str:
     for error in errors or ():
         error_index = error.get("place")  # The index of the failed operation, if any.
         where = "" if error_index is None else f" at {error_index}"
+        # "applied" says whether the operation took effect, and "retry" whether to send it again.
         details = f"{error['code']}{where}, applied {error['applied']}, retry {error['retry']}"
         text += f"; {details}"
     return text + (f"; and also {extra}" if extra else "")

@@ -10,10 +10,11 @@ The jump is decided in two steps:
 1. `dkv restore` runs on each member at a different time, so it cannot use a clock. It makes a
    provisional jump and records the gaps in the genesis entry, the first log entry, which must be
    identical on all members.
-2. The BOOTSTRAPPED entry carries the first leader's clock to all members before any client is
-   served. From feature level 4 on, applying it replaces the provisional jump: the revision becomes
-   the number of microseconds since 2020. No cluster writes a million revisions per second, so this
-   exceeds every revision of every earlier cluster, including revisions that are not in the backup.
+2. The BOOTSTRAPPED entry, which a new cluster commits before it serves any client, carries the
+   first leader's clock to all members. From feature level 4 on, applying it replaces the
+   provisional jump: the revision becomes the number of microseconds since 2020. No cluster writes a
+   million revisions per second, so this exceeds every revision of every earlier cluster, including
+   revisions that are not in the backup.
 
 The feature level is the version of the feature set that all members support (`dkv.release`). Level
 4 came with dkv 0.5.

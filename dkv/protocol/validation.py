@@ -50,6 +50,7 @@ class Validator:
             InvalidRequestError: The operation is invalid.
         """
         # Plain puts and gets dominate most workloads, and this shortcut is three times as fast.
+        # Both exist from BOOTSTRAP_LEVEL on, the feature level at which every cluster starts.
         if type(raw) is tuple and self.level >= BOOTSTRAP_LEVEL:
             match raw:
                 case ("put", key, value) if type(key) is bytes and type(value) is bytes:
@@ -102,6 +103,7 @@ def _enabled_arguments(kind: OperationKind, level: int) -> list[Argument]:
 
 
 def _resolve_maximum(argument: Argument, limits: ClusterLimits) -> int:
+    # The maximum is either a number or the name of a field of `ClusterLimits`.
     maximum = argument.maximum
     return maximum if isinstance(maximum, int) else int(getattr(limits, maximum))
 

@@ -33,6 +33,7 @@ def append_initial_members(raft: Raft, leader: Leader, votes: dict[str, int]) ->
 def maybe_complete(raft: Raft, leader: Leader) -> None:
     """Append BOOTSTRAPPED once every member has INITIAL_CONFIG and has reported its version."""
     config = raft.config
+    # `leader.first_index` is the first entry of the leader's term.
     if config.bootstrapped_index or raft.commit_index < leader.first_index:
         return
     if any(

@@ -80,9 +80,10 @@ class Configuration:
         initial_config_checksum: The checksum of the INITIAL_CONFIG entry, which distinguishes two
             clusters that were bootstrapped with the same settings.
         bootstrapped_index: The index of the BOOTSTRAPPED entry, or 0 if there is none yet.
-        index: The index of the entry that created this configuration, or 0 for the initial one.
+        index: The index of the entry that created this configuration, or 0 before INITIAL_CONFIG.
         removed: The most recently removed members, oldest first.
         feature_level: The version of the feature set in use, which every member must support.
+            BOOTSTRAP_LEVEL is a placeholder until the BOOTSTRAPPED entry sets it.
     """
 
     records: tuple[MemberRecord, ...]
@@ -208,7 +209,7 @@ def apply_entry(entry: Entry, config: Configuration) -> Configuration:
 
 
 def last_obsolete_index(history: Iterable[Configuration]) -> int:
-    """Return the index of the entry that left the last obsolete feature level, or 0."""
+    """Return the index of the entry that upgraded from the last unsupported feature level, or 0."""
     indexes = [new.index for old, new in pairwise(history) if old.has_obsolete_level]
     return max(indexes, default=0)
 

@@ -177,7 +177,7 @@ def _reject_stale_message(raft: Raft, sender: Peer, msg: MessageWithTerm) -> Non
         )
         raft.send(sender, response)
     else:
-        # The stable counter name calls messages "letters".
+        # "Letters" means messages. The counter is exported, so its name cannot change.
         raft.counters.add("letters_of_older_terms")
 
 
@@ -208,12 +208,14 @@ def step_down_and_handle(raft: Raft, role: Role, sender: Peer, msg: Message) -> 
 
 # -- Reports from the local actors ---------------------------------------------------------------
 def _handle_persisted(raft: Raft, role: Role, _sender: Peer, msg: Persisted) -> None:
+    """Record that the log writes up to number `msg.sequence` are on disk."""
     raft.complete_writes(msg.sequence)
     if isinstance(role, Leader):
         commit.acknowledge_own_log(raft, role)
 
 
 def _handle_fetched(raft: Raft, role: Role, _sender: Peer, msg: Fetched) -> None:
+    """Pass entries that were read back from disk to the state machine and to lagging followers."""
     raft.state_machine.dispatch_fetched(msg, raft.applicable_index, raft.outbox)
     if isinstance(role, Leader):
         replication.send_fetched_entries(raft, role, msg)
@@ -227,6 +229,7 @@ def _handle_base_advanced(raft: Raft, _role: Role, _sender: Peer, msg: BaseAdvan
 def _handle_health_report(
     raft: Raft, _role: Role, _sender: Peer, msg: DiskSpaceChanged | StallChanged
 ) -> None:
+    """Record how full this node's disk is, or which of its components is hung (stalled)."""
     raft.observe_local_health(msg)
 
 
@@ -262,6 +265,7 @@ _ROUTES: dict[type[Message], _Route] = {
     # Replication
     AppendEntries: _Route(Follower, follower.handle_append_entries, step_down_and_handle),
     Heartbeat: _Route(Follower, follower.handle_heartbeat, step_down_and_handle),
+    # A Commit message only announces the leader's new commit index.
     Commit: _Route(Follower, follower.handle_commit, step_down_and_handle),
     AppendAccepted: _Route(Leader, commit.handle_append_accepted),
     AppendRejected: _Route(Leader, replication.handle_append_rejected),

@@ -83,10 +83,12 @@ def handle_install_snapshot(
     """
     follower.follow(sender, raft.now.us)
     raft.require_feature_level(msg.feature_level)
+    # BOOTSTRAP_LEVEL is not obsolete: it is the placeholder for a level that is not known yet.
     if BOOTSTRAP_LEVEL < msg.feature_level < MIN_SUPPORTED_LEVEL:
         raise ObsoleteFeatureLevelError("the cluster's log")
-    # A snapshot would conceal that the disk was rolled back, and has forgotten its votes and
-    # acknowledgements. Wait until a heartbeat has ruled that out.
+    # A data directory that was rolled back to an older copy has forgotten its votes. A heartbeat
+    # reveals this, because the log then ends before an index that this node has acknowledged. A
+    # snapshot would advance the log and hide the evidence, so wait for that check.
     if not follower.passed_rollback_check:
         return
     if _last_dispatched_index(raft) < msg.base_index:

@@ -1,4 +1,7 @@
-"""Start a command under the watchdog in `guard`, extend its deadline, and collect its result."""
+"""Start a command under the watchdog in `guard`, extend its deadline, and collect its result.
+
+The guard is a separate process, so it enforces the deadline even if this process hangs.
+"""
 
 import asyncio
 import math
@@ -27,7 +30,7 @@ class GuardedCommand:
         command: The program and its arguments.
         variables: Additional environment variables.
         get_remaining_s: Returns the seconds until the command must receive SIGTERM. If the result
-            is infinite, the command may leave processes running.
+            is infinite, there is no deadline, and processes that outlive the command are spared.
         grace_s: The time between SIGTERM and SIGKILL.
         stdin: The command's input, or None to inherit standard input.
     """
@@ -68,6 +71,7 @@ class GuardedCommand:
         for fd in filter(None, (guard_control_fd, guard_report_fd, stdin_fd)):
             os.close(fd)
 
+        # Detects signals that were sent to the whole process group, not just to this process.
         self._detector = GroupSignalDetector()
         self._forward_timers: dict[int, asyncio.TimerHandle] = {}  # Keyed by signal number.
         self._group_signals: set[int] = set()

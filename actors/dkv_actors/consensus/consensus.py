@@ -92,7 +92,9 @@ class Consensus:
         self._admin = Admin(raft, self._address_book, self._hash_checker)
         # Announces this node to its peers with Hello messages, and keeps its member record current.
         self._announcer = Announcer(raft, self._address_book, self._admin)
+        # Tells the gateway, the actor that serves clients, who the leader is.
         self._leader_notifier = LeaderNotifier(raft, self._peer_filter.last_contact_us)
+        # Decides how much of the log this node must apply before its permissions are up to date.
         self._catch_up = CatchUp(raft)
 
         self._is_started = False
@@ -100,6 +102,7 @@ class Consensus:
         self._shutdown_deadline_us = 0
         self._published_peer_list = PeerList(())
         self._peer_list_cache_key: object = None
+        # An envelope is the header of a frame, which identifies its sender and recipient.
         self._envelope_cache: dict[Peer, Envelope] = {}
 
     def handle(self, batch: list[Message], now: Instant) -> Outbox:
@@ -233,7 +236,8 @@ class Consensus:
     def _reload_peer_list(self, peer_list: PeerList) -> None:
         """Take the members' addresses and keys from reloaded settings and certificate files."""
         self._address_book.load_settings(peer_list, self._raft.config)
-        # Publish the list even if it is unchanged, because that makes the ports recheck their keys.
+        # Publish the list even if it is unchanged, because that makes the event loop check whether
+        # its listening sockets must switch to new keys.
         self._peer_list_cache_key = None
         self._published_peer_list = PeerList(())
 
@@ -314,13 +318,14 @@ class Consensus:
             "held_by_all": raft.min_match_index,  # The last index that all members have.
             "disk": raft.disk_id,
             "boot": raft.me.boot_id,
-            "formed": raft.config.has_initial_config,
-            "opened": raft.is_bootstrapped,
+            "formed": raft.config.has_initial_config,  # The first members' disk ids are logged.
+            "opened": raft.is_bootstrapped,  # The cluster may serve clients.
             "members": dict(raft.config.members),
             # The feature level is the counterpart of etcd's cluster version.
             "level": raft.config.feature_level,
             "level_max": raft.settings.max_feature_level,
             "version": raft.settings.release.version,
+            # The members that have connected with a different disk id than the configured one.
             "replaced": sorted(self._peer_filter.replaced_disks),
             "counters": self.counters.as_dict(),
         }

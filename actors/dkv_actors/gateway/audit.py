@@ -55,6 +55,7 @@ class AuditLog:
             if request.op.after and request.client == self._last_snapshot_client:
                 return
             self._last_snapshot_client = request.client
+        # A request holds a batch of writes, or another operation. A raw op is one in wire format.
         for raw_op in request.unpack_writes() or (request.raw_op,):
             if operation_name(raw_op) in AUDITED_OPERATIONS:
                 self._counters.add("admin_actions")
@@ -65,6 +66,7 @@ class _RateLimitedLog:
     """Writes a limited number of lines per second, and reports how many it has suppressed.
 
     Each sender's first line in a second is always written, so one sender cannot hide another.
+    `reason` is the category with which the lines are tagged in the node's log.
     """
 
     def __init__(

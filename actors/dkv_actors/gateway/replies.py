@@ -1,4 +1,4 @@
-"""GatewayContext state machine responses and rejections into replies, and send them to clients.
+"""Convert state machine responses and rejections into replies, and send them to clients.
 
 Sending a frame costs about 4 µs, as much as building several replies. Replies are therefore
 buffered, and `flush` combines them into as few frames as possible.
@@ -40,7 +40,8 @@ class ReplySender:
     """Replies to requests, and records their outcomes in the statistics and the audit log.
 
     `complete` and `fail` also close the request in the tracker. `reply` and `reject` are for
-    requests that are not open there.
+    requests that are not open there. `admission` is the component that validates and authorizes
+    incoming requests.
     """
 
     def __init__(
@@ -190,6 +191,7 @@ class ReplySender:
 
     def give_up(self, request: PendingRequest) -> None:
         """Fail an open request whose deadline has passed, or that must not be retried."""
+        # `request.kind` describes the operation. An attempt is one submission to Raft.
         if request.kind.route == "write" and not request.attempts and self._context.cluster.leader:
             # The request spent all of its time queued behind other writes.
             self.fail(request, Code.BUSY, "")

@@ -205,6 +205,7 @@ class NodeCredentials:
         if z85.encode(certificate.curve_key).decode() != user_id:
             message = "your certificate is not for this connection's key"
             raise InvalidRequestError(Code.CERTIFICATE_REFUSED, message)
+        # A node connects as a client only to join the cluster, so it gets no client role.
         if certificate.role == "node":
             name = certificate.name
             key = certificate.curve_key
@@ -247,6 +248,7 @@ class NodeCredentials:
         if files is None:
             return _NO_KEYS
         self._loaded_versions = self._stat_files()  # Before reading, so that no change is missed.
+        # An identity is a certificate with its key pair. A trust file holds the CA's public key.
         node = load_identity(
             files.peer_cert, files.peer_key, files.peer_trust, None, roles=("node",)
         )

@@ -120,8 +120,9 @@ class Port:
         self.connections = connections
         self._is_skipping = False  # Whether a multipart message is partly discarded.
         self._skipped_sender: Connection | None = None
-        # Closed connections whose queued messages are being discarded, by routing id. New clients
-        # may be blocked until that is done, so this cache avoids identifying each message's sender.
+        # Closed connections whose queued messages are being discarded, by routing id. A client key
+        # with too many such orphaned frames is blocked until they are gone. Discarding must
+        # therefore be fast, and this cache avoids identifying each message's sender.
         self._closed_user_ids: dict[bytes, str] = {}
         self._address = address
         self._keys = keys
@@ -138,7 +139,8 @@ class Port:
         self.socket.set(zmq.SNDHWM, MAX_REQUESTS_PER_CONNECTION)  # One response per request.
         # The receive queue is unbounded, because libzmq aborts the process (`!_io_error`) if it
         # reads a heartbeat from a connection that closed while its queue was full. The limit would
-        # not count the parts of a multipart message anyway. `unread_limit` bounds memory instead.
+        # not count the parts of a multipart message anyway. Instead, `unread_limit.py` bounds
+        # memory by closing connections that have too much unread input.
         self.socket.set(zmq.RCVHWM, 0)
         self.socket.set(zmq.AFFINITY, AFFINITIES[domain])
         self.socket.set(zmq.ZAP_DOMAIN, domain)
@@ -216,6 +218,7 @@ class Port:
         routing_id: bytes = receive(socket, NOBLOCK)  # At least one more frame always follows.
         # With copy=False the result is a Frame, whose `more` is cheaper than the RCVMORE option.
         part = receive(socket, NOBLOCK, False)
+        # `note_read` returns True once all orphaned frames of some client key have been read.
         if self.connections.orphaned_frames and self.connections.note_read(routing_id):
             self._closed_user_ids.clear()
         if routing_id in self._closed_user_ids and not part.more:
@@ -462,7 +465,7 @@ class Link:
         self._context = context
         self._keys = keys
         self._max_frame_bytes = max_frame_bytes
-        self._route = Route(resolver, address)
+        self._route = Route(resolver, address)  # Tracks the IP address that the host resolves to.
         self._socket: zmq.Socket[bytes] | None = None
         self._next_lookup_us = 0
         self._eager_until_us = 0
@@ -565,6 +568,7 @@ class Link:
             self._start_lookup(keep_current=True)
 
     def _start_lookup(self, *, probe: bool = False, keep_current: bool = False) -> None:
+        """Resolve the host. `keep_current` keeps the current IP address if DNS still lists it."""
         self._is_probing = probe
         self._route.refresh(probe=probe, keep_current=keep_current)
 

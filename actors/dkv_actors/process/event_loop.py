@@ -10,6 +10,8 @@ AppendEntries is in flight before its own fsync starts.
 Turns of the log actor that may be slow run on a background thread, one at a time, while the other
 actors continue. If an fsync stalls unexpectedly on the loop's own thread, the whole node pauses.
 
+The gateway is the actor that serves clients, and `machine` is the state machine.
+
 An actor that raises an exception gets no further turns, and the node exits.
 """
 
@@ -198,8 +200,9 @@ class EventLoop:
                 self._dispatch(outbox)
             if unsent.has_changed and (backpressure := unsent.update_backpressure()):
                 self._machine.mailbox.send([backpressure])
-                # The gateway polls full connections until they drain. It chose its deadline before
-                # its replies were sent, so it needs another turn to start polling.
+                # The gateway periodically rechecks connections with too many unread replies. It
+                # chose its deadline before these replies were sent, so it needs another turn to
+                # schedule that check.
                 self._gateway.deadline_us = 0
             if slot.turn_duration_us > _LONG_TURN_US:
                 self._consensus.from_port += self._peers.drain(_PEER_READ_LIMIT)

@@ -10,7 +10,7 @@ The directory may contain:
     reserve            space that is released when the disk fills up (`disk_space`)
     local_settings.db  cached member addresses (`local_settings`)
     *.damaged          corrupt files that the node did not need
-    former/            the files of earlier memberships (`archive`)
+    former/            old files, set aside when the node rejoined as a new member (`archive`)
 """
 
 import fcntl
@@ -101,6 +101,7 @@ def open_state(
             if error.exit_code is not ExitCode.STORAGE_FAULT:
                 raise
             corrupt[path] = error
+    # `snapshot_index` is set only once a snapshot has been received completely.
     complete_states = [
         store for store in stores if store.meta().snapshot_index or store.path.name == "state.db"
     ]

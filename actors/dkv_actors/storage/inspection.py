@@ -82,7 +82,7 @@ def _fill_report(directory: Path, log_store: SqliteLogStore, report: JsonObject)
         "node": hard_state.name,
         "disk": f"{hard_state.disk_id:016x}",  # The data directory's random id.
         "format": hard_state.format,
-        "joined": hard_state.joining,
+        "joined": hard_state.joining,  # Whether the node was added to an existing cluster.
         "term": hard_state.term,
         "vote": f"{hard_state.voted_for:016x}" if hard_state.voted_for else None,
         "log_base": hard_state.base.index,  # The last entry removed by log compaction.
@@ -93,7 +93,7 @@ def _fill_report(directory: Path, log_store: SqliteLogStore, report: JsonObject)
     report["watermark"] = watermark and {
         "index": watermark.index,
         "term": watermark.term,
-        "promised_term": watermark.current_term,
+        "promised_term": watermark.current_term,  # The node's own term, not that of an entry.
     }
     store = open_state(directory, hard_state.disk_id).current
     meta = store.meta()
@@ -124,9 +124,9 @@ def _describe_cluster(recovered: start_checks.Recovered, store: Store) -> JsonOb
             "checksum": recovered.last.checksum.hex(),
         },
         "cluster": incarnation.cluster_id.hex(),
-        "token": recovered.seed.token,
+        "token": recovered.seed.token,  # Like etcd's --initial-cluster-token.
         "salt": recovered.seed.salt.hex() or None,  # Only a restored cluster has a salt.
-        "secured": bool(recovered.seed.authority),
+        "secured": bool(recovered.seed.authority),  # Whether the cluster has a CA.
         "members": [
             {"name": name, "disk": f"{disk_id:016x}" if disk_id else None}
             for name, disk_id in recovered.start.config_history[-1].members

@@ -1,11 +1,13 @@
 """state.db: stores the state machine's data in SQLite.
 
+A version is one put or delete of a key. Its id combines its revision and sub-revision.
+
 There are three tables, and every row has a checksum (`chk`):
 
-    chunks    About one page of consecutive key versions per row (see `chunks`). A chunk's id is a
+    chunks    About one page of consecutive key versions per row (`chunks.py`). A chunk's id is a
               lower bound on the ids of its versions. Compaction removes superseded versions.
-    sessions  Sessions, and other records such as leases and permissions (`dkv.kv.records`).
-    meta      One row with the format version and `Meta`.
+    sessions  Client sessions, and other records such as leases and permissions (`dkv.kv.records`).
+    meta      One row with the format version and `Meta`: the applied index, revision and so on.
 
 Anything that is not committed here can be replayed from the Raft log. So a commit happens only
 about once a second, on a background thread (`state_writer`). Reads see all changes: those that are
@@ -260,6 +262,7 @@ class SqliteStateStore:
                 self._merge_candidates.add(chunk_id)
             else:
                 self._remove_chunk(chunk)
+            # A large version has a chunk to itself, which has kept its two neighbours apart.
             if is_large(versions):  # The neighbours may be underfull, and can now be merged.
                 neighbours = self._chunk_before(chunk), self._chunk_after(chunk)
                 self._merge_candidates.update(_chunk_id(other) for other in neighbours if other)
@@ -331,7 +334,10 @@ class SqliteStateStore:
     def commit(
         self, meta: Meta, changed: Iterable[tuple[int, bytes]], deleted: Iterable[int]
     ) -> None:
-        """Wait for the previous commit, then pass all buffered changes to the writer thread."""
+        """Wait for the previous commit, then pass all buffered changes to the writer thread.
+
+        `changed` holds the id and content of each modified record, and `deleted` holds record ids.
+        """
         self.poll_commit(wait=True)
         self._in_flight = self._new
         self._new = Changes({}, {})
@@ -366,7 +372,10 @@ class SqliteStateStore:
         self._is_committing = False
 
     def mark_diverged(self, meta: Meta) -> None:
-        """Discard the buffered changes and durably store `meta`, which flags the divergence."""
+        """Discard the buffered changes and durably store `meta`.
+
+        The caller has recorded in `meta` that this replica's state differs from the other members'.
+        """
         self.poll_commit(wait=True)
         self._new = Changes({}, {})
         self._new_value_bytes = 0

@@ -1,4 +1,7 @@
-"""Conformance cases for retries, backoff and deadlines (rules C50 to C57, and C63).
+"""Conformance cases for retries, backoff and deadlines.
+
+Each case checks one numbered client rule of docs/protocol.md, such as C50. The client under test
+talks to fake nodes, whose replies `harness.handler` can override.
 
 A failed call is rejected if it was definitely not applied, and otherwise uncertain.
 """

@@ -198,7 +198,8 @@ class _Stream:
         limits = self.feed.limits
         budget = self.call.account.budget
         user_bytes = budget.queued_event_bytes
-        # Events can wait in the node's history, which is better than evicting a call for them.
+        # When the process runs out of memory budget, it evicts (aborts) calls. Stop queuing well
+        # before that, because the events can still be read from the node's history later.
         is_port_full = budget.pool.used_bytes > budget.pool.limits.port_bytes // 2
         if self.call.account.is_closed or (is_port_full and user_bytes >= limits.stream_bytes):
             return False
@@ -451,8 +452,10 @@ class _Stream:
             self._cancel(watch, compact_revision=max(error.first, 1))
         except RevisionTooLargeError:
             # Report the oversized revision as compacted, so that the client lists the keys again.
+            # That revision is at position + 1, so the first readable one is at position + 2.
             self._cancel(watch, compact_revision=watch.position.revision + 2)
         finally:
+            # Release the memory that was charged for the node's reply.
             self.call.account.resize_response(0)  # The queue charges the events that are kept.
         if batch is None or not self._is_active(watch):
             return

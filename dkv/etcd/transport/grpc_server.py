@@ -73,7 +73,8 @@ _MAX_SETTINGS = 32  # h2 also stores unknown settings, so their number must be l
 
 H2Connection.DEFAULT_MAX_HEADER_LIST_SIZE = ETCD_MAX_HEADER_BYTES
 H2Connection.MAX_CLOSED_STREAMS = 256  # By default, remembering closed streams takes megabytes.
-# Extensions must be ignored (RFC 9113 §5.5). h2 raises KeyError for some that hyperframe can read.
+# Extension frames, whose types are above 9, must be ignored (RFC 9113 §5.5). h2 raises KeyError for
+# some that its parser, hyperframe, recognizes. Unregister them, so that they count as unknown.
 for _extension in FRAMES.keys() - range(10):
     del FRAMES[_extension]
 _CONFIG = Configuration(_keepalive_time=None).__for_server__()

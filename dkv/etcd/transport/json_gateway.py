@@ -164,7 +164,8 @@ class _Exchange:
         return message
 
     async def encode(self, response: Message, account: ResourceAccount) -> ResponseBody:
-        # Deferring the encoding until it is sent saves memory only if the body is sent in pieces.
+        # `may_defer` lets the body encode large list elements only when they are sent. That saves
+        # no memory for a streaming method, because `send` joins each response into one line.
         body = ResponseBody(account, may_defer=not self._method.streams_responses)
         if self._method.streams_responses:
             body.append(b'{"result":')
@@ -177,6 +178,7 @@ class _Exchange:
         # A client that does not read stalls the whole connection, which has its own timeout.
         if self._method.streams_responses:
             line = b"".join(body.chunks())  # Clients parse each HTTP chunk as one document.
+            # Charge the joined line instead of the response from which it was built.
             body.account.resize_response(len(line))
             await self.write(line)
         else:

@@ -64,6 +64,7 @@ async def write_protobuf(response: Message, body: ResponseBody) -> None:
     for field, value in response.ListFields():
         if field.message_type in LARGE_NESTED_TYPES:  # These can contain long lists themselves.
             for nested in value if is_repeated(field) else [value]:
+                # The length precedes the nested message, but is known only after encoding it.
                 placeholder = body.add_placeholder()
                 start = body.size
                 await write_protobuf(nested, body)

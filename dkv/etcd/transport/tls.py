@@ -124,7 +124,7 @@ class TlsSession:
     """The server's side of one TLS connection, without I/O. Its methods raise `ssl.SSLError`.
 
     asyncio's own TLS runs the handshake and decrypts as soon as bytes arrive, and buffers 256 KiB
-    for a paused connection. Neither that time nor that memory would count against a user's limits.
+    for a paused connection. That CPU time and memory would escape the server's per-user limits.
     """
 
     def __init__(self, context: ssl.SSLContext) -> None:

@@ -70,6 +70,7 @@ def execute_read(state: State, op: Operation | TxnBody | Fill, caller: Caller) -
     try:
         if isinstance(op, Fill):
             return (yield from fill_applied_txn(state, op, caller))
+        # `ops.Read` is a read-only transaction.
         if isinstance(op, ops.Read):
             op = parse_txn(state, op.body)
         if denial := state.check_access(caller, op):
@@ -88,6 +89,7 @@ def execute_read(state: State, op: Operation | TxnBody | Fill, caller: Caller) -
 
 
 def _read_access(state: State, caller: Caller) -> bytes:
+    """Return the access control rules, and the feature level (like etcd's cluster version)."""
     access = state.access
     state.budget.charge((len(access.principals) + len(access.revoked) + len(access.users)) // 8)
     result = access.to_dict(caller) | {"version": access.version, "level": state.feature_level}

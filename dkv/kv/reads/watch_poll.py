@@ -84,6 +84,7 @@ class WatchPoll:
         """Return the first revision that this poll can watch, given where the history starts.
 
         The oldest revision's own versions are available, but not the versions that they replaced.
+        A poll with `previous` (etcd's `prev_kv`) needs those, so it must start one revision later.
         """
         return max(oldest_revision + 1 if self.op.previous else oldest_revision, 1)
 
@@ -98,6 +99,7 @@ class WatchPoll:
 
     def has_stale_access_version(self, state: State) -> bool:
         """Return whether the client also watches the access rules, and they have changed."""
+        # `op.access` is the last version number of the rules that the client has seen, or 0.
         return self.op.access != 0 and self.op.access != state.access.version
 
     def advance(self, version_id: int) -> None:
@@ -160,6 +162,7 @@ class WatchPoll:
             size += version_bytes(version)
             if self.op.only in ("", "deletes" if version.value is None else "puts"):
                 previous = None
+                # The field `version` is etcd's per-key counter, which is 1 for a new key.
                 if self.op.previous and version.version != 1:
                     previous = state.store.version(version.previous_id)
                     size += version_bytes(previous)
@@ -170,6 +173,7 @@ class WatchPoll:
     def pack_response(self, state: State, events: list[WireEvent]) -> bytes:
         """Serialize a response with the given events and a cursor at `position`."""
         cursor = Cursor(state.incarnation.cluster_id, self.position)
+        # `through` is the last revision whose changes have all been delivered.
         result = WatchResult(events, cursor.pack(), cursor.through, cursor.is_at_revision_end)
         if self.op.access:
             result = WatchResultWithAccess(

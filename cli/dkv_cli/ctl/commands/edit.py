@@ -204,7 +204,7 @@ def _run_editor(editor: list[str], file: Path) -> None:
         with subprocess.Popen([*editor, file], stdout=editor_stdout) as process:
             try:
                 code = process.wait()
-            except KeyboardInterrupt:
+            except KeyboardInterrupt:  # dkvctl also raises this on SIGTERM and SIGHUP.
                 process.terminate()
                 process.wait()
                 raise
