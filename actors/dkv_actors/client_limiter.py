@@ -4,7 +4,8 @@ A client is identified by the routing id of its connection, and by its principal
 certificate.
 """
 
-_LIGHT_USER_DIVISOR = 16  # A light user holds less than 1/16 of the limit per principal.
+# A "light user" is a principal that uses less than 1/16 of the limit per principal.
+_LIGHT_USER_DIVISOR = 16
 
 
 class ClientLimiter:
@@ -64,9 +65,9 @@ class ClientLimiter:
     def fits_reserve(self, client: bytes, principal: str, cost: int) -> bool:
         """Return whether a priority request may proceed although the client has reached a limit.
 
-        Each principal and the node have a reserve of half their limit, and a connection may use
-        its principal's entire reserve. A request gets at most half of what remains, so that large
-        requests never lock out a small one.
+        Each principal and the node may exceed their limit by half for such requests. This extra
+        room is the reserve, and one connection may use all of its principal's reserve. A request
+        gets at most half of what remains, so that large requests never lock out a small one.
         """
         principal_reserve = self._principal_limit // 2
         node_reserve = self._node_limit // 2
@@ -93,7 +94,10 @@ class ClientLimiter:
         return frozenset(client for client, usage in self._by_connection.items() if usage >= limit)
 
     def rejected_principals(self) -> frozenset[str]:
-        """Return those among the current users and "" that are rejected on any connection."""
+        """Return the principals that would be rejected even on a new connection.
+
+        Only principals with some usage are considered, plus the insecure mode's principal "".
+        """
         principals = ("", *self._by_principal)
         return frozenset(name for name in principals if self.rejection_reason(b"", name))
 

@@ -103,6 +103,7 @@ def check_access(
     # No revocation covers the highest possible serial number.
     caller = Caller(principal, role == "admin", INT_MAX, b"")
     for operation in operations:
+        # `kind.role` is the lowest role that may run this kind of operation.
         if role == "reader" and operation.kind.role > Role.READER:
             reason = f"{principal} has the role reader; {operation.kind.name} needs writer"
         else:

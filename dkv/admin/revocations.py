@@ -2,6 +2,9 @@
 
 An attacker with a stolen admin key can write to the cluster, but not to the CA's directory. The
 directory is therefore the source of truth for which revocations are genuine.
+
+A certificate's serial is its time of issue in Unix milliseconds. A revocation covers a name's
+certificates up to a serial, and optionally all those for one CurveZMQ public key (`curve_key`).
 """
 
 from collections.abc import Sequence
@@ -94,6 +97,7 @@ def fetch_principal_status(kv: Client, name: str) -> PrincipalStatus:
     return PrincipalStatus(
         name=name,
         is_node=name in roles or name in member_list["removed"],
+        # An "invited" member has been added, but its node has not joined yet.
         is_member=name in roles and roles[name] != "invited",
         user=users.get(name),
     )
@@ -125,7 +129,7 @@ def revoke_certificates(
         principal: The result of `fetch_principal_status` for the name to revoke.
         directory: The CA's directory.
         has_authority: Whether the CA is available in `directory`. If not, step 2 is skipped.
-        file: An additional certificate or bundle whose key is to be revoked.
+        file: An additional certificate file or credential bundle whose key is to be revoked.
         force: Whether to allow an unknown name, or the caller's own certificate.
 
     Raises:
@@ -175,7 +179,7 @@ def revoke_certificates(
 
         # A user's serial is the time at which the password was set.
         if user and user.password and user.serial > serial:
-            # The password is dated in the future, so the revocation would not cover it.
+            # The password is dated in the future, so the revocation would not cover it. Clear it.
             kv.access_user(name, user.role, "")
         _send_all(kv, records, caller.certificate)
         if is_node and fetch_principal_status(kv, name).is_member:
@@ -281,7 +285,8 @@ def plan_prune(kv: Client, caller: Certificate, author: str, directory: Path) ->
     unrecorded = [
         entry for entry in entries if entry.author == author and _to_record(entry) not in in_ca
     ]
-    # `wall` is when the revocation was made, and `serial` is when the certificate was issued.
+    # To delete a revocation, the caller needs a certificate that was issued (`serial`) after the
+    # revocation was made (`wall`, in Unix milliseconds).
     if any(entry.wall >= caller.serial for entry in unrecorded):
         raise AccessDeniedError(
             "your certificate is older than these revocations: type `dkvctl certs renew "

@@ -41,7 +41,8 @@ def fetch_versions(
     metadata = first_part["of"]  # This field describes the snapshot that the part belongs to.
     # Every request identifies the snapshot, so any node can serve the next part.
     snapshot_id = {name: metadata[name] for name in ("cluster", "index", "revision", "compacted")}
-    # Revisions that an earlier restore skipped do not count as progress.
+    # Restoring a cluster skips a range of revisions, a "gap". Gaps do not count as progress:
+    # `count_through` counts only the revisions outside them, up to the given revision.
     gaps = gaps_from_pairs(metadata.get("gaps", ()))
     total_revisions = gaps.count_through(metadata["revision"])
     version_count = 0

@@ -249,7 +249,7 @@ class LoadConnection:
         """
         for _ in self._sessions:
             self._session_index = (self._session_index + 1) % len(self._sessions)
-            first_sequence = self._sessions[self._session_index].allocate(count, 0)
+            first_sequence = self._sessions[self._session_index].allocate(count, now_us=0)
             if first_sequence:
                 return self._sessions[self._session_index], first_sequence
         return None, 0
@@ -257,6 +257,7 @@ class LoadConnection:
     def _send(self, frame: bytes) -> bool:
         """Send a message. Returns False if the socket is full."""
         try:
+            # Calling pyzmq's backend class directly avoids the overhead of its Python wrapper.
             Backend.send(self._socket.socket, frame, _NOBLOCK)
         except zmq.Again:
             return False
@@ -305,6 +306,7 @@ class LoadConnection:
             return
         results = reply.results
         load = self._load
+        # A put must return its revision, and a get must return a value of the size that was put.
         succeeded = 0
         for result in results:
             if pending.is_put:
@@ -332,7 +334,8 @@ class LoadConnection:
     def _handle_error_reply(self, pending: PendingMessage, reply: Reply) -> None:
         """Handle a reply with errors.
 
-        An error's "place" is the index of the failed operation. Without it, the message failed.
+        An error's "place" is the index of the failed operation. An error without that field
+        applies to the whole message.
         """
         for fields in reply.errors or ():
             error = parse_error(fields)
@@ -378,7 +381,7 @@ class LoadConnection:
                 self._counts.fatal_error = self._counts.fatal_error or error
         elif name == "open_session" and not self._sessions[session_index].id:
             session, ttl_ms = reply.results[0][:2]
-            self._sessions[session_index].begin(session, ttl_ms * MS, 0)
+            self._sessions[session_index].begin(session, ttl_ms * MS, now_us=0)
         elif name == "members":
             self.members = reply.results[0]
         elif name == "close_session":

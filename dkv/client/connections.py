@@ -20,8 +20,8 @@ from dkv.host.resolver import Resolver
 
 Context = zmq.Context[zmq.Socket[bytes]]
 
-_FILES_PER_CONTEXT = 8
-_FILES_PER_CONNECTION = 4
+_DESCRIPTORS_PER_CONTEXT = 8
+_DESCRIPTORS_PER_CONNECTION = 4
 
 
 class NodeSockets(dict[int, NodeSocket]):
@@ -58,7 +58,7 @@ class NodeSockets(dict[int, NodeSocket]):
         Raises:
             zmq.ZMQError: The process cannot open enough files for that many connections.
         """
-        _check_open_files(_FILES_PER_CONTEXT + _FILES_PER_CONNECTION * count)
+        _check_open_files(_DESCRIPTORS_PER_CONTEXT + _DESCRIPTORS_PER_CONNECTION * count)
         self._context: Context = zmq.Context()
         self._finalizer = weakref.finalize(client, _close_leaked, self._context, self)
         self._finalizer.atexit = False
@@ -99,6 +99,7 @@ class NodeSockets(dict[int, NodeSocket]):
     def leave_to_parent(self) -> None:
         """Abandon the connections in a forked child, without closing the parent's sockets."""
         if self._finalizer is not None and self._finalizer.detach():
+            # Keep the objects alive, because their finalizers would disturb the parent.
             keep_for_parent(self._context, self)
 
 

@@ -23,8 +23,8 @@ _REMEDY = "give --endpoint and certificates instead, or set XDG_CONFIG_HOME to a
 class Context(NamedTuple):
     """A cluster's endpoints and the credentials for it.
 
-    The credentials are three files, a bundle that combines them in one file, or `insecure`.
-    Paths are absolute, or empty if unset.
+    The credentials are either three files (`cert`, `key` and `cacert`) or a bundle that combines
+    them. An `insecure` context needs none. Paths are absolute, or empty if unset.
 
     Attributes:
         name: The name under which the context is saved, or an empty string.

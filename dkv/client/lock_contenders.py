@@ -59,6 +59,7 @@ class QueuePosition(Compare):
         self.revision = revision
 
     def _parts(self) -> tuple[ProtocolCompare, ...]:
+        # The three compares that this condition expands to in a transaction.
         return (
             ProtocolCompare("created", "=", self.token, self.key),
             ProtocolCompare("lease", "=", self.lease, self.key),

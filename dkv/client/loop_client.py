@@ -35,6 +35,7 @@ T = TypeVar("T")
 class LoopClient(AsyncMethods):
     """Drives an engine from the running event loop, as `SharedEngine` does from threads."""
 
+    # The clock against which the client measures the remaining TTL of its leases.
     _clock = staticmethod(lease_clock)
 
     def _attach_engine(self, engine: Engine) -> None:
@@ -192,6 +193,8 @@ class LoopClient(AsyncMethods):
         than rescheduling the timer after every response.
         """
         engine = self._engine
+        # `retries` routes all calls, including first attempts. Its `ready` holds those to send
+        # next. It learns of new nodes from member lists, and `run_timers` connects to them.
         if engine.retries.discovered_addresses:
             engine.run_timers()
         if engine.retries.ready or engine.sockets_changed:

@@ -152,6 +152,7 @@ class _Holder(Generic[InnerT]):
         Ctrl-C may arrive just after the background thread has succeeded. That thread would then
         renew the lease forever.
         """
+        # Decide here, on the caller's thread, whether `on_lost` gets a thread or a gevent greenlet.
         self._start_callback = callback_starter()
         try:
             yield
@@ -213,8 +214,8 @@ class _Contender(_Holder[ContenderT]):
     def held(self) -> Compare:
         """A transaction condition that is true only while this object holds the lock.
 
-        Use it to fence writes to dkv itself, as in `kv.txn([lock.held], [...])`. It counts as
-        three of a transaction's 128 conditions.
+        Use it to fence writes to dkv itself, as in `kv.txn([lock.held], [...])`. It expands to
+        three compares, which count toward the limit of 128 per transaction.
 
         Raises:
             LeaseLost: The lock was not acquired, or was released.
@@ -335,7 +336,7 @@ class Election(_Contender["AsyncElection"]):
 
         Returns:
             The leader's item, or None if there is no leader. Its `value` is the published value,
-            and its `created` is the fencing token.
+            and its create revision (`created`) is the fencing token.
         """
         return self._run(self._inner.leader)
 

@@ -64,6 +64,7 @@ class TestCredentials:
         self.expired_server_key = generate_curve_pair()
         old = _issue_server_certificate(authority, self.server_key, now_ms)
         new = _issue_server_certificate(authority, self.next_server_key, now_ms + 1_000)
+        # The arguments are name, key, role, time of issue and lifetime in days (-1: expired).
         expired = authority.certify(
             "server", self.expired_server_key.public, "server", now_ms + 2_000, -1
         )

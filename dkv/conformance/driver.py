@@ -55,7 +55,7 @@ class DriverProcess:
                 fcntl.fcntl(self.stdout_fd, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
         self._buffer = bytearray()
         self.stdout_closed = False
-        self._is_ready = False
+        self._is_ready = False  # Whether the driver has written its first JSON line.
 
     def send(self, line: dict[str, Any]) -> None:
         """Send a command. Raises `ConformanceError` if the driver has exited."""

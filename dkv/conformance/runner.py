@@ -1,4 +1,8 @@
-"""Runs the conformance test cases in parallel, and checks all the traffic that they produce."""
+"""Runs the conformance test cases in parallel, and checks all the traffic that they produce.
+
+A test case runs a client library against fake nodes to check one of the numbered client rules in
+docs/protocol.md. `WIRE_RULES` are the rules that apply to every message of every test case.
+"""
 
 import tempfile
 import time
@@ -163,8 +167,9 @@ def _format_trace(harness: Harness) -> tuple[str, ...]:
 
 def _skip_reason(case: Case, harness: Harness) -> str:
     """Return why the driver cannot run the test case, or "" if it can."""
-    # A case may require concurrent calls, writes without a session, single-file credentials (a
-    # bundle) or an optional feature. The driver reports its capabilities when it starts.
+    # A case may require a number of concurrent calls (`outstanding`), writes without a session,
+    # single-file credentials (`bundle`) or an optional feature (`needs`). The driver reports its
+    # capabilities when it starts.
     if case.outstanding > 1 or case.sessionless or case.bundle or case.needs:
         harness.start()
     if case.needs and case.needs not in (harness.capabilities.get("offers") or ()):
@@ -188,6 +193,7 @@ def _find_violations(harness: Harness) -> Iterator[Violation]:
             if (client, message_id) in ids:
                 yield Violation("C2", f"{name} got the id {message_id} twice")
             ids.add((client, message_id))
+    # Nodes deduplicate writes by session and sequence number, so a repeated pair marks a retry.
     first_attempts: dict[tuple[int, int], ReceivedOp] = {}
     for request in harness.requests:
         message = request.message

@@ -7,8 +7,8 @@ from dkv.client import Item
 from dkv.etcd.proto import etcd_pb2 as pb
 
 # The access version changes whenever the cluster's users or permissions change. A `watch` returns
-# it only if the request includes the version that the caller knows. This value is never a real
-# version, so it requests the current version.
+# it only if the request includes the version that the caller knows. A caller that knows none
+# yet sends this placeholder, which never equals a real version.
 UNKNOWN_ACCESS_VERSION = 1
 
 _ITEM_FIELDS = len(Item._fields)

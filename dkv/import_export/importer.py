@@ -142,8 +142,8 @@ class Importer:
     async def _import_etcd(
         self, client: AsyncClient, source: "EtcdSource", limits: SizeLimits
     ) -> None:
-        # Downloading everything first reports skipped keys before the first put, and lets etcd
-        # compact the revision while the puts are running.
+        # Downloading everything first means that skipped keys are reported before the first put.
+        # It also does no harm then if etcd compacts the revision while the puts are running.
         try:
             with tempfile.TemporaryFile() as file:
                 await self._download_etcd(source, file, limits)

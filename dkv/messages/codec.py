@@ -102,7 +102,8 @@ def decode_frame(frame: bytes) -> tuple[Envelope, list[Message]]:
     try:
         contents = _FRAME_DECODER.decode(frame)
         # msgspec skips unknown fields without applying limits to them. Encoding the contents again
-        # is the cheapest way to find out whether anything may have been skipped.
+        # is the cheapest way to find out whether anything may have been skipped. If so, `unpack`
+        # is called only to enforce the limits on the whole frame.
         if encode(contents) != frame:
             unpack(frame, max_array_len=MAX_ARRAY_ITEMS, max_map_len=0, max_ext_len=0)
     except (ValueError, RecursionError) as error:

@@ -48,7 +48,7 @@ class EntryKind(IntEnum):
     CONFIG_CHANGE = 7  # A complete configuration with one member added, removed or changed.
 
 
-# What the client protocol calls each kind, in the response to `tail`.
+# What the client protocol calls each kind, in the `tail` operation's list of recent entries.
 KIND_LABELS: dict[int, str] = {
     EntryKind.GENESIS: "genesis",
     EntryKind.NOOP: "noop",
@@ -164,6 +164,8 @@ def genesis(seed: ClusterSeed, limits: ClusterLimits) -> Entry:
         seed: The settings that identify the cluster.
         limits: The limits that all members must share.
     """
+    # These are the CA's public key, the initial cluster token, the initial members' names, and a
+    # salt that only a restored or recovered cluster has. `backup` identifies the restored file.
     identity = (seed.authority, seed.token, seed.names, seed.salt)
     fields = (seed.cluster_id(), identity, tuple(limits))
     payload = pack((*fields, seed.backup) if seed.backup else fields)
@@ -286,7 +288,8 @@ class Batch(Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         node: The proposing node. Only its state machine sends the responses to its gateway.
-        boot_id: The run of that node. Responses to batches of an earlier run are dropped.
+        boot_id: The random id that the node chose at startup. Responses to batches from before a
+            restart are dropped.
         number: The gateway's number for the batch.
         requests: The requests, in the order in which they are applied.
     """
@@ -316,7 +319,7 @@ def read_batch(payload: bytes) -> Batch:
 def read_level(payload: bytes) -> int:
     """Return the feature level, which is the first field of BOOTSTRAPPED and CONFIG_CHANGE."""
     if not payload:
-        return BOOTSTRAP_LEVEL
+        return BOOTSTRAP_LEVEL  # The lowest level, which is assumed when none is recorded.
     feature_level, *_ = unpack(payload, use_list=False)
     return int(feature_level)
 

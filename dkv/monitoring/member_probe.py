@@ -20,8 +20,9 @@ _POLL_INTERVAL_S = 0.05
 def send_probe_write(client: Client, client_options: dict[str, Any]) -> None:
     """Make every member write to its log, because an idle member does not notice a hung disk.
 
-    The probe opens and closes a session, which changes no key and no revision. Errors are ignored,
-    because the member list that the caller fetches next explains them.
+    The probe opens and closes a client session (Raft thesis §6.3). Both steps append a log entry,
+    but change no key and no revision. Errors are ignored, because the member list that the caller
+    fetches next explains them.
 
     Args:
         client: The client. A read-only client sends nothing, to avoid a logged access denial.
@@ -87,6 +88,7 @@ def poll_member_list(
             and member["heard_ms"] is not None
             and member["heard_ms"] >= elapsed_ms
         ]
+        # "match" is the member's match index: the last entry that it is known to have stored.
         lagging_members = [
             member
             for member in member_list["members"]
@@ -106,6 +108,6 @@ def poll_member_list(
     for member in silent_members:
         member["alive"] = False
     for member in lagging_members:
-        # "stalled" names what makes no progress on the member.
+        # The "stalled" field names the activity that is stuck, here the replication of the log.
         member["stalled"] = REPLICATION
     return member_list

@@ -30,7 +30,8 @@ from dkv.protocol.ranges import check_range
 from dkv.protocol.schema import Operation, RawOp
 from dkv.protocol.validation import Validator
 
-# The properties that a compare can test, with the type of the operand.
+# The properties that a compare can test, with the type of the operand. "created" and "revision" are
+# etcd's create and mod revision, and "count" is the number of keys that exist in the range.
 TARGETS: dict[str, Any] = {
     "value": bytes,
     "version": int,
@@ -42,9 +43,10 @@ TARGETS: dict[str, Any] = {
 RELATIONS = ("=", "!=", "<", ">")
 
 READS = frozenset(("get", "list"))
+# The operations that a transaction may contain.
 _ALLOWED = READS | {"put", "add", "copy", "delete", "delete_range", "grant", "revoke", "txn"}
-_MAX_ARRAYS = 1_024
-# A range that covers only the longest key ends one byte after that key.
+_MAX_ARRAYS = 1_024  # The number of msgpack arrays that one body may contain.
+# A key has at most 4 KiB. The end of a single-key range is the key plus a zero byte.
 _MAX_COMPARE_KEY_BYTES = 4 * KIB + 1
 # The encoded size of a small part. A "part" is a compare or an operation.
 _BYTES_PER_SMALL_PART = 12
@@ -164,7 +166,7 @@ def copies_values(op: Operation) -> bool:
 
 
 def pack_txn(txn: TxnBody) -> bytes:
-    """Encode a transaction as the `body` of `ops.Txn` or `ops.Read`."""
+    """Encode a transaction as the `body` of `ops.Txn`, or of its read-only form `ops.Read`."""
     compares = [compare.to_wire() for compare in txn.compares]
     return pack((compares, _branch_to_wire(txn.then), _branch_to_wire(txn.otherwise)))
 

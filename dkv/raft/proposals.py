@@ -1,8 +1,8 @@
 """How the leader turns proposals into log entries.
 
-Entries are only appended in memory here. After the whole batch of messages has been handled,
-`turn.finish` sends the new entries to the followers and then to the leader's own log, so that the
-disk writes run in parallel (thesis §10.2.1).
+Here, entries are only appended to `raft.tail`, the in-memory end of the log. Once all the messages
+that arrived together have been handled, `dkv.raft.turn.finish` sends the new entries to the
+followers and then to the leader's own disk, so that the writes run in parallel (thesis §10.2.1).
 
 Proposals come from a node's gateway, the actor that serves clients. Each entry is stamped with the
 cluster time, a monotonic clock that every leader continues from the last entry. Leases expire by
@@ -28,12 +28,13 @@ def handle_propose(raft: Raft, leader: Leader, sender: Peer, msg: Propose) -> No
     """
     is_forwarded = sender != raft.me
     code = rejection_reason(raft, leader, needs_space=msg.needs_space)
+    # `round` numbers the last heartbeat that the sender had seen, which shows the proposal's age.
     if is_forwarded and leader.request_age_us(raft.now.us, msg.round) > msg.ttl_ms * MS:
         raft.counters.add("proposals_expired")
         code = Code.TIMEOUT
     if code is not None:
         raft.send(sender if is_forwarded else GATEWAY, Refused(batch=msg.batch, code=code))
-        # The batch may have contained lease renewals. Maintenance runs `propose_housekeeping`,
+        # The batch may have contained lease renewals. Ask for a run of `propose_housekeeping`,
         # which postpones expiry while renewals are rejected.
         raft.request_maintenance()
         return
@@ -58,6 +59,8 @@ def rejection_reason(raft: Raft, leader: Leader, *, needs_space: bool) -> Code |
     )
     if backlog_bytes > MAX_BACKLOG_BYTES * (1 if needs_space else 2):
         return Code.BUSY
+    # Disk pressure is a shortage of free space, on the leader or among the voters that it needs for
+    # a quorum. `LOW` means that space is low, and `CRITICAL` is worse.
     disk_pressure = max(raft.disk_pressure, leader.quorum_disk_pressure)
     if disk_pressure >= (DiskPressure.LOW if needs_space else DiskPressure.CRITICAL):
         return Code.DISK_LOW
@@ -87,13 +90,14 @@ def append_entry(raft: Raft, leader: Leader, kind: EntryKind, payload: bytes = b
     old_config = raft.config
     raft.append(entry)
     if raft.config is not old_config:
+        # Track the replication progress of exactly the new configuration's members.
         raft.sync_progress(leader)
     leader.record_append(entry.index, raft.now.us)
 
 
 def propose_housekeeping(raft: Raft, leader: Leader) -> None:
     """Append the entries for lease expiry and automatic compaction, if any are due."""
-    if raft.commit_index < leader.first_index:
+    if raft.commit_index < leader.first_index:  # No entry of this term is committed yet.
         return
     if rejection_reason(raft, leader, needs_space=False) is not None:
         # Clients cannot renew their leases now. Postpone expiry even if no lease is known, because
@@ -103,7 +107,7 @@ def propose_housekeeping(raft: Raft, leader: Leader) -> None:
         return
     _propose_expiry(raft, leader)
     compaction = raft.state_machine.requested_compaction
-    if leader.claim_compaction(compaction):
+    if leader.claim_compaction(compaction):  # True only once for each requested compaction.
         # No client waits for the result, so the batch has no proposing node, boot id or batch id.
         append_entry(raft, leader, EntryKind.COMMANDS, pack_batch("", 0, 0, compaction))
 

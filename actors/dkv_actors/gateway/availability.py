@@ -33,6 +33,7 @@ class Availability:
         """Why the node cannot serve requests, or None if it can."""
         if self.is_available:
             return None
+        # `cluster` is the latest `LeaderChanged` message from the consensus actor.
         missing_members = ", ".join(self._context.cluster.waiting_for)
         if not self._context.cluster.is_bootstrapped:
             # "Forming" is the name for bootstrapping in error codes and log lines.
@@ -46,7 +47,10 @@ class Availability:
         return Rejection(Code.NOT_READY if self.is_starting else Code.NO_LEADER, message)
 
     def update(self, previous: LeaderChanged) -> None:
-        """Recompute the availability from `GatewayContext.cluster`, and log what has changed."""
+        """Recompute the availability from `GatewayContext.cluster`, and log what has changed.
+
+        `previous` is the value that `cluster` had before the change.
+        """
         cluster = self._context.cluster
         self.is_available = cluster.is_bootstrapped and bool(cluster.leader)
         is_bootstrapping = not cluster.is_bootstrapped and not cluster.leader

@@ -2,7 +2,7 @@
 
 Users with queued items share the node equally, and a user's connections split that user's share.
 A flood therefore delays only its sender, extra connections gain nothing, and cheap items hardly
-wait.
+wait. An item's cost is the amount of work that serving it takes, in a unit chosen by the caller.
 
 Urgent items, which are lease renewals, overtake the other items of the same user. They are charged
 to that user like any other item, so marking items as urgent takes nothing from other users.
@@ -18,15 +18,16 @@ from msgspec import Struct
 T = TypeVar("T")
 K = TypeVar("K")
 
-# The cost by which a user's urgent items may get ahead of its regular items. Beyond that, both get
-# half. Without security all clients are one user, and strict priority would allow starvation.
+# The total cost of urgent items that may be served while the same user's regular items wait. Beyond
+# that, the two kinds split the user's share equally. Strict priority would let one client starve
+# the others in insecure mode, where all clients count as one user.
 MAX_URGENT_LEAD = 4_096
 
 
 class Flow(NamedTuple):
     """Identifies a FIFO sequence of items: the urgent or the regular items of one connection."""
 
-    client: bytes
+    client: bytes  # The connection's ZeroMQ routing id.
     is_urgent: bool
 
 
@@ -49,6 +50,7 @@ class _Schedule(Generic[K]):
         self._virtual_time = 0
 
     def add(self, key: K, expected_cost: int, debt: int) -> None:
+        # `debt` is the cost by which the competitor's previous item exceeded its estimate.
         finish_time = self._virtual_time + (expected_cost + debt) * (len(self.heap) + 1)
         heappush(self.heap, _HeapEntry(finish_time, key, expected_cost))
 

@@ -35,7 +35,7 @@ _READ_PAUSE_S = 0.02  # Limits the CPU time that a flood of output can consume.
 _MIN_BACKOFF_S = 0.1
 _MAX_BACKOFF_S = 10.0
 _SHORT_RUN_S = 5.0
-_GRACE_S = 3.0
+_GRACE_S = 3.0  # How long the child may take to exit before it is killed.
 _MAX_MISSED_HEARTBEATS = 15
 _MAX_MISSED_AT_STARTUP = 120  # Starting Python can be slow on a busy machine.
 

@@ -152,7 +152,7 @@ class HttpServer(threading.Thread):
                 poller.poll()
 
     def _accept(self) -> None:
-        """Accept new connections. At the limit, evict older ones that are not awaiting a probe."""
+        """Accept new connections. At the limit, evict old ones unless they await a health check."""
         evictable = [exchange for exchange in self._exchanges if not exchange.awaits_response]
         # Stop when the backlog is empty or no file descriptor is free. The next iteration retries.
         with suppress(OSError):
@@ -214,6 +214,7 @@ class HttpServer(threading.Thread):
     def _health(self, name: str, checks: tuple[str, ...], verbose: bool) -> _Response | None:
         problems = self.check.problems(checks)
         if problems is None:
+            # The result is not known yet. `_advance` asks again in the next iteration.
             return None
         is_healthy = not any(problems.values())
         if is_healthy and not verbose:

@@ -3,14 +3,15 @@
 The actors run in the event loop, on a separate thread. The main thread handles signals, log lines
 and other events that could block the loop.
 
-Startup order: certificates, data directory lock, HTTP server, actors (`start`), sockets
-(`network`), event loop, and the child process that serves the etcd API (`child`). If the cluster
-evicts this node, meaning that it no longer accepts the node's data directory, the process
-re-executes itself to join with an empty directory.
+Startup order: certificates, data directory lock, HTTP server, actors, sockets, event loop, and the
+"etcd port", which is the child process that serves the etcd API.
 
-Shutdown order: etcd port, gateway, consensus, state machine, log, files. The first two reject new
-requests and finish those in flight. A second signal exits immediately. SIGHUP reloads the
-certificates and keys.
+If the cluster evicts this node, meaning that it no longer accepts the node's data directory, the
+process re-executes itself to join with an empty directory.
+
+Shutdown order: etcd port, gateway (the actor that serves clients), consensus, state machine, log,
+files. The first two reject new requests and finish those in flight. A second signal exits
+immediately. SIGHUP reloads the certificates and keys.
 """
 
 import os
@@ -54,7 +55,8 @@ _CHECK_CERTIFICATES_S = 6 * 3600.0
 _CHECK_FILES_S = 1.0
 _CHECK_DISK_S = 2.0  # Minimum interval. The disk is only checked when health is queried.
 
-# The events that the main thread handles. An int is a signal number.
+# The events that the main thread handles. An int is a signal number. `Probe` asks for a readiness
+# check, and `StateCommitted` reports that a commit of the state machine's database has finished.
 Event = LogLine | Stopped | ActorFailed | PeerList | Probe | CheckDisk | StateCommitted | int
 
 
@@ -89,7 +91,7 @@ class Node:
         self._gc = GcSettings()
         self._busy_since_us = 0  # When the main thread last woke up, or 0 while it is waiting.
         self._next_disk_check_s = 0.0
-        self._logged_stall = ""
+        self._logged_stall = ""  # The last logged description of a hung component.
         self._start_us = time.monotonic_ns() // 1_000
 
     def run(self, join_client: JoinClient | None) -> None:
@@ -125,7 +127,7 @@ class Node:
         http = self._serve_http()
         if self._etcd is not None:  # Fail at startup if the port is in use, as for the other ports.
             listen(self._etcd.listen, CHILD_NAME, "--listen-etcd").close()
-        self._members, actors = start(
+        self._member_addresses, actors = start(
             settings,
             credentials,
             self._directory,
@@ -135,8 +137,8 @@ class Node:
             self._log_join_pending,
         )
         self._disk_id = actors.disk_id
-        self._network = Network(settings, credentials, self._members, actors, report)
-        self._watch_parts(actors)
+        self._network = Network(settings, credentials, self._member_addresses, actors, report)
+        self._register_with_watchdog(actors)
         loop = threading.Thread(target=self._network.loop.run, name="event_loop", daemon=True)
         loop.start()
         if http is not None:
@@ -165,7 +167,7 @@ class Node:
             # If the loop is still running, the node has failed, and exiting closes everything.
             if not loop.is_alive():
                 self._network.close()
-                self._members.close()
+                self._member_addresses.close()
 
     def _start_child(self) -> None:
         if self._etcd is None:
@@ -204,7 +206,7 @@ class Node:
             self._signals.reexec()
 
     # -- monitoring ------------------------------------------------------------------------------
-    def _watch_parts(self, actors: Actors) -> None:
+    def _register_with_watchdog(self, actors: Actors) -> None:
         """Register everything that can hang with the watchdog."""
         watch = self._network.loop.watchdog.watch
         watch(health.LOG, lambda: actors.log.busy_since_us)
@@ -215,7 +217,7 @@ class Node:
         watch(health.ETCD_PORT, lambda: self._child.heartbeat_due_us if self._child else 0)
 
     def _check_health(self) -> list[str]:
-        """Return the stalled parts. Thread-safe.
+        """Return the names of the components that the watchdog considers hung. Thread-safe.
 
         This also triggers a disk check, so that later calls detect a hung disk on an idle node.
         """
@@ -237,6 +239,7 @@ class Node:
         return {
             "pid": os.getpid(),
             "secure": self._credentials.is_secure,
+            # When each certificate expires, in Unix milliseconds.
             "certificate_ends": {
                 name: expiry_s * 1_000 for name, expiry_s in self._credentials.keys.expiries.items()
             },
@@ -248,6 +251,7 @@ class Node:
             "stalled": self._check_health(),
             "collector": self._gc.stats,  # The garbage collector.
             "unreachable": self._network.links.unreachable(),
+            # The ZAP (ZeroMQ Authentication Protocol) handler admits or refuses each connection.
             "connections": self._network.zap_handler.status(),
         }
 
@@ -308,7 +312,7 @@ class Node:
             )
             log_event("warning", "insecure", message)
         self._busy_since_us = time.monotonic_ns() // 1_000
-        self._members.save()
+        self._member_addresses.save()
         self._log_certificate_warnings()
         self._gc.apply()
         metrics_suffix = f", metrics at {settings.metrics}" if settings.metrics else ""
@@ -330,7 +334,7 @@ class Node:
                 if self._credentials.have_files_changed():
                     self._load_renewed_certificates("warning")
             if time.monotonic() >= next_certificate_check_s:
-                # Log again any problem with the files that would prevent a restart.
+                # Unusable certificate files would prevent a restart, so keep reporting them.
                 self._load_renewed_certificates("error")
                 self._log_certificate_warnings()
                 next_certificate_check_s = time.monotonic() + _CHECK_CERTIFICATES_S
@@ -365,7 +369,7 @@ class Node:
                 self._fail(event)
             case PeerList():
                 self._network.zap_handler.peers = self._credentials.keys.allowed_peer_keys(event)
-                self._members.update(event)
+                self._member_addresses.update(event)
             case _:
                 pass
 
@@ -402,7 +406,7 @@ class Node:
         keys = self._credentials.keys
         zap_handler = self._network.zap_handler
         zap_handler.peers = {**zap_handler.peers, **keys.peers}
-        self._network.loop.send(Local.CONSENSUS, self._members.peer_list(keys))
+        self._network.loop.send(Local.CONSENSUS, self._member_addresses.peer_list(keys))
         if self._etcd is not None and self._child is not None:  # The child pins the server's key.
             self._child.configure(self._etcd.encode_config(self._credentials))
         log_event("info", "reload", "certificates and keys were read again")

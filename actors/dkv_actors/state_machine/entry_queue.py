@@ -3,6 +3,9 @@
 A turn is one call of the state machine actor's `handle`. Work is not timed: each operation charges
 its estimated duration to `State.budget`, and a turn may spend `TURN_WORK_US`. Expiry times are in
 cluster time, the replicated clock that log entries carry.
+
+`commits` refers to SQLite commits of the applied changes, not to Raft commits. Applying pauses
+while too many changes are waiting for such a commit (`has_capacity` is false).
 """
 
 from collections import deque
@@ -148,12 +151,13 @@ class EntryQueue:
         counts["entries"] += 1
         counts["commands"] += results.operation_count
         self.applied.add(item.entry, results, item.times, item.queued_us, now_us)
+        # If this process proposed the entry, its gateway actor has clients waiting for the results.
         if results.node == self._node and results.boot_id == self._boot_id:
             msg = Applied(
                 batch=results.batch, responses=results.responses, received_us=item.queued_us
             )
             outbox.append((GATEWAY, msg))
-        elif results is not NO_RESULTS:
+        elif results is not NO_RESULTS:  # The entry holds requests that were proposed elsewhere.
             counts["entries_of_other_origins"] += 1
         elif item.entry.kind == EntryKind.EXPIRE:
             # The leader waits for a fresh report after each EXPIRE entry.

@@ -4,9 +4,11 @@ Key versions are immutable and have the same order on every replica. The sender 
 track the progress of a transfer: the receiver states its position in each request, and any replica
 that is far enough ahead can serve the next chunk.
 
-The mutable state consists of metadata and records, such as sessions and leases. Messages call all
-records `sessions`. This state is copied when the last versions are sent. If the records need
-several chunks, the sender keeps that copy until they have all been sent.
+The mutable state consists of metadata and records, such as client sessions and leases. This state
+is copied when the last versions are sent. If the records need several chunks, the sender keeps that
+copy until they have all been sent. Requests identify the copy by its applied index (`copy_index`).
+
+Despite their names, `SessionRecord`, `sessions` and `session_offset` cover records of every kind.
 """
 
 from collections.abc import Sequence

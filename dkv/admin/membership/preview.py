@@ -115,7 +115,10 @@ def addition_problem(member_list: MemberList, name: str) -> str:
 
 
 def growth_problem(member_list: MemberList) -> str:
-    """Check that a single-node cluster accepts a second node. Version 0.4 does not report this."""
+    """Return why a single-node cluster's settings rule out a second node, or "".
+
+    A leader that runs dkv 0.4 omits the field.
+    """
     return member_list.get("cannot_grow", "")
 
 
@@ -130,13 +133,16 @@ def promotion_problem(member_list: MemberList, name: str) -> str:
 
 
 def check_quorum_for_legacy_leader(member_list: MemberList, before: Step, after: Step) -> None:
-    """Check the quorum on behalf of a version 0.4 leader, which considers only heartbeats.
+    """Check the quorum on behalf of a leader that runs dkv 0.4.
+
+    Such a leader counts every voter that answers heartbeats, even one that cannot persist writes.
 
     Raises:
         RequestError: With the code `quorum_at_risk`, if the change would stop writes.
     """
-    is_older = "installing" not in member_list["members"][0]  # The field is new in version 0.5.
-    if is_older and after.voters and (problem := quorum_problem(before.voters, after.voters)):
+    # Only dkv 0.5 and later report whether a member is installing a snapshot.
+    is_legacy = "installing" not in member_list["members"][0]
+    if is_legacy and after.voters and (problem := quorum_problem(before.voters, after.voters)):
         # "no" means that the request was not applied.
         raise request_error(
             Code.QUORUM_AT_RISK, f"afterwards {problem}", "no", member_list["leader"]

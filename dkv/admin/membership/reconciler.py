@@ -110,7 +110,8 @@ def _plan_changes(
     voters = get_voters(member_list)
     leader = member_list["leader"]
     while True:
-        # A voter that is low on disk space cannot persist puts, but still stores other entries.
+        # A voter that is low on disk space rejects puts (`can_persist` is false), but still
+        # replicates other entries, such as membership changes (`stores_entries` is true).
         healthy = {name for name, voter in voters.items() if voter.can_persist}
         replicating = {name for name, voter in voters.items() if voter.stores_entries}
         to_add = desired_names - names

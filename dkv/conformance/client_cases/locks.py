@@ -1,10 +1,13 @@
-"""Conformance cases for locks (rules C120 to C125).
+"""Conformance cases for locks (rules C120 to C125 in docs/protocol.md).
 
 As in etcd, each contender creates the key NAME/LEASE_ID attached to its lease, and the oldest such
 key holds the lock. The cases simulate other contenders by writing to the store directly.
 
 A key's create revision (`created`) is the fencing token. A guarded write is a transaction whose
 compares check that the lock is still held.
+
+`harness.call` starts a call in the client under test, and `harness.handler` intercepts its requests
+at the fake node. `needs="lock"` skips a case if the client does not implement locks.
 """
 
 import time
@@ -42,6 +45,7 @@ def _enqueue(harness: Harness, *leases: int) -> None:
     """Add a contender for each lease id."""
     for lease in leases:
         harness.store.execute("grant", lease, _LONG_TIMEOUT_MS)
+        # A put takes the key, the value, the expected mod revision (None for any) and the lease.
         harness.store.execute("put", _key(lease), b"", None, lease)
 
 
@@ -57,7 +61,7 @@ def _find_client_key(harness: Harness) -> KeyVersion:
     """Return the client's newest key as it was created."""
     versions = [
         version
-        for key, version, _sub in harness.store.history
+        for key, version, _sub_revision in harness.store.history
         if key == _key(version.lease)
         and version.version == 1
         and version.lease not in (_HOLDER, _WAITER)
@@ -86,6 +90,7 @@ def _expect_waiting(harness: Harness, call_id: int, failure_message: str) -> Non
     others = (_key(_HOLDER), _key(_WAITER))
 
     def is_waiting() -> bool:
+        # A watch is a series of long polls, and "start" is the first key of the watched range.
         return any(
             poll.at_s > since_s and poll.arguments["start"] in others
             for poll in harness.nodes["n1"].polls
@@ -264,6 +269,7 @@ def holder_renewals_time_out(harness: Harness) -> None:
     ttl_s = 3
     harness.handler = on_every("renew", lambda _request: NO_REPLY)
     harness.wait_for_outcome(_start_lock(harness, _SHORT_TIMEOUT_MS, ttl_s * 1_000))
+    # Without a renewal, a client may rely on its lease for only this fraction of the TTL.
     harness.run_for(VALID_TTL_FRACTION * ttl_s + TIMER_SLACK_S)
     expect(not is_held(harness), "the lock counts as held after 90% of its TTL without a renewal")
 
@@ -298,6 +304,7 @@ def previous_holder_restored_from_backup(harness: Harness) -> None:
     store.execute("revoke", _HOLDER)
     _expect_acquired(harness, call_id)
 
+    # Simulate the restore: the old key is back, the revision jumps, and the history is gone.
     store.execute("grant", _HOLDER, _LONG_TIMEOUT_MS)
     store.keys[_key(_HOLDER)] = predecessor
     store.revision += 1_000

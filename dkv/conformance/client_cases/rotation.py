@@ -1,5 +1,8 @@
 """Conformance cases for reloading credentials and keeping them secret (rules C130 to C133).
 
+docs/protocol.md defines the rules. A case with `needs` or `bundle` is skipped unless the client
+supports that feature.
+
 A client has a certificate, a secret key, and a trust file with the CA and the server certificates.
 A bundle combines all three in one file.
 
@@ -91,6 +94,7 @@ def _renew_and_replace(harness: Harness, rotation: _Rotation) -> None:
 @client_case("C130")
 def trust_file_rotation(harness: Harness) -> None:
     """Check that the client reloads its trust file when the server key changes."""
+    # The `two_servers` trust file lists both the current and the next server key.
     _Rotation(harness).write(harness.credentials.original, harness.credentials.two_servers.trust)
     harness.stop_node("n1")
     harness.start_node("n1", harness.credentials.next_server_key)
@@ -112,6 +116,7 @@ def key_rotation_during_watch(harness: Harness) -> None:
     harness.handler = on_first("watch", 1, revoke)
     call_id = harness.call("watch", prefix=b"w/", after=1, count=1)
     events = expect_ok(harness, call_id, "a watch during a key change").get("events")
+    # The driver reports each event as [key in hex, value in hex, revision].
     expect(events == [[b"w/a".hex(), "", 2]], f"the watch reported {events}")
 
 
@@ -147,7 +152,8 @@ def _survive_incomplete_files(harness: Harness, rotation: _Rotation) -> None:
     def provoke_reload(state: str) -> None:
         harness.handler = on_first("get", 1, lambda _request: reject("denied"))
         harness.wait_for_outcome(harness.call("get", key=b"k"))
-        # Make the client authenticate again on its next message.
+        # The node forgets the client's certificate at the next message that has at least one
+        # operation, so the client has to authenticate again.
         harness.nodes["n1"].forget_certificate_min_ops = 1
         _put(harness, f"while {state}")
 
@@ -202,6 +208,7 @@ def password_in_endpoint(harness: Harness) -> None:
 
 
 def _key_line(harness: Harness) -> str:
+    """Return the last line of secret data in the client's PEM key file."""
     return harness.credentials.original.key_text.decode().splitlines()[-2]
 
 

@@ -1,4 +1,8 @@
-"""Conformance cases for transactions (rule C90)."""
+"""Conformance cases for transactions (rule C90 in docs/protocol.md).
+
+`harness.call("txn", ...)` makes the client under test run "if the key's mod revision is `expected`,
+put the value, else get the key". `needs="txn"` skips a case if the client has no transactions.
+"""
 
 from dkv.conformance.case import client_case, drop_reply, expect, expect_ok, on_first
 from dkv.conformance.harness import Harness
@@ -8,6 +12,7 @@ from dkv.conformance.harness import Harness
 def transaction_reply_is_lost(harness: Harness) -> None:
     """Check that the retry is deduplicated. A second execution would fail its compare."""
     before = harness.store.execute("put", b"k", b"before")
+    # The fake node executes the first transaction that arrives, but does not reply.
     harness.handler = on_first("txn", 1, lambda request: drop_reply(harness, request))
     call_id = harness.call("txn", key=b"k", value=b"once", expected=before)
     outcome = expect_ok(harness, call_id, "a transaction whose first answer was lost")

@@ -1,7 +1,9 @@
 """etcd's KV service: Range, Put, DeleteRange, Txn and Compact.
 
-Writes use the dkv client's session, so each is applied only once even if it is retried after a
-failover. All reads run as the caller, and only touch the keys in the request.
+Each handler translates its request into dkv operations, which `call.execute` sends to the node
+through a dkv client. That client's session deduplicates writes, so each is applied only once even
+if it is retried after a failover. All reads run with the caller's permissions, and only touch the
+keys in the request.
 """
 
 from contextlib import suppress
@@ -45,7 +47,7 @@ async def range_(call: Call, request: pb.RangeRequest) -> pb.RangeResponse:
             if request.revision > 0:
                 raise
             # The store was compacted between two pages. Start over at the latest revision.
-            # The discarded pages no longer count against the user's memory limit.
+            # `account` tracks the memory that this call holds, so release the discarded pages.
             call.account.resize_response(0)
     return await _read_range(call, request)
 
@@ -70,6 +72,7 @@ async def put(call: Call, request: pb.PutRequest) -> pb.PutResponse:
         # reply's `revision` may belong to a later write.
         revision = (await call.execute(translate_put(request))).result
     except ConditionFailed as error:
+        # `ignore_value` and `ignore_lease` require the key to exist.
         raise invalid_argument(KEY_NOT_FOUND) from error
     response = pb.PutResponse(header=call.header(revision))
     if request.prev_kv:
@@ -100,7 +103,8 @@ async def _delete_atomically(
 ) -> None:
     """Delete a range, and add the outcome to `response`.
 
-    Only a transaction deletes up to 4,096 keys in a single revision, and returns that revision.
+    This uses a transaction, because no other dkv operation deletes up to `MAX_TXN_KEYS` keys in a
+    single revision and returns that revision.
     """
     deletion = pb.RequestOp(request_delete_range=request)
     result = await commit_txn(call, pb.TxnRequest(success=[deletion]))
@@ -139,6 +143,7 @@ async def _find_split_key(call: Call, keys: KeyRange, batch_size: int) -> bytes 
     """Return the exclusive end of a range's first batch, or None if there is only one batch."""
     op = ops.List(start=keys.start, end=keys.end, limit=batch_size, keys_only=True)
     page = ListResult(*(await call.execute(op)).result)
+    # A page has a continuation token only if more keys follow.
     return parse_item(page.rows[-1]).key + b"\0" if page.token and page.rows else None
 
 

@@ -1,10 +1,10 @@
 """The `leases` operation, which pages through all leases or through the keys of one lease.
 
 A lease's keys are visible only to its owner and to admins, and only if the caller may read them. A
-principal that is restricted by grants sees only its own leases in the list.
+caller whose access is restricted to certain keys sees only its own leases in the list.
 
-A page token is the next lease id or key, followed by the nonce that identifies the cluster (see
-`dkv.kv.incarnation`).
+A page token is the next lease id or key, followed by the cluster's nonce. These random bytes tell
+this incarnation of the cluster from an earlier one that was created with the same settings.
 """
 
 from bisect import bisect_left
@@ -78,7 +78,7 @@ def _visible_keys(state: State, caller: Caller, lease: int) -> tuple[bytes, ...]
         return ()
     keys = state.leased_keys.keys(lease)
     permissions = state.access.permissions_for(caller)
-    if permissions is None:
+    if permissions is None:  # The caller may read all keys.
         return keys
     return tuple(key for key in keys if permissions.covers(key, key + b"\0", write=False))
 

@@ -3,8 +3,8 @@
 Modules:
     authority: The certificate authority (CA).
     directory: The CA's directory of certificates and keys.
-    x509_files: X.509 certificates for the etcd-compatible port.
-    provisioning: Issues and renews both kinds of certificates together.
+    x509_files: X.509 certificates for the etcd-compatible API.
+    provisioning: Issues and renews dkv's own certificates and the X.509 ones together.
     revocation_file: The CA's record of revocations.
     kubernetes: Renders certificates and keys as Kubernetes Secrets.
     writing: Generates keys and writes files atomically.

@@ -6,6 +6,9 @@
     NAME.cert, NAME.key      The credentials of a node or client.
     revoked                  The revocations made with `dkvctl certs revoke`.
 
+The certificates are in dkv's own format, not X.509. Each binds a name and a role to a CurveZMQ
+public key (`curve_key`).
+
 The files are the only state. Every step is idempotent and writes the file that marks its
 completion last: `trust` after authority.key, and NAME.cert after NAME.key. An interrupted run is
 therefore completed by the next run.
@@ -353,7 +356,7 @@ class CertificateDirectory:
             self._write_trust(trust, (*trust.server_certificates, certificate))
 
     def _write_trust(self, trust: Trust, servers: Iterable[Certificate]) -> None:
-        """Write the trust file, with the newest certificate of each of the newest server keys."""
+        """Write the trust file, keeping the two newest server keys and each one's latest cert."""
         newest = {cert.curve_key: cert for cert in sorted(servers, key=lambda cert: cert.serial)}
         newest_first = sorted(newest.values(), key=lambda cert: -cert.serial)
         trusted_servers = newest_first[:_MAX_TRUSTED_SERVER_KEYS]

@@ -42,7 +42,7 @@ def health(
     if may_stop and checks_one_node:
         raise click.UsageError("--may-stop excludes --live and --ready: give one of them")
     if checks_one_node:
-        global_options.pin = True  # Do not fail over to other members.
+        global_options.pin = True  # Pin the client to --endpoint, so that it never fails over.
     output_format = global_options.output_format
     client_options = global_options.client_options()
     problems: list[str] = []
