@@ -68,7 +68,7 @@ class Code(IntEnum):
     NO_SUCH_MEMBER = 42
     NOT_A_LEARNER = 43
     NOT_CAUGHT_UP = 44
-    QUORUM_AT_RISK = 45
+    QUORUM_AT_RISK = 45  # The membership change would leave too few healthy voters.
     NOT_INVITED = 46  # A node tried to join before an operator added it.
     ANOTHER_DISK = 47  # A node tried to join with a member's name but a different data directory.
     MEMBERS_FULL = 48
@@ -295,7 +295,8 @@ class Uncertain(RequestError):
     """The request may have been applied, may be applied later, or may never be applied.
 
     Read the key to find out. If the read does not show the write, the write can still be applied
-    later. A put with the same `expected` revision resolves this, because only one can succeed.
+    later. If the write was conditional on the key's revision (`expected`), you can safely repeat
+    it with the same condition, because at most one of the two attempts can succeed.
     """
 
 

@@ -31,13 +31,13 @@ from dkv.security.trust_file import AUTHORITY_PEM_LABEL, Trust, read_trust
 
 MAX_BUNDLE_BYTES = 64 * 1024
 _ENDPOINTS = "endpoints:"
-_LABELS = (CERTIFICATE_PEM_LABEL, KEY_PEM_LABEL, AUTHORITY_PEM_LABEL)
+_REQUIRED_PEM_LABELS = (CERTIFICATE_PEM_LABEL, KEY_PEM_LABEL, AUTHORITY_PEM_LABEL)
 
 
 class BundleText:
     """A bundle's contents, passed instead of a path. Printing it never reveals the key."""
 
-    # Importing `dataclasses` would slow down the start of every dkvctl command.
+    # Not a dataclass, because importing `dataclasses` would slow down every start of dkvctl.
     def __init__(self, content: bytes) -> None:
         self.content = content
 
@@ -123,7 +123,7 @@ class Bundle(NamedTuple):
 
 def is_bundle(text: bytes) -> bool:
     """Return whether a file's contents have all sections of a bundle, without validating them."""
-    return all(f"-----BEGIN {label}-----".encode() in text for label in _LABELS)
+    return all(f"-----BEGIN {label}-----".encode() in text for label in _REQUIRED_PEM_LABELS)
 
 
 def load_bundle(source: str | Path | BundleText) -> Bundle:

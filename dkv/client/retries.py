@@ -63,7 +63,7 @@ from dkv.protocol.schema import RawOp
 # After this long without a response, the message is resent to another node.
 _ATTEMPT_TIMEOUT_US = 1_500 * MS
 # After this many attempts, the attempt timeout is doubled.
-_SHORT_ATTEMPTS = 2
+_ATTEMPTS_WITH_SHORT_TIMEOUT = 2
 # A node may respond just before the deadline, and that response needs time to arrive.
 _GRACE_US = 250 * MS
 _BACKOFF_US = 20 * MS
@@ -120,7 +120,8 @@ class RetryEngine:
         may_list_members: Whether the certificate permits the `members` operation.
 
     A group's `location` is the id of the endpoint where it is in flight. Otherwise it is READY for
-    the next flush, PAUSED for a backoff, or QUEUED until the session can take more writes.
+    the next flush, PAUSED for a backoff, or QUEUED until the session can take more writes. Its
+    `deadline_us` is the earliest deadline of its calls, and `last_deadline_us` is the latest.
 
     Attributes:
         now_us: The monotonic time. The owner must update it before calling a method.
@@ -182,7 +183,10 @@ class RetryEngine:
     def start(
         self, op: RawOp, done: DoneCallback, timeout_us: int, pinned_endpoint: int | None = None
     ) -> Call:
-        """Create a `Call` that times out after `timeout_us`, and queue it for the next `flush`."""
+        """Create a `Call` that times out after `timeout_us`, and queue it for the next `flush`.
+
+        `done` receives the outcome. If `pinned_endpoint` is set, no other endpoint is used.
+        """
         call = Call(op, done, self.now_us + timeout_us, pinned_endpoint)
         self.begin(call)
         return call
@@ -436,6 +440,7 @@ class RetryEngine:
         session = self._session
         frame = group.encode(
             message_id,
+            # The lowest sequence number that the client may still retry.
             session.lowest_sequence if group.session == session.id else group.first_sequence,
             self.now_us,
             self._user,
@@ -453,9 +458,10 @@ class RetryEngine:
         self._in_flight_bytes += len(frame) - group.sent_bytes
         group.sent_bytes = len(frame)
         wait_us = _ATTEMPT_TIMEOUT_US
-        if group.attempt_count > _SHORT_ATTEMPTS:
+        if group.attempt_count > _ATTEMPTS_WITH_SHORT_TIMEOUT:
             wait_us *= 2
         wait_us += self._in_flight_bytes // MIB * _TIMEOUT_PER_MIB_US
+        # A call's own `wait_us` is how long the node may hold it as a long poll.
         group.retry_at_us = self.now_us + wait_us + group.calls[0].wait_us
         self._wake_at(group, min(group.retry_at_us, group.deadline_us + _GRACE_US))
 
@@ -684,6 +690,7 @@ class RetryEngine:
         if error.applied == "no":
             group.rejection = rejection
         may_retry = error.retry != "never" and (error.applied == "no" or group.is_retry_safe)
+        # NEVER_US is just a huge number here: other errors have no attempt limit.
         if may_retry and group.attempt_count < _MAX_ATTEMPTS.get(error.code, NEVER_US):
             self._back_off(group, endpoint, error)
         else:

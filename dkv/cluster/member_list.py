@@ -69,8 +69,9 @@ class MemberListResponse(TypedDict):
         level: The cluster's feature level, the version of the feature set that all members support.
         removed: The names of recently removed members.
         members: The current members.
-        cannot_grow: Why no member can be added, or ""; see `dkv.cluster.bootstrap_guard`.
-        warnings: Warnings about members with unsafe options.
+        cannot_grow: Why no member can be added, or "". It is set if the only member has options
+            with which it would bootstrap a second cluster after losing its data directory.
+        warnings: Warnings about members of a larger cluster that have such options.
         configuration: The encoded committed configuration. Only in the response to `join`.
     """
 
@@ -112,6 +113,7 @@ def list_members(
 def _describe_member(
     raft: Raft, leader: Leader, address_book: AddressBook, record: MemberRecord, has_diverged: bool
 ) -> MemberStatus:
+    # The trusted lookup ignores addresses that are known only from other members' reports.
     address = address_book.lookup_trusted(record.name)
     health = get_health(raft, leader, record.name)
     status = MemberStatus(

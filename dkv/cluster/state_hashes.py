@@ -54,7 +54,8 @@ class ReportedHashes:
         counts = Counter(self._hashes_at(index, voters).values())
         if index in self._announced_indexes or not _has_majority(counts, voters):
             return None
-        # If nobody disagrees at the start of a term, an election should not cost a second entry.
+        # Hashes are reported after every election. If they all agree, no replica needs to be
+        # stopped, so the extra log entry is omitted.
         if index == self._first_index and len(counts) == 1:
             return None
         self._announced_indexes.add(index)
@@ -109,7 +110,7 @@ class StateHashChecker:
             self._send_own_report()
 
     def on_heartbeat(self) -> None:
-        """Recheck a divergence, as the voters may have changed, or repeat a possibly lost hash."""
+        """Recheck a divergence, as the voters may have changed, or resend this node's report."""
         if self.diverged_voters:
             self._update_divergence()
         else:

@@ -1,7 +1,10 @@
 """A fake dkv node, which validates requests and lets a test case override its replies.
 
-The node performs no I/O: `Harness` owns its socket. Ids such as "C4" refer to `rules.RULES`.
-Clients authenticate by sending their certificate in a `present` operation.
+The node performs no I/O: `Harness` owns its socket. Ids such as "C4" name the client rules in
+docs/protocol.md. (The imported `RULES` is unrelated: it has each error code's retry hint and text.)
+
+Clients authenticate by sending their certificate in a `present` operation. A client session numbers
+its writes so that retries can be deduplicated, and may have `SEQUENCE_WINDOW` writes in flight.
 """
 
 from collections.abc import Callable
@@ -29,7 +32,7 @@ from dkv.security.armor import decode_pem
 from dkv.security.certificate import CERTIFICATE_PEM_LABEL, Certificate
 from dkv.security.errors import CorruptFileError
 
-# Accept every operation of the current release's feature level.
+# Accept every operation that the current release supports.
 _VALIDATOR = Validator(ClusterLimits(), CURRENT_RELEASE.level)
 _MARGIN_MS = 500  # A long poll returns this long before the request's deadline.
 
@@ -154,6 +157,8 @@ def _must_wait(request: ReceivedOp, reply: FakeReply, now_s: float) -> bool:
     if events:
         return False
     arguments = request.arguments
+    # `ttl_ms` is the message's timeout. A poll with no position to resume from (a revision or a
+    # cursor) returns at once, so that the client learns the current position.
     wait_ms = min(arguments["wait_ms"], request.message.ttl_ms - _MARGIN_MS)
     return (
         bool(arguments["revision"] or arguments["cursor"])
@@ -212,7 +217,7 @@ class FakeNode:
         """Accept only this certificate from now on, and only on a connection with its key.
 
         Args:
-            certificate: The successor of the client's certificate.
+            certificate: The client's renewed certificate.
             code: The error for other certificates: `certificate_expired`, or `denied` if revoked.
         """
         self.certificate = certificate.text
@@ -268,6 +273,7 @@ class FakeNode:
             if message.session and not op_kind.is_sequenced:
                 reason = f"{op[0]} has no sequence number: it is sent with `session` 0"
                 raise InvalidRequestError(CODE_BY_NAME["bad_request"], reason)
+            # "read" is a read-only transaction.
             if op[0] in ("txn", "read"):
                 is_alone = classify_txn(read_txn(op[1], _VALIDATOR)).must_be_alone
                 if is_alone and message.session and len(message.ops) > 1:

@@ -70,6 +70,7 @@ class FakeStore(FakeKeys):
                 raise MessageRejectedError("sequence_reused")
         if message.first_sequence < session.lowest:
             raise MessageRejectedError("stale")  # The client has promised not to retry this.
+        # The window limits how many writes a session may have in flight.
         if end - session.lowest > SEQUENCE_WINDOW:
             raise MessageRejectedError("sequence_window")
         results = [self._execute(op, now_s) for op in ops]

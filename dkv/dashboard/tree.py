@@ -17,7 +17,7 @@ from dkv.protocol.ranges import end_of_prefix
 MAX_ROWS_PER_PAGE = 100
 _SCAN_BATCH_SIZE = 32  # Small, because only the first key of each folder is useful.
 _MIN_REFRESH_INTERVAL_S = 0.1
-_MAX_REFRESH_INTERVAL_S = 30.0  # A new grant can reveal keys without triggering a watch.
+_MAX_REFRESH_INTERVAL_S = 30.0  # New permissions can reveal keys without triggering a watch.
 _RETRY_DELAY_S = 1.0
 
 
@@ -32,7 +32,8 @@ class Tree:
         self._kv = kv
         self._prefix = prefix
         self._start = prefix + start
-        # Set once a scan has been denied. Nodes log every denial, so later scans avoid them.
+        # Set once a scan has been denied. Nodes log every denial, so later scans cover only the
+        # prefixes that the client has been granted.
         self._is_restricted = False
         self._watch_revision = 0  # The first revision that the listing may not reflect.
         self.listing: TreeListing = {}
@@ -66,12 +67,14 @@ class Tree:
             return await self.refresh()
         rows = [_build_row(name, item) for name, item in children.items()]
         next_name = rows.pop().name if len(rows) > MAX_ROWS_PER_PAGE else None
+        # "partial" tells the frontend that missing permissions may hide some keys.
         self.listing = {"rows": rows, "next": next_name, "partial": prefixes != [self._prefix]}
         return prefixes
 
     async def _fetch_readable_prefixes(self) -> list[bytes]:
         """Return the sorted, disjoint prefixes within the tree that the certificate may read."""
         # A restricted client is not an admin, so the response contains only its own grants.
+        # `access.names` maps client names to their grants, which are permissions for a prefix.
         access = await self._kv.access()
         # A client without grants may read everything, unless the cluster requires grants.
         if not access.names and not access.required:
@@ -103,9 +106,10 @@ class Tree:
                     children[folder or item.key] = None if folder else item
                     if len(children) > MAX_ROWS_PER_PAGE:
                         return children
-                if not page.token:
+                if not page.token:  # The last page has no continuation token.
                     break
-                # Resume at the last key, because its successor might exceed the key size limit.
+                # Skip the rest of a folder. Otherwise read the last key again, because the next
+                # possible key (with a zero byte appended) might exceed the key size limit.
                 start = end_of_prefix(folder) if folder else item.key
         return children
 

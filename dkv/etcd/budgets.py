@@ -63,15 +63,16 @@ class RequestKind(IntEnum):
 _MAX_IN_FLIGHT = {
     RequestKind.READ: limits.ETCD_MAX_USER_READS,
     RequestKind.READ_WRITE: limits.ETCD_MAX_USER_READS // 2,
-    RequestKind.WRITE: limits.SEQUENCE_WINDOW,
+    RequestKind.WRITE: limits.SEQUENCE_WINDOW,  # As many as one dkv client may have in flight.
     RequestKind.RENEWAL: limits.ETCD_MAX_USER_RENEWALS,
     RequestKind.CATCH_UP: limits.ETCD_MAX_USER_CATCH_UPS,
 }
 
 
 class Budgets:
-    """All budgets of the port, obtained with `node.singleton(Budgets)`.
+    """All budgets of the port.
 
+    `NodeView.singleton(Budgets)` creates the only instance, and passes the unused `_node`.
     `clean_up_forever` must run as a background task.
 
     Attributes:
@@ -148,7 +149,8 @@ class Budget:
         self.pool = pool
         self.user = user
         self.is_authenticated = user is not None
-        # Among unauthenticated connections, new ones are parsed first, so that they can log in.
+        # The user's tasks wait here for event-loop time. Among unauthenticated connections (the
+        # sources of input), new ones are parsed first, so that they can log in during a flood.
         self.run_queue = RunQueue(prefers_new_sources=not self.is_authenticated)
         self.limiters = {kind: RequestLimiter(kind, self) for kind in RequestKind}
         self.accounts: dict[ResourceAccount, None] = {}  # An ordered set, oldest first.

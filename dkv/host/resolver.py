@@ -143,7 +143,8 @@ class Resolver:
     ) -> "Query":
         """Start a lookup, or return the running one. `Route.refresh` describes the options.
 
-        A plain lookup never shares a probing lookup, which takes seconds if the host is down.
+        A running lookup is reused only if its `probe` is the same. Probing means connecting, which
+        takes seconds if the host is down, and must not delay callers that only need an address.
         """
         query = self._queries.get((address, probe))
         if query is None or query.is_done:

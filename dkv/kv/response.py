@@ -4,8 +4,9 @@ A response is the msgpack array `[errors, revision, results]`. Replies in the cl
 these fields in the same order, so a node can forward the bytes without decoding them. `errors` is
 nil if every operation succeeded.
 
-Responses to writes are cached in sessions and covered by the state hash. They carry error codes but
-no error messages, whose wording could differ between releases.
+Responses to writes are cached in client sessions for retries, so they are replicated state and must
+be identical on all members. They therefore carry error codes but no error messages, whose wording
+could differ between releases.
 """
 
 from collections.abc import Sequence
@@ -20,7 +21,8 @@ from dkv.packing import unpack_fast
 _MSGPACK_NIL = 0xC0
 _MSGPACK_ARRAY_OF_ONE = 0x91
 
-# Byte offsets in a packed response. The second one is valid only for a short list of errors.
+# Byte offsets in a packed response. The second is that of the first error's `op_index`, provided
+# that the error list has a one-byte msgpack header (at most 15 errors).
 _ERRORS_OFFSET = 1
 _FIRST_ERROR_INDEX_OFFSET = 3
 

@@ -60,7 +60,7 @@ class Version(Struct, frozen=True, gc=False):
         return self.id // MAX_SUB_REVISIONS
 
     def to_item(self) -> tuple[object, ...]:
-        """Return the array that represents this version in the client protocol."""
+        """Return the array that represents this version in the client protocol, called an item."""
         return (self.key, *self.to_get_result())
 
     def to_get_result(self) -> tuple[object, ...]:

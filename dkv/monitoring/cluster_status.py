@@ -152,6 +152,7 @@ async def fetch_node_reports(
 
 
 async def _query_node(client: AsyncClient) -> NodeReport:
+    # The client is connected to this node only, so the node is its endpoint 0.
     status, cluster = await asyncio.gather(client.status(endpoint=0), client.members())
     consensus = status["consensus"]
     return NodeReport(

@@ -46,10 +46,11 @@ def classify_writes(writes: Sequence[Operation | RawOp], validator: Validator) -
         InvalidRequestError: The only operation is invalid, or one of several must be sent alone.
     """
     needs_space = False
-    revokes = False
+    revokes = False  # Whether a transaction revokes a lease.
     overhead_bytes = 0
-    parts = 0
+    parts = 0  # The number of compares and operations in all transactions.
     for op in writes:
+        # `keep_value` is etcd's `ignore_value`: the put copies the key's stored value.
         if type(op) is ops.Put and not op.keep_value:
             needs_space = True
             continue
@@ -62,6 +63,7 @@ def classify_writes(writes: Sequence[Operation | RawOp], validator: Validator) -
                 if not flags.needs_space:
                     overhead_bytes += len(op.body) - _count_deleted_key_bytes(txn)
             else:
+                # A heavy write can cause much work although its request is small.
                 flags = WriteFlags(needs_space=op.kind.needs_space, is_heavy=copies_values(op))
         except InvalidRequestError:
             if len(writes) == 1:

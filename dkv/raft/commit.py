@@ -38,6 +38,7 @@ def handle_append_accepted(raft: Raft, leader: Leader, sender: Peer, msg: Append
 
 def acknowledge_own_log(raft: Raft, leader: Leader) -> None:
     """Count the leader's own persisted entries like an acknowledgement from a follower."""
+    # A leader that the latest configuration removes has no progress, and does not count.
     if leader.own_progress is not None:
         leader.own_progress.record_ack(raft.disk_id, raft.persisted_index)
         if raft.persisted_index > raft.commit_index:
@@ -54,4 +55,5 @@ def _maybe_commit(raft: Raft, leader: Leader) -> None:
     raft.commit_to(index)
     leader.record_commit(index, raft.now.us, raft.commit_latency)
     if is_first_commit_of_term:
+        # ReadIndex requests had to wait until the leader committed an entry of its own term.
         reads.release_confirmed_reads(raft, leader)

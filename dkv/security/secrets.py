@@ -115,8 +115,8 @@ def _decrypt(record: KeyRecord, path: Path | str, passphrase: str | None) -> byt
         raise CertificateError(f"{path}: the passphrase does not open it") from error
 
 
-# Argon2id is slow. Each time that a node rejects a client's certificate, the client may try again
-# to load the same unusable key file.
+# Cached because Argon2id is slow, and a client may reload the same key file each time that a node
+# rejects its certificate.
 @lru_cache(maxsize=1)
 def derive_encryption_key(passphrase: str, salt: bytes, ops: int, memory: int) -> bytes:
     """Derive a SecretBox key from a passphrase. See `KeyRecord` for the parameters."""

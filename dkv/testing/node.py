@@ -68,7 +68,7 @@ class ReplyFrame(NamedTuple):
 
 
 class MemoryNode:
-    """The single node of a `MemoryCluster`. It is not thread-safe.
+    """The single node of a `MemoryCluster`, the in-process test cluster. It is not thread-safe.
 
     Args:
         token: A unique string from which the cluster id is derived.
@@ -89,6 +89,7 @@ class MemoryNode:
         self.certificates = Certificates(lambda: _now().wall_ms)
         # `Admission` authenticates and validates client requests for the gateway.
         admission = Admission(_LIMITS, self.certificates.verify, counters)
+        # 1 is the boot id, which identifies a run of the node's process.
         machine = StateMachine(self.state, store, _NAME, 1, Counters())
         self._machine = machine
         gateway = Gateway(
@@ -158,6 +159,7 @@ class MemoryNode:
 
     def write(self, *operations: ops.Operation, user: str = "") -> None:
         """Apply operations directly, on behalf of a user id or by default of the node itself."""
+        # The caller is the identity whose permissions apply. NO_CERTIFICATE is a built-in admin.
         caller = self.certificates.owners[user].caller if user else replace(NO_CERTIFICATE, name="")
         # The request is never retried, so its deduplication fields (the session, two sequence
         # numbers and the digest) are 0.
@@ -170,6 +172,7 @@ class MemoryNode:
             ops=tuple(op.to_wire() for op in operations),
             caller=caller.credentials,
         )
+        # Nobody awaits a response, so the batch names no proposing node, boot id or batch number.
         self._append(EntryKind.COMMANDS, pack_batch("", 0, 0, (encode(request),)))
         self.run()
 

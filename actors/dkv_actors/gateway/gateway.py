@@ -16,6 +16,10 @@ the copy up to date. A node that is still catching up rejects requests that only
 authorize.
 
 One call of `handle` is a turn. `TURN_BUDGET` limits the work per turn, counted in small operations.
+A request's `cost` has the same unit.
+
+A key in this module is a client's public key, and a `user_id` is that key as ZeroMQ reports it. A
+principal is the identity that the key's certificate names.
 """
 
 from collections import deque
@@ -105,7 +109,7 @@ class Gateway:
 
     Attributes:
         deadline: When `handle` must be called even if no message arrives, in microseconds.
-        unsent: The replies that clients have not read yet. The client port updates the counts.
+        unsent: The replies that clients have not read yet. The socket layer updates the counts.
         stats: The request statistics.
         readiness: The probe behind `/readyz`.
     """
@@ -209,6 +213,7 @@ class Gateway:
         # This comes after the messages, which may be from a connection that has just closed.
         if self._closed_clients:
             due_us = self._check_connections()
+        # Congested means that some connection may have reached its limit of unread replies.
         if self.unsent.is_congested:
             due_us = min(due_us, self._refresh_unsent())
         if self._disconnects:
@@ -309,11 +314,13 @@ class Gateway:
             return _CATCHING_UP
 
         limiter = self._tracker.limiter
+        # `charged_principal` is the principal against whose limit the request counts.
         reason = limiter.rejection_reason(request.client, request.charged_principal)
         if not reason:
             return None
         if kind.name == "renew":
-            # A principal's own overload must not make its leases expire.
+            # A principal's own overload must not make its leases expire, so renewals may use
+            # reserve capacity beyond the normal limits.
             is_busy = not limiter.fits_reserve(
                 request.client, request.charged_principal, request.cost
             )
@@ -369,7 +376,10 @@ class Gateway:
         return self._stop_deadline_us
 
     def _check_batches(self) -> None:
-        """Fail expired requests, and retry the batches that are due."""
+        """Fail expired requests, and retry the batches of requests that are due.
+
+        A batch's `owner` is the component that sent it, such as `ClientWrites`.
+        """
         now_us = self._context.now.us
         for number, batch in self._tracker.collect_due_batches(now_us, TURN_BUDGET).items():
             open_requests = self._replies.fail_expired(batch.requests)
@@ -392,6 +402,7 @@ class Gateway:
 
     # -- Messages from other actors ----------------------------------------------------------------
     def _handle_refused(self, msg: Refused) -> None:
+        # Consensus has refused the batch, so it leaves the window of proposals in flight.
         self._writes.release_window(msg.batch)
         batch = self._tracker.pop_batch(msg.batch)
         if batch is None:
@@ -462,4 +473,6 @@ def _needs_barrier(request: PendingRequest, has_leader: bool) -> bool:
     is_sensitive = request.kind.is_mutation or (request.kind.name == "tail" and has_leader)
     principal = request.principal
     is_revocable_admin = principal.role is Role.ADMIN and principal is not ANONYMOUS_ADMIN
+    # `was_denied` marks a watch that possibly stale rules have denied, and that gets a second
+    # check. ANONYMOUS_ADMIN stands for every client when security is disabled.
     return request.was_denied or (is_sensitive and (is_revocable_admin or principal.is_node))

@@ -66,6 +66,9 @@ class ClientReads:
 
     The callback `dispatch` resumes a request whose read barrier has completed. A barrier is a
     linearizable read that only serves to bring this node's access rules up to date.
+
+    `watches` and `probe` (the check behind /readyz) send reads of their own, so responses to
+    unknown batches are passed on to them. `tracker` holds the open (unanswered) requests.
     """
 
     def __init__(
@@ -147,6 +150,7 @@ class ClientReads:
             self._probe.handle_response(msg, self._context)
             return
         for request in batch.requests:
+            # For the log of slow requests: the request no longer waits for consensus.
             request.ready_us = self._context.now.us
         execution = self._executions.get(msg.batch)
         if execution is not None:
@@ -184,15 +188,18 @@ class ClientReads:
                 continue
             if not msg.responses:  # The reads have timed out.
                 if msg.applied_index >= read_index:
+                    # The state was recent enough, so the read waited behind other replies.
                     request.rejection = _CONNECTION_BUSY
                 self._replies.give_up(request)
             elif msg.applied_index < read_index:
                 self._execute(self._tracker.next_batch_number(), [request], read_index)
             elif request.blocked_request is not None:
+                # This read was a barrier, so resume the request that waited for it.
                 self._tracker.close(request)
                 request.blocked_request.has_passed_barrier = True
                 self._dispatch(request.blocked_request)
             elif msg.remaining_gets and position == msg.indexes[-1]:
+                # The last response omits some of its request's gets. They follow in later messages.
                 self._replies.reply_partially(request, msg.responses[i], msg.remaining_gets)
                 execution.requests[position] = request
             else:
@@ -217,8 +224,8 @@ class ClientReads:
                 request.client,
                 request.deadline_us,
                 request.payload,
-                request.principal.caller,
-                request.charged_principal,
+                request.principal.caller,  # Whose permissions apply.
+                request.charged_principal,  # Whose resource limits apply.
             )
             for request in requests
         ]

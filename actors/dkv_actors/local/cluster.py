@@ -54,6 +54,7 @@ def _lock_directory(directory: Path) -> None:
 
 def _ensure_certificates(directory: Path, console: Console) -> None:
     """Create missing certificates and renew expiring ones."""
+    # In this directory, the file `trust` holds the certificate authority's public key.
     certs = directory / "certs"
     nodes_with_data = [name for name in _NODE_NAMES if (directory / name / "log.db").exists()]
     if (
@@ -84,7 +85,7 @@ class LocalCluster:
         directory: The absolute path of the directory for certificates and data.
         peer_port: The first of three consecutive peer ports.
         client_port: The first of three consecutive client ports.
-        etcd_port: The first etcd port, or 0 for none.
+        etcd_port: The first of the ports on which the nodes serve etcd's API, or 0 for none.
         context_name: The name under which the connection settings are saved for dkvctl.
         node_command: The command that starts a node, without the node's options.
         console: Receives the output.
@@ -169,6 +170,7 @@ class LocalCluster:
                 self._console.warn(f"{name} was removed from the cluster; the others go on")
                 del self._start_at[name]
                 continue
+            # If another program has taken the port for etcd's API, restart the node without it.
             if code == ExitCode.PORT_TAKEN and self._etcd.disable_if_taken(name):
                 continue
             if code in _FATAL_EXIT_CODES:

@@ -18,7 +18,7 @@ class StartupHealthCheck:
     reason = "it reads its files"
 
     def problems(self, checks: tuple[str, ...]) -> dict[str, str] | None:
-        """Fail the check "read" and pass all others."""
+        """Return each check's problem, or "". Only "read", the linearizable read check, fails."""
         return {check: self.reason if check == "read" else "" for check in checks}
 
 
@@ -31,9 +31,9 @@ class HealthCheck:
     the probe's linearizable read succeeded.
 
     Args:
-        send_probe: Sends a probe to the gateway.
+        send_probe: Sends a probe to the gateway, the actor that serves clients.
         readiness: Where the gateway publishes the probe's result.
-        stalled: Returns the node's stalled parts.
+        stalled: Returns the names of the parts that are making no progress.
         timeout_s: How long to wait for the result.
     """
 

@@ -3,7 +3,8 @@
 Every row has a checksum, but a corrupt or stale SQLite page can also hide whole rows. Two more
 conditions must therefore hold before the replica serves reads or applies entries:
 
-- The version ids add up to the sum that was committed with them.
+- The ids of all key versions (each encodes a revision and sub-revision) add up to the `id_sum` that
+  was committed with them.
 - Each version links to the previous version of its key, unless that version was compacted.
 
 After this pass, the store knows which rows must exist and detects missing rows by itself.
@@ -17,7 +18,7 @@ from dkv.kv.version import last_compacted_id
 
 
 def check_store(store: Store, keys: Keys) -> Steps[None]:
-    """Verify a store and index its keys, in short steps.
+    """Verify a store and index its keys, yielding often so that other work can run.
 
     Args:
         store: A newly opened store.
@@ -40,7 +41,10 @@ def check_store(store: Store, keys: Keys) -> Steps[None]:
 
 
 def load_keys(store: Store, keys: Keys, compacted_id: int) -> Steps[None]:
-    """Pass all versions of a newly opened store to `Keys.load`, one batch per step."""
+    """Pass all versions of a newly opened store to `Keys.load`, one batch per step.
+
+    Versions with ids up to `compacted_id` may have been deleted by compaction.
+    """
     while versions := store.load(keys.last_loaded_id or -1):
         keys.load(versions, compacted_id)
         yield

@@ -93,10 +93,12 @@ class StateMachine:
         self._commits = commits
         self._entries = EntryQueue(state, commits, counters, node, boot_id)
         self._quota = Quota(policy.quota)
+        # `compaction_drops` is how many batches of old key versions one step deletes.
         self._compactor = Compactor(runner, commits, counters, policy, sizes.compaction_drops)
         self._reads = ReadQueue(runner, self._compactor.pause)
         self._watches = Watches(runner)
         self._sender = SnapshotSender(sizes.chunk_bytes)
+        # `staged_bytes` is how much of an incoming snapshot is received between two commits.
         self._receiver = SnapshotReceiver(runner, stores, counters, sizes.staged_bytes)
         self._has_reported_cluster_id = False
         # What `_publish_access` last reported.
@@ -129,6 +131,7 @@ class StateMachine:
                 elif kind is AwaitChanges:
                     self._watches.add(msg)
                 elif kind is CancelReads and msg.poll:
+                    # `poll` identifies a watch's long poll, which an `AwaitChanges` started.
                     self._watches.remove(msg.poll)
                 elif kind is TailQuery:
                     outbox.append((GATEWAY, self._describe_entries(msg, now)))
@@ -183,6 +186,7 @@ class StateMachine:
         """Notify the gateway and the watches of the access rules, and of whether they are stale."""
         if self._published_access is not None and state.access is not self._published_access:
             # After a crash, the rules in state.db are in force until the log has been replayed.
+            # Commit soon, so that a crash is unlikely to bring the old rules back.
             self._commits.expedite()
             self.deadline = 0
         self._published_access = state.access
@@ -204,6 +208,7 @@ class StateMachine:
         """Start any compaction or commit that is due, send pending reports, and set `deadline`."""
         if state.is_loaded:
             self._compactor.start_if_due()
+            # Report when the next lease or session expires, so that the leader can expire it.
             if expiry := self._entries.expiry.poll(state):
                 outbox.append((Local.CONSENSUS, expiry))
         if state.is_bootstrapped and not self._has_reported_cluster_id:
@@ -213,6 +218,7 @@ class StateMachine:
             outbox.append((GATEWAY, ClusterIdAssigned(state.incarnation.cluster_id)))
         if now_us >= self._commits.deadline:
             self._commits.begin(state)
+            # Abort a snapshot transfer if log replication has advanced the state past it.
             self._receiver.discard_if_overtaken()
         self.deadline = (
             0 if self._entries.can_apply() else min(self.deadline, self._commits.deadline)
@@ -227,6 +233,7 @@ class StateMachine:
             durable = Durable(
                 index=index,
                 is_full=is_full,
+                # A compaction for the leader to propose, if one is due.
                 compaction=self._compactor.compaction_requests(is_full),
             )
             outbox.append((Local.CONSENSUS, durable))
@@ -256,6 +263,7 @@ class StateMachine:
             case ReadChunk():
                 self._runner.start(("chunk", msg.member), partial(self._send_chunk, msg))
             case InstallSnapshot():
+                # `base_index` is the last entry that the leader has compacted from its log.
                 if msg.base_index > state.applied_index and not self._entries.waiting:
                     self._receiver.accept_offer(msg.base_index)
             case Chunk():
@@ -266,6 +274,7 @@ class StateMachine:
             case AwaitApplied():
                 self._awaited_index = msg.index
             case Backpressure():
+                # Pause or resume the reads of clients that are slow to take their replies.
                 self._reads.set_backpressure(msg)
             case CancelReads():
                 self._reads.cancel(msg.clients)
@@ -279,6 +288,7 @@ class StateMachine:
         """Send a snapshot chunk to a member, once the state is loaded."""
         runner = self._runner
         while not state.is_loaded:
+            # A job sleeps until the time that it yields. TURN_WORK_US is the budget of one turn.
             yield runner.now_us + TURN_WORK_US
         self._compactor.pause()
         state.budget.charge(TURN_WORK_US)
@@ -329,7 +339,7 @@ class StateMachine:
             "quota": self._quota.size,
             "quota_reached": self._quota.is_reached,
             "checking": not state.is_loaded,  # state.db is being verified after a restart.
-            "receiving": self._receiver.store is not None,
+            "receiving": self._receiver.store is not None,  # A snapshot is being received.
             "waiting_for_space": self._receiver.waits_for_space,
             "waiting_reads": len(self._reads),
             **state.store.sizes(),

@@ -115,7 +115,7 @@ def _open(path: Path) -> SqliteDict:
             tablename="notes",  # The name is part of the file format.
             encode=_encode,
             decode=_decode,
-            outer_stack=False,
+            outer_stack=False,  # Do not record the caller's stack trace for each statement.
             timeout=_TIMEOUT_S,
         )
         file.conn.execute("PRAGMA synchronous=FULL")

@@ -124,12 +124,16 @@ def _replay(directory: Path, exit_stack: ExitStack) -> tuple[Survivor, State]:
     if hard_state is None:
         message = "this directory has no data, because its creation was never finished"
         raise FatalError(ExitCode.STORAGE_FAULT, message)
+    # A directory can hold several state databases, for example during a snapshot transfer. The disk
+    # id is the random id of the data directory.
     store, others, _corrupt = open_state(directory, hard_state.disk_id)
     for state_store in (store, *others):
+        # An orderly close would vacuum and checkpoint the file, which a copy does not need.
         exit_stack.callback(state_store.close, orderly=False)
     applied = store.meta().applied_index
     recovered = start_checks.verify(log_store, watermark_store, store.meta())
     # The seed holds the cluster's bootstrap settings, which are stored in entry 1 (genesis).
+    # They include the gaps: the ranges of revisions that earlier restores have skipped.
     state = State(
         store, recovered.limits, recovered.seed.cluster_id(), gaps=genesis_gaps(recovered.seed)
     )

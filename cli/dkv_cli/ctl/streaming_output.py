@@ -33,7 +33,7 @@ class RowStream:
                 Thread(target=_exit_when_pipe_closes, daemon=True).start()
 
     def add(self, record: JsonObject, cells: JsonObject) -> None:
-        """Print a row: `record` in the JSON formats, and `cells` otherwise."""
+        """Print a row: `record` in the JSON formats, otherwise `cells`, its values by column."""
         if self._output_format == "table":
             self._table.add([cells])
         else:

@@ -4,7 +4,7 @@ A token is unquoted, single-quoted (taken literally) or double-quoted (with back
 Syntax errors raise `click.UsageError`.
 
 The client's `If` builds compares, and `Do` builds operations. `put --stamp` appends the
-transaction's revision to the key.
+transaction's revision to the key, and `add` increments a key's integer value.
 """
 
 import operator

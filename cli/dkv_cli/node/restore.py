@@ -118,6 +118,7 @@ class RestoreOptions(NamedTuple):
         Raises:
             Misconfigured: The options are incomplete or inconsistent.
         """
+        # The trust file contains the public key of the certificate authority.
         trust = self.peer_trusted_ca_file or (self.certs and self.certs / "trust")
         if trust is None and not self.insecure:
             raise Misconfigured("give --certs; or --insecure, without certificates")
@@ -214,6 +215,7 @@ def restore(
         if reason := find_skip_reason(name, options.initial_members(), directory, until):
             click.echo(f"nothing is restored: {reason}")
             return
+        # No salt is given, because --until, which all members share, takes its place.
         seed = options.seed(b"")
         click.echo(f"{name} has no data: waiting for the backup from {input_name(file)}")
         if wait_for_input(file, until):
@@ -236,7 +238,10 @@ def restore_member(
     until: datetime | None = None,
     limit_overrides: Mapping[str, int] = MappingProxyType({}),
 ) -> None:
-    """Call `restore_from_file` and print a summary."""
+    """Create a member's data directory from a backup, and print a summary.
+
+    `until` is the value of --until. `limit_overrides` replaces size limits of the backup, by name.
+    """
     summary, seed, is_new = restore_from_file(file, directory, name, seed, until, limit_overrides)
     limits = summary.header.limits
     message = "" if is_new else " (made before; nothing was changed)"

@@ -1,9 +1,9 @@
-"""Conformance cases for calls that are batched into one message (rules C3, C6, C24, C56, C74).
+"""Conformance cases for calls that are batched into one message.
 
-A client that never batches also passes.
+Ids such as "C3" name the client rules in docs/protocol.md. A client that never batches also passes.
 
-`outstanding` is the number of concurrent calls that a case needs, or that the client supports. The
-driver is the program that wraps the client under test.
+`harness.outstanding` is the number of concurrent calls that the client supports. A case declares
+the minimum that it needs with `outstanding=`.
 """
 
 from collections.abc import Iterable, Iterator
@@ -23,11 +23,11 @@ from dkv.conformance.harness import Harness
 from dkv.limits import KIB, MAX_OPERATIONS_PER_MESSAGE, SEQUENCE_WINDOW
 from dkv.protocol.ops import named_arguments
 
-_DRIVER_READ_S = 0.3  # The time allowed for the client to pick up the submitted calls.
+_CALL_PICKUP_S = 0.3  # The time allowed for the client to pick up the submitted calls.
 _SHORT_TIMEOUT_MS = 1_800
 _LONG_TIMEOUT_MS = 9_000
 _BLOCKED_CALL_TIMEOUT_MS = 60_000
-_OVERSIZED_BATCH_CALLS = MAX_OPERATIONS_PER_MESSAGE + 76
+_OVERSIZED_BATCH_CALLS = MAX_OPERATIONS_PER_MESSAGE + 76  # The excess is arbitrary.
 _OVERSIZED_BATCH_BYTES = 512 * KIB
 _STALL_S = 2.0  # Calls that do not complete within this time are assumed to be blocked.
 
@@ -37,7 +37,7 @@ def _batched(harness: Harness) -> Iterator[None]:
     """Start the node only after the calls of this block, so that they may share a message."""
     harness.stop_node("n1")
     yield
-    harness.run_for(_DRIVER_READ_S)
+    harness.run_for(_CALL_PICKUP_S)
     harness.start_node("n1")
 
 
@@ -79,7 +79,8 @@ def writes_respect_sequence_window(harness: Harness) -> None:
     )
     call_ids = [harness.call("put", key=b"slow", value=b"v", timeout_ms=_BLOCKED_CALL_TIMEOUT_MS)]
     harness.wait_for(lambda: len(harness.received("put")) > 1, 3.0)
-    remaining = SEQUENCE_WINDOW + 76
+    remaining = SEQUENCE_WINDOW + 76  # More writes than a client session may have in flight.
+    # Submit more puts whenever the slow put is the only submitted call without an outcome.
     while remaining and harness.wait_for(
         lambda: len(harness.ops) - len(harness.outcomes) == 1, _STALL_S
     ):
@@ -89,7 +90,7 @@ def writes_respect_sequence_window(harness: Harness) -> None:
             for _ in range(count)
         ]
         remaining -= count
-    harness.run_for(_DRIVER_READ_S)
+    harness.run_for(_CALL_PICKUP_S)
     harness.handler = lambda _request: None
     _expect_all_ok(harness, call_ids)
 
@@ -103,6 +104,7 @@ def one_batched_call_is_denied(harness: Harness) -> None:
         if request.name != "get":
             return None
         reply = harness.process(request)
+        # The reply covers `group_size` adjacent gets of the message.
         indexes = range(request.op_index, request.op_index + request.group_size)
         # On the wire, "place" is the index of the operation that an error belongs to.
         errors = tuple(
@@ -136,7 +138,7 @@ def batch_uses_longest_deadline(harness: Harness) -> None:
     (request, *_) = [
         request for request in harness.received("put") if request.arguments["key"] == b"long"
     ]
-    ttl_ms = request.message.ttl_ms
+    ttl_ms = request.message.ttl_ms  # The timeout that the client has set for the whole message.
     message = (
         f"a call with {_LONG_TIMEOUT_MS} ms was sent with a ttl_ms of {ttl_ms}, "
         "that of another call"

@@ -1,6 +1,7 @@
-"""Conformance cases for lease renewal, expiry and revocation (rules C100 to C103).
+"""Conformance cases for lease renewal, expiry and revocation.
 
-The driver is the program that wraps the client under test.
+Ids such as "C100" name the client rules in docs/protocol.md. The driver is the program that wraps
+the client under test, and `needs` names an optional feature that it must support.
 """
 
 from dkv.conformance.case import (
@@ -24,9 +25,10 @@ _SLOW_REPLY_S = 1.0  # Clients must wait at least this long for a reply.
 
 
 def _grant(harness: Harness, ttl_s: int) -> float:
-    """Let the client hold a lease. Returns when its grant arrived."""
+    """Make the client hold a lease, and return the time at which its request reached a node."""
     expect_ok(harness, harness.call("lease", ttl_ms=ttl_s * 1_000), "a lease")
     expect(harness.store.leases, "no lease was granted")
+    # A client may send the grant by itself or inside a transaction.
     return harness.received("grant", "txn")[0].at_s
 
 

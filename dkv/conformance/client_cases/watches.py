@@ -1,7 +1,12 @@
-"""Conformance cases for watches (rules C110 and C111): every event once and in order, or an error.
+"""Conformance cases for watches: every event once and in order, or an error.
 
-The store holds more events than the client is to collect. A client that skips events therefore
-returns a wrong result instead of hanging.
+Ids such as "C110" name the client rules in docs/protocol.md. `needs` names an optional feature that
+the client must support.
+
+A "watch" call makes the client collect `count` events that follow the revision `after`. The client
+fetches them by long polling, and each reply has a cursor from which the next poll resumes. The
+store holds more than `count` events, so a client that skips some returns a wrong result instead of
+hanging.
 """
 
 import msgpack
@@ -23,7 +28,7 @@ def _expect_events(harness: Harness, call_id: int, after: int, count: int) -> No
     actual = expect_ok(harness, call_id, "a watch").get("events")
     events = [
         [key.hex(), None if version.value is None else version.value.hex(), version.key_revision]
-        for key, version, _sub in harness.store.history
+        for key, version, _sub_revision in harness.store.history
         if key.startswith(_PREFIX) and version.key_revision > after
     ]
     expect(actual == events[:count], f"the events {events[:count]} became {actual}")

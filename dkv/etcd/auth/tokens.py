@@ -46,7 +46,7 @@ class Tokens:
         self._last_used_s: OrderedDict[str, float] = OrderedDict()
 
     def issue(self, user: User, key: SigningKey, now_s: float) -> str:
-        """Return a token that is signed with the key of the user's password."""
+        """Return a token that is signed with `key`, which was derived from the user's password."""
         claim = f"{user.name}.{int(now_s) + ETCD_TOKEN_TTL_S}"
         return f"{claim}.{key.sign(claim.encode()).signature.hex()}"
 

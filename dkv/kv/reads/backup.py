@@ -76,6 +76,8 @@ def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
     revision = op.revision
     after_id = op.after
     metadata = None
+    # A request for a later part repeats `cluster`, `index`, `revision` and `compacted` from the
+    # backup's metadata. `after` is the id of the last version received. Ids ascend in write order.
     if op.cluster not in (b"", state.incarnation.cluster_id):
         raise InvalidRequestError(Code.BAD_REQUEST, "the backup began in another cluster")
     if op.index > state.applied_index or revision > state.revision:
@@ -88,7 +90,8 @@ def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
         # Collecting the metadata is slow, so count it as a full time slice of the event loop.
         state.budget.charge(TURN_WORK_US)
     elif state.purging_id > max(last_compacted_id(op.compacted), after_id):
-        # Since the backup began, compaction has started deleting versions that are not sent yet.
+        # Since the backup began, compaction has started deleting versions that are not sent yet:
+        # `purging_id` is the highest version id that it may have deleted.
         message = "versions that the backup still needs were compacted: start it again"
         raise InvalidRequestError(Code.COMPACTED, message)
     versions = state.store.scan(after_id, CHUNK_BYTES, last_id_in(revision))

@@ -40,6 +40,7 @@ def save(global_options: GlobalOptions, name: str, no_use: bool) -> None:
     dkvctl context save prod --bundle me.dkvkey
     dkvctl context save prod --endpoint kv.example:3000 --cert me.cert --key me.key --cacert trust
     """
+    # The target is the `Context` that results from the options, environment and saved contexts.
     target = global_options.target()._replace(name=name)
     if not target.endpoints:
         raise click.UsageError("give at least one --endpoint HOST:PORT")

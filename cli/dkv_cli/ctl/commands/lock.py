@@ -126,6 +126,7 @@ def _hold(
     """Hold the lock while the command runs, and exit with the command's exit code."""
     ttl = ttl or _DEFAULT_TTL_S
     if grace is None:
+        # The cluster keeps a lock for this fraction of its TTL after the client considers it lost.
         grace = TTL_SAFETY_MARGIN * ttl
     if 3 * grace > ttl:
         raise click.UsageError(f"--grace {grace:g}s needs at least --ttl {3 * grace:g}s")
