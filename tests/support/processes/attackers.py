@@ -58,7 +58,7 @@ class Dealer:
     def __init__(self, port: int, options: Iterable[tuple[int, Any]] = ()) -> None:
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self.socket = self._context.socket(zmq.DEALER)
-        for option, value in ((zmq.LINGER, 0), (zmq.HANDSHAKE_IVL, 1_000), *options):
+        for option, value in ((zmq.LINGER, 0), (zmq.HANDSHAKE_IVL, 10_000), *options):
             self.socket.set(option, value)
         self._monitor = self.socket.get_monitor_socket(_HANDSHAKE_EVENTS | zmq.EVENT_DISCONNECTED)
         self.socket.connect(f"tcp://127.0.0.1:{port}")

@@ -7,6 +7,8 @@ Besides common standard modules and everything in `dkv.client`, a snippet can us
 * `resource_counts()`: return the number of open file descriptors and of threads.
 * `resources_return_to(counts)`: wait for those numbers, and return whether they were reached.
 * `pause_node()`: send SIGSTOP, and wait until every thread of the node has stopped.
+* `signal_when_blocked(signum)`: start and return a thread that signals this process as soon as the
+  main thread is blocked in a call of the synchronous client.
 * `outcome(function, ...)`: call a function, and return its `DkvError` as text, or "done".
 """
 
@@ -56,6 +58,22 @@ def has_stopped(thread):
             return "(stopped)" in status.read()
     except (FileNotFoundError, ProcessLookupError):
         return True
+def signal_when_blocked(signum):
+    def send():
+        # Seeing the same frame twice skips brief waits, such as those for a connection.
+        previous_frame = None
+        while (frame := find_waiting_frame()) is None or frame is not previous_frame:
+            previous_frame = frame
+            time.sleep(0.05)
+        os.kill(os.getpid(), signum)
+    thread = threading.Thread(target=send, daemon=True)
+    thread.start()
+    return thread
+def find_waiting_frame():
+    frame = sys._current_frames()[threading.main_thread().ident]
+    while frame and not frame.f_globals["__name__"].startswith("dkv.client."):
+        frame = frame.f_back
+    return frame if frame and frame.f_code.co_name in ("_poll_sockets", "sleep") else None
 def outcome(call, *args, **options):
     try:
         call(*args, **options)

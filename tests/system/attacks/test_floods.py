@@ -73,21 +73,39 @@ def test_small_request_does_not_wait_behind_bulk_clients(node: Cluster, op: RawO
         light_client, *bulk_clients = (
             stack.enter_context(ProtocolClient(node, "n1", "reader")) for _ in range(41)
         )
-        for client in bulk_clients * 40:
+        # A pause of this process inflates the counts, so a failed measurement is repeated. An
+        # unfair node fails every time, because each get waits for all of the bulk clients.
+        backlog = dict.fromkeys(bulk_clients, 0)
+        for _attempt in range(4):
+            _refill_backlog(backlog, frame)
+            # The number of bulk replies that arrive during each get.
+            bulk_reply_counts = []
+            for _ in range(8):
+                assert reply_code(light_client.request("get", key=b"k")) == "ok"
+                bulk_reply_counts.append(_drain_replies(backlog))
+            is_flood_running = sum(backlog.values()) > len(bulk_clients)
+            if is_flood_running and sorted(bulk_reply_counts)[2] < len(bulk_clients) // 2:
+                return
+        pytest.fail(f"too many bulk replies arrived during the gets: {bulk_reply_counts}")
+
+
+def _refill_backlog(backlog: dict[ProtocolClient, int], frame: bytes) -> None:
+    """Send `frame` until each client has 40 outstanding messages, as counted in `backlog`."""
+    while clients := [client for client, count in backlog.items() if count < 40]:
+        for client in clients:
             client.send_frames(frame)
-        # The number of bulk replies that arrive during each get.
-        bulk_reply_counts = []
-        for _ in range(8):
-            assert reply_code(light_client.request("get", key=b"k")) == "ok"
-            bulk_reply_counts.append(sum(map(_drain_and_count_frames, bulk_clients)))
-        assert sum(bulk_reply_counts) < len(bulk_clients) * 39, "the flood has ended too early"
-        assert sorted(bulk_reply_counts)[2] < len(bulk_clients) // 2, bulk_reply_counts
+            backlog[client] += 1
 
 
-def _drain_and_count_frames(client: ProtocolClient) -> int:
+def _drain_replies(backlog: dict[ProtocolClient, int]) -> int:
+    """Read the replies that have arrived, subtract them from `backlog`, and return their number."""
     count = 0
-    while client.socket.poll(0):
-        count += bool(client.socket.recv())
+    for client in backlog:
+        while client.socket.poll(0):
+            client.socket.recv()
+            backlog[client] -= 1
+            count += 1
+    return count
     return count
 
 

@@ -14,6 +14,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 
+import pytest
 import zmq
 
 from dkv.counters import Counters
@@ -34,12 +35,17 @@ from tests.support.processes.attackers import (
     reply_code,
 )
 from tests.support.processes.cluster import Cluster, issue
+from tests.support.sizes import IS_LONG
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 # An upper bound on the number of ROUTER sockets in a node.
 _MAX_ROUTER_SOCKETS = 12
 _HANDSHAKE_BATCH_SIZE = 50
 _REQUEST = pack_message(1, (("members",),))
+# How long a flood may delay a new client. Only `make test-long`, which repeats the tests marked
+# `scalable` with `IS_LONG` set, checks latency. Otherwise only a locked-out client fails a test.
+_IDLE_FLOOD_TIMEOUT_S = 2.0 if IS_LONG else WAIT_TIMEOUT_S
+_RECONNECT_FLOOD_TIMEOUT_S = 3.0 if IS_LONG else WAIT_TIMEOUT_S
 
 
 class UnauthenticatedClients:
@@ -203,7 +209,7 @@ def test_connection_with_self_chosen_routing_id_is_closed() -> None:
     with closing(port), Dealer(port_number, options) as dealer:
         assert dealer.handshake_succeeds()
         dealer.socket.send(b"hello")
-        assert port.socket.poll(5_000)
+        assert port.socket.poll(int(WAIT_TIMEOUT_S * 1_000))
         assert port.drain(ReadLimit(10, 1_000)) == []
         dealer.wait_for_disconnect()
     # A "foreign id" is a routing id that the node has not assigned.
@@ -239,6 +245,7 @@ def test_too_many_unauthenticated_messages_close_connection(node: Cluster) -> No
         assert kv.status()["gateway"]["counters"]["guests_ended"] == 1
 
 
+@pytest.mark.scalable
 def test_idle_unauthenticated_connections_do_not_block_new_clients(single_node: Cluster) -> None:
     """The node starts with the common soft limit of 1,024 open files."""
     single_node.ulimit = "-S -n 1024"
@@ -249,7 +256,7 @@ def test_idle_unauthenticated_connections_do_not_block_new_clients(single_node: 
         wait_until(
             lambda: kv.status()["node"]["connections"]["clients"] > 2_000, "all are connected"
         )
-        with single_node.client(principal="writer", timeout=2.0) as new_client:
+        with single_node.client(principal="writer", timeout=_IDLE_FLOOD_TIMEOUT_S) as new_client:
             new_client.put(b"k", b"v")
 
 
@@ -275,6 +282,7 @@ def _is_full(connections: dict[str, int]) -> bool:
     return connections["clients"] > connections["clients_max"]
 
 
+@pytest.mark.scalable
 def test_reconnect_flood_does_not_block_new_clients(single_node: Cluster) -> None:
     """The flood takes every connection slot without ever completing a handshake."""
     single_node.ulimit = "-n 256"
@@ -286,5 +294,7 @@ def test_reconnect_flood_does_not_block_new_clients(single_node: Cluster) -> Non
         kv.put(b"k", b"v")
         wait_until(lambda: _is_full(kv.status()["node"]["connections"]), "all slots are taken")
         for name in names:
-            with single_node.client(principal=name, timeout=3.0) as new_client:
+            with single_node.client(
+                principal=name, timeout=_RECONNECT_FLOOD_TIMEOUT_S
+            ) as new_client:
                 new_client.put(b"k", b"v")

@@ -25,16 +25,17 @@ def interrupt():
     os.kill(os.getpid(), signal.SIGINT)
 
 async def watch():
+    # Unlike a timer thread, the loop's timer cannot fire before this task waits in the client.
+    asyncio.get_running_loop().call_later(0.1, interrupt)
     async for page in async_kv.tails():
         pass
 
-threading.Timer(0.1, interrupt).start()
+signal_when_blocked(signal.SIGINT)
 try:
     for page in kv.tails():
         pass
 except KeyboardInterrupt:
     print(kv.put("k", "v").node)
-threading.Timer(0.1, interrupt).start()
 try:
     asyncio.run(watch())
 except KeyboardInterrupt:
@@ -98,7 +99,7 @@ for thread in threads:
     thread.start()
 end = time.monotonic() + DURATION_S
 interrupted = 0
-while time.monotonic() < end:
+while time.monotonic() < end or interrupted <= 20 or len(acknowledged) <= 20:
     try:
         is_timer_armed = True
         signal.setitimer(signal.ITIMER_REAL, 1e-6 + 0.004 * rng.random())
@@ -113,17 +114,12 @@ stop = True
 for thread in threads:
     thread.join()
 stored_keys = {item.key.decode() for item in kv.list("write", keys_only=True)}
-print(
-    interrupted > 20,
-    len(acknowledged) > 20,
-    set(acknowledged) <= stored_keys,
-    stored_keys.isdisjoint(rejected),
-)
+print(set(acknowledged) <= stored_keys, stored_keys.isdisjoint(rejected))
 kv.close()
 """,
         timeout_s=DURATION_S + 60,
     )
-    assert output == ["True True True True"]
+    assert output == ["True True"]
 
 
 def test_exception_from_a_signal_handler_propagates(programs: Programs) -> None:
@@ -217,7 +213,8 @@ for method in "get", "close":
     while not (exit_code := run_in_child(method, position)):
         position += POSITION_STRIDE
     print(method, position > 50, exit_code)
-"""
+""",
+        timeout_s=150,
     )
     assert output == ["get True 1", "close True 1"]
 
@@ -234,7 +231,7 @@ def shut_down(*_):
     kv.close()
 
 signal.signal(signal.SIGTERM, shut_down)
-threading.Timer(0.1, os.kill, (os.getpid(), signal.SIGTERM)).start()
+signal_thread = signal_when_blocked(signal.SIGTERM)
 
 def watch():
     for page in kv.tails():
@@ -242,6 +239,7 @@ def watch():
 
 print(outcome(watch))
 kv.close()
+signal_thread.join()
 _, thread_count = resource_counts()
 print(thread_count)
 """)

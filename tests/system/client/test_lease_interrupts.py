@@ -24,9 +24,6 @@ def signal_when_queued(name, signum):
         os.kill(os.getpid(), signum)
 
     threading.Thread(target=send).start()
-
-def signal_soon(signum):
-    threading.Timer(0.1, os.kill, (os.getpid(), signum)).start()
 """
 
 
@@ -45,7 +42,7 @@ with client() as kv, kv.watch("k") as watch:
     with lock:
         print(kv.count("again/"))
     try:
-        signal_soon(signal.SIGINT)
+        signal_when_blocked(signal.SIGINT)
         watch.next()
     except KeyboardInterrupt:
         print(kv.put("k", "v").revision == watch.next().revision)
@@ -98,7 +95,7 @@ signal.signal(signal.SIGTERM, lambda *_: first.release())
 signal_when_queued("handler", signal.SIGTERM)
 print(second.acquire() > 0)
 signal.signal(signal.SIGTERM, lambda *_: watch.close())
-signal_soon(signal.SIGTERM)
+signal_when_blocked(signal.SIGTERM)
 print(list(watch))
 signal.signal(signal.SIGTERM, lambda *_: kv.close())
 signal_when_queued("handler", signal.SIGTERM)

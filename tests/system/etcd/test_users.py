@@ -10,6 +10,7 @@ import json
 import shutil
 import ssl
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from hashlib import blake2b
@@ -249,9 +250,21 @@ def test_removed_grant_cancels_watch_but_not_its_stream(
 def test_certificate_expiry_applies_to_open_connection(
     secured: SecuredEtcdCluster, name: str
 ) -> None:
-    pair = secured.other.issue(name, valid_s=4)
-    with secured.tls_grpc(pair) as etcd, open_watch(etcd, name.encode()) as watch:
-        assert expect_error(watch) == expect_error(etcd) == DENIED
+    """If the certificate expires before the watch is open, a longer lifetime is tried."""
+    for lifetime_s in (4, 30):
+        # X.509 rounds the expiry time down to a whole second.
+        earliest_expiry_s = int(time.time()) + lifetime_s
+        with secured.tls_grpc(secured.other.issue(name, valid_s=lifetime_s)) as etcd:
+            try:
+                watch = open_watch(etcd, name.encode(), lifetime_s + WAIT_TIMEOUT_S)
+            except (EtcdError, AssertionError):
+                if time.time() < earliest_expiry_s:
+                    raise
+                continue
+            with watch:
+                assert expect_error(watch) == expect_error(etcd) == DENIED
+            return
+    pytest.fail("every certificate expired before the watch was open")
 
 
 def test_auth_service_shows_non_admins_only_their_own_user(

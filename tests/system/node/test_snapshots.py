@@ -1,14 +1,35 @@
 """A follower catches up from a snapshot if the leader has trimmed the entries that it needs."""
 
+import signal
+import sys
 from pathlib import Path
+from unittest.mock import patch
 
 from dkv.client import Client
 from tests.support.processes.cluster import Cluster
-from tests.support.processes.file_sizes import total_file_size
 from tests.support.waiting import wait_until
 
 KEY_COUNT = 400
 VALUE = b"v" * 50_000
+# Runs a node that kills itself when 14 MB of the 20 MB snapshot have arrived. A signal from the
+# test process could come too late. Starting over would raise the total to 1.7 times the snapshot.
+CRASHING_NODE = """
+import os, signal
+from dkv_actors.state_machine.snapshot_receiver import SnapshotReceiver
+from dkv_cli.node.main import main
+
+receive = SnapshotReceiver.receive
+chunk_sizes = {}
+
+def receive_or_crash(receiver, chunk):
+    chunk_sizes[chunk.version_id] = len(chunk.versions)
+    if sum(chunk_sizes.values()) > 14_000_000:
+        os.kill(os.getpid(), signal.SIGKILL)
+    return receive(receiver, chunk)
+
+SnapshotReceiver.receive = receive_or_crash
+main()
+"""
 
 
 def read_counters(cluster: Cluster, name: str) -> dict[str, int]:
@@ -17,18 +38,17 @@ def read_counters(cluster: Cluster, name: str) -> dict[str, int]:
     return counters
 
 
-def put_keys(kv: Client, number: int) -> None:
+def put_keys(kv: Client) -> None:
+    """Write distinct values, because a snapshot chunk sends identical values only once."""
     for key in range(KEY_COUNT):
-        kv.put(b"%d" % key, b"%d" % number + VALUE)
+        kv.put(b"%d" % key, b"%d" % key + VALUE)
 
 
-def wait_for_partial_snapshot(directory: Path, size: int) -> None:
-    """Wait until `size` bytes of a snapshot have been received."""
-    wait_until(
-        lambda: total_file_size(directory, "state.*.db*") > size,
-        "part of the snapshot arrives",
-        interval_s=0.002,
-    )
+def crash_during_snapshot(cluster: Cluster, name: str) -> None:
+    """Start a node, and wait until it is killed in the middle of receiving a snapshot."""
+    with patch.object(cluster, "node_command", return_value=[sys.executable, "-c", CRASHING_NODE]):
+        cluster.start(name)
+    assert cluster.wait(name) == -signal.SIGKILL, cluster.read_log(name)
 
 
 def test_snapshot_transfer_resumes_after_follower_is_killed(
@@ -43,7 +63,7 @@ def test_snapshot_transfer_resumes_after_follower_is_killed(
             kv.put(b"before", b"")
             assert cluster.stop(follower) == {follower: 0}
             first_missing_index = kv.status()["log"]["last"] + 1
-            put_keys(kv, 1)
+            put_keys(kv)
 
             def is_trimmed() -> bool:
                 kv.put(b"last", b"")
@@ -51,18 +71,16 @@ def test_snapshot_transfer_resumes_after_follower_is_killed(
                 return bool(kv.status()["log"]["base"] > first_missing_index)
 
             wait_until(is_trimmed, "the log is trimmed")
-        cluster.start(follower)
-        wait_for_partial_snapshot(cluster.data_dir(follower), 6_000_000)
-        cluster.kill(follower)
+        crash_during_snapshot(cluster, follower)
         cluster.start(follower)
         cluster.wait_serving(follower)
         assert read_counters(cluster, follower)["snapshots_installed"] == 1
         size = KEY_COUNT * len(VALUE)
         assert read_counters(cluster, leader)["snapshot_chunk_bytes"] < 1.5 * size
         # The received database has replaced the original state.db.
-        state_files = [*cluster.data_dir(follower).glob("state*.db")]
-        assert [path.name for path in state_files] != ["state.db"]
-        assert len(state_files) == 1
+        directory = cluster.data_dir(follower)
+        wait_until(lambda: not (directory / "state.db").exists(), "the original is deleted")
+        assert len(list(directory.glob("state*.db"))) == 1
         assert_has_all_keys(cluster, follower)
         cluster.kill(follower)
         cluster.start(follower)
@@ -75,5 +93,5 @@ def assert_has_all_keys(cluster: Cluster, name: str) -> None:
         for key in (b"0", b"%d" % (KEY_COUNT - 1)):
             item = kv.get(key)
             assert item is not None
-            assert item.value == b"1" + VALUE
+            assert item.value == key + VALUE
         kv.put(b"last", b"again")

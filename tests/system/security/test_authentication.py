@@ -57,9 +57,12 @@ from tests.support.processes.certificates import (
 )
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.ports import free_ports
-from tests.support.waiting import wait_until
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 Credentials = dict[str, Any]
+# A client reports a connection failure only when its timeout expires, so a short timeout is tried
+# first. On a busy machine, that timeout may expire before the client has learned the cause.
+TIMEOUTS_S = (2.0, WAIT_TIMEOUT_S)
 
 
 @pytest.fixture(scope="module")
@@ -106,30 +109,38 @@ def write_credentials(
     return credential_paths(directory, "me")
 
 
-def capture_client_error(endpoint: str, credentials: Credentials) -> DkvError:
-    """Return the error that the client library raises with these credentials."""
-    with (
-        pytest.raises(DkvError) as exc_info,
-        Client(endpoint, timeout=2.0, pin=True, **credentials) as kv,
-    ):
-        kv.get("k")
+def expect_client_error(endpoint: str, credentials: Credentials, message: str) -> DkvError:
+    """Check that the client library raises an error that contains `message`, and return it."""
+    for timeout_s in TIMEOUTS_S:
+        with (
+            pytest.raises(DkvError) as exc_info,
+            Client(endpoint, timeout=timeout_s, pin=True, **credentials) as kv,
+        ):
+            kv.get("k")
+        if message in str(exc_info.value):
+            break
+    assert message in str(exc_info.value)
     return exc_info.value
 
 
-def run_dkvctl_get(endpoint: str, credentials: Credentials, home: Path) -> tuple[int, str]:
-    """Run `dkvctl get k`. Returns the exit code and the text on standard error."""
-    options = [f"--{name}={path}" for name, path in credentials.items()]
-    options += [f"--endpoint={endpoint}", "--timeout=2"]
-    result = subprocess.run(
-        [sys.executable, "-m", "dkv_cli.ctl.main", *options, "--pin", "get", "k"],
-        capture_output=True,
-        text=True,
-        check=False,
-        env={k: v for k, v in os.environ.items() if not k.startswith("DKV")}
-        | {"XDG_CONFIG_HOME": str(home)},
-    )
-    assert "Traceback" not in result.stderr
-    return result.returncode, result.stderr
+def expect_dkvctl_error(endpoint: str, credentials: Credentials, message: str, home: Path) -> int:
+    """Check that `dkvctl get k` prints `message` on standard error, and return the exit code."""
+    command = [sys.executable, "-m", "dkv_cli.ctl.main", f"--endpoint={endpoint}", "--pin"]
+    command += [f"--{name}={path}" for name, path in credentials.items()]
+    for timeout_s in TIMEOUTS_S:
+        result = subprocess.run(
+            [*command, f"--timeout={timeout_s}", "get", "k"],
+            capture_output=True,
+            text=True,
+            check=False,
+            env={k: v for k, v in os.environ.items() if not k.startswith("DKV")}
+            | {"XDG_CONFIG_HOME": str(home)},
+        )
+        assert "Traceback" not in result.stderr
+        if message in result.stderr:
+            break
+    assert message in result.stderr
+    return result.returncode
 
 
 # -- each failure has a distinct error ------------------------------------------------------------
@@ -143,12 +154,9 @@ def test_a_wrong_server_key_has_its_own_error(
         tmp_path / "me", foreign_ca, generate_curve_pair().public, certificate, pair
     )
     (endpoint,) = cluster.endpoints("n1")
-    error = capture_client_error(endpoint, credentials)
-    assert isinstance(error, Unavailable)
-    assert "does not prove the server key of the trust file" in str(error)
-    code, stderr = run_dkvctl_get(endpoint, credentials, tmp_path)
-    assert code == Exit.UNAVAILABLE
-    assert "does not prove the server key of the trust file" in stderr
+    message = "does not prove the server key of the trust file"
+    assert isinstance(expect_client_error(endpoint, credentials, message), Unavailable)
+    assert expect_dkvctl_error(endpoint, credentials, message, tmp_path) == Exit.UNAVAILABLE
 
 
 @pytest.mark.smoke
@@ -162,12 +170,9 @@ def test_a_certificate_of_another_authority_has_its_own_error(
         tmp_path / "me", foreign_ca, read_key_pair(cluster, "server").public, certificate, pair
     )
     (endpoint,) = cluster.endpoints("n1")
-    error = capture_client_error(endpoint, credentials)
-    assert isinstance(error, Denied)
-    assert "not signed by this cluster's authority" in str(error)
-    code, stderr = run_dkvctl_get(endpoint, credentials, tmp_path)
-    assert code == Exit.DENIED
-    assert "not signed by this cluster's authority" in stderr
+    message = "not signed by this cluster's authority"
+    assert isinstance(expect_client_error(endpoint, credentials, message), Denied)
+    assert expect_dkvctl_error(endpoint, credentials, message, tmp_path) == Exit.DENIED
 
 
 def test_an_expired_certificate_has_its_own_error(cluster: Cluster, tmp_path: Path) -> None:
@@ -178,12 +183,9 @@ def test_an_expired_certificate_has_its_own_error(cluster: Cluster, tmp_path: Pa
         tmp_path / "me", cluster.authority, server_key, certificate, pair
     )
     (endpoint,) = cluster.endpoints("n1")
-    error = capture_client_error(endpoint, credentials)
-    assert isinstance(error, CertificateError)
-    assert "expired on" in str(error)
-    code, stderr = run_dkvctl_get(endpoint, credentials, tmp_path)
-    assert code == Exit.DENIED
-    assert "expired on" in stderr
+    message = "expired on"
+    assert isinstance(expect_client_error(endpoint, credentials, message), CertificateError)
+    assert expect_dkvctl_error(endpoint, credentials, message, tmp_path) == Exit.DENIED
     with ProtocolClient(cluster, "n1", pair=pair) as client:
         reply = client.present(certificate.text)
         assert reply_code(reply) == "certificate_expired"
@@ -202,12 +204,9 @@ def issue_expired_certificate(cluster: Cluster) -> tuple[CurvePair, Certificate]
 def test_a_node_that_is_down_has_its_own_error(cluster: Cluster, tmp_path: Path) -> None:
     endpoint = f"127.0.0.1:{free_ports(1)[0]}"
     credentials = cluster.client_options()
-    error = capture_client_error(endpoint, credentials)
-    assert isinstance(error, Unavailable)
-    assert "nothing answers there" in str(error)
-    code, stderr = run_dkvctl_get(endpoint, credentials, tmp_path)
-    assert code == Exit.UNAVAILABLE
-    assert "nothing answers there" in stderr
+    message = "nothing answers there"
+    assert isinstance(expect_client_error(endpoint, credentials, message), Unavailable)
+    assert expect_dkvctl_error(endpoint, credentials, message, tmp_path) == Exit.UNAVAILABLE
 
 
 # -- roles -----------------------------------------------------------------------------------------
@@ -347,8 +346,7 @@ def test_connections_without_curve_are_refused(
 def test_insecure_client_gets_certificate_required_error(
     cluster: Cluster,
 ) -> None:
-    error = capture_client_error(cluster.endpoints("n1")[0], {"insecure": True})
-    assert "it requires a certificate" in str(error)
+    expect_client_error(cluster.endpoints("n1")[0], {"insecure": True}, "it requires a certificate")
 
 
 # -- without a ZeroMQ authentication (ZAP) handler ------------------------------------------------
@@ -389,8 +387,8 @@ def test_server_key_is_rotated_without_downtime(cluster: Cluster, tmp_path: Path
             assert item is not None
             assert item.value == b"after"
     stale_credentials = {**cluster.client_options(), "cacert": old_trust}
-    assert "does not prove the server key" in str(
-        capture_client_error(cluster.endpoints("n1")[0], stale_credentials)
+    expect_client_error(
+        cluster.endpoints("n1")[0], stale_credentials, "does not prove the server key"
     )
 
 

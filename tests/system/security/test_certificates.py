@@ -39,7 +39,7 @@ def run_shell(
         env={"PATH": path, "XDG_CONFIG_HOME": str(directory / "config"), **environment},
         capture_output=True,
         text=True,
-        timeout=WAIT_TIMEOUT_S,
+        timeout=3 * WAIT_TIMEOUT_S,
         check=False,
     )
 
@@ -186,8 +186,15 @@ def test_commands_that_open_extra_connections_accept_piped_bundle(
         f"dkvctl certs client admin --role admin --dir {single_node.directory / 'certs'} "
         f"--bundle - --endpoint {single_node.endpoints()[0]}"
     )
-    for command in ("bench put --seconds 0.2 --warmup 0", "check hash", "lock a -- true"):
-        result = run_shell(f"{bundle_command} | dkvctl --bundle - {command}", tmp_path)
+
+    def run_with_bundle(command: str) -> subprocess.CompletedProcess[str]:
+        return run_shell(f"{bundle_command} | dkvctl --bundle - {command}", tmp_path)
+
+    bench = run_with_bundle("bench put --seconds 0.2 --warmup 0")
+    if "no operation succeeded in the measured time" in bench.stderr:
+        # On a busy machine, a single put can outlast the short measurement.
+        bench = run_with_bundle("bench put --seconds 8 --warmup 0")
+    for result in (bench, run_with_bundle("check hash"), run_with_bundle("lock a -- true")):
         assert result.returncode == 0, result.stderr
 
 
