@@ -173,7 +173,7 @@ class AsyncMethods(ABC):
         """Read one page of the keys under a prefix or in a range.
 
         Args:
-            prefix: The prefix. It excludes `start` and `end`.
+            prefix: The prefix. It cannot be combined with `start` or `end`.
             consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
             **options: The keyword arguments below.
 
@@ -471,7 +471,7 @@ class AsyncMethods(ABC):
 
     # -- leases without automatic renewal --------------------------------------------------------
     async def grant(self, ttl: float) -> int:
-        """Grant a lease. Unlike `lease`, this does not renew it automatically.
+        """Grant a lease. Unlike the client's `lease` method, this does not renew it automatically.
 
         Args:
             ttl: The time to live, in seconds. The cluster raises it to at least 2.
@@ -640,6 +640,7 @@ class AsyncMethods(ABC):
             Denied: The client is not an admin.
         """
         if read is None and write is None:
+            # Send no arguments after `name`. Without a prefix, all grants are removed.
             return await self._call(calls.change_access(ops.AccessRemove(name), last_field="name"))
         read = () if read is None else read
         write = () if write is None else write
@@ -806,7 +807,8 @@ class AsyncMethods(ABC):
     async def tail(self, **fields: Any) -> TailPage:
         """Read the log entries that the responding node has applied most recently.
 
-        To follow one node, use a client with a single endpoint and `pin`.
+        To follow one node, use a client with a single endpoint and `pin=True`, which keeps it from
+        discovering the other members.
 
         Args:
             **fields: The arguments of the `tail` operation in docs/protocol.md. Keep `wait_ms` at

@@ -212,7 +212,10 @@ class _Job(Generic[T]):
             self._task.add_done_callback(self._finish)
 
     def cancel(self) -> None:
-        """Cancel the task, but only after its first step, in which a cleanup starts its request."""
+        """Cancel the task once it has run up to its first suspension.
+
+        The delay lets a coroutine that releases a lock or lease start its request first.
+        """
         if self._task is None:
             self._finish()
         else:

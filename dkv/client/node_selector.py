@@ -9,8 +9,8 @@ from random import Random
 from dkv.client.grouping import NO_ENDPOINT, CallGroup, ErrorFields
 from dkv.limits import NEVER_US, SECOND
 
-# How long an endpoint is avoided after a timeout. This gives a stalled leader enough time to detect
-# the stall and to transfer its leadership.
+# How long an endpoint is avoided after a timeout. A leader that has stopped making progress, for
+# example because its disk hangs, has this long to notice that and transfer its leadership.
 _AVOID_US = 5 * SECOND
 _NO_RESPONSE = "connected, but no answer (is it overloaded, or without a leader?)"
 
@@ -41,7 +41,8 @@ class Endpoint:
 
     def last_denial(self) -> ErrorFields | None:
         """Return `denial` if it is the response to the most recent `present`, otherwise None."""
-        # Only a rejected `present` schedules the next attempt for a specific time.
+        # `next_present_us` is a real time only after a rejection, which schedules a retry.
+        # Otherwise it is 0 or NEVER_US, and any `denial` is left over from an earlier `present`.
         return self.denial if 0 < self.next_present_us < NEVER_US else None
 
 
@@ -104,6 +105,7 @@ class NodeSelector:
         prefers_leader = group.is_write or (
             group.pending_count == 1 and group.calls[0].is_linearizable_get
         )
+        # `avoid_endpoint` is where the group's previous attempt failed, if there was one.
         if prefers_leader and group.avoid_endpoint == NO_ENDPOINT:
             # Fast path: the leader has usually not changed since the last message.
             leader = self.endpoints.get(self._leader_endpoint)

@@ -169,7 +169,7 @@ class SyncMethods(ABC):
         """Read one page of the keys under a prefix or in a range.
 
         Args:
-            prefix: The prefix. It excludes `start` and `end`.
+            prefix: The prefix. It cannot be combined with `start` or `end`.
             consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
             **options: The keyword arguments below.
 
@@ -463,7 +463,7 @@ class SyncMethods(ABC):
 
     # -- leases without automatic renewal --------------------------------------------------------
     def grant(self, ttl: float) -> int:
-        """Grant a lease. Unlike `lease`, this does not renew it automatically.
+        """Grant a lease. Unlike the client's `lease` method, this does not renew it automatically.
 
         Args:
             ttl: The time to live, in seconds. The cluster raises it to at least 2.
@@ -632,6 +632,7 @@ class SyncMethods(ABC):
             Denied: The client is not an admin.
         """
         if read is None and write is None:
+            # Send no arguments after `name`. Without a prefix, all grants are removed.
             return self._call(calls.change_access(ops.AccessRemove(name), last_field="name"))
         read = () if read is None else read
         write = () if write is None else write
@@ -798,7 +799,8 @@ class SyncMethods(ABC):
     def tail(self, **fields: Any) -> TailPage:
         """Read the log entries that the responding node has applied most recently.
 
-        To follow one node, use a client with a single endpoint and `pin`.
+        To follow one node, use a client with a single endpoint and `pin=True`, which keeps it from
+        discovering the other members.
 
         Args:
             **fields: The arguments of the `tail` operation in docs/protocol.md. Keep `wait_ms` at

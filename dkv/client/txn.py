@@ -8,7 +8,8 @@ For example:
         otherwise=[Do.get("a")],
     )
 
-The functions at the end build the calls of client methods that may need a transaction.
+The functions at the end serve the client methods that may need a transaction. Each call that they
+build is a `CallSpec`: an encoded operation and the function that parses its result.
 """
 
 from collections.abc import Callable, Iterable
@@ -510,6 +511,7 @@ def put(
         raise Invalid(Code.BAD_REQUEST, "give only one of `lease`, `ttl` and `keep_lease`")
     if ttl is None:
         op = ops.Put(key, value, expected, lease_id(lease or 0), keep_lease)
+        # The arguments after `last_field` are not sent.
         return CallSpec(encode(op, last_field="keep_lease"), calls.parse_written)
     lease = generate_lease_id(rng)
     call = transact(Do.txn(then=[Do.grant(lease, ttl), Do(ops.Put(key, value, expected, lease))]))

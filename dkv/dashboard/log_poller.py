@@ -56,6 +56,8 @@ class LogPoller:
             try:
                 delay_s = await self.poll_once(kv)
             except RequestError as error:
+                # `Code.DENIED` means no permission to read the log. The exception `Denied` also
+                # covers other codes, which mean that the certificate itself was not accepted.
                 if error.code is Code.DENIED:
                     self._model.mark_log_denied(self._node)
                     self._cursor = 0
@@ -96,7 +98,8 @@ class LogPoller:
         if self._detect_cluster_change(page.get("cluster", b"")):
             self._cursor = 0
             return 0.0
-        # Entries are stored in log order, so nothing may be stored before the backfill.
+        # Entries must be stored in log order. The first response is therefore discarded: the next
+        # request goes back `_BACKFILL_ENTRIES` to load older entries.
         if self._cursor:
             for entry in page["items"]:
                 self._store_entry(entry, page, is_source)
@@ -147,6 +150,7 @@ class LogPoller:
             # long the clients waited.
             is_proposer = page["role"] == "leader" and page["term"] == term
             latency_ms = timing.applied_ms if is_proposer else None
+            # "proposed" is when the leader proposed the entry, in Unix milliseconds.
             is_new = recent_log.add(EntryView(index, term, entry["proposed"], commands, latency_ms))
             if is_new and latency_ms is not None:
                 write_count = sum(command.key is not None for command in commands)

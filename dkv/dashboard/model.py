@@ -2,6 +2,8 @@
 
 The pollers write to the model, and each browser's `Feed` reads from it at its own pace. A slow
 browser therefore delays neither the pollers nor other browsers. Every collection here is bounded.
+
+A command is one client operation in a Raft log entry.
 """
 
 from collections import deque
@@ -84,7 +86,7 @@ class NodeView:
         self.commands_per_s = rates["commands_per_s"] or 0.0
 
     def update_from_tail(self, page: TailPage) -> None:
-        """Store the Raft state that accompanies a page of log entries."""
+        """Store the Raft state from a response to `tail`, which reads the latest log entries."""
         self.is_log_denied = False
         self.role = page["role"]
         self.term = page["term"]
@@ -125,6 +127,7 @@ class ClusterModel:
         version: Incremented whenever a node changes.
         open_streams: The number of event streams, one per browser tab.
         is_log_loaded: Whether `recent_log` has caught up with the cluster at least once.
+        access: The cluster's access control rules, prepared for display.
         samples: The latest plot samples, oldest first.
         total_samples: The number of samples ever taken.
     """

@@ -71,6 +71,7 @@ class Call:
         self.authority = authority
         self.is_tls = is_tls
         self.timeout = timeout
+        # `Budgets` holds each user's usage and limits, and has one instance per process.
         self.account = account or ResourceAccount(node.singleton(Budgets).for_user(user))
         self.connection: Connection | None = None
         self._has_partial_result = False
@@ -97,6 +98,7 @@ class Call:
         node = self.node
         if not (node.has_leader or arguments.get("serializable") or op in _LEADERLESS_OPERATIONS):
             raise no_leader()
+        # The first call fetches the cluster id and moves an empty store to revision 1, as in etcd.
         if not node.is_initialized and node.has_leader:
             await node.initialize()
         limiter = self.limiter(_classify_request(op, arguments))
@@ -113,7 +115,7 @@ class Call:
         return reply
 
     def limiter(self, kind: RequestKind) -> RequestLimiter:
-        """Return the user's in-flight limiter. Requests that bypass `request` must enter it."""
+        """Return the user's in-flight limiter. Acquire it when using `kv` directly."""
         return self.account.budget.limiters[kind]
 
     def charge_response(self, size: int) -> None:

@@ -43,7 +43,7 @@ class LeaseRecord(NamedTuple):
 
 
 class LeasedKeys:
-    """A two-way index between live keys and leases, rebuilt from the versions at every start.
+    """A two-way index between live keys and leases, rebuilt from the stored keys at startup.
 
     Attributes:
         lease_by_key: A read-only view of the lease id of every leased key.
@@ -80,6 +80,9 @@ class LeasedKeys:
 class Leases:
     """All leases, loaded from and saved to the given `Records`.
 
+    `Records` stores the replicated state other than keys, by integer id. A lease is stored under
+    `LEASE_RECORD_BASE` plus its lease id.
+
     Attributes:
         by_id: A read-only view of the leases.
         ids: The lease ids in ascending order.
@@ -94,7 +97,7 @@ class Leases:
         }
         self.by_id = MappingProxyType(self._by_id)
         self._count_by_owner = Counter([record.owner for record in self._by_id.values()])
-        self.ids = SortedSet(0)
+        self.ids = SortedSet(0)  # The argument is a lower bound for the values.
         self.ids.extend(self.by_id)
         self._expiry_queue = SortedSet(0)
         self._expiry_queue.extend(

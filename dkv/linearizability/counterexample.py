@@ -13,7 +13,7 @@ from dkv.linearizability.model import ABSENT, KeyState
 from dkv.linearizability.operation import Operation
 from dkv.linearizability.search import KeyVerdict, find_final_states, search
 
-_MAX_STATES_PER_SEARCH = 2_000  # If a search gives up, the operations under trial are not removed.
+_MAX_STATES_PER_SEARCH = 2_000  # If a search gives up, the chunk being tested is not removed.
 _MAX_TOTAL_STATES = 40_000
 _MAX_SEARCHES = 2_000
 _MAX_PRINTED_OPERATIONS = 40
@@ -67,29 +67,29 @@ def _drop_prefix(operations: list[Operation]) -> tuple[list[Operation], tuple[Ke
     Returns:
         The remaining operations, and the key's possible states at the cut.
     """
-    distance = 1
+    cuts_from_end = 1
     cut_points = _find_quiescent_points(operations) if len(operations) > _LONG_HISTORY else []
-    while distance <= len(cut_points):
-        head = operations[: cut_points[-distance]]
-        tail = operations[cut_points[-distance] :]
+    while cuts_from_end <= len(cut_points):
+        head = operations[: cut_points[-cuts_from_end]]
+        tail = operations[cut_points[-cuts_from_end] :]
         initial_states = find_final_states(head) or []
         remaining = [op for op in head if not op.is_known and op.op != "get"] + tail
         if 0 < len(initial_states) <= _MAX_INITIAL_STATES:
             outcome = search(remaining, (), _MAX_STATES_PER_SEARCH, initial_states)
             if outcome.verdict is KeyVerdict.NOT_LINEARIZABLE:
                 return remaining, tuple(initial_states)
-        distance *= 2
+        cuts_from_end *= 2
     return operations, (ABSENT,)
 
 
 def _find_quiescent_points(operations: list[Operation]) -> list[int]:
     """Return the indexes at which all earlier operations with a known outcome had returned."""
     indexes = []
-    latest = -1
+    latest_return_time = -1
     for index, operation in enumerate(operations):
-        if index and operation.call_time > latest:
+        if index and operation.call_time > latest_return_time:
             indexes.append(index)
-        latest = max(latest, operation.return_time or -1)
+        latest_return_time = max(latest_return_time, operation.return_time or -1)
     return indexes
 
 
@@ -100,7 +100,7 @@ class _Reduction:
         self._remaining = operations
         self._initial_states = initial_states
         self._optional: list[Operation] = []
-        self._states = 0
+        self._explored_states = 0
         self._searches = 0
 
     def reduce(self) -> list[Operation]:
@@ -137,12 +137,12 @@ class _Reduction:
     def _fails(self, remaining: list[Operation], optional: list[Operation]) -> bool:
         outcome = search(remaining, optional, _MAX_STATES_PER_SEARCH, self._initial_states)
         # Every state tries every optional write, so many optional writes use up more budget.
-        self._states += outcome.states * (1 + len(optional) // 50)
+        self._explored_states += outcome.states * (1 + len(optional) // 50)
         self._searches += 1
         return outcome.verdict is KeyVerdict.NOT_LINEARIZABLE
 
     def _has_budget(self) -> bool:
-        return self._states < _MAX_TOTAL_STATES and self._searches < _MAX_SEARCHES
+        return self._explored_states < _MAX_TOTAL_STATES and self._searches < _MAX_SEARCHES
 
 
 def describe(counterexample: Counterexample) -> Iterator[str]:
@@ -231,6 +231,7 @@ def _format_response(operation: Operation) -> str:
 
 def _format_state(state: KeyState) -> str:
     suffix = f" at revision {state.revision}" if state.revision and state.value is not None else ""
+    # Unless the state is `exact`, its revision is only a lower bound.
     return _format_bytes(state.value) + (suffix if state.exact else "")
 
 

@@ -2,7 +2,7 @@
 
 This is the algorithm of Wing and Gong (1993), with Lowe's cache of configurations (2017). An
 operation is a candidate for the next position if no other remaining operation returned before it
-was called. Operations are called known or unknown according to their outcome.
+was called. An operation is "known" if the client learned its outcome, and otherwise "unknown".
 
 Three optimizations prune the search without affecting the verdict:
 
@@ -219,7 +219,7 @@ class _Search:
         self, config: Configuration, candidates: list[int], deadline: int
     ) -> Iterator[Configuration]:
         """Yield the configurations that linearize an unknown write and one of its dependents."""
-        base = len(self._known)
+        known_count = len(self._known)
         count = bisect_right(self._unknown_call_times, deadline)
         unknown_candidates = [
             j
@@ -228,14 +228,14 @@ class _Search:
             and self._is_earliest_duplicate(j, config.unknown_mask)
         ]
         readers = self._group_by_required_value(
-            [*candidates, *(base + j for j in unknown_candidates)]
+            [*candidates, *(known_count + j for j in unknown_candidates)]
         )
         for j in unknown_candidates:
-            state = self._step(base + j, config.state)
+            state = self._step(known_count + j, config.state)
             if (
                 state < 0
                 or state == config.state
-                or (config.needs_dependent and self._is_blind_write[base + j])
+                or (config.needs_dependent and self._is_blind_write[known_count + j])
             ):
                 continue
             after_write = config._replace(
@@ -246,13 +246,15 @@ class _Search:
                 continue
             for i in (*readers.get(self._states[state].value, ()), *readers[_OTHER_REQUIREMENT]):
                 after = self._step(i, state)
-                if i != base + j and after >= 0 and after != self._step(i, config.state):
+                if i != known_count + j and after >= 0 and after != self._step(i, config.state):
                     yield self._linearize(after_write, i, after)
 
     def _linearize(self, config: Configuration, i: int, state: int) -> Configuration:
-        base = len(self._known)
-        if i >= base:
-            return config._replace(unknown_mask=config.unknown_mask | 1 << (i - base), state=state)
+        known_count = len(self._known)
+        if i >= known_count:
+            return config._replace(
+                unknown_mask=config.unknown_mask | 1 << (i - known_count), state=state
+            )
         prefix, known_mask = _advance_prefix(
             config.prefix, config.known_mask | 1 << (i - config.prefix)
         )
@@ -293,6 +295,7 @@ def _advance_prefix(prefix: int, known_mask: int) -> tuple[int, int]:
 
 
 # Results of `_required_value` for operations that do not require one specific value.
+# The first is for those that depend on the state in another way, such as on its revision.
 _OTHER_REQUIREMENT = object()
 _NO_REQUIREMENT = object()
 

@@ -279,6 +279,7 @@ def build_error(code: Code, message: str, applied: Applied, leader: str, **extra
         leader: The leader's name, or "" if no leader is known.
         **extra: Keys that only some errors have, such as "place".
     """
+    # Each error code has a fixed retry policy and a standard piece of advice.
     rule = RULES[code]
     return {
         "code": code.name.lower(),

@@ -3,8 +3,8 @@
 Raft never waits for the disk. It sends numbered write requests to the log actor, which executes
 them in order and responds with the sequence number of the last write that is durable.
 
-A write can also store `DiskAck`s: the index that each member is known to have acknowledged, which
-later reveals a member that has lost data.
+A write can also store `DiskAck`s: the index that each member is known to have acknowledged, so
+that a member whose log later turns out to be shorter is known to have lost data.
 """
 
 from collections import deque

@@ -156,8 +156,9 @@ class Guard:
         while self._reap():
             terminate_at = min(self._deadline, self._linger_deadline)
             if now() >= terminate_at:
-                # Check for a deadline only after lingering: Ctrl-C may kill the command before
-                # dkvctl reacts to the same signal by setting a deadline.
+                # Without a deadline, leftover processes may keep running. This is decided only
+                # after `_LINGER_S`, because Ctrl-C may kill the command before dkvctl reacts to the
+                # same signal by setting a deadline.
                 if self._deadline == math.inf:
                     break
                 timed_out = bool(self._command_pid)

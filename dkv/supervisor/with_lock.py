@@ -27,7 +27,7 @@ class LockRequest(NamedTuple):
     """Which lock to acquire, and what to run while it is held.
 
     Attributes:
-        kind: What messages call the lock.
+        kind: The word for the lock in messages to the user.
         name: The name of the lock or election.
         value: The value that observers of the election see.
         command: The program and its arguments. If empty, the lock is held until a signal arrives.
@@ -144,6 +144,7 @@ class LockRunner:
 
     def _handle_loss(self, _lock: AsyncElection) -> None:
         if self._command is not None:
+            # A lost lock has no time remaining, so this makes the watchdog terminate the command.
             self._command.send_deadline()
 
     def _make_loss_error(self, lock: AsyncElection) -> OutcomeUnknownError:

@@ -101,11 +101,13 @@ class Admission:
     """
 
     def __init__(self, limits: ClusterLimits, verify: Verifier | None, counters: Counters) -> None:
+        # The lowest feature level, `BOOTSTRAP_LEVEL`, applies until the cluster's level is known.
         self.validator = Validator(limits, BOOTSTRAP_LEVEL)
         self.access = UNRESTRICTED
         self.is_access_current = verify is None
         self._limits = limits
         self._is_level_stale = True
+        # Accepts every operation that this release knows, even if the cluster has not enabled it.
         self._max_level_validator = Validator(limits, INT_MAX)
         self._verify = verify
         self._counters = counters
@@ -121,6 +123,7 @@ class Admission:
         return frozenset(
             user_id
             for user_id, principal in self._principals.items()
+            # `caller` is the principal's identity in the form that the access rules check.
             if access.is_revoked(principal.caller) and not previous.is_revoked(principal.caller)
         )
 
@@ -240,6 +243,7 @@ class Admission:
                 reason = f"{kind.name} has no sequence: send it without a session"
                 raise InvalidRequestError(Code.BAD_REQUEST, reason)
             _check_role(principal, kind)
+        # The flags summarize the writes, for example whether they need disk space.
         flags = classify_writes(writes, self._max_level_validator)
         first_kind = next(iter(kinds.values()))
         first_op = writes[0] if isinstance(writes[0], Operation) else None
@@ -340,7 +344,8 @@ class Admission:
         """Decide from its first bytes whether to decode a frame of an unauthenticated client."""
         if len(msg.frame) > MAX_UNAUTHENTICATED_MESSAGE_BYTES:
             return False
-        # The audit log records what a revoked certificate tried to do.
+        # An unauthenticated key that is still cached must have been revoked. Its request is decoded
+        # so that the audit log can record what it tried to do.
         is_revoked = msg.user_id in self._principals
         op_count, op_name = peek_operations(msg.frame)
         return op_count == 1 and (op_name == "present" or is_revoked)
@@ -395,6 +400,7 @@ def _grouping_key(op: Operation) -> str | None:
         if op.revision:
             return None
         return "serializable get" if op.serializable else "linearizable get"
+    # `copies_values` is true for writes that take their values from the store, such as a copy.
     if op.kind.route != "write" or type(op) is ops.Txn or copies_values(op):
         return None
     return "lease renewal" if type(op) is ops.Renew else "simple write"

@@ -1,4 +1,7 @@
-"""The context that the gateway's components share while it handles one batch of messages."""
+"""The context that the gateway's components share while it handles one batch of messages.
+
+The gateway is the actor that serves a node's clients.
+"""
 
 from dkv.messages.address import Instant, Local, Outbox
 from dkv.messages.messages import LeaderChanged, LogLine, Reason
@@ -16,6 +19,7 @@ class GatewayContext:
     def __init__(self) -> None:
         self.now = Instant(0, 0)
         self.outbox: Outbox = []
+        # `waiting_for` names the members that a bootstrap or an election is still missing.
         self.cluster = LeaderChanged(term=0, leader="", is_bootstrapped=False, waiting_for=())
 
     def begin(self, now: Instant) -> None:
@@ -26,4 +30,5 @@ class GatewayContext:
     def log(self, severity: str, reason: Reason, message: str, request_id: bytes = b"") -> None:
         """Queue a line for the node's log output. See `LogLine` for the arguments."""
         line = LogLine(severity=severity, reason=reason, message=message, request_id=request_id)
+        # Actors leave the writing of log lines to this node's event loop.
         self.outbox.append((Local.EVENT_LOOP, line))

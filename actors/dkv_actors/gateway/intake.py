@@ -76,6 +76,7 @@ class Intake:
             connection=CLIENT_WINDOW_BYTES + MAX_REQUESTS_PER_CONNECTION * _MESSAGE_OVERHEAD_BYTES,
             principal=MAX_WAITING_BYTES // 2,
             node=MAX_WAITING_BYTES,
+            # Principals with very little queued are admitted even beyond the node-wide limit.
             admits_light_users=True,
         )
 
@@ -83,6 +84,7 @@ class Intake:
         """Process a message immediately, queue it, or reject it."""
         client = msg.client
         charged_principal = self._admission.find_charged_principal(msg.user_id, msg.frame)
+        # Replies that this connection has yet to read count against the same principal.
         self._unsent.principals[client] = charged_principal
         if self._budget > 0 and not self._queue.flows:
             self._budget -= self._process(msg)
@@ -90,6 +92,7 @@ class Intake:
         op_count, first_op_name = peek_operations(msg.frame)
         # An unauthenticated client's renewal must not overtake the certificate sent before it.
         is_urgent = first_op_name == "renew" and charged_principal != UNAUTHENTICATED_PRINCIPAL
+        # A flow is one FIFO within the fair queue. A connection has an urgent and a normal flow.
         flow = Flow(client, is_urgent)
         size = len(msg.frame) + _MESSAGE_OVERHEAD_BYTES
         if reason := self._limiter.rejection_reason(client, charged_principal):
@@ -117,6 +120,7 @@ class Intake:
 
     def drop_clients(self, clients: set[bytes]) -> None:
         """Discard the queued messages of closed connections."""
+        # A debt is what a message cost beyond its estimate. It delays the sender's next message.
         self._queue.forget_debts(clients)
         if not any(flow.client in clients for flow in self._queue.flows):
             return

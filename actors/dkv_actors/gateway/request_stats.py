@@ -14,7 +14,8 @@ from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import PendingRequest
 
 # A route is the way in which a request is served: as a write, as a read, by the leader, or locally
-# by the gateway. The values are the routes' stable labels in the metrics and the node status.
+# by the gateway, the actor that receives client requests. The values are the routes' stable labels
+# in the metrics and the node status.
 ROUTE_LABELS = {"write": "write", "read": "read", "leader": "lead", "local": "here"}
 _OK = Code.OK  # Looking up an enum member is too slow to do for every request.
 
@@ -104,6 +105,8 @@ class RequestStats:
 
 def _format_stages(request: PendingRequest, now_us: int) -> str:
     """Describe how long the request's last attempt spent in each stage that it reached."""
+    # `sent_us` is when the gateway passed the request to Raft, and `ready_us` is when it was
+    # committed or got its read index. Both are 0 until then.
     if not request.sent_us:
         return f"{_format_ms(now_us - request.received_us)} at the gateway"
     gateway_stage = f"{_format_ms(request.sent_us - request.received_us)} at the gateway"

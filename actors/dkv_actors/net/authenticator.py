@@ -162,7 +162,8 @@ class ZapHandler(threading.Thread):
         # Unread messages are next checked at this CPU time or page fault count.
         self._next_check_cpu_s = 0.0
         self._next_check_faults = 0
-        # ZAP requests that wait until the port has read the backlog of the key's old connections.
+        # Handshakes that are postponed because earlier, closed connections with the same key left
+        # too many unread messages behind (`is_blocked`). They resume when the port has caught up.
         self._deferred_requests: list[list[bytes]] = []
         if log is not None and not is_traffic_counted():
             log(
@@ -250,9 +251,9 @@ class ZapHandler(threading.Thread):
     def _close_connection(self, connections: Connections, connection: Connection) -> str:
         """Close a connection, and return its remote address, or "" if it was already closed.
 
-        This never hits a newer connection that reuses the descriptor. Reuse after `attach` does not
-        affect the handle. Earlier reuse shows up in the events, because libzmq reports a disconnect
-        before it closes the descriptor.
+        This never hits a newer connection that reuses the descriptor. `attach` duplicates the
+        descriptor, so later reuse does not matter. Earlier reuse shows up in the events, because
+        libzmq reports a disconnect before it closes the descriptor.
         """
         address = ""
         with suppress(OSError):  # The connection has already closed.
@@ -285,7 +286,7 @@ class ZapHandler(threading.Thread):
                     message = f"{address} has sent more than this node could read, and was cut off"
                     self._log(LogLine(severity="warning", reason="unread", message=message))
         if to_close:
-            trim_heap()
+            trim_heap()  # Return the freed memory to the operating system.
 
     # -- Handshakes ------------------------------------------------------------------------------
     def _handle_request(self, frames: list[bytes]) -> None:
@@ -329,6 +330,7 @@ class ZapHandler(threading.Thread):
         return is_admitted
 
     def _record_rejection(self) -> None:
+        # `add` returns whether a log line is due, which limits their rate.
         if self.rejections.add(_now_us()) and self._log is not None:
             count = len(self.connections[CLIENT_DOMAIN])
             message = f"{count} clients are connected, new ones are refused"

@@ -6,7 +6,8 @@ received, and the port counts the bytes that it has read. The difference is the 
 incomplete messages. A client that respects its flow control window (docs/protocol.md) stays below
 the limit.
 
-This code runs on the ZAP handler's thread and needs no privileges.
+A port is the node's listening socket for clients or for peers. This code runs on the thread that
+authenticates connections (ZeroMQ's ZAP handler), and needs no privileges.
 """
 
 from collections import Counter
@@ -110,7 +111,8 @@ def _count_unread_bytes(
     acked, received = traffic(connection.descriptor)
     period_us = now_us - connection.overhead_updated_us
     if period_us >= _OVERHEAD_INTERVAL_US:
-        # Each ping causes a slightly smaller pong, so the bytes sent bound the bytes of pings.
+        # Each ping causes a pong, and is at most 17/16 of its size. The outgoing bytes that TCP has
+        # acknowledged in this period therefore give an upper bound on the bytes of pings.
         implied_by_pongs = (acked - connection.bytes_acked) * 17 // 16
         heartbeats = min(
             received - accounted, implied_by_pongs, _MAX_HEARTBEAT_BYTES_PER_S * period_us // SECOND

@@ -25,7 +25,7 @@ def parse_join_response(response: dict[str, Any], keys: Mapping[str, bytes]) -> 
 
     Args:
         response: The leader's response. A dkv 0.4 leader sends only the member list, without keys.
-        keys: The members' keys from `discover`, which are used in that case.
+        keys: The members' public keys from `discover`, which are used in that case.
     """
     if "configuration" in response:
         return unpack_configuration(response["configuration"])
@@ -46,7 +46,7 @@ def parse_join_response(response: dict[str, Any], keys: Mapping[str, bytes]) -> 
 
 
 class NetworkJoinClient:
-    """A `JoinClient` that sends its requests to the nodes in `settings.contacts`."""
+    """A `JoinClient` that sends its requests to the client addresses `settings.contacts`."""
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
@@ -58,7 +58,8 @@ class NetworkJoinClient:
         members = [
             member for member in response["members"] if member["name"] != self._settings.name
         ]
-        if "open" not in response:  # Every supported version sends this field.
+        # "open" says that the cluster is bootstrapped. Only versions before 0.4 omit the field.
+        if "open" not in response:
             raise JoinPendingError(
                 "the cluster runs a version of dkv before 0.4: upgrade its members"
             )
@@ -66,6 +67,7 @@ class NetworkJoinClient:
         salt = response["salt"]
         backup = response["backup"]
         return ClusterInfo(
+            # The CA's public key, the initial cluster token and the initial members' names.
             ClusterSeed(
                 response["authority"], response["token"], tuple(response["names"]), salt, backup
             ),
@@ -90,6 +92,7 @@ class NetworkJoinClient:
     def _own_addresses(self) -> tuple[str, str]:
         """Return the peer address and the client address that this node advertises."""
         settings = self._settings
+        # `members` has the configured peer addresses, and `advertised` the client addresses.
         peer = self._advertised_address(settings.members, settings.listen_peer, "")
         client = self._advertised_address(settings.advertised, settings.listen_client, peer.host)
         return str(peer), str(client)
@@ -121,7 +124,8 @@ class NetworkJoinClient:
                 return client.execute(op, **fields)
         except RequestError as error:
             if error.code is Code.NO_SUCH_MEMBER:
-                # The name may join, but the member that had this data directory was removed.
+                # The cluster knows this node's name, but its disk id belongs to a member that was
+                # removed. The node can join only with an empty data directory, which gets a new id.
                 raise EvictedError(ExitCode.REMOVED, str(error)) from error
             if isinstance(error, Denied) or error.code in _PERMANENT_ERRORS:
                 message = f"the cluster at {', '.join(endpoints)} does not let this node in"

@@ -15,6 +15,9 @@ and start over when a slot is free.
 
 Budget: reads charge their estimated duration in microseconds to `State.budget`, and may spend
 `TURN_WORK_US` per turn, which is one call of the actor's `handle`.
+
+The reads come from the gateway, the actor that talks to clients. A job yields None to continue as
+soon as possible, or a time until which it sleeps.
 """
 
 from collections import defaultdict, deque
@@ -53,7 +56,8 @@ class _QueueId(Struct, frozen=True, gc=False, cache_hash=True):
         client: The id of the connection.
         principal: The user who is charged for the reads.
         op_type: The type of the operations, or None for gets at the current revision.
-        has_read_index: Keeps serializable reads from queuing behind reads that await an entry.
+        has_read_index: Whether the reads must wait for a log index. Serializable reads need not,
+            so they get a separate queue.
     """
 
     client: bytes
@@ -88,7 +92,8 @@ class ReadQueue:
 
     Args:
         runner: Provides the state and runs the jobs.
-        pause_compaction: Called for every part of a backup that is read.
+        pause_compaction: Called for every part of a backup (`Snapshot`) that is read, so that the
+            history which the backup needs is kept.
 
     Attributes:
         queues: The non-empty queues.
@@ -104,7 +109,8 @@ class ReadQueue:
         self._active: dict[_QueueId, deque[_PendingRead]] = {}
         # The user of each queue that holds a slot for a long read.
         self._long_reads: dict[_QueueId, str] = {}
-        # The budget total at each user's most recent get. It is kept only while gets are backed up.
+        # The value of `budget.spent_us` at each user's most recent get. It only grows, so it shows
+        # who was served least recently. It is kept only while gets are backed up.
         self._last_served: dict[str, int] = {}
         self._next_sweep_us = 0
 

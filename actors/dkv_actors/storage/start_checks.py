@@ -12,7 +12,9 @@ acknowledgements, so it must not take part in Raft. The checks are:
   crashed just after installing a snapshot, the log is reset to start after the snapshot.
 
 The log's base is its last trimmed entry. Entry 1, the genesis entry, holds the cluster's bootstrap
-settings (`ClusterSeed`). The feature level is the counterpart of etcd's cluster version.
+settings (`ClusterSeed`). The feature level is the counterpart of etcd's cluster version. The disk
+id is a random number that identifies the data directory. Cluster time is the replicated clock that
+leaders record in log entries.
 """
 
 from typing import NamedTuple
@@ -165,7 +167,8 @@ def _check_feature_level(reader: "_LogReader", meta: Meta) -> None:
     """Refuse a directory whose state machine would have to apply entries at an obsolete level."""
     if meta.feature_level >= MIN_SUPPORTED_LEVEL:
         return  # The log may still contain older entries, but they are already applied.
-    # A new or restored state is at the bootstrap level, so the log's level is what matters.
+    # A new or restored state.db has the placeholder `BOOTSTRAP_LEVEL` until it applies the entry
+    # that sets the real level. In that case, the levels recorded in the log decide.
     log_is_obsolete = any(config.has_obsolete_level for config in reader.config_history)
     if meta.feature_level > BOOTSTRAP_LEVEL or log_is_obsolete:
         raise ObsoleteFeatureLevelError("the data directory")
@@ -195,6 +198,7 @@ def _applied_position(meta: Meta) -> LogPosition:
 def _reset_log_to_snapshot(log_store: LogStore, hard_state: HardState, meta: Meta) -> HardState:
     base = _applied_position(meta)
     hard_state = rebase_hard_state(hard_state, base, meta.cluster_time_ms, meta.configuration)
+    # Delete all entries.
     log_store.replace(1, ())
     log_store.set_hard_state(hard_state)
     log_store.commit()
@@ -269,7 +273,9 @@ class _LogReader:
             commit_index=max(self.watermark.index, meta.applied_index),
             applied_index=meta.applied_index,
             cluster_time_ms=self.cluster_time_ms,
+            # The sizes of consecutive ranges of log entries.
             segments=tuple(self.log_size.segments),
+            # The log index that each member is known to have acknowledged.
             acknowledged=self.watermark.acknowledged,
         )
 

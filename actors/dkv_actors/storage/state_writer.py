@@ -5,7 +5,8 @@ connection that writes or checkpoints, because two such connections can corrupt 
 before SQLite 3.51.3. An error stops the thread and is passed to the store, where it is fatal.
 
 Each row of the `chunks` table holds about one page of consecutive key versions. The `sessions`
-table holds all mutable records, including leases and permissions. See `state_db` for details.
+table, despite its name, holds all mutable records, including leases and permissions. See `state_db`
+for details.
 """
 
 import time
@@ -30,12 +31,13 @@ STATE_CHECKPOINT_PAGES = 1_000  # Small checkpoints interfere less with the sync
 _FREE_PAGES_DIVISOR = 4  # Up to a quarter of the pages stay free for later writes.
 _CHUNKS_PER_INSERT = 32
 _DELETES_PER_STEP = 32  # Deleting is slow, because the thread reacquires the GIL after each row.
-# Idle time before each vacuum step. It is short, because a single lease causes a commit per second.
+# Idle time before each vacuum step. While any lease exists, the leader appends an entry every
+# second, which causes a commit here. With a wait of a second or more, vacuuming would never start.
 _IDLE_S = 0.5
 
 
 class WrittenChunk(NamedTuple):
-    """A chunk that a transaction has stored."""
+    """A chunk that a transaction has stored. It is underfull if smaller than `UNDERFULL_BYTES`."""
 
     id: int
     checksum: int
@@ -163,13 +165,13 @@ class StateWriter:
             self.dirty_pages += len(packed) // PAGE_BYTES
         self._delete("sessions", transaction.deleted_records)
         self._write_meta(transaction.packed_meta)
-        db.check_lengths()
+        db.check_lengths()  # Fails if another process has resized the database or its WAL.
         self._begin_step()
         start_ns = time.monotonic_ns()
         db.execute("COMMIT")
         self.durations.add((time.monotonic_ns() - start_ns) // 1_000)
         self.dirty_pages += 2
-        db.check_paths()
+        db.check_paths()  # Fails if a file was deleted, renamed or replaced.
         self._update_page_counts()
         return written_chunks
 

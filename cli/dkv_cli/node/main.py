@@ -51,8 +51,9 @@ All options:  dkv --help
 """
 _DEFAULT_LIMITS = ClusterLimits()
 _DEFAULT_TIMING = Timing()
-_DEFAULT_POLICY = RetentionPolicy()
-_DEFAULT = click.core.ParameterSource.DEFAULT
+# This policy covers the history of keys. `RETENTION` has the defaults for the Raft log.
+_DEFAULT_RETENTION_POLICY = RetentionPolicy()
+_FROM_DEFAULT = click.core.ParameterSource.DEFAULT
 _FROM_FILE = click.core.ParameterSource.DEFAULT_MAP
 
 
@@ -238,7 +239,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
 @click.option(
     "--compact-keep-revisions",
     type=click.IntRange(0),
-    default=_DEFAULT_POLICY.keep_revisions,
+    default=_DEFAULT_RETENTION_POLICY.keep_revisions,
     show_default=True,
     help="Keep old versions for at least this many revisions, and for at least "
     "--compact-keep-age. Both 0: only `dkvctl compact` deletes history.",
@@ -254,7 +255,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
 @click.option(
     "--quota",
     type=SIZE,
-    default=_DEFAULT_POLICY.quota,
+    default=_DEFAULT_RETENTION_POLICY.quota,
     metavar="SIZE",
     help="Refuse puts while state.db holds more than this, for example 10GiB.  [default: no quota]",
 )
@@ -345,7 +346,7 @@ def dkv(ctx: click.Context, /, **params: Any) -> None:
     if ctx.invoked_subcommand is not None:
         _reject_node_options(ctx, params)
         return
-    if all(ctx.get_parameter_source(name) is _DEFAULT for name in params):
+    if all(ctx.get_parameter_source(name) is _FROM_DEFAULT for name in params):
         click.echo(_GETTING_STARTED, nl=False)
         return
     from dkv_actors.process.crash_dump import ActorCrashError
@@ -360,12 +361,14 @@ def dkv(ctx: click.Context, /, **params: Any) -> None:
         params, ctx.get_parameter_source, ("log_keep_all",), ("log_keep_entries", "log_keep_mib")
     )
     if (
-        ctx.get_parameter_source("value_bytes_max") is _DEFAULT
+        ctx.get_parameter_source("value_bytes_max") is _FROM_DEFAULT
         and not build_limits(params).fits_largest_put
     ):
-        # Fall back to the earlier, smaller default, so that existing configurations stay valid.
+        # The configured request limit is too small for a value of the default maximum size. Use the
+        # smaller default of earlier releases, so that existing configurations stay valid.
         params["value_bytes_max"] = 1 * MIB
     settings = build_settings(params, explicit_options(ctx))
+    # The settings of the child process that serves etcd's API, if it is enabled.
     etcd = build_etcd_spec(params, explicit_options(ctx), settings)
     # The node may restart itself with exec. Export the env file's values, because the file could
     # be a pipe, which cannot be read twice.

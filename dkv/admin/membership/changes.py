@@ -76,7 +76,7 @@ def invite_member(
         A member list that includes the member.
 
     Raises:
-        PreconditionError: The cluster cannot grow.
+        PreconditionError: The cluster is a single node that is not configured to accept others.
     """
     if problem := preview.growth_problem(member_list):
         raise PreconditionError(problem)
@@ -94,6 +94,8 @@ def invite_member(
 
 def promote_member(client: Client, member_list: MemberList, name: str, *, force: bool) -> None:
     """Make a learner a voter. `force` allows this even if the quorum would be lost."""
+    # The leader normally checks that the quorum survives. A legacy (dkv 0.4) leader considers only
+    # heartbeats, so the check is also done here.
     if not force and not preview.promotion_problem(member_list, name):
         preview.check_quorum_for_legacy_leader(
             member_list, *preview.plan_promotion(member_list, name)
@@ -129,7 +131,8 @@ def replace_disk(
         member = require_member(latest, name)
         if member["disk"] != old_disk_id:
             return DiskReplacement.JOINED, latest
-        # On a voter, "promote" marks the disk as replaceable until the old disk responds again.
+        # For a learner, "promote" means that its promotion is pending. For a voter, it means that
+        # its disk may be replaced; the leader clears it if the member responds with its old disk.
         if member["role"] in VOTING_ROLES and not member["promote"]:
             return DiskReplacement.NOT_NEEDED, latest
         if member["role"] in ("invited", "learner") or not member["alive"]:

@@ -1,4 +1,6 @@
-"""Conformance cases for exactly-once writes and unknown outcomes (rules C60 to C73).
+"""Conformance cases for exactly-once writes and unknown outcomes.
+
+Each case names the rule of docs/protocol.md that it checks, from C60 to C73.
 
 Nodes deduplicate writes by client session and sequence number (Raft thesis, section 6.3). In each
 message, `first` is the sequence number of the first write, and `lowest` is the lowest sequence
@@ -6,6 +8,10 @@ number that the client may still retry.
 
 An error's `applied` field states whether the attempt took effect. The error `stale` means that the
 node has discarded the result for a sequence number.
+
+`harness.call` starts a call in the client under test, and `harness.handler` overrides how the fake
+nodes reply. `on_first("put", n, ...)` does so for the first n puts. `expect_uncertain` checks that
+the client reports that the write may have been applied.
 """
 
 from dkv.conformance.case import (

@@ -21,6 +21,7 @@ async def authenticate(call: Call, request: pb.AuthenticateRequest) -> pb.Authen
     authenticator = call.node.singleton(Authenticator)
     connection = call.connection
     assert connection is not None
+    # This counts failed and pending logins, so it is decremented again only on success.
     attempts = connection.login_attempts
     connection.login_attempts += 1
     token = await authenticator.log_in(request.name, request.password, connection.host, attempts)
@@ -93,6 +94,7 @@ def _make_permission(prefix: bytes, may_write: bool) -> pb.Permission:
 
 
 async def _read_header(call: Call) -> pb.ResponseHeader:
+    # The key is arbitrary: the read only serves to learn the store's revision.
     reply = await call.execute(ops.Get(key=b"\0", serializable=True))
     return call.header(reply.revision)
 
@@ -104,6 +106,7 @@ async def _read_access(call: Call) -> tuple[pb.ResponseHeader, Access]:
 
 
 def _check_admin(call: Call, access: Access) -> None:
+    # `call.user` is empty if the port allows anonymous access, which is unrestricted.
     if call.user and access.user_role(call.user) != "admin":
         raise permission_denied()
 
@@ -113,7 +116,7 @@ def _etcd_role(access: Access, name: str) -> str:
     if role == "admin":
         return "root"
     # A user is restricted to granted prefixes if the cluster requires grants from everyone, or if
-    # the user is listed in `principals`.
+    # the user has an entry in `access.principals`, the table of prefix grants by name.
     return f"{role}:{name}" if access.required or name in access.principals else role
 
 

@@ -1,6 +1,6 @@
 """Translates a validated `TxnRequest` to a dkv transaction, and its result back.
 
-Every range becomes a `list`, even for one key: if the results are too large for one message, the
+Every range becomes a dkv `list`, even for one key: if the results do not fit into one message, the
 node can paginate a `list`, but must fail a `get`. `prev_kv` adds no operation. Instead, this module
 reads the previous values afterwards, at the revision before the transaction.
 """
@@ -77,6 +77,7 @@ async def execute_txn(call: Call, request: pb.TxnRequest) -> pb.TxnResponse:
     try:
         await _ResponseBuilder(call, result).fill_txn(request, result, response)
     except (RequestError, EtcdError) as error:
+        # If the transaction changed any keys, the client must not assume that it was rejected.
         if result.changes:
             raise error_after_write(error) from error
         raise
@@ -124,6 +125,7 @@ def _translate_txn(request: pb.TxnRequest, max_key_bytes: int) -> TxnBody:
 def _translate_compare(compare: pb.Compare, max_key_bytes: int) -> Compare:
     relation = _RELATIONS[compare.result]
     operand = _get_operand(compare)
+    # Fit the bounds to dkv's maximum key length. None means that no key can be in the range.
     keys = clamp_range(compare.key, compare.range_end, max_key_bytes)
     if keys is not None and (isinstance(operand, bytes) or operand >= 0):
         end = keys.end if compare.range_end else None
@@ -157,6 +159,7 @@ def _translate_branch(
         if op.HasField("request_put"):
             yield translate_put(op.request_put)
         elif op.HasField("request_range"):
+            # `first_op` lists the first page. Later pages are read while the response is built.
             yield RangeReader(op.request_range, max_key_bytes).first_op
         elif op.HasField("request_delete_range"):
             deletion = op.request_delete_range

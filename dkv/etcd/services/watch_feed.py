@@ -42,6 +42,7 @@ _LONG_POLL_MS = 10_000
 # them, the user's watches become unsynced, and catch up using the user's own share of CPU time.
 _MAX_MATCHES = 200_000  # Pairs of a change and a watched range that contains it.
 _MAX_DELIVERY_S = 0.1
+# A position consists of a cluster id, a revision and an access version.
 _NO_POSITION = WatchPosition(b"", 0, UNKNOWN_ACCESS_VERSION)  # No watch can sync at this position.
 
 
@@ -135,6 +136,7 @@ class Feed:
         self._watches.add(watch)
         if self._task is None:
             self.position = current
+            # A shared task does not count against any one user's CPU time.
             self._task = create_shared_task(self._poll_forever())
         return True
 
@@ -221,7 +223,7 @@ class Feed:
                 send,
                 self.position,
                 self.limits.revision_bytes,
-                previous=True,
+                previous=True,  # Include each key's previous value, like etcd's `prev_kv`.
                 wait_ms=_LONG_POLL_MS,
             )
         except (Compacted, RevisionTooLargeError):

@@ -8,6 +8,9 @@ read that fails on one node cannot make the replicas diverge.
 The gateway is the actor that receives a node's client requests. `state.budget` adds up estimated
 CPU time, in microseconds, so that long work can pause for other requests (`dkv.kv.steps`). A
 function that can pause is a generator of type `Steps`.
+
+Every stored version of a key has an id, made of its revision and its position within that revision.
+Ids ascend in write order, and a read sees the versions up to a given id.
 """
 
 from collections.abc import Iterator
@@ -87,6 +90,7 @@ def fill_applied_txn(state: State, fill: Fill, caller: Caller) -> Steps[bytes]:
     except InvalidRequestError as error:
         outcome = "held" if result.succeeded else "did not hold"
         message = f"the compares {outcome}, but the reads cannot be answered: {error.message}"
+        # This code tells the client that the transaction was applied, but its results are lost.
         raise InvalidRequestError(Code.ANSWER_DROPPED, message) from error
 
 
@@ -100,6 +104,7 @@ def execute_read_only_txn(state: State, txn: TxnBody) -> Steps[bytes]:
     if classify_txn(txn).writes:
         raise InvalidRequestError(Code.BAD_REQUEST, "`read` cannot write: send it as `txn`")
     # The caller only matters for writes, so the node's own identity (NO_CERTIFICATE) will do.
+    # `value_prefix` reads the first bytes of a stored value, for value compares.
     branch = TxnEvaluator(state, state.value_prefix, NO_CERTIFICATE).evaluate(txn)
     result = TxnResult(branch.succeeded, branch.results, state.revision, change_count=0)
     return (yield from _execute_reads(state, list(_find_reads(txn, result)), result))
@@ -108,8 +113,9 @@ def execute_read_only_txn(state: State, txn: TxnBody) -> Steps[bytes]:
 def _find_reads(txn: TxnBody, txn_result: object) -> Iterator[_PendingRead]:
     """Yield the reads in the executed branches, given a `BranchResult` or its decoded array.
 
-    The result's shape is validated, because after a digest collision a session can return the
-    cached response of a different write (see `Session.deduplicate`).
+    The result's shape is validated, because it may belong to a different write. A client session
+    recognizes a retry by its sequence number and a hash of its content, so a reused number with a
+    colliding hash gets the earlier write's cached response (see `Session.deduplicate`).
     """
     match txn_result:
         case BranchResult(succeeded, results) | [bool(succeeded), list(results), *_]:
@@ -143,10 +149,10 @@ def _execute_reads(state: State, reads: list[_PendingRead], result: TxnResult) -
             yield_at_us = state.budget.spent_us + STEP_US
         preceding_changes = read.branch_results[read.op_index]
         if preceding_changes < result.change_count:
-            snapshot_id = id_at(result.revision, preceding_changes) - 1
+            last_visible_id = id_at(result.revision, preceding_changes) - 1
         else:
-            snapshot_id = last_id_in(result.revision)
-        page = yield from read_page(state, _as_list(read.op), snapshot_id, remaining_bytes)
+            last_visible_id = last_id_in(result.revision)
+        page = yield from read_page(state, _as_list(read.op), last_visible_id, remaining_bytes)
         read.branch_results[read.op_index] = _to_get_result(page) if is_get else page.result
         remaining_bytes = page.remaining_bytes
         state.budget.charge(OPERATION_US)
@@ -156,6 +162,7 @@ def _execute_reads(state: State, reads: list[_PendingRead], result: TxnResult) -
 def _as_list(op: ops.Get | ops.List) -> ops.List:
     if isinstance(op, ops.List):
         return op
+    # `full` includes all metadata of the key.
     return ops.List(start=op.key, end=op.key + b"\0", revision=op.revision, full=True)
 
 

@@ -117,6 +117,7 @@ def _print_workload_report(
         "silent": result.unresponsive_nodes,
         "window": counterexample,
     }
+    # If the history went to standard output, print the report on standard error.
     with reserve_stdout_for(path):
         print_result(global_options.output_format, record, "\n".join(lines))
 

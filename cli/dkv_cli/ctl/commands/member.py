@@ -5,6 +5,10 @@ Every command is safe to rerun after an interruption: it resumes, or finds nothi
 A new member is "invited" until its node joins, and then a learner until it is promoted. Replacing a
 member's disk means letting it rejoin with an empty data directory. `MemberReport` documents the
 fields that the leader reports.
+
+`probe_members` sends a test write before it fetches the member list, so that the list shows which
+members can still persist entries. The `*_problem` functions return why a change would be rejected,
+or "".
 """
 
 import time
@@ -58,12 +62,12 @@ _LEADER_ONLY_FIELDS = (
     "disk",  # The id of the data directory.
     "since",
     "alive",
-    "heard_ms",
-    "match",
+    "heard_ms",  # The time since the last contact with the leader.
+    "match",  # Raft's match index.
     "lag_entries",
     "lag_ms",
-    "space_level",  # The disk pressure.
-    "stalled",
+    "space_level",  # How close the disk is to being full.
+    "stalled",  # Which component of the member, if any, has stopped making progress.
     "installing",  # Whether the member is installing a snapshot.
     "version",
 )
@@ -302,7 +306,7 @@ def set_members(
     if len(desired_names) > MAX_MEMBERS:
         raise click.UsageError(f"a cluster has at most {MAX_MEMBERS} members: give fewer names")
     with global_options.client() as client:
-        # Only a write reveals a member whose disk hangs.
+        # A member whose disk hangs still responds to heartbeats. Only a write makes it lag.
         send_probe_write(client, global_options.client_options())
         reconciler = MembershipReconciler(
             client.execute, desired_names, timeout_s, wait_for_voters=not no_wait, log=print_note
@@ -514,6 +518,7 @@ def _step_to_json(step: Step) -> JsonObject:
         "voters": quorum.voter_count,
         "majority": quorum.majority,
         "alive": quorum.healthy_count,
+        # How many more voters may fail, and whether writes are possible at this step.
         "survives": max(quorum.margin, 0),
         "writes": quorum.margin >= 0,
     }

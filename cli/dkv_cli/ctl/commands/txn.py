@@ -140,7 +140,7 @@ def _make_rejection_error(
         f"`{_format_operation(branch[index])}`" for branch in branches if index < len(branch)
     )
     code = exit_code_for(error)
-    # Exit code 4 would tell a script that the --else branch ran.
+    # `Exit.FAILED` (code 4) would wrongly tell a script that the --else branch ran.
     return CommandError(
         f"nothing was changed, because {candidates} was refused: {error}",
         Exit.USAGE if code is Exit.FAILED else code,
@@ -174,6 +174,7 @@ def _result_to_json(op: ParsedOperation, result: Any) -> JsonObject:
     if op.name == "list":
         return header | {
             "items": [*map(item_to_json, result.items)],
+            # The pagination token, with which `dkvctl list` can fetch the remaining keys.
             "token": format_token(result) or None,
         }
     return header | {"sum" if op.name == "add" else "count": result}
