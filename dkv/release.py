@@ -14,7 +14,8 @@ Level 2 (no longer supported on its own):
     Transactions, leases, watches and history.
 Level 3 (0.4.0):
     * BOOTSTRAPPED contains a random nonce that becomes part of the cluster id.
-    * Session ids skip ahead at a leader's first entry, so that a rollback cannot reuse them.
+    * Session ids skip ahead at a leader's first entry, so that no id is issued twice even if the
+      members' disks are rolled back to older copies.
     * Leases are limited per principal, and only its owner may use a lease.
     * Permission grants, certificate revocations and user accounts. Requests record their caller.
     * The operations `withdraw` (cancel a watch) and `begin` (move an empty store to revision 1).
@@ -22,7 +23,8 @@ Level 4 (0.5.0; may change until that release):
     * Keys for signing auth tokens. A request with a superseded password is denied.
     * A restored cluster derives its revision from its bootstrap time. Transactions and compaction
       take the skipped revisions into account.
-    * Admins can revoke certificates and open sessions even at the limits, and undo a revocation.
+    * Admins can revoke certificates and open sessions even when the maximum number of either has
+      been reached. They can also undo a revocation.
     * Limits on the responses that a user's sessions cache, and on the keys that a request deletes.
 
 A released level never changes. `tests/storage/golden` contains files written at each such level.

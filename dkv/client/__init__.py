@@ -94,13 +94,13 @@ __all__ = [
     "ConditionFailed",
     "Deleted",
     "Denied",
-    "Difference",
+    "Difference",  # One key at two revisions.
     "DkvError",
-    "Do",
+    "Do",  # Builds a transaction's operations.
     "Election",
     "Event",
-    "Grant",
-    "If",
+    "Grant",  # A permission for a key prefix.
+    "If",  # Builds a transaction's compares.
     "Invalid",
     "Item",
     "Lease",
@@ -110,7 +110,7 @@ __all__ = [
     "MemberInfo",
     "Misconfigured",
     "NodeStatus",
-    "Outcome",
+    "Outcome",  # The result of a transaction.
     "Page",
     "PendingResult",
     "Pipeline",
@@ -119,14 +119,14 @@ __all__ = [
     "Response",
     "Revocation",
     "SnapshotPart",
-    "SpaceRow",
+    "SpaceRow",  # The storage used under one key prefix.
     "StateHash",
-    "TailPage",
+    "TailPage",  # Recently applied Raft log entries.
     "Unavailable",
     "Uncertain",
     "User",
     "Watch",
-    "Written",
+    "Written",  # The result of a put.
 ]
 
 # Type checkers must not see `__getattr__`, or they would accept every misspelt name.

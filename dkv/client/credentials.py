@@ -80,11 +80,11 @@ class CredentialFiles:
                 "or a bundle; or insecure, for a cluster that runs without security"
             )
         source = None if bundle is None else text_or_path(bundle)
-        self._text = source if isinstance(source, BundleText) else None
+        self._bundle_text = source if isinstance(source, BundleText) else None
         files = (source,) if isinstance(source, str) else (cert, key, cacert)
         self._paths = (
             ()
-            if insecure or self._text
+            if insecure or self._bundle_text
             else tuple(Path(path) for path in files if path is not None)
         )
         self.endpoints: tuple[str, ...] = ()
@@ -102,29 +102,31 @@ class CredentialFiles:
         Raises:
             Misconfigured: The files are unreadable, or not valid at that time.
         """
-        if not self._paths and self._text is None:
+        if not self._paths and self._bundle_text is None:
             return Credentials(None, b"")
         versions = self._stat_files()
-        cacert = self._text or self._paths[-1]
-        if isinstance(cacert, BundleText) or len(self._paths) == 1:
-            bundle = load_bundle(cacert)
+        # This is either the trust file or a whole bundle. A single path is always a bundle.
+        trust_source = self._bundle_text or self._paths[-1]
+        if isinstance(trust_source, BundleText) or len(self._paths) == 1:
+            bundle = load_bundle(trust_source)
             identity = bundle.identity(now_s, self._passphrase, self._roles)
             self.endpoints = bundle.endpoints
         else:
             cert, key = self._paths[:2]
             identity = load_identity(
-                cert, key, cacert, now_s, passphrase=self._passphrase, roles=self._roles
+                cert, key, trust_source, now_s, passphrase=self._passphrase, roles=self._roles
             )
         servers = tuple(z85.encode(server.curve_key) for server in identity.trust.servers(now_s))
         if not servers:
             raise Misconfigured(
-                f"{cacert}: it names no server certificate that is valid now: where authority.key "
-                "is, type `dkvctl certs renew server`, then hand out the new trust file or bundle"
+                f"{trust_source}: it names no server certificate that is valid now: where "
+                "authority.key is, type `dkvctl certs renew server`, then hand out the new trust "
+                "file or bundle"
             )
         keys = CurveKeys(
             z85.encode(identity.pair.public), z85.encode(identity.pair.secret), servers
         )
-        self.loaded = Credentials(keys, identity.text)
+        self.loaded = Credentials(keys, identity.text)  # `text` is the encoded certificate.
         # The program may change its directory before the files are read again.
         self._paths = tuple(path.absolute() for path in self._paths)
         # Update the versions last. Another thread may copy this object at any time, and must not

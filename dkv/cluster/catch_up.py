@@ -1,4 +1,4 @@
-"""Decides how much of the log a node must apply before it may rely on its own permissions.
+"""Decides how much of the log a node must apply before it may check clients' permissions.
 
 Grants, revocations and users are part of the state, so a node that replays the log passes through
 all their earlier versions, starting with "everybody may do everything". Writes and linearizable
@@ -7,7 +7,7 @@ checked against the local state, so the node refuses them until it has caught up
 
 A node catches up after every start, and after it was cut off from the leader. While it is cut off,
 it serves what it knows to be committed, so that the survivor of a lost quorum can still be read.
-A new member does that only if it has come as far as the entry that added it.
+A new member does that only if it knows that the entry that added it is committed.
 """
 
 from dkv.limits import INT_MAX
@@ -48,6 +48,7 @@ class CatchUp:
 
     def _is_committed_member(self) -> bool:
         raft = self._raft
+        # A member is identified by its name and its disk id, the random id of its data directory.
         return raft.is_bootstrapped and raft.config_history.committed.is_member(
             raft.name, raft.disk_id
         )

@@ -5,7 +5,7 @@ A node is identified by its name, its disk id (the random id of its data directo
 (the random id of its current process). The filter never looks at terms, because a node that is not
 a member must not be able to change the term. It checks that:
 
-1. The sender belongs to the same cluster, with the same limits.
+1. The sender belongs to the same cluster, with the same size limits for keys, values and so on.
 2. The sender's name, connection key and disk id are all those of one member.
 3. The frame is not addressed to an earlier disk or process of this node.
 4. No other process is currently using the sender's disk id.
@@ -109,8 +109,11 @@ class SenderClassifier:
         self._latest_config = raft.config
         self._committed_config = raft.config_history.committed
         self._introductions = address_book.introductions
+        # The access rules include the certificate revocations.
         self._access = address_book.access
 
+        # A new member replays configurations from before it joined. While it `is_replaying`, the
+        # effective configuration is the newer one that it received when joining.
         latest_config = address_book.effective_config(self._latest_config)
         committed_config = address_book.effective_config(self._committed_config)
         self._configs = [
@@ -335,6 +338,7 @@ class PeerFilter:
         if may_lead and _CONTROL_TYPES.isdisjoint(map(type, messages)):
             return messages  # This is the common case.
 
+        # Have Raft run its periodic work right after this batch of messages.
         self._raft.request_maintenance()
         accepted_messages = []
         for msg in messages:
@@ -362,6 +366,7 @@ class PeerFilter:
 
     def _handle_hello(self, envelope: Envelope, key: bytes, msg: Hello) -> None:
         record = MemberRecord(envelope.name, envelope.disk_id, key=key)
+        # A Hello with a member list is an introduction. Any other announces the sender's addresses.
         if msg.members:
             self._address_book.handle_introduction(record, msg, self._raft.config_history)
             return
@@ -509,7 +514,10 @@ class PeerFilter:
 
 
 def _without_quorum_votes(messages: list[Message]) -> list[Message]:
-    """Remove everything that would count towards a majority, including the term of a ReadIndex."""
+    """Remove everything that would count towards a majority.
+
+    A ReadIndex loses its term, because the leader would count that like a heartbeat response.
+    """
     return [
         ReadIndex(msg.batch) if isinstance(msg, ReadIndex) else msg
         for msg in messages

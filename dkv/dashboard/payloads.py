@@ -21,7 +21,7 @@ class NodeSummary(TypedDict):
     address: str
     up: bool
     denied: str  # Why the node rejects the dashboard's certificate, if it does.
-    is_log_denied: bool
+    is_log_denied: bool  # Whether that certificate lacks permission to read the Raft log.
     role: str
     term: int
     applied: int  # The applied index.
@@ -62,7 +62,7 @@ class PlotSample(NamedTuple):
 
 
 class LogRow(NamedTuple):
-    """A `recent_log.CommandView`, together with the metadata of its log entry."""
+    """One command in the Raft log, together with the metadata of its log entry."""
 
     log_index: int
     term: int
@@ -75,7 +75,7 @@ class LogRow(NamedTuple):
     proposed_at_ms: int
     latency_ms: float | None
     error_code: str
-    detail: JsonBytes | None
+    detail: JsonBytes | None  # The description of an access control change.
 
 
 class KeyRow(NamedTuple):

@@ -181,6 +181,8 @@ class Routes:
 
     async def _stream_updates(self, request: web.BaseRequest) -> web.StreamResponse:
         """Stream updates as server-sent events, no faster than the browser reads them."""
+        # A page shows either a folder of the key tree or the filtered log. `Feed` builds its
+        # updates.
         subscription = (
             self._create_tree(request) if "tree" in request.query else _parse_filter(request)
         )

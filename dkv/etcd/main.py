@@ -36,7 +36,7 @@ _SHUTDOWN_TIMEOUT_S = 2.0  # The node kills the process after 3 s.
 
 def main() -> int:
     """Serve until the node requests a shutdown, and return the exit code."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The node handles Ctrl-C, and stops the port.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The node handles Ctrl-C, and then stops us.
     configure_logging()
     line = sys.stdin.buffer.readline()
     if not line:
@@ -61,12 +61,14 @@ async def _serve(settings: PortSettings) -> int:
         logger.error("%s", error)
         return 1
     if settings.keys is None:
+        # The node runs without CurveZMQ keys. `pin` keeps the client from using other members.
         kv = AsyncClient(settings.endpoint, insecure=True, pin=True)
     else:
         kv = AsyncClient.with_keys(settings.endpoint, *(key.encode() for key in settings.keys))
+    # The view caches what polling learns about the node, and holds process-wide singletons.
     node = NodeView(kv, settings)
     dispatcher = Dispatcher(node)
-    port = Port(listener, tls.context if tls else None, dispatcher)
+    server = Port(listener, tls.context if tls else None, dispatcher)
     logger.info("serves etcd's API at %s, %s TLS", settings.listen, "with" if tls else "without")
     # `is_open` means that anonymous calls are allowed.
     if not settings.is_open and not settings.client_ca:
@@ -77,7 +79,7 @@ async def _serve(settings: PortSettings) -> int:
     loop.add_reader(sys.stdin, shutdown.set)
     loop.add_signal_handler(signal.SIGTERM, shutdown.set)
     async with asyncio.TaskGroup() as group:  # If any task fails, the process exits.
-        accept_task = group.create_task(_accept(port, node))
+        accept_task = group.create_task(_accept(server, node))
         tasks = [
             group.create_task(node.poll_forever()),
             group.create_task(node.singleton(Authenticator).run()),
@@ -94,7 +96,7 @@ async def _serve(settings: PortSettings) -> int:
         with suppress(TimeoutError):
             async with asyncio.timeout(_SHUTDOWN_TIMEOUT_S):
                 await dispatcher.stop(_DRAIN_TIMEOUT_S)
-                await port.close()
+                await server.close()
                 for task in tasks:
                     task.cancel()
                 await kv.close()
@@ -103,12 +105,12 @@ async def _serve(settings: PortSettings) -> int:
     return 0
 
 
-async def _accept(port: Port, node: NodeView) -> None:
+async def _accept(server: Port, node: NodeView) -> None:
     # Handlers need the cluster's size limits, which the first poll of the node returns. Until then,
     # clients wait in the listen backlog.
     while not node.poll_count:
         await asyncio.sleep(0.02)
-    await port.accept()
+    await server.accept()
 
 
 def _log_exception(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:

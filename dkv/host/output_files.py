@@ -30,6 +30,7 @@ _MAX_STEM_CHARS = 50
 
 def is_stream(path: Path) -> bool:
     """Return whether the path refers to an open file descriptor, such as `-` or /dev/fd/3."""
+    # The second argument is the descriptor that `-` stands for.
     return inherited_descriptor(path, 0) is not None
 
 

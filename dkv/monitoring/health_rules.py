@@ -30,6 +30,7 @@ def problem_seen_by_leader(member: MemberReport) -> str:
         # On a voter, "promote" means that the member may rejoin with an empty data directory.
         is_replaceable = member["role"] == "voter" and member["promote"]
         message = "; a new disk may take its place" if is_replaceable else ""
+        # "heard_ms" is the time since the leader last heard from the member.
         return f"is silent for {(member['heard_ms'] or 0) / 1000:.0f} s{message}"
     if member.get("differs"):  # The state hashes differ.
         return _DIVERGED_MESSAGE
@@ -43,13 +44,14 @@ def problem_seen_by_leader(member: MemberReport) -> str:
             f": it still lacks {format_count(lag, 'log entry', 'log entries')}" if lag else ""
         )
         return f"does not vote yet{lag_detail}"
-    return health.write_problem
+    return health.write_problem  # Why the member cannot persist a write, if it cannot.
 
 
 def self_reported_problem(status: Mapping[str, Any]) -> str:
     """Return the most important problem in a node's status. Older nodes omit some fields."""
     consensus = status["consensus"]
     state_machine = status["machine"]
+    # A hung component, such as the event loop or the log writer, makes the node unfit for reads.
     if message := read_problem(stalled_parts(status)):
         return message
     # The gateway is the component that serves clients. "waits" is why it cannot do so yet.

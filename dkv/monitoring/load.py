@@ -89,7 +89,7 @@ async def monitor_load(
 async def _take_sample(client: AsyncClient) -> Sample | str:
     """Return the node's status, or an error message."""
     try:
-        status = await client.status(endpoint=0)
+        status = await client.status(endpoint=0)  # An index into the client's endpoints.
     except Denied:
         raise
     except RequestError as error:

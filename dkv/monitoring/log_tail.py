@@ -290,5 +290,6 @@ async def _poll_node(
         # If the cluster changed during the request, `after` was an index into the old log.
         if cluster_id in (b"", merger.cluster_id):
             merger.add_page(name, page)
+        # Poll again at once only if the node has more entries and the merger has used this page.
         if page["after"] >= page["applied"] or merger.last_index < page["after"]:
             await asyncio.sleep(_POLL_INTERVAL_S)

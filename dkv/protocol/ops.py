@@ -10,6 +10,8 @@ value or length of an argument. `dkv.protocol.schema` defines their fields, in p
     scope         the keys or lease for which the caller needs permission
     weight        the extra cost for fair scheduling, where a small put or get costs 1
     is_sequenced  whether a client session can deduplicate retries by sequence number
+    needs_space   whether it is rejected while disk space is low
+    allows_nodes  whether a node's certificate may request it
     returns       the shape of the result, with the field names of docs/protocol.md
     level         the feature level that enables it, once all members support that level
 
@@ -67,7 +69,7 @@ def register(op_class: type[_OperationT]) -> type[_OperationT]:
 
 
 # -- Shared argument types and templates for `kind` ------------------------------------------------
-_KEY_LIMIT = "key_bytes_max"
+_KEY_LIMIT = "key_bytes_max"  # A maximum that is a string names one of the cluster's limits.
 _Key = Annotated[bytes, Rules(1, _KEY_LIMIT, scope=Scope.KEY)]
 _RangeStart = Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.RANGE)]
 _RangeEnd = Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.NOTHING)]
@@ -78,12 +80,14 @@ _Bytes32 = Annotated[bytes, Rules(32, 32, scope=Scope.NOTHING)]
 _Name = Annotated[str, Rules(1, MAX_NAME_BYTES)]
 _Address = Annotated[str, Rules(0, 300)]
 _PositiveInt = Annotated[int, Rules(minimum=1)]
+# A flag that was added at the same feature level as transactions.
 _TxnLevelFlag = Annotated[bool, Rules(level=TXN_LEVEL)]
 
 # The weight of operations that occupy the leader or have a large response.
 _HEAVY_WEIGHT = 255
 _TXN_RESULT = "[succeeded bool, results array, revision int, changes int]"
 _PAGE_RESULT = "[rows array, token bin]"
+# `pending` says whether a membership change is still uncommitted.
 _MEMBER_LIST_RESULT = (
     "{leader str, term int, index int, pending bool, commit int, level int, removed array, "
     "members array}"
@@ -371,6 +375,8 @@ class Get(Operation, frozen=True):
 
     kind = replace(
         _READ,
+        # `key_revision` and `created` are etcd's mod and create revisions. `author` wrote the
+        # value, at the wall-clock time `wall`.
         returns="[value bin, key_revision int, created int, version int, author str, wall int, "
         "lease int]",
     )
@@ -388,6 +394,7 @@ class List(Operation, frozen=True):
     lease. `total` also counts the keys beyond this page.
     """
 
+    # `newest` is the store's current revision.
     kind = replace(_READ, returns="[items array, count int, token bin, total int, newest int]")
 
     start: _RangeStart = b""
@@ -546,6 +553,7 @@ class Status(Operation, frozen=True):
 
     kind = replace(
         _LOCAL,
+        # `gateway` is the component that serves clients, and `machine` the state machine.
         returns="{node map, gateway map, consensus map, log map, machine map}",
         weight=_HEAVY_WEIGHT,
     )
@@ -561,6 +569,7 @@ class Tail(Operation, frozen=True):
 
     kind = replace(
         _LOCAL,
+        # `first` is the oldest index available, and `saved` the last persisted index.
         returns="{items array, after int, first int, applied int, cluster bin, role str, leader "
         "str, term int, last int, saved int, commit int, after_term int, settled int}",
         role=Role.ADMIN,
@@ -662,7 +671,7 @@ class Join(Operation, frozen=True):
     disk: _PositiveInt
     peer_address: _Address = ""
     client_address: _Address = ""
-    level: int = BOOTSTRAP_LEVEL
+    level: int = BOOTSTRAP_LEVEL  # The lowest level, assumed for a node that reports none.
 
 
 @register
@@ -671,6 +680,8 @@ class Introduce(Operation, frozen=True):
 
     kind = replace(
         _LOCAL,
+        # The CA's key, the cluster token, the initial members' names and a restore's salt identify
+        # the cluster. `open` says whether it has been bootstrapped.
         returns="{authority bin, token str, names array, salt bin, limits map, members array, "
         "open bool, backup bin}",
         role=Role.NONE,

@@ -9,8 +9,8 @@ A commit needs only a majority, so the leader saves CPU by batching its messages
 
 If a preferred member fails, another member completes the majority after that delay, and is
 preferred from then on. After each periodic heartbeat, all members are sent the next entry at once,
-so that the fastest majority wins. Entries are not delayed while `raft.needs_maintenance` is set,
-as it is during a membership change or a leadership transfer.
+so that the fastest majority wins. Entries are not delayed while Raft has housekeeping pending
+(`raft.needs_maintenance`), as it does during a membership change or a leadership transfer.
 
 `raft.tail` is the in-memory end of the log, and its `base` is the last compacted entry.
 """
@@ -39,6 +39,7 @@ from dkv.raft.roles import Leader
 def replicate(raft: Raft, leader: Leader) -> None:
     """Send new entries, heartbeats for pending reads and the commit index, or schedule them."""
     schedule = leader.send_schedule
+    # Heartbeats are numbered in rounds. A read needs a round that starts after it has arrived.
     if leader.reads.required_round > leader.round:
         _start_round(raft, leader)
     is_flush_due = raft.now.us >= schedule.flush_deadline_us
@@ -139,7 +140,9 @@ def _send_append(
         prev_checksum=prev_checksum,
         entries=tuple(map(ReplicatedEntry.from_entry, entries)),
         commit_index=raft.commit_index,
+        # The member has acknowledged this index, so it has lost data if its log is shorter.
         match_index=progress.required_index,
+        # Every member has the log through this index, so it may be trimmed up to here.
         min_match_index=raft.min_match_index,
     )
     raft.send(progress.peer, msg)
@@ -247,6 +250,7 @@ def handle_heartbeat_response(
         return
     progress.record_contact(raft.now.us, is_caught_up=progress.match_index >= raft.commit_index)
     has_pressure_changed = msg.disk_pressure != progress.status.disk_pressure
+    # The boot id identifies the member's current process. Disk pressure is lack of free space.
     progress.status.update(msg, sender.boot_id)
     if has_pressure_changed:
         leader.update_quorum_disk_pressure()

@@ -34,8 +34,8 @@ class Role:
     Attributes:
         deadline: When the election timer expires or, for a leader, when the next periodic
             heartbeat is due. In monotonic microseconds.
-        leader: The leader of the current term, if known. Its ids come from its own messages,
-            because the local configuration may not list the leader yet.
+        leader: The leader of the current term, if known. Its disk and process ids come from its
+            own messages, because the local configuration may not list the leader yet.
         round: The sequence number of the leader's latest heartbeat that this node knows of.
     """
 
@@ -162,6 +162,9 @@ class Leader(Role):
         quorum_disk_pressure: The disk pressure of the other voters in the majority with the most
             free space. So one full disk out of three does not stop writes.
         clock: The cluster time, a monotonic clock that each leader continues from the last entry.
+        send_schedule: Decides when the slower members are sent their batched updates.
+        health_timers: How long the leader has had a local problem that could justify a transfer.
+        lease_timer: Decides when to append an entry that expires clients' leases.
     """
 
     def __init__(
@@ -288,7 +291,10 @@ class Leader(Role):
                 progress.update_write_priority(index)
 
     def claim_compaction(self, requests: tuple[bytes, ...]) -> bool:
-        """Return True once for each new automatic compaction that the state machine requests."""
+        """Return True once for each new automatic compaction that the state machine requests.
+
+        `requests` holds the encoded commands that would compact the key history, if any are due.
+        """
         is_new = requests != self._last_compaction
         self._last_compaction = requests
         return is_new and bool(requests)

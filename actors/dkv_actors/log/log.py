@@ -151,7 +151,8 @@ class Log:
         self._last_sequence = 0  # Consensus numbers its `Persist` messages consecutively.
 
         self._watermark = watermark
-        # The commit position and the members' acknowledged indexes go into the next watermark.
+        # These two go into the next watermark. The acks record how much of the committed log each
+        # member has acknowledged, so that a member that later loses entries can be detected.
         self._commit_position = watermark.position
         self._member_acks = watermark.acknowledged
 
@@ -255,6 +256,7 @@ class Log:
     def _stop(self, outbox: Outbox) -> None:
         self._log_store.close()
         self._watermark_store.close()
+        # `Local` lists the addresses within this process. `NODE` is the main thread.
         outbox.append((Local.NODE, Stopped(self.name.value)))
         self.deadline = NEVER_US
 

@@ -18,7 +18,8 @@ connections, which have sent nothing, go first because they have no handshake to
 the oldest goes, because it has had the most time to authenticate.
 
 Orphaned frames. Frames from a closed connection stay in libzmq's memory until the port reads them,
-but `unread_limit` no longer sees them. A client could exhaust memory by reconnecting repeatedly.
+but the module `unread_limit`, which bounds each open connection's unread input, no longer counts
+them. A client could exhaust memory by reconnecting repeatedly.
 So a key with too many orphaned frames is blocked: its connections are closed, and new ones wait
 until those frames have been read. All unauthenticated clients count as one key.
 """
@@ -57,6 +58,7 @@ _UNLIMITED = ConnectionLimits(2**30, 2**30)
 
 def trust_all(user_id: str) -> KeyHolder | None:
     """Treat every key as authenticated, for a port whose handshake admits only trusted keys."""
+    # A holder without a name is exempt from the limits on reservations, like an admin.
     return KeyHolder("") if user_id else None
 
 
@@ -154,6 +156,8 @@ class Connections:
         self._traffic = traffic
         per_principal = (limits.capacity + 1) // 2
         reservable = limits.capacity - (limits.capacity + 7) // 8
+        # The limiter counts per connection, per principal and per node. The first is not needed
+        # here, so all reservations use the empty connection id.
         self._reservations = ClientLimiter(
             "connections", connection=reservable, principal=per_principal, node=reservable
         )

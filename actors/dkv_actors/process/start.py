@@ -73,7 +73,9 @@ def start(
         FatalError: The files are unusable, or the cluster rejects this node.
         Misconfigured: The settings do not match the data directory.
     """
-    # This comes first because, on a full disk, it frees space by deleting a preallocated file.
+    # This comes first because, on a full disk, it frees space by deleting a file that was
+    # preallocated for that purpose. The "unprotected" warning says that this file cannot be
+    # created.
     disk_space = directory.disk_space(
         lambda message: report(LogLine(severity="warning", reason="unprotected", message=message))
     )
@@ -90,6 +92,8 @@ def start(
         settings = settings._replace(joining=True)
     members = MemberAddresses(settings, is_member=is_member)
     seed = ClusterSeed(credentials.keys.authority, settings.token, tuple(members.addresses))
+    # `join_config` is the configuration that the leader returned when this node joined. It is saved
+    # because the log at first lacks the node's own entry, the one that made it a member.
     if hard_state is None or (
         members.join_config
         and not members.join_config.is_member(hard_state.name, hard_state.disk_id)

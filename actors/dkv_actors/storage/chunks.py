@@ -37,7 +37,8 @@ def split_into_chunks(
 ) -> list[list[Version]]:
     """Split consecutive versions into chunks of about `full_bytes`.
 
-    An oversized chunk is preferred to an underfull one, because SQLite fills overflow pages fully.
+    An oversized chunk is preferred to an underfull one, because it wastes less space: SQLite moves
+    the excess of a large row to overflow pages, which it fills completely.
     """
     chunks: list[list[Version]] = []
     min_bytes = max(UNDERFULL_BYTES, full_bytes * UNDERFULL_BYTES // _FULL_BYTES)

@@ -12,7 +12,8 @@ the salt and the backup's hash. Directories from different backups or salts thus
   cluster uses, derived from the salt and a random number that the first leader chooses.
 * The revision jumps ahead, because revisions serve as fencing tokens and the old cluster may have
   issued many since the backup. The skipped range is a gap (`dkv.kv.revision_gaps`). This module
-  makes a provisional jump without a clock, which the first leader's clock later replaces.
+  makes only a provisional jump: every member must compute the same one, so it cannot use a clock.
+  The final revision is derived later, from the first leader's clock.
 
 Restoring is idempotent. The marker file `unfinished` exists while the state is being written, so
 that the leftovers of an interrupted restore can be deleted safely.
@@ -220,6 +221,8 @@ def write_state(
         if size >= STATE_COMMIT_BYTES:
             size = 0
             store.commit(initial_meta, (), ())
+    # Records hold the state other than keys. Leases expire in cluster time, the replicated clock
+    # that each log entry carries.
     records = Records({})
     leases = Leases(records)
     for lease, ttl_ms, owner in summary.header.leases:

@@ -1,7 +1,8 @@
 """Formats the results of `dkvctl bench`, as JSON or as tables and histograms.
 
 In the JSON report, "plan" holds the benchmark's parameters, and a node's "us" is its CPU time per
-operation in microseconds. `STAGES` splits that time between the event loop and the I/O threads.
+operation in microseconds. That time is split between `THREAD_GROUPS`: the event loop and the I/O
+threads.
 """
 
 from typing import Any
@@ -9,7 +10,8 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from dkv.bench.costs import STAGES, NodeCost, highest_revision
+from dkv.bench.costs import STAGES as THREAD_GROUPS
+from dkv.bench.costs import NodeCost, highest_revision
 from dkv.bench.latency import LatencyHistogram
 from dkv.bench.runner import Measurement
 from dkv.formatting.json_values import JsonObject
@@ -35,7 +37,7 @@ def report_to_json(plan: dict[str, Any], measurement: Measurement) -> JsonObject
         "puts": _histogram_to_json(result.puts, result.seconds),
         "gets": _histogram_to_json(result.gets, result.seconds),
         "errors": result.errors,
-        "unknown_puts": result.unknown_puts,
+        "unknown_puts": result.unknown_puts,  # Puts that may or may not have been applied.
         "late_answers": result.late_replies,  # Replies that arrived after their deadline.
         "moved_connections": result.moved_connections,  # Switches to another node.
         "all": {"puts": result.total_puts, "gets": result.total_gets},
@@ -85,7 +87,10 @@ def _per_operation(us: int, count: int) -> float | None:
 
 
 def format_report(report: JsonObject, measurement: Measurement, *, stages: bool) -> str:
-    """Format the result of `report_to_json` as text. `stages` adds the nodes' log statistics."""
+    """Format the result of `report_to_json` as text.
+
+    `stages` is the option --stages, which adds a table of what each node did per log entry.
+    """
     console = Console(highlight=False, markup=False, emoji=False, soft_wrap=True)
     with console.capture() as captured:
         console.print(_format_summary(report))
@@ -99,7 +104,7 @@ def format_report(report: JsonObject, measurement: Measurement, *, stages: bool)
         console.print(_cpu_table(report))
         if stages:
             console.print()
-            console.print(_stage_table(report))
+            console.print(_log_statistics_table(report))
         for line in _format_problems(report):
             console.print(line)
     return captured.get().rstrip()
@@ -107,6 +112,7 @@ def format_report(report: JsonObject, measurement: Measurement, *, stages: bool)
 
 def _format_summary(report: JsonObject) -> str:
     plan = report["plan"]
+    # "outstanding" is the number of operations in flight, and "single" disables batching.
     load = f"{plan['outstanding']} at a time on {plan['clients']} connection"
     load += "s" if plan["clients"] > 1 else ""
     load += ", one per message" if plan["single"] else ""
@@ -143,7 +149,7 @@ def format_histogram(histogram: LatencyHistogram) -> list[str]:
 
 def _cpu_table(report: JsonObject) -> Table:
     """Tabulate the CPU time per operation, for this client and each node."""
-    table = _create_table("CPU, us per operation", "all", *STAGES)
+    table = _create_table("CPU, us per operation", "all", *THREAD_GROUPS)
     client = report["client_us"]
     if client["thread"] is not None:
         io_us = client["process"] - client["thread"]
@@ -151,12 +157,16 @@ def _cpu_table(report: JsonObject) -> Table:
         table.add_row("this client", f"{client['process']:.1f}", thread, f"{io_us:.1f}")
     for name, cost in report["nodes"].items():
         cpu_us = cost and cost["us"]
-        cells = [f"{cpu_us[stage]:.1f}" for stage in ("process", *STAGES)] if cpu_us else ["?"] * 3
+        cells = (
+            [f"{cpu_us[group]:.1f}" for group in ("process", *THREAD_GROUPS)]
+            if cpu_us
+            else ["?"] * 3
+        )
         table.add_row(f"{name} {cost['role']}" if cost else name, *cells)
     return table
 
 
-def _stage_table(report: JsonObject) -> Table:
+def _log_statistics_table(report: JsonObject) -> Table:
     """Tabulate each node's log entries, disk syncs and actor turns (batches processed)."""
     costs = {name: cost for name, cost in report["nodes"].items() if cost is not None}
     table = _create_table("stages", *(f"{name} {cost['role']}" for name, cost in costs.items()))

@@ -1,4 +1,8 @@
-"""Conformance cases for failover, leader routing and member discovery (rules C40 to C44)."""
+"""Conformance cases for failover, leader routing and member discovery.
+
+They test the rules C40 to C44 of docs/protocol.md. The harness runs the client against fake nodes
+named n1, n2 and so on. `harness.handler` overrides their replies, or returns None for the default.
+"""
 
 import socket
 

@@ -6,6 +6,9 @@ All requests run as the caller, who only needs write permission for NAME/.
 
 To charge memory is to count it, in `call.account`, against the calling user's memory budget.
 `call.limiter` bounds the user's concurrent requests to the node.
+
+`Item.created` and `Item.key_revision` are etcd's create and mod revisions. `call.node.singleton`
+returns the process-wide instance of a class.
 """
 
 import asyncio
@@ -274,6 +277,7 @@ async def _dequeue(
     """
     with suppress(EtcdError, RequestError):
         contender = await enqueue_task
+        # A key taken over from an earlier call may hold the lock, unless this call had to wait.
         if contender.is_new or has_waited:
             is_unchanged = Compare("revision", "=", contender.mod_revision, key)
             is_same_key = Compare("created", "=", contender.create_revision, key)

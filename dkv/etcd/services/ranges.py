@@ -84,7 +84,7 @@ class RangeReader:
             revision=max(request.revision, 0),
             keys_only=request.keys_only and request.sort_target != pb.RangeRequest.VALUE,
             count_only=self._is_empty or request.count_only,
-            total=True,
+            total=True,  # Also count the keys beyond this page.
         )
 
     async def fill_response(

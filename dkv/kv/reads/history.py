@@ -58,6 +58,7 @@ def _resolve_token(state: State, key: bytes, token: bytes) -> Version:
     version_id = int.from_bytes(token[:VERSION_ID_BYTES])
     if len(token) in (VERSION_ID_BYTES, VERSION_ID_BYTES + NONCE_BYTES) and version_id:
         state.check_nonce(token[VERSION_ID_BYTES:])
+        # Ids increase in write order, and `compacted_id` is where the compacted revision ends.
         if version_id <= state.compacted_id:
             raise InvalidRequestError(
                 Code.COMPACTED, f"history begins at revision {state.compacted_revision}"

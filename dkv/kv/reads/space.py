@@ -64,6 +64,7 @@ def read_space_usage(state: State, op: ops.Space) -> Steps[bytes]:
         after_id = versions[-1].id
         scanned_bytes += SLICE_BYTES
         if scanned_bytes >= _SCANNED_BYTES_PER_PAGE or len(rows) >= MAX_SPACE_PREFIXES:
+            # A restored cluster is a new incarnation with another nonce, and rejects this token.
             next_token = _PageToken(after_id, through_id, state.incarnation.nonce).pack()
             break
         yield

@@ -70,6 +70,7 @@ def put(
         raise click.UsageError("give only one of --ttl, --lease and --keep-lease")
     if if_absent and if_revision is not None:
         raise click.UsageError("--if-absent excludes --if-revision")
+    # The revision that the key must have. A key that does not exist has revision 0.
     expected = 0 if if_absent else if_revision
     data = _read_value(value, path)
     with global_options.client() as client:

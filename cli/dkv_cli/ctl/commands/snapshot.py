@@ -80,6 +80,7 @@ def save(global_options: GlobalOptions, file: Path, force: bool, keep: int | Non
     record = {"file": str(file), "versions": summary.versions, "bytes": summary.size}
     destination = "standard output" if is_stdout(file) else file
     message = f"{destination}: {format_count(summary.versions, 'version')}, {decimal(summary.size)}"
+    # If the backup went to standard output, print the result to standard error instead.
     with reserve_stdout_for(file):
         print_result(
             global_options.output_format,

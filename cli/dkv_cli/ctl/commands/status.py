@@ -109,6 +109,7 @@ def _report_to_json(report: NodeReport) -> JsonObject:
         "node": report.name,
         "address": report.address,
         "error": report.error,
+        # Why this machine cannot connect to a node that the leader can reach.
         "out_of_reach": report.unreachable_reason,
         "health": report.problem or "ok",
         "role": report.role,
