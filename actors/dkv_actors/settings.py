@@ -17,7 +17,11 @@ from dkv.release import MIN_SUPPORTED_LEVEL
 
 
 class CertificateFiles(NamedTuple):
-    """Paths of a node's certificates and keys; see docs/security.md."""
+    """Paths of a node's certificates and keys; see docs/security.md.
+
+    The `peer_` files secure the peer port, and the others the client port. A trust file holds the
+    CA's public key, like etcd's trusted CA file.
+    """
 
     peer_cert: Path
     peer_key: Path
@@ -43,7 +47,7 @@ class Settings(NamedTuple):
         limits: The limits that all members of the cluster share.
         raft: Raft's timing and log retention.
         contacts: Client addresses of other nodes, through any of which this node may join.
-        policy: How much history and how many bytes state.db may keep.
+        policy: How much history and how many bytes the key-value database may keep.
         slow_request_us: Requests that take longer are logged. 0 disables this.
         metrics: The address of the HTTP server for metrics, if any.
     """

@@ -14,7 +14,8 @@ the version ids detects a backup that does not match the store it was taken from
 Formats 2 to 4 have the same layout. A backup is marked as format 3 if it has leases, and as 4 if it
 has access rules, so that older releases reject it rather than silently dropping that data.
 
-A version's id combines its revision and sub-revision into one integer.
+A version's id combines its revision and sub-revision into one integer. A gap is a range of
+revisions that a restore skipped, because the lost cluster may already have used them.
 """
 
 import struct
@@ -115,7 +116,8 @@ def parse_header(fields: Mapping[str, Any], wall: int = 0) -> BackupHeader:
     values: dict[str, Any] = {"wall": wall}
     values |= {name: fields[name] for name in BackupHeader._fields if name in fields}
     limits = dict(fields["limits"])
-    # This pseudo-limit exists only to make old clients reject a backup with access rules.
+    # A node adds this fake limit if there are access rules. Old clients, which would silently drop
+    # the rules, then reject the backup for its unknown limit.
     limits.pop(ACCESS_LIMIT, None)
     values["limits"] = ClusterLimits(**limits)
     values["leases"] = tuple(_parse_lease(*lease) for lease in fields.get("leases", ()))
@@ -308,7 +310,8 @@ class _GapFinder:
 
     def __init__(self, header: BackupHeader) -> None:
         self._header = header
-        # A watcher that resumes at the compacted revision has seen the one before it.
+        # A watcher that resumes at the compacted revision has seen the one before it, so gaps
+        # matter from that revision on.
         self._expected = max(header.compacted - 1, 1)
         self._gaps = [gap for gap in header.gaps if gap.last >= self._expected]
 
@@ -331,6 +334,7 @@ def verify_backup(reader: BackupReader) -> BackupSummary:
         BackupError: The backup is invalid.
     """
     header = reader.header
+    # Loading versions into this index checks that each links to its key's previous version.
     keys = Keys()
     version_count = 0
     cluster_time_ms = 0

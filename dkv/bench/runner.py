@@ -79,7 +79,7 @@ class Measurement(NamedTuple):
 
     @property
     def costs(self) -> dict[str, NodeCost | None]:
-        """The cost for each node that responded at least once, or None where it is unknown."""
+        """The CPU and disk usage of each node that responded at least once, or None if unknown."""
         operations = self.result.total_puts + self.result.total_gets
         return {
             name: compute_cost(self.before.get(name), self.after.get(name), operations)
@@ -241,6 +241,7 @@ class Benchmark:
         key = self._key(0)
         ttl_ms = max(int(self._options["timeout"] * 1_000), 1)
         value = self._rng.randbytes(plan.value_size)
+        # A template is a pre-encoded operation, which is reused with different keys.
         put = build_template("put", key, value=value)
         get = build_template("get", key)
         if self._options["consistency"] == "serializable":

@@ -201,7 +201,7 @@ class SharedEngine:
                 self._actions.popleft()
             if engine.sockets_changed or self._poll_factory is not get_poll_factory():
                 self._register()
-            while engine.retries.ready:
+            while engine.retries.ready:  # The calls that are due to be sent or resent.
                 engine.flush()
         except zmq.ZMQError as error:
             engine.fail(describe_socket_error(error))
@@ -218,7 +218,7 @@ class SharedEngine:
         if self._actions:
             return ()
         wake_us = self._engine.wake_us()
-        # If the engine has no pending call, the awaited result can never arrive.
+        # Every pending call has a retry timer. Without one, the awaited result can never arrive.
         if wake_us is None or self._engine.retries.wake_us is None:
             raise Uncertain(Code.LOST, _RESULT_LOST_MESSAGE, "unknown")
         return self._poll.poll(self._engine.time_until(wake_us) // 1_000 + 1)

@@ -99,7 +99,8 @@ class Admin:
         elif role.leader is None:
             self._respond(origin, Code.NO_LEADER, "no leader is known here")
         else:
-            # The latest heartbeat round lets the leader estimate how old the request is.
+            # Attach the number of the latest heartbeat. The leader knows when it sent that
+            # heartbeat, so it can estimate how old the request is.
             self._raft.send(role.leader, replace(msg, round=role.round))
 
     def handle_response(self, response: AdminResponse) -> None:
@@ -161,7 +162,7 @@ class Admin:
         raft = self._raft
         result = list_members(raft, leader, self._address_book, self._hash_checker.diverged_voters)
         if isinstance(command, Join):
-            # The new node needs the keys of the current and the removed members.
+            # The new node needs the public keys of the current and the removed members.
             result["configuration"] = pack_configuration(raft.config_history.committed)
         self._respond(origin, Code.OK, result, applied="yes")
 
@@ -243,6 +244,7 @@ class Admin:
                 raise AssertionError(f"not a membership change: {command}")
 
     def _plan_add(self, command: MemberAdd) -> MembershipChange:
+        # With `promote`, the member becomes a voter automatically once it has caught up.
         record = _to_record(command)._replace(
             promote=not command.learner, added_at_ms=self._raft.now.wall_ms
         )
@@ -263,8 +265,10 @@ class Admin:
             )
             raise MembershipError(Code.NEWER_NEEDED, message)
         if command.name != raft.name:
-            # The leader's options may have changed since the member was added.
+            # Adding the member passed this check too, but the leader may have been restarted with
+            # other command-line options since.
             self._check_can_grow()
+        # The disk id is the random id of the joining node's data directory.
         record = _to_record(command)._replace(
             disk_id=command.disk, key=request.key, certificate=request.certificate
         )

@@ -23,6 +23,7 @@ _DELAY_PER_ROW_S = 0.001
 async def poll_access(model: ClusterModel, kv: AsyncClient) -> None:
     """Keep `model.access` up to date until cancelled."""
     while True:
+        # Each connected browser tab has one open event stream.
         model.access = await read_access(kv) if model.open_streams else {}
         row_count = (
             model.access.get("grant_count", 0)
@@ -81,6 +82,8 @@ def _build_user_row(user: User) -> UserRow:
 def _build_revocation_row(revocation: Revocation) -> RevocationRow:
     return {
         "name": revocation.name,
+        # The name's certificates are revoked up to this serial number. With "has_key", so are all
+        # certificates for one public key.
         "serial": revocation.serial,
         "has_key": bool(revocation.key),
         "author": revocation.author,

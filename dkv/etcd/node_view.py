@@ -52,7 +52,7 @@ class NodeView:
 
     @property
     def cluster_info(self) -> ClusterInfo:
-        """The latest result of `members`. The port accepts no calls before the first result."""
+        """The latest result of `kv.members()`. The port accepts no calls before the first one."""
         assert self._cluster_info is not None
         return self._cluster_info
 

@@ -3,6 +3,9 @@
 A *principal* is the name in a client certificate, or the name of an etcd user. All rules are held
 in one immutable `Access` value, which is part of the replicated state. The check is driven by the
 `Scope` that each operation declares for its arguments. docs/access.md describes the rules.
+
+A `Caller` with a `user_role` is an etcd user, and its `key` is the `User.password_id` that it
+logged in with, if any. For other callers, `key` is the certificate's public key.
 """
 
 from bisect import bisect_right
@@ -414,7 +417,7 @@ class Access:
         return self._replace(revoked=tuple(old for old in self.revoked if old.identity != identity))
 
     def revoke_at_level_3(self, new: Revocation) -> "Access":
-        """Add a revocation as dkv 0.4 does, while the cluster runs at that feature level (3).
+        """Add a revocation as dkv 0.4 does, while the cluster version (feature level) is 3.
 
         That level has no reserved slots, and merges revocations with the same principal and key.
         """
@@ -537,7 +540,8 @@ class Access:
     def version(self) -> int:
         """A fingerprint of the rules that is equal on all nodes.
 
-        It is never 0 or 1, so a watch can use those values for "not tracked" and "not known yet".
+        It is never 0 or 1, because a watch request that carries this fingerprint uses those values
+        for "do not track the rules" and "not known yet".
         """
         if not self._cached_version:
             self._cached_version = crc32(self.pack()) + 2
@@ -601,6 +605,7 @@ def _check_operation(
         elif permissions is not None:
             start, end = _key_range(op, argument, scope)
             write = kind.route == "write"
+            # A copy only reads its source keys, unless it moves them.
             if type(op) is ops.Copy and scope is Scope.SOURCE:
                 write = op.move
             if not permissions.covers(start, end, write):

@@ -11,6 +11,9 @@ Every committed operation gets a result or an error, even if it is malformed.
 `state.budget` adds up estimated CPU time, in microseconds, so that long work can pause for other
 requests (`dkv.kv.steps`). Cluster time is a monotonic clock that leaders record in log entries, so
 all replicas agree on it.
+
+A version is one put or delete of a key. Its id is `revision * MAX_SUB_REVISIONS + sub_revision`. A
+client session caches responses by sequence number, so that a retried write is applied only once.
 """
 
 from collections.abc import Callable
@@ -220,6 +223,7 @@ class Applier:
 
     def _set_feature_level(self, level: int) -> None:
         state = self._state
+        # Watches were introduced at the same feature level as transactions.
         enables_watches = state.feature_level < TXN_LEVEL <= level
         if (
             enables_watches
@@ -239,9 +243,11 @@ class Applier:
         Operators often compact right before a backup, and watches must be able to resume there.
         """
         state = self._state
+        # The backup ended at the compacted revision if the restore skipped the next one.
         is_end_of_backup = state.incarnation.gaps.is_lost(state.compacted_revision + 1)
         if level < FEATURE_LEVEL_4 or not is_end_of_backup:
             return False
+        # Check that a version of that revision is stored. `compacted_id` is its highest id.
         return bool(state.store.scan(state.compacted_id - MAX_SUB_REVISIONS, 1, state.compacted_id))
 
     def _delete_orphaned_keys(self) -> None:
@@ -281,7 +287,8 @@ class Applier:
     def _identify_caller(self, request: Request) -> Caller:
         caller = Caller(request.author, *request.caller)
         if caller.user_role and self._state.feature_level < FEATURE_LEVEL_4:
-            # Members that run dkv 0.4 treat an etcd user's password id as a certificate key, and so
+            # The caller is an etcd user, whose `key` identifies the password that it logged in
+            # with. Members that run dkv 0.4 treat that id as a certificate's public key, and so
             # ignore it unless that key is revoked. This replica must reach the same decision.
             as_certificate = replace(caller, user_role="")
             if not self._state.access.is_revoked(as_certificate):
@@ -439,7 +446,7 @@ class Applier:
             state.budget.charge(new.principals[op.name].size // 8)
         if new is old:
             return False
-        # The hash covers the operation as sent: omitted, nil and default arguments differ.
+        # The state hash covers the operation as sent: omitted, nil and default arguments differ.
         state.set_access(new, pack((self._raw_op, (self._caller.name, self._wall_ms))))
         return True
 
@@ -466,7 +473,8 @@ class Applier:
                 return access.revoke(revocation, self._caller)
 
     def _set_token_key(self, op: ops.AccessTokenKey) -> None:
-        # Only a node's own etcd server may do this. Otherwise a stolen admin certificate could
+        # A token key verifies an etcd user's auth tokens. Only a node's own etcd server, which
+        # calls without a certificate, may set one. Otherwise a stolen admin certificate could
         # plant a token key that outlives the certificate's revocation and shows in no user list.
         if self._caller.serial != NO_CERTIFICATE.serial:
             raise OperationRejectedError(Code.DENIED)

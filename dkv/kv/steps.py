@@ -47,9 +47,9 @@ class StepSizes(NamedTuple):
 
     Attributes:
         chunk_bytes: The size of one snapshot chunk.
-        staged_bytes: How much of an incoming snapshot to receive between two commits.
-        compaction_drops: The batches of versions to delete per compaction step. The default
-            takes 1 ms.
+        staged_bytes: How much of an incoming snapshot to receive between two commits to disk.
+        compaction_drops: How many batches of old key versions one compaction step deletes. The
+            default takes 1 ms.
     """
 
     chunk_bytes: int = CHUNK_BYTES

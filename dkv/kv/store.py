@@ -1,6 +1,7 @@
 """The storage interface for key versions, records and metadata.
 
 A version is one put or delete of a key. A record is a mutable item, such as a session or a lease.
+A version's id combines its revision and sub-revision into one integer.
 
 Nodes use an SQLite implementation, `dkv_actors.storage.state_db`. The simulator uses an in-memory
 implementation that loses uncommitted changes in a crash. One contract test runs against both.
@@ -52,6 +53,7 @@ class Meta(NamedTuple):
         snapshot_index: The log index of the snapshot that this state was installed from, or 0.
         configuration: The serialized cluster membership as of `snapshot_index`.
         feature_level: The version of the feature set in use (`dkv.release`) as of `applied_index`.
+            It is `BOOTSTRAP_LEVEL`, the lowest, until the cluster has been bootstrapped.
     """
 
     disk_id: int
@@ -197,7 +199,7 @@ class Stores(Protocol):
         """Return the staging store, which may date from before a restart, or None."""
 
     def stage(self, number: int) -> Store:
-        """Replace any staging store with an empty one. `number` must increase with every call."""
+        """Replace any staging store with an empty one, named after the ever-increasing `number`."""
 
     def adopt(self) -> None:
         """Make the staging store active, and close and delete the old store.

@@ -3,7 +3,7 @@
 Successes and failed conditions are recorded with their responses. Other rejected requests had no
 effect and are omitted. After any other error, a write is recorded with an unknown outcome.
 
-    recorder = Recorder(client, number=3)
+    recorder = Recorder(client, number=3)  # `number` identifies the client in the history.
     recorder.put(b"k", b"v")
     write_line(recorder.history[0])
 

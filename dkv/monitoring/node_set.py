@@ -93,7 +93,8 @@ async def find_unreachable(
     """
     resolver = Resolver(look_up=look_up, timeout_s=timeout_s)
     deadline_s = time.monotonic() + timeout_s
-    # With `probe`, the resolver also tries to connect to the addresses that it finds.
+    # With `probe`, the resolver also tries to connect to the addresses that it finds. There is no
+    # current IP address for it to prefer, hence "" and `keep_current=False`.
     lookups = {
         address: resolver.query(parse_address(address), "", probe=True, keep_current=False)
         for address in set(addresses)
@@ -175,7 +176,7 @@ class NodeSet:
 
     Attributes:
         names: The nodes' names by client address. A name is empty until it is known.
-        member_reports: The leader's latest reports by name. Empty if no leader responded.
+        member_reports: The leader's latest view of each member, by name. Empty without a leader.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Leader election (thesis §3.4), with Pre-Vote (§9.6).
+"""Leader election (Raft thesis §3.4), with Pre-Vote (§9.6).
 
     Follower ──election timeout──▶ PreCandidate ──pre-votes──▶ Candidate ──votes──▶ Leader
 
@@ -10,7 +10,7 @@ vote twice. The first election of a cluster must be unanimous; see `dkv.raft.boo
 
 `raft.tail` is the in-memory end of the log. `raft.member_acks` lists the committed index that each
 member is known to have acknowledged. Election messages carry that list to expose a disk that was
-rolled back.
+rolled back: its log ends before its listed index. `raft.acknowledged` has these indexes by disk id.
 """
 
 from dkv.messages.address import Peer
@@ -57,6 +57,7 @@ def resend_vote_requests(raft: Raft, candidate: Candidate) -> None:
     be down, or a voter may have restarted since this node last received a message from it.
     """
     candidate.schedule_resend(raft.now.us + raft.timing.heartbeat_us)
+    # The candidate's own vote arrives only after the sync; see `campaign`.
     is_term_persisted = raft.name in candidate.votes
     if is_term_persisted:
         for peer in _other_voters(raft):

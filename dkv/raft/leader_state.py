@@ -104,7 +104,8 @@ class LeadershipTransfer:
         target: The name of the intended next leader, or "" if no transfer is in progress.
         timeout_now_sent: Whether the target has been told to start an election.
         deadline_us: When the transfer is aborted.
-        backoff_until_us: A stalled leader does not attempt another transfer before this time.
+        backoff_until_us: A leader tries to hand over when it is stalled, for example by a hanging
+            disk write. It does not try again before this time.
     """
 
     def __init__(self) -> None:
@@ -151,7 +152,11 @@ class LocalHealthTimers:
         self._low_disk_since_us = 0
 
     def track_apply(self, durable_index: int, dispatched_index: int, now_us: int) -> int:
-        """Return for how many microseconds the state machine has had work but made no progress."""
+        """Return for how many microseconds the state machine has had work but made no progress.
+
+        It has been sent the entries through `dispatched_index`, and has written the effects of
+        those through `durable_index` to disk.
+        """
         if durable_index > self._durable_index or durable_index >= dispatched_index:
             self._durable_index = durable_index
             self._last_apply_progress_us = now_us

@@ -23,8 +23,9 @@ def trim(raft: Raft) -> None:
     if retention is None or durable_index <= raft.trimmed_index:
         return
 
-    # Keep `retention.tail` entries that all members have, and `retention.entries` at most.
-    # `raft.tail.last` is the last entry of the log.
+    # `retention.tail` is a count: that many entries are kept even though all members have them.
+    # For a lagging member, up to `retention.entries` are kept. `raft.tail` is unrelated to that
+    # count: it is the in-memory end of the log.
     index_by_count = max(
         raft.min_match_index - retention.tail, raft.tail.last.index - retention.entries
     )

@@ -21,7 +21,8 @@ class StateMachineTracker:
         durable_index: The last entry whose effects the state machine has written to disk.
         quota_reached: Whether the database has reached its size quota.
         next_expiry: When the next lease or client session expires.
-        requested_compaction: The encoded requests that automatic compaction wants proposed.
+        requested_compaction: Encoded requests to compact the key history, which the state machine
+            asks the leader to propose.
     """
 
     def __init__(self, applied_index: int) -> None:
@@ -45,7 +46,8 @@ class StateMachineTracker:
 
     def record_entry_times(self, index: int, times: EntryTimes) -> None:
         """Keep an entry's timestamps for latency diagnostics, unless it is far from dispatch."""
-        # `dkvctl tail` shows the timestamps. Its page size also bounds how many are kept here.
+        # The command `dkvctl tail` shows the timestamps. `MAX_TAIL_ENTRIES` is its page size
+        # (unrelated to `LogTail`, the in-memory end of the log), and bounds how many are kept.
         if self.dispatched_index < index <= self.dispatched_index + MAX_TAIL_ENTRIES:
             self._entry_times[index] = times
 

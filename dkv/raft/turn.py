@@ -39,13 +39,14 @@ def finish(raft: Raft) -> int:
         deadline = min(deadline, raft.exit_at_us)
     if isinstance(role, Leader):
         replication.replicate(raft, role)
+        # Updates for followers that the quorum does not need are delayed until this deadline.
         deadline = min(deadline, role.send_schedule.flush_deadline_us)
     elif isinstance(role, Candidate):
         deadline = min(deadline, role.resend_at_us)
 
     if raft.log_writer.unwritten:
         raft.persist()
-    ready_index = raft.applicable_index
+    ready_index = raft.applicable_index  # The last entry that is both committed and persisted.
     if raft.state_machine.dispatched_index < ready_index:
         raft.state_machine.dispatch(raft.tail, raft.log_size, ready_index, raft.outbox)
     if raft.tail.bytes > WINDOW_BYTES:
@@ -82,6 +83,7 @@ def _is_steady_state(raft: Raft) -> bool:
         and not transfer.is_in_progress(raft)
         and not raft.exit_at_us
         and raft.has_caught_up
+        # The entry that completed the bootstrap and the latest configuration are committed.
         and 0 < config.bootstrapped_index <= config.index <= raft.commit_index
         # The cluster has enabled all features that this node offers.
         and config.feature_level >= raft.settings.advertised_release.level
@@ -89,6 +91,7 @@ def _is_steady_state(raft: Raft) -> bool:
 
 
 def _run_leader_maintenance(raft: Raft, leader: Leader) -> None:
+    # Address each follower's current process, in case the follower has restarted.
     for progress in leader.followers:
         progress.update_peer(raft.peer(progress.name))
     if _must_step_down(raft, leader):
@@ -97,10 +100,11 @@ def _run_leader_maintenance(raft: Raft, leader: Leader) -> None:
     if raft.now.us >= leader.deadline:
         replication.broadcast_heartbeat(raft, leader)
         transfer.hand_over_if_disk_low(raft, leader)
+        # A node is stalled if one step of its work, such as a disk sync, hangs for seconds.
         transfer.hand_over_if_stalled(raft, leader)
     bootstrap.maybe_complete(raft, leader)
     membership.propose_automatic_change(raft, leader)
-    proposals.propose_housekeeping(raft, leader)
+    proposals.propose_housekeeping(raft, leader)  # Lease expiry and automatic compaction.
     if _is_no_longer_voter(raft):
         transfer.hand_over_after_removal(raft, leader)
         raft.become_follower(raft.term)
@@ -113,6 +117,9 @@ def _is_no_longer_voter(raft: Raft) -> bool:
 
     A removed leader stays until its removal is committed (thesis §4.2.2). Likewise, a leader whose
     own promotion is not committed yet must stay to commit it.
+
+    A voter is identified by its name and its disk id, the random id of its data directory. These
+    ids are unknown until the log has the initial configuration.
     """
     committed_config = raft.config_history.committed
     return (

@@ -54,7 +54,8 @@ class ClientWatches:
     passes it to `add` again.
 
     Attributes:
-        polls: The waiting polls, by batch number. Each poll is a batch of its own.
+        polls: The waiting polls, by batch number: the id under which the state machine receives
+            and answers reads. Each poll is a batch of its own.
         deadline: When to call `process_cancellations`. It may be earlier than necessary.
     """
 
@@ -90,8 +91,8 @@ class ClientWatches:
     def handle_leader_alive(self, msg: LeaderAlive) -> None:
         """Extend the lifetime of all polls if this node keeps up with the leader.
 
-        Under load a node is always slightly behind, so it only has to reach the commit index of
-        the previous extension.
+        Under load a node is always slightly behind, so it only has to have applied what was
+        committed when the lifetime was last extended.
         """
         applied_index = msg.commit_index - msg.lag
         if applied_index >= min(self._target_index, msg.commit_index):
@@ -105,6 +106,7 @@ class ClientWatches:
         if now_us >= self._stale_at_us:
             self._replies.reject(request, _NODE_IS_STALE.code, _NODE_IS_STALE.message)
             return
+        # `charged_principal` is the user or certificate name whose limits the poll counts against.
         if reason := self._limiter.rejection_reason(request.client, request.charged_principal):
             self._replies.reject(request, Code.BUSY, reason)
             return

@@ -13,7 +13,8 @@ work that a node can do while one batch commits, so it grows with the network la
 writes wait in a `FairQueue` rather than in the Raft log, where they would delay every client.
 
 Lease renewals are first collected, so that they need few log entries. They then join the same
-queue, ahead of their principal's other writes.
+queue, ahead of the other writes of their `charged_principal`: the user or certificate name whose
+share of the queue they use. A `Flow` is one connection's queued renewals, or its other writes.
 """
 
 from msgspec import Struct
@@ -39,7 +40,8 @@ from dkv_actors.gateway.replies import ReplySender
 
 MIN_WINDOW = 288  # Enough to have two 1 MiB values in flight.
 MAX_WINDOW = 2 * MAX_COMMANDS_PER_ENTRY
-# The window per millisecond of commit latency. This exceeds a node's throughput.
+# The window per millisecond of commit latency. A node applies fewer operations than this in a
+# millisecond, so the window does not limit throughput.
 _WINDOW_PER_MS = 32
 # With at most this many operations in flight, a new batch is proposed immediately.
 LIGHT_LOAD_OPERATIONS = 16
@@ -97,6 +99,7 @@ class ClientWrites:
 
     def drop_clients(self, clients: set[bytes]) -> None:
         """Close the unproposed writes of closed connections."""
+        # A debt is cost beyond the queue's estimate, which delays the connection's next write.
         self._queue.forget_debts(clients)
         for request in self._list_unproposed():
             if request.client in clients and not request.done:
@@ -244,13 +247,15 @@ class ClientWrites:
         batch = self._tracker.pop_batch(msg.batch)
         if batch is None:
             return
+        # A write in a session has the same deduplication key as the client's retries of it.
         by_dedup_key = self._tracker.by_dedup_key
         for request, response in zip(batch.requests, msg.responses, strict=False):
             if not request.done:
-                request.ready_us = msg.received_us
+                request.ready_us = msg.received_us  # When the request was committed.
                 self._complete(request, response)
             # The rejection of a whole request does not carry over to its retries. A retry may
-            # have acknowledged more sequence numbers, or may have arrived in time.
+            # succeed because it acknowledges more responses, which makes room in its session, or
+            # because it has arrived in time.
             if request.dedup_key in by_dedup_key and not is_rejection(response):
                 for duplicate in list(by_dedup_key[request.dedup_key]):
                     self._complete(duplicate, response)

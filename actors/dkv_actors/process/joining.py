@@ -22,7 +22,7 @@ class ClusterInfo(NamedTuple):
     Attributes:
         seed: The values from which the cluster's id is derived, such as the initial cluster token.
         limits: The cluster-wide limits.
-        keys: The members' public Curve keys by name, as far as they are known.
+        keys: The members' public CurveZMQ keys by name, as far as they are known.
     """
 
     seed: ClusterSeed

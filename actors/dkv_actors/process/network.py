@@ -57,9 +57,12 @@ class Network:
             credentials.keys.allowed_peer_keys(members.peer_list(credentials.keys)),
             insecure=not credentials.is_secure,
             max_open_files=raise_open_file_limit(),
+            # The gateway is the actor that serves clients. It knows who owns a public key, and thus
+            # whose connection limit applies.
             get_key_holder=actors.gateway.find_key_holder,
             log=report,
         )
+        # Open connections are tracked per port, under the port's ZAP domain.
         connections = self.zap_handler.connections
         connections[CLIENT_DOMAIN].on_close = actors.gateway.notify_connection_closed
         self.zap_handler.start()  # The ports reject all connections until the handler runs.

@@ -4,6 +4,8 @@ Commits can be infrequent, because the Raft log replays whatever a crash loses. 
 writes one commit while the state machine accumulates the next, and changes pause once that next
 commit is full. Limiting the size of the entries in flight would not be enough to bound memory,
 because a small entry can write megabytes.
+
+A commit here is an SQLite transaction on state.db, the key-value database, and not a Raft commit.
 """
 
 from dkv.kv.state import State

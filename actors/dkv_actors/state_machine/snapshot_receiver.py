@@ -108,7 +108,7 @@ class SnapshotReceiver:
     def _request_chunk(self, _state: State) -> Job:
         """Commit if enough data has arrived, and request the next chunk if there is disk space.
 
-        The log actor's space check does not run during a transfer, because no entries are written.
+        Free space is normally checked when log entries are written, but a transfer writes none.
         If space is short, the leader's next offer triggers another attempt.
         """
         store = self.store
@@ -212,7 +212,8 @@ class SnapshotReceiver:
         yield from self._wait_for_commit(store)
         self._stores.adopt()
         self._reset(None)
-        # The incarnation is the cluster's identity since it was bootstrapped or restored.
+        # The snapshot comes from the same cluster, so the new state keeps the old `incarnation`:
+        # the identity that the cluster got when it was bootstrapped or restored.
         return State(store, old.limits, old.incarnation.bootstrap_id, keys, old.incarnation.gaps)
 
     def discard(self) -> None:
@@ -222,6 +223,7 @@ class SnapshotReceiver:
 
     def discard_if_overtaken(self) -> None:
         """Abort the transfer if log replication has advanced the state past the received data."""
+        # A version's id is `revision * MAX_SUB_REVISIONS + sub_revision`.
         is_overtaken = self.last_id <= self._runner.state.revision * MAX_SUB_REVISIONS
         if self.store is not None and is_overtaken and RECEIVE_JOB not in self._runner:
             self.discard()

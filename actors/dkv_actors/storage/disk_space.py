@@ -9,7 +9,7 @@ So the node reacts in two stages:
   entries are accepted, and a reserve file of that size is deleted so that accepted work can finish.
 
 Pages in a WAL count twice, because a checkpoint will copy them into the database. The unused part
-of log.db's preallocated WAL counts as free for LOW, but not for CRITICAL.
+of the Raft log's preallocated WAL counts as free for LOW, but not for CRITICAL.
 """
 
 import os

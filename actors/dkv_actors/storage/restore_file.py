@@ -55,9 +55,9 @@ def restore_from_file(
         directory: The data directory to create.
         name: The member's name.
         seed: The new cluster's identity.
-        until: The deadline of a conditional restore. If set, the seed's salt is derived from the
-            deadline and the backup. All members then get the same cluster id without
-            communicating, while any other restore gets a different id.
+        until: The deadline of a conditional restore (see `find_skip_reason`). If set, the seed's
+            salt is derived from the deadline and the backup. All members then get the same cluster
+            id without communicating, while any other restore gets a different id.
         limit_overrides: Higher values for fields of `ClusterLimits`.
 
     Raises:
@@ -148,7 +148,7 @@ def describe_missed_deadline(name: str, until: datetime) -> str:
 
 def wait_for_input(file: Path, until: datetime) -> bool:
     """Wait until an input such as stdin is readable. Return False if the deadline passes first."""
-    fd = inherited_descriptor(file, 0)
+    fd = inherited_descriptor(file, 0)  # The path "-" means descriptor 0. None for ordinary paths.
     if fd is None:
         return True
     poller = select.poll()

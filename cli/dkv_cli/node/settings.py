@@ -82,6 +82,7 @@ def build_settings(params: dict[str, Any], explicit: set[str]) -> Settings:
         raft=RaftSettings(
             timing,
             None if params["log_keep_all"] else retention,
+            # The feature level is like etcd's cluster version. A cap keeps a downgrade possible.
             max_feature_level=params["feature_level_max"],
             # True if, given an empty data directory, the node would create a single-node cluster.
             bootstraps_alone=not topology.joining and set(topology.members) <= {name},
@@ -104,7 +105,7 @@ def build_limits(params: dict[str, Any]) -> ClusterLimits:
 def build_etcd_spec(
     params: dict[str, Any], explicit: set[str], settings: Settings
 ) -> "ChildSpec | None":
-    """Describe the etcd port's child process, or return None if the port is disabled."""
+    """Describe the child process that serves etcd's API, or return None if that is disabled."""
     if params["listen_etcd"].strip():
         from dkv_cli.node.etcd_options import build_child_spec
 
@@ -143,7 +144,7 @@ def _resolve_topology(
 ) -> _Topology:
     """Resolve all node addresses. `peer` and `client` are this node's listen addresses."""
     name = params["name"]
-    pattern = params["host"].strip()
+    pattern = params["host"].strip()  # A host name in which {name} stands for a node's name.
     members, clients = parse_initial_cluster(
         params["initial_cluster"], pattern, peer.port, client.port
     )

@@ -1,7 +1,12 @@
-"""Conformance cases for decoding replies and matching them to requests (rules C10 to C23).
+"""Conformance cases for decoding replies and matching them to requests.
 
-A failed call is rejected if it was definitely not applied, and otherwise uncertain. `outstanding`
-is the number of concurrent calls that a case needs, or that the client supports.
+The cases check the client rules C10 to C23 of docs/protocol.md. The harness runs the client under
+test against fake nodes, whose replies a case can override by setting `harness.handler`.
+
+A failed call is rejected if it was definitely not applied, and otherwise uncertain.
+
+`harness.outstanding` is how many concurrent calls the client supports. A case that is declared with
+`outstanding=2` needs at least two.
 """
 
 import itertools
@@ -29,7 +34,8 @@ from dkv.protocol.frames import PROTOCOL_VERSION
 _LARGE_INT = 2**53 + 1  # The smallest positive integer that a double cannot represent.
 _CONCURRENT_CALLS = 48
 _LARGE_VALUE_TIMEOUT_MS = 10_000
-# This expires before a client that ignores an error would retry for lack of a reply.
+# A client that overlooks an error reply still retries eventually, as if the reply had been lost.
+# This timeout expires before then, so that such a client fails the case.
 _SHORT_TIMEOUT_MS = 1_100
 # Each message is a tuple with one value per frame.
 _MALFORMED_MESSAGES: tuple[tuple[Any, ...], ...] = (
@@ -182,6 +188,7 @@ def unknown_error_codes(harness: Harness) -> None:
     expect_uncertain(harness, harness.call("put", key=b"k", value=b"3"), "a put of unknown outcome")
 
 
+# A well-formed result of a get, with a value that the client must never return.
 _WRONG_RESULTS = ((b"wrong", 9, 9, 1, "app", 0),)
 
 

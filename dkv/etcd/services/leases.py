@@ -23,7 +23,7 @@ from dkv.protocol import ops
 _RENEWAL_BYTES = 12 * KIB
 # The limit of pending renewals per stream while its user has used up half of the memory budget.
 _MAX_RENEWALS_UNDER_PRESSURE = 32
-# A lease ID is 52 bits of Unix microseconds, which last until 2112, followed by these bits.
+# A lease ID is 52 bits of Unix microseconds, which last until 2112, followed by random bits.
 _RANDOM_BITS = 10
 
 
@@ -137,6 +137,7 @@ async def time_to_live(
             keys += row.keys
         if not (token and keys):
             # `remaining_ms` is as of the last log entry, so the true value is always lower.
+            # Subtracting 1 ms therefore rounds an exact number of seconds down as well.
             remaining_s = max(row.remaining_ms - 1, 0) // 1_000
             return pb.LeaseTimeToLiveResponse(
                 header=header, ID=lease, TTL=remaining_s, grantedTTL=row.ttl_ms // 1_000, keys=keys

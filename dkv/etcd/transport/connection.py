@@ -8,7 +8,8 @@ on the behavior of either library.
 A connection counts as unauthenticated until one of its calls has been authenticated.
 
 A `Budget` is one user's allowance of memory and event loop time. The connection's `ResourceAccount`
-counts the bytes that it has charged to that budget.
+counts the bytes that it has charged to that budget. A charge that exceeds the budget can close the
+connection. A connection is stalled while its client does not read its output.
 """
 
 import asyncio
@@ -67,6 +68,8 @@ class Connections:
         # Each user's connections, the least recently used first.
         self._by_user: dict[Budget, OrderedDict[Connection, None]] = defaultdict(OrderedDict)
         self._capacity = capacity
+        # `ETCD_LOGIN_CONNECTIONS` is the reserve for unauthenticated connections. It shrinks in
+        # proportion if the capacity is lower than usual.
         self._authenticated_capacity = (
             capacity * ETCD_MAX_CONNECTIONS // (ETCD_MAX_CONNECTIONS + ETCD_LOGIN_CONNECTIONS)
         )

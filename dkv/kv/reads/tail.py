@@ -50,7 +50,8 @@ class EntrySummary(TypedDict):
     """One item of a `tail` response (see docs/protocol.md).
 
     `proposed` and `received` are Unix times in milliseconds. The durations are measured from
-    `received`, and are None if this node does not know when it received the entry.
+    `received`, and are None if this node does not know when it received the entry. `saved_us` ends
+    when the entry is on disk. `origin` is the proposing node, and `count` the number of operations.
     """
 
     index: int
@@ -189,6 +190,7 @@ class AppliedEntries:
         if info.name.startswith("access_"):
             # An access change affects no key, so a prefix filter must never match it.
             return _OperationInfo(info.name, b"" if prefix else self._describe_access(raw_op))
+        # A "read" is a read-only transaction. The first argument of both is the encoded body.
         if info.name in ("txn", "read"):
             return self._describe_txn(info.name, body=info.key, prefix=prefix)
         return info if len(info.key) <= self._max_key_bytes else info._replace(key=b"")

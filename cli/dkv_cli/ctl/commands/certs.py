@@ -5,6 +5,9 @@ The commands in this module work offline. `revoke` and `prune` are in `certs_rev
 The trust file holds the CA's public key and the server certificates. A bundle is a single file with
 a client's certificate, private key, trust file and endpoints. `--lock` encrypts a private key with
 a passphrase.
+
+dkv's own protocol uses its own certificate format. Only the "etcd port", on which a node serves
+etcd's API, uses X.509.
 """
 
 import sys
@@ -209,7 +212,7 @@ def kubernetes(
                 ca, ca.ensure_authority(new_passphrase=lambda: _prompt_new_passphrase(lock))
             )
             for result in ensure_cluster_certificates(ca, pod_names(name), days):
-                if result.action:
+                if result.action:  # Empty if the certificate is unchanged.
                     _print_issued(ca, result)
             secrets = render_cluster_secrets(directory, name, namespace)
             if etcd and namespace:
@@ -246,7 +249,7 @@ def server(directory: Path, days: int | None) -> None:
     renew --new-key server`.
     """
     with _open_ca(directory) as ca:
-        _print_issued(ca, ca.certify(SERVER, SERVER, days))
+        _print_issued(ca, ca.certify(SERVER, SERVER, days))  # Both its name and its role.
 
 
 @certs.command()
@@ -305,6 +308,7 @@ def client(
         with redirect_stdout(sys.stderr if is_piped else sys.stdout):
             _print_issued(ca, result)
         if bundle:
+            # The target is the set of connection options, which supplies the bundle's endpoints.
             target = click.get_current_context().ensure_object(GlobalOptions).command_line_target()
             target = target._replace(endpoint=endpoints or target.endpoint)
             action = write_bundle(bundle, directory, name, target)

@@ -2,6 +2,9 @@
 
 A certificate's serial number is the time at which it was issued. A revocation covers all of a
 principal's certificates up to a serial number.
+
+A principal is the name of a client, a node or a user of the etcd API. The authority is the
+cluster's CA, identified by its public key. A bundle is one file with all of a client's credentials.
 """
 
 from pathlib import Path
