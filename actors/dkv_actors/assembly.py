@@ -148,6 +148,7 @@ def _assemble(
     identity = ClusterIdentity(
         recovered.seed, limits, cluster_id, hard_state.genesis_checksum, directory
     )
+    # `recovered.start` is the persisted state from which Raft resumes.
     raft = Raft(recovered.start, boot_id, settings.raft, rng)
     consensus = Consensus(raft, identity, peer_list, spec.read_serial, spec.join_config)
     log = Log(
@@ -157,12 +158,13 @@ def _assemble(
         recovered.hard_state,
         recovered.watermark,
         recovered.last,
-        recovered.recent,
+        recovered.recent,  # The positions of the entries after the watermark.
         recovered.config_indexes,
         Counters(),
     )
     # The gaps are the ranges of revisions that a cluster skips when it is restored from a backup.
     state = State(store, limits, cluster_id, gaps=genesis_gaps(recovered.seed))
+    # `settings.policy` configures auto-compaction and the storage quota.
     machine = StateMachine(
         state, stores, settings.name, boot_id, Counters(), settings.policy, spec.sizes
     )
@@ -222,6 +224,7 @@ def lacks_own_entry(log_store: LogStore) -> bool:
         if hard_state is None:
             return True
         config = hard_state.configuration()
+        # `base` is the last entry trimmed from the log. Each checksum depends on the previous one.
         checksum = hard_state.base.checksum
         for entry in log_store.entries(hard_state.base.index + 1, INT_MAX):
             is_member = config.get_disk_id(hard_state.name) == hard_state.disk_id

@@ -14,7 +14,7 @@ from dkv.errors import Misconfigured
 _PRECEDENCE: tuple[ParameterSource | None, ...] = (
     ParameterSource.COMMANDLINE,
     ParameterSource.ENVIRONMENT,
-    ParameterSource.DEFAULT_MAP,
+    ParameterSource.DEFAULT_MAP,  # The values from the .env file.
 )
 GetSource = Callable[[str], ParameterSource | None]
 

@@ -83,6 +83,7 @@ def _verify_bundle(path: Path, cacert: Path | None, now_s: int) -> VerifiedFile:
     if is_encrypted(path):
         bundle.check(now_s)
         return VerifiedFile(bundle.certificate, KeyStatus.ENCRYPTED)
+    # `identity` also loads the secret key, and raises unless it matches the certificate.
     return VerifiedFile(bundle.identity(now_s).certificate, KeyStatus.MATCHES)
 
 

@@ -25,7 +25,7 @@ _LEADER_POLL_INTERVAL_US = 500 * MS
 _FAILOVER_DELAY_US = 500 * MS
 _DRAIN_TIMEOUT_US = 1_000 * MS  # How long a connection waits for replies before it changes nodes.
 _CLOSE_TIMEOUT_US = 500 * MS
-_GRACE_US = 500 * MS
+_GRACE_US = 500 * MS  # How long after their deadline the last replies of a run are still awaited.
 _MAX_REPLY_BYTES = 32 * MIB
 
 
@@ -52,7 +52,7 @@ class Concurrency(NamedTuple):
     Attributes:
         clients: The number of connections.
         outstanding: The number of operations in flight, across all connections.
-        in_session: Whether puts use client sessions.
+        in_session: Whether puts use client sessions, with which nodes deduplicate retries.
     """
 
     clients: int
@@ -291,7 +291,7 @@ class LoadGenerator:
     def _track_leader(self, at_us: int) -> None:
         for probe in self._probes.values():
             probe.read()
-            cluster = probe.members
+            cluster = probe.members  # The response to `request_members`, if one has arrived.
             probe.members = None
             if (
                 cluster
@@ -307,6 +307,7 @@ class LoadGenerator:
 
     def _reroute(self, connection: LoadConnection, at_us: int) -> None:
         """Move a connection to the new leader, or away from a node that is down."""
+        # `connection.target` is the address to move to. Sending pauses until the move is done.
         if connection.target == connection.address:
             preferred = self._preferred_address(connection, at_us)
             if preferred != connection.address:

@@ -25,7 +25,7 @@ class Case(NamedTuple):
     """A test case. It is skipped if the driver lacks a required capability.
 
     Attributes:
-        rule: The id of the rule under test, such as "C10".
+        rule: The id of the rule under test in docs/protocol.md, such as "C10".
         run: The test function.
         node_count: The number of nodes.
         outstanding: How many concurrent calls the driver must support.
@@ -144,6 +144,7 @@ def _describe_error(outcome: Fields) -> str:
 
 
 # -- Fault injection -----------------------------------------------------------------------------
+# A `Handler` returns the replies to an operation, or None to let the fake node serve it normally.
 NO_REPLY: list[FakeReply] = []
 
 
@@ -154,7 +155,11 @@ def drop_reply(harness: Harness, request: ReceivedOp) -> list[FakeReply]:
 
 
 def reject(code: str, applied: str = "no", leader: str = "", **extra: Any) -> list[FakeReply]:
-    """Return a reply that rejects the request. `build_error` describes the arguments."""
+    """Return a reply that rejects the request.
+
+    `applied` says whether the request took effect, `leader` is a hint at the current leader, and
+    `extra` holds further fields of the error.
+    """
     return [FakeReply(errors=(build_error(code, applied, leader, **extra),))]
 
 

@@ -153,6 +153,7 @@ class FakeKeys:
         key = arguments["key"]
         lease = arguments.get("lease") or 0
         stored = self.keys.get(key, _ABSENT)
+        # `expected` makes the write conditional on the key's modification revision.
         if arguments["expected"] not in (None, stored.key_revision):
             raise OperationRejectedError("condition_failed", key_revision=stored.key_revision)
         if lease and lease not in self.leases:
@@ -198,6 +199,7 @@ class FakeKeys:
         return {key: stored for key, stored in last.items() if stored.value is not None}
 
     def _list(self, arguments: dict[str, Any]) -> Any:
+        # A list inside a transaction sees its earlier writes, which belong to the next revision.
         revision = arguments["revision"] or self.revision + bool(self._changes)
         start = arguments["start"]
         if arguments["token"]:
@@ -240,6 +242,7 @@ class FakeKeys:
         limit = min(arguments["limit"], self.max_page_size)
         last = matches[limit].version_id - 1 if len(matches) > limit else max(position, newest)
         cursor = Cursor(_CLUSTER, last)
+        # An event ends with the key's previous version, which this store never reports.
         events = [(c.key, *c.after.fields, c.sub, None) for c in matches[:limit]]
         # The third field is the last revision that the watch has covered completely.
         return events, cursor.pack(), cursor.through, cursor.is_at_revision_end

@@ -52,7 +52,7 @@ class LeasePoller:
     async def run(self, model: ClusterModel) -> None:
         """Keep `model.leases` up to date until cancelled."""
         while True:
-            if model.open_streams:
+            if model.open_streams:  # Each connected browser tab has one event stream.
                 model.leases = await self.poll_once()
             else:
                 self._invalidate()
@@ -106,6 +106,7 @@ class LeasePoller:
         for name in list(self._locks)[:_LOCKS_PER_POLL]:
             del self._locks[name]
             try:
+                # `full` adds metadata, such as the author: the principal that wrote the key.
                 page = await self._kv.page(
                     name + b"/", limit=MAX_CONTENDER_KEYS, keys_only=True, full=True
                 )

@@ -59,6 +59,7 @@ async def poll_cluster(
         )
 
     async with node_set, asyncio.TaskGroup() as tasks:
+        # `follow` runs one `poll_node` task per node, and tracks membership changes.
         tasks.create_task(node_set.follow(poll_node, on_members_refreshed))
         tasks.create_task(LeasePoller(client).run(model))
         tasks.create_task(poll_access(model, client))
@@ -73,7 +74,7 @@ async def _poll_status(
     previous_sample = None
     while True:
         try:
-            status = await kv.status(endpoint=0)
+            status = await kv.status(endpoint=0)  # The index of this client's only endpoint.
         except Denied as error:
             model.mark_certificate_rejected(node, str(error), now_ms())
         except RequestError as error:
@@ -83,6 +84,8 @@ async def _poll_status(
             node.update_from_status(status, compute_rates(previous_sample, sample))
             previous_sample = sample
             model.mark_up(node, now_ms())
+            # Keep this working address, because the one that the node advertises may be unreachable
+            # from here.
             node_set.prefer_endpoint(node.address, node.name)
         await asyncio.sleep(_STATUS_INTERVAL_S)
 

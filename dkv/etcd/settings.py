@@ -2,7 +2,8 @@
 
 The etcd port is the child process that serves etcd's API as a client of its dkv node.
 
-The settings include secret keys, and other programs can read a process's arguments and environment.
+Standard input is used because the settings include secret keys, which other programs could read
+from the process's arguments or environment.
 """
 
 import json

@@ -12,7 +12,8 @@ The tombstones of the compacted revision itself are kept, because a watch may st
 revision. Each round therefore rescans the last revision of the previous round.
 
 A version is one put or delete of a key, and its id combines its revision and sub-revision.
-`Version.version` counts the puts since the key was created, as in etcd.
+`Version.version` counts the puts since the key was created, as in etcd. `State.compacted_id` is the
+highest id in the compacted revision, and subtracting MAX_SUB_REVISIONS goes back one revision.
 """
 
 from collections.abc import Generator, Iterator
@@ -43,7 +44,7 @@ class _Garbage(NamedTuple):
 
 
 def is_compaction_due(state: State) -> bool:
-    """Return whether `compact` has work to do."""
+    """Return whether there are versions to purge, or fragments of the store to merge."""
     return state.purged_id < state.compacted_id or state.store.needs_merge
 
 
@@ -64,7 +65,8 @@ def compact(state: State, drops_per_step: int = STEP_SIZES.compaction_drops) -> 
 
     Args:
         state: The replica's state.
-        drops_per_step: The maximum number of `Store.drop` calls per step.
+        drops_per_step: The maximum number of `Store.drop` calls per step. Each call deletes
+            versions that are stored together on disk.
 
     Yields:
         The number of versions that each step deleted.

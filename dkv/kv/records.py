@@ -64,7 +64,7 @@ class Records:
         return self._packed.get(record_id, b"")
 
     def checksum(self) -> int:
-        """Return the sum of all record checksums, which also reveals a missing record."""
+        """Return the 64-bit sum of all record checksums, which also reveals a missing record."""
         self._pack_dirty()
         return self._checksum_sum & SUM_MASK
 

@@ -57,14 +57,17 @@ class HashResult(Result):
 
 
 class PageResult(Result):
-    """One page of `history`, `leases` or `space`."""
+    """One page from the operation `history`, `leases` or `space` (storage use by prefix)."""
 
     rows: Sequence[object]
     token: bytes
 
 
 class ListItem(Result):
-    """A listed key. The fields are as in `Version`, but `value` is None in a keys-only list."""
+    """A listed key. `value` is None in a keys-only list.
+
+    `revision`, `created` and `version` are etcd's mod_revision, create_revision and version.
+    """
 
     key: bytes
     value: bytes | None
@@ -76,8 +79,8 @@ class ListItem(Result):
 class FullListItem(ListItem):
     """A listed key with all its metadata. It is used on request, and for every leased key."""
 
-    author: str
-    wall_ms: int
+    author: str  # The principal that last wrote the key.
+    wall_ms: int  # The Unix time of that write.
     lease: int
 
 

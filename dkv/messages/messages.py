@@ -17,6 +17,8 @@ Terms used throughout:
 - A disk id is the random id of a data directory, and a boot id that of one run of a node.
 - Cluster time is a monotonic clock that leaders record in log entries. Leases expire by it.
 - The feature level is the newest set of features that all members support (`dkv.release`).
+  BOOTSTRAP_LEVEL, the lowest, means that the level is unknown or the cluster is not bootstrapped.
+- state.db is the state machine's SQLite database.
 - "Packed" means encoded with msgpack.
 - An index, term or disk id of 0 means "none".
 """
@@ -211,7 +213,8 @@ class Propose(PeerMessage, frozen=True, tag=120):
 class ReadIndex(PeerMessage, frozen=True, tag=121):
     """Request the index that must be applied before a batch of linearizable reads runs (§6.4).
 
-    A forwarding voter sets `term`, which counts as its confirmation of the leader for these reads.
+    A voter that forwards the request sets `term` to its current term. The leader counts that like
+    a heartbeat response toward the quorum that must confirm its leadership for these reads.
     """
 
     batch: Uint
@@ -307,7 +310,8 @@ class Persist(LocalMessage, frozen=True):
         commit_index: Lets the log actor advance the watermark.
         send_after_sync: Votes, vote requests and acknowledgements. They promise durability, so
             only the log actor sends them, after the fsync.
-        acknowledged: Set when changed, and stored with the next write of the watermark.
+        acknowledged: The members' `DiskAck`s if they have changed, and otherwise empty. They are
+            stored with the next write of the watermark.
     """
 
     sequence: int
@@ -742,7 +746,8 @@ class Envelope(Struct, frozen=True, array_like=True, forbid_unknown_fields=True)
         boot_id: The sender's boot id.
         to_disk_id: The receiver's disk id, or 0 if unknown.
         to_boot_id: The receiver's boot id, or 0 if unknown. A response uses the request's boot id.
-        bootstrap_checksum: The checksum of the sender's INITIAL_CONFIG entry, or NO_CHECKSUM.
+        bootstrap_checksum: The checksum of the entry with the cluster's first Raft configuration,
+            or NO_CHECKSUM if the sender has none.
     """
 
     cluster_id: bytes

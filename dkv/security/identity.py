@@ -111,6 +111,7 @@ def load_node_certificates(
             errors.append(str(error))
             continue
         previous = certificates.get(certificate.name)
+        # A certificate's serial is the time at which it was issued.
         is_newer = previous is None or certificate.serial > previous.serial
         if certificate.role == "node" and is_newer:
             certificates[certificate.name] = certificate

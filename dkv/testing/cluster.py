@@ -33,8 +33,8 @@ from dkv.testing.certificates import build_grants
 from dkv.testing.node import MemoryNode, ReplyFrame
 
 AnyClient = TypeVar("AnyClient", Client, AsyncClient)
-# The longest that the server thread sleeps. Replies that a test's call of a cluster method produces
-# wait for the thread's next wakeup.
+# The longest that the server thread sleeps. Methods such as `advance` can produce replies, but do
+# not wake the thread that sends them.
 _POLL_MS = 5
 # A connection id is the index of a listening socket in this many bytes, then ZeroMQ's routing id.
 _LISTENER_INDEX_BYTES = 4
@@ -106,8 +106,8 @@ class MemoryCluster:
                 passed but neither has a prefix, the name loses all its grants.
             timeout: As for `Client`.
             consistency: As for `Client`.
-            pin: As for `Client`.
-            pipeline: As for `Client`.
+            pin: Whether to use only the given endpoint, without discovering members.
+            pipeline: Whether concurrent calls may share a message.
 
         Returns:
             A client that is closed together with the cluster.
@@ -189,6 +189,7 @@ class MemoryCluster:
                 tasks[0].get_loop().call_soon_threadsafe(lease._mark_lost, "it has expired")
         for client in list(self._clients):
             if isinstance(client, Client):
+                # These are the background threads whose event loops renew the client's leases.
                 for background in client._backgrounds:
                     # A round trip through the event loop waits for the callbacks above.
                     background.run_cleanup(partial(asyncio.sleep, 0))

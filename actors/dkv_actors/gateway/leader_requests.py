@@ -58,14 +58,15 @@ class LeaderRequests:
 
     def add(self, request: PendingRequest) -> None:
         """Send a request to the leader, through this node's consensus actor."""
-        self._tracker.open(request)
+        self._tracker.open(request)  # The request counts as in flight until it is closed.
         try:
             payload = self._pack_admin_request(request)
         except InvalidRequestError as error:
             self._replies.fail(request, error.code, error.message)
             return
-        # A batch with a finite retry time is resent when the leader changes. That is safe only for
-        # read-only requests, because the old leader may have applied a change.
+        # The tracker matches responses to numbered batches, here of one request each. When the
+        # leader changes, it resends every batch whose retry time is not NEVER_US. That is safe only
+        # for read-only requests, because the old leader may have applied a change.
         retry_us = NEVER_US if request.kind.is_mutation else request.deadline_us
         number = self._tracker.add_batch(self, [request], retry_us)
         request.attempts += 1
@@ -110,7 +111,7 @@ class LeaderRequests:
             self._replies.fail(
                 request, Code.TIMEOUT, "the leader's answer cannot be read", "unknown"
             )
-        elif msg.applied != "no":
+        elif msg.applied != "no":  # The change may have taken effect despite the error.
             self._replies.fail(request, code, message, "unknown")
         elif code in _RETRYABLE_CODES:
             self.handle_rejection(batch, code, message)

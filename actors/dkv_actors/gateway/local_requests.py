@@ -33,7 +33,8 @@ from dkv_actors.gateway.pending import PendingRequest, Rejection, RequestTracker
 from dkv_actors.gateway.replies import SLOW_CLIENT_MESSAGE, ReplySender
 from dkv_actors.unsent import UnsentResponses
 
-# These status fields reveal information about all keys, so restricted principals must not see them.
+# These fields of the state machine's status ("machine") reveal information about all keys. They are
+# hidden from restricted principals, which may access only the keys that they have been granted.
 _REDACTED_FIELDS = {"state_hash": None, "keys": None}
 
 
@@ -92,7 +93,8 @@ class LocalRequests:
         principal = request.principal
         match request.op:
             case ops.Status():
-                # Keeping the request open limits how many statuses one message can request.
+                # An open request counts toward the client's limit of requests in flight, which
+                # bounds how many statuses one message can request.
                 self._tracker.open(request)
                 self._status_requests.append(request)
             case ops.Tail():
@@ -153,6 +155,7 @@ class LocalRequests:
         )
         latest_reply_us = request.deadline_us - WATCH_MARGIN_MS * MS
         wait_until_us = min(self._context.now.us + op.wait_ms * MS, latest_reply_us)
+        # This error is reported if the request's deadline passes.
         request.rejection = Rejection(Code.TIMEOUT, "this node is too busy")
         self._tracker.open(request)
         self._tail_polls[request] = _TailPoll(query, wait_until_us)
@@ -160,6 +163,7 @@ class LocalRequests:
     def _check_tails(self) -> None:
         self.due_us = NEVER_US
         awaited_indexes = []
+        # `fail_expired` returns the requests that have not expired.
         for request in self._replies.fail_expired(list(self._tail_polls)):
             poll = self._tail_polls[request]
             after = poll.query.after
@@ -227,6 +231,7 @@ class LocalRequests:
         redacted_response = pack_response(0, (redacted_status,))
         for request in self._status_requests:
             is_restricted = self._admission.access.is_restricted(request.principal.caller)
+            # While this node is catching up, its access rules may lack a recent restriction.
             may_see_all = self._admission.is_access_current and not is_restricted
             self._replies.complete(request, full_response if may_see_all else redacted_response)
         self._status_requests.clear()
@@ -254,8 +259,8 @@ class LocalRequests:
         members = self._list_current_members()
         return {
             "authority": self._seed.authority,  # The CA's public key.
-            "token": self._seed.token,
-            "names": list(self._seed.names),
+            "token": self._seed.token,  # The initial cluster token.
+            "names": list(self._seed.names),  # The initial members.
             # These two fields identify the restore, if the cluster was restored from a backup.
             "salt": self._seed.salt,
             "backup": self._seed.backup,

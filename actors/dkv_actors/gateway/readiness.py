@@ -73,12 +73,13 @@ class ReadinessProbe:
                 client=b"",
                 deadline_us=context.now.us + _READ_TTL_US,
                 ops=_PACKED_GET,
-                caller=NO_CERTIFICATE,
+                caller=NO_CERTIFICATE,  # The identity of insecure mode, which has the admin role.
             )
             context.outbox.append(
                 (Local.STATE_MACHINE, Read(batch=msg.batch, index=msg.index, reads=(read,)))
             )
         elif isinstance(msg, Refused):
+            # `RULES` holds the standard message for each error code.
             self.result = self.result._replace(error=RULES[parse_leader_code(msg.code)].message)
         elif msg.responses:  # A read that has timed out has no responses.
             self.result = self.result._replace(error="")

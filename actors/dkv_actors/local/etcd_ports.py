@@ -154,6 +154,7 @@ class LocalEtcd:
 
 
 def _check_free(address: Address) -> None:
+    # `listen` raises if the port is taken. The last two arguments are for its error message.
     listen(address, CHILD_NAME, "--etcd-port").close()
 
 

@@ -29,8 +29,8 @@ LEVELS = {
 }
 
 _RATE_LIMIT_INTERVAL_S = 1.0
-# The latest line about the leader must always be current. Audit lines and the output of the child
-# process for the etcd API are already rate-limited at their source.
+# Dropping a "leader" line would leave a former leader as the last one logged. Audit lines ("denied"
+# and "admin") and the output of the child process for the etcd API are rate-limited at the source.
 _UNLIMITED_REASONS = ("leader", "denied", "admin", "etcd")
 
 _logger = logging.getLogger("dkv_actors")

@@ -33,8 +33,8 @@ class Quota:
             return
         limit = self.size - self.size // _HYSTERESIS_DIVISOR if self.is_reached else self.size
         used_bytes = state.store.sizes()["live_bytes"]
-        # Pinned tombstones cannot be purged until there is a newer revision. They must not count,
-        # or a store without any keys left could stay full forever.
+        # Compaction keeps ("pins") the tombstones of the current revision. They must not count: a
+        # full store rejects puts, so with no key left to delete, it would never get a new revision.
         is_reached = used_bytes >= limit and used_bytes - pinned_tombstone_bytes(state) >= limit
         if is_reached != self.is_reached:
             self.is_reached = is_reached

@@ -10,6 +10,7 @@ poll is identified by the batch number that the gateway has given it.
 A job is a generator that `JobRunner` advances in short steps. Each step charges its estimated
 duration in microseconds to `State.budget`, which limits the work per turn (one call of the actor's
 `handle`). Positions in the history are version ids, which combine revision and sub-revision.
+A job yields None to continue as soon as possible, or the time until which it wants to sleep.
 """
 
 from bisect import bisect_right
@@ -36,6 +37,7 @@ from dkv_actors.state_machine.job_runner import Job, JobRunner
 # The cost of a response, including the client's next poll. If a turn produced more responses than
 # the gateway can send, the follow-up polls would pile up in front of write requests.
 _RESPONSE_US = 200
+# How many bytes can be read, and how many keys compared, per microsecond of the budget.
 _BYTES_PER_US = 32
 _COMPARISONS_PER_US = 8
 # At least this many recent changes are buffered, which is enough for the largest revision.
@@ -43,7 +45,8 @@ _MIN_RECENT_CHANGES = MAX_SUB_REVISIONS
 # In memory, a cached segment of the history is about as large as one response.
 _SEGMENT_BYTES = WATCH_RESPONSE_BYTES // 4
 _MAX_CACHED_SEGMENTS = 16
-# An unsynced poll may overrun its wait by this much, or a short poll could never catch up.
+# An unsynced poll may overrun its wait by this much, or a poll with a short wait could never catch
+# up. WATCH_MARGIN_MS is the part of a request's timeout that is reserved for sending the response.
 _CATCH_UP_GRACE_US = WATCH_MARGIN_MS * MS // 2
 _BATCH_BITS = 64
 _OVERLOADED_MESSAGE = "this node has more events to tell than it could within the request's time"
@@ -53,6 +56,7 @@ class _Poll(WatchPoll):
     """An authorized poll with its scheduling state.
 
     Attributes:
+        position: The version id up to which the poll has seen all changes (inherited).
         wait_until_us: When to respond even if there are no events.
         deadline_us: When the client stops waiting for the response.
         wake_range: The keys whose changes make the poll unsynced. It contains the watched range.
@@ -358,7 +362,8 @@ class Watches:
             for change in changes
             if start <= change.key and (not end or change.key < end)
         ]
-        # A buffered change is delivered even after a compaction, unless it may have been purged.
+        # A compacted change can be delivered as long as its version is still in the store. Versions
+        # up to `purging_id` may already have been deleted.
         if ids and ids[0] <= state.purging_id and poll.is_compacted(state, ids[0]):
             raise poll.compacted_error(state)
         return ids, through_id

@@ -11,6 +11,9 @@ slot is always intact. A slot consists of:
     header digest
     acknowledgements  a count, then each member's data directory id and acknowledged index
     digest            covers the header and the acknowledgements
+
+The slot with the higher sequence number is the newer one. The entry is one that the log must reach.
+The acknowledgements reveal a member whose data directory was replaced by an older copy.
 """
 
 import os

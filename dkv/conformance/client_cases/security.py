@@ -1,5 +1,7 @@
 """Conformance cases for authentication (rules C30 to C39) and shutdown (C80 and C81).
 
+The rules are specified in docs/protocol.md.
+
 A client verifies the server against its trust file, which holds the CA and the server certificates.
 It then authenticates by sending its certificate in a `present` operation. A bundle is a single file
 with all of a client's credentials and endpoints.
@@ -248,6 +250,7 @@ def bundle_endpoints_are_the_default(harness: Harness) -> None:
 def exits_while_cluster_is_down(harness: Harness) -> None:
     """Check that undeliverable messages do not prevent the client from exiting."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put")
+    # Ignore the first 9 gets, so that retries get no reply either.
     harness.handler = on_first("get", 9, lambda _request: NO_REPLY)
     call_id = harness.call("get", key=b"k", timeout_ms=600)
     harness.wait_for(lambda: bool(harness.received("get")), 2.0)

@@ -49,7 +49,7 @@ PUBLIC_METHODS = frozenset(("Auth.Authenticate", "Auth.AuthStatus", "Cluster.Mem
 _LONG_LIVED_METHODS = frozenset(
     ("Watch.Watch", "Lease.LeaseKeepAlive", "Lock.Lock", "Election.Campaign", "Election.Observe")
 )
-_UPGRADED = "etcdserver: dkv: the cluster was upgraded; log in again"
+_UPGRADED_MESSAGE = "etcdserver: dkv: the cluster was upgraded; log in again"
 _LONG_POLL_S = 20
 _RETRY_S = 0.2
 _READ_TIMEOUT_S = 1.5  # Clients must learn within two seconds that there is no leader.
@@ -92,6 +92,7 @@ class Authenticator:
         self._refresh_lock = asyncio.Lock()
         # A refresh that has not contacted the node yet, so new callers can still share it.
         self._pending_refresh: asyncio.Task[None] | None = None
+        # Unlike the users' token keys, `settings.token_key` is the MAC key of legacy tokens.
         self._tokens = Tokens(bytes.fromhex(node.settings.token_key))
         self._passwords = PasswordChecker()
         self._clients = UserClients(node.kv)
@@ -113,7 +114,10 @@ class Authenticator:
         return self._is_secured
 
     async def log_in(self, name: str, password: str, host: str, attempts: int = 0) -> str:
-        """Check a password, and return a token. See `Login` for `host` and `attempts`.
+        """Check a password, and return a token.
+
+        `host` is the client's IP address, and `attempts` counts the failed or pending logins on its
+        connection. They determine the login's position in the queue of password checks.
 
         Raises:
             EtcdError: The login was rejected.
@@ -161,7 +165,7 @@ class Authenticator:
         return self._tokens.issue(user, key, self._clock())
 
     def _uses_legacy_tokens(self) -> bool:
-        # A rise of the feature level does not reload the users, but it shows in the cluster info.
+        # `_feature_level` is updated only along with the users, so the cluster info may be newer.
         level: int = self._node.cluster_info.get("level", 0)
         return max(self._feature_level, level) < FEATURE_LEVEL_4
 
@@ -200,6 +204,7 @@ class Authenticator:
             if method not in _LONG_LIVED_METHODS:
                 yield credential.name, kv
                 return
+            # `_abort_invalid_calls` aborts the call by making this timeout expire early.
             deadline = asyncio.timeout(credential.expiry_s - self._clock() if not token else None)
             try:
                 async with deadline:
@@ -210,7 +215,7 @@ class Authenticator:
                     raise
                 if credential.is_legacy_token and not self._uses_legacy_tokens():
                     # Go's client logs in again and resumes its streams only after this status.
-                    raise EtcdError(UNAVAILABLE, _UPGRADED) from None
+                    raise EtcdError(UNAVAILABLE, _UPGRADED_MESSAGE) from None
                 raise (_invalid_token() if token else permission_denied()) from None
             finally:
                 self._long_lived_calls.pop(deadline, None)

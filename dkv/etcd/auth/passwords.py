@@ -141,8 +141,9 @@ class PasswordChecker:
                 result = _pick_next_job(jobs)
                 self._running += 1
                 check = result.get_loop().run_in_executor(self._threads, jobs.pop(result).check)
-                # The event loop queues callbacks by the user in their context. An empty context
-                # bypasses those queues, so that the next job does not wait for this caller.
+                # For fairness, the event loop has one queue of callbacks per user, selected by a
+                # context variable (`dkv.etcd.scheduler`). An empty context bypasses those queues,
+                # so that the next job does not wait behind this caller's other work.
                 check.add_done_callback(partial(self._finish, result), context=Context())
 
     def _finish(self, result: asyncio.Future[Any], check: asyncio.Future[Any]) -> None:
@@ -185,8 +186,9 @@ def _derive_signing_key(
 ) -> SigningKey | None:
     """Run argon2id with a second salt, so that the stored hash reveals nothing about the key.
 
-    The cost parameters are those of the hash, so guessing is no cheaper. Once the token key is
-    stored, comparing it replaces the hash check, so only the first login runs argon2id twice.
+    `user.password` is that hash, and `token_key` is the public half of the signing key. Both use
+    the same cost parameters, so guessing the password from either is equally expensive. Once
+    `token_key` is stored, a matching key proves the password, so the hash check is skipped.
     """
     if token_key is None and not _verify(password_bytes, user.password):
         return None

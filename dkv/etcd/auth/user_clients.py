@@ -79,8 +79,9 @@ class UserClients:
             if not entry.active_calls:
                 self._close(key)
                 return
-        # Spare slots are only for a user's first client, so that a user with many certificates
-        # cannot lock out other users. Admins get further slots, so that they can always connect.
+        # All clients are busy, so the pool may exceed its limit by a few spare slots. These are
+        # only for a user's first client, so that a user with many certificates cannot lock out
+        # other users. Admins get further slots, so that they can always connect.
         has_client = any(key.name == name for key in self._entries)
         spare_slots = ETCD_SPARE_CLIENTS * (2 if is_admin else 1)
         if has_client or len(self._entries) >= ETCD_MAX_USER_CLIENTS + spare_slots:

@@ -1,5 +1,7 @@
 """etcd's Cluster service: the member list, with the URL of each member's etcd port.
 
+A member's etcd port is where it serves etcd's API. Its client address is for dkv's own protocol.
+
 Patroni and other clients replace their endpoints with this list. It is therefore better to omit a
 member's URL than to return a URL that leads to another member, or to the client's own machine.
 """
@@ -27,7 +29,7 @@ async def member_list(call: Call, _request: pb.MemberListRequest) -> pb.MemberLi
     roles = {member["name"]: member["role"] for member in await fetch_members_from_leader(call)}
     members = (await call.request("members")).result["members"]
     urls = client_urls(call.node.settings, members, scheme, call.authority)
-    response = pb.MemberListResponse(header=call.header(0))
+    response = pb.MemberListResponse(header=call.header(revision=0))
     for member in members:
         name = member["name"]
         peer_address = member["peer_address"]
@@ -76,6 +78,8 @@ def client_urls(
         is_usable = bool(host) and not (is_remote and _is_loopback(host))
         address = Address(host, listen.port)
         if name != settings.node:
+            # Members on one host cannot share a port number, so their ports are unknown. If this
+            # node listens only on loopback, members on other hosts presumably do too.
             is_usable &= members_per_host[host] == 1 and (
                 _is_loopback(host) or not _is_loopback(listen.host)
             )

@@ -19,7 +19,8 @@ from dkv.limits import (
 )
 
 # This process reaches its node through a pool of dkv clients, one per user credential, with spare
-# slots for new users and for admins. These descriptors are for that pool and for closing sockets.
+# slots for new users and for admins. File descriptors are reserved for that pool, and for sockets
+# that are still being closed.
 _RESERVED_FILES = 10 * (ETCD_MAX_USER_CLIENTS + 2 * ETCD_SPARE_CLIENTS) + 256
 # At the connection limit, each new connection displaces an unauthenticated one. Accepting then
 # slows down, so that a new client has this long to log in.

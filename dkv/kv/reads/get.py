@@ -39,11 +39,14 @@ def get(state: State, ops: Sequence[Get], caller: Caller, limit_us: int) -> tupl
     errors: list[OperationFailure] = []
     for op in ops:
         if denial := state.access.check(caller, op):
+            # Only the first errors get a message, which bounds the size of the response.
             message = denial.message() if len(errors) < MAX_DETAILED_ERRORS else ""
             errors.append(OperationFailure(len(results), Code.DENIED, message=message))
             budget.charge(_DENIAL_US + len(message) // 4)
             result = _NO_RESULT
         else:
+            # `latest` encodes the id of the key's newest version and whether the key exists. It
+            # changes with every write to the key, which invalidates the cached result.
             latest = state.key_index.get(op.key)
             result = state.get_cache.get(op.key, latest) or _load_result(state, op.key, latest)
         results.append(result)

@@ -103,6 +103,7 @@ def read_page(state: State, op: ops.List, snapshot_id: int, remaining_bytes: int
         if len(items) >= op.limit or remaining_bytes <= 0:
             next_token = _pack_token(snapshot_id, key, state.incarnation.nonce)
             break
+        # `created` and `put_count` are etcd's create_revision and version.
         version_id, created, put_count = unpack_latest(state.key_index.get(key))
         is_leased = key in state.leased_keys.lease_by_key
         # Walk back to the visible version. Versions are immutable, so writes cannot interfere.
@@ -179,7 +180,7 @@ def _begin_step(state: State, snapshot_id: int) -> int:
 
 
 def _candidate_keys(state: State, start: bytes, end: bytes, snapshot_id: int) -> Iterator[bytes]:
-    """Iterate like `Keys.between`, but allow the state to change during the iteration."""
+    """Yield the keys in a range that may exist at the snapshot. The state may change meanwhile."""
     while True:
         # Each seek may scan the deletions that happened after the snapshot.
         deletion_ids = state.keys.deletions.ids

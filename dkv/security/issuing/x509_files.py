@@ -41,10 +41,11 @@ _PEM = serialization.Encoding.PEM
 
 
 class X509Issuer:
-    """Manages the X.509 files in an open CA directory.
+    """Manages the X.509 files in the directory that holds the CA's key and certificates.
 
     The public methods return status lines for display, and raise `CertificateError` on failure.
-    Their `days` argument is the lifetime, as for `CertificateDirectory.certify`.
+    Their `days` argument is the lifetime. None keeps the lifetime of the previous certificate, or
+    uses the default if there is none.
 
     Attributes:
         is_changed: Whether any file has been written.
