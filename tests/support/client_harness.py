@@ -51,6 +51,7 @@ class ClientHarness:
     """A `RetryEngine` with a fake transport.
 
     The harness responds to the engine's `members` requests by itself, unless `silent` is set.
+    `pipeline` lets several calls share a message. An endpoint is an index into `NODES`.
     """
 
     def __init__(
@@ -103,6 +104,7 @@ class ClientHarness:
         self._flush_if_ready()
 
     def _flush_if_ready(self) -> None:
+        # `retries.ready` holds the calls that are waiting to be sent.
         while not self.defer_flush and self.retries.ready:
             self.retries.flush()
             requests = self._members_requests

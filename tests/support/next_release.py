@@ -4,8 +4,8 @@ It is the current source plus two features that require the next feature level: 
 `put_new`, which sets a key only if it is absent, and the argument `before` of `delete`, which
 deletes a key only if its revision is lower.
 
-`write` produces the patches for real nodes. `assemble` builds the actors for the simulator, where
-both releases run in one process.
+`write` produces the patches for real nodes. `assemble` builds a node's components for the
+simulator, where both releases run in one process.
 
 The feature level is dkv's equivalent of etcd's cluster version.
 """

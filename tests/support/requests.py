@@ -17,6 +17,7 @@ def txn(
 
 
 def leased_put(key: bytes, lease: int) -> RawOp:
+    # None means that the put is not conditional on the key's revision.
     return "put", key, b"v", None, lease
 
 

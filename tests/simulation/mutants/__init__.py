@@ -113,7 +113,7 @@ def _find_setters(edit: Edit, original: Any) -> list[Callable[[Any], None]]:
     setters: list[Callable[[Any], None]] = [
         lambda function, owner=owner: setattr(owner, edit.name, function) for owner in owners
     ]
-    pairs = [pair for pair, handler in HANDLERS.items() if handler is original]
+    handler_keys = [key for key, handler in HANDLERS.items() if handler is original]
     return setters + [
-        lambda function, pair=pair: HANDLERS.__setitem__(pair, function) for pair in pairs
+        lambda function, key=key: HANDLERS.__setitem__(key, function) for key in handler_keys
     ]

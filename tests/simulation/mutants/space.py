@@ -23,7 +23,8 @@ SPACE = (
                 log_retention,
                 "trim",
                 "(retention.bytes, durable_index)",
-                # `retention.tail` is the number of recent entries that the log normally keeps.
+                # The log may be trimmed up to `durable_index`, which the state machine has on disk.
+                # The mutant always spares a fixed number (`retention.tail`) of entries before that.
                 "(retention.bytes, durable_index - retention.tail)",
             ),
         ),
@@ -36,7 +37,9 @@ SPACE = (
             Edit(
                 turn,
                 "finish",
-                # WINDOW_BYTES limits the entries that are cached in memory.
+                # WINDOW_BYTES limits the entries that are cached in memory. Eviction may go up to
+                # `ready_index`, the last committed and persisted entry. The mutant stops at
+                # `dispatched_index`, the last entry that was sent to the state machine.
                 "WINDOW_BYTES, ready_index",
                 "WINDOW_BYTES, raft.state_machine.dispatched_index",
             ),
@@ -63,7 +66,7 @@ SPACE = (
             Edit(
                 proposals,
                 "rejection_reason",
-                # `raft.tail` is the node's in-memory view of its Raft log.
+                # The backlog should extend to the last index of the Raft log.
                 "raft.tail.last.index",
                 "raft.state_machine.dispatched_index",
             ),
@@ -86,6 +89,7 @@ SPACE = (
         "overload_rejects_renewals",
         "An overloaded leader rejects lease renewals at the same threshold as puts.",
         test_overload.slow_leader_refuses_puts,
+        # Renewals need no disk space, so they are normally accepted up to twice the backlog limit.
         (Edit(proposals, "rejection_reason", "(1 if needs_space else 2)", "1"),),
     ),
     Mutant(
@@ -93,6 +97,7 @@ SPACE = (
         "Partly compacted rows are rewritten in place, so SQLite never frees their pages.",
         test_space.space_follows_live_data,
         (
+            # A chunk is an SQLite row that holds several key versions.
             Edit(SqliteStateStore, "drop", "self._merge_candidates.add(chunk_id)", "pass"),
             Edit(
                 StateWriter,

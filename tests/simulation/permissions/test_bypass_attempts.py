@@ -4,7 +4,8 @@
 has no grants, and is therefore not restricted to any prefix.
 
 The operation "read" is a read-only transaction, "space" reports disk usage by key prefix, and
-"access" lists the access rules. `world` is a simulated cluster that runs in virtual time.
+"access" lists the access rules. `world` is a simulated cluster that runs in virtual time. Its
+`execute_all` runs operations that must succeed, by default as the admin `ROOT`.
 """
 
 from typing import Any
@@ -243,6 +244,7 @@ def test_token_of_another_keys_history_is_rejected(world: AuthenticatedWorld) ->
 
 
 def test_forged_cursor_cannot_escape_range(world: AuthenticatedWorld) -> None:
+    # A cursor is the position from which a watch resumes. Rewind it to just before revision 1.
     cursor = parse_watch(world.call_as(BANK, ("watch", b"secret/", b"secret0"))).cursor
     forged_token = read_cursor(cursor)._replace(version_id=MAX_SUB_REVISIONS - 1).pack()
     outcome = world.call_as(
@@ -335,7 +337,7 @@ def test_cached_response_is_denied_to_revoked_key(world: AuthenticatedWorld) -> 
     op = ("add", b"web/n", 7)
     header = execute_in_session(world, op)
     revocation = world.send_as(ROOT, "n1", REVOKE_WEB)
-    # The retry passes the gateway before the revocation is applied.
+    # The retry passes the node's initial permission check before the revocation is applied.
     retry = world.send_as(WEB, "n1", op, **header)
     assert world.wait_for_outcome(revocation).ok
     assert world.wait_for_outcome(retry).code == "denied"

@@ -30,10 +30,11 @@ class Workload:
     def __init__(self, seed: int) -> None:
         # The label in the seed is arbitrary, but changing it would alter every recorded run.
         self._rng = Random(f"rights {seed}")
+        # Keep only 2 to 4 Raft log entries, so that a lagging node needs a snapshot.
         self._world = AuthenticatedWorld(seed, retention=LogRetention(tail=2, entries=4, step=1))
         self._checker = PermissionChecker(self._world)
         self._generator = RequestGenerator(self._rng, self._checker.model)
-        self._serial = 1_000
+        self._serial = 1_000  # The serial number of the latest certificate.
         self._clients = [self._issue_identity(name) for name in _NAMES]
         self._sessions: dict[str, int] = {}  # By principal name.
         self._session_messages: list[Message] = []
@@ -53,6 +54,7 @@ class Workload:
             for name in rng.sample(_NAMES, 3)
             for prefix, write in zip(rng.sample(PREFIXES, 2), (True, False), strict=True)
         ]
+        # "grant" creates lease 6, whereas `grants` give permissions. ROOT is an admin.
         self._send(Message(ROOT, (("grant", 6, 60_000), *puts, *grants)))
         fault_steps = rng.sample(range(_MESSAGE_COUNT), 2)
         for number in range(_MESSAGE_COUNT):
@@ -73,6 +75,8 @@ class Workload:
 
     def _is_settled(self) -> bool:
         world = self._world
+        # The highest log index that any node has applied. `node.actors` is None while a node is
+        # down.
         last = max(self._world.invariants.applied)
         return all(
             node.actors and node.state.applied_index == last for node in world.nodes.values()

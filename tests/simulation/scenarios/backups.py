@@ -39,6 +39,7 @@ def take_backup(
     """
     file = io.BytesIO()
     parts = []
+    # Each response has some key versions, and the position `after` which the next part starts.
     versions, after, metadata = world.call(
         choose_node(0), "snapshot", serializable=serializable
     ).result

@@ -12,8 +12,9 @@ from tests.support.next_release import NEXT
 from tests.support.simulator.plans import update_plan
 from tests.support.simulator.world import HeldFrame, World
 
-SHORT_LOG = LogRetention(tail=4, entries=8, step=4)  # Lagging members need snapshots.
-PUT_NEW = ("put_new", b"new", b"v")  # Only the next release has this operation.
+# Keep only about 4 to 8 Raft log entries, so that lagging members need snapshots.
+SHORT_LOG = LogRetention(tail=4, entries=8, step=4)
+PUT_NEW = ("put_new", b"new", b"v")  # Only `NEXT`, a made-up future release, has this operation.
 
 
 def put_values(world: World, node: str, count: int) -> None:
@@ -71,7 +72,10 @@ def get_exit_code(world: World, name: str) -> ExitCode | None:
 
 
 def replace_disk(world: World, leader: str, wiped: str, certificate: int = 0) -> None:
-    """Wipe and remove a member, and let it rejoin with a new disk and the given certificate."""
+    """Wipe and remove a member, and let it rejoin with a new disk.
+
+    A nonzero `certificate` selects a later certificate, and thus a new key, for the member.
+    """
     world.wipe(wiped)
     assert not isinstance(world.call_admin(leader, "member_remove", name=wiped), Code)
     assert not isinstance(world.call_admin(leader, "member_add", name=wiped), Code)

@@ -67,7 +67,7 @@ def test_wiped_node_cannot_form_majority_that_loses_acknowledged_write(seed: int
     assert "DiskReplaced" in message
     assert f"/data/{wiped}" in message
     assert "Put the old data directory back" in message
-    # That advice is only safe before the bootstrap has completed.
+    # Emptying all directories would be safe only before the bootstrap has completed.
     assert "empty all data directories" not in message
     world.run(10 * SECOND)
     assert world.invariants.leaders == terms
@@ -101,7 +101,7 @@ def test_isolated_wiped_members_do_not_bootstrap_and_can_rejoin(seed: int) -> No
     for name in wiped:
         world.wipe(name)
     world.partition(*wiped)
-    world.flush()
+    world.flush()  # Deliver the queued frames that the partition does not block.
     world.start(*wiped)
     for _ in range(6):
         world.run(world.rng.randrange(3 * SECOND))
@@ -211,5 +211,5 @@ def test_disk_lost_during_bootstrap_is_fixed_by_wiping_all_nodes() -> None:
     assert "nothing was acknowledged: stop all nodes and empty all" in message
     for name in world.names:
         world.wipe(name)
-    world.reset_history()
+    world.reset_history()  # Make the simulator's checks forget the old cluster.
     world.serve()

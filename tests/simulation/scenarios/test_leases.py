@@ -61,6 +61,7 @@ def restore_leadership(world: World, name: str) -> None:
 
 def test_lease_expires_on_time_despite_later_session_expiry() -> None:
     world = World(1)
+    # A client session also expires through an EXPIRE entry, but much later than the lease.
     world.open_session(world.serve())
     assert execute_op(world, "n1", txn(("grant", 7, 5_000), leased_put(b"k", 7))).ok
     assert 4.98 < wait_for_expiry(world) < 5.2
@@ -89,7 +90,10 @@ def test_expire_entry_lost_with_leader_is_proposed_again() -> None:
 
 
 def test_stale_leader_does_not_expire_renewed_lease() -> None:
-    """The stale leader's clock runs ahead of the log, and must be reset when it is re-elected."""
+    """A leader that cannot replicate keeps advancing its lease clock beyond the committed log.
+
+    When it is re-elected, it must resume from the log's time, or the lease would expire early.
+    """
     world = World(3)
     leader = start_with_leased_key(world, 8)
     world.peer_filter = lambda sender, _receiver, msg: (

@@ -77,6 +77,8 @@ def test_commit_index_ahead_of_append_does_not_commit_stale_entries() -> None:
 def test_late_persisted_message_does_not_confirm_replacement_entries() -> None:
     """A `Persisted` message from the log actor refers to entries that have since been replaced.
 
+    Raft sends `Persist` to the log actor, which syncs the entries and replies with `Persisted`.
+
     1. The old leader syncs its uncommitted entries. The `Persisted` message is delayed.
     2. An AppendEntries replaces them in memory. The resulting `Persist` message is delayed.
     3. The old `Persisted` message arrives.

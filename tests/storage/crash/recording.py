@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from tests.support.c_compiler import find_c_compiler
 
+# A trace record starts with its kind, file offset, name length and content length.
 _HEADER = struct.Struct("<cqII")
 _PROJECT = Path(__file__).parents[3]
 _EXIT_FATAL_ERROR = 3

@@ -22,6 +22,7 @@ class EtcdCluster(Cluster):
     ) -> None:
         super().__init__(directory, size, secure=secure, options=options)
         directory.mkdir(parents=True, exist_ok=True)
+        # The TCP port number on which each node serves the etcd API.
         self.etcd_ports = dict(zip(self.names, free_ports(size), strict=True))
 
     def __enter__(self) -> "EtcdCluster":

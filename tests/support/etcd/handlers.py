@@ -70,7 +70,7 @@ class FakeExchange:
 
     def __init__(self, request: Message) -> None:
         self.request = request
-        self.is_read = False
+        self.is_read = False  # Whether the request has been received.
         self.responses = asyncio.Queue[Message]()
 
     async def receive(self, max_bytes: int) -> Message:

@@ -20,6 +20,7 @@ KEYS = [prefix + name for prefix in PREFIXES for name in (b"1", b"2", b"3", b"4"
 _VALUES = (b"", b"text", b"1", b"2", b"7", b"-3", b"40", b"500", b"%d" % (2**63 - 1))
 _TARGETS = ("value", "version", "created", "revision", "lease", "count")
 _READS = ("get", "get", "list")
+# Repetition adds weight. "add" increments a number, and "copy" copies or moves a prefix.
 _STANDALONE_WRITES = (
     *["put"] * 8,
     "add",
@@ -72,6 +73,7 @@ class TxnGenerator:
     def _operation(self, name: str) -> RawOp:
         rng = self._rng
         item = self._item()
+        # `expected` makes a write conditional on the key's revision. 0 means "absent".
         expected = self._maybe(rng.choice((item.revision, item.revision, 0)))
         match name:
             case "put":

@@ -30,7 +30,8 @@ from dkv.security.secrets import CurvePair, derive_curve_pair, read_secret
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
-# The header of a request without a session: session id, first and lowest sequence number.
+# The session fields of a request: the session id, the sequence number of the request's first write,
+# and the lowest sequence number that the client may still retry.
 NO_SESSION = 0, 0, 0
 _HANDSHAKE_EVENTS = (
     zmq.EVENT_HANDSHAKE_SUCCEEDED

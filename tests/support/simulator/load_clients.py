@@ -88,7 +88,11 @@ class LoadClient:
         self._send("open_session", on_outcome, {})
 
     def _session_header(self) -> dict[str, int]:
-        """Return a header with the request's sequence number, which is also the lowest pending."""
+        """Return the header fields by which the cluster deduplicates the current write.
+
+        "first" numbers this write, and "lowest" the oldest write that may still be retried. They
+        are equal, because only one write is in flight.
+        """
         return {"session": self.session, "first": self.sequence, "lowest": self.sequence}
 
     def _put(self) -> None:
@@ -112,7 +116,7 @@ class LoadClient:
     def _retry_write(self, reply: Outcome | None, step: Callable[[], None]) -> None:
         """Retry a write with the same sequence number."""
         # After a definite rejection the retry counts as a first attempt, which increments the
-        # sequence number and the value again.
+        # sequence number and the value again. Undo the earlier increments to compensate.
         if reply is not None and reply.applied == "no" and not self._is_retry:
             self.sequence -= 1
             self.value -= step == self._put

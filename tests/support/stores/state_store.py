@@ -2,7 +2,8 @@
 
 A disk id is the random id of a member's data directory. The store holds key versions, a metadata
 row (`Meta`), and opaque records such as client sessions and leases. `file.sessions` holds records
-of all kinds. Each `disk.step` is a point at which a test can inject a fault.
+of all kinds. Each `disk.step` is a point at which a test can inject a fault. `read_pages` raises
+an error if a test has corrupted a database page, and `file.forget` rolls back the open transaction.
 """
 
 from collections.abc import Callable, Iterable
@@ -43,8 +44,8 @@ def _compute_checksum(version: Version) -> int:
 
 
 class MemoryStateStore(MemoryStoreBase):
-    part = STATE
-    needs_merge = False
+    part = STATE  # Which database of the simulated disk this store uses.
+    needs_merge = False  # Only the SQLite store has sparse rows to merge after a compaction.
 
     def __init__(
         self,
@@ -156,6 +157,7 @@ class MemoryStateStore(MemoryStoreBase):
 
     # -- scans -------------------------------------------------------------------------------------
     def load(self, after: int) -> list[Version]:
+        """Read the next versions after an id at startup, and remember that they must exist."""
         self.read_pages()
         all_ids = sorted(version_id for version_id in self.file.versions if version_id > after)
         ids = all_ids[:_MAX_VERSIONS_PER_SCAN]
@@ -168,7 +170,7 @@ class MemoryStateStore(MemoryStoreBase):
 
     # -- compaction --------------------------------------------------------------------------------
     def drop(self, ids: list[int]) -> tuple[int, int]:
-        """Delete only the first version, because this store does not pack versions into rows.
+        """Delete one row's worth of `ids`. Here a row holds one version, so that is the first id.
 
         Returns:
             The number of ids that were handled, and the sum of the deleted ids.
@@ -233,4 +235,4 @@ class MemoryStores:
         self._disk.staged = None
 
     def has_space_for(self, _size: int) -> bool:
-        return self._disk.pressure == 0
+        return self._disk.pressure == 0  # Higher values mean that space is running out.

@@ -64,7 +64,7 @@ def forge_envelope_from_disk(data_dir: Path) -> Envelope:
         name=hard_state.name,
         disk_id=hard_state.disk_id,
         boot_id=777,
-        to_disk_id=0,
+        to_disk_id=0,  # 0 matches any receiver.
         to_boot_id=0,
         bootstrap_checksum=config.initial_config_checksum,
     )
@@ -72,6 +72,8 @@ def forge_envelope_from_disk(data_dir: Path) -> Envelope:
 
 def forge_messages(term: int) -> Iterator[Any]:
     """Yield messages that would write data, change the leader or stop a node if accepted."""
+    # `Propose` and `AdminCall` forward client requests to the leader. `round` numbers the leader's
+    # heartbeats.
     put = msgpack.packb({"op": "put", "key": b"k", "value": b"forged"})
     yield Propose(
         batch=1,

@@ -2,6 +2,8 @@
 
     python -m tests.system.bindings.counter_check CMD ARG...
 
+A binding is a client library for another language.
+
 CMD is a binding's `dkv-counter`, which increments a counter and verifies the total. Here it runs
 against a fake cluster. A write with an unknown outcome may be applied after the read that checks
 for it, and the program must accept that. It must fail on a lost or extra increment.
@@ -31,7 +33,7 @@ Interceptor = Callable[[Harness, ReceivedOp], list[FakeReply] | None]
 
 class Case(NamedTuple):
     name: str
-    seconds: int
+    seconds: int  # How long the counter program runs.
     should_succeed: bool
     create_interceptor: Callable[[], Interceptor]
 

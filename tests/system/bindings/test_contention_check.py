@@ -3,7 +3,8 @@
 The run has two contenders, a and b. contender.py describes the format of their output.
 
 A turn is one period of holding the lock. Its holder writes `enter:NAME:TOKEN` and then
-`leave:NAME:TOKEN`, where TOKEN is the fencing token.
+`leave:NAME:TOKEN`, where TOKEN is the fencing token. `held TOKEN FROM TO` reports the times of a
+turn, and `lost TOKEN` a turn during which the lock was lost.
 """
 
 import pytest
@@ -12,7 +13,7 @@ from tests.system.bindings.contention_check import Put, find_violations
 
 pytestmark = pytest.mark.smoke
 
-KILL_TIMES_NS = [450]
+KILL_TIMES_NS = [450]  # When the Raft leader was killed.
 EVENTS = """\
 event 11 p/turn enter:a:10
 event 12 p/turn leave:a:10
@@ -24,6 +25,7 @@ event 32 p/turn leave:a:30
 event 41 p/turn enter:b:40
 event 42 p/end now
 """
+# A write after "p/end", the key that tells the contenders to exit.
 LATE_EVENT = "event 43 p/turn leave:b:40\n"
 TURNS_A = "wrote 12 leave:a:10\nheld 10 100 200\nwrote 32 leave:a:30\nheld 30 500 600\n"
 TURNS_B = "wrote 22 leave:b:20\nheld 20 300 400\nlost 25\nwrote 43 leave:b:40\nheld 40 700 800\n"

@@ -59,6 +59,7 @@ with kv.lock("job", ttl=600):
     print("timed out", kv.count("job/"))
 kv.close()
 """
+# The script's `lock` is later lost on purpose: the scenario deletes its key.
 SETUP = """
 kv = Client(ENDPOINT.replace("127.0.0.1", "localhost"), insecure=True, timeout=30)
 callback_results = []

@@ -29,6 +29,7 @@ def test_range(kv: Client) -> None:
     kv.put("r/b", "2")
     kv.put("r/a", "3")
     assert (kv.get("r/a", revision=first).value, kv.get("r/b", revision=first)) == (b"1", None)
+    # `total` also counts the keys beyond the limit, and `full` adds metadata such as leases.
     page = kv.page("r/", limit=1, total=True, full=True, revision=first + 1)
     assert (page.count, page.total, page.items[0].lease) == (1, 2, lease)
     assert [item.key for item in kv.list("r/", token=page.token)] == [b"r/b"]
@@ -97,6 +98,7 @@ def test_watch(kv: Client) -> None:
 
 def test_lease_grant(kv: Client) -> None:
     lease = kv.grant(600)
+    # `lease ^ 1` is an unused id. The TTL is raised to the minimum of 2 seconds.
     assert kv.txn(then=[Do.grant(lease ^ 1, 0.5)]).results == (2.0,)
     with pytest.raises(Rejected) as exc_info:
         kv.txn(then=[Do.put("k", "v"), Do.grant(lease, 5)])
@@ -163,6 +165,7 @@ def test_unlock(kv: Client) -> None:
     second = kv.lock("l")
     token = first.acquire()
     assert (second.acquire(0), second.acquire(0.05)) == (0, 0)
+    # `held` is a transaction comparison that is true while this acquisition lasts.
     first_is_held = first.held
     first.release()
     assert second.acquire(WAIT_TIMEOUT_S) > token

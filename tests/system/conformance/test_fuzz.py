@@ -207,6 +207,7 @@ def _large_payloads() -> Iterator[tuple[str, bytes]]:
 @pytest.mark.usefixtures("_gc_disabled")
 def test_large_frames_have_bounded_cost(name: str, ops: bytes) -> None:
     """The cost of a frame of 4 MiB beyond its own size is bounded."""
+    # Send the payload alone, and after a valid request header.
     for frame in (ops, b"\x97\x02\x07\x00\x00\x00\x01" + ops):
         for admission in _create_admissions():
             _check_cpu_time(admission, frame)

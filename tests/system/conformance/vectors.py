@@ -48,8 +48,10 @@ _ARGUMENT_OVERRIDES = {
     "only": "puts",
     "cursor": b"",
 }
+# Key, value, revision, create revision, version, author, Unix time in ms, and lease.
 _KEY_VERSION = (b"a", b"2", 8, 5, 2, "app", 1_700_000_000_000, 9)
 _EXPIRY_TOMBSTONE = (b"a", None, 9, 0, 0, "", 1_700_000_010_000, 9)
+# Principal, highest revoked serial number, expiry in s, public key, author, and time in ms.
 _REVOCATION = (
     "anna",
     1_700_000_000_000,
@@ -58,6 +60,7 @@ _REVOCATION = (
     "admin",
     1_700_000_000_007,
 )
+# The position from which a watch resumes: a cluster id, and the end of revision 9.
 _CURSOR = bytes(range(16)) + (10 * 4_096 - 1).to_bytes(8)
 _SAMPLE_RESULTS: dict[str, Any] = {
     "nil": None,

@@ -42,6 +42,7 @@ def etcd(shared_node: EtcdCluster) -> Iterator[GrpcClient]:
 
 @pytest.fixture
 def gateway(shared_node: EtcdCluster) -> Iterator[JsonClient]:
+    """A client for the shared node's HTTP/JSON version of the etcd API."""
     with shared_node.json() as client:
         yield client
 

@@ -63,14 +63,15 @@ class SeedRequest:
     """A valid request, from which mutated gRPC and JSON calls are derived."""
 
     def __init__(self, name: str, request: dict) -> None:
-        self.block = raw.header_block(name)
+        self.header_block = raw.header_block(name)
+        # Strip gRPC's 5-byte message prefix.
         self.protobuf = raw.encode_request(name, request)[5:]
         self.path = METHODS[name].json_paths[0].encode()
         self.json = json.dumps(to_json(METHODS[name].request(**request))).encode()
 
     def mutated_http2_call(self, stream: int, random: Random) -> bytes:
         body = mutate(self.protobuf, random)
-        return raw.call(stream, self.block, len(body).to_bytes(5) + body)
+        return raw.call(stream, self.header_block, len(body).to_bytes(5) + body)
 
     def mutated_http1_call(self, random: Random) -> bytes:
         body = mutate(self.json, random)

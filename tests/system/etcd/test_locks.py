@@ -21,6 +21,7 @@ from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 from tests.system.etcd.etcdctl import Etcdctl, needs_etcdctl, run_in_background
 
 _Wait = Callable[[], object]
+# All pairs of lock clients. "service" calls etcd's gRPC Lock service directly.
 _PAIRS = [
     pytest.param(*pair, marks=[needs_etcdctl] * ("etcdctl" in pair))
     for pair in product(["etcdctl", "service", "dkvctl"], repeat=2)
@@ -121,7 +122,7 @@ def test_unstarted_learner_has_no_url_and_full_quota_raises_alarm(tmp_path: Path
     cluster = EtcdCluster(tmp_path, 1, options=["--quota=1MiB"])
     with cluster, cluster.serve().grpc() as etcd, cluster.client() as kv:
         cluster.stop()
-        cluster.start(initial_cluster_state="existing")  # lets a single node grow
+        cluster.start(initial_cluster_state="existing")  # Lets a single node accept new members.
         cluster.wait_ports()
         kv.execute("member_add", "n2", "elsewhere:2380")
         wait_until(lambda: len(etcd("Cluster.MemberList")["members"]) == 2, "n2 is listed")

@@ -1,4 +1,4 @@
-"""A node starts, restarts and stops the child process that serves its etcd port.
+"""A node starts, restarts and stops the child process that serves etcd's API (the "etcd port").
 
 `--etcd-open` allows etcd clients without credentials.
 """
@@ -41,6 +41,7 @@ def test_killed_child_is_restarted_logged_and_counted(tmp_path: Path) -> None:
     )
     with EtcdCluster(tmp_path, 1, options=options) as cluster:
         cluster.serve()
+        # Only the child may load the HTTP, protobuf (`_upb`) and TLS libraries.
         maps = Path(f"/proc/{cluster.processes['n1'].pid}/maps").read_text()
         assert [name for name in ("aiohttp", "_upb", "cryptography") if name in maps] == []
         os.kill(cluster.etcd_pid(), signal.SIGKILL)
@@ -112,6 +113,7 @@ def test_reload_restarts_child_only_for_new_server_key(tmp_path: Path) -> None:
     with EtcdCluster(tmp_path, 1, secure=True, options=["--etcd-open"]) as cluster:
         first_pid = cluster.serve().etcd_pid()
         reload_certificates(cluster)
+        # Create a new server key, list it in the file of trusted keys, and then install it.
         file = tmp_path / "certs" / "trust"
         certificate = stage_certificate(cluster, "server", "server")
         replace_file(

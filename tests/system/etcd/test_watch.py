@@ -56,6 +56,7 @@ def test_json_gateway_sends_one_message_per_line(
 
 
 def test_watch_reports_remote_writes_and_fails_without_leader(tmp_path: Path) -> None:
+    """`hasleader` is the gRPC metadata that etcd's `WithRequireLeader` sets."""
     with (
         EtcdCluster(tmp_path, 2) as cluster,
         cluster.serve().grpc("n1", hasleader="true") as n1,

@@ -38,26 +38,26 @@ _EVENT_DELETE = 1
 
 
 class FailoverClient:
-    """Sends calls to one etcd port until a call fails, and then switches to the next port."""
+    """Sends calls to one node until a call fails, and then switches to the next node."""
 
-    def __init__(self, ports: list[GrpcClient], client_id: int, stop: Event) -> None:
-        self.ports = ports
+    def __init__(self, connections: list[GrpcClient], client_id: int, stop: Event) -> None:
+        self.connections = connections
         self.client_id = client_id
         self.stop = stop
         self.rng = Random(client_id)
-        self.port_index = client_id
+        self.connection_index = client_id
 
     @property
-    def port(self) -> GrpcClient:
-        return self.ports[self.port_index % len(self.ports)]
+    def connection(self) -> GrpcClient:
+        return self.connections[self.connection_index % len(self.connections)]
 
     def fail_over(self) -> None:
-        self.port_index += 1
+        self.connection_index += 1
         time.sleep(_PAUSE_S)
 
     def __call__(self, method: str, /, timeout: float = _TIMEOUT_S, **request: Any) -> MessageDict:
         try:
-            return self.port(method, timeout, **request)
+            return self.connection(method, timeout, **request)
         except EtcdError:
             self.fail_over()
             raise
@@ -95,7 +95,8 @@ def read_and_write(etcd: FailoverClient) -> list[Operation]:
                 record("cap", key, value=value, expected=revision)  # compare-and-put
             else:
                 record("delete", key, expected=revision if revision and roll < 0.9 else None)
-            etcd.port_index += 1  # Read from another node next, which must already see the write.
+            # Read from another node next, which must already see the write.
+            etcd.connection_index += 1
     return history
 
 
@@ -170,7 +171,9 @@ def watch(
             "start_revision": next_revision,
             "progress_notify": True,
         }
-        stream = etcd.port.stream("Watch.Watch", etcd.rng.uniform(0.5, 3), create_request=create)
+        stream = etcd.connection.stream(
+            "Watch.Watch", etcd.rng.uniform(0.5, 3), create_request=create
+        )
         with stream, suppress(EtcdError):
             for reply in stream:
                 assert not reply.get("canceled"), reply
@@ -199,7 +202,7 @@ class LockInterval(NamedTuple):
 
     start_s: float
     end_s: float
-    kind: str
+    kind: str  # How the lock was acquired.
 
 
 def contend(
@@ -249,7 +252,7 @@ def acquire_with_recipe(etcd: FailoverClient, lease: int) -> bytes:
     newest = {"sort_order": _SORT_DESCEND, "sort_target": _SORT_BY_CREATE, "limit": 1}
     while "kvs" in (reply := etcd("KV.Range", **older, **newest)):
         create = {"key": _first_item(reply)["key"], "start_revision": _header_revision(reply)}
-        with etcd.port.stream(
+        with etcd.connection.stream(
             "Watch.Watch", _random_timeout_s(etcd.rng), create_request=create
         ) as stream:
             for response in stream:
@@ -279,7 +282,10 @@ def contend_natively(kv: Client, stop: Event) -> list[LockInterval]:
 
 
 def _random_timeout_s(rng: Random) -> float:
-    """Return an often short timeout. The next waiter must not mistake a timeout for a release."""
+    """Return a timeout that is often short enough to make a waiter give up.
+
+    Its key is then deleted, which the waiter behind it must not mistake for a release of the lock.
+    """
     return rng.choice([0.1, _TIMEOUT_S])
 
 

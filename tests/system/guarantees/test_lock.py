@@ -107,9 +107,13 @@ def run_contenders(directory: Path, rounds: int, *, checks_tokens: bool) -> Lock
 
 def check_history(history: LockHistory) -> None:
     writes = history.writes
+    # A lifetime runs from a lease's last renewal to its expiry. A write is stale if it follows a
+    # write by a later lock holder.
     lifetimes = history.lifetimes()
     stale_writes = history.find_stale(writes)
     accepted_count = sum(write.is_accepted for write in stale_writes)
+    # `checked_at` is when the writer confirmed that it held the lock. In that order, a stale write
+    # means that two clients held the lock at once.
     overlaps = len(history.find_stale(sorted(writes, key=lambda write: write.checked_at)))
     early_expiries = sum(seconds < MIN_LIFETIME_S for seconds in lifetimes)
     print(

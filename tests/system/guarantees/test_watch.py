@@ -113,6 +113,7 @@ class FaultInjector:
         node = self._rng.choice(self._cluster.names)
         self._cluster.pause(node)
         self._write(last_revision)
+        # The pinned watcher cannot fail over, and its node may be the paused one.
         self._wait_for(*WATCHERS.keys() - {PINNED})
         self._compact()
         self._cluster.resume(node)

@@ -45,7 +45,7 @@ from tests.system.isolation.harness import (
 
 pytestmark = pytest.mark.scalable
 
-_COPIES = 8 if IS_LONG else 1  # of each flooding connection
+_COPIES = 8 if IS_LONG else 1  # How many times each flooding connection is opened.
 _LARGE_KEYS = 8
 _RENEWALS = 100  # Pipelined on one stream, as the Go client does when it has many leases.
 _WATCH_DEADLINE_S = 600  # The victim's watch must outlast the whole flood.
@@ -81,7 +81,7 @@ class EtcdVictim:
 def _create_admin(node: SharedNode) -> None:
     with node.client() as kv:
         kv.access_user(ADMIN, "admin", hash_password("sesame"))
-    node.certify(ADMIN)
+    node.certify(ADMIN)  # Issue the TLS certificate and key that `node.pair(ADMIN)` returns.
 
 
 @pytest.fixture(autouse=True)
@@ -121,6 +121,7 @@ def assert_harmless(
 
 
 def _senders(methods: list[str], token: str, *reads: bool) -> list[Sender]:
+    """Return attackers for each method and each value of `reads`: whether to read responses."""
     cases = product(methods, reads)
     return [sender for name, read in cases for sender in create_senders(METHODS[name], token, read)]
 
@@ -175,7 +176,7 @@ def test_frame_and_handshake_flood_harms_no_other_user(node: SharedNode, victim:
 def test_large_reads_over_both_protocols_harm_no_other_user(
     node: SharedNode, victim: Victim
 ) -> None:
-    """The node and its port have separate budgets, but share one memory limit."""
+    """The node and its etcd port budget their memory separately, but must fit one total limit."""
     attackers = [
         native_flood.Attacker(authenticated=True, reads=reads, connections=25 * _COPIES)
         for reads in (True, False)

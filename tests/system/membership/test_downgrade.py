@@ -51,6 +51,7 @@ class Load:
         with lock, kv.watch(prefix="done/") as watch:
             while not self.stop_event.is_set():
                 key = b"done/%08d" % (self.count + 1)
+                # `Do` builds a transaction's operations, and `Do.add` increments a counter.
                 steps = [Do.add("count"), Do.put(key, key), Do.put("large", key * 700)]
                 assert kv.txn([lock.held], steps).succeeded
                 event = watch.next(kv.timeout)
@@ -123,7 +124,8 @@ class Scenario:
     def compare_hashes(self) -> None:
         """Check that all nodes have the same state hash.
 
-        The hash covers session ids, so this first opens a new session through each node.
+        The hash covers session ids, so this first opens a new session through each node. A client
+        opens its session, which deduplicates retries, with its first write.
         """
         for name in self.cluster.processes:
             with self.cluster.client(name) as kv:

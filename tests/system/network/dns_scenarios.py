@@ -140,6 +140,7 @@ def hung_lookups(directory: Path, dns: NameServer) -> None:
             assert "n3.test" in kv.status()["node"]["unreachable"]["n3"]
         endpoint = f"--endpoint=gone.test:3000,{cluster.endpoints('n1')[0]}"
         # The lookups are still hanging, so a process that waited for them would not exit.
+        # `--pin` makes dkvctl use only the given endpoints, without discovering other members.
         result = dkvctl("--pin", endpoint, "get", "k")
         assert (result.returncode, result.stdout) == (0, "19"), result
         assert cluster.stop("n1", "n2") == {"n1": 0, "n2": 0}

@@ -7,7 +7,10 @@ import pytest
 
 
 def _run_scenario(scenario: str, kind: str) -> str:
-    """Run a function of `backpressure_scenarios` in a subprocess, and return its result as text."""
+    """Run a function of `backpressure_scenarios` in a subprocess, and return its result as text.
+
+    `kind` selects the listening socket under test: "client" or "peer".
+    """
     result = subprocess.run(
         [sys.executable, "-m", "tests.system.network.backpressure_scenarios", scenario, kind],
         capture_output=True,
@@ -25,7 +28,7 @@ def test_self_chosen_routing_ids_are_replaced() -> None:
 
 
 def test_connections_of_closed_listener_are_released() -> None:
-    """A stale record would make the node monitor and close whatever reuses the file descriptor."""
+    """If the node still tracked such a connection, it could close whatever reuses its fd."""
     assert _run_scenario("unbind_listener", "peer") == "released"
 
 

@@ -27,6 +27,7 @@ from tests.support.waiting import wait_until
 
 def revoke(node: Cluster, name: str) -> None:
     with node.client() as admin:
+        # Revoke all certificates issued to `name` until now. The revocation expires at 2**40 s.
         assert admin.execute("access_revoke", name, time.time_ns() // 1_000_000, 2**40)
 
 
@@ -94,6 +95,7 @@ def test_client_recovers_with_certificate_of_another_principal(node: Cluster) ->
         for suffix in ("cert", "key"):
             (certs / f"new.{suffix}").replace(certs / f"old.{suffix}")
         # The client needs a new session, because its session belongs to the old principal.
+        # Sessions are how the cluster deduplicates retried writes.
         kv.put("renamed", "2")
 
 
@@ -112,7 +114,7 @@ def test_changing_keys_reconnects_before_sending(node: Cluster) -> None:
     with zmq.Context() as context:
         keys = CurveKeys(*zmq.curve_keypair(), servers)
         with closing(NodeSocket(context, Resolver(), node.endpoints()[0], keys, 1_000)) as socket:
-            socket.maintain(0)
+            socket.maintain(0)  # Starts a connection attempt. The argument is the current time.
             wait_until(lambda: socket.send(b""), "the socket is connected")
             socket.set_keys(CurveKeys(*zmq.curve_keypair(), servers))
             assert not socket.send(b"")

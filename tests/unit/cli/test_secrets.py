@@ -135,6 +135,7 @@ def generate_invocations(program: click.Command, name: str, text: str) -> Iterat
             args = [*start, "--", *arguments[:index], text, *arguments[index + 1 :]]
             yield Invocation(f"{title}, argument {index}", args, {})
         for param in command.params:
+            # Subcommands repeat the global options under names that start with "shared_".
             is_inherited = path and str(param.name).startswith("shared_")
             if not isinstance(param, click.Option) or is_inherited:
                 continue

@@ -19,7 +19,7 @@ class Focus(NamedTuple):
     size: int = 3  # The number of nodes.
     seconds: int = 8
     compacts: bool = False  # Whether clients request compactions.
-    retention: LogRetention = RETENTION
+    retention: LogRetention = RETENTION  # How much of its Raft log each node keeps.
     upgrades: bool = False  # Whether the run begins with a version upgrade.
 
     def plan(self, seed: int) -> Plan:
@@ -28,7 +28,8 @@ class Focus(NamedTuple):
         times_ms = sorted(rng.randrange(self.seconds * 1_000) for _ in range(self.seconds // 4))
         names = rng.choices(fields.pop("faults"), k=len(times_ms))
         steps = tuple(generate_faults(rng, self.size, times_ms, names))
-        clients = 2 if self.compacts else 0  # Only protocol-level clients request compactions.
+        # Applications use the client library. `clients` send raw requests, including compactions.
+        clients = 2 if self.compacts else 0
         # Disable membership changes (`churns`), and use the default size for snapshot chunks.
         return generate_plan(seed)._replace(
             steps=steps, clients=clients, churns=False, chunk_bytes=CHUNK_BYTES, **fields

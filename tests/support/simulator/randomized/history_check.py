@@ -31,7 +31,7 @@ class ClientHistory:
         # The values of the unconditional puts of each request. All or none of them must be stored.
         self.atomic_batches: list[list[bytes]] = []
         self.completed = 0  # Operations with a definite outcome.
-        self.unknown = 0
+        self.unknown = 0  # Operations that may or may not have taken effect.
         self.compactions = 0
         self.aborted_listings = 0  # Listings that a compaction has aborted.
 

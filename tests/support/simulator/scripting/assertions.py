@@ -8,7 +8,7 @@ compare with the last `baseline` command:
 
 Other assertions:
 
-    message AppendEntries from n1 to n2: yes    Sent in this block. Also `no` or `<= 7`.
+    message AppendEntries from n1 to n2: yes    Sent in this script block. Also `no` or `<= 7`.
     p1: ok | pending | change_pending | ...     The outcome of the admin request labelled p1.
     w1: ok | pending | value v | unknown | ...  The outcome of the client request labelled w1.
     equal n1 n2                                 The nodes have the same log and state.
@@ -92,6 +92,7 @@ def inspect_node(cluster: ScriptCluster, name: str) -> dict[str, Any]:
     return {
         "role": ROLES[type(role)],
         "term": raft.term,
+        # A vote names the candidate by the id of its data directory.
         "vote": cluster.find_disk_owner(raft.voted_for),
         "leader": role.leader.name if role.leader else "none",
         # `raft.tail` is the node's in-memory view of its Raft log.
@@ -151,7 +152,10 @@ def _compare(actual: Any, expected: list[str], baseline: Any) -> bool:
 
 # -- messages --------------------------------------------------------------------------------------
 def parse_rule(cluster: ScriptCluster, tokens: list[str], *, holds: bool = True) -> Rule:
-    """Parse `KIND,KIND from A,B to C`, of which each part is optional."""
+    """Parse `KIND,KIND from A,B to C`, of which each part is optional.
+
+    If the rule is used as a filter, `holds` selects whether it delays or drops matching messages.
+    """
     clauses: dict[str, list[str]] = {"": [], "from": [], "to": []}
     part = ""
     for token in tokens:

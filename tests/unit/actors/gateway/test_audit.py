@@ -18,7 +18,7 @@ COMPACT = ("compact", 1)
 
 
 def create_secure_gateway() -> GatewayHarness:
-    """Return a gateway with a reader and an admin, whose connection keys are "w" and "r"."""
+    """Return a gateway with the reader "web" (connection key "w") and the admin "root" ("r")."""
     harness = GatewayHarness(secure=True)
     harness.present("web", "reader", "w")
     harness.present("root", "admin", "r")
@@ -59,6 +59,7 @@ def test_admin_action_lines_are_rate_limited() -> None:
 def test_snapshot_download_is_logged_once_even_if_client_skips_first_part() -> None:
     harness = create_secure_gateway()
     counts = []
+    # A snapshot is downloaded in parts. `after` is the position to continue from, 0 at first.
     for client, after in ((b"c1", 0), (b"c1", 9), (b"c2", 9), (b"c2", 20), (b"c2", 0)):
         harness.send(operation("snapshot", after=after), user="r", client=client)
         counts.append(len(harness.log_lines))

@@ -37,6 +37,7 @@ def test_join_response_overrides_stale_certificates_after_restart(
     restarted = MemberAddresses(settings, is_member=True)
     restarted.close()
 
+    # Outdated startup settings: an older certificate for n1 (number -1), and a non-member n9.
     stale_peers = PeerList(
         members=(
             MemberAddress("n1", "n1:2380", fake_key("n1", -1), ""),

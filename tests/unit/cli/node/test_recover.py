@@ -1,9 +1,10 @@
 """Tests for `dkv recover`, which salvages data after a permanent loss of quorum.
 
-A survivor is the summary of one intact data directory. The watermark is a separately stored lower
-bound on the log, which reveals lost entries. The genesis entry is the first entry of every log. It
-holds the seed: the bootstrap settings from which the cluster id is derived. `--salt` gives all
-recovered members the same new cluster id.
+A survivor is the summary of one intact data directory. The watermark is a small file that records a
+committed log position, so a log that ends earlier must have lost entries. The genesis entry is the
+first entry of every log. It holds the seed: the bootstrap settings from which the cluster id is
+derived. `--salt` gives all recovered members the same new cluster id, and `--make` creates the
+first member's data directory.
 """
 
 import fcntl
@@ -53,12 +54,13 @@ class Log(NamedTuple):
     """The content of a test log, after its genesis entry.
 
     Attributes:
-        terms: The term of each entry. Each entry puts a key, except that 0 stands for deleting the
-            first key in the previous entry's term.
+        terms: The term of each entry. Each entry puts a new key. The special value 0 instead adds
+            an entry that deletes the first key, and has the same term as the entry before it.
         committed: The last index that is known to be committed.
         applied: The last applied index.
         token: The initial cluster token.
-        nonce: If set, a BOOTSTRAPPED entry with this part of the cluster id follows the puts.
+        nonce: If set, the puts are followed by the BOOTSTRAPPED entry, with this random value. It
+            distinguishes clusters that were created with the same settings.
         admin_ops: Operations for a final entry.
     """
 
@@ -162,6 +164,11 @@ def hash_files(directory: Path) -> dict[str, bytes]:
 
 
 def measure_loss(directory: Path, chosen: Log, best: Log) -> Loss:
+    """Return what is lost by recovering from `chosen` instead of `best`.
+
+    `entries` counts the entries that only `best` has, and `divergent_entries` those that only
+    `chosen` has.
+    """
     survivors = []
     for name, log in (("a", chosen), ("b", best)):
         with (

@@ -22,9 +22,9 @@ NUMBERS = st.integers(1, INT_MAX)
 
 def decode_message(frame: bytes) -> tuple[Any, ...]:
     """Decode and validate a message as a node does, and return its fields."""
-    number, message = read_message(frame)
+    message_id, message = read_message(frame)
     assert isinstance(message, RequestMessage)
-    assert number == message.id
+    assert message_id == message.id
     for op in message.ops:
         Validator(ClusterLimits(), CURRENT_RELEASE.level).check(op)
     return (

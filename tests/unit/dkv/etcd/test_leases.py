@@ -112,6 +112,7 @@ async def test_keys_and_leases_are_listed_beyond_one_page(port: PortFixture) -> 
     await asyncio.gather(*[port.kv.put(key, "", lease=1) for key in keys])
     await asyncio.gather(*[port.kv.put(key + b"x", "", lease=2 + n) for n, key in enumerate(keys)])
     for lease in (0, 1):  # Both the list of all leases and lease 1's keys need several pages.
+        # dkv's "leases" operation lists one lease's keys, or all leases if the id is 0.
         _rows, next_page_token = await port.kv.execute("leases", lease)
         assert next_page_token
 
@@ -161,6 +162,7 @@ async def test_one_users_renewal_backlog_does_not_delay_another_user(port: PortF
     greedy.account.charge(ETCD_MAX_USER_BYTES)
     for _ in range(ETCD_MAX_USER_RENEWALS):
         await greedy.limiter(RequestKind.RENEWAL).acquire()
+    # The pool counts the in-flight requests of all users, by kind.
     in_flight = greedy.account.budget.pool.in_flight
     victim = Call(port.node, port.client(), "victim", timeout=30)
     port.cluster.disconnect(victim.kv)  # Keeps all of the victim's renewals in flight.

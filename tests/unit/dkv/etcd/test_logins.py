@@ -124,6 +124,7 @@ def test_token_expires_only_when_old_and_idle() -> None:
 
 
 def test_least_recently_used_token_loses_its_extension() -> None:
+    """A token that is in use stays valid beyond its TTL, but only so many tokens are tracked."""
     issuer = Tokens(b"key")
     first, second = (issuer.issue(WEB_USER, KEY, now_s) for now_s in range(2))
     for token in (first, second, *map(str, range(ETCD_MAX_TOKENS_IN_USE - 1))):
@@ -175,6 +176,7 @@ def test_clients_are_shared_limited_and_closed_when_idle() -> None:
                     assert same_client is anna
             with clients.acquire("bert", 0) as bert:
                 pass
+            # Each call closes the clients that have not been used since the previous call.
             clients.close_idle()
             assert [await is_closed(client) for client in (anna, bert)] == [True, False]
             clients.close_idle()
@@ -189,6 +191,8 @@ def test_clients_are_shared_limited_and_closed_when_idle() -> None:
 
 
 def test_other_hosts_names_and_connections_overtake_a_flood_of_logins() -> None:
+    # A `Login` is the client's host, the user name, and the number of failed or pending logins on
+    # its connection.
     flood = [Login("proxy", "web")] * 30 + [Login("proxy", f"u{n}", 1) for n in range(30)]
     honest = [Login("proxy", "root"), Login("elsewhere", "web", 5)]
     started: list[Login] = []
@@ -210,6 +214,7 @@ def test_a_user_with_many_certificates_leaves_clients_for_others_and_admins() ->
     with ExitStack() as calls:
         for serial in range(ETCD_MAX_USER_CLIENTS):
             calls.enter_context(clients.acquire("web", serial))
+        # Spare slots are for users who have no client yet. Admins have further slots.
         for number in range(ETCD_SPARE_CLIENTS):
             calls.enter_context(clients.acquire(f"user{number}", 0))
         with pytest.raises(EtcdError, match="too many requests"):

@@ -92,6 +92,7 @@ BODIES: st.SearchStrategy[bytes] = st.tuples(
     st.lists(COMPARES | ANYTHING, max_size=1), BRANCHES, BRANCHES
 ).map(pack)
 HEADER_NUMBERS = st.integers(0, 3) | NUMBERS
+# A request is (protocol version, id, session id, two sequence numbers, TTL, operations).
 FRAMES = st.one_of(
     st.tuples(
         st.just(PROTOCOL_VERSION),
@@ -118,12 +119,16 @@ def corrupt(draw: st.DrawFn, strategy: st.SearchStrategy[bytes]) -> bytes:
 
 
 def send_and_check(gateway: GatewayHarness, frame: bytes, user: str) -> None:
-    """Send a frame, and check that it is accepted, rejected, or dropped and counted."""
+    """Send a frame, and check that it is accepted, rejected, or dropped and counted.
+
+    `user` is the identity that the ZeroMQ handshake gave the connection.
+    """
     initial_count = sum(gateway.counters.as_dict().values())
     gateway.send_frame(frame, user)
     gateway.wait(1)
     for response in gateway.responses:
         assert response.outcome.code == "ok" or response.outcome.code in CODE_BY_NAME
+        # An error must state that the operation had no effect.
         assert response.outcome.ok or response.outcome.applied == "no"
     was_dropped = sum(gateway.counters.as_dict().values()) > initial_count
     assert was_dropped or gateway.responses or gateway.actor_messages

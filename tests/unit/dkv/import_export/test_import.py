@@ -183,6 +183,7 @@ def test_last_value_of_a_duplicate_key_wins() -> None:
 
 
 def test_rejected_put_is_skipped() -> None:
+    # The last argument states whether the put took effect.
     error = request_error(Code.TOO_LARGE, "too large", "no")
     client = FakeClient(lambda key: error if key == b"3" else None)
     importer = _run_import(client, [*_make_pairs(100), SkippedItem("x", "y")])

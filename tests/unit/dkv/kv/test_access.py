@@ -3,10 +3,10 @@
 A revocation applies to a principal's certificates up to a serial number, which is the time of issue
 in milliseconds, and optionally to a public key. It expires at `until`, in Unix seconds.
 
-With `required`, a principal without grants is denied all keys. `NO_CERTIFICATE` is the admin caller
-in a cluster without security. A feature level is the counterpart of etcd's cluster version. Level 3
-is that of dkv 0.4. For a user who logged in with a password, `Caller.key` holds an id of that
-password.
+If `Access.required` is set, a principal without grants is denied all keys. `NO_CERTIFICATE` is the
+admin caller in a cluster without security. A feature level is the counterpart of etcd's cluster
+version. Level 3 is that of dkv 0.4. For a user who logged in with a password, `Caller.key` holds an
+id of that password.
 """
 
 import pytest
@@ -96,6 +96,7 @@ def test_revocation_expires_only_when_admin_and_leader_clocks_agree() -> None:
 
 def test_attacker_who_filled_revocation_list_can_be_revoked() -> None:
     attacker = Caller("anna", is_admin=True, serial=5, key=b"a" * 32)
+    # Fill the list, including the slots that are reserved beyond the normal limit.
     count = MAX_REVOCATIONS + MAX_RESERVED_REVOCATIONS
     *junk, extra = (
         Revocation(f"x{n}", serial=1, until=INT_MAX, key=b"", author="anna", wall_ms=6)
@@ -113,6 +114,7 @@ def test_attacker_who_filled_revocation_list_can_be_revoked() -> None:
 
 def test_unrevoke_needs_newer_certificate_and_removes_only_one_revocation() -> None:
     genuine = Revocation("web", serial=7, until=99, key=b"", author="admin", wall_ms=7)
+    # To undo this, a caller needs a certificate that was issued after `wall_ms`.
     junk = Revocation("web", 2**62, INT_MAX, b"", "admin", wall_ms=8)
     for access in (
         UNRESTRICTED.revoke(genuine).revoke(junk),

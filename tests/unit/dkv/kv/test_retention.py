@@ -1,7 +1,8 @@
 """The auto-compaction policy, which limits history by revision count, age and storage quota.
 
 `observe` takes a revision and its time in milliseconds. `compaction_target` takes the current and
-the compacted revision, and returns the revision to compact to, if any.
+the compacted revision, and returns the revision to compact to, if any. `is_full` means that the
+store has reached its quota. A `keep_*` limit of 0 is disabled.
 """
 
 from dkv.kv.retention import HistoryRetention, RetentionPolicy

@@ -1,7 +1,8 @@
 """Revision gaps: the ranges that a restored cluster skips so that it never reuses a revision.
 
 A restore first advances the revision by `FIXED_JUMP`. When the cluster bootstraps, `final_gaps`
-replaces that provisional jump with one derived from the leader's clock.
+replaces that provisional jump with one derived from the leader's clock. A `Gap` includes both of
+its bounds, and the revisions inside it are called lost.
 """
 
 import pytest

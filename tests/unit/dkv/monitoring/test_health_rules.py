@@ -2,7 +2,8 @@
 
 In the leader's view, `heard_ms` is the time since the member's last message, and `promote` marks a
 learner that awaits promotion. An invited member was added but has not joined. `space_level` is the
-disk pressure: 0 for none, 1 for low space and 2 for critical.
+disk pressure: 0 for none, 1 for low space and 2 for critical. `stalled` names a component of the
+member that makes no progress.
 
 A node's own status has a section for each of its actors; "machine" is the state machine. `waits`
 explains why the node cannot serve, and `checking` is set while it verifies its data at startup.

@@ -24,7 +24,8 @@ _UNSCOPED_ARGUMENTS = {
     # These only select which details or kinds of events the response includes.
     *("keys_only", "count_only", "full", "total", "only", "previous", "access"),
 }
-# These scopes also cover a second argument. SOURCE is the prefix that is copied or moved.
+# These scopes also cover a second argument. RANGE is declared on a range's start and covers its
+# `end`. SOURCE is declared on the prefix to copy, and covers the `move` flag, which deletes it.
 _COMPANION_ARGUMENTS = {Scope.RANGE: "end", Scope.SOURCE: "move"}
 # For these (operation, argument) pairs, the response is filtered by the caller's permissions.
 _FILTERED_ARGUMENTS = {("leases", "lease")}
@@ -36,6 +37,7 @@ def find_undeclared(kind: OperationKind) -> list[str]:
     exempt_names = _UNSCOPED_ARGUMENTS | {
         name for scope, name in _COMPANION_ARGUMENTS.items() if scope in scopes
     }
+    # `allows_nodes` marks an operation that is meant for cluster members and admins.
     is_for_admins = kind.role is Role.ADMIN or kind.allows_nodes
     names = [] if kind.scope or scopes else [kind.name]
     for argument in kind.arguments:

@@ -181,6 +181,7 @@ def test_every_argument_may_reach_its_limit_and_no_more(op: str) -> None:
         if argument.required
     }
     for argument in arguments:
+        # A maximum that is a string names the field of `ClusterLimits` that holds the number.
         maximum = (
             getattr(LIMITS, argument.maximum)
             if isinstance(argument.maximum, str)

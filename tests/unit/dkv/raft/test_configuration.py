@@ -42,7 +42,7 @@ LEARNER = MemberRecord(
     "n4",
     14,
     is_voter=False,
-    promote=True,
+    promote=True,  # It becomes a voter once it has caught up.
     peer_address="h:1",
     client_address="h:2",
     key=b"k",

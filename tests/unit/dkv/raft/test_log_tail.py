@@ -104,7 +104,7 @@ def test_slice_respects_byte_limit_but_returns_at_least_one_entry() -> None:
 
 def test_term_is_known_after_eviction() -> None:
     tail = build_tail(1, 1, 2, 2, payload=b"x" * 36)
-    tail.evict(200, 4)
+    tail.evict(max_bytes=200, keep_from=4)
     assert (tail.first_cached_index, tail.bytes) == (3, 200)
     assert tail.get(2) is None
     assert tail.checksum_at(2) is None
@@ -114,9 +114,9 @@ def test_term_is_known_after_eviction() -> None:
 
 def test_entries_that_may_still_be_truncated_stay_in_memory() -> None:
     tail = build_tail(1, 1, 1, 1, payload=b"x" * 36)
-    tail.evict(0, 3)
+    tail.evict(max_bytes=0, keep_from=3)
     assert tail.first_cached_index == 3
-    tail.evict(0, 99)
+    tail.evict(max_bytes=0, keep_from=99)
     # The last entry stays, because the next entry's checksum depends on it.
     assert tail.first_cached_index == 4
 

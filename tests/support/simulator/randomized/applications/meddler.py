@@ -68,8 +68,8 @@ async def meddle(app: Application) -> None:
         except Rejected:
             # A disk is full, or the lease or key has been deleted in the meantime.
             if not index:
-                # The key never left the queue, so the later steps would disturb a holder that the
-                # lock check still expects to be correct.
+                # The first step failed, so the lock checker does not regard the victim as tampered
+                # with. It would report the effects of the later steps as a bug in the lock.
                 return
         if rng.random() < 0.25:
             return

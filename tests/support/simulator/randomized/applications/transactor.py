@@ -11,9 +11,10 @@ from tests.support.simulator.randomized.applications.application import Applicat
 
 
 class Transactor(Application):
-    tasks = 2
+    tasks = 2  # The number of concurrent tasks that repeat `work`.
 
     async def work(self) -> bool:
+        """Send one request, and return whether it was an accepted read-write transaction."""
         await self.random_sleep(0.7)
         generator = TxnGenerator(self.rng, self.model)
         roll = self.rng.random()

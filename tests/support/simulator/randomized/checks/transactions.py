@@ -23,7 +23,7 @@ class CallRecord(NamedTuple):
     Attributes:
         op: The operation in wire format.
         started_us: The virtual time.
-        fastest_us: The time on the fastest node clock.
+        fastest_us: The time on a clock that always runs as fast as the fastest node's clock.
         revision: The latest committed revision.
     """
 
@@ -71,6 +71,7 @@ class TransactionCheck:
             return
         results = self._results(call)
         if error.applied == "yes":
+            # The transaction was applied, but a compaction made its read results unavailable.
             assert results, f"reported as applied, but not in the log: {call}"
             assert self._model.compacted, f"result discarded without a compaction: {call}"
         elif not results and (isinstance(error, Unavailable) or error.name == "session_lost"):
