@@ -37,7 +37,8 @@ def describe_options() -> Iterator[str]:
         yield name
         prefix = command.context_settings.get("auto_envvar_prefix")
         for param in command.params:
-            # Hidden options that have a variable exist for compatibility. The others are internal.
+            # A hidden option with an environment variable is kept for compatibility, so it is
+            # public. Other hidden options are internal.
             if not getattr(param, "hidden", False) or prefix or param.envvar:
                 yield from _describe_parameter(name, prefix, param)
 
@@ -75,6 +76,7 @@ def describe_log_lines() -> Iterator[str]:
 def describe_protocol() -> Iterator[str]:
     """Yield the operations, with arguments and results in their order, and the error codes."""
     for name, operation in OPERATIONS.items():
+        # The line names who may call it: a holder of a node certificate, or a minimum role.
         yield f"{name}, for {'node' if operation.allows_nodes else operation.role.label}"
         for position, argument in enumerate(operation.arguments, 1):
             default = "required" if argument.required else f"default {argument.default!r}"

@@ -16,11 +16,12 @@ class FakeTracker:
 
 
 class Pipe:
-    """A connection's send queue, which reports to `UnsentResponses` as the client port does."""
+    """A connection's send queue, which reports to `UnsentResponses` as a node's socket does."""
 
     def __init__(self, unsent: UnsentResponses, client: bytes) -> None:
         self._unsent = unsent
         self._client = client
+        # Only connections with a known user (principal) are counted. `client` is a routing id.
         unsent.principals.setdefault(client, "")
         self._messages: deque[tuple[int, FakeTracker]] = deque()
         self.size = 0  # The number of queued bytes.
@@ -28,6 +29,7 @@ class Pipe:
     def send(self, size: int) -> None:
         """Queue a response of `size` bytes."""
         tracker = FakeTracker()
+        # `add` asks for a tracker only once enough untracked bytes have accumulated.
         if self._unsent.add(self._client, size):
             self._unsent.track(self._client, tracker)
         self._messages.append((size, tracker))

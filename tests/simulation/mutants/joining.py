@@ -20,6 +20,8 @@ JOINING = (
         "replayed_permissions_used",
         "A node that is replaying the log authorizes clients with outdated permissions.",
         new_member_waits_for_permissions,
+        # A node serves clients only once its access rules are up to date, unless it does not verify
+        # certificates at all (`_verify` is None).
         (Edit(Admission, "set_access_current", "self._verify is None", "True"),),
     ),
     Mutant(
@@ -32,6 +34,7 @@ JOINING = (
         "replayed_members_trusted",
         "A new member accepts messages from the members of the configurations that it replays.",
         new_member_ignores_former_members,
+        # `_join_config` is the membership that the node received when it joined.
         (Edit(AddressBook, "effective_config", "config.index < self._join_config.index", "False"),),
     ),
     Mutant(

@@ -79,6 +79,7 @@ def test_normalized_failures_ignore_numbers_and_values() -> None:
 
 
 def test_schedule_generation_is_deterministic() -> None:
+    # A profile holds the parameters of random schedules, such as the kinds of fault.
     profile = BY_NAME["two_votes_per_term"].profile
     assert ScheduleGenerator(profile, 5).schedule() == ScheduleGenerator(profile, 5).schedule()
     assert ScheduleGenerator(profile, 5).schedule() != ScheduleGenerator(profile, 6).schedule()

@@ -1,7 +1,7 @@
 """Runs many seeds of the randomized simulation on all cores (`make sim`).
 
 Prints statistics, and a command to reproduce each failure. Exits with code 1 if a seed failed or if
-the run's coverage was too low (see `report`).
+coverage was too low, which means that some required kind of event occurred in too few seeds.
 """
 
 import argparse
@@ -69,7 +69,7 @@ def main() -> int:
 
 
 def _print_shrunk_script(console: Console, failure: Failure) -> None:
-    """Print the shortest script that fails as this seed does."""
+    """Print a simulator script with only those faults of the seed that the failure needs."""
     console.print(f"seed {failure.seed}, shrunk (it takes a minute or two):", markup=False)
     console.print(explain_seed(failure.seed), markup=False, soft_wrap=True)
 

@@ -92,7 +92,10 @@ def test_digest_collision_neither_crashes_node_nor_changes_state() -> None:
     # Only operations below feature level 3 (dkv 0.4's cluster version) can have a short digest.
     old_types = [kind for kind in OPERATIONS.values() if kind.level < FEATURE_LEVEL_3]
     assert {name for name, *_ in SINGLE_OPS} == {
-        kind.name for kind in old_types if kind.is_sequenced
+        # An operation "is sequenced" if it gets a sequence number in a session.
+        kind.name
+        for kind in old_types
+        if kind.is_sequenced
     }
     world = start_single_node()
     session = world.open_session("n1")
@@ -102,6 +105,7 @@ def test_digest_collision_neither_crashes_node_nor_changes_state() -> None:
     tail.read()
     codes = set()
     for number, original_ops in enumerate([(op,) for op in SINGLE_OPS] + [*MULTI_OP_REQUESTS]):
+        # `lowest` is the lowest sequence number for which the client still awaits a response.
         header = session_header(session, sequence=2 * number + 1, lowest=2 * number + 1)
         world.call_many("n1", *original_ops, **header)
         before = state.revision, state.state_hash
@@ -132,6 +136,7 @@ def test_tail_shows_revision_of_retried_add_rather_than_its_result() -> None:
 def test_session_distinguishes_requests_with_equal_short_digests() -> None:
     replica = Replica()
     session = replica.session()
+    # `first` is the sequence number of the request's first operation.
     assert replica.request(*COLLIDING_REQUEST_A, session=session, first=1)[0].code is Code.OK
     assert (
         replica.request(*COLLIDING_REQUEST_B, session=session, first=1)[0].code

@@ -110,6 +110,7 @@ def test_node_votes_once_per_term_for_first_candidate(between_requests: str) -> 
     world.release_held_frames()
     world.run(20 * MS)
     assert world.leader() == first
+    # `durable_votes()["log"]` is the (term, vote) that has been synced to the node's log file.
     disk = world.nodes[first].disk
     assert {world.nodes[name].disk.durable_votes()["log"] for name in voters} == {
         disk.durable_votes()["log"]

@@ -3,6 +3,9 @@
 Like etcd's cluster version, the feature level determines which features the cluster may use.
 
 `world` is a simulated cluster that runs in virtual time.
+
+NEXT is a made-up future release. `world.reinstall` restarts a node with NEXT, unless it is given
+another release.
 """
 
 from typing import Any

@@ -2,6 +2,9 @@
 
 A blocked process runs no code. A suspended process also has its event loop's clock stopped, as
 during system sleep. `world` is a simulated cluster that runs in virtual time.
+
+A process's `engine` is its simulated connection to the cluster, and `reply_us` is the latency of
+replies. A lock's or lease's `remaining` is the number of seconds for which it is still safely held.
 """
 
 from collections.abc import Iterator
@@ -147,7 +150,8 @@ def test_short_suspension_keeps_lock(scenario: Scenario) -> None:
     world, anna, _ben, _carl = scenario
     lock = anna.kv.lock("job", ttl=10)
     token = anna.run(lock.acquire())
-    # A renewal timer of a third of the TTL would now fire too late.
+    # The loop's timers stand still for these 7 s. If the client simply slept for a third of the TTL
+    # between renewals, it would renew after 10.3 s, when the lease has expired.
     anna.loop.suspend(7 * SECOND)
     world.run(12 * SECOND)
     assert scenario.queue() == [lock.token] == [token]

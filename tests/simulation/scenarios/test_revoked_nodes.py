@@ -1,6 +1,10 @@
 """Tests that a node with a revoked certificate cannot join, and that revoking keeps the quorum.
 
 `world` is a simulated cluster that runs in virtual time.
+
+A revocation covers a name's certificates up to a serial number. A node's fake certificates and keys
+are numbered, starting with 0 for the original. A `SecuredWorld` also authenticates clients, and
+ROOT is an admin's certificate.
 """
 
 from dkv.errors import Code
@@ -47,7 +51,7 @@ def test_follower_that_lags_does_not_forward_join_of_revoked_node() -> None:
     world = SecuredWorld(verify)
     assert world.authenticate("n4:node", world.follower).ok
     assert world.call_as(ROOT, world.initial_leader, "member_add", name="n4").ok
-    world.pause_apply()
+    world.pause_apply()  # Only `world.follower` stops applying entries.
     world.revoke("n4")
     # `disk` is the id of the joining node's data directory.
     request_id = world.submit_as("n4:node", world.follower, "join", name="n4", disk=1)

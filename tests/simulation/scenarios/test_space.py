@@ -75,6 +75,7 @@ class StateMachineHarness:
                 case LogLine(level, "quota"):
                     self.quota_log_levels.append(level)
         for _to, msg in outbox:
+            # `compaction` holds the compaction requests that the state machine wants proposed.
             if isinstance(msg, Durable) and msg.compaction:
                 self.apply_entry(EntryKind.COMMANDS, pack_batch("", 0, 0, msg.compaction))
         if self._machine._commits.in_flight_index:
@@ -110,6 +111,8 @@ class StateMachineHarness:
         self.run_until_idle()
 
     def check_space(self, live_bytes: int) -> None:
+        # The store's "live_bytes" is the size of all SQLite pages in use, whereas the argument
+        # counts only the current keys and values.
         in_use = self.store.sizes()["live_bytes"]
         assert in_use <= 2 * live_bytes + OVERHEAD_BYTES, f"{in_use} in use for {live_bytes} bytes"
 
@@ -225,7 +228,7 @@ def test_fragmented_file_is_defragmented_while_idle(tmp_path: Path) -> None:
     meta = harness.store.meta()
     harness.stop()
     with closing(sqlite3.connect(tmp_path / "state.db")) as file, file:
-        for first, body in file.execute("SELECT id, body FROM chunks").fetchall():
+        for chunk_id, body in file.execute("SELECT id, body FROM chunks").fetchall():
             survivor, *purged_versions = unpack_versions(body)
             # `id_sum`, the sum of all version ids, is a checksum that reveals missing versions.
             meta = meta._replace(
@@ -234,7 +237,7 @@ def test_fragmented_file_is_defragmented_while_idle(tmp_path: Path) -> None:
             for version in purged_versions:
                 del values[version.key]
             shrunk_body = pack_versions([survivor])
-            row = (first, shrunk_body, chunk_checksum(first, shrunk_body))
+            row = (chunk_id, shrunk_body, chunk_checksum(chunk_id, shrunk_body))
             file.execute("INSERT OR REPLACE INTO chunks VALUES (?, ?, ?)", row)
     commit_meta(tmp_path, meta)
     harness = StateMachineHarness(tmp_path)

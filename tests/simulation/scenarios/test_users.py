@@ -4,6 +4,10 @@ The etcd API server is a privileged client of its node. It authenticates etcd us
 their requests with the user's name, but the node decides what each user may do.
 
 `world` is a simulated cluster that runs in virtual time.
+
+The source calls that server the etcd port. The operation `access_user` creates or updates a user,
+or removes the user if no role is given. A `serial` is the time at which a password or certificate
+was issued, and `access_revoke` revokes all of a user's credentials up to that serial.
 """
 
 from typing import Any
@@ -92,6 +96,7 @@ def test_user_is_recorded_as_author_and_limited_by_role_and_grants() -> None:
     world.change_access("access_grant", name="pg", prefix=b"pg/", write=True)
     assert world.call_as_user("pg", PUT).ok
     assert world.call_as_user("pg", GET).item.author == "pg"
+    # `access_require` is an admin operation that sets whether every client needs a grant.
     for op in (("put", b"other", b""), ("get", b"other"), ("compact",), ("access_require", False)):
         assert world.call_as_user("pg", op).code == "denied"
     assert world.call_as_user("unknown", GET).code == "denied"

@@ -33,6 +33,7 @@ from tests.support.simulator.world import World
 RELEASE_0_4 = Release(FEATURE_LEVEL_3, "0.4.0")
 LARGE_PAYLOAD = bytes(200 * KIB)
 DELETE = ("delete", b"k")
+# There is no operation named "secret".
 UNKNOWN_OPS = ("secret", LARGE_PAYLOAD), ("secret",)
 
 
@@ -57,6 +58,8 @@ def test_only_writers_can_cause_log_entries(seed: int, release: Release) -> None
     world.run(SECOND)
     before = last_index(world)
     codes = set[str]()
+    # A fake certificate is "name:role". INTRUDERS are a reader, a node that is not a member, and a
+    # client without a certificate.
     for certificate in (*INTRUDERS, f"{removed_node}:node"):
         for node in world.running():
             replies = send_unauthorized_requests(world, node, certificate, rng, 150)
@@ -64,6 +67,7 @@ def test_only_writers_can_cause_log_entries(seed: int, release: Release) -> None
             world.run(100 * MS)
             codes |= {outcome.code for frame in replies for *_ids, outcome in parse_outcomes(frame)}
             assert last_index(world) == before, (certificate, node)
+    # "not_invited" rejects a join by a node that no admin has added as a member.
     assert codes >= {"ok", "denied", "unsupported", "certificate_needed", "not_invited"}
     send_unauthorized_requests(world, leader, "anna:writer", rng, 150)
     world.run_until(lambda: last_index(world) > before)

@@ -7,6 +7,9 @@ current code, so that the results can be compared. In a record, "about" describe
 The feature level is dkv's equivalent of etcd's cluster version. A session deduplicates retried
 writes by their sequence numbers and a digest of their operations. A grant gives a principal access
 to a key prefix, whereas the operation "grant" creates a lease.
+
+A log starts at BOOTSTRAP_LEVEL (1), and TXN_LEVEL (2) adds transactions and leases. Its first
+entry, the genesis entry, holds the cluster's limits.
 """
 
 from collections.abc import Iterator
@@ -48,6 +51,7 @@ LIMITS = ClusterLimits(
     state_hash_entries=8,
 )
 MEMBERS = (MemberRecord("n1", 1), MemberRecord("n2", 2))
+# The fields are the name, whether it is an admin, and the certificate's serial number and key.
 ADMIN = Caller("admin", True, 1, b"a" * 32)
 WEB = Caller("web", False, 5, b"w" * 32)
 OTHER = Caller("other", False, 5, b"o" * 32)
@@ -260,27 +264,31 @@ def _compact(log: _LogBuilder) -> None:
 def _use_sessions(log: _LogBuilder) -> None:
     [[session, _ttl_ms]] = log.write("a session", _request(("open_session",)))
     ops = _put(b"s", b"1", 0), _put(b"s", b"2", 0)
-    window = {"session": session, "lowest_pending": 1}
-    request = _request(*ops, sequence=3, **window)
+    session_fields = {"session": session, "lowest_pending": 1}
+    request = _request(*ops, sequence=3, **session_fields)
     log.write("writes of a session, and their retry", request, request)
     log.write(
         "different, more or fewer writes with the same sequence numbers",
-        _request(*ops[::-1], sequence=3, **window),
-        _request(*ops, ops[0], sequence=3, **window),
-        _request(ops[0], sequence=3, **window),
+        _request(*ops[::-1], sequence=3, **session_fields),
+        _request(*ops, ops[0], sequence=3, **session_fields),
+        _request(ops[0], sequence=3, **session_fields),
     )
     log.write(
         "overlapping sequence numbers",
-        *[_request(*ops, sequence=sequence, **window) for sequence in (2, 4)],
-        _request(_put(b"s"), sequence=4, **window),
+        *[_request(*ops, sequence=sequence, **session_fields) for sequence in (2, 4)],
+        _request(_put(b"s"), sequence=4, **session_fields),
     )
     log.write(
         "adjacent sequence numbers, out of order",
-        *[_request(_put(b"s"), sequence=sequence, **window) for sequence in (5, 2, 1)],
+        *[_request(_put(b"s"), sequence=sequence, **session_fields) for sequence in (5, 2, 1)],
     )
     log.write(
+        # A sequence number must be less than SEQUENCE_WINDOW ahead of the lowest pending one.
         "the end of the window, and what is beyond",
-        *[_request(_put(b"s"), sequence=SEQUENCE_WINDOW + excess, **window) for excess in (0, 1)],
+        *[
+            _request(_put(b"s"), sequence=SEQUENCE_WINDOW + excess, **session_fields)
+            for excess in (0, 1)
+        ],
     )
     log.write(
         "acknowledged sequence numbers are stale, even in a retry",
@@ -344,14 +352,14 @@ def _upgrade_to_current_level(log: _LogBuilder) -> None:
     [[session, _ttl_ms]] = log.write(
         "a session that spans the upgrade", _request(("open_session",))
     )
-    window = {"author": "anna", "session": session, "lowest_pending": 1}
-    log.write("a write with a short digest", _request(_put(b"s"), sequence=1, **window))
+    session_fields = {"author": "anna", "session": session, "lowest_pending": 1}
+    log.write("a write with a short digest", _request(_put(b"s"), sequence=1, **session_fields))
     for level in range(TXN_LEVEL, CURRENT_RELEASE.level + 1):
         _set_level(log, level)
     log.write(
         "writes and retries with digests of both widths",
         *[
-            _request(_put(b"s", value), sequence=sequence, level=level, **window)
+            _request(_put(b"s", value), sequence=sequence, level=level, **session_fields)
             for sequence in (1, 2)
             for value in (b"v", b"other")
             for level in (FEATURE_LEVEL_3, TXN_LEVEL)

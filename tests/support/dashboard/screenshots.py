@@ -117,6 +117,7 @@ def create_sample_data(cluster: Cluster) -> None:
         kv.access_grant("web", read=["config/web/"], write=["services/web/", "locks/web/"])
         kv.access_grant("reports", read=["orders/"])
         kv.access_user("patroni", "writer", "$argon2id$")
+        # Serial numbers are issue times in milliseconds, so this revokes all earlier certificates.
         kv.access_revoke("laptop", serial=time.time_ns() // 10**6, until=2**40, key=b"k" * 32)
 
 

@@ -1,4 +1,4 @@
-"""The model's keys, leases and history. It keeps a copy of all keys for every revision.
+"""A simple reference model of the store, which keeps a copy of all keys for every revision.
 
 Lease deadlines are in cluster time, a clock that the leader records in each log entry. The leader
 appends an EXPIRE entry when a deadline has passed. The feature level is dkv's equivalent of etcd's
@@ -18,7 +18,8 @@ class ModelStore:
         self.changes: list[list[Item]] = [[]]  # Indexed by revision.
         self.ttls: dict[int, int] = {}  # Milliseconds, by lease id.
         self.deadlines: dict[int, int] = {}  # Cluster time, by lease id.
-        # The leases of other principals, whose keys the next write must not move.
+        # The leases that the next write's author does not own. That write is denied if it moves
+        # (renames) a key that is attached to one of them.
         self.foreign_leases: frozenset[int] = frozenset()
         self.compacted = 0  # The compacted revision.
         self.level = 1  # The cluster's feature level.
@@ -42,6 +43,7 @@ class ModelStore:
                 return self._renew(named_arguments(op)["lease"], entry.cluster_time_ms)
             return self._transact(op, author, entry)
         except RejectedError as error:
+            # `txn_index` is the position of the failed operation within its transaction.
             error.txn_index = error.txn_index or 0
             return error.with_traceback(None)
 
@@ -97,5 +99,6 @@ class ModelStore:
         if op[0] == "txn":
             return *result, self.revision, len(interpreter.changes)
         if op[0] == "delete_range":
-            return result, False  # The deletion limit is not modelled, so no keys remain.
+            # The flag says whether a limit left keys in the range. The model has no such limit.
+            return result, False
         return self.revision if op[0] in ("put", "delete") and result else result

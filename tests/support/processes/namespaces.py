@@ -42,6 +42,7 @@ def sandbox_skip_reason() -> str:
 def _can_create_sandbox() -> bool:
     """Try both a bridge and a firewall rule, because a container may allow only one of them."""
     script = "ip link add chaos0 type bridge && iptables -w -A INPUT -s 10.77.0.9 -j DROP"
+    # The test process has dropped root's capabilities. `privileges` restores them for the block.
     with privileges():
         return subprocess.run([*_UNSHARE, "sh", "-c", script], capture_output=True).returncode == 0
 

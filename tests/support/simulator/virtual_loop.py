@@ -25,7 +25,7 @@ class _Timer(NamedTuple):
 
 class VirtualLoop(asyncio.AbstractEventLoop):
     def __init__(self, world: Network) -> None:
-        self._world = world
+        self._world = world  # The simulator, which owns the clock and the event queue.
         self._ready: deque[asyncio.Handle] = deque()
         self._timers: list[_Timer] = []
         self._sequence = count()

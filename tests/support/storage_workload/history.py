@@ -24,7 +24,7 @@ from tests.support.stores import MemoryStateStore, SimDisk
 
 
 def live_data(state: State) -> tuple[object, ...]:
-    """Return the keys and leases that exist, the lease of each key, and the next deadline."""
+    """Return the keys and leases that exist, the lease of each key, and the next lease expiry."""
     keys = {
         key: latest_version
         for key, latest_version in state.key_index.items()

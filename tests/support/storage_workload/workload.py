@@ -2,7 +2,7 @@
 
 Each run goes from startup to a clean shutdown or a kill. The workload replaces the consensus actor
 and sends random messages to the other two actors. Around each turn (one call of an actor's
-`handle`) it records its progress in marks; see marks.py.
+`handle`) it appends progress records, called marks, to a file; see marks.py.
 
     python -m tests.support.storage_workload.workload DIRECTORY SEED RUN_NUMBER MODE
 
@@ -84,6 +84,7 @@ _HANG_TIMEOUT_S = 150
 
 
 def build_plan(directory: Path) -> NodeSpec:
+    # The "plan" is the configuration with which the node starts.
     peer_list = PeerList(
         tuple(MemberAddress(name, f"{name}:2380", b"", f"{name}:3000") for name in NAMES)
     )
@@ -125,6 +126,7 @@ class Workload:
         self._load_recovered_state()
 
     def _stores(self, data_directory: DataDirectory) -> Any:
+        # `disk_id` is the random id of the data directory.
         def open_state_store(disk_id: int) -> Any:
             self.state_store = data_directory.state_store(disk_id)
             return self.state_store
@@ -146,6 +148,7 @@ class Workload:
         meta = self.state_store.meta()
         assert hard_state is not None
         assert watermark is not None
+        # `base` is the position of the last trimmed entry, and `tail` holds the entries after it.
         self.base = hard_state.base
         self.term = hard_state.term
         self.voted_for = hard_state.voted_for
@@ -153,6 +156,7 @@ class Workload:
         self.commit_index = max(
             watermark.index, meta.applied_index, read_dispatched_index(self._marks_path)
         )
+        # An entry is dispatched once it has been sent to the state machine.
         self.dispatched_index = meta.applied_index
         self.durable_index = meta.applied_index
         self.persist_id = 0
@@ -204,9 +208,10 @@ class Workload:
             payload = pack_members((name, 7) for name in NAMES)
         elif index == 3:
             kind = EntryKind.BOOTSTRAPPED
+            # This entry completes the bootstrap, and sets the feature level (cluster version).
             payload = pack_bootstrapped(CURRENT_RELEASE.level)
         elif rng.random() < 0.1:
-            kind = EntryKind.EXPIRE
+            kind = EntryKind.EXPIRE  # Expires the leases and sessions that are due.
         else:
             payload = self._random_batch(index)
         self.tail.append(
@@ -253,18 +258,18 @@ class Workload:
         rng = self.rng
         lease = rng.choice(_LEASES)
         ttl_ms = rng.choice((2_000, 20_000))
-        # Large values spread a revision over several chunks of state.db.
+        # Large values spread a revision over several rows of state.db.
         value = rng.randbytes(rng.choice(_VALUE_SIZES))
         puts = [("put", put_key, value, None, lease) for put_key in (key, key + b"0")]
         grant = txn(("grant", lease, ttl_ms), *puts)
-        choice = txn(
+        conditional_txn = txn(
             ("add", b"sum"), ("delete", key), when=[("count", "=", 1, key)], otherwise=puts
         )
         move = ("copy", key, b"key/%d" % rng.randrange(40), True)
         ops: tuple[RawOp, ...] = (
             grant,
             grant,
-            choice,
+            conditional_txn,
             move,
             puts[0],
             ("renew", lease),

@@ -1,4 +1,6 @@
-"""A program that contends for a lock and watches a prefix. Each binding has an equivalent.
+"""A program that contends for a lock and watches a prefix.
+
+Each binding (a dkv client library in another language) has an equivalent program.
 
     contender NAME LOCK PREFIX AFTER_REVISION TTL_S
 
@@ -45,6 +47,7 @@ async def take_turn(kv: AsyncClient, lock: AsyncLock, name: str, key: str) -> No
         await write(f"enter:{name}:{token}")
         await asyncio.sleep(_WORK_S)
         await write(f"leave:{name}:{token}")
+        # `lock.remaining` is the time for which the lock is still safely held, or 0 if it is lost.
         end_ns = time.monotonic_ns()
         print(
             f"held {token} {start_ns} {end_ns}" if lock.remaining else f"lost {token}", flush=True
@@ -56,6 +59,7 @@ async def main(name: str, lock_name: str, prefix: str, after_revision: str, ttl_
         watch = asyncio.create_task(print_events(kv, prefix, int(after_revision)))
         lock = kv.lock(lock_name, ttl=float(ttl_s))
         while not watch.done():
+            # `Uncertain` means that a write may or may not have been applied.
             with suppress(LeaseLost, Unavailable, Uncertain):
                 await take_turn(kv, lock, name, prefix + "turn")
             await lock.release()

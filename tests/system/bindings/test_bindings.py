@@ -2,6 +2,8 @@
 
 bindings/run.sh does the work. A binding is skipped if its toolchain is missing. The builds are
 slow, so only `make test-long` runs these tests.
+
+A binding is a dkv client library in another programming language.
 """
 
 import subprocess

@@ -74,6 +74,8 @@ def test_without_a_cluster_a_check_fails_and_leaves_no_file(tmp_path: Path) -> N
 
 def test_recorder_builds_a_history_from_responses(node: Cluster) -> None:
     with node.client() as kv:
+        # "one" names the client in the history. The optional last argument of `put` and `delete` is
+        # the revision that the key must have.
         recorder = Recorder(kv, "one")
         assert recorder.get(b"k") is not None
         put = recorder.put(b"k", b"\xff")

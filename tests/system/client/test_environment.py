@@ -1,4 +1,4 @@
-"""Clients with several event loops, under pickling, and when file descriptors run out.
+"""Using a client in several event loops, pickling it, and running out of file descriptors.
 
 Each test runs a script in a new process, where `client()` connects to a running node. `outcome()`
 calls a function, and returns its error as text or "done". `resource_counts()` counts open file

@@ -16,7 +16,7 @@ def read_all(kv: Client) -> dict[bytes, bytes | None]:
 def test_history_goes_back_to_the_compacted_revision(kv: Client) -> None:
     with kv.pipeline() as pipeline:
         for _ in range(150):
-            pipeline.add("k")
+            pipeline.add("k")  # Increments the number that the key holds.
     delete_revision = kv.delete("k").revision
     kv.put("k", "new")
     numbers = [b"%d" % number for number in range(150, 0, -1)]

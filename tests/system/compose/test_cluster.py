@@ -232,6 +232,7 @@ def test_downgrade_is_rejected_after_feature_level_rises(project: Project, load:
     with load.step(f"{node} is downgraded, exits, and is upgraded again"):
         project.install(node, project.image)
         wait_until(
+            # This exit code means that the node's release is too old for the cluster.
             lambda: project.inspect(node)["State"]["ExitCode"] == ExitCode.NEWER_NEEDED,
             f"{node} exits",
             timeout_s=WAIT_TIMEOUT_S,
@@ -285,6 +286,7 @@ def test_backup_is_restored_on_new_volumes(project: Project, tmp_path: Path) -> 
     project.compose("down")
     run("docker", "volume", "rm", *(f"{project.name}_{node}" for node in INITIAL_MEMBERS))
     project.files = ["compose.yaml"]
+    # All members must restore with the same salt, so that they derive the same new cluster id.
     salt = secrets.token_hex(16)
     for node in INITIAL_MEMBERS:
         project.compose(*one_off, node, "restore", "-", "--salt", salt, input=backup.read_bytes())

@@ -10,6 +10,10 @@ In errors on the wire, "words" is the error text, and "place" is the index of th
 A session deduplicates writes by their sequence numbers. Each message carries the lowest number that
 is still pending, so that the node can discard older responses. A recipe is a multi-step command,
 such as acquiring a lock.
+
+The conformance kit is the test suite for client libraries. A trust file holds the certificates of
+the CA (the authority) and of the servers. An error's "retry" field says where or when to retry: on
+the "same" node, on an "other" node, "later" or "never".
 """
 
 import base64
@@ -265,7 +269,7 @@ class Message:
 
     @property
     def has_rejected_calls(self) -> bool:
-        """Whether a call was reported as rejected, so that the others need a new message."""
+        """Whether a call was reported as not applied, so the others must be resent without it."""
         is_rejected = self.session and self.tries and not self.outcome_unknown
         return bool(is_rejected) and any(call.is_done for call in self.calls)
 
@@ -299,7 +303,7 @@ class Client:
         self.session = 0
         self.next_sequence = 1
         self.session_ttl_s = 0.0
-        self.used_at = 0.0
+        self.session_used_at = 0.0
         self.open_session_call: Call | None = None
         self.is_locked_out = False
         self.reload_message_id = 0  # Messages with lower ids used the previous credentials.
@@ -355,11 +359,11 @@ class Client:
             self.next_sequence += (
                 0 if has_fault("reuses_sequences") and self.next_sequence % 2 else len(batch)
             )
-            self.used_at = time.monotonic()
+            self.session_used_at = time.monotonic()
 
     def _ensure_session(self) -> bool:
         """Return whether a session is ready, and start opening one if not."""
-        is_idle = time.monotonic() - self.used_at > self.session_ttl_s / 2
+        is_idle = time.monotonic() - self.session_used_at > self.session_ttl_s / 2
         busy = any(message.session for message in self.messages)
         if self.session and is_idle and not busy and not has_fault("trusts_idle_sessions"):
             self.session = 0
@@ -460,6 +464,7 @@ class Client:
         if self.credentials is not None:
             message_id = next(self.ids)
             self.authentication_ids.add(message_id)
+            # The `present` operation sends the client's certificate to the node.
             present = ("present", self.credentials.certificate)
             self._send(connection, [2, message_id, 0, 0, 0, 5_000, [present]])
 
@@ -513,13 +518,13 @@ class Client:
         _revision: int,
         results: list[Any],
     ) -> None:
-        triggers = (
+        reload_code_prefixes = (
             ("certificate_",)
             if has_fault("reloads_only_after_expiry")
             else ("certificate_", "denied")
         )
         for error in errors or ():
-            if error["code"].startswith(triggers):
+            if error["code"].startswith(reload_code_prefixes):
                 self._reload()
                 if message_id < self.reload_message_id:
                     error["retry"] = "same"
@@ -569,7 +574,7 @@ class Client:
         elif name == "open_session":
             self.session, ttl_ms, *_ = result
             self.next_sequence = 1
-            self.used_at = time.monotonic()
+            self.session_used_at = time.monotonic()
             self.session_ttl_s = ttl_ms / 1_000
         elif not call.call_id:
             fields = result
@@ -613,6 +618,7 @@ class Client:
         self.leader = error.get("leader") or self.leader
         if has_fault("ignores_unknown"):
             applied = "no"
+        # The kit makes up error codes that begin with "novel", which no client can know.
         if has_fault("never_retries_unknown_codes") and code.startswith("novel"):
             retry = "never"
         if code == "certificate_needed" and not has_fault("never_reauthenticates"):
@@ -626,6 +632,7 @@ class Client:
                     call.message = None
                 return
         message.outcome_unknown |= applied == "unknown"
+        # A session caches each operation's error, so that error holds for all earlier attempts too.
         is_definite = bool(message.session) and error.get("place") is not None
         may_be_applied = (
             message.outcome_unknown
@@ -809,6 +816,7 @@ def parse_call(command: dict[str, Any], timeout_ms: int) -> Call:
         prefix = read_bytes("prefix")
         arguments["list"] = (prefix, prefix_end(prefix), *arguments["list"][2:])
     timeout_s = (command.get("timeout_ms") or timeout_ms) / 1_000
+    # "n" is the command's id, which its outcome must repeat.
     call = Call((name, *arguments[name]), timeout_s, command["n"])
     call.sequenced = name in WRITES and command.get("session") is not False
     return call
@@ -901,6 +909,8 @@ def serve(client: Client, timeout_ms: int) -> None:
 
 
 def main() -> None:
+    # Tell the kit this client's name, how many calls it can have in flight ("outstanding"), that it
+    # reads bundles, and which optional features it supports ("offers").
     ready = {"ready": "reference 1", "outstanding": 2_000, "bundle": True, "offers": OFFERS}
     print(json.dumps(ready), flush=True)
     timeout_ms = int(os.environ["DKV_TIMEOUT_MS"])

@@ -13,7 +13,7 @@ from tests.support.processes.insecure_dkvctl import run_dkvctl
 from tests.support.processes.restore import restore
 from tests.system.etcd.api_server import NAMESPACE, ApiServer
 
-pytestmark = pytest.mark.etcd_long
+pytestmark = pytest.mark.etcd_long  # Part of the slow etcd compatibility suite.
 
 
 def cached_secrets(api: ApiServer) -> list[str]:
@@ -25,7 +25,7 @@ def cached_secrets(api: ApiServer) -> list[str]:
 
 def test_the_watch_cache_shows_the_restored_objects(tmp_path: Path) -> None:
     backup = tmp_path / "backup.dkv"
-    store = EtcdCluster(tmp_path / "dkv", 1)
+    store = EtcdCluster(tmp_path / "dkv", 1)  # One dkv node that serves etcd's API.
     with store, closing(ApiServer(tmp_path, [f"http://{store.address()}"])) as api:
         store.serve()
         api.start()

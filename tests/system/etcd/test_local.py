@@ -65,7 +65,7 @@ def test_printed_commands_work(tmp_path: Path) -> None:
 def test_no_command_is_printed_until_the_port_is_ready(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """A port accepts connections before it has learned of its node's leader."""
+    """An etcd port accepts connections early, but responds with 503 until it knows the leader."""
     status = 503
 
     class FakeEtcdPort(BaseHTTPRequestHandler):

@@ -32,6 +32,7 @@ def build_0_4_0_image(cluster: Cluster) -> str:
                 f"release 0.4.0 is built from commit {COMMIT_0_4_0}, which git lacks"
             )
         run("tar", "-x", "--no-same-owner", "-C", directory, input=archive.stdout)
+        # COMPILE=0 skips that release's slow compilation to C extensions.
         return _build_and_load(cluster, Path(directory), "0.4.0", "--build-arg", "COMPILE=0")
 
 

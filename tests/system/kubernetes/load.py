@@ -1,4 +1,7 @@
-"""Runs `application.py` in the client pod, prints its statistics, and checks its history."""
+"""Runs `application.py` in the client pod, prints its statistics, and checks its history.
+
+`application.py` is a load generator. It prints a JSON report for each line that it reads on stdin.
+"""
 
 import json
 import time

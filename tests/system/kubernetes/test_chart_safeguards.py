@@ -51,6 +51,7 @@ def test_secrets_from_another_ca_are_rejected(dkv: Namespace) -> None:
     dkv.apply_secrets()
     before = dkv.get("secrets")
     with pytest.raises(AssertionError, match="field is immutable"):
+        # Run dkvctl outside Kubernetes, to generate Secrets from a new CA in another directory.
         dkv.apply(dkv.ctl_outside("certs", "kubernetes", "--dir", "wrong"))
     assert dkv.get("secrets") == before
 

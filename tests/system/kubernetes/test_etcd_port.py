@@ -1,6 +1,8 @@
-"""The chart's etcd port, set up as described in docs/kubernetes.md.
+"""The chart's etcd-compatible API (the "etcd port"), set up as described in docs/kubernetes.md.
 
 The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv.
+
+`dkv.ctl` runs dkvctl in a pod, and `dkv.ctl_outside` runs it on this machine.
 """
 
 from tests.support.external_commands import eventually

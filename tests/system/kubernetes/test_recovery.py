@@ -45,6 +45,7 @@ def _fetch_only_backup(dkv: Namespace, destination: Path) -> None:
 
 
 def _restore(dkv: Namespace, backup: Path) -> None:
+    # Until this time, a pod with an empty volume waits for a backup on stdin.
     until = datetime.now(UTC) + timedelta(hours=1)
     dkv.apply_secrets()
     dkv.install_chart(f"restore.until={until:%Y-%m-%dT%H:%M:%SZ}", wait=False)

@@ -44,6 +44,7 @@ def add_member(log_store: SqliteLogStore, member: MemberRecord) -> None:
             config = apply_entry(entry, config)
     last = entries[-1]
     payload = pack_change((*config.records, member), config.removed)
+    # `replace` truncates the log from an index and then appends. With 0, it truncates nothing.
     log_store.replace(
         0,
         [

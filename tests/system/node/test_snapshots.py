@@ -12,7 +12,9 @@ from tests.support.waiting import wait_until
 KEY_COUNT = 400
 VALUE = b"v" * 50_000
 # Runs a node that kills itself when 14 MB of the 20 MB snapshot have arrived. A signal from the
-# test process could come too late. Starting over would raise the total to 1.7 times the snapshot.
+# test process could come too late. If the transfer then started over instead of resuming, the
+# leader would send 34 MB in total. A chunk's `versions` are its packed key versions, and its
+# `version_id` is its position in the snapshot.
 CRASHING_NODE = """
 import os, signal
 from dkv_actors.state_machine.snapshot_receiver import SnapshotReceiver

@@ -65,6 +65,7 @@ TOO_LARGE = ("too_large", "no")
 def send_invalid_op(*op: Any) -> tuple[str, str]:
     """Send a request with one operation, and return its error."""
     gateway = GatewayHarness()
+    # Protocol version, request id, session, two sequence numbers, timeout in ms, operations.
     gateway.send_frame(msgpack.packb((2, 1, 0, 0, 0, 5, [op])))
     return gateway.error()
 
@@ -177,7 +178,7 @@ class ConsensusHarness:
             raft.term,
             raft.voted_for,
             raft.commit_index,
-            raft.tail.last.index,
+            raft.tail.last.index,  # `tail` is the in-memory view of the Raft log.
             raft.persisted_index,
         )
 
@@ -417,6 +418,7 @@ def test_join_request_with_invalid_address_is_rejected(address: str) -> None:
 
 def test_message_with_non_peer_tag_is_malformed() -> None:
     node = ConsensusHarness()
+    # A message begins with a tag that identifies its type. No peer message has the tag 10.
     frame = msgpack.packb(
         (PEER_PROTOCOL_VERSION, astuple(LEADER_ENVELOPE), [(10, 1, 1, True, [b"x"])])
     )
@@ -482,6 +484,7 @@ def test_leader_changes_are_exempt_from_log_rate_limit(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     configure_logging_with_clock(lambda: 1_700_000_000)
+    # Lines are rate limited per reason (the second argument). "open" is an ordinary reason.
     for message in ("no leader is known", "n2 leads"):
         log_event("info", "leader", message)
         log_event("info", "open", message)

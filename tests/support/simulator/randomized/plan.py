@@ -20,7 +20,8 @@ from dkv.limits import RETENTION, ClusterLimits, LogRetention
 from dkv.messages.messages import CHUNK_BYTES
 from tests.support.simulator.randomized.faults import CORRUPTION_KINDS, LEADER
 
-SIZES = (*[3] * 12, *[5] * 3, *[7] * 2, 2, 1)
+# In these tuples, a value is repeated to make it more likely.
+CLUSTER_SIZES = (*[3] * 12, *[5] * 3, *[7] * 2, 2, 1)
 SECONDS = 30
 MIN_STEPS = 8
 CHURN_PROBABILITY = 0.3
@@ -51,7 +52,7 @@ class Plan(NamedTuple):
     retention: LogRetention  # With a short log, members often need a snapshot.
     chunk_bytes: int  # The size of a snapshot chunk.
     churns: bool = False  # Whether members join and leave.
-    upgrades: bool = False  # Whether the cluster starts at feature level 3.
+    upgrades: bool = False  # Whether the cluster starts at feature level 3 (dkv 0.4).
     seconds: int = SECONDS  # The duration of the fault phase.
     applications: tuple[str, ...] = APPLICATIONS
 
@@ -59,7 +60,7 @@ class Plan(NamedTuple):
 def generate_plan(seed: int, seconds: int = SECONDS) -> Plan:
     rng = Random(f"plan {seed}")
     churn_rng = Random(f"churning {seed}")
-    size = rng.choice(SIZES)
+    size = rng.choice(CLUSTER_SIZES)
     limits = ClusterLimits(
         state_hash_entries=rng.choice((16, 64, 1_024)),
         session_ttl_ms=rng.choice((10_000, 60_000, 600_000)),
@@ -136,7 +137,7 @@ def _generate_stalls(rng: Random, size: int, duration_ms: int) -> list[Step]:
 def _generate_outages(rng: Random, size: int, duration_ms: int) -> list[Step]:
     """Generate outages that are long enough for the node to need a snapshot."""
     generator = _ArgumentGenerator(rng, size)
-    absences = []
+    outages = []
     for _ in range(rng.randint(2, 4)):
         at_ms = rng.randint(0, duration_ms - 6_000)
         target = rng.randrange(size)
@@ -144,8 +145,8 @@ def _generate_outages(rng: Random, size: int, duration_ms: int) -> list[Step]:
         fault = rng.choice(
             (("crash", (target, outage_ms)), ("partition", ((target,), 0, outage_ms)))
         )
-        absences.append(Step(at_ms, *fault))
-    return absences
+        outages.append(Step(at_ms, *fault))
+    return outages
 
 
 def _generate_fault_mix(rng: Random, size: int, duration_ms: int) -> list[Step]:
@@ -191,6 +192,7 @@ class _ArgumentGenerator:
         self.size = size
 
     def target(self) -> int:
+        # A target is a node's index, or LEADER for whichever node leads when the fault occurs.
         return LEADER if self.rng.random() < 0.35 else self.rng.randrange(self.size)
 
     def targets(self) -> tuple[int, ...]:
@@ -222,6 +224,7 @@ _ARGUMENT_FACTORIES: dict[str, Callable[[_ArgumentGenerator], tuple[Any, ...]]] 
         gen.rng.uniform(0.5, 2.0),
         gen.duration_ms(1_000, 15_000),
     ),
+    # The node's wall clock jumps forwards or backwards.
     "wall_jump": lambda gen: (
         gen.target(),
         gen.rng.choice((-1, 1)) * gen.duration_ms(1_000, 10**11),

@@ -5,6 +5,9 @@
 The gateway is the actor that serves a node's clients. `harness.present` authenticates a connection
 by presenting a certificate. In a `join`, `disk` is the random id of the new node's data directory,
 and `level` is the highest feature level (cluster version) that the node supports.
+
+`harness.actor_messages` holds what the gateway sends to other actors. Each request there has a
+`batch` number, which its response repeats.
 """
 
 from typing import Any
@@ -144,6 +147,7 @@ def test_only_nodes_and_admins_can_fetch_join_information(role: str, is_allowed:
         return
     (response,) = harness.responses
     result = response.outcome.result
+    # These are the CA's public key and the names of the initial members.
     assert (result["authority"], result["names"]) == (b"authority", ("n1", "n2", "n3"))
     assert result["limits"] == harness.limits._asdict()
     assert result["members"] == (

@@ -4,6 +4,9 @@ The gateway is the actor that serves a node's clients. `harness.error()` returns
 whether the request was applied. A session deduplicates writes by sequence number: in a header,
 "first" is the number of the first write, and "lowest" is the lowest number that still awaits a
 response.
+
+`harness.actor_messages` holds the gateway's proposals and reads. Each has a `batch` number, which
+its response repeats.
 """
 
 from typing import Any

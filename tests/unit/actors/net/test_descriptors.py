@@ -17,6 +17,7 @@ from dkv_actors.net.descriptors import (
 
 @pytest.mark.parametrize("limit", [128, 256, 1_024, 4_096, 16_384])
 def test_descriptors_are_reserved_for_files_and_peers(limit: int) -> None:
+    # Each is a pair: the `capacity` for admitted connections, and a margin for handshakes.
     peers, clients = compute_connection_limits(limit)
     assert limit - sum((*peers, *clients)) >= 96
     assert peers.capacity >= 13
@@ -48,6 +49,7 @@ def test_socket_handle_shuts_down_socket_that_it_does_not_own() -> None:
 
 
 def test_read_traffic_returns_kernel_byte_counts() -> None:
+    # The kernel must keep byte counts per socket. `read_traffic` returns (sent, received).
     assert is_traffic_counted()
     with socket.create_server(("127.0.0.1", 0)) as server:
         remote = socket.create_connection(server.getsockname())

@@ -6,6 +6,7 @@ from dkv_actors.net.rejection_counter import RejectionCounter
 
 def test_rejections_are_logged_immediately_then_periodically() -> None:
     rejections = RejectionCounter()
+    # `add` counts a rejection at the given time, and returns whether to log it.
     logged_seconds = [second for second in range(60) if rejections.add((100 + second) * SECOND)]
     assert logged_seconds == [0, 5, 15, 25, 35, 45, 55]
     assert rejections.total == 60

@@ -79,6 +79,7 @@ def test_critical_pressure_releases_reserve(tmp_path: Path) -> None:
 
 def test_preallocated_bytes_count_as_free_until_critical(tmp_path: Path) -> None:
     free = _free_bytes(tmp_path)
+    # Preallocated bytes already belong to the node's files, but are still available for entries.
     space = FileDiskSpace(tmp_path, preallocated_bytes=lambda: free)
     space.mark = free * 3 // 2
     assert space.measure() == DiskPressure.NONE
@@ -93,6 +94,7 @@ def test_preallocation_is_limited_by_disk_size_and_free_space(tmp_path: Path) ->
     assert space.limit_preallocation(100) == 100
     space.mark = 80
     assert space.limit_preallocation(100) == 20
+    # Pending bytes are the space that the files will need for data that is already accepted.
     full = FileDiskSpace(tmp_path, pending_bytes=lambda: _free_bytes(tmp_path))
     assert full.limit_preallocation(100) == 0
 

@@ -1,4 +1,7 @@
-"""local_settings.db: persistence, locking, and recovery from corruption without blocking."""
+"""local_settings.db: persistence, locking, and recovery from corruption without blocking.
+
+The file holds what a node remembers outside the Raft log, such as the addresses of its peers.
+"""
 
 import shutil
 import subprocess

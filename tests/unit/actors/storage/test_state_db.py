@@ -133,7 +133,7 @@ META = Meta(
     id_sum=ID_SUM,
     state_hash=2**64 - 1,
     last_session_id=3,
-    record_sum=2**64 - 1,
+    record_sum=2**64 - 1,  # A checksum over all records.
 )
 
 
@@ -201,7 +201,8 @@ def test_load_batch_is_bounded_regardless_of_compression(
     for n in range(1, 5_000):
         store.add(make_version(n, b"%d" % n, value if are_equal else n.to_bytes(2) + value))
     commit(store, META, [], [])
-    # The time budget of a step also limits its versions, at about 1 us each.
+    # A node loads one batch per step, and a step should take at most STEP_US microseconds. Loading
+    # a version takes about 1 us, so STEP_US also bounds the number of versions in a batch.
     assert 0 < len(crash_and_reopen().load(-1)) <= STEP_US
 
 
@@ -224,6 +225,7 @@ def test_a_diverged_replica_records_that_and_drops_uncommitted_versions(
 
 def test_the_startup_check_fills_the_key_index(store: Store) -> None:
     commit(store, META, [], [])
+    # For each key, the index holds the latest version's id, the create revision and the put count.
     assert {key: unpack_latest(latest) for key, latest in run_startup_check(store).items()} == {
         b"a": (id_at(3, 0), 3, 1),
         b"b": (id_at(5, 0), 0, 0),

@@ -20,6 +20,7 @@ META = Meta(7, 1, revision=1)
 
 def make_version(revision: int, value: bytes = b"v") -> Version:
     """Return the version of the key "k" that was written at this revision."""
+    # `id_at(revision, sub_revision)` is a version's id. The last field is the previous version's.
     return Version(
         id_at(revision, 0), b"k", value, 1, revision, 0, "anna", 5, 6, id_at(revision - 1, 0)
     )

@@ -8,12 +8,14 @@ from dkv.limits import MAX_SUB_REVISIONS
 
 
 def test_progress_excludes_revisions_skipped_by_a_restore() -> None:
-    # A restored cluster skips a range of revisions, called a gap. 100 revisions remain here.
+    # A restored cluster skips a range of revisions, called a gap. Here 40 revisions precede the gap
+    # and 60 follow it, so the total is 100.
     gap_end = 10**14
     metadata = {"cluster": b"", "index": 1, "revision": gap_end + 60, "compacted": 0}
     metadata["gaps"] = [(41, gap_end)]
     version = (0,) * len(Version.__struct_fields__)
     # A backup arrives in parts. "of" holds its metadata, and "next" the position to resume from.
+    # A position is a revision times MAX_SUB_REVISIONS, plus an index within that revision.
     first_part, *other_parts = [
         {"of": metadata, "versions": [version], "next": revision * MAX_SUB_REVISIONS}
         for revision in (20, gap_end + 10, gap_end + 60)

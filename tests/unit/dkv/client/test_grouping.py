@@ -6,6 +6,9 @@ The cluster deduplicates writes by session and sequence number. `sequence_number
 The session window limits how far a sequence number may be ahead of the lowest pending one. A write
 fails with `Uncertain` if it may have been applied. A client authenticates by sending its
 certificate in a `present` operation.
+
+The harness plays the nodes: `client.sent` lists the operations that they have received, and `take`
+removes the oldest. `client.retries` is the retry engine under test, which calls a batch a group.
 """
 
 from collections import Counter
@@ -230,7 +233,7 @@ def test_disconnect_retries_every_in_flight_message() -> None:
 
 def test_message_is_sent_later_if_send_queue_is_full() -> None:
     client = create_client()
-    client.full = True
+    client.full = True  # The socket's send queue is full.
     assert client.start_together("put", "put") == []
     client.full = False
     client.wait(100 * MS)

@@ -25,6 +25,7 @@ class FakeClient:
 
     def begin(self, spec: CallSpec[Any], done: DoneCallback) -> int:
         self.calls.append((spec, done))
+        # The pipeline expects the size of the call's operation in bytes.
         return sum(map(len, spec.op))
 
     def run(self, is_done: Callable[[], bool]) -> None:

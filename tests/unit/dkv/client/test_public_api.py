@@ -78,6 +78,7 @@ def public_members() -> Iterator[tuple[str, Any]]:
 
 
 def test_generated_sync_methods_are_up_to_date() -> None:
+    # tools/sync_methods.py generates the methods of `Client` from those of `AsyncClient`.
     actual = sync_methods.TARGET.read_text()
     expected = sync_methods.generate()
     assert ast.unparse(ast.parse(actual)) == ast.unparse(ast.parse(expected)), "run `make format`"

@@ -4,6 +4,9 @@ The cluster deduplicates writes by session and sequence number. `sequence_number
 (session id, the write's sequence number, lowest pending sequence number). The first session has id
 7. An attempt times out after 1.5 s and a call after 5 s. A write fails with `Uncertain` if it may
 have been applied. A client authenticates by sending its certificate in a `present` operation.
+
+The harness plays the nodes: `client.sent` lists the operations that they have received, and `take`
+removes the oldest. `client.retries` is the engine, and its `wake_us` is the time of its next timer.
 """
 
 import gc
@@ -256,7 +259,7 @@ def test_attempt_timeout_grows_with_in_flight_bytes() -> None:
 def test_send_is_retried_if_queue_is_full() -> None:
     client = ClientHarness()
     client.respond(client.put())
-    client.full = True
+    client.full = True  # The socket's send queue is full.
     client.start("put")
     assert client.sent == []
     client.full = False

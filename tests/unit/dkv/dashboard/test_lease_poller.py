@@ -1,4 +1,8 @@
-"""The dashboard discovers locks from the leases, with a bounded amount of work per poll."""
+"""The dashboard discovers locks from the leases, with a bounded amount of work per poll.
+
+A poll returns two tables: "rows" lists the leases, and "locks" the locks. "more_locks" is true if
+there may be locks that are not listed.
+"""
 
 import asyncio
 from collections.abc import Iterator

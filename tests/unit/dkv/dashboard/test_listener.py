@@ -1,4 +1,7 @@
-"""The dashboard limits unauthenticated connections and tolerates malformed requests."""
+"""The dashboard limits unauthenticated connections and tolerates malformed requests.
+
+/enter is the login page, and "aw==" in a query is the key "k" in base64.
+"""
 
 import asyncio
 import socket
@@ -37,6 +40,7 @@ async def open_stream(dashboard: Dashboard) -> asyncio.StreamReader:
 
 
 async def assert_live(dashboard: Dashboard, stream: asyncio.StreamReader) -> None:
+    # A new data point for the dashboard's plots must arrive on the event stream.
     dashboard.model.take_sample(0)
     await stream.readuntil(b'"samples"')
 

@@ -151,7 +151,7 @@ def test_replicas_respond_identically_to_random_operations(seed: int) -> None:
 
 
 def test_largest_session_fits_in_snapshot_chunk() -> None:
-    """Otherwise no member could receive the state while this session exists."""
+    """A session is never split across chunks, so a larger one would block snapshot transfers."""
     replica = create_bootstrapped_replica()
     session_id = replica.session()
     adds = [("add", b"%d" % n, INT_MAX) for n in range(255)]

@@ -167,6 +167,7 @@ def test_keep_current_keeps_ip_that_is_still_in_dns() -> None:
 def test_new_ip_is_found_while_old_ip_is_being_probed() -> None:
     """Probing an address that drops packets takes seconds. Here the probe never finishes."""
     dns = FakeDns("10.0.0.3:2483")
+    # `start` normally runs a lookup in a thread. Here the test runs the lookups itself.
     jobs = list[Callable[[], None]]()
     route = Route(Resolver(look_up=dns, start=jobs.append), "c.test:2483")
     jobs.pop()()

@@ -237,7 +237,10 @@ def test_missing_session_row_is_fatal() -> None:
 
 
 def test_stale_session_row_is_fatal() -> None:
-    """After a lost disk write every row is valid by itself, but a retry would execute twice."""
+    """A lost disk write leaves an old row, which is valid but lacks the latest cached response.
+
+    If the node used that row, it would execute a retry of that request a second time.
+    """
     replica, stale_rows = create_replica_with_sessions()
     assert replica.disk.sessions != stale_rows
     replica.disk.sessions = stale_rows

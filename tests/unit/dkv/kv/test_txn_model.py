@@ -52,6 +52,7 @@ class ModelChecker:
     def __init__(self, seed: int) -> None:
         self.rng = Random(seed)
         self.replica = Replica()
+        # Applies each entry to the model too, and asserts that it agrees with the replica.
         self.comparison = Comparison()
         self.model = self.comparison.model
         self.generator = TxnGenerator(self.rng, self.model)
@@ -123,6 +124,7 @@ class ModelChecker:
         self._check_reads(txn.body, txn.response, txn.model_result, may_drop=may_drop)
 
     def write(self) -> None:
+        # `single` generates a write that is not part of a transaction.
         self._request(*[self.generator.single() for _ in range(self.rng.randint(1, 3))])
 
     def read(self) -> None:
@@ -143,6 +145,7 @@ class ModelChecker:
         self._request(("compact", None, self.rng.choice((0, 0, 3))))
 
     def run_compaction(self) -> None:
+        # `compact` only advances the compacted revision. This step deletes the old versions.
         self.replica.run_compaction()
 
     def restart(self) -> None:

@@ -2,6 +2,8 @@
 
 The oracle compares every result with a reference model of the store. `world` is the simulated
 cluster.
+
+A process's `engine` is its simulated connection, with the latencies `request_us` and `reply_us`.
 """
 
 import asyncio

@@ -18,10 +18,12 @@ class Registrant(Application):
             async with self.kv.lease(rng.choice((2, 3)), on_lost=lost_leases.append) as lease:
                 await self._register(lease.id)
                 deadline = self.kv._clock() + rng.uniform(1, 12)
+                # `remaining` is the lease's time left in seconds, or 0 once it is lost.
                 while lease.remaining and self.kv._clock() < deadline and not self.is_finishing:
                     await asyncio.sleep(0.3)
                 if lease.remaining:
                     return True
+                # The client checks for a lost lease at least once per second.
                 await asyncio.sleep(1.1)
                 # After a process pause, the lease's timer and the sleep above fire in the same loop
                 # iteration. Sleep again so that the callback has run.

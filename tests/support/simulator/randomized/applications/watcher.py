@@ -19,6 +19,7 @@ from tests.support.model.generator import KEYS, PREFIXES, ROOT
 from tests.support.simulator.randomized.applications.application import Application
 from tests.support.simulator.randomized.checks.watches import WatchCheck, last_id_before
 
+# KEYS and PREFIXES are those that random transactions write. All are under the prefix ROOT.
 _PREFIXES = (b"app/", b"app/service/", ROOT, ROOT, PREFIXES[0], b"k/1", b"")
 
 
@@ -59,11 +60,13 @@ class Watcher(Application):
         check = WatchCheck(model, options | {"start": start, "end": end}, None)
         watch = await self.kv.watch(revision=revision, **options)
         if not options["initial"]:
-            # A position is a version id, which combines a revision and an index within it.
+            # `position` is the id of the last change that the watch has passed. Such a version id
+            # combines a revision and an index within it.
             check.position = (
                 last_id_before(revision) if revision else read_cursor(watch.cursor).version_id
             )
-        # A cursor at this point means that there are no initial keys.
+        # A watch has a cursor only after it has delivered its initial keys. If it has one already,
+        # there were no such keys.
         elif watch.cursor:
             check.end_initial(watch.cursor)
         return watch, check

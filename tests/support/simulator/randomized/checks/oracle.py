@@ -28,11 +28,13 @@ class Oracle:
     def __init__(self, world: SeedWorld) -> None:
         self.world = world
         self._replica = Replica(world.limits)
+        # Applies each entry to the model, and compares it with `_replica`, a real state machine.
         self._comparison = Comparison()
         self.model = self._comparison.model
         self.counts: Counter[str] = Counter()
         self.transactions = TransactionCheck(self.model, self.counts)
         self.leases = LeaseCheck(world, self.model, self.counts)
+        # A lease is exempt from the checks if its holder has no way to know that it has lost it.
         self.locks = LockCheck(self.model, self.leases.exempt_leases)
         world.invariants.on_commit = self._on_commit
         world.invariants.on_election = self.leases.on_election
@@ -47,11 +49,13 @@ class Oracle:
 
     def record_call(self, op: RawOp) -> CallRecord:
         """Record the virtual time, the fastest node clock and the revision as a call starts."""
+        # Node clocks run at different rates, and the fastest bounds how early a lease may expire.
         return CallRecord(op, self.world.now_us, self.world.fastest_us, self.model.revision)
 
     def check_result(self, call: CallRecord, result: Any) -> None:
         """Check a call's raw result, or its error."""
         if call.op[0] == "watch":
+            # A watch is a series of long polls, and this call is one of them.
             check_poll(self.model, call, result, self.counts)
         elif isinstance(result, RequestError):
             self.transactions.check_error(call, result)
@@ -60,6 +64,7 @@ class Oracle:
             self.leases.check_result(call, result)
 
     def finish(self) -> None:
+        # `all_versions` records every version of every key that was written.
         assert self.world.all_versions == self._replica.disk.all_versions, (
             "the nodes' versions are not the model's"
         )
