@@ -13,5 +13,5 @@ def configure_logging_with_clock(clock: Callable[[], float], log_format: str = "
         record.created = clock()
         return True
 
-    # The timestamp must be set before the rate limit sees the record.
+    # The handler's rate-limiting filter reads the timestamp, so this filter must run first.
     configure_logging("n1", "info", log_format).filters.insert(0, set_timestamp)

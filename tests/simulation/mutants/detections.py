@@ -11,7 +11,7 @@ PATH = Path(__file__).parent / "detections.json"
 
 
 class Detection(NamedTuple):
-    """A seed with which a mutant fails, and the `Failure.reason` that it must fail with."""
+    """A random seed with which a mutant fails, and how it fails, as "EXCEPTION in FUNCTION"."""
 
     seed: int
     reason: str

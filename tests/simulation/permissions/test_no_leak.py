@@ -3,9 +3,11 @@
 Two clusters run the same workload, except that the hidden keys have different names and values of
 equal length. The restricted client must receive identical bytes from both.
 
-A watch event includes its index within the revision, and a lease deletes its keys in sorted order.
-With odd seeds, hidden keys share leases with visible keys, so each keeps its position relative to
-the visible keys. With even seeds, they use a separate lease and are chosen freely.
+One leak is accepted. When a lease ends, its keys are deleted in sorted order, and each watch event
+carries its position in that order. This reveals how many hidden keys of the lease sort before a
+visible key. With odd seeds, hidden and visible keys share leases, so both clusters use hidden keys
+that sort alike relative to the visible keys. With even seeds, hidden keys have a lease of their own
+and are chosen freely.
 
 `world` is a simulated cluster that runs in virtual time.
 """
@@ -86,6 +88,8 @@ def check_no_leak(seed: int) -> None:
         ]
         assert first.frames == second.frames, f"seed {seed}: {ops} returned {outcomes}"
 
+    # ROOT is the administrator. "access_grant" gives access to a prefix, with a flag for write
+    # access, whereas "grant" creates a lease.
     execute(ROOT, ("access_grant", SPY.name, PREFIXES[0], True))
     execute(ROOT, ("access_grant", SPY.name, PREFIXES[1], rng.random() < 0.5))
     execute(ROOT, ("grant", _HIDDEN_LEASE, 2_000))
@@ -117,6 +121,7 @@ def check_no_leak(seed: int) -> None:
     )
 
 
+# The numbers are the last random seeds of the quick, slow and long test suites.
 @pytest.mark.parametrize("seeds", seed_ranges(2, 10, 200))
 def test_hidden_keys_do_not_affect_responses(seeds: range) -> None:
     for seed in seeds:

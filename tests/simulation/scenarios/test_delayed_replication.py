@@ -28,7 +28,7 @@ MAX_REPLY_DELAY_US = 1 * MS
 def use_fast_disks(world: World) -> None:
     """Make fsync so fast that every log is synced before the commit."""
     for node in world.nodes.values():
-        node.sync_us = (400, 500)
+        node.sync_us = (400, 500)  # The minimum and maximum duration of an fsync.
 
 
 def put_and_measure(world: World, node: str, leader: str) -> int:
@@ -63,6 +63,7 @@ def measure_latency(world: World, name: str, op: str) -> int:
 
 def start_idle_cluster(seed: int) -> tuple[World, str, str, str]:
     """Return a cluster without clients, its leader and its followers."""
+    # Tracing hashes every message to check determinism, which is slow and not needed here.
     world = World(seed, traced=False)
     leader = world.serve()
     use_fast_disks(world)
@@ -133,7 +134,7 @@ def test_leader_switches_to_faster_follower_within_a_heartbeat(op: str) -> None:
     """The slower follower still responds within the append delay, so it never times out."""
     world, leader, follower, other = start_idle_cluster(14)
     for slow, fast in ((follower, other), (other, follower)):
-        # `runners` holds the simulator's scheduling state for each of a node's actors.
+        # `slow_us` is extra time that the node's Raft actor takes for each batch of messages.
         world.nodes[slow].runners[Local.CONSENSUS].slow_us = 4 * MS
         world.nodes[fast].runners[Local.CONSENSUS].slow_us = 0
         start_us = world.now_us
@@ -151,6 +152,7 @@ def test_follower_that_lacks_last_entry_does_not_delay_election() -> None:
     world.crash(leader)
     for name, timeout_us in ((follower, 610 * MS), (other, 1_000 * MS)):
         raft = world.nodes[name].raft
+        # Set the election timeouts so that the lagging follower's expires first.
         raft.role.deadline = raft.now.us + timeout_us
         world.resume(name)  # Wake the node so that it notices the new deadline.
     world.run_until(lambda: world.leader() == other, 700 * MS)
@@ -172,9 +174,8 @@ def test_leader_commits_as_soon_as_its_own_disk_completes_majority() -> None:
     world.crash(next(name for name in world.names if name != leader))
     world.run(SECOND)
     world.nodes[leader].sync_us = (20 * MS, 20 * MS)
-    assert (
-        measure_max_put_latency(world, leader) <= 2 * 20 * MS + 3 * MS
-    )  # One put may find the log busy.
+    # A put may have to wait for an fsync in progress before its own fsync starts.
+    assert measure_max_put_latency(world, leader) <= 2 * 20 * MS + 3 * MS
 
 
 def test_single_node_commits_without_delay() -> None:

@@ -14,8 +14,8 @@ from tests.support.results import parse_list
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 
-LOW = DiskPressure.LOW
-CRITICAL = DiskPressure.CRITICAL
+LOW = DiskPressure.LOW  # Little free space is left.
+CRITICAL = DiskPressure.CRITICAL  # The disk is practically full.
 
 
 def fail_next(world: World, name: str, kind: str) -> None:
@@ -34,7 +34,7 @@ def test_failed_disk_write_exits_node_without_data_loss(kind: str, victim: str) 
     )
     for number in range(10):  # These writes stay in state.db's open transaction.
         assert world.put(leader, b"%d" % number, b"").ok
-    # Undo records exist only while the transaction is open.
+    # The simulated disk has undo records only for uncommitted writes, so the transaction is open.
     assert world.nodes[name].disk.state_undo
     fail_next(world, name, kind)
     other = next(n for n in world.names if n not in (leader, name))
@@ -74,7 +74,7 @@ def test_low_disks_reject_only_writes_that_need_space() -> None:
         for header in ({}, session_fields):
             rejection = world.put(name, b"more", b"v", **header)
             assert (rejection.code, rejection.applied) == ("disk_low", "no")
-        # A client needs a session in order to delete.
+        # Clients send deletes within a session, so opening one must work despite the low space.
         assert world.call(name, "open_session").ok
         assert world.get(name, b"a").item.value == b"v"
         assert parse_list(world.call(name, "list")).key_count >= 1
@@ -167,6 +167,7 @@ def test_one_full_disk_of_three_does_not_stop_others() -> None:
 def test_leader_with_stalled_disk_is_replaced(seed: int) -> None:
     world = World(seed)
     leader = world.serve()
+    # `sync_us` is the minimum and maximum duration of an fsync.
     world.nodes[leader].sync_us = (8 * SECOND, 9 * SECOND)
     other = next(name for name in world.names if name != leader)
     assert world.put(other, b"k", b"v").ok  # A majority of the disks works.
@@ -192,6 +193,7 @@ def start_with_fast_disks(seed: int) -> tuple[World, str, str]:
 @pytest.mark.parametrize("seed", seeds(3))
 def test_leader_stalled_in_fsync_serves_no_stale_read(seed: int) -> None:
     world, leader, other = start_with_fast_disks(seed)
+    # `stall_us` prolongs only the next fsync.
     world.nodes[leader].stall_us = 5 * SECOND
     world.submit(leader, "put", key=b"stalls", value=b"")
     world.run_until(lambda: world.leader() != leader and world.is_serving(other))
@@ -206,13 +208,13 @@ def test_leader_stalled_in_fsync_serves_no_stale_read(seed: int) -> None:
 
 def test_repeated_disk_stalls_block_event_loop_only_once() -> None:
     world, leader, _other = start_with_fast_disks(1)
-    for stalls in range(3):
+    for earlier_stalls in range(3):
         world.nodes[leader].stall_us = 200 * MS
         world.submit(leader, "put", key=b"stalls", value=b"")
         world.run(5 * MS)
         start_us = world.now_us
         assert world.call(leader, "status").ok
-        assert world.now_us - start_us < 5 * MS or not stalls
+        assert world.now_us - start_us < 5 * MS or not earlier_stalls
         world.run(200 * MS)
         for _ in range(40):  # Bring the average fsync time back down.
             assert world.put(leader, b"k", b"quick").ok
@@ -236,7 +238,8 @@ def test_retained_log_is_bounded_and_shrinks_on_low_disk() -> None:
     world = World(seed=1, names=["n1"], traced=False)
     world.serve()
     disk = world.nodes["n1"].disk
-    # WINDOW_BYTES limits the entries that are in flight or cached in memory.
+    # A node retains at most WINDOW_BYTES of entries that it no longer needs. When space is low, it
+    # retains only as much as fits in one AppendEntries message.
     for _ in range(WINDOW_BYTES // MIB + 6):
         assert world.put("n1", b"k", bytes(MIB)).ok
     for level, max_bytes in ((DiskPressure.NONE, WINDOW_BYTES), (LOW, MAX_APPEND_BYTES)):

@@ -35,7 +35,7 @@ class Scenario:
         self.anna.run(self.annas_election.campaign("anna"))
         self.bens_campaign = self.ben.start(self.bens_election.campaign("ben"))
         world.run(SECOND)
-        self.item = self.olga.run(self.olga.kv.election("job").leader())
+        self.annas_item = self.olga.run(self.olga.kv.election("job").leader())
         self.annas_fence = self.annas_election.held
 
     def execute(self, *operations: Do) -> None:
@@ -65,12 +65,13 @@ def test_locks_stay_safe_and_live_under_random_writes_to_their_keys(seed: int) -
 
 
 def test_put_without_lease_passes_lock_to_next_waiter(scenario: Scenario) -> None:
-    scenario.execute(Do.put(scenario.item.key, "corrected"))
+    scenario.execute(Do.put(scenario.annas_item.key, "corrected"))
     assert not scenario.is_fence_valid(scenario.annas_fence)
     scenario.world.run(100 * MS)
     with pytest.raises(LeaseLost, match="taken from its lease"):
         scenario.annas_election.check()
-    assert scenario.bens_campaign.result() > scenario.item.created
+    # A campaign returns the fencing token, which is the create revision of the candidate's key.
+    assert scenario.bens_campaign.result() > scenario.annas_item.created
     assert scenario.values() == {b"ben"}
 
 
@@ -78,8 +79,8 @@ def test_put_without_lease_passes_lock_to_next_waiter(scenario: Scenario) -> Non
 def test_lost_fence_stays_invalid_when_key_is_reattached(
     scenario: Scenario, is_compacted: bool
 ) -> None:
-    key = scenario.item.key
-    lease = scenario.item.lease
+    key = scenario.annas_item.key
+    lease = scenario.annas_item.lease
     scenario.anna.partition()
     scenario.execute(Do.put(key, "x"))
     scenario.ben.run(scenario.bens_campaign)
@@ -100,11 +101,11 @@ def test_lock_survives_proclaims_and_puts_that_keep_lease(scenario: Scenario) ->
             *[scenario.annas_election.proclaim(f"{number}") for number in range(5)]
         )
 
-    scenario.execute(*[Do.put(scenario.item.key, "corrected", keep_lease=True)] * 5)
+    scenario.execute(*[Do.put(scenario.annas_item.key, "corrected", keep_lease=True)] * 5)
     scenario.anna.run(proclaim())
     assert scenario.is_fence_valid(scenario.annas_fence)
     scenario.world.run(SECOND)
-    assert scenario.annas_election.token == scenario.item.created
+    assert scenario.annas_election.token == scenario.annas_item.created
     assert scenario.bens_campaign.done() is False
 
 
@@ -140,13 +141,14 @@ def test_proclaiming_leader_survives_compaction(scenario: Scenario) -> None:
 
 def test_restore_that_undoes_proclaims_does_not_weaken_fence(scenario: Scenario) -> None:
     world = scenario.world
-    key = scenario.item.key
-    lease = scenario.item.lease
+    key = scenario.annas_item.key
+    lease = scenario.annas_item.lease
     backup = take_backup(world, lambda _part: "n1")
     for number in range(5):
         scenario.anna.run(scenario.annas_election.proclaim(f"{number}"))
     world.wipe("n1")
     restore_node(world, "n1", backup)
+    # The disks were replaced, so the simulator's invariant checks must forget the old log.
     world.reset_history()
     world.serve()
     world.run(5 * SECOND)

@@ -24,10 +24,12 @@ def test_session_expires_although_expire_entry_was_lost_with_leader(seed: int) -
     old_leader = world.serve()
     assert world.call(old_leader, "open_session").ok
     raft = world.nodes[old_leader].raft
-    # Run until the leader's clock, in milliseconds, is just short of the session's TTL.
+    # `clock.advance` returns the time, in milliseconds, by which the leader expires sessions.
+    # Isolate the leader just before it proposes the expiry.
     world.run_until(lambda: raft.role.clock.advance(raft.now.us) > 2_900)
     world.peer_filter = lambda sender, receiver, _msg: old_leader not in (sender, receiver)
     world.run_until(lambda: world.leader() not in (None, old_leader))
+    # Discard the messages that were held back, so that the expiry entry is lost.
     world.held_frames.clear()
     world.peer_filter = accept_all
     world.run_until(world.is_serving)

@@ -42,6 +42,7 @@ def test_rolled_back_cluster_does_not_reuse_session_ids(
         for name, copy in copies.items():
             world.crash(name)
             world.nodes[name].disk = copy
+        # The disks were replaced, so the simulator's invariant checks must forget the old log.
         world.reset_history()
         world.serve()
         assert [app.run(app.kv.add("n")) for app in (new, new, old)] == [1, 2, 3]
@@ -60,17 +61,17 @@ def test_cluster_id_is_empty_until_bootstrap() -> None:
 def test_new_member_gets_cluster_id_from_snapshot() -> None:
     world = create_world(1, CURRENT_RELEASE)
     node = world.nodes["n1"]
-    # A node's `plan` is the configuration with which it starts.
+    # `plan` is the node's startup configuration. With so short a log, n2 will need a snapshot.
     node.plan = update_plan(node.plan, retention=LogRetention(tail=4, entries=8, step=4))
     world.serve()
     fill(world)
     # These requests use sessions, cursors and page tokens, which are valid only in this cluster.
-    follow_ups = collect_follow_ups(world)
+    cluster_bound_requests = collect_follow_ups(world)
     world.run(3 * SECOND)
     world.join("n2", "n1")
     world.run_until(lambda: world.nodes["n2"].state.meta().snapshot_index and world.is_serving())
     world.run(SECOND)
-    check_accepted(world, "n2", follow_ups)
+    check_accepted(world, "n2", cluster_bound_requests)
     assert len({world.call(name, "members").result["cluster"] for name in world.names}) == 1
 
 
@@ -80,6 +81,8 @@ def test_watch_survives_recreation_during_initial_list() -> None:
     assert world.put("n1", b"old", b"v").ok
     with ClientProcess(world, "app") as app:
         retry_engine = app.engine.retries
+        # With `initial`, a watch first lists the existing keys. Run until that list is in flight:
+        # `_groups` holds the client's unanswered calls.
         first_event = app.start(app.kv.watch(prefix="", initial=True).next())
         world.run_until(
             lambda: any(group.calls[0].name == "list" for group in retry_engine._groups)

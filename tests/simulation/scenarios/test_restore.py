@@ -37,16 +37,19 @@ def test_restored_cluster_has_keys_revisions_and_hash_of_backup(seed: int) -> No
     world = start_with_data(seed)
     index, state_hash = world.call("n2", "hash").result
     expected = list_items(world, "n2")
+    # A backup is read in parts, and the callback chooses the node that serves each part.
     data = take_backup(world, lambda _: "n2")
     summaries = {restore_node(world, name, data) for name in world.names}
     assert len(summaries) == 1
     assert {summary.header.index for summary in summaries} == {index}
+    # The disks were replaced, so the simulator's invariant checks must forget the old log.
     world.reset_history()
     world.serve()
     for name in world.names:
         assert list_items(world, name) == expected
         assert world.call(name, "hash", index=index).result == (index, state_hash)
     backup_revision = summaries.pop().header.revision
+    # A restore skips far ahead, so that revisions issued after the backup are not reused.
     assert world.put("n3", b"new", b"v").revision > backup_revision + 10**9
     for name in world.names:
         world.restart(name)

@@ -208,7 +208,7 @@ def write_with_two_nodes_down(seed: int) -> tuple[World, str, str, list[str], Si
     """
     world = World(seed, [f"n{i}" for i in range(1, 6)])
     leader = world.serve()
-    victim, witness, *offline_nodes = (name for name in world.names if name != leader)
+    victim, intact_follower, *offline_nodes = (name for name in world.names if name != leader)
     world.run(SECOND)
     world.crash(victim)
     old_disk = world.nodes[victim].disk.copy()
@@ -219,7 +219,7 @@ def write_with_two_nodes_down(seed: int) -> tuple[World, str, str, list[str], Si
     for number in range(5):
         assert world.put(leader, b"late/%d" % number, b"").ok
     world.run(SECOND)
-    return world, victim, witness, offline_nodes, old_disk
+    return world, victim, intact_follower, offline_nodes, old_disk
 
 
 @pytest.mark.parametrize("seed", seeds(6))
@@ -229,7 +229,7 @@ def test_rolled_back_disk_cannot_elect_leader_with_lagging_nodes(seed: int) -> N
     One lagging node knows from heartbeats what the disk had acknowledged, and reports that before
     any node votes.
     """
-    world, victim, witness, offline_nodes, old_disk = write_with_two_nodes_down(seed)
+    world, victim, intact_follower, offline_nodes, old_disk = write_with_two_nodes_down(seed)
     leader = world.leader() or ""
     informed_node = offline_nodes[0]
     world.peer_filter = lambda _sender, receiver, msg: (
@@ -238,7 +238,7 @@ def test_rolled_back_disk_cannot_elect_leader_with_lagging_nodes(seed: int) -> N
     world.start(informed_node)  # This node receives heartbeats but no entries.
     world.run(3 * SECOND)
     world.crash(informed_node)
-    for name in (leader, victim, witness):
+    for name in (leader, victim, intact_follower):
         world.crash(name)
     world.peer_filter = accept_all
     world.invariants.tampered_nodes.add(victim)
@@ -254,6 +254,7 @@ def test_rolled_back_disk_cannot_elect_leader_with_lagging_nodes(seed: int) -> N
 
 @pytest.mark.parametrize("seed", seeds(4))
 def test_new_replaced_and_lagging_disks_are_not_mistaken_for_rollback(seed: int) -> None:
+    # Keep only 4 to 8 old log entries, so that a member that is further behind needs a snapshot.
     world = World(seed, retention=LogRetention(tail=4, entries=8, step=1))
     leader = world.serve()
     offline_node, wiped_node = (name for name in world.names if name != leader)
@@ -312,7 +313,8 @@ def test_snapshot_does_not_mask_rollback(seed: int) -> None:
     assert world.put(leader, b"late", b"").ok
     world.run(2 * SECOND)
     world.crash(victim)
-    # A new leader only probes the victim, so it trims entries that it has not sent.
+    # A new leader sends no entries until the victim answers a probe. It trims its log meanwhile, so
+    # the victim will need a snapshot.
     world.restart(leader)
     world.run_until(world.is_serving)
     for _ in range(20):

@@ -45,12 +45,14 @@ def test_replicated_results_contain_no_error_text() -> None:
     """Rewording an error must not change the state hash. Golden tests cover the results."""
     replica = create_bootstrapped_replica()
     invalid_ops = ("txn", b"junk"), txn(PUT, PUT), txn(("fly",)), ("revoke", 9), txn(*[PUT] * 129)
+    # `first` is the session's sequence number for the first operation.
     responses = replica.request(*invalid_ops, session=replica.session(), first=1)
     assert len({response.code for response in responses} - {Code.OK}) == len(invalid_ops)
     assert {response.message for response in responses} == {""}
 
 
 def test_deleted_keys_do_not_count_against_txn_limit() -> None:
+    # Both replicas compact, but only the first goes on to delete (purge) the compacted versions.
     purged_replica = create_bootstrapped_replica()
     unpurged_replica = create_bootstrapped_replica()
     for replica in (purged_replica, unpurged_replica):
@@ -67,7 +69,8 @@ def test_deleted_keys_do_not_count_against_txn_limit() -> None:
 @pytest.mark.parametrize(
     "ops",
     [
-        # `stamp` appends the revision and the index within it, so both puts have the same key.
+        # `stamp` appends the transaction's revision (2) and the write's position in it (1) to the
+        # key, so both puts write the same key.
         (("put", b"q%016x-001" % 2, b""), operation("put", key=b"q", value=b"", stamp=True)),
         (("put", b"b/k", b""), ("copy", b"a/", b"b/")),
         (("copy", b"a/", b"b/"), ("put", b"a/new", b"")),
@@ -106,6 +109,7 @@ def test_retried_txn_repeats_its_reads_unless_compacted() -> None:
     world = World(2)
     world.serve()
     header = session_header(world.open_session("n1"))
+    # "add" increments a counter and returns its new value.
     op = txn(("get", b"n"), ("add", b"n"), ("get", b"n"))
     first = execute_op(world, "n1", op, **header)
     before_add, _total, after_add = TxnResult(*first.result).results
@@ -131,6 +135,7 @@ def test_reads_of_txn_share_one_size_limit() -> None:
     # The page token refers to the revision before the transaction's put.
     _items, _count, token = pages[-1]
     assert parse_list(world.call("n1", "list", token=token)).key_count == 8
+    # "read" is a read-only transaction.
     assert execute_op(world, "n1", txn(*[("get", b"1")] * 12, name="read")).code == "txn_too_large"
 
 

@@ -1,9 +1,13 @@
 """Starts a node on a corrupt directory and checks that it serves correct data or refuses.
 
-The node runs the real startup code and state machine. Some losses leave the files consistent with
-each other: all files are equally old, or only entries beyond the watermark (the separately stored
-lower bound on the log) are missing. Startup cannot detect those losses, but the node must detect
-them from the match index in the leader's first heartbeat.
+The node runs the real startup code and state machine. The baseline is the directory before it was
+corrupted, together with an in-memory model of what it must contain.
+
+Startup detects lost log entries by comparing the log with the watermark, a separate file that
+records an index and term that the log has reached. It misses two cases: all files, including the
+watermark, were rolled back to the same moment, or the lost entries were appended after the
+watermark was last written. The node must then detect the loss from the leader's first heartbeat,
+whose match index is beyond the end of the node's log.
 """
 
 import shutil
@@ -128,6 +132,7 @@ class Node:
 
     def replay_and_check_reads(self, baseline: Baseline) -> None:
         """Apply all committed entries of the log, and read everything."""
+        # `machine` is the actor that runs the state machine.
         applied = self.actors.machine._runner.state.applied_index
         # `dispatched_index` is the last entry that the original state machine received.
         entries = [e for e in self._entries() if applied < e.index <= baseline.dispatched_index]
@@ -215,6 +220,7 @@ class Node:
         hard_state = self.log_store.hard_state()
         entries = self._entries()
         assert hard_state is not None
+        # `base` is the position of the last entry that was trimmed from the log.
         last = entry_position(entries[-1]) if entries else hard_state.base
         actual = LogState(
             last.index, last.checksum, hard_state.term, hard_state.voted_for, hard_state.base.index
@@ -237,6 +243,7 @@ class Node:
         """Deliver the leader's next heartbeat and return the resulting fatal error as text."""
         acknowledged_state = baseline.history.acknowledged_state
         assert acknowledged_state is not None
+        # `start` is the recovered state with which Raft is initialized.
         start = start_checks.verify(
             self.log_store, self.watermark_store, self.state_store.meta()
         ).start

@@ -56,20 +56,21 @@ class Disk:
     def __init__(self) -> None:
         self._names: dict[str, File] = {}
         self._durable: dict[str, File] = {}
+        # Directory changes. Each maps names to their new files, or to None for a removal.
         self._unsynced: list[dict[str, File | None]] = []
 
     def apply(self, event: Event) -> None:
         kind, name, offset, content = event
         match kind:
             case EventKind.CREATE:
-                self._rename({name: File()})
+                self._change_directory({name: File()})
             case EventKind.UNLINK:
-                self._rename({name: None})
+                self._change_directory({name: None})
             case EventKind.RENAME:
-                self._rename({name: None, content.decode(): self._names[name]})
+                self._change_directory({name: None, content.decode(): self._names[name]})
             case EventKind.SYNC_DIRECTORY:
                 for change in self._unsynced:
-                    _rename(self._durable, change)
+                    _apply_directory_change(self._durable, change)
                 self._unsynced.clear()
             case EventKind.WRITE:
                 self._names[name].unsynced.append(Change(offset, content))
@@ -81,9 +82,9 @@ class Disk:
                 # Linux reports a failed sync once, and then discards the dirty pages.
                 self._names[name].unsynced.clear()
 
-    def _rename(self, change: dict[str, File | None]) -> None:
+    def _change_directory(self, change: dict[str, File | None]) -> None:
         self._unsynced.append(change)
-        _rename(self._names, change)
+        _apply_directory_change(self._names, change)
 
     def write_crash_image(self, directory: Path, crash_mode: str, rng: Random) -> None:
         """Fill an empty directory with the files that a power cut at this point could leave."""
@@ -92,12 +93,12 @@ class Disk:
         if surviving_count is None:
             surviving_count = rng.randint(0, len(self._unsynced))
         for change in self._unsynced[:surviving_count]:
-            _rename(names, change)
+            _apply_directory_change(names, change)
         for name, file in names.items():
             (directory / name).write_bytes(file.contents_after_crash(crash_mode, rng))
 
 
-def _rename(names: dict[str, File], change: dict[str, File | None]) -> None:
+def _apply_directory_change(names: dict[str, File], change: dict[str, File | None]) -> None:
     for name, file in change.items():
         if file is None:
             names.pop(name, None)

@@ -42,6 +42,7 @@ class Cluster:
 
     def run(self, *command: str, **options: Any) -> str:
         """Run a local command with network access to the cluster, and return its output."""
+        # Tests run without root's capabilities. `privileges` restores them for this block.
         with privileges():
             return run(*self._command_prefix, *command, env=self._environment, **options)
 

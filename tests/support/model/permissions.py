@@ -182,6 +182,7 @@ class AccessControlledStore(ModelStore):
         if op[0].startswith("access_"):
             self.rules = old_rules.after(op)
             return self.rules != old_rules
+        # `ttls` has all existing leases. The write must not move keys of other principals' leases.
         self.foreign_leases = frozenset(
             lease for lease in self.ttls if not old_rules.owns(caller, lease)
         )

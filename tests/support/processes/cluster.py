@@ -112,6 +112,7 @@ class Cluster:
             "listen-peer-address": f"{self.hosts[name]}:{self.peer_ports[name]}",
             "listen-client-address": f"{self.hosts[name]}:{self.client_ports[name]}",
             "initial-cluster": self._format_addresses(self.peer_ports),
+            # The client addresses of all nodes, which a node passes on to its clients.
             "advertise-nodes": self._format_addresses(self.client_ports),
         }
         if self.secure:
@@ -220,6 +221,7 @@ class Cluster:
 
     def client(self, *names: str, principal: str = "admin", **options: Any) -> Client:
         """Return a client. If `names` are given, it never connects to any other node."""
+        # `pin` stops the client from using other members that it discovers.
         options = {"pin": bool(names), "timeout": self.wait_timeout_s, **options}
         return Client(self.endpoints(*names), **{**self.client_options(principal), **options})
 

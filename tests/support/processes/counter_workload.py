@@ -26,6 +26,7 @@ class CounterWorkload:
         while self.running:
             item = await client.get(key)
             value = int(item.value or b"0") if item else 0
+            # `key_revision` is etcd's mod revision. Expecting 0 means that the key must not exist.
             revision = item.key_revision if item else 0
             try:
                 await client.put(key, str(value + 1), expected=revision)

@@ -76,5 +76,5 @@ class UniformCluster(Cluster):
         shutil.rmtree(self.data_dir(name))
 
     def list_archives(self, name: str) -> list[str]:
-        """Return the subdirectories in which the node has archived data of earlier memberships."""
+        """Return the subdirectories to which the node moved its old data before it rejoined."""
         return sorted(path.name for path in self.data_dir(name).glob("former/*"))

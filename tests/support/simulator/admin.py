@@ -30,7 +30,8 @@ from tests.support import next_release
 from tests.support.next_release import NEXT
 from tests.support.simulator.plans import update_plan
 
-# Request ids start here so that they cannot collide with the batch numbers of a gateway.
+# A gateway numbers the batches that it sends to the consensus actor. Admin request ids use the same
+# message field, so they start far above those numbers.
 FIRST_ADMIN_BATCH = 1 << 40
 _DEFAULTS: dict[str, dict[str, Any]] = {
     "member_add": {"peer_address": "", "client_address": "", "learner": False},
@@ -92,6 +93,7 @@ class AdminMixin:
         plan = update_plan(
             plan, name=name, peer_list=peer_list, data_dir=Path("/data", name), joining=True
         )
+        # `join_config` is the membership that a node receives on joining. This node has none yet.
         plan = plan._replace(join_config=None)
         old_node = self.nodes.get(name)
         self.nodes[name] = type(next(iter(self.nodes.values())))(plan)
@@ -153,6 +155,7 @@ class AdminMixin:
 
     def request_join(self, name: str, via: str) -> Any:
         """Register a running new node's disk id with the cluster, through the node `via`."""
+        # A node's `actors` are None while the node is down.
         actors = self.nodes[name].actors
         assert actors is not None
         addresses = {"peer_address": f"{name}:2380", "client_address": f"{name}:3000"}
@@ -165,6 +168,7 @@ class AdminMixin:
         """Install a release on a stopped node."""
         node = self.nodes[name]
         node.plan = update_plan(node.plan, release=release)
+        # `assemble` creates a node's actors. NEXT is a made-up future release for upgrade tests.
         node.assemble = next_release.assemble if release == NEXT else assemble
 
     def reinstall(self, name: str, release: Release = NEXT) -> None:

@@ -65,6 +65,7 @@ def forge_messages(raft: Any, stolen_identity: MemberRecord, rng: Random) -> lis
     term = raft.term
     # `raft.tail` is the node's in-memory view of its Raft log.
     last = raft.tail.last
+    # Guess the id of a request batch for which the target awaits a response.
     batch = rng.randint(1, 50)
     request = pack_write_request(ATTACKER, 0, 0, 0, (("put", b"forged", b"forged"),))
     entry = ReplicatedEntry(
@@ -139,7 +140,7 @@ def send_forged_messages(world: Any, rng: Random, *others: MemberRecord) -> bool
 
 def _get_effective_config(node: Any, config: Any) -> Any:
     """Return `config`, or the configuration that the node received on joining if that is newer."""
-    # A node's `plan` is the configuration with which it starts.
+    # `plan` holds the node's startup settings, and `join_config` the membership it was sent.
     return max(config, node.plan.join_config or config, key=lambda candidate: candidate.index)
 
 
@@ -154,6 +155,7 @@ def _can_impersonate_member(node: Any, stolen_identity: MemberRecord) -> bool:
     )
     # Do not use `book.is_bootstrapping` here: the attack is meant to expose bugs in that method.
     disk_id = node.actors.disk_id
+    # Bootstrapping ends with the initial configuration, the log entry that lists all disk ids.
     is_known = config.is_member(node.name, disk_id) or config.has_removed(disk_id)
     return bool(is_in_use and not (config.has_initial_config and is_known))
 
@@ -170,6 +172,7 @@ def _forge_frames(
         # id, the attacker would be indistinguishable from the member.
         disk_ids.append(member.disk_id)
     for msg in forge_messages(raft, stolen_identity, rng):
+        # The two checksums identify the cluster's first log entry and its initial configuration.
         envelope = Envelope(
             cluster_id=identity.cluster_id,
             genesis_checksum=identity.genesis_checksum,

@@ -13,11 +13,12 @@ from tests.support.stores.base import MemoryStoreBase
 from tests.support.stores.corruption import CorruptItem
 from tests.support.stores.disk import LOG, UndoRecord
 
+# A test adds this to `disk.corrupt_items` to simulate a corrupt term and vote.
 _HARD_STATE = CorruptItem(LOG, "hard")
 
 
 class MemoryLogStore(MemoryStoreBase):
-    part = LOG
+    part = LOG  # Which file of the simulated disk this store represents.
 
     def hard_state(self) -> HardState | None:
         # This raises an error if a test has corrupted a page of the file.

@@ -106,7 +106,6 @@ def _drain_replies(backlog: dict[ProtocolClient, int]) -> int:
             backlog[client] -= 1
             count += 1
     return count
-    return count
 
 
 def test_messages_of_one_connection_stay_in_order(node: Cluster) -> None:
@@ -157,15 +156,19 @@ def test_unauthenticated_connections_share_one_memory_limit(
             attacker.socket.send_multipart(parts, copy=False)
         for attacker in attackers:
             attacker.send(operation("members"))
-        # The node samples its backlog. A message that completes between two samples is discarded
-        # and takes no more memory, so its connection may stay open and get the next response.
+        # The node measures its buffered input only periodically. A message that is complete before
+        # the next measurement is discarded, which frees its memory. That connection may therefore
+        # stay open and get a response.
         disconnected = [attacker.disconnects_before_response() for attacker in attackers]
         assert any(disconnected)
         assert memory.peak_growth_mib < _MAX_GROWTH_MIB
 
 
 def test_unfinished_handshakes_use_bounded_memory(node: Cluster, memory: MemoryMonitor) -> None:
-    """With this many connections each is checked rarely, and every wave touches new pages."""
+    """With this many connections, the node rarely checks how much input each has buffered.
+
+    Every wave of connections also touches new memory pages. The limit is therefore higher here.
+    """
     raise_open_file_limit()
     # The greeting is followed by the header of a 4 MiB handshake command.
     header = greeting(b"CURVE") + b"\6" + (4 * MIB).to_bytes(8, "big")

@@ -1,7 +1,7 @@
 """A node whose data directory was replaced by an older copy must not rejoin the cluster.
 
 It has lost entries that it acknowledged. Its peers detect that even after a restart, because they
-persist each member's acknowledged index in their watermark file.
+persist each member's acknowledged index in a file named "watermark".
 
 A disk id is the random number that identifies a member's data directory.
 """
@@ -31,6 +31,7 @@ def test_rolled_back_node_exits_and_cluster_keeps_serving(cluster: Cluster) -> N
     cluster.start(name)
     cluster.wait_serving(name)
     with cluster.client(name) as kv:
+        # In this status, "disk" is the disk id and "last" is the last log index.
         status = kv.status()["consensus"]
         for number in range(20):
             kv.put(b"%d" % number, b"v")

@@ -19,6 +19,7 @@ _MAX_GROWTH_MIB = 64
 _REQUEST_COUNT = 300
 # `tail` returns log entries without their values, so its replies only reach 256 KiB.
 _TAIL_REQUEST_COUNT = 1_000
+# The node drops a request that it has not answered within this time.
 _TTL_MS = 2_000
 # The node disconnects a client that does not read. SNDHWM=0 keeps later sends from blocking.
 _TINY_RECEIVE_BUFFERS = ((zmq.RCVHWM, 1), (zmq.RCVBUF, 4_096), (zmq.SNDHWM, 0))
@@ -42,6 +43,7 @@ class Node:
     def wait_idle(self) -> None:
         """Wait until every request, except for the status request, has completed or expired."""
         with self.cluster.client() as kv:
+            # The gateway is the component of a node that serves clients.
             wait_until(lambda: kv.status()["gateway"]["in_flight"] <= 1, "the node is idle")
 
 
@@ -53,6 +55,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
         with cluster.client() as kv:
             kv.put(b"big", bytes(MIB))
             kv.get(b"big")
+            # "last" is the index of the newest log entry.
             index_before_long_keys = kv.tail()["last"]
             for number in range(70):
                 kv.put(b"%04d" % number * 1_000, b"")

@@ -4,7 +4,7 @@ Mutual exclusion is checked in two independent ways: by the contenders' timestam
 in which the store applied their writes, which are guarded by the lock.
 
 A holder writes `enter:NAME:TOKEN` after acquiring the lock, and `leave:NAME:TOKEN` before releasing
-it.
+it. Every contender also watches these writes, up to a put of the key `end`, which ends the run.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

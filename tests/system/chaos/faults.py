@@ -226,6 +226,7 @@ class FaultInjector:
         is_running = rng.random() < 0.5
         if not is_running:
             cluster.kill(name)
+        # STORES names a node's data files. Repeated corruptions of a node hit the same file.
         store = cluster.corrupted_files.setdefault(name, rng.choice(STORES))
         corruption = cluster.disks[name].corrupt(store, rng)
         description = f"{name}, {'running' if is_running else 'killed'}: {corruption}"

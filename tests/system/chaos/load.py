@@ -47,6 +47,7 @@ class Load:
         self.history: list[HistoryEntry] = []
         self.rejections: list[HistoryEntry] = []
         self._ack_times_us: deque[int] = deque()
+        # The last known mod revision (`key_revision`) of each key, or 0 if the key was absent.
         self._last_seen_revisions: dict[str, int] = {}
         self._value_counter = 0
         self._running = True

@@ -34,6 +34,7 @@ from tests.support.processes.shell import Shell
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 from tests.system.cli.background import Start, signal_printer
 
+# `--grace` is the time between SIGTERM and SIGKILL when the command must be stopped.
 LOCK = "lock job --ttl 10m --grace 10ms"  # The long TTL keeps the lock alive on a slow machine.
 # This script ignores SIGTERM, leaves an orphan in another session, and prints the guard's pid.
 HARD_TO_KILL_SCRIPT = "trap '' TERM; (setsid sh -c \"echo $PPID; exec sleep 200\" &); sleep 200"
@@ -165,13 +166,13 @@ def test_command_dies_if_dkvctl_and_its_guard_are_killed_together(start: Start) 
 def test_command_is_killed_if_dkvctl_is_paused_past_the_ttl(start: Start, tmp_path: Path) -> None:
     os.mkfifo(pipe := tmp_path / "pipe")
     # The FIFO becomes readable (EOF) when the command, its only writer, exits.
-    command = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
+    fifo_reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
     holder = start("lock job --ttl 4", f"exec 3>{pipe}; echo; exec sleep 200")
     holder.read_line()
-    assert not select.select([command], [], [], 0)[0]
+    assert not select.select([fifo_reader], [], [], 0)[0]
     holder.process.send_signal(SIGSTOP)
-    assert select.select([command], [], [], WAIT_TIMEOUT_S)[0]
-    os.close(command)
+    assert select.select([fifo_reader], [], [], WAIT_TIMEOUT_S)[0]
+    os.close(fifo_reader)
     assert "not renewed in time" in holder.finish(Exit.OUTCOME_UNKNOWN, SIGCONT)
 
 

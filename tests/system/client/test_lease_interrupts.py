@@ -4,6 +4,9 @@ Each test runs a script in a new process, where `client()` connects to a running
 calls a function, and returns its error as text or "done". `resource_counts()` counts open file
 descriptors and threads. `NODE` is the node's process id. Tests marked `scalable` run at a larger
 size under `make test-long`, which sets `IS_LONG`.
+
+`signal_when_blocked()` signals the process once its main thread waits in a client call. `on_lost`
+is a callback for a lost lock. `acquire()` returns the fencing token, or 0 if it times out.
 """
 
 import pytest

@@ -43,8 +43,9 @@ def test_example_client_works(secure: bool, tmp_path: Path) -> None:
 
 def test_conformance_kit_traces_example_client() -> None:
     command = [sys.executable, "-c", PROGRAM.replace(CONNECT, SECURE_CONNECT)]
-    # The example does not implement the kit's command interface, so it fails any rule, such as C11.
-    # The report must still show its requests and its output.
+    # The conformance kit tests a client by sending commands to a wrapper program, the driver. The
+    # example accepts no commands, so it fails whichever rule of docs/protocol.md is tested.
+    # Rule C11 is an arbitrary choice. The report must still show the requests and the output.
     (verdict,) = check_client(command, ["C11"])
     assert (verdict.outcome, verdict.message) == (
         BROKEN,

@@ -94,6 +94,7 @@ class Patroni:
     def start(self, name: str) -> None:
         settings = self._directory / f"{name}.yml"
         settings.write_text(json.dumps(self._settings(name)))
+        # Tests run without root's capabilities. `privileges` restores them for `unshare`.
         with (self._directory / f"{name}.log").open("ab") as log, privileges():
             command = [*_UNSHARE_COMMAND.split(), self._patroni, settings]
             self._processes[name] = subprocess.Popen(command, stdout=log, stderr=log)

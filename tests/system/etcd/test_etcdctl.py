@@ -46,7 +46,7 @@ def etcdctl(request: pytest.FixtureRequest) -> Etcdctl:
 
 
 @pytest.fixture
-def base(prefix: bytes) -> str:
+def key_prefix(prefix: bytes) -> str:
     """The test's unique key prefix as text. Some tests also use it as a key."""
     return prefix.decode()
 
@@ -59,9 +59,10 @@ def put(etcdctl: Etcdctl, key: str, value: str) -> int:
     return int(parse_json(etcdctl(f"put {key} {value} -w json"))["header"]["revision"])
 
 
-def test_put_get_and_del(etcdctl: Etcdctl, base: str) -> None:
-    a = base + "a"
-    b = base + "b"
+def test_put_get_and_del(etcdctl: Etcdctl, key_prefix: str) -> None:
+    a = key_prefix + "a"
+    b = key_prefix + "b"
+    # `etcdctl` returns its output split into words.
     lease = etcdctl("lease grant 600")[1]
     revision = put(etcdctl, a, "1")
     assert etcdctl(f"put {a} 2 --prev-kv --lease {lease}") == ["OK", a, "1"]
@@ -69,52 +70,57 @@ def test_put_get_and_del(etcdctl: Etcdctl, base: str) -> None:
     etcdctl(f"put {a} 3 --ignore-lease")
     assert parse_json(etcdctl(f"get {a} -w json"))["kvs"][0]["lease"] == int(lease, 16)
     etcdctl(f"put {a} --ignore-value")
-    assert etcdctl(f"get {base} --prefix --consistency s") == [a, "3", b, "0"]
+    assert etcdctl(f"get {key_prefix} --prefix --consistency s") == [a, "3", b, "0"]
     assert etcdctl(f"get {a} --rev {revision}") == [a, "1"]
-    assert etcdctl(f"get {base} --prefix --sort-by VALUE --order ASCEND --limit 1") == [b, "0"]
+    assert etcdctl(f"get {key_prefix} --prefix --sort-by VALUE --order ASCEND --limit 1") == [
+        b,
+        "0",
+    ]
     assert etcdctl(f"get {b} --from-key --keys-only --limit 1") == [b]
-    assert etcdctl(f"del {base} --prefix --prev-kv") == ["2", a, "3", b, "0"]
+    assert etcdctl(f"del {key_prefix} --prefix --prev-kv") == ["2", a, "3", b, "0"]
 
 
-def test_txn_and_compaction(etcdctl: Etcdctl, base: str) -> None:
-    revision = put(etcdctl, base, "1")
-    script = f'value("{base}") = "1"\n\nput {base} 2\n\nget {base}\n\n'
+def test_txn_and_compaction(etcdctl: Etcdctl, key_prefix: str) -> None:
+    revision = put(etcdctl, key_prefix, "1")
+    script = f'value("{key_prefix}") = "1"\n\nput {key_prefix} 2\n\nget {key_prefix}\n\n'
     assert etcdctl("txn", script) == ["SUCCESS", "OK"]
-    assert etcdctl("txn", script) == ["FAILURE", base, "2"]
+    assert etcdctl("txn", script) == ["FAILURE", key_prefix, "2"]
     assert etcdctl(f"compaction {revision + 1} --physical")[0] == "compacted"
-    assert etcdctl(f"get {base} --rev {revision}", fails=True)[-1] == "compacted"
+    assert etcdctl(f"get {key_prefix} --rev {revision}", fails=True)[-1] == "compacted"
 
 
-def test_watch(etcdctl: Etcdctl, base: str) -> None:
-    revision = put(etcdctl, base, "1")
-    with run_in_background(etcdctl.command(f"watch {base} --rev {revision} --prev-kv")) as watch:
-        assert watch.read_lines(3) == ["PUT", base, "1"]
-        etcdctl(f"del {base}")
-        assert watch.read_lines(5) == ["DELETE", base, "1", base, ""]
+def test_watch(etcdctl: Etcdctl, key_prefix: str) -> None:
+    revision = put(etcdctl, key_prefix, "1")
+    with run_in_background(
+        etcdctl.command(f"watch {key_prefix} --rev {revision} --prev-kv")
+    ) as watch:
+        assert watch.read_lines(3) == ["PUT", key_prefix, "1"]
+        etcdctl(f"del {key_prefix}")
+        assert watch.read_lines(5) == ["DELETE", key_prefix, "1", key_prefix, ""]
     with run_in_background(etcdctl.command("watch -i")) as watch:
-        watch.write_line(f"watch {base} --rev {revision + 1}")
-        assert watch.read_lines(3) == ["DELETE", base, ""]
+        watch.write_line(f"watch {key_prefix} --rev {revision + 1}")
+        assert watch.read_lines(3) == ["DELETE", key_prefix, ""]
         watch.write_line("progress")
         assert watch.read_lines() == [f"progress notify: {revision + 1}"]
 
 
-def test_lease(etcdctl: Etcdctl, base: str) -> None:
+def test_lease(etcdctl: Etcdctl, key_prefix: str) -> None:
     lease = etcdctl("lease grant 600")[1]
-    etcdctl(f"put {base} v --lease {lease}")
+    etcdctl(f"put {key_prefix} v --lease {lease}")
     assert lease in etcdctl("lease list")
-    assert etcdctl(f"lease timetolive {lease} --keys")[-1] == f"keys([{base}])"
+    assert etcdctl(f"lease timetolive {lease} --keys")[-1] == f"keys([{key_prefix}])"
     with run_in_background(etcdctl.command(f"lease keep-alive {lease}")) as keep_alive:
         assert keep_alive.read_lines() == [f"lease {lease} keepalived with TTL(600)"]
     assert etcdctl(f"lease revoke {lease}")[-1] == "revoked"
     assert etcdctl(f"lease timetolive {lease}")[-1] == "expired"
-    assert etcdctl(f"get {base}") == []
+    assert etcdctl(f"get {key_prefix}") == []
 
 
-def test_lock_and_elect(etcdctl: Etcdctl, base: str) -> None:
-    assert etcdctl(f"lock {base}lock echo held") == ["held"]
-    with run_in_background(etcdctl.command(f"elect {base}vote -l")) as observer:
+def test_lock_and_elect(etcdctl: Etcdctl, key_prefix: str) -> None:
+    assert etcdctl(f"lock {key_prefix}lock echo held") == ["held"]
+    with run_in_background(etcdctl.command(f"elect {key_prefix}vote -l")) as observer:
         for value in "one", "two":
-            with run_in_background(etcdctl.command(f"elect {base}vote {value}")) as candidate:
+            with run_in_background(etcdctl.command(f"elect {key_prefix}vote {value}")) as candidate:
                 key, proposal = candidate.read_lines(2)
                 assert observer.read_lines(2) == [key, value] == [key, proposal]
 
@@ -157,25 +163,28 @@ def test_unsupported_command_suggests_dkvctl_equivalent(etcdctl: Etcdctl, tmp_pa
         assert f"`dkvctl {replacement}`" in " ".join(client(line, fails=True))
 
 
-def test_make_mirror(etcdctl: Etcdctl, shared_node: EtcdCluster, base: str) -> None:
-    etcdctl(f"put {base}old 1")
+def test_make_mirror(etcdctl: Etcdctl, shared_node: EtcdCluster, key_prefix: str) -> None:
+    etcdctl(f"put {key_prefix}old 1")
     with (
         shared_node.client() as kv,
-        run_in_background(etcdctl.command(f"make-mirror --prefix {base} {shared_node.address()}")),
+        run_in_background(
+            etcdctl.command(f"make-mirror --prefix {key_prefix} {shared_node.address()}")
+        ),
     ):
-        wait_until(lambda: kv.count(base) == 1, "the existing key is mirrored")
-        etcdctl(f"put {base}new 2")
-        etcdctl(f"del {base}old")
+        wait_until(lambda: kv.count(key_prefix) == 1, "the existing key is mirrored")
+        etcdctl(f"put {key_prefix}new 2")
+        etcdctl(f"del {key_prefix}old")
         wait_until(
-            lambda: [item.value for item in kv.list(base)] == [b"2"], "the changes are mirrored"
+            lambda: [item.value for item in kv.list(key_prefix)] == [b"2"],
+            "the changes are mirrored",
         )
 
 
 @pytest.mark.etcd_long
-def test_check_perf(etcdctl: Etcdctl, base: str) -> None:
+def test_check_perf(etcdctl: Etcdctl, key_prefix: str) -> None:
     """The speed rating of `check perf` depends on the machine, so only errors fail the test."""
-    command = etcdctl.command(f"check perf --prefix {base}")
+    command = etcdctl.command(f"check perf --prefix {key_prefix}")
     output = subprocess.run(command, capture_output=True, text=True, timeout=300).stdout
     assert "Throughput" in output, output[-500:]
     assert "too many errors" not in output, output[-500:]
-    assert etcdctl(f"get {base} --prefix") == []
+    assert etcdctl(f"get {key_prefix} --prefix") == []

@@ -41,24 +41,28 @@ class StallableNode(SecuredEtcdCluster):
 
     @contextmanager
     def hang(self, target: str) -> Iterator[None]:
+        """Make calls hang: "statvfs", writes to "stderr", or fsyncs of paths with `target`."""
         (self.directory / "hang").symlink_to(target)
         try:
             yield
         finally:
             (self.directory / "hang").unlink()
 
-    def get_node_page(self, path: str) -> tuple[int, str]:
+    def get_from_metrics_port(self, path: str) -> tuple[int, str]:
         return get(HTTPConnection("127.0.0.1", self._metrics_port), path)
 
-    def port_statuses(self) -> set[int]:
+    def etcd_probe_statuses(self) -> set[int]:
         return {
             get(HTTPSConnection(self.address(), context=self.tls()), path)[0]
             for path in PROBE_PATHS
         }
 
     def wait_stalled(self, part: str) -> None:
+        """Wait until the node's watchdog reports that the component `part` hangs."""
         metric = f'dkv_stalled{{part="{part}"}} 1.0'
-        wait_until(lambda: metric in self.get_node_page("/metrics")[1], f"{part} is stalled")
+        wait_until(
+            lambda: metric in self.get_from_metrics_port("/metrics")[1], f"{part} is stalled"
+        )
 
 
 def get(connection: HTTPConnection, path: str) -> tuple[int, str]:
@@ -88,15 +92,17 @@ def module_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StallableN
 @pytest.fixture
 def node(module_node: StallableNode) -> Iterator[StallableNode]:
     yield module_node
-    wait_until(lambda: module_node.get_node_page("/readyz")[0] == 200, "the node has recovered")
-    wait_until(lambda: module_node.port_statuses() == {200}, "the port has recovered")
+    wait_until(
+        lambda: module_node.get_from_metrics_port("/readyz")[0] == 200, "the node has recovered"
+    )
+    wait_until(lambda: module_node.etcd_probe_statuses() == {200}, "the port has recovered")
 
 
 @pytest.mark.parametrize(
     ("target", "part", "message"),
     [
         ("/state.db", "state", "state.db"),
-        # The log actor writes this file, which records the log's commit index.
+        # The component that writes the Raft log also records the log's position in this file.
         ("/watermark", "log", "watermark"),
         pytest.param("statvfs", "log", "free space", marks=pytest.mark.long),
         pytest.param("stderr", "output", "log output", marks=pytest.mark.long),
@@ -113,10 +119,10 @@ def test_every_probe_reports_stalled_component(
             node.processes["n1"].send_signal(signal.SIGHUP)
         node.wait_stalled(part)
         for path in ("/livez", "/readyz"):
-            status, body = node.get_node_page(path)
+            status, body = node.get_from_metrics_port(path)
             assert status == 503
             assert message in body
-        wait_until(lambda: node.port_statuses() == {503}, "the etcd port is unhealthy")
+        wait_until(lambda: node.etcd_probe_statuses() == {503}, "the etcd port is unhealthy")
         for option in ("--live", "--ready"):
             assert message in node.ctl(f"health {option}", code=Exit.UNHEALTHY)
         if part == "state":
@@ -135,14 +141,14 @@ def test_every_probe_reports_stalled_component(
 
 def test_etcd_port_is_unhealthy_while_node_is_unresponsive(node: StallableNode) -> None:
     with paused(node.processes["n1"].pid):
-        wait_until(lambda: node.port_statuses() == {503}, "the etcd port is unhealthy")
+        wait_until(lambda: node.etcd_probe_statuses() == {503}, "the etcd port is unhealthy")
 
 
 def test_node_with_unresponsive_etcd_port_is_live_but_not_ready(node: StallableNode) -> None:
     with paused(node.etcd_pid()):
         node.wait_stalled("etcd_port")
-        assert node.get_node_page("/readyz")[0] == 503
-        assert node.get_node_page("/livez")[0] == 200
+        assert node.get_from_metrics_port("/readyz")[0] == 503
+        assert node.get_from_metrics_port("/livez")[0] == 200
         assert "etcd port" in node.ctl("health", code=Exit.UNHEALTHY)
 
 

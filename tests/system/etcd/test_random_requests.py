@@ -16,10 +16,10 @@ from tests.system.etcd.random_requests import LEASES, RandomRequests
 from tests.system.etcd.real_etcd import real_etcd
 
 
-def send(server: GrpcClient, method: str, request: MessageDict) -> Any:
+def send(client: GrpcClient, method: str, request: MessageDict) -> Any:
     """Return the response with its header reduced to the revision, or the error."""
     try:
-        reply = server(f"KV.{method}", **request)
+        reply = client(f"KV.{method}", **request)
     except EtcdError as error:
         return error.code, error.message
     return reply | {"header": reply["header"]["revision"]}
@@ -35,15 +35,15 @@ def test_responses_match_real_etcd(
     with real_etcd(tmp_path / "etcd") as address, GrpcClient(address) as etcd:
         # Request the fixture late, so that no node is started if the test is skipped.
         fresh_node: EtcdCluster = request.getfixturevalue("fresh_node")
-        with fresh_node.grpc() as port:
+        with fresh_node.grpc() as dkv:
             for lease in LEASES:
-                for server in etcd, port:
-                    server("Lease.LeaseGrant", ID=lease, TTL=100_000)
+                for client in etcd, dkv:
+                    client("Lease.LeaseGrant", ID=lease, TTL=100_000)
             requests = RandomRequests(seed)
             for number in range(count):
                 method, body = requests.generate()
                 expected = send(etcd, method, body)
-                assert send(port, method, body) == expected, f"request {number}: {method} {body}"
+                assert send(dkv, method, body) == expected, f"request {number}: {method} {body}"
                 if isinstance(expected, dict):
                     requests.revision = expected["header"]
     assert requests.revision > count // 4  # many requests were valid, and changed something

@@ -267,21 +267,23 @@ class Recorder:
             self.record_stream("events continue after a half-close", stream, 2)
 
     def compaction(self) -> None:
-        deleted = self.send(delete(b"w2"))["header"]["revision"]
+        delete_revision = self.send(delete(b"w2"))["header"]["revision"]
         self.send(put(b"w3", b"1"))
-        self.record("compact", call("KV.Compact", revision=deleted, physical=True))
-        self.record("compact the same revision again", call("KV.Compact", revision=deleted))
+        self.record("compact", call("KV.Compact", revision=delete_revision, physical=True))
+        self.record("compact the same revision again", call("KV.Compact", revision=delete_revision))
         self.record("compact a future revision", call("KV.Compact", revision=10**6))
-        self.record("read below the compacted revision", get(b"a", revision=deleted - 1))
-        self.record("read at the compacted revision", get(b"a", revision=deleted, keys_only=True))
+        self.record("read below the compacted revision", get(b"a", revision=delete_revision - 1))
+        self.record(
+            "read at the compacted revision", get(b"a", revision=delete_revision, keys_only=True)
+        )
         self.record(
             "read below the compacted revision in a txn",
-            txn(get(b"a", revision=deleted - 1), put(b"never")),
+            txn(get(b"a", revision=delete_revision - 1), put(b"never")),
         )
         with self._etcd.stream("Watch.Watch") as stream:
-            watch(stream, b"w", b"x", start_revision=deleted - 1)
+            watch(stream, b"w", b"x", start_revision=delete_revision - 1)
             self.record_stream("watch from below the compacted revision", stream, 2)
-            watch(stream, b"w", b"x", start_revision=deleted)
+            watch(stream, b"w", b"x", start_revision=delete_revision)
             self.record_stream("watch from the compacted revision", stream, 2)
 
     def locks(self) -> None:

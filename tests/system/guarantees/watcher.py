@@ -1,4 +1,9 @@
-"""A client process that watches, and fails on the first event that deviates from changes.py."""
+"""A client process that watches keys, and fails on the first unexpected event.
+
+The test's writes are deterministic, so `generate_changes` can compute those of any revision.
+`report` calls the named method in the parent test process. The watch option "previous" is etcd's
+`prev_kv`.
+"""
 
 from typing import Any
 

@@ -80,6 +80,7 @@ def test_renewed_certificates_are_used_without_a_restart(dkv: Namespace) -> None
     before = read_expiry_times()
     assert len(before) == 2 * len(INITIAL_MEMBERS), "each node has a peer and a server certificate"
     with checked_load(dkv) as load, load.step("the nodes use renewed certificates"):
+        # Run dkvctl on this machine, which has the CA key, rather than in a pod.
         dkv.ctl_outside("certs", "renew", "--days", "1000", "server", "admin", *INITIAL_MEMBERS)
         dkv.apply_secrets()
         eventually(

@@ -19,10 +19,12 @@ RESTART_ADVICE = "Restart n1 with --initial-cluster-state existing"
 def test_first_node_of_grown_cluster_rejoins_after_disk_loss(tmp_path: Path) -> None:
     with Cluster(tmp_path, size=1) as cluster:
         admin = AdminShell(cluster)
+        # These options would list the peer and the client addresses of all nodes.
         single_node_options = {"initial_cluster": "", "advertise_nodes": ""}
         cluster.start("n1", **single_node_options)
         with cluster.client() as kv:
             kv.put("k", "v")
+        # `member set` adds and removes members until exactly the named nodes remain.
         for command in ("add n2", "add n2 --dry-run", "set n1 n2", "replace n1 n2"):
             code, _output, message = admin.run("member", *command.split())
             assert code == Exit.FAILED

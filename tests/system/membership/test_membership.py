@@ -24,6 +24,7 @@ async def run_under_load(cluster: Cluster, action: Callable[[], None]) -> None:
     """Run `action` while two clients increment a counter, then check the counter's value."""
     counter = CounterWorkload()
     names = list(cluster.names)
+    # With `pin=False`, the clients may also connect to members that are added later.
     async with (
         cluster.async_client(*names, timeout=30.0, pin=False) as client_a,
         cluster.async_client(*names, timeout=30.0, pin=False) as client_b,
@@ -161,8 +162,8 @@ def test_member_killed_right_after_joining_finds_its_peers(
 ) -> None:
     """The new member's options contain only its own address.
 
-    It must contact its peers first, because they address their messages to its previous process (by
-    boot id) until they learn of the restart.
+    Peer messages name the process that they are meant for, and a restarted node ignores those for
+    its previous process. The node must therefore contact its peers first, to announce the restart.
     """
     with cluster.client() as kv:
         kv.execute("member_add", name="n4", learner=False, peer_address="", client_address="")

@@ -14,7 +14,7 @@ from tests.support.waiting import wait_until
 
 def is_compaction_done(kv: Client) -> bool:
     """Whether a compaction has happened and its background deletion has finished."""
-    # "machine" is the status of the state machine.
+    # "machine" is the state machine, which is "sweeping" while it deletes compacted versions.
     status = kv.status()["machine"]
     return status["compacted"] > 0 and not status["sweeping"]
 

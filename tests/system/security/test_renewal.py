@@ -24,6 +24,7 @@ def test_node_reloads_updated_kubernetes_secret(tmp_path: Path) -> None:
         cluster.start()
         cluster.wait_serving()
 
+        # The file "trust" holds the public key of the CA.
         old_cert = load_certificate(
             old_directory / "n1.cert", load_trust(old_directory / "trust"), None, ("node",)
         )
@@ -42,4 +43,5 @@ def test_node_reloads_updated_kubernetes_secret(tmp_path: Path) -> None:
 
             wait_until(is_in_use, "the renewed certificate is in use")
         assert cluster.stop() == {"n1": 0}
+        # A failed reload would log that the previous certificates "stay in use".
         assert "stay in use" not in cluster.read_log("n1")

@@ -95,7 +95,7 @@ def test_invalid_sizes_are_rejected(text: str) -> None:
     assert "more than 1024 bytes" in _get_error(Size(1024), "1MiB")
 
 
-# Precedence
+# Precedence. Values from the .env file have click's source DEFAULT_MAP.
 
 
 @pytest.mark.parametrize(

@@ -56,7 +56,7 @@ def test_node_settings_are_dkv_options_with_the_same_defaults() -> None:
         for name, value in variables:
             reference = re.fullmatch(r"\$\{(\w+)\}", value)
             if name.startswith("DKV_CERT_"):
-                continue  # an option of dkv-certs
+                continue  # This configures the certificate service, not a node.
             assert name in options, f"{file}: {name} is not an option of dkv"
             if reference and name != "DKV_INITIAL_CLUSTER_TOKEN":
                 assert settings[reference[1]] == str(options[name]), name

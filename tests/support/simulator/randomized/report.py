@@ -22,6 +22,8 @@ MUST_OCCUR = (
 # For each event that the oracle checks, the minimum fraction of seeds in which it must occur.
 # "events" are watch events, "revisions_split" are watch responses that end within a revision, and
 # "writes_fenced" are rejected writes of former lock holders.
+# "locks_awaited" are acquisitions that had to queue, "client_faults" are faults injected into
+# client processes, and "watches_reset" are watches that started over by listing all keys.
 MUST_BE_CHECKED = {
     **dict.fromkeys(("transactions", "events", "renewals", "locks"), 0.9),
     **dict.fromkeys(("transactions_rejected", "expiries", "locks_awaited", "client_faults"), 0.5),
@@ -37,12 +39,12 @@ class Report(NamedTuple):
     """The statistics of one seed."""
 
     seed: int
-    size: int
+    size: int  # The number of nodes.
     seconds: float  # Virtual time.
     operations: int  # Operations with a definite outcome.
     unknown: int  # Operations with an unknown outcome.
     elections: int  # Successful elections, excluding the first.
-    truncations: int
+    truncations: int  # Removals of conflicting entries from a Raft log.
     retries: int  # Retried requests that the cluster deduplicated.
     snapshot_installs: int
     fatal_exits: int  # Fatal errors at startup or while running.
@@ -61,6 +63,7 @@ class Totals:
     def __init__(self) -> None:
         self.seeds = 0
         self.sums: Counter[str] = Counter()
+        # For each event, the number of seeds in which it occurred.
         self.seeds_with: Counter[str] = Counter()
         self.faults: Counter[str] = Counter()
         self.exits: Counter[str] = Counter()

@@ -9,6 +9,9 @@
 The feature level is dkv's equivalent of etcd's cluster version. A plan is the cluster configuration
 and fault schedule that a random seed determines. Churn means membership changes. The oracle checks
 the applications against a reference model. `world` is the simulated cluster.
+
+Clients send single operations. Applications use the real client library for transactions, watches,
+leases and locks.
 """
 
 from collections.abc import Iterable
@@ -34,6 +37,7 @@ from tests.support.simulator.randomized.seed_world import SeedWorld
 
 LIVENESS_TIMEOUT_US = 10 * SECOND
 MIN_OPERATIONS_PER_SECOND = 10
+# On average, a run must inject a fault at least this often.
 MAX_SECONDS_PER_FAULT = 6
 # An application that has reached its session limit waits 60 s for a new session.
 FINISH_TIMEOUT_US = 150 * SECOND
@@ -42,7 +46,8 @@ FINISH_TIMEOUT_US = 150 * SECOND
 MAX_EXTRA_TIME_US = 180 * SECOND
 REMOVED = ExitCode.REMOVED.name.lower()
 LOST_DISK_EXITS = {ExitCode.STORAGE_FAULT.name.lower(), ExitCode.DISK_REPLACED.name.lower()}
-_TRACE_INTERVAL = 10  # Tracing is slow, so only every tenth seed hashes its messages.
+# Tracing hashes all messages to check determinism. It is slow, so only every tenth seed does it.
+_TRACE_INTERVAL = 10
 
 
 class SeedRun:
@@ -59,6 +64,7 @@ class SeedRun:
             sizes=StepSizes(chunk_bytes=plan.chunk_bytes),
             traced=traced,
         )
+        # Whether messages for an unreachable node are delivered later instead of being dropped.
         self.world.queues_frames = plan.queues
         # The label in the seed is arbitrary, but changing it would alter every recorded run.
         self.rng = Random(f"game {plan.seed}")
@@ -115,7 +121,10 @@ class SeedRun:
             self.applications.append(APPLICATION_TYPES[kind](self.oracle, f"{kind}{number}"))
 
     def _upgrade(self) -> None:
-        """Propose a level 4 operation early, bypassing the gateway, then upgrade the old node."""
+        """Propose an operation that the old node does not support, then upgrade that node.
+
+        The request goes straight to Raft, because the client-facing actor would reject it.
+        """
         world = self.world
         request = pack_request("early", 0, 0, 0, (("access_unrevoke", "web", 1, "admin"),))
         world.deliver("n1", Local.CONSENSUS, Propose(FIRST_ADMIN_BATCH, 1_000, 0, True, (request,)))
@@ -182,6 +191,7 @@ class SeedRun:
         def is_stable() -> bool:
             """Return whether no promotion is pending and all nodes have the configuration."""
             config = self.faults.churn.config()
+            # `promote` marks a learner that becomes a voter as soon as it has caught up.
             is_promoting = any(
                 not member.is_voter and member.promote and member.name in self.healthy_members
                 for member in config.records
@@ -245,6 +255,7 @@ class SeedRun:
                 # The node must detect its data loss, or learn of it from its peers.
                 world.restart(name)
         self._route_clients_to(self.healthy_members)
+        # The faults are over, so leases must expire on time from now on.
         self.oracle.leases.mark_stable()
         for application in self.applications:
             application.is_finishing = True
@@ -290,6 +301,7 @@ class SeedRun:
     def _finish_applications(self) -> None:
         """Wait until each application has succeeded once more and all leases have expired."""
         world = self.world
+        # `model.ttls` has an entry for each lease that still exists.
         end_us = self.world.now_us + FINISH_TIMEOUT_US
         while (
             busy := [app.name for app in self.applications if not app.is_done]

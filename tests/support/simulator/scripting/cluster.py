@@ -3,7 +3,9 @@
 It can hold back or drop selected messages, and it records peer messages, client requests and
 response times for the script's assertions.
 
-A disk id is the random id of a member's data directory.
+A script is a text file of commands, such as requests and faults. `World` is the simulator. A node
+consists of actors, of which the log actor writes the Raft log to disk. A disk id is the random id
+of a member's data directory.
 """
 
 from collections.abc import Callable, Iterator
@@ -139,17 +141,19 @@ class ScriptCluster:
         self.log_backlogs: dict[str, list[Any]] = {}
         self.requests: dict[str, ClientRequest] = {}
         self.admin_requests: dict[str, int] = {}  # Request ids, by label.
-        # The node properties that the `baseline` command has recorded.
+        # Node properties that the script's `baseline` command has saved for later comparison.
         self.baseline: dict[str, dict[str, Any]] = {}
         self.faulty_disks: set[str] = set()  # Nodes that may exit because of a disk fault.
         self.must_exit: set[str] = set()  # Nodes that have lost durable data.
         # The revision and keys of each completed listing.
         self.listings: list[tuple[int, list[bytes]]] = []
+        # `World` holds back every filtered message, so `take_held` must skip the dropped ones.
         self._dropped: list[SentMessage] = []
         self._is_releasing = False
 
     def completed_ops(self) -> Iterator[CompletedOp]:
         """Yield every operation that has an outcome, including those of rejected requests."""
+        # Outcomes are keyed by request id and operation index, or None for the whole request.
         outcomes: Any = self.world.replies
         for request in self.requests.values():
             for index, op in enumerate(request.ops):

@@ -13,6 +13,8 @@ Revisions give the order of all writes, so no search for a linearization is need
 
 A disk id is the random id of a member's data directory. A session numbers a client's writes, so
 that the cluster can deduplicate retries. `world` is the simulated cluster.
+
+A script is a text file of steps, such as requests and faults, that drives the simulation.
 """
 
 from collections.abc import Iterator
@@ -93,6 +95,7 @@ def _check_replicas(cluster: ScriptCluster, names: list[str]) -> Iterator[str]:
 def _check_session_expiry(cluster: ScriptCluster) -> Iterator[str]:
     leader = cluster.world.nodes[cluster.world.leader() or ""]
     expiry_ms = leader.state.sessions.next_expiry()
+    # This reads the clock by which the leader expires sessions.
     now_ms = leader.raft.role.clock.advance(leader.raft.now.us)
     if 0 < expiry_ms < now_ms - _MAX_EXPIRY_DELAY_MS:
         yield f"a session should have expired at {expiry_ms}, and it is {now_ms}"
@@ -152,6 +155,7 @@ def _get_put_values(request: ClientRequest) -> list[bytes]:
 def _check_atomic(request: ClientRequest, by_value: dict[bytes, list[int]]) -> Iterator[str]:
     """Check that the puts of one session request are atomic and consecutive."""
     all_puts = [Put.from_wire(op) for op in request.ops if op[0] == "put"]
+    # A put with an `expected` revision is conditional, and may fail on its own.
     puts = [put.value for put in all_puts if put.expected is None]
     stored_values = [value for value in puts if value in by_value]
     if stored_values and stored_values != puts:
@@ -228,8 +232,8 @@ def _check_real_time_order(cluster: ScriptCluster) -> Iterator[str]:
         events.append((first_sent_us[request.retry_key], 1, revision, is_write))
         events.append((when_us, 0, revision, is_write))
     newest = 0
-    for when_us, is_call, revision, is_write in sorted(events):
-        if not is_call:
+    for when_us, is_invocation, revision, is_write in sorted(events):
+        if not is_invocation:
             newest = max(newest, revision)
         elif revision < newest or (is_write and revision == newest):
             kind = "a write" if is_write else "a read"

@@ -48,6 +48,7 @@ def create_secure_gateway() -> GatewayHarness:
 def test_messages_beyond_turn_budget_are_decoded_in_immediate_next_turn() -> None:
     harness = GatewayHarness()
     harness.handle(*build_messages(MEMBERS, count=TURN_BUDGET + 5))
+    # `deadline` is the time of the next turn, and 0 means immediately.
     assert (len(harness.codes()), harness.gateway.deadline) == (TURN_BUDGET, 0)
     harness.handle()
     assert len(harness.codes()) == 5
@@ -66,6 +67,7 @@ def test_flood_on_many_connections_delays_put_by_at_most_one_turn(
     harness = create_secure_gateway()
     clients = [b"%d" % number for number in range(300)]
     harness.handle(*[build_messages(*ops, client=client, user=user)[0] for client in clients * 9])
+    # LIGHT_CLIENT is a connection that takes no part in the flood.
     harness.send(PUT, user="b", client=LIGHT_CLIENT)
     harness.handle()
     assert len(take_proposed_requests(harness)) == 1
@@ -83,13 +85,14 @@ def test_turn_verifies_few_certificates(user: str) -> None:
 @pytest.mark.parametrize("last_op", [PUT, ("unknown",)], ids=["valid", "invalid"])
 @pytest.mark.parametrize("session", [0, 7])
 def test_turn_decodes_few_large_transactions(last_op: RawOp, session: int) -> None:
-    """An invalid transaction is rejected, or in a session proposed with the adjacent write."""
+    """Each decoded message, valid or not, results in either a proposal or an error response."""
     harness = GatewayHarness()
     deletes = [("delete", b"%d" % number) for number in range(127)]
     ops = [txn(*deletes, last_op)]
     if session:
         ops.append(PUT)
-    # A session deduplicates writes. `first` and `lowest` are its sequence numbers.
+    # A session numbers writes to deduplicate retries. `first` is the number of this message's first
+    # write, and `lowest` is the lowest number that still awaits a response.
     frame = pack_message(1, ops, session=session, first=1, lowest=1)
     harness.handle(*[FromClient(FLOODING_CLIENT, "insecure", frame)] * 100)
     assert 0 < len(take_proposed_requests(harness)) + len(harness.responses) <= 12
@@ -115,6 +118,7 @@ def test_lease_renewals_overtake_other_connections_in_insecure_mode() -> None:
 def test_message_starting_with_renewal_gets_no_extra_queue_capacity(user: str) -> None:
     harness = create_secure_gateway()
     frames = [pack_message(1, [first, LARGE_PUT]) for first in (PUT, ("renew", 7))]
+    # MAX_WAITING_BYTES is the capacity of the queue, and LARGE_PUT takes about 1 MiB of it.
     clients = [b"%d" % number for number in range(MAX_WAITING_BYTES // MIB)]
     flood = [FromClient(client, user, frame) for client in clients for frame in frames]
     harness.handle(*flood, *build_messages(LARGE_PUT, client=LIGHT_CLIENT, user="b"))
@@ -151,6 +155,7 @@ def test_queued_messages_of_closed_connection_are_dropped() -> None:
     harness.handle(*build_messages(MEMBERS, count=5 * TURN_BUDGET), *build_messages(("renew", 7)))
     harness.wait(SECOND)
     assert (len(harness.responses), harness.actor_messages) == (TURN_BUDGET, [])
+    # Neither queued requests nor unsent replies are still counted against any limit.
     assert (harness.gateway._intake._limiter.total, harness.gateway.unsent.principals) == (0, {})
 
 
@@ -160,6 +165,7 @@ def test_client_that_reads_no_replies_is_rejected_without_decoding() -> None:
     pipe = Pipe(harness.gateway.unsent, b"c1")
     pipe.send(2 * MAX_UNSENT_BYTES_PER_CONNECTION)
     harness.send(MEMBERS, MEMBERS)
+    # "no" means that the request was definitely not applied.
     assert harness.error() == ("busy", "no")
     pipe.take_all()
     harness.send(MEMBERS)

@@ -34,6 +34,7 @@ from tests.unit.actors.gateway.helpers import (
     take_proposed_requests,
 )
 
+# A keep-alive for lease 7.
 RENEW = ("renew", 7)
 OPS_PER_MESSAGE = 1_024
 
@@ -77,6 +78,7 @@ def test_lease_renewal_overtakes_flood(
 ) -> None:
     send_flood(harness, "anna", op)
     in_flight = take_proposals(harness)
+    # LIGHT_CLIENT is a connection that takes no part in the flood.
     harness.send(("renew", 123_456), user=lease_owner, client=LIGHT_CLIENT)
     harness.wait(250 * MS)
     for proposal in in_flight:
@@ -95,6 +97,7 @@ def test_two_flooding_users_do_not_lock_out_third(harness: GatewayHarness) -> No
 
 def test_small_messages_on_many_connections_use_bounded_memory(harness: GatewayHarness) -> None:
     (message,) = build_messages(("put", b"k", bytes(19 * KIB)), user="anna")
+    # MAX_WAITING_BYTES limits the total size of the requests that the gateway queues.
     count = MAX_WAITING_BYTES // len(message.frame)
     harness.handle(*[replace(message, client=b"%d" % number) for number in range(count)])
     assert harness.codes().count("busy") > count // 5
@@ -128,6 +131,7 @@ def test_etcd_users_have_separate_limits_on_unsent_responses(harness: GatewayHar
 
 def test_only_etcd_port_can_charge_another_user(harness: GatewayHarness) -> None:
     forged_message = build_etcd_message("bert", b"", PUT)
+    # The charged principal is the user whose limits the message counts against.
     assert harness.admission.find_charged_principal("anna", forged_message.frame) == "anna"
 
 

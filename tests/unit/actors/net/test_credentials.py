@@ -2,6 +2,8 @@
 
 The trust file holds the CA's public key and the server certificates that clients accept. All nodes
 share the "server" certificate, with which they serve clients.
+
+`use_renewed` is the automatic reload, which refuses changed keys. `reload` is what SIGHUP calls.
 """
 
 import time
@@ -47,6 +49,7 @@ def certs(tmp_path: Path) -> NodeCertificates:
 
 
 def key_material(keys: LoadedCredentials) -> object:
+    """Return the node's key pairs for its peer and client ports, and all nodes' public keys."""
     return keys.peer, keys.server, keys.by_name
 
 
@@ -140,5 +143,6 @@ def test_an_expired_certificate_admits_no_new_member_but_its_key_stays_known(
         directory.certify("n3", "node", days=9)
     certs.credentials.reload()
     keys = certs.credentials.keys
+    # `peers` has only the nodes with a valid certificate, and `by_name` also the expired ones.
     assert sorted(keys.peers.values()) == ["n1", "n2"]
     assert sorted(keys.by_name) == ["n1", "n2", "n3"]

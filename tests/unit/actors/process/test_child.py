@@ -40,6 +40,7 @@ class Parent:
 
     def stop(self) -> list[str]:
         """Stop the child and return the remaining log messages."""
+        # Without a configuration, the supervisor stops the child and does not restart it.
         self.child.configure(None)
         lines = []
         while isinstance(line := self.reports.get(timeout=WAIT_TIMEOUT_S), LogLine):
@@ -103,9 +104,9 @@ def test_child_is_isolated_from_parent_process_state(
 def test_unresponsive_noisy_child_is_rate_limited_and_killed(parent: Parent) -> None:
     parent.start("while True: print(os.getpid())")
     pid = int(parent.next_log_message())
-    *lines, flood, killed = parent.stop()
+    *lines, rate_limit_warning, killed = parent.stop()
     assert len(lines) == MAX_LINES_PER_PERIOD - 1
-    assert "writes too much" in flood
+    assert "writes too much" in rate_limit_warning
     assert "is killed" in killed
     assert not Path(f"/proc/{pid}").exists()
 
@@ -131,5 +132,5 @@ def test_rate_limit_warns_once_and_resets_after_period() -> None:
     assert len(lines) == MAX_LINES_PER_PERIOD
     for now_s, data in ((1, b"b\nb\n"), (9, b"c\n"), (10, b"d\n")):
         output.feed(data, now_s)
-    flood, next_line = lines[MAX_LINES_PER_PERIOD:]
-    assert ("writes too much" in flood.message, next_line.message) == (True, "d")
+    rate_limit_warning, next_line = lines[MAX_LINES_PER_PERIOD:]
+    assert ("writes too much" in rate_limit_warning.message, next_line.message) == (True, "d")

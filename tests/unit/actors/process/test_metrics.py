@@ -17,9 +17,9 @@ from tests.support.gateway_harness import OK_RESPONSE, GatewayHarness, fake_acto
 
 def build_sources(directory: Path, harness: GatewayHarness | None = None) -> MetricSources:
     harness = harness or GatewayHarness()
-    syncs = Histogram()
+    fsync_durations = Histogram()
     for duration_us in (0, 63, 64, 100, 2**24, 2**40):
-        syncs.add(duration_us)
+        fsync_durations.add(duration_us)
     handshakes = Counters()
     # This counts peer handshakes with status 300 of ZAP, ZeroMQ's authentication protocol.
     handshakes.add("zap_peer_300", 2)
@@ -28,7 +28,7 @@ def build_sources(directory: Path, harness: GatewayHarness | None = None) -> Met
         "n1",
         {"gateway": harness.counters},
         {"gateway": harness.gateway.status, "consensus": lambda: consensus},
-        {"dkv_log_sync_seconds": lambda: syncs},
+        {"dkv_log_sync_seconds": lambda: fsync_durations},
         harness.gateway.stats,
         handshakes,
         lambda: {"n1.cert": 1_800_000_000},
@@ -108,6 +108,7 @@ def test_requests_are_counted_by_op_and_outcome(tmp_path: Path) -> None:
     assert b"secret-value" not in text
 
 
+# A route is a kind of request, such as "write", and is exported as the label "kind".
 @pytest.mark.parametrize("route", ROUTE_LABELS.values())
 def test_each_request_kind_has_latency_histogram(tmp_path: Path, route: str) -> None:
     samples = parse_samples(MetricsCollector(build_sources(tmp_path)).text())

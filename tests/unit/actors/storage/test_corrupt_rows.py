@@ -84,12 +84,14 @@ def read_log(path: Path) -> bool:
             previous = entry
         return True
     finally:
+        # `orderly=False` closes the file without committing, as a crash would.
         log_store._db.close(orderly=False)
 
 
 def read_state(path: Path) -> bool:
     store = SqliteStateStore(path, 7)
     try:
+        # Records are the rows of the table `sessions`.
         list(store.records())
         run_to_completion(check_store(store, Keys()))
         for number in range(70, 80):

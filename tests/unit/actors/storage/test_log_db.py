@@ -2,8 +2,8 @@
 
 The genesis entry is the first entry of every log. The INITIAL_CONFIG and BOOTSTRAPPED entries
 follow while a cluster bootstraps. The base is the last entry that was trimmed. The watermark is a
-separately stored lower bound on the log, which reveals lost entries. `replace(index, entries)`
-truncates the log from `index`, unless that is 0, and then appends.
+file that records an index that the log has reached, so that startup can detect lost entries.
+`replace(index, entries)` truncates the log from `index`, unless that is 0, and then appends.
 
 In the SQL schema, `hard` is Raft's hard state, `chk` is a checksum, and `tick` is an entry's
 `cluster_time_ms`, the replicated clock by which leases expire.
@@ -269,6 +269,7 @@ def test_corrupt_or_missing_row_is_a_storage_fault(file: Path, statement: str) -
     watermark_store.write(interfaces.Watermark(*entry_position(LOG[4]), 0, 0))
     log_store = corrupt(file, statement)
     with pytest.raises(FatalError) as caught:
+        # `Meta(7)` describes an empty state machine in the data directory with id 7.
         start_checks.verify(log_store, watermark_store, Meta(7))
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     log_store.close()
@@ -280,6 +281,7 @@ def test_intact_log_is_accepted(file: Path) -> None:
     log_store = corrupt(file, "UPDATE entries SET payload = payload")
     recovered = start_checks.verify(log_store, watermark_store, Meta(7))
     assert recovered.last == entry_position(LOG[4])
+    # The recovered membership records the index of the BOOTSTRAPPED entry.
     assert recovered.start.config_history[-1].bootstrapped_index == 3
     log_store.close()
 

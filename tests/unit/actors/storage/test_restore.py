@@ -2,8 +2,8 @@
 
 The seed holds the bootstrap settings from which the new cluster's id is derived, including a random
 salt. The restored log is empty and starts after its base position. A disk id is the random id of
-one data directory. The watermark is a separately stored lower bound on the log, which reveals lost
-entries.
+one data directory. The watermark is a file that records an index that the log has reached, so that
+startup can detect lost entries.
 """
 
 import os
@@ -50,6 +50,7 @@ def test_restored_directory_passes_start_checks_and_has_all_data(tmp_path: Path)
     assert hard_state is not None
     state_store = data_directory.state_store(hard_state.disk_id)
     recovered = start_checks.verify(log_store, watermark_store, state_store.meta())
+    # `seed.backup` identifies the backup, and `start` is the state with which Raft is initialized.
     assert (recovered.seed._replace(backup=b""), recovered.limits) == (SEED, LIMITS)
     assert recovered.seed.backup.startswith(summarize_sample().digest)
     assert recovered.last == recovered.start.base == base_position(SEED, summarize_sample())
@@ -58,6 +59,7 @@ def test_restored_directory_passes_start_checks_and_has_all_data(tmp_path: Path)
         0,
         False,
     )
+    # The new cluster has yet to bootstrap, so it knows its members' names but not their disk ids.
     assert not recovered.start.config_history[-1].has_initial_config
     assert recovered.start.config_history[-1].names == ("n1", "n2")
     state = State(state_store, LIMITS)

@@ -142,6 +142,7 @@ def test_checkpoint_defers_pages_that_a_reader_needs(
     database = Database(tmp_path / "state.db", 1_024, shared=True)
     database.execute("CREATE TABLE t (x)")
     database.execute("INSERT INTO t VALUES (1)")
+    # `checkpoint` returns 0 only if it has copied the whole WAL.
     assert database.checkpoint() == 0
     database.execute("INSERT INTO t VALUES (2)")
     database.reader.execute("BEGIN")
@@ -185,7 +186,7 @@ def test_the_content_of_a_deleted_wal_is_saved_in_its_database(tmp_path: Path) -
 
 
 def test_empty_commit_detects_missing_file(tmp_path: Path) -> None:
-    """After an empty commit, the node still acknowledges earlier entries in that file."""
+    """Even an empty commit lets the node acknowledge earlier entries, so they must still exist."""
     log_store = SqliteLogStore(tmp_path / "log.db")
     log_store.create(HardState(DIRECTORY_FORMAT, "n1", 7, False, b"", b""), ())
     assert log_store.commit() == 0
@@ -290,6 +291,7 @@ def test_corrupt_header_is_a_storage_fault_and_left_unchanged(
     wal = path.with_name("log.db-wal").read_bytes()
     database.close(orderly=False)
     content = bytearray(path.read_bytes())
+    # These header bytes are SQLite's write and read format versions, both 2 in WAL mode.
     content[18:20] = version
     path.write_bytes(content)
     path.with_name("log.db-wal").write_bytes(wal)

@@ -15,6 +15,7 @@ def test_cost_is_counter_delta_per_operation() -> None:
     cost = compute_cost(BEFORE, AFTER, 100)
     assert cost is not None
     assert cost.us == {"process": 20, "event_loop": 10, "io": 10}
+    # Entries are Raft log entries, commands are the client writes in them, and syncs are fsyncs.
     assert cost.entries == 10
     assert cost.commands_per_entry == 100 / 8
     assert cost.turns_per_entry == {"gateway": 4, "consensus": 2, "log": 2, "machine": 0.5}
@@ -30,11 +31,11 @@ def test_restarted_or_unreachable_node_has_no_cost() -> None:
 
 
 def test_missing_counters_give_none() -> None:
-    older = [deepcopy(BEFORE), deepcopy(AFTER)]
-    for status in older:
+    incomplete = [deepcopy(BEFORE), deepcopy(AFTER)]
+    for status in incomplete:
         del status["node"]["cpu"], status["log"]["syncs"], status["log"]["sync_us"]
         status["machine"]["counters"] = {"turns": 1}
-    cost = compute_cost(older[0], older[1], 100)
+    cost = compute_cost(incomplete[0], incomplete[1], 100)
     assert cost is not None
     assert {cost.commands_per_entry, cost.syncs_per_entry, cost.us_per_sync} == {None}
     assert cost.us is None

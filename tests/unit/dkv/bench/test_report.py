@@ -60,6 +60,9 @@ def build_histogram(*times: int) -> LatencyHistogram:
 def build_measurement(**changes: Any) -> Measurement:
     puts = build_histogram(*[100] * 14, *[1_000] * 6)
     gets = build_histogram(*[50] * 10)
+    # `thread_us` and `process_us` are the client's CPU times. The totals include the warm-up.
+    # `moved_connections` counts switches to another node, and `down_reason` names unreachable
+    # nodes.
     result = LoadResult(
         seconds=2.0,
         puts=puts,
@@ -75,6 +78,7 @@ def build_measurement(**changes: Any) -> Measurement:
         fatal_error=None,
         down_reason="",
     )
+    # BEFORE and AFTER are node statuses. n2 has none after the run, so its CPU cost is unknown.
     return Measurement(
         result._replace(**changes), {"n1": BEFORE, "n2": BEFORE}, {"n1": AFTER}, False
     )

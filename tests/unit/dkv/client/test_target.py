@@ -34,6 +34,7 @@ def config_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         make_certificates(directory, ())
         write_bundle(directory / "full", directory, "writer", TargetOptions((f"{name}-bundle:1",)))
         write_bundle(directory / "bare", directory, "reader", TargetOptions())
+        # The file "trust" is dkv's equivalent of a CA certificate.
         files = (str(directory / file) for file in ("admin.cert", "admin.key", "trust"))
         save_context(Context(name, (f"{name}-context:1",), *files))
 
@@ -127,6 +128,7 @@ def test_explicit_arguments_ignore_environment_and_context(
 
 
 def test_passphrase_is_read_from_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    # `--lock` encrypts the key with a passphrase.
     command = "certs client web --dir=a --lock --bundle=locked --endpoint=x:1"
     CliRunner().invoke(cli, command, input="sesame\nsesame\n")
     set_variables(monkeypatch, "BUNDLE=locked PASSPHRASE=sesame")

@@ -37,6 +37,7 @@ def test_a_login_in_progress_goes_before_new_and_flooding_connections() -> None:
             RecordingSource("new", parsed),
             RecordingSource("logging in", parsed, turns=2, virtual_time_s=0.002),
         ]
+        # The etcd port sets this option for the queue of its unauthenticated connections.
         queue = RunQueue(prefers_new_sources=True)
         for source in sources:
             queue.add_source(asyncio.get_running_loop(), source)

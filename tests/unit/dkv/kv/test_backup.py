@@ -37,7 +37,7 @@ class SqliteReplica(Replica):
 
 def fill(replica: Replica, start: int, stop: int, size: int = 40) -> None:
     """Set the cluster id, and apply a deterministic mix of puts and range deletes."""
-    # The incarnation is the cluster's identity from its bootstrap until it is restored.
+    # `Incarnation` holds the cluster id, which changes when a cluster is restored.
     replica.state.incarnation = Incarnation(CLUSTER_ID)
     for number in range(start, stop):
         replica.cluster_time_ms += 1
@@ -95,6 +95,7 @@ def test_parts_are_bounded_and_do_not_flush_store(tmp_path: Path) -> None:
     replica = SqliteReplica(tmp_path)
     fill(replica, 0, 3_000, size=1_000)
     store = replica.state.store
+    # `_new` buffers the changes that have not been written to SQLite yet.
     unflushed_versions = dict(store._new.versions)  # type: ignore[attr-defined]
     assert unflushed_versions
     versions, after, metadata = replica.read("snapshot").result

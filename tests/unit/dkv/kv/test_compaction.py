@@ -73,6 +73,7 @@ def test_superseded_versions_and_deletions_are_removed(
 def test_compacted_revision_never_decreases_or_exceeds_current_revision() -> None:
     replica = create_replica("a", "a", "a")
     assert replica.execute("compact", revision=4).code is Code.FUTURE_REVISION
+    # `keep=N` compacts all but the last N revisions, and excludes `revision`.
     assert replica.execute("compact", revision=3, keep=1).code is Code.INVALID
     assert replica.execute("compact", keep=1).result == (2,)
     assert replica.execute("compact", revision=1).result == (2,)
@@ -169,9 +170,9 @@ def test_list_as_of_the_compacted_revision_is_complete() -> None:
 def test_compaction_is_done_in_small_steps() -> None:
     replica = create_replica(*["a"] * 2_000)
     replica.execute("compact")
-    steps = list(compact(replica.state))
-    assert sum(steps) == 1_999
-    assert max(steps) <= 16
+    deletions_per_step = list(compact(replica.state))
+    assert sum(deletions_per_step) == 1_999
+    assert max(deletions_per_step) <= 16
 
 
 def test_sqlite_reuses_deleted_space_and_returns_it_when_idle(tmp_path: Path) -> None:

@@ -25,7 +25,7 @@ def create_replica(feature_level: int) -> Replica:
 
 
 def grant_leases(replica: Replica, author: str, count: int = 1) -> int:
-    """Request `count` new leases, and return how many were granted."""
+    """Request `count` new leases as the principal `author`, and return how many were granted."""
     first_id = max(replica.state.leases.by_id, default=0) + 1
     grants = [("grant", lease, 5_000) for lease in range(first_id, first_id + count)]
     codes = [response.code for response in replica.request(*grants, author=author)]

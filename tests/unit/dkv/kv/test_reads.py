@@ -98,6 +98,7 @@ def test_page_token_pins_the_first_pages_revision() -> None:
 
 def test_list_is_consistent_despite_writes_between_steps() -> None:
     replica = create_replica(*[b"%03d" % i for i in range(450)])
+    # `total` also counts the keys beyond the limit, which makes the read take several steps.
     stepped_read = SteppedRead(replica.state, (operation("list", total=True, limit=449),))
     assert stepped_read.step() is None
     replica.execute("delete", key=b"448")
@@ -231,6 +232,7 @@ def test_page_size_is_limited_in_bytes() -> None:
 
 
 def test_token_for_future_revision_is_rejected() -> None:
+    # A page token holds the revision and the key at which to continue.
     token = msgpack.packb((9, b"a"))
     assert create_replica(b"a").read("list", token=token).code is Code.FUTURE_REVISION
 

@@ -6,10 +6,12 @@
 - The protected resource never accepts a write from an earlier holder after one from a later holder.
 
 A client may wrongly consider itself the holder only if another client removed its key from the
-queue, or a node's clock ran too fast. A process pause is no excuse. Fencing must always work.
+queue, or a node's clock ran too fast. A process pause must not cause it. Fencing must always
+work.
 
 A fencing token is the create revision of a holder's key. `exempt_leases` are the leases of the
-clients that have one of the two excuses.
+clients whose key was removed or that were affected by a fast clock. `held` is the transaction
+condition (the fence) with which a holder guards its writes.
 """
 
 from typing import Any, NamedTuple
@@ -70,6 +72,7 @@ class LockCheck:
         revision = self._checked_revision
         for _lock, held, key_item in self._holders[:-1]:
             if key_item.key in self._model.snapshots[revision]:
+                # Encode a transaction with only this condition, and evaluate it in the model.
                 _name, body, *_options = transact(Do.txn([held])).op
                 holds, *_ = self._model.read(body, revision)
                 latest_token = self._holders[-1].key_item.created
