@@ -104,6 +104,7 @@ def _poll(state: State, op: Any) -> bytes:
         poll = WatchPoll(state, Watch.from_wire(op))
     except OperationRejectedError as error:
         return error.pack_response(state.revision)
+    # A version id identifies one change of a key. `last_id` bounds the ids so far.
     version_ids = poll.find_changes_by_key(state)
     assert version_ids is not None
     events, _size = poll.read(state, version_ids, state.last_id)
@@ -124,6 +125,7 @@ def validate_operations(records: list[Record]) -> Iterator[Any]:
 def _verdict(validator: Validator, op: Any) -> str:
     try:
         validator.parse(op)
+        # "read" is a read-only transaction.
         if op[0] in ("txn", "read"):
             read_txn(op[1], validator)
     except InvalidRequestError as error:

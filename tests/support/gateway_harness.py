@@ -72,6 +72,7 @@ class ClientResponse(NamedTuple):
 
 
 def fake_actor_status() -> dict[str, Any]:
+    # "last", "saved" and "commit" are the last, persisted and committed log indexes.
     consensus = {"role": "leader", "leader": "n1", "term": 1, "last": 0, "saved": 0, "commit": 0}
     # "machine" is the state machine's section of the status.
     return {"node": {"name": "n1"}, "consensus": consensus, "log": {}, "machine": {"revision": 0}}
@@ -105,6 +106,7 @@ class GatewayHarness:
         self.frames: list[tuple[bytes, bytes]] = []  # The raw replies, as (client, frame).
         self._last_request_id = 0
         self.set_leader("n1")
+        # Load access rules that restrict no one.
         self.handle(AccessChanged(UNRESTRICTED.pack()))
 
     def handle(self, *messages: Any) -> None:
@@ -125,6 +127,7 @@ class GatewayHarness:
                 self.actor_messages += decode_batch(encode_batch([msg]))
 
     def set_leader(self, leader: str, term: int = 1) -> None:
+        # `level` is the cluster version, which determines the available operations.
         self.handle(LeaderChanged(term, leader, True, (), CURRENT_RELEASE.level))
 
     def wait(self, us: int) -> None:
@@ -157,7 +160,10 @@ class GatewayHarness:
 
     # -- assertions --------------------------------------------------------------------------------
     def error(self) -> tuple[str, str]:
-        """Assert that the only output is one error, and return its code and applied status."""
+        """Assert that the only output is one error, and return its code and `applied`.
+
+        `applied` states whether the failed request took effect.
+        """
         assert self.actor_messages == []
         (response,) = self.responses
         self.responses.clear()

@@ -152,6 +152,7 @@ class RawClient:
         self._server_key = b""
         self._trusted_keys: tuple[bytes, ...] = (b"",)
         if identity is not None:
+            # `trust` lists the server certificates that the client accepts.
             servers = identity.trust.servers(int(time.time()))
             self._trusted_keys = tuple(z85.encode(server.curve_key) for server in servers)
 

@@ -24,7 +24,8 @@ from dkv_actors.storage.restore import restore
 from tests.support.replica import Replica
 
 LIMITS = ClusterLimits(value_bytes_max=2_000_000, request_bytes_max=2_100_000)
-# A `ClusterSeed` determines the cluster id: the CA key, cluster token and initial members.
+# A `ClusterSeed` determines the cluster id: the CA key, cluster token and initial members, and a
+# salt that distinguishes a restored cluster from the original.
 SEED = ClusterSeed(b"a" * 32, "token", ("n1", "n2"), b"s" * 16)
 
 
@@ -87,6 +88,7 @@ def read_genesis_entry(directory: Path) -> Entry:
         index=1,
         term=0,
         kind=0,
+        # An entry has two timestamps: the replicated clock for lease expiry, and the wall clock.
         cluster_time_ms=0,
         wall_ms=0,
         payload=hard_state.genesis,

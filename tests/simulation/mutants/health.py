@@ -1,7 +1,7 @@
 """Mutants of the rules by which a member counts as able to persist a write.
 
 Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
-edits of the form (owner, function, old source, new source).
+edits of the form (module or class, function, old source, new source).
 """
 
 from dkv.raft import member_health, transfer
@@ -9,6 +9,7 @@ from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios import test_health
 
 HEALTH = (
+    # `disk_pressure` is 0 if a member has enough free disk space.
     Mutant(
         "low_disk_counts_for_quorum",
         "A membership change relies on a voter whose disk is too full for puts.",
@@ -19,6 +20,8 @@ HEALTH = (
         "stalled_leader_stays",
         "A leader whose state.db hangs keeps its leadership.",
         test_health.stalled_leader_hands_over,
+        # A node is stalled if one of its components hangs, for example in a disk write.
+        # `stall_problem` describes that condition, and returns "" if nothing hangs.
         (Edit(transfer, "hand_over_if_stalled", "stall_problem(raft.stalled_component)", "''"),),
     ),
 )

@@ -4,7 +4,7 @@ A restore advances the revision past any that the old cluster could have issued.
 is called a gap. The size of the jump depends on the time of the restore.
 
 Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
-edits of the form (owner, function, old source, new source).
+edits of the form (module or class, function, old source, new source).
 """
 
 from dkv.kv.apply import Applier
@@ -30,6 +30,7 @@ LOST_REVISIONS = (
         "restore_forgets_earlier_gaps",
         "A restore keeps only its own gap, so revisions that an earlier one lost are accepted.",
         check_lost_revisions,
+        # `_genesis` builds the restored cluster's first log entry from the backup's `summary`.
         (Edit(restore, "_genesis", "*summary.gaps, jump", "jump,"),),
     ),
 )

@@ -70,6 +70,8 @@ def test_seeds_generate_varied_fault_mixes() -> None:
 
 
 # -- coverage --------------------------------------------------------------------------------------
+# `MUST_OCCUR` names events, such as elections, and `MUST_BE_CHECKED` names checks by the oracle.
+# `Totals.missing` lists those that happened in too few seeds.
 CHECKED = dict.fromkeys(MUST_BE_CHECKED, 1)
 
 
@@ -120,6 +122,8 @@ def _create_disk() -> tuple[SimDisk, int]:
 def test_consistent_history_is_accepted() -> None:
     disk, revision = _create_disk()
     history = ClientHistory(1)
+    # The two numbers after the key are the call and return times. `revision` is the key's, and
+    # `store_revision` is the whole store's at the time of the response.
     history.record(
         Operation("put", b"k", 1, 2, value=b"1", revision=revision, store_revision=revision)
     )

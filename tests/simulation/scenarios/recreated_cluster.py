@@ -5,6 +5,9 @@ equal in both. The seed chooses the cluster size, the release that bootstraps th
 whether both are restored from the same backup, and the faults during the second bootstrap.
 
 The feature level is dkv's equivalent of etcd's cluster version. `world` is the simulated cluster.
+
+A session deduplicates a client's retried writes, a cursor is the position of a watch, and a token
+continues a paginated read.
 """
 
 from contextlib import ExitStack
@@ -32,6 +35,7 @@ _MAX_SAFE_INTEGER = 2**53  # JavaScript and jq lose precision above this.
 
 def create_world(seed: int, *releases: Release) -> World:
     """Create a cluster with one node per given release."""
+    # `traced=False` saves time by not hashing all messages.
     world = World(seed, [f"n{n}" for n in range(1, len(releases) + 1)], traced=False)
     for name, release in zip(world.names, releases, strict=True):
         world.install(name, release)
@@ -152,7 +156,8 @@ def check_recreated_cluster(seed: int) -> None:
         old.start("old")
         # The fence is a transaction condition that is true only while the lock is held.
         fence = old.lock.held
-        token = old.lock.token
+        # The fencing token is the revision at which the lock was requested.
+        fencing_token = old.lock.token
         assert old.increment() == 1
         fill(world)
         follow_ups = collect_follow_ups(world)
@@ -165,7 +170,7 @@ def check_recreated_cluster(seed: int) -> None:
         _check_during_bootstrap(world, rng)
         new = _Application(processes.enter_context(ClientProcess(world, "new")))
         new.start("new")
-        assert backup or new.lock.token == token == 2  # Revisions begin at 1 again.
+        assert backup or new.lock.token == fencing_token == 2  # Revisions begin at 1 again.
         totals = [new.increment(), new.increment(), old.increment()]
         assert totals == [1, 2, 3], f"three adds returned {totals}"
         assert not old.process.run(old.process.kv.txn([fence], [Do.put("x", "")])), "two holders"
@@ -187,9 +192,9 @@ def _check_during_bootstrap(world: World, rng: Random) -> None:
     world.nodes[lagging].runners[Local.STATE_MACHINE].busy_until = world.now_us + 3 * SECOND
     world.run_until(world.is_serving)
     world.run(200 * MS)
-    # A cluster that was bootstrapped by 0.4 has no random nonce in its id, so its cursors contain
-    # only the bootstrap id, which is derived from the settings and so is equal in both clusters.
-    # `incarnation` holds both parts of the id.
+    # `incarnation` is the cluster's identity: a bootstrap id, which is derived from the settings
+    # and so is equal in both clusters, and a random nonce. dkv 0.4 had no nonce, so this is a
+    # cursor at the end of revision 1 as an old 0.4 cluster would have issued it.
     cursor = Cursor(world.nodes[lagging].state.incarnation.bootstrap_id, last_id_in(1))
     poll = operation("watch", cursor=cursor.pack())
     assert not execute_op(world, lagging, poll).ok, (

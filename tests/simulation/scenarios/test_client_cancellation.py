@@ -72,8 +72,8 @@ def test_cancellation_at_any_point_leaks_no_lease(
             if action is _revoke:
                 ben.run(ben.kv.execute("grant", 7, 600_000))
             with ClientProcess(world, f"anna {after_us}") as anna:
-                # The first write opens the client's session, which keeps that step out of the
-                # action.
+                # A client's first write also opens a session for deduplicating retries. Do that
+                # now, so that the cancellation hits the action itself.
                 anna.run(anna.kv.put("session", "opened"))
                 task = anna.start(action(anna.kv))
                 world.run(after_us)
@@ -83,7 +83,7 @@ def test_cancellation_at_any_point_leaks_no_lease(
                 anna.heal()
                 world.run(600 * MS)
                 assert _list_lease_ids(ben) == [bens_lease]
-                # The client's connections stay open unless the action closes the client.
+                # In the simulator, `connections` is a flag for whether the client is open.
                 assert anna.engine.connections is (action is not _close)
             if not task.cancelled():
                 return task.result()

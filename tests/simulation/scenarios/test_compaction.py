@@ -46,7 +46,7 @@ def count_versions(world: World, name: str) -> int:
 @pytest.mark.parametrize("seed", seeds(4))
 def test_all_nodes_purge_the_same_versions(seed: int) -> None:
     world = World(seed)
-    leader = world.serve()
+    leader = world.serve()  # Start all nodes, and wait until they serve clients.
     write_history(world, leader, 6)
     before = parse_list(world.call(leader, "list")).keys
     offline_node = next(name for name in world.names if name != leader)
@@ -83,6 +83,7 @@ def test_paginated_list_fails_once_its_revision_is_compacted(seed: int) -> None:
     assert world.call(leader, "compact", revision=first.revision + 1).ok
     for name in world.names:
         outcome = world.call(name, "list", limit=4, token=parse_list(second).token)
+        # `applied` states whether a failed request took effect.
         assert (outcome.code, outcome.applied) == ("compacted", "no")
 
 
@@ -144,7 +145,8 @@ def test_leader_compacts_automatically_by_retention_policy() -> None:
 def test_auto_compaction_keeps_history_younger_than_retention_age() -> None:
     world = create_world(RetentionPolicy(keep_revisions=10, keep_age_ms=60_000), seed=4)
     leader = world.serve()
-    # An open session makes the leader advance the log's clock, which measures age, even when idle.
+    # Age is measured by the timestamps of log entries. An idle leader advances them only if
+    # something can expire, so open a client session, which has a TTL.
     assert world.call(leader, "open_session").ok
     write_history(world, leader, 20)
     world.run(30 * SECOND)
@@ -197,6 +199,7 @@ def test_retried_compaction_returns_the_same_result() -> None:
     write_history(world, leader, 1)
     # The session header numbers the write, so that the cluster can deduplicate retries.
     header = session_header(session)
+    # `keep` is the number of recent revisions to retain.
     first = world.call(leader, "compact", header, keep=1)
     write_history(world, leader, 1)
     retry = world.call(leader, "compact", header, keep=1)

@@ -23,7 +23,7 @@ def test_write_is_immediately_readable_at_the_same_node() -> None:
 
 def test_writes_through_followers_are_batched_into_few_entries() -> None:
     world = World(seed=2)
-    leader = world.serve()
+    leader = world.serve()  # Start all nodes, and wait until they serve clients.
     # `raft.tail` is the node's in-memory view of its Raft log.
     before = world.nodes[leader].raft.tail.last.index
     request_ids = [
@@ -42,7 +42,8 @@ def test_session_writes_survive_leader_crash(seed: int, proposal_state: str) -> 
     leader = world.serve()
     follower = next(name for name in world.names if name != leader)
     session = world.open_session(follower)
-    # The session header numbers the write, so that the cluster can deduplicate retries.
+    # The session header numbers the write, so that the cluster can deduplicate retries. "ttl_ms" is
+    # the request's timeout.
     request_ids = [
         world.submit(
             follower,
@@ -81,6 +82,7 @@ def test_leader_steps_down_without_quorum(direction: str) -> None:
     world.run_until(lambda: world.is_serving(*others))
     assert world.put(others[0], b"k", b"v").ok
     outcome = world.call(leader, "put", {"ttl_ms": 300}, key=b"k", value=b"w")
+    # `applied` states whether a failed request took effect.
     assert outcome.applied in ("no", "unknown")
     world.heal()
     world.run_until(world.is_serving)

@@ -2,6 +2,8 @@
 
 A principal is granted a lease only while it owns fewer leases than remain free. A replica must
 decide the same way after a restart, when it has to rebuild its counts.
+
+A request's `author` is the principal (the user) that sends it.
 """
 
 from random import Random

@@ -6,6 +6,8 @@ tested in tests/system/membership/test_downgrade.py.
 
 `world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
 its `peer_filter` returns False.
+
+`NEXT` is that made-up next release, and `PUT_NEW` is an operation that only it supports.
 """
 
 from random import Random
@@ -41,6 +43,8 @@ def get_cap_log_severities(world: World, name: str) -> list[str]:
 
 @pytest.mark.parametrize("seed", seeds(4))
 def test_capped_cluster_can_be_downgraded_under_load(seed: int) -> None:
+    # Compare the replicas' state hashes every 64 entries. With `SHORT_LOG`, lagging members need
+    # snapshots.
     world = World(seed, limits=ClusterLimits(state_hash_entries=64), retention=SHORT_LOG)
     rng = Random(seed)
     world.serve()
@@ -82,7 +86,7 @@ def test_one_member_caps_level_until_option_is_removed(is_leader: bool) -> None:
 def test_new_cluster_bootstraps_at_capped_level() -> None:
     world = World(4)
     set_max_feature_level(world, "n2", FEATURE_LEVEL_3)
-    leader = world.serve()
+    leader = world.serve()  # Start all nodes, and wait until they serve clients.
     assert world.put(leader, b"k", b"v").ok
     for name in world.names:
         restart(world, name, Release(FEATURE_LEVEL_3, "0.4.0"), None)

@@ -28,7 +28,7 @@ WRITES = (
 def test_retried_request_is_executed_exactly_once(seed: int) -> None:
     """The leader crashes after it has received, appended or replicated the request."""
     world = World(seed)
-    leader = world.serve()
+    leader = world.serve()  # Start all nodes, and wait until they serve clients.
     others = [name for name in world.names if name != leader]
     header = session_header(world.open_session(leader)) | {"ttl_ms": 10_000}
     request_ids = [world.send(name, *WRITES, **header) for name in others]
@@ -38,6 +38,7 @@ def test_retried_request_is_executed_exactly_once(seed: int) -> None:
     for request_id in request_ids:
         world.wait_for_outcome(request_id)
         outcomes = [world.get_outcome(request_id, op_index) for op_index in range(len(WRITES))]
+        # A write's result is its revision, or 0 if it changed nothing.
         assert [(outcome.code, outcome.result) for outcome in outcomes if outcome] == [
             ("ok", 1),
             ("condition_failed", None),
@@ -61,6 +62,7 @@ def test_request_with_overlapping_sequence_numbers_is_rejected_entirely(
     puts = [operation("put", key=b"%d" % n, value=b"") for n in range(3)]
     request_id = world.send(leader, *puts, **session_header(session, sequence=first_sequence))
     rejection = world.wait_for_outcome(request_id)
+    # `applied` states whether a failed request took effect.
     assert (rejection.code, rejection.applied) == ("sequence_reused", "no")
     # An operation index of None means that the error applies to the whole request.
     assert (request_id, None) in world.replies

@@ -4,6 +4,8 @@ The gateway is the actor that serves clients.
 
 `world` is a simulated cluster that runs in virtual time. Messages to a node's actors (its internal
 components) are dropped if `message_filter` returns False.
+
+`traced=False` saves time by not hashing all messages. An actor's `slow_us` delays its processing.
 """
 
 from random import Random
@@ -53,7 +55,7 @@ def log_obeys_its_limit(seed: int) -> None:
     rng = Random(seed)
     limit = rng.randint(1, 3) * MIB
     world = World(seed, retention=RETENTION._replace(bytes=limit), traced=False)
-    leader = world.serve()
+    leader = world.serve()  # Start all nodes, and wait until they serve clients.
     offline_node = pick_follower(world)
     if seed % 2:
         world.crash(offline_node)
@@ -182,7 +184,8 @@ def slow_follower_has_bounded_memory(seed: int) -> None:
 
 
 def slow_leader_refuses_puts(seed: int) -> None:
-    # The slow state machine commits up to a few times meanwhile, which shortens the backlog.
+    # The leader rejects puts once its state on disk lags its log by `MAX_BACKLOG_BYTES`. The slow
+    # state machine still makes some progress, so write 40 MiB more than that.
     codes = overload(seed, at_leader=True, mib=(MAX_BACKLOG_BYTES // MIB) + 40)
     assert "busy" in codes, "the leader accepted every put"
     assert codes.index("busy") >= (MAX_BACKLOG_BYTES - _SLACK_BYTES) // MIB
@@ -204,6 +207,8 @@ def test_leader_with_hung_state_machine_is_replaced() -> None:
     follower = pick_follower(world)
     world.message_filter = lambda name, _actor, msg: name != leader or type(msg) is not Apply
     assert world.put(follower, b"k", b"v").ok
+    # `stall_us` is the timeout for a hanging disk write. A leader that applies no entries hands
+    # over after ten times that long.
     world.run(9 * world.timing.stall_us)
     assert world.leader() == leader
     world.run(2 * world.timing.stall_us)

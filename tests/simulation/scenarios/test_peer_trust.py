@@ -66,7 +66,7 @@ def check_forgeries_are_ignored(
 @pytest.mark.parametrize("seed", seeds(3))
 def test_key_of_removed_member_is_ignored(seed: int) -> None:
     world = World(seed)
-    leader = world.serve()
+    leader = world.serve()  # Start all nodes, and wait until they serve clients.
     assert not isinstance(world.join("n4", leader), Code)
     world.run_until(lambda: "n4" in world.voters())
     assert not isinstance(world.call_admin(leader, "member_remove", name="n4"), Code)
@@ -80,6 +80,7 @@ def test_key_of_removed_member_is_ignored(seed: int) -> None:
     check_forgeries_are_ignored(world, "n1", "n2", "n3")
 
 
+# A node's fake certificates and keys are numbered: 0 is the original, and 1 is a newer one.
 @pytest.mark.parametrize("certificate", [0, 1])
 @pytest.mark.parametrize("seed", seeds(3))
 def test_key_of_replaced_node_is_ignored(seed: int, certificate: int) -> None:
@@ -136,6 +137,7 @@ def test_keys_of_two_replaced_nodes_are_ignored() -> None:
 
 
 # -- Replaced keys ---------------------------------------------------------------------------------
+# Arguments of `join`. "level" is the newest cluster version that the joining node supports.
 ATTACKER_FIELDS = {
     "level": CURRENT_RELEASE.level,
     "peer_address": "attacker:1",
@@ -247,6 +249,8 @@ def forge_introduction(
 ) -> FromPeer:
     """Forge a `Hello` that introduces `members`, using the key and current state of `source`."""
     compromised_node = world.nodes[source]
+    # A node's own `_peer_filter` authenticates incoming frames and builds outgoing envelopes. It is
+    # unrelated to `world.peer_filter`.
     envelope = compromised_node.actors.consensus._peer_filter.make_envelope(Peer(receiver, 0, 0))  # type: ignore[union-attr]
     return FromPeer(compromised_node.key, encode_frame(envelope, [Hello(2**40, members)]))
 
@@ -281,12 +285,15 @@ def test_transitive_introductions_are_dropped_when_introducer_is_removed() -> No
     world.run(3 * SECOND)
     fake_member = MemberRecord("n0", 7, key=fake_key("n0"), peer_address="n0:2380")
     deliver_introduction(
-        world, lagging, forge_introduction(world, victim, lagging, *to_disk_members((fake_member,)))
+        world,
+        lagging,
+        forge_introduction(world, victim, lagging, *to_introduced_members((fake_member,))),
     )
     node = world.nodes[lagging]
     envelope = node.actors.consensus._peer_filter.make_envelope(Peer(lagging, 0, 0))  # type: ignore[union-attr]
     hello = Hello(
-        2**41, tuple(to_disk_members((fake_member, fake_member._replace(name="n00", disk_id=8))))
+        2**41,
+        tuple(to_introduced_members((fake_member, fake_member._replace(name="n00", disk_id=8)))),
     )
     frame = encode_frame(replace(envelope, name="n0", disk_id=7), [hello])
     world.deliver(lagging, Local.CONSENSUS, FromPeer(fake_member.key, frame))
@@ -311,7 +318,7 @@ def forge_records(world: World, source: str) -> tuple[MemberRecord, ...]:
     )
 
 
-def to_disk_members(records: tuple[MemberRecord, ...]) -> list[MemberWithDiskId]:
+def to_introduced_members(records: tuple[MemberRecord, ...]) -> list[MemberWithDiskId]:
     return [
         MemberWithDiskId(
             record.disk_id,
@@ -328,14 +335,17 @@ def test_introduced_key_cannot_confirm_read() -> None:
     deliver_introduction(
         world,
         leader,
-        forge_introduction(world, victim, leader, *to_disk_members(forge_records(world, victim))),
+        forge_introduction(
+            world, victim, leader, *to_introduced_members(forge_records(world, victim))
+        ),
     )
     consensus = world.nodes[other].actors.consensus  # type: ignore[union-attr]
     envelope = consensus._peer_filter.make_envelope(Peer(leader, 0, 0))
     frame = encode_frame(envelope, [ReadIndex(1, world.nodes[leader].raft.term)])
     peer_filter = world.nodes[leader].actors.consensus._peer_filter  # type: ignore[union-attr]
     _sender, messages = peer_filter.receive(fake_key(other, 9), frame)
-    # With its term cleared, the request no longer counts as a confirmation of leadership.
+    # A voter's ReadIndex in the current term also confirms the leader's leadership. The term must
+    # be cleared if the key is only known from an introduction.
     assert messages == [ReadIndex(1, 0)]
 
 
@@ -347,7 +357,9 @@ def test_forged_keys_and_addresses_are_dropped_when_introducer_is_removed() -> N
     forged_records = forge_records(world, victim)
     for name in (leader, other):
         deliver_introduction(
-            world, name, forge_introduction(world, victim, name, *to_disk_members(forged_records))
+            world,
+            name,
+            forge_introduction(world, victim, name, *to_introduced_members(forged_records)),
         )
     assert not isinstance(world.call_admin(leader, "member_remove", name=victim), Code)
     world.run(SECOND)
@@ -368,7 +380,7 @@ def test_newer_configuration_invalidates_introductions(op: str) -> None:
     lagging, victim = [name for name in world.names if name != leader][:2]
     world.partition(lagging)
     forgery = forge_introduction(
-        world, victim, lagging, *to_disk_members(forge_records(world, victim))
+        world, victim, lagging, *to_introduced_members(forge_records(world, victim))
     )
     fields = {"certificate": b"new"} if op == "member_update" else {}
     assert not isinstance(world.call_admin(leader, op, name=victim, **fields), Code)
@@ -392,7 +404,7 @@ def test_attacker_cannot_hide_leader_that_joined_meanwhile(seed: int) -> None:
     offline_node = next(name for name in world.names if name != leader)
     victim = next(name for name in world.names if name not in (leader, offline_node))
     forgery = forge_introduction(
-        world, victim, offline_node, *to_disk_members(forge_records(world, victim))
+        world, victim, offline_node, *to_introduced_members(forge_records(world, victim))
     )
     world.crash(offline_node)
     assert not isinstance(world.join("n4", leader), Code)
@@ -421,7 +433,7 @@ def test_introductions_are_not_forwarded() -> None:
     deliver_introduction(
         world,
         isolated_node,
-        forge_introduction(world, other, isolated_node, *to_disk_members(forged_records)),
+        forge_introduction(world, other, isolated_node, *to_introduced_members(forged_records)),
     )
     world.run(SECOND)
     node = world.nodes[isolated_node]
@@ -443,6 +455,7 @@ def impersonate(frame: FromPeer, record: MemberRecord, msg: Any) -> FromPeer:
     )
 
 
+# `DiskReplaced` tells a node that the cluster knows its name under another disk id.
 @pytest.mark.parametrize("msg", [Removed(2**40), DiskReplaced(is_bootstrapped=True)])
 def test_attacker_counts_once_however_many_members_it_introduces(
     msg: Removed | DiskReplaced,
@@ -452,13 +465,14 @@ def test_attacker_counts_once_however_many_members_it_introduces(
     leader = world.serve()
     target, victim = [name for name in world.names if name != leader][:2]
     forged_records = forge_records(world, victim)
-    frame = forge_introduction(world, victim, target, *to_disk_members(forged_records))
+    frame = forge_introduction(world, victim, target, *to_introduced_members(forged_records))
     world.deliver(target, Local.CONSENSUS, frame)
     for record in forged_records:
         for disk_id in (record.disk_id, 7):
             forgery = impersonate(frame, record._replace(disk_id=disk_id), msg)
             envelope, messages = decode_frame(forgery.frame)
             world.deliver(target, Local.CONSENSUS, forgery)
+            # Also claim that the cluster was bootstrapped differently than the target believes.
             other = encode_frame(
                 replace(envelope, bootstrap_checksum=b"another bootstrap"), messages
             )
@@ -476,7 +490,7 @@ def test_introduced_members_cannot_complete_commit_quorum() -> None:
     leader = world.serve()
     victim = next(name for name in world.names if name != leader)
     forged_records = forge_records(world, victim)
-    frame = forge_introduction(world, victim, leader, *to_disk_members(forged_records))
+    frame = forge_introduction(world, victim, leader, *to_introduced_members(forged_records))
     world.partition(leader)
     raft = world.nodes[leader].raft
     commit_index = raft.commit_index
@@ -499,7 +513,7 @@ def test_addresses_from_introduced_members_are_dropped_with_introducer() -> None
     leader = world.serve()
     target, victim = (name for name in world.names if name != leader)
     forged_records = forge_records(world, victim)
-    frame = forge_introduction(world, victim, target, *to_disk_members(forged_records))
+    frame = forge_introduction(world, victim, target, *to_introduced_members(forged_records))
     world.deliver(target, Local.CONSENSUS, frame)
     for record in forged_records:
         hello = Hello(peer_address="attacker:3", client_address="attacker:4")
@@ -527,7 +541,7 @@ def announce_clone(world: World, original: str) -> None:
 
 @pytest.mark.parametrize("seed", seeds(3))
 def test_leader_ignores_clone_of_active_node(seed: int) -> None:
-    """Otherwise the clone would acknowledge entries, and the original would seem rolled back."""
+    """Otherwise the clone would acknowledge entries, and the original would lack them."""
     world = World(seed)
     leader = world.serve()
     original = next(name for name in world.names if name != leader)

@@ -34,7 +34,7 @@ def test_client_that_leaks_sessions_is_not_locked_out(seed: int) -> None:
 @pytest.mark.parametrize("seed", seeds(3))
 def test_retry_in_evicted_session_is_rejected_and_not_executed(seed: int) -> None:
     world = World(seed, limits=LIMITS)
-    leader = world.serve()
+    leader = world.serve()  # Start all nodes, and wait until they serve clients.
     evicted_session = world.open_session(leader)
     assert world.put(leader, b"k", b"once", **session_header(evicted_session)).ok
     world.run(IDLE_US)

@@ -45,6 +45,7 @@ def test_grown_cluster_warns_about_unsafe_options_but_allows_changes() -> None:
     world.join("n2", "n1")
     world.run_until(lambda: "n2" in world.voters())
     restart_first_node(world, bootstraps_alone=True)
+    # A log line's `reason` names the kind of event.
     (warning,) = [
         line.message for line in world.nodes["n1"].log_lines if line.reason == "bootstrap"
     ]

@@ -35,7 +35,7 @@ def put_summary(key: bytes, value_bytes: int, code: str = "ok") -> CommandSummar
 # -- New entries -----------------------------------------------------------------------------------
 def test_put_is_shown_at_every_node_with_its_author_and_times() -> None:
     world = World(seed=1)
-    leader = world.serve()
+    leader = world.serve()  # Start all nodes, and wait until they serve clients.
     follower = other_nodes(world, leader)[0]
     world.run(SECOND)
     readers = [TailReader(world, name) for name in world.names]
@@ -48,6 +48,8 @@ def test_put_is_shown_at_every_node_with_its_author_and_times() -> None:
         assert item["commands"] == (put_summary(b"key", value_bytes=5),)
         # The origin is the node that received the request from the client.
         assert (item["origin"], item["kind"], item["count"]) == (follower, "commands", 1)
+        # The "_us" fields are the delays until each stage. "proposed" (by the leader) and
+        # "received" (by this node) are wall-clock times in milliseconds.
         assert item["saved_us"] >= 0
         assert 0 < item["committed_us"] <= item["applied_us"]
         assert 0 <= item["received"] - item["proposed"] < 10
@@ -306,7 +308,7 @@ def test_large_entries_come_one_at_time() -> None:
     for n in range(3):
         assert world.put(leader, b"%d" % n, bytes(400_000)).ok
     reader = TailReader(world, leader)
-    # `raft.tail` is the node's in-memory view of its Raft log.
+    # `raft.tail` is the node's in-memory view of its Raft log, not the `tail` operation.
     first = world.nodes[leader].raft.tail.last.index - 3
     assert [len(reader.read(after=first + n)["items"]) for n in range(4)] == [1, 1, 1, 0]
 

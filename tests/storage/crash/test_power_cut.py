@@ -32,11 +32,13 @@ from tests.support.storage_workload.workload import WAL_BYTES, Workload
 SEED = int(os.environ.get("DKV_SEED") or 0) or Random().randrange(1, 2**32)
 IMAGES = int(os.environ.get("DKV_IMAGES") or (20_000 if IS_LONG else 5_000))
 QUICK_IMAGES = 300
-CONTROL_IMAGES = 200
+CONTROL_IMAGES = 200  # For the negative control, in which syncing is disabled.
 DIRECTORIES = 4  # Each directory is recorded with a different seed.
 RUNS_PER_DIRECTORY = 6
 MIN_IMAGES_PER_PREALLOCATION = 50
-_SYNC_BEFORE_PREALLOCATION = 6  # Counted from a startup that follows a clean shutdown.
+# At startup, a node preallocates the WAL of log.db. After a clean shutdown, this is the number of
+# the sync call that precedes the preallocation.
+_SYNC_BEFORE_PREALLOCATION = 6
 
 pytestmark = pytest.mark.skipif(
     find_c_compiler() is None, reason="no C compiler to build the recorder"
@@ -54,6 +56,8 @@ def record_runs(scratch: Path, seed: int, mode: str) -> list[Event]:
     recording = Recording(build_recorder(scratch), scratch, seed)
     rng = Random(seed)
     for _ in range(RUNS_PER_DIRECTORY):
+        # `kill_sync=N` kills the process at its Nth sync call. `mode` is normally "concurrent".
+        # With "unsynced", log commits are not synced.
         recording.run(mode, kill_sync=rng.randint(1, 80))
     return recording.events()
 
@@ -109,6 +113,7 @@ def check_crash_points(
         for event in events[offset : crash_point + 1]:
             replay_event(event, disk, history)
         offset = crash_point + 1
+        # The crash mode determines which unsynced writes survive.
         crash_mode = CRASH_MODES[number % len(CRASH_MODES)]
         problem = check_crash_image(
             scratch / "image", disk, history, crash_mode, Random(f"{seed}/{number}")
@@ -168,10 +173,12 @@ def test_checker_detects_data_loss_if_commits_do_not_sync(scratch: Path) -> None
 def test_commit_is_reported_even_if_store_polled_it_first(scratch: Path) -> None:
     workload = Workload(scratch, 1, 1, "concurrent")
     workload.acknowledge_recovered_log()
+    # Run until the state machine has a background commit to state.db in progress.
     while (index := workload.machine._commits.in_flight_index) is None:
         # In a turn, the actors handle one batch of messages.
         workload.turn()
-    # Compaction waits like this before it deletes a version that belongs to the running commit.
+    # Consume the result of the commit before the state machine is notified. Compaction does this
+    # when it must delete a key version that is still being committed.
     workload.state_store.poll_commit(wait=True)
     workload.machine_turn(StateCommitted())
     assert workload.durable_index == index

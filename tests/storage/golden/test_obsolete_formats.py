@@ -1,6 +1,9 @@
 """Obsolete formats are refused without being modified, and dkv 0.4.0 can convert them.
 
 "Level" is the cluster's feature level, like etcd's cluster version. Level 2 is no longer supported.
+
+The members in `cluster.old_nodes` run dkv 0.4.0. `RELEASES` holds files that old releases wrote,
+and `sample_node` describes their contents.
 """
 
 import json

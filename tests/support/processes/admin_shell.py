@@ -61,6 +61,7 @@ class AdminShell:
             wait_until(
                 lambda: name in self.roles(), f"{name} is listed", timeout_s=COMMAND_TIMEOUT_S
             )
+            # Give the node ports and a certificate, and make it start with --join.
             self._cluster.prepare_join(name)
             self._cluster.start(name)
             _, stderr = process.communicate(timeout=COMMAND_TIMEOUT_S)

@@ -4,6 +4,9 @@
 
 A `Profile` generates a script of requests and faults; its `first` is the first leader, and `gap_ms`
 the interval between faults. A `Focus` runs selected client applications under selected faults.
+
+`reads` is the fraction of requests that are reads, `sizes` lists the cluster sizes to choose from,
+and `loss` is the maximum probability of losing a message. `settings` configures the nodes.
 """
 
 from dkv.limits import LogRetention
@@ -36,9 +39,11 @@ FIGURE_8 = Profile(
     delays=("5ms 20ms",),
     loss=0.0,
 )
+# A reelected leader receives acknowledgements from its earlier term.
 STALE_ACKS = Profile(
     ("stale_acks",), first="n1", sizes=(5,), seconds=5, gap_ms=ONCE, requests_per_second=5, loss=0.0
 )
+# A deposed leader with pending reads receives old heartbeat responses.
 STALE_HEARTBEATS = Profile(
     ("stale_heartbeats",),
     first="n1",
@@ -57,6 +62,7 @@ CRASHES = Profile(("crash", "power_cut", "crash_during_write"), gap_ms=(100, 700
 SHORT_LOG = Profile(("crash", "power_cut"), gap_ms=(100, 700), settings="log_entries=4")
 RESTARTS = Profile(("quick_restart",), reads=0.2)
 RETRIES = Profile(("crash", "partition", "block"), reads=0.0, gap_ms=(300, 900))
+# A session deduplicates a client's retried writes, and expires when idle.
 EXPIRY = Profile(("crash", "pause"), reads=0.2, settings="session_ttl=1s", requests_per_second=20)
 IDLE_SESSIONS = Profile(
     ("partition", "pause"),
@@ -80,7 +86,9 @@ SNAPSHOTS = Profile(
 CHURN = Profile(
     ("change", "change", "partition", "crash"), sizes=(3,), gap_ms=(150, 700), seconds=9
 )
+# "attack" forges peer messages with stolen keys.
 STOLEN_KEYS = Profile(("change", "attack", "crash"), sizes=(3,), gap_ms=(150, 700), seconds=9)
+# "roll_back" replaces a data directory with an older copy.
 ROLLED_BACK = Profile(
     ("roll_back", "partition", "crash"), sizes=(3, 5), gap_ms=(700, 2_000), seconds=9
 )
@@ -100,6 +108,7 @@ CONCURRENT_PROMOTIONS = Profile(
     requests_per_second=60,
     loss=0.0,
 )
+# A new leader overwrites an uncommitted membership change.
 TRUNCATED_CONFIG = Profile(
     ("truncated_config",),
     first="n1",
@@ -109,6 +118,7 @@ TRUNCATED_CONFIG = Profile(
     requests_per_second=30,
     loss=0.0,
 )
+# A node restarts under a leader that joined while the node was down.
 UNKNOWN_LEADER = Profile(
     ("unknown_leader",),
     first="n1",
@@ -145,6 +155,7 @@ FULL_DISK = Profile(("full_disk", "crash"))
 # A transactor sends transactions, a registrant keeps keys under a lease, a contender acquires a
 # lock, and a meddler tampers with the keys of that lock.
 TRANSACTIONS = Focus(("transactor",) * 2, size=1)
+# Here, "attack" also attempts unauthorized client writes.
 INTRUDERS = Focus((), ("attack",), size=1, seconds=4)
 UPGRADE = Focus((), seconds=0, upgrades=True)
 LEASES = Focus(("registrant",) * 3, size=1)

@@ -4,7 +4,8 @@ The directory has three parts: the Raft log (log.db), the state machine's data (
 watermark, a small file that records the log's position and vote so that a node can detect a
 truncated or outdated log.
 
-Transactions are atomic across a crash, as in SQLite. Only a watermark slot can be torn.
+Transactions are atomic across a crash, as in SQLite. The watermark file has two slots that are
+written alternately, and only such a slot can be torn.
 """
 
 from collections.abc import Callable, Iterable
@@ -94,7 +95,7 @@ class SimDisk:
 
     def __init__(self) -> None:
         self.injector = FaultInjector()
-        self.pressure = 0  # The `DiskPressure` that the disk reports.
+        self.pressure = 0  # The reported free space: 0 is enough, 1 is low and 2 is critical.
         self.sync_us = 0  # The duration that a log commit reports.
         self.full = False  # If true, every write fails, whatever `pressure` says.
         self.undo: list[UndoRecord] = []  # For the log's open transaction.
@@ -197,6 +198,7 @@ class SimDisk:
         if self.undo or hard_state is None:
             return False
         entry = self._get_durable("entry", index, self.entries.get(index))
+        # `base` is the last entry that was trimmed from the log.
         return entry.checksum == checksum if entry else index <= hard_state.base.index
 
     def _get_durable(self, kind: str, row_id: int, current_value: Any) -> Any:

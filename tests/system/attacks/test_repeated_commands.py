@@ -26,6 +26,7 @@ def test_member_replace_can_be_interrupted_and_repeated(
 ) -> None:
     admin = AdminShell(cluster)
     name = cluster.follower()
+    # With a single name, the command lets that member rejoin with an empty data directory.
     replace_args = ("member", "replace", name)
     lose_disk(cluster, name)
     first_attempt = subprocess.Popen(

@@ -63,6 +63,7 @@ def test_clone_of_running_node_does_not_displace_original(
             "the clone finds the leader",
         )
         write()
+    # The clone lacks entries that the original acknowledged, so it concludes that it lost data.
     assert cluster.wait(name) == ExitCode.STORAGE_FAULT
     cluster.processes[name] = original
     cluster.peer_ports[name], cluster.client_ports[name] = original_ports

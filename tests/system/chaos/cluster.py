@@ -22,6 +22,7 @@ class ChaosCluster(Cluster):
     """
 
     def __init__(self, directory: Path, size: int) -> None:
+        # Never trim the Raft log, so that it can be compared with what the clients observed.
         super().__init__(directory, size, options=["--log-keep-all"])
         # Allow for a busy machine.
         self.wait_timeout_s = 60.0

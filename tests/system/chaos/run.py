@@ -60,6 +60,8 @@ def perform_run(options: RunOptions, directory: Path) -> Report:
         cluster.wait_serving()
         load = Load(cluster, rng)
         report = Report(options, len(cluster.names))
+        # A placeholder in case the run fails early. The counts are the writes with an unknown
+        # outcome, and those of them that the log shows as applied.
         result = Reconciliation(load.history, problems=[], unknown_count=0, applied_count=0)
         # Catch every failure, so that the evidence is saved before the file systems disappear.
         try:

@@ -5,6 +5,9 @@
 In a history entry, "call" and "ret" are the invocation and return times, and "ret" is None without
 a successful response. "out" is the value that was read, and the operation "cap" is a
 compare-and-put.
+
+`reconcile` takes the history, the rejected writes and the writes in the log. A write is "unknown"
+if its client never learned the outcome.
 """
 
 from typing import Any
@@ -20,6 +23,7 @@ def make_version(revision: int, value: bytes | None, author: str) -> Version:
         id=id_at(revision, 0),
         key=b"k",
         value=value,
+        # Of the remaining fields, only `author` (the client that wrote) matters here.
         created=0,
         version=0,
         lease=0,

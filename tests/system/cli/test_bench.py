@@ -35,6 +35,8 @@ def test_each_put_is_one_revision_and_no_key_is_left_behind(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     ctl = Ctl(cluster, tmp_path)
+    # --single sends one operation per message, --route=spread uses all nodes, and --no-session
+    # disables the deduplication of retries.
     for extra_args in ((), ("--single", "--clients=2", "--route=spread"), ("--no-session",)):
         report = run_bench(ctl, "put", "--seconds=1.5", "--warmup=0.2", *extra_args)
         assert report["errors"] == {}
@@ -67,6 +69,7 @@ def test_get_workloads_read_preloaded_keys(node: Cluster, tmp_path: Path) -> Non
     assert report["errors"] == {}
     assert report["gets"]["count"] > 20
     assert count_new_revisions(report) == report["puts"]["count"] == 0
+    # Use 80% gets, and keep 16 operations in flight.
     mixed = run_bench(ctl, "mixed", "--gets=80", "--outstanding=16", *options)
     assert mixed["errors"] == {}
     assert mixed["gets"]["count"] > mixed["puts"]["count"] > 0
@@ -115,6 +118,7 @@ def test_errors_have_the_usual_exit_codes(cluster: Cluster, tmp_path: Path) -> N
     assert code == Exit.USAGE, output
     assert "the limit of this cluster is 1572864" in output
     follower = next(name for name in cluster.names if name != cluster.leader())
+    # --pin keeps the client from discovering the leader.
     follower_only = ("--pin", f"--endpoint={cluster.endpoints(follower)[0]}")
     code, output = ctl.run("bench", "put", *follower_only)
     assert code == Exit.UNAVAILABLE, output

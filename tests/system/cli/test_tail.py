@@ -87,6 +87,8 @@ def test_top_shows_node_progress_and_actor_load(cluster: Cluster, tmp_path: Path
     assert {node["role"] for node in live_nodes} == {"leader", "follower"}
     for node in live_nodes:
         assert node["lag"] < 1_000
+        # Actors are the components of a node. The gateway serves clients, and "machine" is the
+        # state machine. "busy" is the fraction of time that an actor spends working.
         assert set(node["actors"]) == {"gateway", "consensus", "log", "machine"}
         assert all(0 <= actor["busy"] < 1.5 for actor in node["actors"].values())
     assert max(node["commands_per_s"] for node in live_nodes) > 0
@@ -139,9 +141,11 @@ def test_working_endpoint_is_preferred_over_the_advertised_address(
     """A dashboard behind a tunnel needs this. Endpoints that match no member are dropped."""
     tunnel = f"localhost:{cluster.client_ports['n1']}"
     endpoints = [tunnel, "127.0.0.1:1"]
+    # "pin" would restrict a client to the given endpoints.
     options = {**cluster.client_options(), "endpoints": endpoints, "timeout": 5, "pin": False}
 
     async def node_names() -> dict[str, str]:
+        # The second argument maps addresses to node names, with "" for an unknown name.
         async with NodeSet(options, dict.fromkeys(endpoints, ""), WAIT_TIMEOUT_S) as node_set:
             status = await (await node_set.clients())[tunnel].status(0)
             node_set.prefer_endpoint(tunnel, status["node"]["name"])

@@ -56,6 +56,7 @@ def test_pipelined_puts_are_executed_once_across_failover(
     for number, outcome in enumerate(outcomes):
         item = items[b"k%05d" % number]
         assert (item.value, item.version) == (b"%d" % number, 1)
+        # These are etcd's mod revision and create revision.
         assert item.key_revision == item.created == outcome.key_revision
 
 
@@ -82,7 +83,7 @@ def test_pipeline_returns_results_in_call_order(node: Cluster, pipelining: bool)
 
 
 def test_pipeline_accepts_more_writes_than_a_session_window(node: Cluster) -> None:
-    """The window is the number of writes that one session may have in flight."""
+    """A session numbers writes to deduplicate retries. Its window limits those in flight."""
     with node.client(timeout=60.0) as kv:
         with kv.pipeline() as pipeline:
             puts = [pipeline.put(b"k%d" % number, b"v") for number in range(6_000)]

@@ -2,6 +2,9 @@
 
 Each worker writes new keys with unique values. All workers also increment a shared counter with
 conditional puts.
+
+`Project` is the Docker Compose project. A `Rejected` request was certainly not applied, while an
+`Uncertain` one may have been.
 """
 
 import threading

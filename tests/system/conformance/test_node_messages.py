@@ -104,6 +104,7 @@ def test_results_match_declared_types(connection: RawConnection) -> None:
         ("get", {"key": key}),
         ("list", {"start": key, "end": key + b"\0", "total": True}),
         ("hash", {}),
+        # "space" reports storage usage by key prefix.
         ("space", {"prefix": b"any"}),
         ("delete", {"key": key}),
         ("delete_range", {"start": key, "end": key + b"\0"}),
@@ -131,6 +132,7 @@ def test_errors_have_all_fields_and_correct_retry_hint(connection: RawConnection
             [response.message_error] if response.message_error else response.errors.values()
         ):
             code = CODE_BY_NAME[error["code"]]
+            # `RULES` defines, for each error code, how a client may retry.
             assert error.get("retry") == RULES[code].retry, f"{code.name}: {error.get('retry')!r}"
             for name in ("applied", "leader", "words"):
                 assert type(error.get(name)) is str, f"{code.name}: {name} is {error.get(name)!r}"
@@ -180,6 +182,8 @@ def test_batched_writes_fail_independently_and_are_deduplicated(
 
 
 def test_only_the_reply_to_a_serializable_read_has_lag_ms(connection: RawConnection) -> None:
+    # `extra` holds a reply's optional fields. `lag_ms` is the time since the node last heard of a
+    # leader, or None if it never has.
     (lag_ms,) = connection.request("get", key=b"any", serializable=True).extra
     assert lag_ms is None or type(lag_ms) is int
     assert not connection.request("get", key=b"any").extra
@@ -196,6 +200,7 @@ def test_invalid_or_oversized_transaction_is_rejected(connection: RawConnection)
         expect_ok(connection.send(valid))
     for large in (txn(deepest), txn(*[get] * (MAX_TXN_LIST_LENGTH + 1))):
         expect_rejected(connection.send(large), "txn_too_large")
+    # The operation "read" is a read-only transaction.
     for bad in (("txn", b"\xc1"), txn(otherwise=[("members",)]), txn(txn(put), name="read")):
         expect_rejected(connection.send(bad), "bad_request")
     expect_rejected(connection.send(txn(when=[("novel", "=", 0, b"any")])), "unsupported")

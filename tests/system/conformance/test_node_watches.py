@@ -80,6 +80,7 @@ def test_watch_without_revision_sees_only_new_writes(
     assert progress_revision >= before
     with client.connect() as watcher:
         poll = _poll(key, cursor=cursor, wait_ms=60_000)
+        # Send without waiting. The zeros are the message id and three unused header fields.
         watcher.send_frames(
             msgpack.packb((PROTOCOL_VERSION, 0, 0, 0, 0, MAX_REQUEST_TTL_MS, (poll,)))
         )
@@ -165,6 +166,7 @@ def test_a_lease_from_grant_to_revoke(connection: RawConnection) -> None:
     expect_rejected(connection.send(grant), "lease_exists", index=0)
     expect_ok(connection.send(put))
     assert expect_ok(connection.send(("renew", lease))) == _TTL_MS
+    # Select the id, TTL, key count and keys of each lease.
     rows = [row[:2] + row[4:6] for row in expect_ok(connection.send(("leases", lease)))[0]]
     assert rows == [[lease, _TTL_MS, 1, [key]]]
     assert expect_ok(connection.send(("revoke", lease))) == 1

@@ -19,6 +19,7 @@ from tests.system.conformance.vectors import from_json, load_vectors
 VECTORS = {vector["name"]: vector for vectors in load_vectors().values() for vector in vectors}
 MESSAGES = [name for name in VECTORS if name.startswith("message: ")]
 REPLIES = [name for name in VECTORS if name.startswith("reply: ")]
+# `level` is the cluster version, which determines the available operations.
 VALIDATOR = Validator(ClusterLimits(), CURRENT_RELEASE.level)
 
 
@@ -35,6 +36,7 @@ def test_a_node_reads_each_message_as_recorded(name: str) -> None:
     assert isinstance(message, RequestMessage)
     assert (message_id, message) == (decoded[1], RequestMessage(*decoded[1:]))
     assert [VALIDATOR.check(op).name for op in message.ops] == [op[0] for op in decoded[6]]
+    # A transaction, or a read-only one ("read"), has a separately encoded body.
     for body in [op[1] for op in message.ops if op[0] in ("txn", "read")]:
         assert pack_txn(read_txn(body, VALIDATOR)) == body
 

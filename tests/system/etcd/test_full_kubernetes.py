@@ -24,7 +24,7 @@ pytestmark = pytest.mark.etcd_long
 _DKVCTL = str(Path(sys.executable).with_name("dkvctl"))
 
 
-class Store(EtcdCluster):
+class DkvCluster(EtcdCluster):
     """Three secured nodes that run in the network namespace at the path `network`."""
 
     def __init__(self, directory: Path, network: str) -> None:
@@ -47,8 +47,10 @@ class Store(EtcdCluster):
 
 @pytest.fixture
 def network() -> Iterator[str]:
-    """The path of a new network namespace, which lives until its holder's stdin closes."""
+    """The path of a new network namespace, which lives as long as a helper process in it."""
     try:
+        # KUBE_STORE holds the API server's options for an external etcd. With any value, the check
+        # does not require an etcd binary.
         check_machine(KUBE_STORE="dkv")
     except MissingPrerequisiteError as error:
         pytest.skip(str(error))
@@ -70,7 +72,7 @@ def _start_pod(kubernetes: Cluster, name: str) -> None:
 
 def test_pod_starts_after_dkv_failover(network: str, tmp_path: Path) -> None:
     with ExitStack() as stack:
-        store = Store(tmp_path, network)
+        store = DkvCluster(tmp_path, network)
         stack.enter_context(store)
         with privileges():
             store.start()

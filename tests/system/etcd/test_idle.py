@@ -23,12 +23,12 @@ MAX_OBSERVATIONS = 4
 MAX_RATES = {
     "present": NODES,  # authentication: the dashboard may still be opening its connections
     "members": 8 * NODES,  # the etcd ports and the dashboard track the leader
-    "status": 2 * NODES,  # the dashboard's node cards
+    "status": 2 * NODES,  # the dashboard's summary of each node
     "tail": 3 * NODES,  # the dashboard's log view: long polls that each lock renewal wakes
     "member_list": 2,
     "leases": 2,
     "list": 2,
-    "access": 2,
+    "access": 2,  # reads of the users and their permissions
     "renew": 2,  # the lock
     "watch": 2,  # long polls that time out
 }
@@ -69,6 +69,7 @@ class MonitoredCluster(SecuredEtcdCluster):
 
 def test_an_idle_cluster_makes_only_periodic_requests(tmp_path: Path) -> None:
     with MonitoredCluster(tmp_path) as cluster, cluster.serve().client() as kv:
+        # Create the user "app" with the writer role.
         kv.access_user("app", "writer")
         secret = "the-secret-of-this-dashboard"
         with (

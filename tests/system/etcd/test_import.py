@@ -1,4 +1,8 @@
-"""`dkvctl import --from-etcd` against a real etcd."""
+"""`dkvctl import --from-etcd` against a real etcd.
+
+The import goes to `shared_node`, a dkv node that all tests share, under a `prefix` that is unique
+to each test.
+"""
 
 import asyncio
 import gc

@@ -66,6 +66,7 @@ class ClientPool:
             launcher: The command that runs a module, like `python -m`.
         """
         options = self._cluster.client_options("writer")
+        # "pin" keeps the client from discovering other nodes.
         options |= {"endpoints": self._cluster.endpoints(*nodes), "pin": bool(nodes)}
         argument = json.dumps([name, options, task], default=str)
         with self._stderr_path.open("ab") as errors:

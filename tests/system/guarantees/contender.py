@@ -53,6 +53,7 @@ async def write_while_locked(
     """
     for _ in range(_WRITES):
         checked_at = time.monotonic()
+        # `remaining` is the time left on the lock's lease, as far as this client knows.
         if not lock.remaining:
             return
         with suppress(FileNotFoundError):
@@ -70,6 +71,7 @@ async def main() -> None:
         lock = kv.lock(LOCK, ttl=TTL_S)
         while True:
             with suppress(Unavailable):
+                # Acquiring the lock yields its fencing token.
                 async with lock as token:
                     await write_while_locked(name, lock, token, kv.last_lease, Path(pause_file))
 

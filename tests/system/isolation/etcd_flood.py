@@ -1,6 +1,8 @@
 """Floods the etcd port with calls of one method, over gRPC and JSON at the same time.
 
 A node's etcd port is the child process that serves etcd's API.
+
+Throughout, `reads` is whether the attacker reads its responses.
 """
 
 import socket
@@ -71,6 +73,7 @@ def _inflating_request(descriptor: Descriptor) -> MessageDict:
     """Return the message that grows most when it is decoded; an empty one if it has no list."""
     for field in descriptor.fields:
         if is_repeated(field) and field.message_type:
+            # The limit counts the elements of all repeated fields in a request.
             return {field.name: [{}] * (ETCD_MAX_REQUEST_PARTS // 2 - 1)}
     return {}
 

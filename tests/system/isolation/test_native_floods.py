@@ -2,6 +2,10 @@
 
 The victim is an ordinary user who holds a lock, and must make progress during a flood. Tests marked
 `scalable` run at a larger size under `make test-long`.
+
+The native protocol is dkv's own, as opposed to etcd's API. An `Attacker` is a group of connections:
+`reads` is whether they read their responses, and `burst` is how many messages each sends without a
+pause.
 """
 
 from itertools import repeat
@@ -35,6 +39,7 @@ from tests.system.isolation.native_flood import (
 
 def test_flood_operations_are_valid() -> None:
     """A malformed operation would be rejected before it costs anything."""
+    # `level` is the cluster version, which determines the available operations.
     validator = Validator(ClusterLimits(), CURRENT_RELEASE.level)
     for kind in OPERATIONS.values():
         assert validator.check(sample_operation(kind, ATTACKER_PREFIX)) is kind
@@ -78,6 +83,8 @@ def test_session_exhaustion_does_not_block_other_users(node: SharedNode, victim:
         ):
             assert token
 
+    # A session deduplicates retries by storing each response until the client acknowledges it. The
+    # attacker opens as many sessions as it may, and acknowledges nothing.
     sessions = open_all_sessions(node)
     assert sessions
     attacker = Attacker(authenticated=True, reads=True, connections=20, burst=100)

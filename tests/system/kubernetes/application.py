@@ -1,7 +1,9 @@
 """A load generator that runs in a pod and, like an application, knows only the Service `dkv`.
 
 Two writers put new keys, and their latencies and errors are reported. Two other clients read and
-write a few shared keys. One of them is pinned to the Service, so that followers get requests too.
+write a few shared keys. One of them is pinned: it keeps using the Service instead of discovering
+the leader, so that followers get requests too. A recorder wraps a client, and keeps the history of
+its operations for a linearizability check.
 
 For each input line, the program waits until both writers have completed a new put. It then prints
 a JSON report of the operations since the previous report. At the end of its input, it reads every
@@ -110,6 +112,7 @@ class Application:
             if op.is_known
         ]
         report = {
+            # `write_line` returns the serialized operation.
             "history": [write_line(op) for recorder in recorders for op in recorder.history],
             "longest_put_s": max(latencies_ns, default=0) / 1e9,
             "failed_puts": [repr(error) for recorder in self._writers for error in recorder.errors],

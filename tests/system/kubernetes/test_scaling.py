@@ -2,6 +2,8 @@
 
 The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `checked_load`
 runs clients during its block, and then checks that their history is linearizable.
+
+`load.step` labels one phase of that load.
 """
 
 import json

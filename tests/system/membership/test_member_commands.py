@@ -59,6 +59,7 @@ def test_node_killed_while_joining_resumes_with_same_options(
     """The node is killed at three stages of joining, and finally loses its local settings file."""
     admin = AdminShell(cluster)
     assert admin.run("member", "add", "n4", "--wait", "0").code == Exit.DONE
+    # Give the node ports and a certificate, and make it start with --join.
     cluster.prepare_join("n4")
     directory = cluster.data_dir("n4")
     for has_reached_stage in (
@@ -130,6 +131,7 @@ def test_dead_member_fails_health_and_blocks_removal_of_another(cluster: Cluster
     leader = cluster.leader()
     dead_node, live_follower = (n for n in cluster.names if n != leader)
     assert admin.run("health").code == Exit.DONE
+    # --may-stop checks whether the cluster would keep its quorum without this member.
     assert admin.run("health", "--may-stop", live_follower).code == Exit.DONE
     assert admin.run("health", "--may-stop", "n9").code == Exit.NOT_FOUND
     cluster.kill(dead_node)
@@ -147,6 +149,7 @@ def test_dead_member_fails_health_and_blocks_removal_of_another(cluster: Cluster
     assert admin.run("health", "--timeout=2").code == Exit.UNHEALTHY
 
 
+# --pin restricts the client to the given endpoints.
 @pytest.mark.parametrize("pin", [(), ("--pin",)], ids=["all", "pinned"])
 def test_health_detects_member_that_just_died(cluster: Cluster, pin: tuple[str, ...]) -> None:
     """The command runs in-process, so that it starts before the leader notices the failure."""

@@ -1,6 +1,9 @@
 """Nodes with identical options decide on their own whether to bootstrap, join or wait.
 
 The nodes are named 1 to 5, and `--initial-cluster` lists 1, 2 and 3.
+
+A removed ("evicted") node archives its old files in `former/1`, `former/2` and so on, inside its
+data directory.
 """
 
 import fcntl
@@ -150,6 +153,8 @@ def test_node_removed_before_its_first_entry_rejoins_with_new_disk_id(
     with Client(
         cluster.endpoints(*INITIAL_MEMBERS), role="node", timeout=cluster.wait_timeout_s, **files
     ) as kv:
+        # Join on behalf of the stopped node. `level` is the newest cluster version that it
+        # supports.
         kv.execute("join", name="4", disk=hard_state.disk_id, level=CURRENT_RELEASE.level)
     cluster.run_admin_op("member_remove", "4")
     cluster.run_admin_op("member_add", "4")
@@ -175,7 +180,11 @@ def test_removed_initial_members_do_not_bootstrap_again(cluster: UniformCluster)
 def test_node_that_must_join_without_peers_exits_uninitialized(
     tmp_path: Path, is_evicted: bool
 ) -> None:
-    """An initialized directory would become a second cluster, or wait forever with any options."""
+    """The node must exit before it initializes its data directory.
+
+    A directory initialized for bootstrapping would become a second cluster. One initialized for
+    joining would keep waiting for a cluster, even after the options were changed.
+    """
 
     class SingleMemberCluster(UniformCluster):
         def flags(self, name: str, **_overrides: str) -> list[str]:

@@ -42,6 +42,8 @@ class Server:
 
     def __init__(self, kind: str) -> None:
         context = zmq.Context(io_threads=2)
+        # The handler of ZAP, ZeroMQ's authentication protocol, tracks the connections of each ZAP
+        # domain. A port object wraps a listening socket.
         handler = ZapHandler(context, {}, insecure=True)
         handler.start()
         domain = PEER_DOMAIN if kind == "peer" else CLIENT_DOMAIN
@@ -123,6 +125,7 @@ def reconnect_with_backlog(kind: str) -> str:
     with server.connect() as connection:
         connection.sendall(ONE_BYTE_MESSAGE * 30_000)
     wait_until(lambda: len(server.connections) <= 1, "the server notices the disconnect")
+    # A port blocks an identity whose closed connection left a large backlog, until that is drained.
     # Without certificates, all connections share the identity "insecure".
     while not server.connections.is_blocked("insecure"):
         port.drain(ReadLimit(100, MIB))

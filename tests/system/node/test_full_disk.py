@@ -42,7 +42,7 @@ def test_node_restarts_on_full_disk_and_rejects_writes_until_space_is_freed(
     with cluster.client() as kv:
         kv.put(b"k", b"v")
     with cluster.client(timeout=2.0) as kv:
-        cluster.disk.fill(0)
+        cluster.disk.fill(0)  # Leave no free bytes.
         with pytest.raises(RequestError):
             # The value is larger than the space that is preallocated for the WAL of log.db.
             kv.put(b"more", bytes(1_000_000))
@@ -54,6 +54,7 @@ def test_node_restarts_on_full_disk_and_rejects_writes_until_space_is_freed(
         assert kv.get(b"k") is not None
         with pytest.raises(Unavailable) as exc_info:
             kv.put(b"more", b"v")
+        # `applied` states whether a failed request took effect.
         assert (exc_info.value.code, exc_info.value.applied) == (Code.DISK_LOW, "no")
         cluster.disk.free()
 

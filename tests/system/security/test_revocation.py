@@ -70,6 +70,7 @@ def add_member_by_snapshot(cluster: Cluster) -> None:
             return bool(kv.status()["log"]["base"] > last_index)
 
         wait_until(is_trimmed, "the revocation is trimmed from the log")
+    # Add and start node n4.
     new_member = Operator(cluster).add_next()
     with cluster.client(new_member) as kv:
         kv.get("k")
@@ -89,6 +90,7 @@ def test_revoked_key_stays_revoked(tmp_path: Path) -> None:
         revoke_while_connected(cluster, ctl)
 
         ctl.run("certs renew web --dir DIR")
+        # `curve_key` is the certificate's CurveZMQ public key.
         assert ctl.certificate().curve_key != stolen_cert.curve_key
         assert_only_new_key_works(cluster)
 

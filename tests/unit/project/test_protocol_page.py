@@ -30,6 +30,7 @@ DEFAULT_ROLES = {
 def format_row_start(name: str) -> str:
     """Return the first three cells of an operation's table row: name, arguments and result."""
     operation = OPERATIONS[name]
+    # `allows_nodes` marks operations that nodes call with their own certificates.
     role = "node" if operation.allows_nodes else operation.role.label
     role_suffix = (
         f" ({role})"
@@ -95,6 +96,7 @@ def test_documented_cluster_limits_match_defaults() -> None:
 def test_documented_fixed_limits_match_constants() -> None:
     phrases = (
         f"beyond {limits.MAX_TXN_LIST_LENGTH} compares",
+        # The limit on comparisons, and on operations, including nested transactions.
         f"{limits.MAX_TXN_PARTS} of each with nested ones, {limits.MAX_TXN_DEPTH} levels",
         f"{limits.MAX_SUB_REVISIONS:,} changes (a moved key is two), "
         f"{limits.MAX_TXN_KEYS:,} existing keys",

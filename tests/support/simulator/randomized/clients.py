@@ -210,6 +210,7 @@ class Worker:
             self._finish(call)
             self._record_results(call, outcomes)
             return
+        # `applied` is "no" only if the operation certainly had no effect.
         call.may_have_applied |= (
             not all(outcome.applied == "no" for outcome in outcomes) or not outcomes
         )
@@ -229,6 +230,7 @@ class Worker:
             call.session.pending.discard(call.first)
         if call.op in _WRITES:
             puts = [Put.from_wire(op) for op in call.ops if op[0] == "put"]
+            # The unconditional puts of one request must be applied either all or not at all.
             values = [put.value for put in puts if put.expected is None]
             self.client.history.atomic_batches.append(values)
         self.schedule_next()
@@ -343,6 +345,7 @@ class Worker:
         completed_before = self.client.history.completed
         for key in [k for k in keys if k <= last_key]:
             self._record_read(call, key, *rows.get(key, (None, 0)), reply.revision)
+        # The whole page counts as one completed operation.
         self.client.history.completed = completed_before + 1
         if token:
             self._read_next_page(named_arguments(call.ops[0]), token, last_key)

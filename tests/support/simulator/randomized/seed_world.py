@@ -1,4 +1,8 @@
-"""The simulated cluster in which a seed of the randomized simulation runs."""
+"""The simulated cluster in which a seed of the randomized simulation runs.
+
+A lease must not expire early. Any node may be the leader that measures its TTL, so expiry is
+checked against the fastest clock.
+"""
 
 from dkv.ids import INSECURE_PRINCIPAL
 from dkv_actors.assembly import NodeSpec
@@ -26,7 +30,8 @@ class SeedWorld(World):
         self._max_rate = max(1.0, *[node.clock_rate for node in self.nodes.values()])
 
     def start_node(self, name: str, plan: NodeSpec | None = None) -> None:
-        # A node's `plan` is the configuration with which it starts.
+        # A node's `plan` is the configuration with which it starts. `verify` makes it accept fake
+        # certificates of the form NAME:ROLE.
         super().start_node(name, (plan or self.nodes[name].plan)._replace(verify=verify))
         # Authenticate the connection that `send` uses, by presenting a fake admin certificate.
         self.send(name, ("present", f"{INSECURE_PRINCIPAL}:admin".encode()))

@@ -28,6 +28,7 @@ def test_connection_is_authorized_exactly_while_certificate_is_valid(offset_ms: 
 
     def is_admitted(op: RawOp, wall_ms: int) -> bool:
         msg = FromClient(b"c1", "key", pack_message(1, (op,)))
+        # An `Instant` holds the monotonic time and the wall-clock time.
         (request,) = admission.admit(msg, Instant(0, wall_ms))
         return not isinstance(request, RejectedRequest)
 

@@ -32,6 +32,7 @@ STATUS = ("status",)
 MEMBER_LIST = ("member_list",)
 COUNT_KEYS = operation("list", count_only=True, serializable=True)
 LONG_TTL_MS = 600_000
+# An operation's `weight` is its extra cost, where a small get costs 1.
 MAX_EXPENSIVE_REQUESTS_PER_CONNECTION = MAX_REQUESTS_PER_CONNECTION // (
     1 + OPERATIONS["status"].weight
 )
@@ -88,6 +89,7 @@ def test_every_operation_of_message_counts_toward_limit(op: RawOp) -> None:
     assert count_in_flight(harness) == 0
 
 
+# "tail" is a long poll for new log entries.
 @pytest.mark.parametrize("op", [STATUS, MEMBER_LIST, ("tail", 0, 0, 0, 1, 1_000)])
 def test_connection_can_have_few_expensive_requests_in_flight(op: RawOp) -> None:
     harness = create_secure_gateway()
@@ -110,6 +112,7 @@ def test_cheap_requests_are_served_on_full_connection() -> None:
     harness = create_secure_gateway()
     for _ in range(MAX_REQUESTS_PER_CONNECTION):
         harness.send(GET, user="a")
+    # The node answers "members" from its own state, whereas "member_list" asks the leader.
     harness.send(("members",), ("members",), user="a")
     assert harness.codes() == ["ok", "ok"]
 

@@ -56,6 +56,7 @@ def test_slow_put_is_logged_with_stage_durations_but_without_key_or_value() -> N
     harness.handle(Applied(batch, (OK_RESPONSE,), committed_us))
     (line,) = harness.log_lines
     assert (line.severity, line.reason, line.request_id) == ("warning", "slow_request", b"1")
+    # "insecure" is the user name of a client without a certificate.
     assert line.message == (
         "put by insecure took 180 ms and ended with ok: 0 ms at the gateway, "
         "150 ms waiting for the commit, 30 ms in the state machine"
@@ -116,6 +117,7 @@ def test_text_log_line_includes_request_id(capsys: pytest.CaptureFixture[str]) -
 
 def test_long_poll_is_not_logged_as_slow() -> None:
     harness = SlowLogHarness()
+    # "tail" waits for new log entries.
     harness.send(operation("tail", wait_ms=4_000))
     harness.now_us += 3_000 * MS
     harness.handle(Stop())

@@ -85,6 +85,7 @@ def run_read_turn(replica: Replica, read: RawOp) -> list[Any]:
     """Submit 20 copies of a read on each of two connections, and return one turn's responses."""
     machine = StateMachine(replica.state, MemoryStores(replica.disk), "n1", 1, Counters())
     batches = [
+        # `NO_CERTIFICATE` is the identity of a client in an insecure cluster.
         Read(batch, 0, (ClientRead(b"%d" % batch, 2, pack([read]), NO_CERTIFICATE),) * 20)
         for batch in (1, 2)
     ]
@@ -101,6 +102,7 @@ def test_turn_serves_only_one_read_that_compares_thousands_of_values(ranges: int
 
 def test_turn_loads_few_large_values_even_for_keys_only_list() -> None:
     replica, store = create_replica(30, bytes(MIB))
+    # `full` adds metadata, such as each key's author, which is stored with the value.
     run_read_turn(replica, operation("list", keys_only=True, full=True))
     assert store.read_count < 30
     _items, key_count, *_ = replica.read("list", keys_only=True, full=True).result
@@ -198,6 +200,7 @@ class WatchHarness:
     """Runs the watches of a replica. A poll is identified by its batch number."""
 
     def __init__(self, replica: Replica) -> None:
+        # The runner spreads the state machine's long-running work over several turns.
         self.runner = JobRunner(replica.state)
         self.watches = Watches(self.runner)
 
@@ -313,6 +316,7 @@ def test_polls_of_one_principal_do_not_starve_another(revision: int) -> None:
 def count_calls_per_turn(machine: StateMachine, *messages: Any) -> list[int]:
     """Run turns until the actor is idle, and return the number of function calls in each."""
     counts: list[int] = []
+    # A deadline of 0 means that the state machine has more work to do.
     while not counts or not machine.deadline:
         profile = Profile()
         profile.runcall(machine.handle, [] if counts else [*messages], Instant(1, 1))
@@ -338,6 +342,7 @@ def prepare_apply(replica: Replica, *ops: RawOp) -> tuple[StateMachine, Apply]:
 
 def test_turn_scans_full_session_table_only_few_times() -> None:
     replica, _store = create_replica(0, b"")
+    # Sessions deduplicate a client's retries. Open as many as one user may have.
     for _ in range(replica.limits.sessions_per_name_max):
         replica.state.sessions.open("", 0)
     machine, msg = prepare_apply(replica, *[("open_session",)] * 300)
@@ -388,6 +393,7 @@ def test_keys_deleted_per_request_are_limited(level: int) -> None:
     if level == FEATURE_LEVEL_3:
         assert (deleted_count, large_lease.result) == (1_000, 100)
     else:
+        # Once a request has reached its limit, each further operation may delete only a few keys.
         assert (deleted_count, has_more) == (MAX_THROTTLED_DELETE_KEYS, True)
         assert large_lease.code is Code.TXN_TOO_LARGE
         assert replica.request(("revoke", 1))[0].result == 100

@@ -1,6 +1,7 @@
 """Tests that the state machine never blocks for a heartbeat interval, however large its state.
 
-All actors share a thread, so a long turn (one call of `handle`) would delay Raft's heartbeats.
+A node's actors (its components, such as Raft and the state machine) share a thread, so a long turn
+(one call of `handle`) would delay Raft's heartbeats.
 Turns are measured in thread CPU time. A busy host can still inflate that time, so a phase of the
 workload fails only if it is too slow in all of three runs. Run pytest with `-s` to see the times.
 
@@ -77,6 +78,8 @@ class TimedStateMachine:
         """Run turns until the actor is idle, and return all messages that it has sent."""
         outbox = self.run_turn(*messages)
         commits = self.machine._commits
+        # Commits to disk run in the background. `deadline` is when the actor wants its next turn: 0
+        # for immediately, and `NEVER_US` if it is idle.
         while commits.in_flight_index or self.machine.deadline != NEVER_US:
             if self.machine.deadline and (commits.in_flight_index or not commits.has_capacity):
                 self._committed.wait(0.01)

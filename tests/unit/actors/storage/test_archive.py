@@ -20,7 +20,8 @@ from dkv_actors.storage.data_dir import list_node_files
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from dkv_actors.storage.log_db import SqliteLogStore
 
-# The watermark is a separately stored lower bound on the log, which reveals lost entries.
+# The file `watermark` records a committed log index, so that a node notices if log.db loses
+# entries.
 FILES = ["log.db", "state.db", "watermark"]
 
 
@@ -52,6 +53,7 @@ def test_an_interrupted_move_is_finished(tmp_path: Path, moved_count: int) -> No
 
 def test_only_latest_nonempty_archives_are_kept(tmp_path: Path) -> None:
     for disk_id in range(1, 13):
+        # The last log has only the bootstrap entry, so its directory counts as empty.
         create_node_files(tmp_path, disk_id, entries=2 if disk_id < 12 else 1)
         archive.mark_evicted(tmp_path, disk_id)
         archive.archive_evicted(tmp_path)

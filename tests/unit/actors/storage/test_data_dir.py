@@ -18,6 +18,7 @@ from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 
 DISK_ID = 7  # The random id of the node's data directory.
+# `Meta` is a state file's metadata. A `snapshot_index` marks a completely received snapshot.
 SNAPSHOT_META = Meta(DISK_ID, applied_index=5, snapshot_index=5)
 _OPEN_SCRIPT = """
 import sqlite3, sys
@@ -81,7 +82,8 @@ def test_received_snapshot_is_locked(stores: OpenStores, directory: Path) -> Non
     stores.log_store.set_hard_state(
         HardState(DIRECTORY_FORMAT, "n1", DISK_ID, False, b"", b"", term=2)
     )
-    stores.log_store.commit()  # Must not fail, because the node itself deleted state.db.
+    # A commit fails if a file of the node has vanished, unless the node itself deleted it, as here.
+    stores.log_store.commit()
     assert not (directory / "state.db").exists()
 
 
@@ -117,6 +119,7 @@ def test_corrupt_snapshot_is_quarantined_if_state_is_intact(
 def test_only_state_file_is_never_quarantined(directory: Path) -> None:
     (directory / "state.db").rename(directory / "state.9.db")
     content = bytearray((directory / "state.9.db").read_bytes())
+    # Corrupt the file format versions in SQLite's header.
     content[18:20] = b"\7\7"
     (directory / "state.9.db").write_bytes(content)
     with pytest.raises(FatalError, match="header is damaged") as caught:

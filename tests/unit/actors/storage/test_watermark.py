@@ -1,6 +1,7 @@
 """The watermark file, and how the startup checks use it to detect data loss.
 
-The watermark is a lower bound on the log's contents that is stored outside the log. Writes
+The watermark records a committed entry, the term and the vote in a file of its own. If the Raft log
+is behind the watermark at startup, the log has lost data. Writes to the watermark file
 alternate between two slots, so that one slot always survives a torn write.
 """
 
@@ -181,6 +182,7 @@ def test_a_power_cut_during_a_write_leaves_the_older_slot() -> None:
 
 # The first log entry holds the cluster's bootstrap settings (the seed) and limits.
 GENESIS = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
+# 7 is the id of this node's data directory. Votes and the state's metadata (`Meta`) use that id.
 HARD_STATE = HardState(
     DIRECTORY_FORMAT, "n1", 7, False, GENESIS.payload, GENESIS.checksum, term=5, voted_for=7
 )
@@ -197,6 +199,7 @@ def run_startup_checks(
 
 
 def test_log_consistent_with_watermark_is_accepted(harness: WatermarkHarness) -> None:
+    # `last` is the position of the last log entry, and `start` is the initial state for Raft.
     assert run_startup_checks(harness, HARD_STATE, WATERMARK).last == entry_position(GENESIS)
     assert (
         run_startup_checks(harness, HARD_STATE, WATERMARK._replace(voted_for=0)).start.voted_for
@@ -258,6 +261,7 @@ def test_declared_data_loss_is_recorded_in_both_slots(
     last = entry_position(GENESIS)
     log = Log(log_store, watermark_store, space, HARD_STATE, WATERMARK, last, (), (), Counters())
     with pytest.raises(FatalError, match="lost what it had acknowledged"):
+        # The node has learned that it lost entries. It records that in the watermark, and exits.
         log.handle([DeclareDataLost(1, "lost what it had acknowledged")], Instant(0, 0))
     watermark_store.close()
     if torn is not None:

@@ -30,6 +30,7 @@ BUNDLE = Path("web.dkvkey")
 
 @pytest.fixture
 def certs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> CertsCli:
+    # Clear the environment variables that configure a client.
     for name in VARIABLES.values():
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))

@@ -153,6 +153,7 @@ def test_draft_is_kept_if_it_is_not_written(
 
 def test_draft_is_kept_if_the_write_is_denied(harness: EditHarness) -> None:
     cluster = harness.cluster
+    # Open an endpoint whose clients are read-only. DKVCTL_PIN keeps `dkvctl` on that endpoint.
     with cluster._mutex:
         endpoint = cluster._listen(cluster._node.certificates.issue("anna", "reader"))
     result = harness.edit(SAVE_SCRIPT, DKVCTL_ENDPOINT=endpoint, DKVCTL_PIN="1")

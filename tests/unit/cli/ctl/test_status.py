@@ -2,6 +2,8 @@
 
 A node has four actors: gateway (serves clients), consensus, log and "machine" (the state machine).
 A turn is one call of an actor with a batch of messages.
+
+"busy" is the fraction of the node's uptime ("up_us") that an actor spent in turns.
 """
 
 from typing import Any

@@ -1,6 +1,9 @@
 """How `dkvctl tail` merges the logs of several nodes, and how `dkvctl top` computes rates.
 
 In the JSON output of `tail`, the field "words" holds the message of an event.
+
+`tail` streams the Raft log, and `top` shows the load of each node. A command is one client
+operation in a log entry. `include_internal` also reports entries without commands.
 """
 
 import json
@@ -19,9 +22,11 @@ from dkv_cli.ctl.commands.tail import TailPrinter
 
 def make_entry(index: int, *keys: bytes, applied_us: int | None = 1_500, delay_ms: int = 0) -> Any:
     """Build a log entry as `tail` reports it: one put per key, or a no-op without keys."""
+    # The fields are operation, key, user, revision, value size, session id and status code.
     commands = [["put", key, "anna", index, 3, 0, "ok"] for key in keys]
     proposed_ms = 1_700_000_000_000
     times = {"proposed": proposed_ms, "received": proposed_ms + delay_ms, "applied_us": applied_us}
+    # The origin is the node that received the request from the client.
     metadata = {"kind": "commands" if keys else "noop", "origin": "n1", "bytes": 9}
     return {"index": index, "term": 2, **metadata, **times, "commands": commands}
 

@@ -82,7 +82,7 @@ def test_cluster_id_depends_on_backup_and_deadline(tmp_path: Path) -> None:
         run_restore(tmp_path / directory, until, data=data, DKV_CERTS=str(tmp_path / "certs"))
     first, second, *others = (read_seed(tmp_path / directory) for directory in cases)
     assert first == second
-    assert first.authority
+    assert first.authority  # The public key of the CA.
     assert first.names == ("dkv-0", "dkv-1", "dkv-2")
     assert len({seed.cluster_id() for seed in (first, *others)}) == 3
 
@@ -132,6 +132,7 @@ def test_truncated_or_interrupted_restore_counts_as_empty(
     directory.mkdir()
     for until, output in ((UNTIL_PAST, "has passed"), (UNTIL_SOON, "1 key")):
         shutil.copy(tmp_path / "dkv-1" / "state.db", directory)
+        # This marker file exists while a restore is in progress.
         (directory / "unfinished").touch()
         assert output in run_restore(directory, until)
 
@@ -141,6 +142,7 @@ def test_truncated_or_interrupted_restore_counts_as_empty(
     [
         ((), "need each other"),
         ((until_option(MAX_RESTORE_AHEAD_HOURS + 12),), "hours ahead"),
+        # A salt makes the restored cluster's id unique. With --if-empty, the deadline does that.
         ((UNTIL_SOON, "--salt=" + "0" * 32), "excludes --salt"),
     ],
     ids=["no time", "a distant time", "a salt"],

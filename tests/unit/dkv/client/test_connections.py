@@ -162,6 +162,7 @@ class DiscoveringClient:
         self.engine.open()
 
     def discover(self, *members: str) -> None:
+        # `retries` routes and retries calls. It normally learns these addresses from a node.
         self.engine.retries.discovered_addresses = list(members)
         self.engine.discover()
 

@@ -30,6 +30,7 @@ def start_call(engine: Engine) -> list[str]:
 
 
 def create_engine(certs: Path) -> Engine:
+    # "trust" holds the CA's public key and the accepted server certificates.
     files = certs / "admin.cert", certs / "admin.key", certs / "trust"
     return Engine("127.0.0.1:1", *files, insecure=False, pin=False, passphrase=None)
 

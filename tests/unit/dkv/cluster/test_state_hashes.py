@@ -2,6 +2,10 @@
 
 `ReportedHashes` takes the index of the leader's first entry, and `add` takes a log index, a voter
 and that voter's hash at the index.
+
+`take_majority_hash` returns a hash if the leader should append it to the log, so that replicas with
+a different hash stop. Voters report after every election, but if they all agree then, no entry is
+needed.
 """
 
 from dkv.cluster.state_hashes import ReportedHashes

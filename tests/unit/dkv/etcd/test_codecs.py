@@ -120,6 +120,7 @@ def test_nesting_is_bounded() -> None:
 
 
 def test_total_number_of_list_elements_is_bounded() -> None:
+    # The limit counts the elements of all repeated fields in a request.
     half = {"request_txn": {"compare": [{}] * (ETCD_MAX_REQUEST_PARTS // 2)}}
     allowed = pb.TxnRequest(success=[half])
     too_large = pb.TxnRequest(success=[half, half])
@@ -160,9 +161,10 @@ def test_incremental_encoding_produces_same_bytes(length: int) -> None:
             write_json: dump(to_json(response)),
         }
         for write, expected in encodings.items():
-            # A body charges its memory to an account in a user's memory budget.
+            # The server limits memory per user. A `ResourceAccount` tracks what one call uses of
+            # that budget, including its response body.
             body = ResponseBody(ResourceAccount(Budgets().for_user("")))
-            body.is_large = True
+            body.is_large = True  # Only large bodies are encoded incrementally.
             asyncio.run(write(response, body))
             assert body.size == len(expected), method.name
             assert b"".join(body.chunks()) == expected, method.name

@@ -60,6 +60,7 @@ class KvFixture:
         self.run = runner.run
         self.admin = cluster.client()
         self.clients = [cluster.async_client()]
+        # `NodeView` holds the port's client of the node, and what the port knows about the cluster.
         self.node = NodeView(self.clients[0], PortSettings("n1", "", Address("", 0)))
         self.run(self.node.initialize())
         self.call = RecordingCall(self.node, self.node.kv, 30)
@@ -78,6 +79,7 @@ class KvFixture:
 
     async def _invoke(self, handler: Any, fields: MessageDict) -> Any:
         self.call.ops.clear()
+        # Release the memory that was charged for the previous response.
         self.call.account.resize_response(0)
         request_type = get_type_hints(handler)["request"]
         return await handler(self.call, request_type(**fields))
@@ -95,6 +97,8 @@ def port() -> Iterator[KvFixture]:
     with MemoryCluster() as cluster, asyncio.Runner() as runner:
         port = KvFixture(cluster, runner)
         yield port
+        # `singleton` returns the port's only instance of a class. No request may still be in
+        # flight.
         assert not port.node.singleton(Budgets).in_flight.total()
         for client in port.clients:
             runner.run(client.close())

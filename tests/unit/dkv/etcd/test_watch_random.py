@@ -101,11 +101,13 @@ class Reader:
     def create(self, rng: Random) -> None:
         start, end = sorted(rng.sample(KEYS, 2))
         end = rng.choice((b"", end))
-        shift = rng.choice((None, None, None, 1, 0, -3, -30, 5))
+        revision_offset = rng.choice((None, None, None, 1, 0, -3, -30, 5))
         request = {
             "key": start,
             "range_end": end,
-            "start_revision": 0 if shift is None else max(self.store.revision + shift, 1),
+            "start_revision": 0
+            if revision_offset is None
+            else max(self.store.revision + revision_offset, 1),
             "filters": rng.choice(([], [], [0], [1])),
             **{name: rng.random() < 0.5 for name in ("prev_kv", "progress_notify")},
         }
@@ -182,7 +184,9 @@ async def run_scenario(port: WatchFixture, rng: Random) -> None:
         progress_s=0.01,
     )
     store = Store(port, rng)
+    # Only the user "app" is affected by permission changes.
     readers = [Reader(store, user) for user in ("", "app", "app")]
+    # The number of messages that each reader may consume per step.
     speeds = dict.fromkeys(readers, 20)
     disconnected_steps = 0
     for _ in range(300):

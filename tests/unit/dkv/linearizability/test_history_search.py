@@ -233,4 +233,6 @@ def test_dropping_prefix_never_creates_a_violation(kind: str) -> None:
         history = [
             operation for operation in simulate_history(seed, kind, 200) if operation.key == b"k0"
         ]
+        # `_drop_prefix` shortens a history only if the rest is not linearizable. It returns the
+        # remaining operations, and the possible states of the key before them.
         assert _drop_prefix(history) == (history, (ABSENT,))

@@ -1,11 +1,11 @@
 """Log compaction: which entries a node trims from the start of its log.
 
 The state machine reports with `Durable` how far its database is on disk. Raft then sends
-`AdvanceBase` to the log actor to delete entries. `min_match_index` is the index that all members
-have reached.
+`AdvanceBase` to `Local.LOG`, the component that stores the log, to delete the entries up to an
+index. `min_match_index` is the index that all members have reached.
 
 `LogRetention` keeps the newest `tail` entries, or up to `entries` for a lagging member, within a
-limit of `bytes`. It trims `step` entries at a time. `raft.tail` is the in-memory cache of the log.
+limit of `bytes`. It trims `step` entries at a time.
 `RaftHarness(*terms)` is node n1 of three, with a fixed first log entry followed by entries of these
 terms.
 """
@@ -88,7 +88,9 @@ def create_follower_with_large_entries(
 
 
 @pytest.mark.parametrize(
-    ("disk_pressure", "retained_count"), [(DiskPressure.NONE, 16), (DiskPressure.LOW, 1)]
+    # `DiskPressure.LOW` means that free space is low.
+    ("disk_pressure", "retained_count"),
+    [(DiskPressure.NONE, 16), (DiskPressure.LOW, 1)],
 )
 def test_short_log_of_large_entries_is_trimmed(
     disk_pressure: DiskPressure, retained_count: int
@@ -136,6 +138,7 @@ def test_nothing_is_trimmed_without_retention_policy() -> None:
 @pytest.mark.parametrize("count", [0, 2])
 def test_duplicate_of_evicted_entries_is_acknowledged_with_correct_checksum(count: int) -> None:
     harness = RaftHarness(*[1] * 9, term=1, commit=8)
+    # `raft.tail` is the in-memory cache of the log, and is unrelated to `LogRetention.tail`.
     checksums = {index: harness.raft.tail.checksum_at(index) for index in range(1, 11)}
     duplicate = harness.append(*[1] * count, prev=4, term=1)
     harness.raft.tail.evict(0, 8)

@@ -3,6 +3,9 @@
 dkv's certificates are not X.509: each is a signed msgpack array of format version, name, CurveZMQ
 public key, role, validity period and serial number. `blob` is the binary form and `text` the PEM
 form. The trust file holds the CA's public key and the server certificates that clients accept.
+
+The serial number is the time of issue in milliseconds. `certify` takes that time, and a lifetime in
+days.
 """
 
 from collections.abc import Callable, Sequence
@@ -184,7 +187,7 @@ def test_expired_certificate_is_rejected() -> None:
 
 
 def test_slow_clock_does_not_invalidate_certificate() -> None:
-    """A clock can be years behind after a boot, so the time of issue serves as a lower bound."""
+    """A clock can be years behind after a boot. It is then taken to show the time of issue."""
     server_cert = issue_server_certificate()
     trust = TRUST._replace(server_certificates=(server_cert,))
     for clock_s in (0, NOW_S - 9 * 365 * DAY_S, NOW_S - DAY_S):

@@ -15,19 +15,21 @@ from tests.support.simulator.randomized.checks.locks import LOCK, RESOURCE
 
 class Contender(Application):
     async def work(self) -> bool:
+        """Compete for the lock once, and return whether it was acquired."""
         rng = self.rng
         # The test oracle tracks the lock's queue and verifies mutual exclusion.
-        check = self.oracle.locks
+        lock_checker = self.oracle.locks
         await self.random_sleep(3.0)
         if rng.random() < 0.1:
             await meddle(self)
         lock = self.kv.election(LOCK, ttl=rng.choice((2, 3)))
-        is_taken = bool(check.queue())
+        is_taken = bool(lock_checker.queue())
+        # At the end of the run (`is_finishing`), faults stop and an attempt must succeed.
         timeout = None if self.is_finishing else rng.choice((None, None, 0, 0.5, 1.5))
         token = await lock.campaign(b"", timeout)
         if not token:
             return False
-        check.acquired(lock, token)
+        lock_checker.acquired(lock, token)
         self.counts.update(locks=1, locks_awaited=int(is_taken))
         try:
             await self.random_sleep(2.0)
@@ -38,7 +40,7 @@ class Contender(Application):
             # `lock.held` is a transaction condition that is true only while the lock is held.
             if not await self.kv.txn([lock.held], [put]):
                 self.counts["writes_fenced"] += 1
-            if token not in check.queue():
+            if token not in lock_checker.queue():
                 await lock.lost.wait()
         finally:
             await lock.resign()

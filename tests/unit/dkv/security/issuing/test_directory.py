@@ -147,6 +147,7 @@ def test_interrupted_rekey_never_reuses_old_key(certs: CaFixture) -> None:
 def revoke_admin(certs: CaFixture, *, knows_key: bool = True) -> RevocationRecord:
     """Revoke the admin certificate as if from a machine whose clock is a minute ahead."""
     key = certs.load("admin").curve_key if knows_key else None
+    # A record revokes a name's certificates up to a serial number, and the key if it is known.
     record = RevocationRecord("admin", (NOW_S + 60) * 1_000, key)
     with certs.open() as directory:
         directory.revoke([record])
