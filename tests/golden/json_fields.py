@@ -1,6 +1,8 @@
 """Runs each command with `-o json` on a small cluster, and lists the fields with their types.
 
 A null field has no type, so a light write load runs in the background to give every rate a value.
+
+The list is compared with a checked-in (golden) file, to detect incompatible changes.
 """
 
 import json

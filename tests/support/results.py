@@ -27,8 +27,8 @@ class WatchEvent(NamedTuple):
     revision: int
     created: int  # The revision that created the key.
     version: int
-    author: str
-    wall_ms: int
+    author: str  # The user who made the change.
+    wall_ms: int  # The Unix time of the change.
     lease: int
     sub_revision: int
     previous: tuple[Any, ...] | None

@@ -1,4 +1,8 @@
-"""A simulated cluster whose clients authenticate with certificates."""
+"""A simulated cluster whose clients authenticate with certificates.
+
+`SeedWorld` is the simulated cluster of the randomized tests. `traced=False` skips the hashing of
+messages that serves to check determinism.
+"""
 
 from typing import Any
 

@@ -5,6 +5,9 @@ Clients also reuse and tamper with each other's page tokens and watch cursors.
 
 The operation "read" is a read-only transaction, "space" reports disk usage by key prefix, and
 "access" lists the access rules.
+
+`ROOT` is the common prefix of all test keys. `_maybe(value, p)` returns the value with probability
+p, and otherwise None. A session numbers a client's writes, so that retries can be deduplicated.
 """
 
 from collections.abc import Callable
@@ -73,7 +76,10 @@ class RequestGenerator(TxnGenerator):
         name = identity.name
         grants = sorted(self._store.rules.grants.get(name, ()))
         new_grant = rng.choice(_GRANT_PREFIXES), rng.random() < 0.7
-        serial, key = rng.choice(((0, None), (0, identity.key), (-1, None), (-1, identity.key)))
+        # A revocation covers certificates up to a serial number, and optionally a public key.
+        serial_offset, key = rng.choice(
+            ((0, None), (0, identity.key), (-1, None), (-1, identity.key))
+        )
         # "access_forget" deletes a principal's entry with all its grants. "access_require" sets
         # whether principals without an entry are denied.
         weights = {
@@ -82,7 +88,7 @@ class RequestGenerator(TxnGenerator):
             ("access_remove", name): 1,
             ("access_forget", name): 1,
             ("access_require", rng.random() < 0.5): 1,
-            ("access_revoke", name, identity.serial + serial, FAR_FUTURE_S, key): 2,
+            ("access_revoke", name, identity.serial + serial_offset, FAR_FUTURE_S, key): 2,
             ("compact", None, 4): 1,
             ("put", rng.choice(KEYS), b"1", None, rng.choice([0, *self._store.ttls])): 3,
         }

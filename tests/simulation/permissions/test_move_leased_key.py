@@ -1,4 +1,7 @@
-"""A move keeps the key's lease, so only the lease's owner may move a leased key."""
+"""A move keeps the key's lease, so only the lease's owner may move a leased key.
+
+A move renames all keys under a prefix. A lease's owner is the user (`author`) who granted it.
+"""
 
 from dkv.errors import Code
 from dkv.messages.entries import EntryKind, pack_bootstrapped
@@ -11,6 +14,7 @@ def check_move_of_leased_key(seed: int) -> None:
     """Move a leased key as another principal and as the owner. The seed picks the lease id."""
     lease = seed + 1
     replica = Replica()
+    # This entry completes the cluster's bootstrap, and enables all features of this release.
     replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
     replica.request(ops.Grant(lease, ttl_ms=60_000).to_wire(), author="owner")
     replica.request(ops.Put(b"old/key", b"value", lease=lease).to_wire(), author="owner")

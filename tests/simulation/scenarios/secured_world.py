@@ -54,6 +54,7 @@ class SecuredWorld(World):
             node.plan = node.plan._replace(verify=verifier)
         self.initial_leader = self.serve()
         self.follower = next(name for name in self.names if name != self.initial_leader)
+        # Wait until the feature level (like etcd's cluster version) enables all features.
         self.run_until(
             lambda: all(
                 node.raft.config.feature_level == CURRENT_RELEASE.level
@@ -120,7 +121,7 @@ class SecuredWorld(World):
             self.deliver(node, Local.STATE_MACHINE, msg)
 
     def get_log_messages(self, node: str, reason: str) -> list[str]:
-        """Return the messages that the node has logged with this reason."""
+        """Return the messages that the node has logged under `reason`, the name of an event."""
         return [line.message for line in self.nodes[node].log_lines if line.reason == reason]
 
 

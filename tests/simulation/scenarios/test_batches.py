@@ -48,6 +48,7 @@ def test_large_burst_is_split_into_entries_that_fit_in_frames() -> None:
     batches = batch_sizes(world, follower)
     assert sum(count for count, _size in batches) == 640
     assert 5 <= len(batches) <= 8  # 5 MiB need about this many entries.
+    # The margin is the room that is reserved for headers.
     assert max(size for _count, size in batches) <= MAX_ENTRY_BYTES + FRAME_MARGIN_BYTES
     assert max(frame_sizes) <= max_peer_frame_bytes(world.limits) - FRAME_MARGIN_BYTES
     world.run(SECOND)
@@ -76,6 +77,7 @@ def test_concurrent_small_writes_share_one_entry() -> None:
 
 
 def test_write_latency_under_load_is_one_round_trip() -> None:
+    # Tracing hashes all messages to check determinism, which this test does not need.
     world = World(seed=4, traced=False)
     round_trip_us = 60 * MS
     leader = world.serve()

@@ -6,6 +6,9 @@ that records how far the log has been synced). After any crash the node must rec
 it acknowledged, and converge with the other nodes.
 
 `world` is a simulated cluster that runs in virtual time.
+
+A step is one disk operation. A `FaultInjector` records the steps, and cuts the power at step number
+`crash_at`.
 """
 
 import pytest

@@ -5,6 +5,9 @@ range is called a gap, and reads and watches inside a gap fail with `compacted`.
 
 The feature level is dkv's equivalent of etcd's cluster version. `world` is a simulated cluster that
 runs in virtual time.
+
+`restore_cluster` returns the restored cluster's first revision. `check_refused` asserts that a
+client that has seen the given revision gets `compacted`.
 """
 
 import io
@@ -36,6 +39,7 @@ YEAR_MS = 365 * 86_400_000
 @pytest.fixture
 def world() -> World:
     """A single node at revision 5."""
+    # Tracing hashes all messages to check determinism, which these tests do not need.
     world = World(1, ["n1"], traced=False)
     world.serve()
     write(world, 5)
@@ -109,7 +113,8 @@ def test_watch_from_lost_revision_fails_at_capped_feature_level(world: World) ->
 def test_snapshot_includes_revision_gaps(level: int | None) -> None:
     world = World(1, traced=False)
     for name, node in world.nodes.items():
-        # A node's `plan` is the configuration with which it starts.
+        # A node's `plan` is the configuration with which it starts. Keep at most about eight log
+        # entries, so that a lagging node needs a snapshot.
         node.plan = update_plan(node.plan, retention=LogRetention(tail=4, entries=8, step=4))
         set_max_feature_level(world, name, level)
     world.serve()

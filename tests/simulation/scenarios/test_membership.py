@@ -5,6 +5,8 @@ A member is identified by its name and by the random id of its data directory (i
 
 `world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
 its `peer_filter` returns False.
+
+`member_replace` marks a member as replaceable, which lets a new disk join under its name.
 """
 
 from dataclasses import replace
@@ -148,6 +150,7 @@ def test_lost_disk_can_be_replaced(seed: int) -> None:
         for member in world.request_join(wiped_node, leader)["members"]
         if member["name"] == wiped_node
     ]
+    # "promote" means that the learner becomes a voter once it has caught up.
     assert (member["role"], member["promote"]) == ("learner", True)
     world.run_until(lambda: wiped_node in world.voters())
     world.run_until(world.is_serving)
@@ -155,7 +158,10 @@ def test_lost_disk_can_be_replaced(seed: int) -> None:
 
 
 def test_replacement_disk_is_not_mistaken_for_rollback() -> None:
-    """The new leader never had contact with the lost disk, but knows what it acknowledged."""
+    """The new leader never had contact with the lost disk, but knows what it acknowledged.
+
+    The empty new disk lacks those entries, which must not be reported as data loss (a rollback).
+    """
     world, leader = start_cluster(8)
     for number in range(20):
         assert world.put(leader, b"%d" % number, b"v").ok
@@ -264,9 +270,8 @@ def test_evicting_old_disk_of_reinvited_name_requires_majority(seed: int) -> Non
     world.call_admin(leader, "member_add", name=removed_node)
     world.run(5 * SECOND)
     world.held_frames.clear()
-    reachable_nodes = [name for name in world.names if name != removed_node][
-        :2
-    ]  # Half of the others.
+    # Only two of the four other members can report the removal, which is not a majority.
+    reachable_nodes = [name for name in world.names if name != removed_node][:2]
     world.peer_filter = lambda sender, receiver, msg: (
         receiver != removed_node or (sender in reachable_nodes and isinstance(msg, Removed))
     )
@@ -277,6 +282,7 @@ def test_evicting_old_disk_of_reinvited_name_requires_majority(seed: int) -> Non
         receiver != removed_node or isinstance(msg, Removed)
     )
     world.run_until(lambda: world.nodes[removed_node].exit_error is not None)
+    # This error means that the cluster will never accept the node's data directory again.
     assert isinstance(world.nodes[removed_node].exit_error, EvictedError)
 
 
@@ -581,6 +587,7 @@ def test_members_reconnect_after_all_addresses_change(seed: int) -> None:
     world, _leader = start_cluster(seed)
     for name in world.names:
         world.crash(name)
+    # `move` restarts a node at a new address. Keyword arguments tell it the addresses of others.
     world.move("n1")
     n1 = world.new_addresses["n1"]
     world.move("n2", n1=n1)

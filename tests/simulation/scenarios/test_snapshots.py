@@ -5,6 +5,9 @@ The chunk size is tiny, so that a few values need many chunks.
 `world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
 its `peer_filter` returns False. Messages to a node's actors (its internal components) are dropped
 if `message_filter` returns False.
+
+A snapshot sends the versions of all keys in the order of their ids. `machine._receiver` is the part
+of the state machine that receives it, and its `last_id` is the last version received.
 """
 
 import pytest
@@ -39,7 +42,7 @@ def start_with_lagging_follower(world: World, values: int = 30) -> tuple[str, st
 
 
 def needs_snapshot(world: World, leader: str, lagging: str) -> bool:
-    # `raft.tail` is the node's in-memory view of its Raft log.
+    # `raft.tail` is the node's in-memory view of its Raft log. `base` is the last trimmed entry.
     base = world.nodes[leader].raft.tail.base.index
     return bool(base > world.nodes[lagging].raft.tail.last.index)
 
@@ -228,7 +231,7 @@ def test_forwarded_write_completes_when_snapshot_covers_its_entry(
     world.peer_filter = accept_all
     world.held_frames.clear()
     world.run_until(lambda: count_installs(world, lagging) == 1)
-    # The response must come long before the gateway would retry the proposal.
+    # The response must come long before the follower would retry the proposal.
     assert world.wait_for_outcome(request_id, 300 * MS).ok
     assert world.get(lagging, b"once").item.version == 1
     check_convergence(world)

@@ -5,6 +5,9 @@ docs/decisions/data-model.md lists the failure modes that these tests cover.
 
 The gateway is the part of a node that serves clients. It accepts polls only while `LeaderAlive`
 messages show contact with a leader. `world` is a simulated cluster that runs in virtual time.
+
+A response's `through_revision` is the last revision whose events have all been delivered.
+`is_complete` is false if the response ends in the middle of a revision.
 """
 
 from cProfile import Profile
@@ -99,6 +102,7 @@ def test_waiting_watch_misses_no_event_across_snapshot_install() -> None:
     world.run(2 * SECOND)
     world.heal()
     assert event_keys(world.wait_for_outcome(request_id)) == [b"007", b"007"]
+    # A nonzero index shows that the node has installed a snapshot.
     assert world.nodes[lagging].state.meta().snapshot_index
 
 
@@ -131,6 +135,7 @@ def test_progress_reaches_idle_watch_and_never_overtakes_events() -> None:
 def test_deletion_at_compacted_revision_is_delivered() -> None:
     world = start_single_node(6)
     world.call_many("n1", ("put", b"k", bytes(KIB)), ("delete", b"k"), ("compact",))
+    # Wait until the compacted versions have been deleted from disk.
     world.run_until(lambda: is_purged(world))
     assert event_keys(world.call("n1", "watch", revision=2)) == [b"k"]
     # "first" is the oldest revision that can still be watched.
@@ -225,6 +230,7 @@ def test_polls_are_limited_and_dropped_with_their_connection() -> None:
     harness.handle()
     # The cleanup is incremental, so that it does not block the gateway.
     assert len(harness.gateway._watches.polls) > MAX_WATCHES_PER_CONNECTION // 2
+    # A deadline of 0 means that the gateway has more work to do immediately.
     while harness.gateway.deadline == 0:
         harness.handle()
     assert len(harness.gateway._watches.polls) == 1
@@ -235,6 +241,7 @@ def test_withdrawn_poll_is_removed_without_response() -> None:
     withdrawn_poll = poll(world, "n1", revision=1)
     active_poll = poll(world, "n1", revision=1)
     world.run(SECOND)
+    # "withdraw" cancels a waiting poll.
     assert world.call("n1", "withdraw", id=withdrawn_poll).result is True
     world.run(MS)
     assert len(world.nodes["n1"].actors.machine._watches) == 1

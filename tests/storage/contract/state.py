@@ -52,7 +52,10 @@ def _drop_all(state_store: Any, ids: list[int]) -> int:
 
 
 class StatePair:
-    """A `steps.StorePair` of state stores. Each step NAME is implemented by the method `_NAME`."""
+    """A real and a fake state store, which run the same random steps and must agree.
+
+    `weights` has the relative frequency of each step. Step NAME is implemented by `_NAME`.
+    """
 
     weights = {
         "add": 40,
@@ -90,6 +93,7 @@ class StatePair:
         self.compare("load", lambda state_store: _read_all(state_store.load))
 
     def release(self) -> None:
+        # Close the files without a clean shutdown.
         self.real.close(orderly=False)
 
     def run_step(self, step: Step) -> None:
@@ -162,6 +166,7 @@ class StatePair:
         )
 
     def _meta(self, rng: Random) -> Meta:
+        # These stand in for the checksums of the store's contents.
         sums = [rng.getrandbits(64) for _ in range(2)]
         applied, term, revision = (rng.randint(0, 2**40) for _ in range(3))
         return Meta(DISK_ID, applied, term, rng.randbytes(8), revision, 0, *sums, rng.randint(0, 9))

@@ -51,7 +51,7 @@ class Baseline(NamedTuple):
 def create_baseline(scratch: Path, seed: int, shutdown_mode: str) -> Baseline:
     with tempfile.TemporaryDirectory(dir=scratch) as path:
         directory = Path(path)
-        workload = Workload(directory, seed, 1)
+        workload = Workload(directory, seed, run_number=1)
         workload.acknowledge_recovered_log()
         workload.machine_turn()
         for _ in range(_TURNS):
@@ -66,12 +66,14 @@ def create_baseline(scratch: Path, seed: int, shutdown_mode: str) -> Baseline:
             workload.log.handle([Stop()], workload.instant())
         files = read_files(directory)
         history, dispatched_index = _read_history(directory / "marks")
+        # Close the files without a clean shutdown.
         workload.abandon()
     return Baseline(f"{shutdown_mode} {seed}", files, old_files, history, dispatched_index)
 
 
 def _quiesce(workload: Workload) -> None:
     """Commit and apply everything, and pause until the watermark is written."""
+    # `workload.tail` is the in-memory end of the log.
     entries = tuple(e for e in workload.tail if e.index > workload.dispatched_index)
     workload.commit_index = workload.last.index
     workload.dispatched_index = workload.last.index

@@ -6,6 +6,8 @@ must be detected at startup or on the leader's first heartbeat. A failure prints
     DKV_SEED=71 pytest tests/storage/corruption
 
 A baseline is an intact data directory, with an older copy and a record of its expected contents.
+
+The heartbeat carries the node's match index, which reveals the loss of acknowledged entries.
 """
 
 from collections import Counter
@@ -59,6 +61,7 @@ def generate_case(baselines: list[Baseline], seed: int) -> tuple[Baseline, str, 
     return baseline, *corrupt_directory(baseline, rng)
 
 
+# The arguments are the last seed that `make test`, `make test-system` and `make test-long` run.
 @pytest.mark.parametrize("seeds", seed_ranges(quick=400, slow=3_000, long=20_000))
 def test_corrupt_directory_recovers_fully_or_is_refused(
     scratch: Path, baselines: list[Baseline], seeds: range
@@ -91,6 +94,7 @@ def test_intact_directory_starts(scratch: Path, baselines: list[Baseline]) -> No
 
 def test_checker_detects_wrong_values(scratch: Path, baselines: list[Baseline]) -> None:
     """Another node's directory is intact, but does not match this node's history."""
+    # `dispatched_index` is the last entry that the node has passed to its state machine.
     shortest, *_, longest = sorted(
         baselines[:: len(SHUTDOWN_MODES)], key=lambda baseline: baseline.dispatched_index
     )

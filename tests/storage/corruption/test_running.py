@@ -68,6 +68,7 @@ class RunningNode:
 
 
 def generate_corruption(node: RunningNode, rng: Random) -> tuple[str, Files]:
+    # A `Target` picks the file to corrupt. Each corruption modifies it and returns a description.
     target = Target(node.baseline._replace(files=node.intact_files), rng)
     description = f"{target.name}: {rng.choice(CONTENT_CORRUPTIONS)(target)}"
     return description, target.corrupted_files()

@@ -5,6 +5,8 @@ docstring describes the files.
 
 The JSON keys of the recorded files are fixed: "about" is a description, "answer" a response, and
 "letter" a message type.
+
+"exchanges" lists operations together with their recorded results.
 """
 
 import json
@@ -33,8 +35,10 @@ from tests.storage.golden import RELEASES, log, peer_messages, sample_node
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.insecure_dkvctl import run_dkvctl
 
+# The releases that predate these features.
 WITHOUT_LEASES = ("0.2",)
 WITHOUT_ACCESS_RULES = (*WITHOUT_LEASES, "0.3")
+# These files have formats that are no longer supported.
 OBSOLETE = (RELEASES / "0.1" / "backup.dkv", RELEASES / "0.3" / "directory.tar.gz")
 
 

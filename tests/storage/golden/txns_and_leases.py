@@ -1,7 +1,10 @@
 """The part of the golden log that covers transactions and leases.
 
 Each step is either the operations of one request, or the number of milliseconds that pass before an
-EXPIRE entry.
+EXPIRE entry, which expires the leases that are due.
+
+The golden log is a recorded Raft log that later releases must replay with the same results. "add"
+increments a counter, and "copy" copies a prefix, or moves it if its last argument is True.
 """
 
 from typing import Any
@@ -18,7 +21,7 @@ def _put(key: bytes, value: bytes = b"", **options: Any) -> RawOp:
 
 
 def _compares(*keys: bytes) -> list[RawOp]:
-    """Return a transaction for each target and relation."""
+    """Return a transaction for each compare target (such as "value") and operator."""
     return [
         txn(when=[(target, relation, b"1" if kind is bytes else 1, *keys)])
         for target, kind in TARGETS.items()

@@ -112,6 +112,7 @@ class WatchFixture:
         self.feed.limits = self.feed.limits._replace(**limits)
 
     def stream(self, user: str = "", **grants: Any) -> WatchStream:
+        # `grants` are the key prefixes that `user` may `read` or `write`.
         kv = self.node.kv
         if user:
             kv = self.cluster.async_client(name=user, **grants)
@@ -135,6 +136,7 @@ def with_watch_port(test: Callable[[WatchFixture], Awaitable[None]]) -> Callable
                 port = WatchFixture(cluster, stack)
                 await port.node.initialize()
                 await test(port)
+            # The feed's position is 0 when it serves no watch.
             assert (port.budgets.used_bytes, port.feed.position.revision) == (0, 0)
 
     @wraps(test, assigned=("__module__", "__name__", "__qualname__", "__doc__"))

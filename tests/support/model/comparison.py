@@ -46,6 +46,7 @@ class Comparison:
         if entry.kind == EntryKind.COMMANDS:
             requests = read_batch(entry.payload).requests
             for request, response in zip(requests, results.responses, strict=True):
+                # Skip requests that were rejected as a whole, for example for a lost session.
                 if not is_rejection(response) and not self._is_retry(request, response):
                     self._execute(request, response, entry)
         elif entry.kind == EntryKind.EXPIRE:

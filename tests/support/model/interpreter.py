@@ -1,7 +1,8 @@
 """Executes a transaction as the protocol specifies, one operation at a time, on a copy of the keys.
 
-Each operation sees the effects of the earlier ones. Compares and `expected` revisions see the store
-as it was before the transaction. Size limits are not modelled.
+Each operation sees the effects of the earlier ones. Compares see the store as it was before the
+transaction. So does a write's `expected` argument, the mod revision that its key must have.
+Size limits are not modelled.
 """
 
 import re

@@ -22,7 +22,7 @@ def run_privileged(*command: str) -> None:
 
 
 class Network:
-    """The network of the nodes `names`. Create at most one per sandbox (see `namespaces`)."""
+    """The network of the nodes `names`. Create at most one per enclosing network namespace."""
 
     def __init__(self, names: Iterable[str]) -> None:
         self.addresses = {name: f"10.77.0.{10 + i}" for i, name in enumerate(names, 1)}

@@ -46,6 +46,7 @@ def verify(certificate: bytes, _user: str, _wall_s: int) -> Principal:
     fields = certificate.decode(errors="replace").split(":")
     name, role, serial, key_name = (fields + [""] * 3)[:4]
     if role == "node":
+        # INT_MAX is the expiry time, and True marks the principal as a node.
         return Principal(name, Role.NONE, INT_MAX, True, fake_key(name))
     parsed_role = Role.__members__.get(role.upper(), Role.NONE)
     serial_number = int(serial) if serial.isdecimal() else 0

@@ -101,7 +101,7 @@ class SimulatedActor:
         self.address = address
         self.actor = actor
         # The file that the actor syncs during its turns, if any.
-        self.part = "log" if address is Local.LOG else ""
+        self.synced_file = "log" if address is Local.LOG else ""
         self.mailbox: list[Any] = []
         self.busy_until = 0
         self.slow_us = 0  # Extra duration of every turn.
@@ -113,9 +113,9 @@ class Node:
     """A simulated node: its disk, and its actors while it runs."""
 
     def __init__(self, plan: NodeSpec) -> None:
-        self.plan = plan
+        self.plan = plan  # The configuration with which the node starts.
         self.name = plan.settings.name
-        self.assemble = assemble  # Builds the actors of the installed release.
+        self.assemble = assemble  # Builds the actors. Replaced to simulate another dkv version.
         self.disk = SimDisk()
         # Incremented at every start and crash, so that events for an earlier process are ignored.
         self.incarnation = 0
@@ -265,7 +265,6 @@ class World(AdminMixin, Network):
 
     def start_node(self, name: str, plan: NodeSpec | None = None) -> None:
         node = self.nodes[name]
-        # A node's `plan` is the configuration with which it starts.
         node.plan = plan or node.plan
         node.incarnation += 1
         node.exit_error = None
@@ -277,6 +276,7 @@ class World(AdminMixin, Network):
             node.actors = node.assemble(
                 node.plan,
                 MemoryLogStore(disk),
+                # The watermark records the log's position, to detect lost entries.
                 MemoryWatermarkStore(disk),
                 MemoryDiskSpace(disk),
                 MemoryStores(disk, partial(self._schedule_commit, node, node.incarnation)),
@@ -381,6 +381,8 @@ class World(AdminMixin, Network):
         """Put a message into the mailbox of one of a node's actors."""
         node = self.nodes[name]
         kind = type(msg)
+        # `batch` is the request id. Ids this high belong to admin requests that a test has sent
+        # directly, so the gateway does not expect their responses.
         if kind is AdminResponse and address is Local.GATEWAY and msg.batch >= FIRST_ADMIN_BATCH:
             self.admin_responses[msg.batch] = msg
             return
@@ -449,45 +451,53 @@ class World(AdminMixin, Network):
             return
         batch = runner.mailbox
         runner.mailbox = []
+        # The fault injector records each disk operation as a step.
         steps_before = len(node.disk.injector.steps)
         now = self.instant(node)
         is_inline = False
         runner.now.us = now.us
         runner.now.wall_ms = now.wall_ms
-        if runner.part:
-            node.disk.begin_turn(runner.part)
+        if runner.synced_file:
+            node.disk.begin_turn(runner.synced_file)
             node.disk.sync_us = self.random_int(*node.sync_us) + node.stall_us
             is_inline = node.syncs_inline and not runner.actor.may_be_slow(batch, now.us)
         try:
             outbox = runner.actor.handle(batch, runner.now)
         except FatalError as error:
-            if runner.part:
+            if runner.synced_file:
                 # An actor reports a fatal error only after its syncs have completed.
-                node.disk.end_turn(runner.part)
+                node.disk.end_turn(runner.synced_file)
             self._exit(node.name, error)
             return
         except PowerLossError:
             self.crash(node.name)
             return
         duration_us = self.random_int(10, 80)
-        if runner.part and len(node.disk.injector.steps) > steps_before:
+        if runner.synced_file and len(node.disk.injector.steps) > steps_before:
             duration_us = node.disk.sync_us
             node.stall_us = 0
             for other in node.runners.values() if is_inline else ():
                 other.busy_until = max(other.busy_until, self.now_us + duration_us)
         runner.busy_until = self.now_us + duration_us + runner.slow_us
         self.invariants.after_turn(node, runner.address)
-        if outbox or runner.part:
-            self.at(runner.busy_until, self._end_turn, node, node.incarnation, runner.part, outbox)
+        if outbox or runner.synced_file:
+            self.at(
+                runner.busy_until,
+                self._end_turn,
+                node,
+                node.incarnation,
+                runner.synced_file,
+                outbox,
+            )
         deadline = runner.actor.deadline
         if deadline < NEVER_US:
             self._wake(node, runner, self._to_virtual_time(node, deadline))
 
-    def _end_turn(self, node: Node, incarnation: int, part: str, outbox: Any) -> None:
+    def _end_turn(self, node: Node, incarnation: int, synced_file: str, outbox: Any) -> None:
         if node.incarnation == incarnation:
-            if part:
-                node.disk.end_turn(part)
-                self.invariants.after_sync(node, part)
+            if synced_file:
+                node.disk.end_turn(synced_file)
+                self.invariants.after_sync(node, synced_file)
             self._dispatch(node, outbox)
 
     def instant(self, node: Node) -> Instant:

@@ -30,8 +30,8 @@ class MemoryWatermarkStore(MemoryStoreBase):
 
         def write_slot() -> None:
             self.disk.slots[slot] = (self._sequence, watermark)
-            # Record the commit inside the step. A power loss right after the step may undo the
-            # preceding log transaction, and must then undo this slot too.
+            # `disk.step` may simulate a power loss as soon as this function returns. If that undoes
+            # the preceding log transaction, it must undo this write too, so record the old value.
             self.disk.record_commit(LOG, [UndoRecord("slot", slot, old_value)])
 
         try:

@@ -96,7 +96,7 @@ class UnauthenticatedClients:
 
 
 def _is_closed(connection: socket.socket) -> bool:
-    """Whether a readable socket was closed by the node, as opposed to holding its greeting."""
+    """Whether the node has closed a readable socket. A ZeroMQ greeting also makes it readable."""
     try:
         return not connection.recv(100)
     except OSError:
@@ -186,6 +186,7 @@ def test_connection_with_self_chosen_routing_id_is_closed() -> None:
     counters = Counters()
     handler = HandlerWithoutRoutingIds(context, {}, insecure=False)
     handler.start()
+    # The handler keeps one connection table per port, keyed by the port's ZAP domain.
     connections = handler.connections[CLIENT_DOMAIN]
     address = Address("127.0.0.1", 0)
     port = ClientPort(
@@ -210,6 +211,7 @@ def test_connection_with_self_chosen_routing_id_is_closed() -> None:
         assert dealer.handshake_succeeds()
         dealer.socket.send(b"hello")
         assert port.socket.poll(int(WAIT_TIMEOUT_S * 1_000))
+        # Read up to 10 messages. The attacker's message must not be among them.
         assert port.drain(ReadLimit(10, 1_000)) == []
         dealer.wait_for_disconnect()
     # A "foreign id" is a routing id that the node has not assigned.

@@ -19,6 +19,7 @@ def read_items(kv: Client) -> list[tuple[bytes, bytes | None, int]]:
 
 def test_one_surviving_data_directory_recovers_all_data(cluster: Cluster, tmp_path: Path) -> None:
     result = run_dkv("recover", cluster.data_dir("n3"))
+    # The running node still holds the lock on its data directory.
     assert result.returncode == ExitCode.LOCKED, result.stderr
     # When the nodes are killed, the last of these writes are in the log but not yet in state.db.
     with cluster.client() as kv:
@@ -35,6 +36,7 @@ def test_one_surviving_data_directory_recovers_all_data(cluster: Cluster, tmp_pa
     file = tmp_path / "recovered.dkv"
     shutil.move(cluster.data_dir("n3"), old_dir)
     flags = [f for f in cluster.flags("n1") if f.startswith(("--initial-cluster=", "--peer-trus"))]
+    # `--save` writes a backup for the other members, and `--make` creates n1's new data directory.
     result = run_dkv(
         "recover", old_dir, "--save", file, "--make", cluster.data_dir("n1"), "--name=n1", *flags
     )

@@ -1,4 +1,7 @@
-"""Tests of bindings/with_cluster.sh, which runs a command against a temporary cluster."""
+"""Tests of bindings/with_cluster.sh, which runs a command against a temporary cluster.
+
+The script starts `dkv local`, a supervisor process that runs the three nodes.
+"""
 
 import os
 import signal

@@ -1,6 +1,9 @@
 """`dkvctl watch` writing to a pipe, and running a command for each event.
 
 The `start` fixture runs `dkvctl` in the background, optionally with a shell script as its command.
+
+`finish` optionally sends a signal, checks the exit code, and returns the remaining output. `Do`
+builds the operations of a transaction.
 """
 
 import json
@@ -120,6 +123,7 @@ def test_children_are_killed_if_the_command_exits_first(start: Start, kv: Client
 
 def test_command_receives_a_process_group_signal_once(start: Start, kv: Client) -> None:
     kv.put("k", "v")
+    # This command prints the name of each signal that it receives, and exits on SIGUSR2.
     watch = start(f"watch k --initial -- {signal_printer()}")
     watch.read_line()
     os.killpg(watch.process.pid, SIGTERM)

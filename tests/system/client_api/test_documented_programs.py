@@ -78,6 +78,7 @@ def test_locks(examples: ExampleRunner) -> None:
     observer = examples.start("observer.py")
     assert read_line(observer) == "the leader is nobody"
     first = examples.start("leader.py", "a")
+    # The line ends with the fencing token, which grows with each new leader.
     token = int(read_line(first).split()[-1])
     candidates = examples.kv.watch(prefix="scheduler/")
     second = examples.start("leader.py", "b")
@@ -98,6 +99,7 @@ def test_watches(examples: ExampleRunner) -> None:
     assert read_line(follower) == "put b'config/host' b'first'"
     assert examples.run("change.py") == ["moved"]
     assert examples.run("undo.py")[1:] == ["b'a' -> b'b'", "b'1' -> b'2'", "2 keys reverted"]
+    # Each two-character string unpacks into a host and a port.
     for host, port in ("a1", "b2", "a1"):
         changes = {read_line(follower), read_line(follower)}
         assert changes == {f"put b'config/host' b'{host}'", f"put b'config/port' b'{port}'"}

@@ -1,4 +1,9 @@
-"""`MemoryCluster`: its virtual clock, fault injection and access control."""
+"""`MemoryCluster`: its virtual clock, fault injection and access control.
+
+`lock.acquire(timeout)` returns a fencing token, or 0 on timeout. `kv.add` increments a counter.
+`Uncertain` means that a write may or may not have been applied. A grant lets a principal (a user)
+read or write a key prefix.
+"""
 
 import asyncio
 from queue import SimpleQueue
@@ -90,6 +95,7 @@ def test_principal_has_its_role_until_grants_are_required(memory: MemoryCluster)
         memory.client(name="viewer", role="reader").put("k", "w")
     with pytest.raises(Denied, match="web has the role writer"):
         web.compact()
+    # From now on, a principal without grants may use no key.
     admin.access_require(True)
     with pytest.raises(Denied, match="no grant to read"):
         web.get("k")
@@ -141,6 +147,7 @@ def test_revoking_a_principal_denies_only_its_existing_clients(memory: MemoryClu
 
 
 def test_client_whose_certificate_is_revoked_in_advance_is_denied(memory: MemoryCluster) -> None:
+    # Revoke all certificates up to this serial number, until a time in the far future.
     memory.client().access_revoke("web", serial=2**50, until=2**50)
     with pytest.raises(Denied, match="revoked"):
         memory.client(name="web").get("k")

@@ -19,6 +19,7 @@ from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 def _is_fully_upgraded(member_list: dict[str, Any]) -> bool:
     """Return whether the cluster has enabled all features of this release."""
+    # "pending" means that the latest configuration change is not committed yet.
     return member_list["level"] == CURRENT_RELEASE.level and not member_list["pending"]
 
 
@@ -41,6 +42,7 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RawClient]:
         with closing(
             RawClient(cluster.endpoints(follower)[0], identity, WAIT_TIMEOUT_S)
         ) as raw_client:
+            # Find out which of the trusted CurveZMQ server keys the node uses.
             raw_client.find_server_key()
             yield raw_client
 

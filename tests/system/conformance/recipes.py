@@ -2,6 +2,9 @@
 
 Each recipe is a generator that yields an operation and receives its result, or yields None to wait.
 The `has_fault` branches are deliberate bugs that the conformance kit must detect.
+
+The conformance kit is the test suite for client libraries. A key's `created` is etcd's create
+revision, and its `author` is the user who wrote it.
 """
 
 import random
@@ -86,6 +89,7 @@ class Lease:
     def __init__(self, ttl_ms: int) -> None:
         self.id = random.randrange(1, 2**62)
         self.ttl_ms = ttl_ms
+        # When the grant, or the latest successful renewal, was sent.
         self.sent_at = time.monotonic()
         self.is_lost = False
 
@@ -136,6 +140,8 @@ class Contender(Lease):
     @property
     def fence(self) -> list[Op]:
         """The compares that succeed only if this contender has stayed in the queue."""
+        # Each compare is keyed by the fault that omits it. Detaching the key from its lease and
+        # attaching it again takes two puts, which the version compare detects.
         compares = {
             "fences_without_created": ("created", "=", self.created, self.key),
             "fences_without_lease": ("lease", "=", self.id, self.key),

@@ -151,6 +151,8 @@ FAULTS = (
 )
 
 
+# `module` is the driver: "library" for dkv's Python client, or "reference" for an independent
+# client into which faults can be injected.
 def run_kit(module: str, *flags: str, rules: tuple[str, ...] = ()) -> list[Verdict]:
     command = (sys.executable, "-m", f"tests.system.conformance.{module}", *flags)
     return list(check_client(command, rules, JOBS_PER_PROCESS))
@@ -202,6 +204,7 @@ def test_reference_client_conforms(runs: dict[str, Any]) -> None:
 def test_python_client_conforms(runs: dict[str, Any]) -> None:
     verdicts = runs["library"].result()
     assert [v for v in verdicts if v.outcome not in (PASSED, SKIPPED)] == []
+    # These rules cover writes without a session, and are skipped for this client.
     assert {v.rule for v in verdicts if v.outcome == SKIPPED} == {"C61", "C62"}
 
 

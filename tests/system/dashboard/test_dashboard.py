@@ -1,6 +1,9 @@
 """The dashboard's Cluster, Leases and Access views, in a real browser with three nodes.
 
 Tests marked `scalable` run at a larger size under `make test-long`, which sets `IS_LONG`.
+
+`dashboard.link` is the login URL. `find_violations` runs an accessibility audit. A grant lets a
+user read or write a key prefix. "#limited" is the notice that the dashboard lacks admin rights.
 """
 
 import json

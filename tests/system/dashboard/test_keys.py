@@ -1,6 +1,9 @@
 """The dashboard's Keys view, in a real browser.
 
 Tests marked `scalable` run at a larger size under `make test-long`, which sets `IS_LONG`.
+
+`dashboard.link` is the login URL. `find_violations` runs an accessibility audit. In a view's URL,
+`against` is the revision to compare with. `key_revision` is etcd's mod revision.
 """
 
 import json

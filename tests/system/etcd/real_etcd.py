@@ -1,4 +1,4 @@
-"""Runs a real single-member etcd, as the reference for dkv's etcd port."""
+"""Runs a real single-member etcd, to compare dkv's implementation of the etcd API with."""
 
 import shutil
 import subprocess
@@ -16,7 +16,10 @@ from tests.support.waiting import WAIT_TIMEOUT_S
 
 @contextmanager
 def real_etcd(directory: Path, *options: str, second_url: str = "") -> Iterator[str]:
-    """Yield the address of an etcd with an empty store. Skips the test if etcd is missing."""
+    """Yield the address of an etcd with an empty store. Skips the test if etcd is missing.
+
+    `second_url` is an additional client URL to listen on, for example one with TLS.
+    """
     if shutil.which("etcd") is None:
         pytest.skip("install etcd (Debian: etcd-server)")
     address, peer = (f"127.0.0.1:{port}" for port in free_ports(2))

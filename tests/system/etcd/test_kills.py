@@ -33,20 +33,20 @@ _SENTINEL_KEY = b"key/0/last"
 def test_guarantees_hold_while_nodes_and_ports_are_killed(tmp_path: Path, seconds: int) -> None:
     stop = Event()
     stop_watchers = Event()
-    numbers = count()
+    client_ids = count()
     with ExitStack() as stack:
         cluster = stack.enter_context(EtcdCluster(tmp_path, secure=True, options=["--etcd-open"]))
         cluster.serve()
-        ports = [stack.enter_context(cluster.grpc(name)) for name in cluster.names]
+        grpc_clients = [stack.enter_context(cluster.grpc(name)) for name in cluster.names]
         kv = stack.enter_context(cluster.client())
         threads = stack.enter_context(ThreadPoolExecutor(16))
         stack.callback(stop.set)
         stack.callback(stop_watchers.set)
 
         def new_client(stop_event: Event = stop) -> FailoverClient:
-            return FailoverClient(ports, next(numbers), stop_event)
+            return FailoverClient(grpc_clients, next(client_ids), stop_event)
 
-        first_revision = ports[0]("KV.Put", key=b"first")["header"]["revision"]
+        first_revision = grpc_clients[0]("KV.Put", key=b"first")["header"]["revision"]
         watchers = [
             threads.submit(
                 workload.watch, new_client(stop_watchers), *keys, first_revision, _SENTINEL_KEY
@@ -54,8 +54,12 @@ def test_guarantees_hold_while_nodes_and_ports_are_killed(tmp_path: Path, second
             for keys in _WATCHED_RANGES
         ]
         writers = [threads.submit(workload.read_and_write, new_client()) for _ in range(4)]
-        recipes = 2 * [workload.acquire_with_service, workload.acquire_with_recipe]
-        holders = [threads.submit(workload.contend, new_client(), recipe) for recipe in recipes]
+        # One lock is taken in three ways: through etcd's Lock service, with the KV and Watch calls
+        # of `concurrency.Mutex` (the recipe), and through dkv's native client.
+        lock_methods = 2 * [workload.acquire_with_service, workload.acquire_with_recipe]
+        holders = [
+            threads.submit(workload.contend, new_client(), acquire) for acquire in lock_methods
+        ]
         holders.append(threads.submit(workload.contend_natively, kv, stop))
         kills = _kill_in_turn(cluster, seconds)
         stop.set()
@@ -79,7 +83,7 @@ def test_guarantees_hold_while_nodes_and_ports_are_killed(tmp_path: Path, second
     assert not _overlaps(intervals)
     assert not nodes_with_bugs
     assert len(kinds) == 3
-    # "cap" is a compare-and-put.
+    # "cap" is a compare-and-put. `is_known` means that the client received a response.
     assert {o.op for o in history if o.is_known} == {"get", "put", "cap", "delete"}
 
 

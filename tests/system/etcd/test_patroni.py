@@ -1,8 +1,11 @@
-"""PostgreSQL under Patroni fails over on dkv as it does on etcd. The five runs happen in order.
+"""PostgreSQL under Patroni fails over on dkv as it does on etcd.
 
 The dkv and etcd deployments fail over at the same time, so that machine load affects both equally.
 
 `--etcd-open` allows etcd clients without credentials.
+
+The test runs five times on the same deployments. Two of the runs also kill the leader of the store
+(dkv or etcd).
 """
 
 import time

@@ -4,6 +4,9 @@ The tests share two nodes. Each test has its own user, and prefixes its keys wit
 
 A node's etcd port is the child process that serves etcd's API. `--etcd-open` allows etcd clients
 without credentials.
+
+A `pair` is a TLS certificate with its key. `gateway` is a client of etcd's JSON gateway, and
+`secured.ctl` runs `dkvctl`. A grant permits a user to read or write a key prefix.
 """
 
 import json
@@ -393,6 +396,7 @@ def test_open_port_disables_login_until_a_user_exists(tmp_path: Path) -> None:
         assert (expect_error(web), web("KV.Range", key=b"k")["count"]) == (DENIED, 1)
         anonymous("KV.Put", key=b"k")
         with cluster.client() as kv:
+            # Writes without a user are attributed to the etcd port itself.
             assert {event.author for event in kv.history("k")} == {"etcd port"}
 
 

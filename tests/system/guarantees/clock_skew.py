@@ -39,4 +39,5 @@ class SkewedCluster(Cluster):
     """A cluster whose nodes have different wall clocks, so time jumps when the leader changes."""
 
     def launcher(self, name: str) -> list[str]:
+        # The last word of the default command is the node's Python module.
         return [*skewed_launcher(self.names.index(name)), super().launcher(name)[-1]]

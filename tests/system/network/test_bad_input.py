@@ -6,6 +6,9 @@ decoded messages is tested in `tests/unit/dkv/test_bad_input.py`.
 A node's "gateway" actor serves clients, and its "consensus" actor serves peers. An envelope is the
 header of a peer frame. It identifies the sender by its name and the id of its data directory (disk
 id).
+
+`wait_until_closed` returns the number of bytes that the node sent before it closed the connection.
+Its optional second argument is data to send slowly in the meantime.
 """
 
 import threading
@@ -103,6 +106,7 @@ class AttackHarness:
             if same_leader:
                 assert after["term"] == before[name]["term"]
                 assert after["leader"] == before[name]["leader"]
+            # "last" is the index of the last log entry.
             assert after["last"] >= before[name]["last"], "the log was truncated"
             assert after["commit"] >= before[name]["commit"]
         for name, process in self.cluster.processes.items():

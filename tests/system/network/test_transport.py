@@ -180,6 +180,7 @@ class LinkHarness:
 
         def poll() -> object:
             result = until()
+            # `_eager_until_us` is the end of that limited time.
             if not result and time.monotonic_ns() // 1_000 > self.link._eager_until_us:
                 self.incoming_peers["n2"] = host
             return result

@@ -49,6 +49,8 @@ def test_every_command_treats_a_new_volume_as_an_empty_directory(tmp_path: Path)
             restore_dir,
             *node_flags,
         )
+        # `recover` reads a surviving node's data, and `--make` names the directory to create from
+        # it.
         recover_args = (
             "dkv_cli.node.main",
             "recover",

@@ -2,6 +2,9 @@
 
 All tests share one node, so each test uses its own principal and key prefix. In command lines, NAME
 stands for that principal and DIR for the directory of the certificate authority.
+
+`access_grant` adds a permission, whereas `grant` creates a lease. A bundle is a single file with a
+client's credentials. `status()["log"]["last"]` is the index of the last Raft log entry.
 """
 
 import asyncio
@@ -208,6 +211,7 @@ def test_grants_can_be_added_listed_and_removed(ctl: InProcessCtl, app: Client) 
     assert ctl.output("access list NAME").splitlines()[1].split() == ["NAME", "none"]
     with pytest.raises(Denied):
         app.get("config/db")
+    # `--forget` deletes the principal's entry, so that only its role limits it again.
     assert not ctl.json("access remove NAME --forget")["restricted"]
     assert app.get("config/db") is None
     ctl.run("access remove NAME --forget", Exit.NOT_FOUND)
@@ -334,6 +338,7 @@ def test_prune_undoes_revocation_changes_of_compromised_admin(
             lost_key_revocation.author,
             lost_key_revocation.key,
         )
+    # `certs prune` undoes the changes that this admin made to the list of revocations.
     prune = "certs prune NAME-boss --dir DIR --yes"
     assert "certs revoke NAME-boss" in ctl.output(prune, Exit.FAILED)
     ctl.run("certs revoke NAME-boss --dir DIR")

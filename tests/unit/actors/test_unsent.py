@@ -5,6 +5,9 @@ ZeroMQ releases an occasional message.
 
 A `Pipe` simulates one connection's send queue: `send` queues a response of a given size, and `take`
 lets the client read responses.
+
+A principal is an authenticated user. A connection is full when it or its principal has reached a
+limit on unsent bytes.
 """
 
 from dkv.limits import KIB, MAX_UNSENT_BYTES, MAX_UNSENT_BYTES_PER_CONNECTION, MIB

@@ -1,7 +1,7 @@
 """The commands of the script language. `> hold-writes n1` calls `Interpreter.hold_writes("n1")`.
 
-A command that does not apply, such as pausing a stopped node, does nothing, because shrinking
-removes arbitrary steps from a script.
+A command that does not apply, such as pausing a stopped node, does nothing. This keeps a script
+valid when arbitrary steps are removed from it to find a minimal failing case.
 
 The watermark is a small file that records the Raft log's position and vote, so that a node can
 detect lost log data. A session numbers a client's writes, so that the cluster can deduplicate
@@ -46,12 +46,12 @@ class Interpreter:
 
     def __init__(self) -> None:
         self.cluster: ScriptCluster = None  # type: ignore[assignment]
-        self.seed_number = 0  # Set if the script replays a seed (see `seeds`).
+        self.seed_number = 0  # The seed of the randomized simulation to replay, if any.
         self.faults: list[Step] = []
         self._logs: dict[str, list[int]] = {}
         self._terms: dict[str, int] = {}
         self._churn: Churn | None = None
-        self._images: dict[str, SimDisk] = {}
+        self._disk_copies: dict[str, SimDisk] = {}
 
     def execute(self, command: str) -> None:
         verb, *args = command.split()
@@ -309,11 +309,11 @@ class Interpreter:
 
     def copy_disk(self, name: str) -> None:
         """Copy the node's whole directory, as a power cut would leave it."""
-        self._images[name] = self._world.nodes[name].disk.copy()
+        self._disk_copies[name] = self._world.nodes[name].disk.copy()
 
     def roll_back(self, name: str) -> None:
         """Restore the copy from `copy-disk`, if the other members are sure to detect that."""
-        image = self._images.pop(name, None)
+        image = self._disk_copies.pop(name, None)
         world = self._world
         if image is None or not is_rollback_detectable(world, name, image):
             return
@@ -359,7 +359,7 @@ class Interpreter:
             self.cluster.admin_requests[args[-1]] = request_id
 
     def change(self, kind: str, target: str) -> None:
-        """Start a membership change of `randomized.churn`: `change grow 3`."""
+        """Let `Churn`, the simulated operator, change the membership: `change grow 3`."""
         if self._churn is None:
             world = self._world
             self._churn = Churn(world, Random(f"churn {world.seed}"), self.cluster.faulty_disks)

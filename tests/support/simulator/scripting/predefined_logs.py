@@ -45,6 +45,7 @@ def _build_disk(
 ) -> SimDisk:
     # A node's `plan` is the configuration with which it starts.
     plan = world.nodes[name].plan
+    # `plan.seed` is not a random seed: it holds the bootstrap settings that define the cluster id.
     genesis_entry = genesis(plan.seed, plan.settings.limits)
     entries = [genesis_entry]
     for index, entry_term in enumerate(terms, 2):
@@ -65,12 +66,13 @@ def _build_disk(
         DIRECTORY_FORMAT,
         name,
         disk_ids[name],
-        False,
+        False,  # The node is an initial member, not a joining one.
         genesis_entry.payload,
         genesis_entry.checksum,
         term=max(term, *terms, 0),
     )
     disk.entries = {entry.index: entry for entry in entries}
+    # The watermark file has two slots, each with a write counter and a watermark.
     disk.slots[0] = (1, Watermark(0, 0, NO_CHECKSUM, disk.hard_state.term, 0))
     return disk
 

@@ -21,7 +21,8 @@ def run_script(text: str) -> Interpreter:
     after_assertion = True
     for line in parse_script(text).lines:
         if after_assertion and not line.is_assertion and interpreter.cluster:
-            interpreter.cluster.sent_messages.clear()  # A new block begins.
+            # Assertions see only the messages sent since the previous group of assertions.
+            interpreter.cluster.sent_messages.clear()
         try:
             _run_line(interpreter, line)
         except Exception as error:

@@ -29,6 +29,7 @@ def test_only_first_errors_of_request_have_detailed_messages() -> None:
     harness.send(*[PUT] * 17)
     errors = [OperationFailure(op_index, Code.TOO_LARGE) for op_index in range(17)]
     packed_response = pack((errors, 5, (None,) * 17))
+    # Take the gateway's proposal, and respond to it as the state machine would.
     harness.handle(Applied(harness.take_actor_message().batch, (packed_response,)))
     ((_client, frame),) = harness.frames
     assert len(read_replies(frame)) == 1
@@ -49,6 +50,7 @@ def test_least_recently_used_key_is_evicted_from_authentication_cache() -> None:
     harness = GatewayHarness(secure=True)
     for number in range(MAX_CONNECTIONS + 1):
         harness.present("anna", "writer", f"key{number}")
+    # `admission` caches which user has authenticated with each public key.
     assert harness.admission.find_principal("key0") is None
     assert harness.admission.find_principal("key1") is not None
 

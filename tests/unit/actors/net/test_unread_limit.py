@@ -177,6 +177,8 @@ def test_new_clients_do_not_wait_for_the_backlog_of_another_user() -> None:
             table.note_read(user.encode())
             table.count_orphaned_frame(user, 40)
     assert table.is_blocked("new admin")
+    # Connections are read round-robin, and a round ends when a sender repeats. A key is unblocked
+    # after two rounds without any of its orphaned frames.
     for _ in range(3):
         table.note_read(b"app")
         table.count_orphaned_frame("app", 40)

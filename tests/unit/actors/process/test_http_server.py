@@ -37,7 +37,10 @@ def serving(
     metrics: bytes = b"# none\n",
     stalled: tuple[str, ...] = (),
 ) -> Iterator[int]:
-    """Start a server whose health probes go to `respond`, and yield its port."""
+    """Start a server whose health probes go to `respond`, and yield its port.
+
+    `stalled` names the actors that are reported as stuck waiting for the disk.
+    """
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
     address = Address("127.0.0.1", port)
@@ -163,6 +166,7 @@ def test_stalled_clients_do_not_block_other_requests(sent_bytes: bytes) -> None:
         for path in (b"/livez", b"/readyz"):
             assert send_request(port, b"GET %s HTTP/1.1\r\n\r\n" % path).endswith(b"\r\n\r\nok\n")
         assert send_request(port, b"GET /metrics HTTP/1.1\r\n\r\n").endswith(metrics)
+        # The clients have 200 descriptors, and the server may keep only a few connections open.
         assert len(os.listdir("/proc/self/fd")) <= descriptors + 200 + 17
         assert count_server_threads() <= threads
 
@@ -214,6 +218,7 @@ def test_probe_reports_why_reads_are_unavailable() -> None:
     (read,) = [msg for msg in harness.actor_messages if isinstance(msg, ReadIndex)]
     harness.handle(Refused(read.batch, Code.NO_LEADER))
     assert "leader" in (probe_failure(harness) or "")
+    # The cluster has not completed its bootstrap, for which it still needs n3.
     harness.handle(LeaderChanged(3, "n2", False, ("n3",)), Probe(4))
     assert probe_failure(harness) == "it waits for n3"
     harness.handle(Stop(), Probe(4))

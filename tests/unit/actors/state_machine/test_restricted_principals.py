@@ -2,6 +2,9 @@
 
 The principal must not learn others' lease ids, gain permissions, or stall the node by prolonging a
 turn, which is one call of `StateMachine.handle`.
+
+A `Caller` identifies a request's sender by its certificate. `AwaitChanges` is a watch's long poll,
+and `batch` is the number that matches a response to its request.
 """
 
 from typing import Any

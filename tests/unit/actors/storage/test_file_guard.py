@@ -92,12 +92,14 @@ def test_unregistered_file_may_be_deleted(directory: Path, guard: FileGuard) -> 
 @pytest.mark.long  # This test mounts a file system.
 def test_a_change_in_the_same_second_as_another_is_noticed(tmp_path: Path) -> None:
     """With one-second timestamps, the second change leaves the directory's mtime unchanged."""
+    # The first check returns a reason if the test lacks the privileges that it needs.
     if sandbox_skip_reason() or shutil.which("mkfs.ext2") is None:
         pytest.skip("requires mkfs.ext2 and permission to mount")
     image = tmp_path / "image"
     volume = tmp_path / "volume"
     image.write_bytes(bytes(4 * MIB))
     volume.mkdir()
+    # Inodes of 128 bytes have no room for fractions of a second.
     subprocess.run(["mkfs.ext2", "-q", "-I", "128", image], check=True, capture_output=True)
     run_privileged("mount", "-o", "loop", str(image), str(volume))
     try:

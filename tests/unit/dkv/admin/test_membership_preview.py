@@ -1,4 +1,8 @@
-"""Previewing the effect of a membership change on the quorum."""
+"""Previewing the effect of a membership change on the quorum.
+
+A plan is a list of steps, the first of which is the current membership. The `*_problem` functions
+return why a change is impossible, or "". "pending" means that the last change is uncommitted.
+"""
 
 from typing import Any
 

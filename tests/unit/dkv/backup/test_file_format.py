@@ -40,6 +40,7 @@ def build_replica() -> Replica:
     # The incarnation is the cluster's identity from its bootstrap until it is restored.
     replica.state.incarnation = Incarnation(CLUSTER_ID)
     replica.cluster_time_ms = 70
+    # Open a client session (used to deduplicate retries), so that the header counts one.
     replica.session()
     for key in (b"a", b"b", b"c", b"\xff"):
         replica.put(key, b"of " + key)
@@ -54,11 +55,11 @@ def build_header(replica: Replica) -> BackupHeader:
     return parse_header(backup_metadata(replica.state), wall=1_700_000_000_000)
 
 
-def build_backup(parts: int = 3) -> bytes:
+def build_backup(batch_count: int = 3) -> bytes:
     """Build a small backup whose versions span several records."""
     replica = build_replica()
     versions = replica.state.store.scan(0, through=2**62)
-    size = math.ceil(len(versions) / parts)
+    size = math.ceil(len(versions) / batch_count)
     groups = [versions[first : first + size] for first in range(0, len(versions), size)]
     return b"".join(pack_backup(build_header(replica), groups))
 
@@ -83,7 +84,7 @@ def test_backup_round_trip() -> None:
         len(BACKUP),
     )
     reader = BackupReader(io.BytesIO(BACKUP), "a.dkv")
-    versions = [v for part in reader.versions() for v in part]
+    versions = [v for batch in reader.versions() for v in batch]
     assert versions == replica.state.store.scan(0, through=2**62)
     assert reader.digest == summary.digest
     assert sum(v.id for v in versions) == summary.header.row_sum == summary.row_sum
@@ -113,6 +114,7 @@ def test_any_bit_flip_is_detected() -> None:
 
 
 def test_error_reports_offset_of_corrupt_record() -> None:
+    # A record consists of a type byte, a 4-byte length, the payload and a 4-byte CRC.
     starts = [FIRST_LINE_BYTES]
     while starts[-1] < len(BACKUP):
         size = int.from_bytes(BACKUP[starts[-1] + 1 : starts[-1] + 5])

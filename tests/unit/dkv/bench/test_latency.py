@@ -42,6 +42,7 @@ def test_percentiles_differ_from_the_sorted_list_by_less_than_a_bucket(
 
 @given(st.lists(LATENCIES_US, min_size=1, max_size=200), st.integers(1, 20))
 def test_bars_contain_every_operation_without_gaps(latencies_us: list[int], max_bars: int) -> None:
+    # Bars are the latency ranges into which the histogram is condensed for display.
     bars = build_histogram(latencies_us).bars(max_bars)
     assert sum(bar.operations for bar in bars) == len(latencies_us)
     assert len(bars) <= max_bars

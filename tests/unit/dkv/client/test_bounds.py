@@ -23,6 +23,7 @@ class PaginatedSpaceClient(SyncMethods):
 
     def _call(self, request: CallSpec[T]) -> T:
         self.remaining_pages -= 1
+        # Each row is a prefix with three counters, which the client adds up across pages.
         rows = [(b"%02d/" % number, 1, 2, 3) for number in range(100)]
         return request.parse(
             CallResult((rows, b"more" if self.remaining_pages else b""), revision=1, node="n1")

@@ -6,6 +6,9 @@ process). The filter caches its decision for an envelope, so the tests send each
 The envelope also identifies the cluster: by its id, which is derived from the bootstrap settings
 (the seed), and by the checksums of the first log entry (genesis) and of the initial configuration
 entry (bootstrap). `DiskReplaced` notifies a sender that its name belongs to another data directory.
+
+`bootstrapped_index` is the index of the entry that completed the bootstrap, or 0 before that. The
+node under test is n1, with disk id 11 and boot id 101.
 """
 
 from dataclasses import replace

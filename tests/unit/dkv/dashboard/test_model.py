@@ -186,6 +186,7 @@ def test_first_update_is_complete_and_later_updates_are_incremental() -> None:
         model, "n1", role="leader", term=1, leader="n1", applied_index=1, persisted_index=2
     )
     model.recent_log.add(entry(1, b"a"))
+    # A sample is one point in time on the dashboard's plots.
     model.take_sample(7)
     feed = Feed(model, NO_FILTER, "token")
     first = feed.next_update(9)
@@ -331,6 +332,7 @@ def test_log_of_new_cluster_replaces_longer_old_log(log: FakeLog) -> None:
         run_polls(current_log, poller, 3)
         update = feed.next_update(1)
         assert [row.log_index for row in update["rows"]] == [*range(2, count + 1)]
+    # "cleared" tells the browser to discard the rows that it has.
     assert update["cleared"]
 
 

@@ -24,6 +24,7 @@ VALUE_COUNT = 16
 
 def encode_large_response(write: Writer) -> ResponseBody:
     account = ResourceAccount(Budgets().for_user("web"))
+    # Charge the account for the response message, which is not encoded yet.
     account.resize_response(VALUE_COUNT * MIB)
     response = pb.RangeResponse(kvs=[pb.KeyValue(value=bytes(MIB))] * VALUE_COUNT)
     body = ResponseBody(account)
@@ -47,6 +48,7 @@ def test_large_values_are_not_buffered_in_encoded_form(write: Writer) -> None:
 def test_message_stays_charged_until_last_value_is_encoded(write: Writer) -> None:
     body = encode_large_response(write)
     for _chunk in body.chunks():
+        # `body.size` is the number of bytes that remain to be sent.
         if body.size > 2 * MIB:
             assert body.account.used_bytes > VALUE_COUNT * MIB
     assert body.account.used_bytes < 2 * MIB

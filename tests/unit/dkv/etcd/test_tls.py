@@ -21,12 +21,14 @@ from dkv_cli.ctl.main import cli
 from tests.support.x509_authority import ExternalAuthority
 
 
-def handshake(tls: ServerTls, ca: Path, pair: tuple[Path, Path] | None = None) -> tuple[str, str]:
+def handshake(
+    tls: ServerTls, ca: Path, cert_and_key: tuple[Path, Path] | None = None
+) -> tuple[str, str]:
     """Return the verified common names of server and client. Raises `ssl.SSLError`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(ca)
-    if pair:
-        context.load_cert_chain(*pair)
+    if cert_and_key:
+        context.load_cert_chain(*cert_and_key)
     to_server = ssl.MemoryBIO()
     to_client = ssl.MemoryBIO()
     client = context.wrap_bio(to_client, to_server, server_hostname="localhost")
@@ -61,12 +63,12 @@ def test_node_and_user_certificates_are_not_interchangeable(tmp_path: Path) -> N
 def test_certificate_chains_from_external_ca_are_accepted(tmp_path: Path, is_rsa: bool) -> None:
     root = ExternalAuthority(tmp_path, "root")
     intermediate = ExternalAuthority(tmp_path, "middle", root)
-    port, web = (intermediate.issue(name, is_rsa=is_rsa) for name in ("port", "web"))
+    server_files, web = (intermediate.issue(name, is_rsa=is_rsa) for name in ("port", "web"))
     for trusted in (root, intermediate):
-        assert handshake(ServerTls(*port, trusted.file), root.file, web) == ("port", "web")
-    assert handshake(ServerTls(*port, None), root.file, web) == ("port", "")
+        assert handshake(ServerTls(*server_files, trusted.file), root.file, web) == ("port", "web")
+    assert handshake(ServerTls(*server_files, None), root.file, web) == ("port", "")
     with pytest.raises(ssl.SSLError):
-        handshake(ServerTls(*port, intermediate.file), root.file, root.issue("beside"))
+        handshake(ServerTls(*server_files, intermediate.file), root.file, root.issue("beside"))
 
 
 def test_changed_files_are_loaded_only_when_all_are_valid(

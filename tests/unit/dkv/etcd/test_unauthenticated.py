@@ -27,6 +27,7 @@ from tests.support.etcd.passwords import cheap_hash
 
 
 async def make_secured_dispatcher(port: PortFixture) -> Dispatcher:
+    # A port counts as secured if it has keys for its node and for tokens. Dummy values suffice.
     port.node.settings = port.node.settings._replace(keys=("", "", ""), token_key="00")
     await port.kv.access_user("web", "writer", cheap_hash("sesame"))
     return Dispatcher(port.node)
@@ -95,9 +96,9 @@ async def test_token_does_not_expire_while_its_stream_is_open(port: PortFixture)
     """Version 3.4 of the Go client does not log in again when it resumes a watch."""
     token = await log_in(await make_secured_dispatcher(port), "10.0.0.1", "sesame")
     now_s = [time.time()]
-    users = Authenticator(port.node, lambda: now_s[0])
+    authenticator = Authenticator(port.node, lambda: now_s[0])
     for _ in range(2):
-        async with users.authenticate("Watch.Watch", token, None) as (name, kv):
+        async with authenticator.authenticate("Watch.Watch", token, None) as (name, kv):
             port.clients.append(kv)
             now_s[0] += 2 * ETCD_TOKEN_TTL_S
         assert name == "web"

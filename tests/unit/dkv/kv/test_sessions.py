@@ -7,6 +7,8 @@ A sequence number below `lowest` is rejected as STALE, and one that is `SEQUENCE
 above it is rejected too. `Records` stores the serialized sessions. Cluster time is the replicated
 clock in log entries, by which leases and sessions expire. The BOOTSTRAPPED entry sets a new
 cluster's feature level, the counterpart of etcd's cluster version.
+
+In `sessions_per_name_max`, a name is a principal.
 """
 
 import pytest
@@ -299,10 +301,10 @@ def test_state_hash_covers_cached_responses() -> None:
 
 
 def test_session_ids_skip_ahead_only_in_new_term() -> None:
-    """Skipping stops a rolled-back cluster from issuing an id twice.
+    """A cluster whose disks were reverted to older copies must not issue a session id again.
 
-    A NOOP entry alone must not trigger it, because a leader appends one every second while leases
-    exist.
+    Ids therefore skip ahead at the NOOP entry that starts a term. Other NOOP entries must not have
+    this effect, because a leader appends one every second while leases exist.
     """
     replica = Replica()
     replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))

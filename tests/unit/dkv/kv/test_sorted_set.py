@@ -1,4 +1,8 @@
-"""`SortedSet`, checked against a plain sorted list."""
+"""`SortedSet`, checked against a plain sorted list.
+
+The constructor's argument is a lower bound for all values. `floor(x)` returns the greatest value
+that is at most x.
+"""
 
 import gc
 from bisect import bisect_right

@@ -7,6 +7,10 @@ rounds, with which the leader confirms its leadership for reads.
 
 `raft.tail` is the in-memory end of the log. A boot id identifies one run of a member's process. A
 heartbeat carries the follower's `match_index`, and in `min_match_index` that of the slowest member.
+
+`harness.append(*terms, prev=N)` builds an AppendEntries with entries of these terms after index N.
+`batch` is the number that the gateway gives to a group of client requests. A proposal with
+`needs_space` is rejected while disk space is low.
 """
 
 from typing import Any
@@ -419,6 +423,7 @@ def test_leader_log_does_not_count_for_its_replacement() -> None:
     """A configuration change gives n1 a new disk id. The old n1 may lead until that commits."""
     harness = RaftHarness(1)
     old_record, *others = harness.raft.config.records
+    # The new disk starts as a learner, which is to be promoted once it has caught up.
     new_record = old_record._replace(disk_id=99, is_voter=False, promote=True)
     change = ReplicatedEntry(
         term=1,
@@ -556,6 +561,7 @@ def test_forwarding_follower_is_notified_of_commit_before_others() -> None:
     commit = Commit(harness.raft.term, harness.raft.commit_index)
     assert harness.raft.commit_index == harness.raft.tail.last.index
     assert (sent_to(N2, outbox), sent_to(N3, outbox)) == ([], [commit])
+    # No client waits at n2, so n2 is notified only after a short delay.
     outbox = harness.wait(harness.raft.timing.append_delay_us)
     assert (sent_to(N2, outbox), sent_to(N3, outbox)) == ([commit], [])
     assert not sent_to(N2, harness.wait(harness.raft.timing.append_delay_us))
@@ -609,6 +615,7 @@ def test_frequent_heartbeats_do_not_flood_log_or_gateway() -> None:
     assert len([msg for msg in sent_to(Local.GATEWAY, outbox) if isinstance(msg, LeaderAlive)]) == 4
     # The only write records the commit index.
     assert len(persist_requests(outbox)) == 1
+    # This is the last entry that was sent to the state machine.
     assert harness.raft.state_machine.dispatched_index == 3
 
 

@@ -57,12 +57,17 @@ def test_leader_truncates_long_version_string() -> None:
             term=harness.raft.term, round=1, disk_pressure=0, feature_level=2, version="9" * 65
         ),
     )
-    # A release is the member's highest supported cluster version (feature level) and its version.
+    # `release` pairs the highest feature level (like etcd's cluster version) that the member
+    # supports with the version string of its software.
     assert leader.progress["n2"].status.release == (2, "9" * 64)
 
 
 def test_request_age_is_capped_by_heartbeat_history() -> None:
-    """The leader dates a forwarded request by the last heartbeat round that its sender had seen."""
+    """A forwarded request carries the number (round) of the last heartbeat that its sender saw.
+
+    The leader estimates the request's age from when it sent its heartbeats, but it remembers only
+    the most recent ones.
+    """
     harness, leader = create_leader()
     heartbeat_us = harness.raft.timing.heartbeat_us
     for _ in range(HEARTBEAT_HISTORY_LENGTH + 10):

@@ -29,6 +29,7 @@ def test_trim_index_brings_log_within_byte_limit() -> None:
 
 def test_truncated_entries_no_longer_count() -> None:
     log_size = build_log_size(10, MIB // 2)
+    # Delete the entries from index 6 on. The second argument is their total size.
     log_size.truncate(6, 5 * MIB // 2)
     assert (log_size.bytes, log_size.trim_index_for(0, 10)) == (5 * MIB // 2, 5)
 

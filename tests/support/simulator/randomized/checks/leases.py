@@ -40,7 +40,8 @@ class LeaseCheck:
         self._model = model
         self._counts = counts
         self.clients: list[Any] = []
-        # Leases whose holders have no way to know that they have lost the lease or lock.
+        # Leases that are exempt from checks of their holders, because a holder cannot notice the
+        # loss in time, for example when a node's clock runs too fast.
         self.exempt_leases: set[int] = set()
         # The last acknowledged grant or renewal of each lease, with its TTL in milliseconds.
         self._acknowledged: dict[int, tuple[CallRecord, int]] = {}
@@ -48,7 +49,7 @@ class LeaseCheck:
         self._expired_at: dict[int, float] = {}  # By lease, on the fastest clock.
         self._elected_at: dict[int, float] = {}  # By term, on the fastest clock.
         self._renewals: dict[int, _Renewal] = {}
-        # Since when there has been neither a fault nor an election.
+        # The start of the current period without faults and elections.
         self._stable_since_us: int | None = None
 
     def on_election(self, term: int) -> None:

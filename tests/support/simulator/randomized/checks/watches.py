@@ -2,6 +2,10 @@
 
 A position in the history is a version id: revision * MAX_SUB_REVISIONS plus the index of the change
 within that revision.
+
+A cursor encodes such a position. `fields` holds the arguments of a watch request: "only" selects
+puts or deletes, and "previous" is etcd's `prev_kv`. `model.snapshots[r]` has all keys as of
+revision r.
 """
 
 from collections import Counter
@@ -54,6 +58,7 @@ def check_poll(model: ModelStore, call: CallRecord, result: Any, counts: Counter
     # The client sends RESET_CURSOR to provoke this error. `result.first` is the oldest revision
     # that can still be watched.
     if isinstance(result, Compacted) and cursor != RESET_CURSOR:
+        # Previous values come from the preceding revision, so that one must still exist too.
         oldest_revision = model.compacted + fields["previous"]
         assert (after_id + 1) // MAX_SUB_REVISIONS < result.first <= oldest_revision, (
             f"unjustified Compacted error: {fields}"
