@@ -71,20 +71,23 @@ def simulate_history(seed: int, kind: str, count: int = 60) -> list[Operation]:
         client = rng.choice(list(idle_at))
         call = idle_at[client] + rng.randint(0, 8)
         effect_time = call + rng.randint(0, 30)
-        ret: int | None = effect_time + rng.randint(0, 30)
-        idle_at[client] = (ret or 0) + 1
+        return_time: int | None = effect_time + rng.randint(0, 30)
+        idle_at[client] = (return_time or 0) + 1
         if rng.random() < timeout_probability:
-            ret = None
+            return_time = None
             effect_time += rng.choice((0, 0, 200))
             # A client whose operation never returns is replaced by a new client.
             idle_at[len(idle_at) + 100] = idle_at.pop(client)
-        schedule.append((effect_time, rng.random(), number, client, call, ret))
-    for _effect_time, _tiebreaker, number, client, call, ret in sorted(schedule):
+        schedule.append((effect_time, rng.random(), number, client, call, return_time))
+    for _effect_time, _tiebreaker, number, client, call, return_time in sorted(schedule):
         request = _generate_operation(rng, store, kind, rng.choice(keys), b"v%d." % number)
-        recorded_op = request if ret is None and rng.random() < 0.4 else store.apply(request)
-        if ret is None:
+        # An operation that times out may or may not take effect. Its response is never recorded.
+        recorded_op = (
+            request if return_time is None and rng.random() < 0.4 else store.apply(request)
+        )
+        if return_time is None:
             recorded_op = request
-        history.append(recorded_op._replace(client=client, call_time=call, return_time=ret))
+        history.append(recorded_op._replace(client=client, call_time=call, return_time=return_time))
     if kind == "revisions":
         return sorted(history, key=lambda operation: operation.call_time)
     return [
@@ -165,6 +168,7 @@ def lost_write(history: list[Operation]) -> Iterator[tuple[Operation, Operation]
     for read in _filter_successful(history, "get"):
         deletes = [delete for delete in history if delete.op == "delete" and delete.key == read.key]
         for write in _filter_successful(history, "put", "append"):
+            # `is_known` is false for an operation that timed out.
             cannot_interfere = (
                 (delete.is_known and _precedes(delete, write)) or _precedes(read, delete)
                 for delete in deletes

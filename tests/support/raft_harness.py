@@ -46,7 +46,7 @@ def build_log(*terms: int) -> list[Entry]:
             index=1,
             term=0,
             kind=EntryKind.GENESIS,
-            cluster_time_ms=0,
+            cluster_time_ms=0,  # The replicated clock that expires leases.
             wall_ms=0,
             payload=b"",
         )
@@ -73,7 +73,11 @@ def build_entry(term: int, payload: bytes = b"") -> ReplicatedEntry:
 def build_recovered_state(
     *terms: int, term: int = 0, commit: int = 1, bootstrapped: bool = True
 ) -> RecoveredState:
-    """Return the state that n1 recovers from a log with these terms."""
+    """Return the state that n1 recovers from a log with these terms.
+
+    `term` is the current term, and `commit` the commit index. Unless the cluster is `bootstrapped`,
+    its members are known only by name, without disk ids.
+    """
     entries = build_log(*terms)
     initial_config = initial_configuration(name for name, _disk in MEMBERS)
     return RecoveredState(
@@ -82,7 +86,7 @@ def build_recovered_state(
         joining=False,
         term=term or max(terms, default=0),
         voted_for=0,
-        base=LogPosition(0, 0, bytes(8)),
+        base=LogPosition(0, 0, bytes(8)),  # The last compacted entry: none yet.
         term_runs=tuple((entry.index, entry.term) for entry in entries),  # Where terms begin.
         entries=tuple(entries),
         config_history=(CONFIG if bootstrapped else initial_config,),
@@ -133,7 +137,11 @@ class RaftHarness:
     def append(
         self, *terms: int, prev: int, term: int, commit: int = 0, match: int = 0
     ) -> AppendEntries:
-        """Build an AppendEntries that follows index `prev` of this node's log."""
+        """Build an AppendEntries that follows index `prev` of this node's log.
+
+        It has one entry for each of `terms`. `term`, `commit` and `match` are the leader's term,
+        its commit index, and its match index for this node.
+        """
         # `raft.tail` is the node's in-memory view of its Raft log.
         tail = self.raft.tail
         prev_entry = tail.get(prev)

@@ -15,7 +15,8 @@ from dkv.protocol.schema import Argument, RawOp
 from dkv.protocol.txn import RELATIONS, TARGETS
 
 KEYS = (b"a", b"a\0", b"a/1", b"a/2", b"b", b"b/1", b"\xff")
-# The writes that a transaction may contain.
+# The writes that a transaction may contain. Repeated names are chosen more often. "add" increments
+# a counter, and "grant", "revoke" and "renew" act on leases.
 CHANGES = ("put", "put", "add", "delete", "delete_range", "copy", "grant", "revoke", "txn")
 WRITES = (*CHANGES, "put", "txn", "txn", "renew")
 
@@ -43,6 +44,7 @@ class RandomOperations:
         rng = self.rng
         if not argument.required and rng.random() < (0.85 if depth or name == "put" else 0.5):
             return None
+        # "txn" and "read", which is a read-only transaction, have a body.
         if argument.name == "body":
             return self.maybe_corrupt(self._body(() if name == "read" else CHANGES, depth + 1), 0.1)
         if argument.name in ("token", "cursor"):
@@ -63,6 +65,7 @@ class RandomOperations:
 
     def _compare(self) -> RawOp:
         rng = self.rng
+        # As in etcd's Compare, the target is the field to compare. The relation is the operator.
         target = rng.choice([*TARGETS])
         keys = sorted(rng.sample(KEYS, rng.randint(1, 2)))
         return (

@@ -45,7 +45,7 @@ class SearchResult(NamedTuple):
         seconds: The duration of the search.
         message: The failure message.
         false_alarm: The failure that the seed causes even without the mutant, if any.
-        reason: See `Failure.reason`.
+        reason: The exception's type and the function that raised it.
     """
 
     name: str
@@ -76,6 +76,7 @@ def search(name: str, new_reason: bool = False) -> SearchResult:
             seconds = time.monotonic() - started_at
             return SearchResult(name, seed, seconds, failure.message, false_alarm, failure.reason)
         message = f"UNEXPECTED {failure.reason}: {failure.message}"
+        # The mutant's edit no longer fits the source, so other seeds would fail the same way.
         if failure.is_stale_edit:
             break
     return SearchResult(name, 0, time.monotonic() - started_at, message, None)
@@ -105,9 +106,9 @@ def control(name: str, seeds: int) -> SearchResult:
 
 def show(name: str) -> str:
     mutant = BY_NAME[name]
-    if callable(mutant.profile):
+    if callable(mutant.profile):  # A handwritten scenario, which has no script.
         return str(run_mutant(mutant, read_detections()[name].seed))
-    # Scripts cannot express applications, so print the plan instead.
+    # A script cannot run client applications, so print the seed's configuration and faults instead.
     if isinstance(mutant.profile, Focus):
         seed = read_detections()[name].seed
         return f"{mutant.profile.plan(seed)}\n\n{run_mutant(mutant, seed)}"

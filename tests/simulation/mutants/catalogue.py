@@ -6,9 +6,9 @@ state.db holds the state machine's data.
 
 A disk id is the random id of a member's data directory. A boot id identifies one run of a node.
 Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
-edits of the form (owner, function, old source, new source). A session caches responses by sequence
-number to deduplicate retries. The gateway is the actor that serves clients. A speculative read runs
-while its ReadIndex is still being confirmed.
+edits of the form (class or module, function, old source, new source). A session caches responses by
+sequence number to deduplicate retries. The gateway is the actor that serves clients. A speculative
+read runs while its ReadIndex is still being confirmed.
 """
 
 from dkv.cluster import address_book, peer_filter
@@ -127,6 +127,7 @@ CATALOGUE = (
         "applied_before_persisted",
         "The state machine applies committed entries that the local log has not persisted.",
         fault_profiles.SLOW_SYNCS,
+        # `turn.finish` runs after Raft has handled a batch of messages.
         (Edit(turn, "finish", "raft.applicable_index", "raft.commit_index"),),
     ),
     Mutant(
@@ -806,6 +807,7 @@ CATALOGUE = (
         ),
     ),
     Mutant(
+        # The bootstrap checksum is that of the log entry with the initial configuration.
         "unknown_sender_accepted",
         "Any sender that knows the bootstrap checksum is accepted as a possible new member.",
         fault_profiles.STOLEN_KEYS,
@@ -918,6 +920,7 @@ CATALOGUE = (
     ),
     # -- compaction ------------------------------------------------------------------------------
     Mutant(
+        # After a compaction, obsolete versions are purged (deleted) in the background.
         "tombstone_purged_first",
         "A tombstone is purged before the versions that it hides, so a crash resurrects them.",
         fault_profiles.COMPACTION,
@@ -959,6 +962,7 @@ CATALOGUE = (
             ),
         ),
     ),
+    # Further mutants, from one module per feature.
     *DATA_MODEL,
     *HEALTH,
     *RECREATED_CLUSTER,

@@ -1,7 +1,9 @@
 """Mutants of access control: grants, certificate revocation and lease ownership.
 
 Each mutant is a deliberate bug: a name, a description, the simulation that must detect it, and
-edits of the form (owner, function, old source, new source).
+edits of the form (class or module, function, old source, new source).
+
+A grant gives a principal access to a key prefix. A move renames all keys under a prefix.
 """
 
 from dkv.cluster.address_book import AddressBook
@@ -21,6 +23,7 @@ PERMISSIONS = (
         "inner_transaction_unchecked",
         "The permission check skips nested transactions.",
         run_workload,
+        # `parts` yields the compares and operations of a transaction.
         (Edit(TxnBody, "parts", "yield from op.parts()", "pass"),),
     ),
     Mutant(
@@ -39,7 +42,8 @@ PERMISSIONS = (
         "move_takes_a_foreign_lease",
         "A move attaches new keys to another principal's lease.",
         check_move_of_leased_key,
-        # A move authorizes each lease by checking a put with an empty value.
+        # A move authorizes each lease by checking a put with that lease and an empty value. The
+        # edit hides all leases, and so their owners, from exactly that check.
         (
             Edit(
                 State,

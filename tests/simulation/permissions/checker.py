@@ -78,6 +78,7 @@ class PermissionChecker:
         self._identities[
             Caller(identity.name, identity.role == "admin", identity.serial, identity.key)
         ] = identity
+        # "lowest" is the lowest sequence number that may be retried. It never advances here.
         header = {"session": session, "first": first, "lowest": min(first, 1), "ttl_ms": 1_500}
         request_id = world.send_as(identity, node, *ops, **header)
         applied_index = world.nodes[node].state.applied_index
@@ -87,6 +88,7 @@ class PermissionChecker:
     def finish(self) -> None:
         """Compare all stored versions with the model, which covers writes with lost responses."""
         for version_id, version in self._world.all_versions.items():
+            # A version id combines a revision and the position of the change within it.
             changes = self.model.changes[version_id // MAX_SUB_REVISIONS]
             assert changes[version_id % MAX_SUB_REVISIONS] == version.to_item(), (
                 f"{version} is not in {changes}"
@@ -146,7 +148,8 @@ class PermissionChecker:
             if outcome.code in _UNAVAILABLE_CODES:
                 continue
             if (op[0], outcome.code) == ("renew", "certificate_needed"):
-                # Renewals bypass the queue, so they may overtake the client's certificate.
+                # Lease renewals bypass the node's request queue, so they may overtake the earlier
+                # request in which the client presents its certificate.
                 continue
             if not all(map(identity.has_role_for, message.ops)):
                 is_valid = outcome.code == "denied"
@@ -205,6 +208,7 @@ class PermissionChecker:
         # The gateway may reject an invalid put before checking permissions.
         if op[0] == "put" and outcome.code == "invalid":
             fields = named_arguments(op)
+            # A put is invalid if it both keeps and sets the lease, or the value.
             return any(fields[f"keep_{field}"] and fields[field] for field in ("lease", "value"))
         executions = [
             execution
@@ -243,8 +247,9 @@ class PermissionChecker:
     ) -> bool:
         """Return whether an outcome is consistent with the model's result for a write."""
         if isinstance(result, RejectedError):
-            # A move of a key with another principal's lease may be denied before the conflict is
-            # found.
+            # CONFLICT means that two operations of a transaction conflict, and dkv may find another
+            # error first. That can be a denial only for a move (a form of "copy"), whose keys may
+            # have another principal's lease.
             if result.code == CONFLICT:
                 return not outcome.ok and (outcome.code != "denied" or b"copy" in op[1])
             return result.code == outcome.code
@@ -257,7 +262,7 @@ class PermissionChecker:
             return outcome.ok
         reads = [*_executed_reads(op, result)]
         may_read = any(
-            all(moment.rules.allows(identity, read) for read in reads) for moment in later_states
+            all(state.rules.allows(identity, read) for read in reads) for state in later_states
         )
         return outcome.ok and results_match(result, outcome.result) and may_read
 

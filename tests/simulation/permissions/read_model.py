@@ -2,6 +2,8 @@
 
 The operation "read" is a read-only transaction, "space" reports disk usage by key prefix, and
 "access" lists the access rules.
+
+`model.snapshots` holds all keys as of each revision. A `token` continues a paginated read.
 """
 
 from collections import Counter
@@ -27,7 +29,10 @@ _MAX_LISTED_KEYS = 4  # When all leases are listed, each shows at most this many
 
 
 class ModelState(NamedTuple):
-    """The model's state after a log entry. `ttls` maps each lease id to its TTL."""
+    """The model's state after a log entry. `ttls` maps each lease id to its TTL.
+
+    `compacted` is the compacted revision. `rules` has the grants, revocations and lease owners.
+    """
 
     entry_index: int
     revision: int
@@ -107,8 +112,11 @@ class ReadModel:
             for version_id, item in items_by_id.items()
             if item.revision > state.compacted and version_id < end_id
         ]
-        base = self._model.snapshots[state.compacted].get(key)
-        versions = [*reversed(retained_items), *([base] if base else [])]
+        item_at_compaction = self._model.snapshots[state.compacted].get(key)
+        versions = [
+            *reversed(retained_items),
+            *([item_at_compaction] if item_at_compaction else []),
+        ]
         if not actual:
             return False
         actual_versions, _token = actual
@@ -119,8 +127,8 @@ class ReadModel:
         counts: Counter[bytes] = Counter()
         for key in self._keys:
             if key.startswith(prefix):
-                level, slash, _rest = key.removeprefix(prefix).partition(b"/")
-                counts[prefix + (level + slash if slash else b"")] += 1
+                segment, slash, _rest = key.removeprefix(prefix).partition(b"/")
+                counts[prefix + (segment + slash if slash else b"")] += 1
         actual_rows, _token = actual or ((), b"")
         rows = {name: count for name, count, *_bytes in actual_rows}
         return Counter(rows) == counts and all(name.startswith(prefix) for name in rows)
@@ -163,6 +171,7 @@ class ReadModel:
         ]
         revocations = [(name, serial, key) for name, serial, _until, key, *_ in actual["revoked"]]
         return (
+            # "required" is whether principals without grants are denied all keys.
             actual["required"] == rules.required
             and grants
             == {name: rows for name, rows in rules.grants.items() if name in visible_names}

@@ -5,6 +5,9 @@ that the current cluster has inherited or written. Each run restores the same ba
 of a restored cluster, and an older backup after a newer one.
 
 `world` is the simulated cluster.
+
+A restored cluster jumps to a revision above any that the old cluster can have reached. The
+revisions that were written after the backup are lost.
 """
 
 from random import Random
@@ -26,9 +29,13 @@ class Backup(NamedTuple):
 
 
 def restore_cluster(world: World, data: bytes, salt: bytes = SALT) -> int:
-    """Replace the cluster with a restored cluster, and return its initial revision."""
+    """Replace the cluster with a restored cluster, and return its initial revision.
+
+    `salt` is mixed into the new cluster's id, so that the id differs from the original.
+    """
     for name in world.names:
         restore_node(world, name, data, salt)
+    # Make the simulator's invariant checks forget the old cluster.
     world.reset_history()
     world.serve()
     revisions = {world.get(name, b"k").revision for name in world.names}
@@ -58,7 +65,10 @@ def check_refused(world: World, node: str, lost_revision: int) -> None:
 
 
 def watched_revisions(world: World, node: str, start: int, previous: bool = False) -> list[int]:
-    """Return the revisions of the first events of a watch, which must be accepted."""
+    """Return the revisions of the first events of a watch, which must be accepted.
+
+    `previous` corresponds to etcd's `prev_kv`.
+    """
     outcome = world.wait_for_outcome(poll(world, node, revision=start, previous=previous))
     assert outcome.ok, f"a watch from revision {start} is refused: {outcome.error}"
     return [event.revision for event in parse_watch(outcome).events]
@@ -67,6 +77,7 @@ def watched_revisions(world: World, node: str, start: int, previous: bool = Fals
 def check_lost_revisions(seed: int) -> None:
     """Restore a series of backups, and check every revision seen so far after each restore."""
     rng = Random(f"lost revisions {seed}")
+    # `traced=False` saves time by not hashing every message.
     world = World(seed, ("n1", "n2", "n3") if seed % 2 else ("n1",), traced=False)
     world.serve()
     history = write(world, rng.randrange(3))

@@ -3,6 +3,8 @@
 `world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
 its `peer_filter` returns False. Messages to a node's actors (its internal components) are dropped
 if `message_filter` returns False.
+
+The mutation tests also call the scenario functions that take a seed.
 """
 
 import pytest
@@ -35,6 +37,7 @@ LOCAL_REQUESTS = (
     (EVE, "watch", {"revision": 1}),
     (EVE, "tail", {"after": 1}),  # Lists recent log entries.
     (EVE, "member_list", {}),
+    # "access" lists the access rules.
     (ETCD_SERVER, "access", {"serializable": True}),
     (JOINING_NODE, "introduce", {}),  # Reads the settings that a new node needs.
 )
@@ -150,6 +153,7 @@ def test_sole_survivor_serves_after_applying_its_log() -> None:
     world.wait(SECOND)
     for name in world.names:
         world.crash(name)
+    # Keep the follower from applying entries.
     world.pause_apply()
     world.start(world.follower)
     world.wait(4 * SECOND)
@@ -161,6 +165,7 @@ def test_sole_survivor_serves_after_applying_its_log() -> None:
 def new_member_ignores_former_members(seed: int, *, is_replaced: bool = True) -> None:
     """Send forged messages from a removed member to a new member that is replaying the log."""
     world = World(seed)
+    # `serve` starts the nodes, and returns the name of the leader.
     leader = world.serve()
     send_entries_singly(world)
     former = next(name for name in world.names if name != leader)

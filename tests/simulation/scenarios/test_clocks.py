@@ -13,6 +13,7 @@ TEN_YEARS_MS = 10 * 365 * 86_400_000
 
 def test_wall_clock_jump_affects_only_key_timestamps() -> None:
     world = World(seed=1, limits=ClusterLimits(session_ttl_ms=10_000))
+    # `serve` starts the nodes, and returns the name of the leader.
     leader = world.serve()
     session = world.open_session(leader)
     start_us = world.now_us

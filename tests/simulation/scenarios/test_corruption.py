@@ -28,6 +28,7 @@ def start_with_data(seed: int) -> tuple[World, str, str]:
     session = world.open_session(leader)
     for number in range(12):
         # The session header numbers the write, so that the cluster can deduplicate retries.
+        # `lowest` is the lowest sequence number that the client may still retry.
         header = session_header(session, sequence=number + 1, lowest=number + 1)
         assert world.put(leader, b"%d" % (number % 5), b"of %d" % number, **header).ok
     world.run(5 * SECOND)  # Wait for the commit to state.db, even if fsync is slow.
@@ -42,6 +43,7 @@ def read_all(world: World, name: str, *, serializable: bool) -> None:
         world.run(SECOND // 10)
         reply = world.get_outcome(request)
         if reply is not None and reply.ok:
+            # The last of the 12 writes in `start_with_data` that went to this key.
             number = key + 5 * ((11 - key) // 5)
             assert (reply.item and reply.item.value) == b"of %d" % number
     for options in ({}, {"keys_only": True}):

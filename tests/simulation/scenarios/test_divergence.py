@@ -18,6 +18,7 @@ from dkv.protocol.validation import Validator
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World, accept_all
 
+# Compare the state hashes every 16 log entries.
 LIMITS = ClusterLimits(state_hash_entries=16)
 
 
@@ -29,6 +30,7 @@ def write(world: World, endpoint: str, count: int) -> None:
 @pytest.mark.parametrize("victim", ["a follower", "the leader"])
 def test_diverged_replica_exits_and_others_continue(victim: str) -> None:
     world = World(seed=1, limits=LIMITS)
+    # `serve` starts the nodes, and returns the name of the leader.
     leader = world.serve()
     name = (
         leader if victim == "the leader" else next(name for name in world.names if name != leader)
@@ -40,6 +42,7 @@ def test_diverged_replica_exits_and_others_continue(victim: str) -> None:
     state = world.nodes[name].state
     # With a lower limit, this replica rejects values that the others accept.
     lower_limits = LIMITS._replace(value_bytes_max=10)
+    # The feature level, dkv's equivalent of etcd's cluster version, stays the same.
     state.validator = Validator(lower_limits, state.feature_level)
     for number in range(40):
         world.submit(others[0], "put", key=b"%d" % number, value=b"a twenty-byte value.")
@@ -156,6 +159,7 @@ def test_replicas_are_still_compared_after_billions_of_writes() -> None:
     world.run(SECOND)
     world.invariants.tampered_nodes.update(world.names)
     for node in world.nodes.values():
+        # The hash is a running sum, so it takes that many writes to become this large.
         node.state.state_hash += 2**63
     corrupt_state_hash(world, "n1", "n2")
     assert get_diverged_members(world) == ["n1", "n2", "n3"]

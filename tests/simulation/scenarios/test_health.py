@@ -26,6 +26,7 @@ from tests.support.simulator.world import World
 def test_only_running_members_are_reported_alive(leader_dies: str, age_ms: int) -> None:
     """A follower crashes `age_ms` before the check. A new leader initially assumes it is alive."""
     world = World(seed=age_ms, names=("n1", "n2", "n3", "n4", "n5"))
+    # `serve` starts the nodes, and returns the name of the leader.
     leader = world.serve()
     endpoint, follower = Random(age_ms).sample(sorted(set(world.names) - {leader}), 2)
     world.crash(follower)
@@ -76,8 +77,10 @@ def inject_fault(world: World, name: str, fault: str) -> None:
     The member does not report a hung log itself, which matches the behaviour of dkv 0.4.
     """
     if fault == "hung state":
+        # Tell Raft that writes to state.db hang. `StallChanged("")` reports the recovery.
         world.deliver(name, Local.CONSENSUS, StallChanged(STATE))
     elif fault == "hung log":
+        # The log's next fsync takes this long.
         world.nodes[name].stall_us = 1_000 * SECOND
     else:
         world.nodes[name].disk.pressure = (
@@ -101,6 +104,7 @@ def no_check_relies_on_an_unhealthy_voter(seed: int, fault: str = "low disk") ->
     leader = world.serve()
     unhealthy, other = sorted(set(world.names) - {leader})
     inject_fault(world, unhealthy, fault)
+    # Append an entry, so that a hung log falls behind.
     world.open_session(leader)
     world.run(200 * MS)
     member_list = fetch_member_list(world, leader)
@@ -159,6 +163,7 @@ def test_cluster_with_low_disks_can_migrate_to_new_member() -> None:
 
 
 def test_dkvctl_checks_quorum_for_older_leader() -> None:
+    """The leader runs an older release, whose own quorum check ignores disk space."""
     # A "space_level" of 1 means that the member is low on disk space.
     members = [
         {"name": name, "role": "voter", "alive": True, "space_level": int(name == "n3")}

@@ -102,6 +102,7 @@ def voters(names: list[str]) -> dict[str, str]:
 @pytest.mark.parametrize("size", [5, MAX_MEMBERS])
 def test_all_new_members_are_invited_before_any_starts(size: int) -> None:
     harness = MemberSetHarness(1, 3)
+    # `serve` starts the nodes, and returns the name of the leader.
     harness.world.serve()
     harness.starts_nodes = False
     harness.reconciler(node_names(size), wait_for_voters=False).reconcile()

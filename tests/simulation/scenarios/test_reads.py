@@ -4,6 +4,8 @@ CheckQuorum would hide most bugs here, so isolated leaders do not step down for 
 
 `world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
 its `peer_filter` returns False.
+
+A read is relayed if a follower or learner receives it, and asks the leader for the read index.
 """
 
 from collections.abc import Callable
@@ -43,9 +45,11 @@ def assert_not_stale(world: World, request: int) -> None:
 @pytest.mark.parametrize("seed", seeds(4))
 def test_deposed_leader_does_not_serve_reads(seed: int) -> None:
     world = World(seed, timing=SLOW_STEP_DOWN)
+    # `serve` starts the nodes, and returns the name of the leader.
     old_leader = world.serve()
     assert world.put(old_leader, b"k", b"old").ok
     depose_leader(world, old_leader)
+    # "ttl_ms" is the timeout of the request.
     request_id = world.submit(old_leader, "get", {"ttl_ms": 60_000}, key=b"k")
     world.run(5 * SECOND)
     assert world.get_outcome(request_id) is None
@@ -144,6 +148,7 @@ def read_under_a_new_leader(seed: int, *, is_relayed: bool) -> None:
     assert world.put(old_leader, b"k", b"old").ok
     world.run(SECOND)
     old_commit_index = world.nodes[old_leader].raft.commit_index
+    # Hold back the two messages that would tell the followers the new commit index.
     world.peer_filter = lambda _sender, _receiver, msg: not isinstance(msg, Commit | Heartbeat)
     assert world.put(old_leader, b"k", b"new").ok
     world.crash(old_leader)
@@ -220,6 +225,7 @@ def read_of_a_later_term(seed: int) -> None:
         _envelope, messages = decode_frame(frame)
         held_messages.extend(messages)
     (read_index,) = [msg for msg in held_messages if type(msg) is ReadIndex]
+    # Build the header of a frame from the reader to the old leader.
     envelope = world.nodes[reader].actors.consensus._peer_filter.make_envelope(
         Peer(old_leader, 0, 0)
     )  # type: ignore[union-attr]
@@ -275,6 +281,7 @@ def test_serializable_read_reports_time_since_leader_contact() -> None:
     assert reply.item.value == b"v"
     assert 2_500 <= (reply.lag_ms or 0) <= 3_500
     rejection = world.call(follower, "get", {"ttl_ms": 500}, key=b"k")
+    # `applied` states whether the request took effect.
     assert (rejection.code, rejection.applied) == ("no_leader", "no")
 
 
@@ -285,6 +292,7 @@ def test_uncommitted_write_is_invisible_and_may_still_be_committed(seed: int) ->
     leader = world.serve()
     revision = world.put(leader, b"k", b"1").result
     followers = [world.nodes[name] for name in world.names if name != leader]
+    # `sync_us` is the range from which the duration of each fsync is drawn.
     normal_sync_us = followers[0].sync_us
     for node in followers:
         node.sync_us = (6 * SECOND, 6 * SECOND)

@@ -67,6 +67,7 @@ class ReadWorkload(RandomOperations):
     """Sends random operations to a cluster, all through the node `reader`."""
 
     def __init__(self, seed: int) -> None:
+        # Compare state hashes every 16 entries. `traced=False` skips hashing the messages.
         self.world = World(seed, limits=ClusterLimits(state_hash_entries=16), traced=False)
         self.world.serve()
         rng = Random(seed)
@@ -78,9 +79,11 @@ class ReadWorkload(RandomOperations):
         """Send reads of every kind. Some still wait or run while the next entries are applied."""
         rng = self.rng
         lease = self.rng.randint(1, 3)
-        # `leases` and `space` paginate only with a lot of data, so construct their tokens here.
+        # `leases` and `space` (disk usage by prefix) paginate only with a lot of data, so construct
+        # their page tokens here.
         state = self.world.nodes[self.reader].state
-        # Every token includes the random nonce that identifies this cluster.
+        # Every token includes the random nonce that identifies this incarnation of the cluster,
+        # which began with a bootstrap or a restore.
         nonce = state.incarnation.nonce
         version_id = rng.randint(0, state.last_id)
         self.tokens["leases"].append(rng.choice(KEYS) + nonce)
@@ -132,7 +135,8 @@ class ReadWorkload(RandomOperations):
         )
         contents = []
         for state in states:
-            # This serializes dirty records, which a commit may already have done on some replicas.
+            # Records (sessions, leases and access rules) are serialized lazily, for example at a
+            # commit. Computing their checksum forces this, so that commit timing does not matter.
             state.records.checksum()
             contents.append(to_comparable(state) | {"versions": state.store.scan(0)})
         differing = {
@@ -146,6 +150,7 @@ def read_at_one_replica(seed: int) -> set[str]:
     workload = ReadWorkload(seed)
     for number in range(ROUNDS):
         if number % 2:
+            # Compact all but the last five revisions.
             assert execute_op(workload.world, workload.reader, ("compact", None, 5)).ok
         for _ in range(STEPS):
             workload.step()
@@ -155,7 +160,7 @@ def read_at_one_replica(seed: int) -> set[str]:
 
 @pytest.mark.parametrize("seed", seeds(2))
 def test_reads_change_nothing(seed: int) -> None:
-    # The `present` operation needs a real certificate, and never reaches the state machine.
+    # `present` authenticates a client. It needs a real certificate, and never reads the state.
     expected = {*READS, *[f"{name} continued" for name in PAGINATED_READS]}
     assert expected - read_at_one_replica(seed) <= {"present"}
 

@@ -5,6 +5,10 @@ log entries. The gateway is the actor that serves clients.
 
 `world` is a simulated cluster that runs in virtual time. Messages to a node's actors (its internal
 components) are dropped if `message_filter` returns False.
+
+A fake certificate has the form "name:role:serial", and doubles as the key of its connection.
+`world.pause_apply` keeps `world.follower` from applying entries. An outcome's `applied` states
+whether the request took effect.
 """
 
 from typing import Any
@@ -26,6 +30,7 @@ ADMIN_REQUESTS = {
     "member_add": {"name": "n4"},
     "member_remove": {"name": "n1"},
     "leader_transfer": {},
+    # "disk" is the id of the joining node's data directory.
     "join": {"name": "n4", "disk": 1},
 }
 
@@ -42,6 +47,7 @@ def test_revoked_certificate_is_denied_for_every_operation() -> None:
     )  # A key that was not connected.
     assert is_revoked(world.call_as("eve:admin:0", world.initial_leader, "status"))
     gateway = world.nodes[world.initial_leader].actors.gateway
+    # Neither key counts as authenticated any more.
     assert (gateway.find_key_holder(EVE), gateway.find_key_holder("eve:admin:0")) == (None, None)
     assert world.authenticate("eve:admin:2", world.initial_leader).ok
     assert world.call_as(WEB, world.initial_leader, "status").ok
@@ -55,6 +61,7 @@ def test_pending_requests_are_denied_before_connections_close() -> None:
     world.revoke("eve")
     assert is_revoked(world.wait_for_outcome(tail, 200 * MS))
     assert is_revoked(world.wait_for_outcome(poll, 200 * MS))
+    # Connections stay open for REVOKED_GRACE_US, so that the denials can reach the client.
     denied_us = world.now_us
     world.run_until(lambda: len(world.disconnects) == 3, SECOND)
     assert sorted((disconnect.node, disconnect.keys) for disconnect in world.disconnects) == [
@@ -97,6 +104,7 @@ def test_admin_request_is_authorized_again_after_waiting_for_leader() -> None:
     world = SecuredWorld()
 
     def reject_once(node: str, _actor: Local, msg: Any) -> bool:
+        # The gateway forwards an admin request in an `AdminCall`.
         if type(msg) is not AdminCall:
             return True
         world.pause_apply()

@@ -5,6 +5,10 @@ compares the states of all nodes after every entry.
 
 The feature level is dkv's equivalent of etcd's cluster version. `world` is a simulated cluster that
 runs in virtual time.
+
+The operation `put_new` sets a key only if it is absent, and the new last argument of `delete`
+deletes a key only if its revision is lower. `world.reinstall` restarts a node with another release,
+by default the next one.
 """
 
 from random import Random
@@ -57,6 +61,8 @@ class NewFeatureClient:
             self._sequence += 4
             first = self._sequence
             ops = ("put", b"old", b"v"), PUT_NEW, DELETE_BEFORE, ("delete", b"new")
+            # The session numbers these writes from `first` on, to deduplicate retries. `lowest` is
+            # the lowest number that the client may still retry.
             request_id = world.send(node, *ops, session=self._session, first=first, lowest=first)
             world.on_outcomes(request_id, 4, self._on_session_response)
         world.after(self._rng.randint(5, 50) * MS, self._send_next)
@@ -93,6 +99,7 @@ class NewFeatureClient:
 @pytest.mark.parametrize("seed", seeds(10))
 def test_new_features_are_rejected_until_last_node_is_upgraded(seed: int) -> None:
     """Nodes are upgraded one by one under load, with random crashes, restarts and downgrades."""
+    # The replicas compare their state hashes every 64 entries.
     world = World(seed, limits=ClusterLimits(state_hash_entries=64))
     rng = Random(seed)
     world.serve()

@@ -22,9 +22,11 @@ from tests.support.simulator.world import World
 def test_result_from_before_restart_is_not_matched_to_new_request() -> None:
     """A batch from before the restart is applied while the node waits for its new first batch.
 
-    Both have the same node name and batch number. Only the boot id, new at each start, differs.
+    A node forwards writes in numbered batches, and the numbers begin again after a restart. The two
+    batches therefore differ only in the boot id, a random number that is new at each start.
     """
     world = World(seed=1)
+    # `serve` starts the nodes, and returns the name of the leader.
     leader = world.serve()
     origin = next(name for name in world.names if name != leader)
     world.run(SECOND)  # Let the node persist that the cluster is bootstrapped.
@@ -40,6 +42,7 @@ def test_result_from_before_restart_is_not_matched_to_new_request() -> None:
     # `raft.tail` is the node's in-memory view of its Raft log.
     assert world.nodes[leader].raft.tail.last.index == world.nodes[leader].raft.commit_index + 2
     world.release_held_frames()
+    # The result of a put is its revision.
     assert world.wait_for_outcome(second).result == 2
     world.run(SECOND)
     assert world.get_outcome(first) is None
@@ -114,6 +117,7 @@ def test_proposal_stuck_in_paused_leader_has_unknown_outcome() -> None:
     origin = next(name for name in world.names if name != leader)
     world.run(SECOND)
     world.pause(leader)
+    # "ttl_ms" is the timeout of the request.
     request_id = world.submit(origin, "put", {"ttl_ms": 100}, key=b"k", value=b"v")
     world.run(200 * MS)
     assert world.wait_for_outcome(request_id, 0).code == "timeout"
@@ -209,6 +213,7 @@ def test_every_sequence_is_executed_once_under_loss_and_duplication(seed: int) -
     world.serve()
     world.loss = 0.10
     world.duplication = 0.30
+    # These clients increment counters, which reveals lost and repeated writes.
     clients = [LoadClient(world, number) for number in range(5)]
     for client in clients:
         client.start()

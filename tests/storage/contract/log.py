@@ -31,6 +31,7 @@ from tests.storage.contract.steps import Step, assert_same, capture_result
 from tests.support.stores import MemoryLogStore, MemoryWatermarkStore, SimDisk
 
 GENESIS = genesis(ClusterSeed(b"", "contract", ("n1",)), ClusterLimits())
+# Throughout this file, 7 is the id of the node's data directory. Votes refer to such ids.
 HARD_STATE = HardState(DIRECTORY_FORMAT, "n1", 7, False, GENESIS.payload, GENESIS.checksum)
 _MAX_INDEX = 2**62
 _PAYLOAD_SIZES = (0, 20, 20, 300, 300, 5_000)
@@ -44,6 +45,7 @@ def _commit(log_store: Any) -> None:
 class LogPair:
     """A `steps.StorePair` of log stores. Each step NAME is implemented by the method `_NAME`."""
 
+    # The relative frequency of each step.
     weights = {
         "append": 24,
         "truncate": 8,
@@ -82,6 +84,7 @@ class LogPair:
         )
 
     def release(self) -> None:
+        # Close the files without the steps of a clean shutdown.
         self.real._db.close(orderly=False)
         self.watermark_stores[1].close()
 
@@ -127,7 +130,7 @@ class LogPair:
                     index=last.index + 1,
                     term=rng.randint(0, 2**40),
                     kind=kind,
-                    cluster_time_ms=rng.randint(0, 2**50),
+                    cluster_time_ms=rng.randint(0, 2**50),  # The clock that expires leases.
                     wall_ms=6,
                     payload=payload,
                 )
@@ -140,6 +143,7 @@ class LogPair:
         new_entries = self._random_entries(
             rng, entry_position(entries[-1]) if entries else self.hard_state.base
         )
+        # The first argument of `replace` is the index to truncate from, or 0 to only append.
         self.compare("append", lambda log_store: log_store.replace(0, new_entries))
 
     def _truncate(self, rng: Random) -> None:

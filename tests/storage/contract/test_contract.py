@@ -8,6 +8,9 @@ minimal sequence of steps and the seed that reproduces it:
 
 The watermark file records the log's commit index, term and vote separately, so that a node can
 detect a log that has lost data.
+
+The log store holds the Raft log, and the state store the versions of all keys. A pair runs each
+step on both implementations, and its `weights` are the relative frequencies of the steps.
 """
 
 from functools import partial
@@ -74,6 +77,7 @@ class _DurableTrimLogStore(MemoryLogStore):
 
     def trim(self, through: int) -> None:
         super().trim(through)
+        # A simulated crash reverts the changes that are in this undo log.
         self.disk.undo.clear()
 
 
@@ -114,6 +118,7 @@ class _NoPartialDropStateStore(SqliteStateStore):
 
     def drop(self, ids: list[int]) -> tuple[int, int]:
         result = super().drop(ids)
+        # `_new.chunks` holds the pending row updates, keyed by the id of the first version.
         for first in [first for first, remaining in self._new.chunks.items() if remaining]:
             del self._new.chunks[first]
         return result

@@ -40,14 +40,17 @@ SECOND_ENTRY = create_entry(
     wall_ms=0,
     payload=b"",
 )
+# Throughout this file, 7 is the id of the node's data directory.
 HARD_STATE = HardState(DIRECTORY_FORMAT, "n1", 7, False, GENESIS.payload, GENESIS.checksum)
 INITIAL_WATERMARK = Watermark(1, 0, GENESIS.checksum, 0, 0)
+# A version of the key "k", written at revision 1 and sub-revision 0.
 VERSION = Version(id_at(1, 0), b"k", b"v", 1, 1, 0, "anna", 5, 6)
 
 
 def create_disk() -> SimDisk:
     disk = SimDisk()
     watermark_store = MemoryWatermarkStore(disk)
+    # Writes alternate between the two slots of the file. Fill both.
     watermark_store.write(INITIAL_WATERMARK)
     watermark_store.write(INITIAL_WATERMARK)
     MemoryLogStore(disk).create(HARD_STATE, (GENESIS,))
@@ -60,6 +63,7 @@ def persist_entry(disk: SimDisk) -> None:
     log_store = MemoryLogStore(disk)
     watermark_store = MemoryWatermarkStore(disk)
     assert watermark_store.read() == INITIAL_WATERMARK
+    # The first argument is the index to truncate from, or 0 to only append.
     log_store.replace(0, (SECOND_ENTRY,))
     log_store.set_hard_state(HARD_STATE._replace(term=1))
     log_store.commit()
@@ -116,6 +120,7 @@ def test_state_commit_is_atomic() -> None:
         state_store = MemoryStateStore(disk, 7, schedule_commit=completions.append)
         state_store.add(VERSION)
         state_store.commit(Meta(7, applied_index=5), [(3, b"session")], [])
+        # Commits run in the background. `poll_commit` returns whether the last one has finished.
         assert not state_store.poll_commit()
         state_store.add(replace(VERSION, id=id_at(2, 0)))
         disk.lose_unsynced(Random(seed))

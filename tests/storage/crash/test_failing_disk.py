@@ -3,6 +3,9 @@
 The watermark file records the log's commit index, term and vote separately, so that a node can
 detect a log that has lost data. The workload records its progress, such as acknowledgements, as
 "marks" in a file of that name.
+
+The recorder is a preloaded C library that traces the workload's writes and syncs, and can make the
+nth call fail.
 """
 
 from pathlib import Path
@@ -44,6 +47,7 @@ def recorder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def baseline_events(recorder: Path, tmp_path_factory: pytest.TempPathFactory) -> list[Event]:
     """Record the same run without a failure, to know when each file is written and synced."""
     recording = Recording(recorder, tmp_path_factory.mktemp("baseline").resolve(), SEED)
+    # In this mode each commit is awaited, so the order of system calls is reproducible.
     assert recording.run("sequential")
     return recording.events()
 
@@ -81,5 +85,6 @@ def test_node_exits_after_disk_failure_without_further_acknowledgements(
         replay_event(event, disk, history)
     assert marks_after_failure[-1:] == [FatalErrorRaised]
     assert not {PersistCompleted, StateDurable} & set(marks_after_failure), marks_after_failure
+    # Whether all unsynced writes are lost or kept, recovery must find no problem.
     for crash_mode in ("lost", "kept"):
         assert not check_crash_image(tmp_path / "image", disk, history, crash_mode, Random(SEED))

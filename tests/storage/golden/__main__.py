@@ -1,6 +1,9 @@
 """`python -m tests.storage.golden`: record the golden files of the current release.
 
 Run this once when cutting a release. Existing files are never overwritten.
+
+Golden files are samples of the disk and wire formats, which every later release must be able to
+read.
 """
 
 import json

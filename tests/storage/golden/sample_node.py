@@ -3,6 +3,8 @@
 The JSON keys are fixed by the recorded files: "answer" is a response, "earlier" a read at the
 compacted revision, "disk" the id of the data directory, and "formed" the log positions of the
 bootstrap.
+
+Golden files are recorded once per release, and every later release must be able to read them.
 """
 
 import tarfile
@@ -117,6 +119,7 @@ def _write_access_rules(cluster: Cluster) -> dict[str, Any]:
         ("access_remove", "former"),
         ("access_revoke", "thief", 7, 2**45, b"t" * 32),
         ("access_user", "pg", "writer", "hash"),
+        # Deny all keys to principals that have no grants.
         ("access_require", True),
     )
     with connect(cluster) as connection:
@@ -146,6 +149,7 @@ def read_leases(cluster: Cluster) -> dict[int, list[bytes]]:
         rows = expect_ok(connection.request("leases"))[0]
     keys_by_lease = {}
     for lease_id, ttl_ms, _remaining_ms, owner, _key_count, keys, *_ in rows:
+        # On a node without certificates, every client is named "insecure".
         assert (ttl_ms, owner) == (LEASE_TTL_MS, "insecure")
         keys_by_lease[lease_id] = keys
     return keys_by_lease
@@ -200,6 +204,7 @@ def inspect_directory(directory: Path) -> dict[str, Any]:
             assert hard_state is not None
             meta = data_directory.state_store(hard_state.disk_id).meta()
             recovered = start_checks.verify(log_store, watermark_store, meta)
+    # `recovered.start` is the state with which Raft would start.
     config = recovered.start.config_history[-1]
     return {
         "name": hard_state.name,

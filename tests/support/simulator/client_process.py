@@ -8,6 +8,9 @@ Example:
         lock = anna.kv.lock("job")
         token = anna.run(lock.acquire())  # Runs the simulation until the call returns.
         anna.loop.suspend(30 * SECOND)
+
+`world` is the simulated cluster, and an endpoint is the index of one of its nodes. `Engine` is the
+client's I/O layer. Its `RetryEngine` chooses nodes and retries requests, without doing any I/O.
 """
 
 import asyncio
@@ -57,7 +60,7 @@ class SimulatedEngine:
         self.on_activity: Any = None  # Notifies the client that there may be requests to flush.
         # The incarnation (restart counter) of each endpoint's node, or 0 while disconnected.
         self._incarnations: dict[int, int] = {}
-        self._broken: set[int] = set()
+        self._broken: set[int] = set()  # The endpoints whose connections have lost a frame.
         # The arrival time of the latest frame, by endpoint and direction.
         self._arrivals: dict[tuple[int, bool], int] = {}
         world.at(0, self._update_connections)
@@ -152,6 +155,7 @@ class SimulatedEngine:
             if endpoint not in self.retries.nodes.endpoints:
                 self.retries.add_endpoint(name)
             node = self._world.nodes[name]
+            # A node's `actors` are None while the node is down.
             incarnation = node.incarnation if node.actors else 0
             old_incarnation = self._incarnations.get(endpoint, 0)
             if incarnation != old_incarnation or (
@@ -200,7 +204,7 @@ class ClientProcess:
         self.engine = SimulatedEngine(world, self.loop, name, certificate)
         self.kv: Any = client_class._from_engine(self.engine)  # type: ignore[arg-type]
         self.kv.timeout = 5.0
-        self.kv.consistency = CONSISTENCY_LEVELS[0]
+        self.kv.consistency = CONSISTENCY_LEVELS[0]  # Linearizable.
         self.kv._rng = Random(f"leases {world.seed} {name}")
         self.kv._clock = lambda: world.now_us * clock_rate / SECOND
         self.engine.on_activity = self.kv._flush_soon

@@ -18,6 +18,8 @@ A message may carry an older term than its sender's disk, which is equivalent to
 The disks of `tampered_nodes` are exempt from the checks, but their messages are not.
 
 A disk id is the random id of a member's data directory. A boot id identifies one run of a node.
+
+A session numbers a client's writes, so that the cluster can deduplicate retries.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -92,7 +94,7 @@ class Invariants:
         """Reset a node's monotonicity checks after a test has restored an older, valid disk."""
         self._maximums = {key: v for key, v in self._maximums.items() if key[0] != name}
 
-    # -- after a turn ----------------------------------------------------------------------------
+    # -- after an actor (a component of a node) has run ----------------------------------------
     def after_turn(self, node: Any, address: Local) -> None:
         """Check a node after one of its actors has handled a batch of messages."""
         name = node.name
@@ -135,9 +137,13 @@ class Invariants:
         self._check_leader_completeness(node, index)
 
     def _check_leader_completeness(self, leader: Any, index: int) -> None:
-        """Check the leader's log up to `index`. Checksums are chained, so one is enough."""
+        """Check the leader's log up to `index`.
+
+        An entry's checksum also covers all earlier entries, so only the last must be compared.
+        """
         # `raft.tail` is the node's in-memory view of its Raft log.
         tail = leader.raft.tail
+        # Entries up to `base` have been compacted away.
         if index <= tail.base.index:
             return
         term = leader.raft.term
@@ -235,6 +241,7 @@ class Invariants:
 
     def _check_requests(self, entry: Entry) -> None:
         for request in read_batch(entry.payload).requests:
+            # ATTACKER is the author of the requests in forged peer messages.
             self._require(request.author != ATTACKER, "an attacker's request was committed")
             dedup_key = request.session, request.first_sequence
             if request.session:
@@ -295,6 +302,7 @@ class Invariants:
         self._require(previous == candidate, name, "votes twice in term", term, previous, candidate)
         if name in self.tampered_nodes:
             return
+        # The term and vote are stored twice: in the log, and in a file that detects log loss.
         for file, (durable_term, vote) in node.disk.durable_votes().items():
             is_durable = durable_term > term or (durable_term, vote) == (term, candidate)
             self._require(

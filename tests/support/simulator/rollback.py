@@ -5,6 +5,8 @@ its watermark file the highest index that each other disk has acknowledged. Dete
 if the rolled-back node cannot form a majority without a member that has recorded a lost index.
 
 A disk id is the random id of a member's data directory. `world` is the simulated cluster.
+
+An image is an earlier copy of a disk. `tampered_nodes` have had their disks damaged by a test.
 """
 
 from typing import Any
@@ -50,7 +52,8 @@ def _read_latest_config(disk: SimDisk) -> Configuration:
 
 def _read_acked_index(disk: SimDisk, other_disk_id: int) -> int:
     """Return the highest index that `disk` has recorded as acknowledged by another disk."""
-    # The watermark has two slots. Rely on the older slot, because a crash may tear the newer.
+    # Writes alternate between two slots of the watermark file. Rely on the older slot, which has
+    # the lower index, because a crash may tear the newer.
     indexes = [
         dict(watermark.acknowledged).get(other_disk_id, 0) for watermark in disk.watermarks()
     ]

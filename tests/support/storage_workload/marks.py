@@ -5,6 +5,9 @@ these writes like any others, which orders the marks relative to the node's writ
 
 The watermark is a small file that records the Raft log's position and vote, so that a node can
 detect lost log data.
+
+The workload runs the two components (actors) of a node that write to disk: the log actor, which
+stores the Raft log, and the state machine, which stores the keys in state.db.
 """
 
 from pathlib import Path

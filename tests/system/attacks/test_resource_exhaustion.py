@@ -17,7 +17,7 @@ from tests.support.processes.attackers import ProtocolClient, reply_code
 from tests.support.processes.cluster import Cluster, issue
 from tests.support.waiting import wait_until
 
-_TTL_MS = 600_000
+_REQUEST_TIMEOUT_MS = 600_000
 _TINY_RECEIVE_BUFFERS = ((zmq.RCVHWM, 1), (zmq.RCVBUF, 4_096), (zmq.SNDHWM, 0))
 
 
@@ -37,11 +37,12 @@ def send_full_messages(
     """Send messages that are full of the same operation."""
     ops = [operation(op_name, **arguments)] * MAX_OPERATIONS_PER_MESSAGE
     for _ in range(message_count):
-        client.send(*ops, ttl_ms=_TTL_MS)
+        client.send(*ops, ttl_ms=_REQUEST_TIMEOUT_MS)
 
 
 def count_in_flight(node: Cluster) -> int:
     with node.client() as kv:
+        # The gateway is the part of a node that serves clients.
         return int(kv.status()["gateway"]["in_flight"])
 
 
@@ -49,6 +50,7 @@ def test_requests_of_closed_connection_are_released(node: Cluster) -> None:
     with ProtocolClient(node, "n1", "reader", options=_TINY_RECEIVE_BUFFERS) as client:
         send_full_messages(client, 8, "get", key=b"big")
         wait_until(lambda: count_in_flight(node) > 7_000, "the requests are in flight")
+    # The status request may count itself.
     wait_until(lambda: count_in_flight(node) <= 1, "the requests are released")
 
 

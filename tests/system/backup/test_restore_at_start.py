@@ -51,8 +51,8 @@ class Pods(UniformCluster):
 
 
 def test_lost_disk_never_rolls_the_cluster_back_to_the_backup(tmp_path: Path) -> None:
-    future = until_option(1)
-    past = until_option(-1)
+    future_deadline = until_option(1)
+    past_deadline = until_option(-1)
     with Pods(tmp_path) as pods:
         pods.start(*INITIAL_MEMBERS)
         with pods.client(*INITIAL_MEMBERS) as kv:
@@ -61,16 +61,16 @@ def test_lost_disk_never_rolls_the_cluster_back_to_the_backup(tmp_path: Path) ->
 
         for name in INITIAL_MEMBERS:
             pods.wipe(name)
-        pods.boot(past, *INITIAL_MEMBERS)
+        pods.boot(past_deadline, *INITIAL_MEMBERS)
         for name in INITIAL_MEMBERS:
             pods.wait_unready(name, "waits to join")
         pods.stop(*INITIAL_MEMBERS)
-        pods.boot(future, *INITIAL_MEMBERS)
+        pods.boot(future_deadline, *INITIAL_MEMBERS)
         with pods.client(*INITIAL_MEMBERS) as kv:
             kv.put("later", "v")
 
         # Node 2 restores the backup again, but the cluster does not trust its new disk.
-        for name, until in (("3", past), ("2", future)):
+        for name, until in (("3", past_deadline), ("2", future_deadline)):
             pods.wipe(name)
             pods.boot(until, name)
             pods.wait_unready(name, f"dkvctl member replace {name}")
@@ -80,7 +80,10 @@ def test_lost_disk_never_rolls_the_cluster_back_to_the_backup(tmp_path: Path) ->
 
 
 def test_joining_node_without_the_backup_hash_restarts_its_join(tmp_path: Path) -> None:
-    """Members would reject the node forever, because its first log entry lacks the backup hash."""
+    """The first log entry of a restored cluster includes a hash of the backup.
+
+    Members reject a node whose first entry lacks that hash, so the node must discard its log.
+    """
     with Pods(tmp_path) as pods:
         pods.start(*INITIAL_MEMBERS)
         with pods.client(*INITIAL_MEMBERS) as kv:

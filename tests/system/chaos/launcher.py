@@ -1,4 +1,8 @@
-"""Launches a chaos run as a subprocess in its own Linux namespaces, with a timeout."""
+"""Launches a chaos run as a subprocess in its own Linux namespaces, with a timeout.
+
+A chaos run injects one `kind` of fault into a real cluster under load, and then verifies the
+result.
+"""
 
 import os
 import shutil

@@ -14,6 +14,9 @@ verifies the order of the operations afterwards.
 In a history entry, "call" and "ret" are the invocation and return times, and "ret" is None without
 a successful response. "out" is the value that was read, and the operation "cap" is a
 compare-and-put.
+
+Every put has a unique value. A version's author is the certificate name of the client that wrote
+it.
 """
 
 from collections import Counter, defaultdict
@@ -127,7 +130,8 @@ class _LogIndex:
 
 def client_name(operation: HistoryEntry) -> str:
     """Return the certificate name of the client that sent the operation."""
-    # A worker's id is 100 times its client's number, plus its own number.
+    # Each client runs several workers. The "client" field holds the id of the worker, which is 100
+    # times the client's number plus the worker's number.
     return f"c{operation['client'] // 100}"
 
 

@@ -1,6 +1,8 @@
 """Runs the chaos test for each kind of fault: once briefly, or twice at length with DKV_LONG.
 
 Tests marked `scalable` run at a larger size under `make test-long`, which sets `IS_LONG`.
+
+Each run takes place in a sandbox of Linux namespaces, which not every machine permits.
 """
 
 import os

@@ -1,4 +1,8 @@
-"""How `dkvctl` selects a cluster: from options, environment variables or a saved context."""
+"""How `dkvctl` selects a cluster: from options, environment variables or a saved context.
+
+`shell.ctl` runs dkvctl with `shell.options`, which initially select a running node. Tests run
+without Linux capabilities, except in a `privileges()` block.
+"""
 
 import os
 import subprocess

@@ -90,6 +90,7 @@ def test_health_of_unreachable_members_comes_from_the_leader(
     assert code == Exit.DONE, stderr
     assert {row["node"]: row["address"] for row in rows} == unreachable_addresses
     assert sorted(row["role"] for row in rows) == ["follower", "follower", "leader"]
+    # dkvctl reaches only the one node to which the load balancer has connected it.
     assert sum(bool(row["out_of_reach"]) for row in rows) == 2
     assert "this is what the leader reports" in stderr
     assert dkvctl(cluster, load_balancer, "health")[0] == Exit.DONE
@@ -106,4 +107,5 @@ def test_health_of_unreachable_members_comes_from_the_leader(
 def test_reachable_members_report_their_own_status(cluster: Cluster, load_balancer: str) -> None:
     code, rows, stderr = dkvctl(cluster, load_balancer, "status")
     assert (code, [row["address"] for row in rows]) == (Exit.DONE, cluster.endpoints()), stderr
+    # "applied" is the applied index, which only the member itself reports.
     assert None not in [row["applied"] for row in rows]

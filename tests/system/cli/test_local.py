@@ -34,6 +34,7 @@ def test_tutorial(local: Local) -> None:
     local.start()
     with local.terminal("tutorial.md") as terminal:
         terminal.run_until("dkvctl watch")
+        # Run the next command in the background.
         terminal.leave_running()
         terminal.run_until("dkvctl get squares/")
         members = json.loads(local.ctl("member", "list", "-o", "json").stdout)
@@ -46,6 +47,7 @@ def test_tutorial(local: Local) -> None:
     assert local.ctl(*save_context).returncode == 0
     local.start()
     assert "dkvctl uses production, which is still the current context" in local.output
+    # A bundle is a single file with a client's credentials and the cluster's endpoints.
     for option in ("--context=local", "--bundle=.local/certs/admin.dkvkey"):
         assert local.ctl(option, "get", "greeting", "--timeout", "20").stdout.strip() == "hi"
     with (local.directory / "second").open("w+b") as sink, local.launch(sink) as second:
@@ -68,6 +70,7 @@ def test_configuration_guide(local: Local) -> None:
 def test_backup_guide(local: Local) -> None:
     local.start()
     with local.terminal("operations/backup.md") as terminal:
+        # Replace the guide's peer ports (2380 and up) with those of this cluster.
         terminal.steps = [
             (
                 re.sub(r":238(\d)", lambda n: f":{local.peer_port + int(n[1])}", command),

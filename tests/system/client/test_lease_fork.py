@@ -3,6 +3,9 @@
 Each test runs a script in a new process, where `client()` connects to a running node. `outcome()`
 calls a function, and returns its error as text or "done". `in_child()` runs a function in a forked
 child.
+
+Acquiring a lock returns its fencing token, which is 0 if the lock is not held. `lock.held` is a
+transaction condition, and `remaining` is the time left on a lease.
 """
 
 from tests.support.processes.programs import Programs

@@ -36,6 +36,7 @@ def test_clients_and_tail_continue_in_the_new_cluster(tmp_path: Path) -> None:
                     assert new_client.put("new", "v").revision == 1
                     assert [new_client.add("n"), old_client.add("n")] == [1, 2]
                     cluster_id = new_client.execute("members")["cluster"]
+                # `tail` prints a "reset" event when it finds that the cluster has been replaced.
                 assert "reset" in [
                     line.get("event") for line in read_json_until(tail, is_put("new"))
                 ]

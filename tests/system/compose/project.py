@@ -51,7 +51,7 @@ class Project:
 
     def __init__(self, name: str, base: str) -> None:
         self.name = name
-        self.base = base
+        self.base = base  # The base image from which the dkv image is built.
         self.image = name
         self.next_image = f"{name}-next"
         self.files = ["compose.yaml"]
@@ -145,6 +145,7 @@ class Project:
         credentials = {
             "cert": certs / "admin.cert",
             "key": certs / "admin.key",
+            # The trust file holds the CA's key and the accepted server certificates.
             "cacert": certs / "trust",
         }
         return Client(self.endpoints(*nodes), pin=True, timeout=timeout, **credentials)
@@ -155,6 +156,7 @@ class Project:
         identity = load_identity(certs / "admin.cert", certs / "admin.key", certs / "trust", None)
         client = RawClient(self.endpoints(node)[0], identity, 10.0)
         with closing(client):
+            # The trust file may list several server keys. Find the one that this node uses.
             client.find_server_key()
             with client.connect() as connection:
                 return connection.send(op)

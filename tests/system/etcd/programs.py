@@ -1,4 +1,4 @@
-"""Locates the third-party programs that the long tests run against the etcd port."""
+"""Locates the third-party programs that the long tests run against dkv's etcd API."""
 
 import os
 import shutil

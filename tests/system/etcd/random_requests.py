@@ -20,7 +20,8 @@ KEYS = b"\0", b"a", b"a\0", b"a/", b"a/1", b"a/2", b"a0", b"b", b"b\xff", b"c", 
 LEASES = 101, 102  # The test grants these leases first.
 _VALUES = b"", b"\0", b"1", b"10", b"2", b"\xff", b"x" * 300
 _FILTERS = "min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision"
-_OPERANDS = "version", "create_revision", "mod_revision", "value", "lease"  # by target
+# The field of a Compare that holds the operand, indexed by the CompareTarget enum.
+_OPERANDS = "version", "create_revision", "mod_revision", "value", "lease"
 _ERROR_KINDS = "absent key", "lease", "revision", "none"
 
 
@@ -78,6 +79,7 @@ class RandomRequests:
             request["limit"] = rng.choice((-1, 1, 1, 2, 3, 5, 2**63 - 1))
         if self._chance(0.4):
             request["sort_target"] = rng.randrange(5)
+            # With a limit, exclude the sort order NONE (0), to avoid the first quirk above.
             request["sort_order"] = rng.randrange("limit" in request, 3)
         if self._error_kind == "revision" and self._chance(0.7):
             request["revision"] = self._revision()

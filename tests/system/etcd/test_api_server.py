@@ -91,6 +91,7 @@ def test_kubectl_writes_and_stale_update_conflicts(api: ApiServer) -> None:
     assert api.request(f"{CONFIG_MAPS}/a")[0] == 404
 
 
+# The API server's watch cache is disabled for ConfigMaps, so their watches reach dkv.
 @pytest.mark.parametrize("kind", ["configmaps", "secrets"], ids=["store", "cache"])
 def test_watch_reports_create_update_and_delete(api: ApiServer, kind: str) -> None:
     labels = {"a": "b"}
@@ -105,7 +106,10 @@ def test_watch_reports_create_update_and_delete(api: ApiServer, kind: str) -> No
 
 
 def test_cached_list_sees_preceding_write(api: ApiServer) -> None:
-    """The ConfigMap writes advance the revision, so the Secret cache needs progress requests."""
+    """ConfigMap writes advance the revision without sending an event to the Secret cache.
+
+    To serve a consistent list, the cache must learn that revision from a watch progress request.
+    """
     for number in range(1, 21):
         api.create("secrets", f"s{number}")
         api.create("configmaps", f"x{number}")

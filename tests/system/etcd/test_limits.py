@@ -1,6 +1,10 @@
 """The etcd port enforces each of its resource limits, and keeps serving other clients.
 
 A node's etcd port is the child process that serves etcd's API.
+
+`node.grpc()` and `node.json()` return clients for gRPC and for etcd's JSON gateway. `raw.call`
+builds the HTTP/2 frames of a call from a stream id, headers and a body; a final argument of 0
+leaves the stream open. `fresh_node` is a single-node cluster that no other test uses.
 """
 
 import json
@@ -349,6 +353,7 @@ def test_unread_stream_times_out(node: EtcdCluster) -> None:
 
 
 def test_abandoned_requests_to_slow_node_are_limited(fresh_node: EtcdCluster) -> None:
+    """An abandoned request has timed out, but still takes memory until the node reads it."""
     # The port soon considers a paused node leaderless, and then forwards only serializable reads.
     request = {"key": b"k", "range_end": b"l" * 1_000_000, "serializable": True}
     body = raw.encode_request("KV.Range", request)

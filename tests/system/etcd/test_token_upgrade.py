@@ -26,6 +26,7 @@ class UpgradingCluster(SecuredEtcdCluster, MixedVersionCluster):
         self.kill(name)
         self.old_nodes -= {name}
         self.serve(name)
+        # Wait until every node serves the etcd API.
         self.wait_ports()
 
     def put_everywhere(self, token: str) -> set[Status]:
@@ -49,7 +50,9 @@ def test_upgrade_keeps_passwords_and_invalidates_tokens_only_when_complete(tmp_p
         assert cluster.put_everywhere(old_token) == {OK}
         assert cluster.put_everywhere(cluster.log_in("web")) == {OK}
 
-        cluster.ctl("leader transfer n1")  # an election would close the watch too
+        # If n3 were the leader, its restart would cause an election. That would close the watch
+        # too, and hide whether the invalid token does.
+        cluster.ctl("leader transfer n1")
         cluster.wait_ports()
         with cluster.tls_grpc(token=old_token) as etcd, open_watch(etcd, b"idle", 600) as watch:
             cluster.upgrade("n3")

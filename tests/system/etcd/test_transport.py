@@ -1,6 +1,9 @@
 """The etcd port serves gRPC and etcd's JSON gateway to real clients on a single TCP port.
 
 A node's etcd port is the child process that serves etcd's API.
+
+The fixtures `etcd` and `gateway` are gRPC and JSON clients of `shared_node`, and `prefix` is a key
+prefix that no other test uses.
 """
 
 import json
@@ -117,6 +120,7 @@ def test_abandoned_call_is_cancelled(
             frames = raw.PREFACE + raw.call(1, block, raw.encode_request("Lock.Lock", request))
             lock_call = client.enter_context(raw.connect(shared_node.address(), frames))
             assert next(raw.read_trailers(lock_call))["grpc-status"] == "4"
+        # The event type PUT is 0, which protobuf omits. DELETE is 1.
         assert "type" not in next(events)["events"][0]
         client.close()
         assert next(events)["events"][0]["type"] == 1
@@ -152,13 +156,13 @@ def test_unknown_method_gets_explanatory_error(etcd: GrpcClient) -> None:
 def test_browser_requests_are_rejected(
     shared_node: EtcdCluster, etcd: GrpcClient, prefix: bytes, headers: dict[str, str]
 ) -> None:
-    with shared_node.json(**headers) as page:
-        assert page("/v3/kv/put", {"key": b64(prefix)})[0] == 403
+    with shared_node.json(**headers) as browser:
+        assert browser("/v3/kv/put", {"key": b64(prefix)})[0] == 403
     assert "kvs" not in etcd("KV.Range", key=prefix)
     with shared_node.json(
         Host="any.name", **{"Sec-Fetch-Mode": "cors"}
-    ) as program:  # as Node.js does
-        assert program("/v3/kv/put", {"key": b64(prefix)})[0] == 200
+    ) as non_browser:  # as Node.js does
+        assert non_browser("/v3/kv/put", {"key": b64(prefix)})[0] == 200
 
 
 @needs_curl

@@ -2,6 +2,8 @@
 
 The history is independent of the tokens under test. The order of holders comes from watching the
 lock's keys, and times come from the monotonic clock, which all processes on a machine share.
+
+Each client is a process that runs contender.py and competes for the lock.
 """
 
 import time
@@ -77,6 +79,7 @@ class LockHistory:
         # Maps each contender's key to its lease, oldest first. The oldest holds the lock.
         queue: dict[bytes, int] = {}
         for event in watch:
+            # `event.wall` is the leader's Unix time at the write, in milliseconds.
             self.leader_offsets_h.add(_offset_h(event.wall / 1_000))
             if event.kind == "put":
                 queue[event.key] = event.lease

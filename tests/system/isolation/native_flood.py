@@ -1,4 +1,9 @@
-"""Floods a node's native client port with one operation, generated from the operation's schema."""
+"""Floods a node's native client port with one operation, generated from the operation's schema.
+
+The native port serves dkv's own ZeroMQ protocol, as opposed to the etcd API. A session numbers a
+client's writes, and the node keeps up to `SEQUENCE_WINDOW` responses per session to deduplicate
+retries.
+"""
 
 import threading
 from collections.abc import Iterator
@@ -84,7 +89,7 @@ def _sample_argument(kind: OperationKind, argument: Argument, prefix: bytes) -> 
         keys = [b"%b0/%d" % (data, n) for n in range(_TXN_OPERATIONS)]
         ops = [("put", key, b"v") if kind.route == "write" else ("get", key) for key in keys]
         return pack_txn(TxnBody((), tuple(map(from_wire, ops)), ()))
-    if argument.name == "to":
+    if argument.name == "to":  # The destination prefix of a copy. Its origin has Scope.SOURCE.
         return prefix + b"copy/"
     if argument.name == "end":
         return end_of_prefix(data)

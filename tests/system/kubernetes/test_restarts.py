@@ -2,6 +2,8 @@
 
 The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `checked_load`
 runs clients during its block, and then checks that their history is linearizable.
+
+`load.step` labels a phase of the test, and records its slowest put.
 """
 
 from tests.system.kubernetes.load import Load, checked_load
@@ -69,6 +71,7 @@ def test_probes_do_not_kill_node_that_loads_a_million_keys(dkv: Namespace) -> No
             dkv.wait_healthy()
         with load.step("dkv-0 starts with them"):
             dkv.delete_pods("dkv-0")
+        # With --pin, dkvctl uses only this endpoint, instead of discovering the other nodes.
         pin_options = ("--endpoint", "dkv-0.dkv-peers:3000", "--pin", "--timeout", "60")
         count = ("list", "many/", "--count-only")
         assert dkv.kubectl("exec", "client", "--", "dkvctl", *pin_options, *count) == "1000000"

@@ -45,6 +45,7 @@ async def increment_during_failovers(cluster: Cluster, kills: int) -> tuple[Coun
 @pytest.mark.smoke
 def test_leader_failover_neither_loses_nor_duplicates_writes(cluster: Cluster) -> None:
     counter, value = asyncio.run(increment_during_failovers(cluster, kills=3))
+    # `unknown` counts the increments whose outcome the client did not learn.
     assert counter.acknowledged <= value <= counter.acknowledged + counter.unknown
     assert counter.unknown == 0, "a deadline of 30 s outlasts an election"
 

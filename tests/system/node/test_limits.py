@@ -49,6 +49,7 @@ def test_restore_can_raise_limits(tmp_path: Path) -> None:
         restore_flags = (
             "--value-bytes-max=1536KiB",
             "--request-bytes-max=2MiB",
+            # The salt is mixed into the new cluster's id, so all members need the same one.
             f"--salt={'0' * 32}",
         )
         for name in new_cluster.names:
@@ -77,6 +78,7 @@ def test_restore_can_raise_limits(tmp_path: Path) -> None:
             # Write enough entries to trim the log, so that a new member needs a snapshot.
             for _ in range(40):
                 kv.put("small", "v")
+        # Add and start a third member.
         name = Operator(new_cluster).add_next()
         with new_cluster.client(name) as kv:
             assert [item.value for item in kv.list()] == [LARGEST_VALUE, LARGEST_VALUE, b"v"]

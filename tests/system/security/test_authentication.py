@@ -3,6 +3,9 @@
 Any CURVE key completes the handshake at the client port. The client then authenticates by sending
 its certificate in a `present` request. The "trust" file holds the certificates of the certificate
 authority (CA) and of the server.
+
+All nodes share the "server" key and certificate for the client port, and have their own for the
+peer port.
 """
 
 import os
@@ -101,6 +104,7 @@ def write_credentials(
 ) -> Credentials:
     """Write a client's certificate, key and trust file, and return them as client options."""
     directory.mkdir(exist_ok=True, parents=True)
+    # The last argument is the validity in days.
     server = authority.certify("server", server_key, "server", now_ms(), 9)
     trust = authority.create_trust(int(time.time()), 9)._replace(server_certificates=(server,))
     create_file(directory / "trust", trust.text, 0o644)
@@ -114,6 +118,7 @@ def expect_client_error(endpoint: str, credentials: Credentials, message: str) -
     for timeout_s in TIMEOUTS_S:
         with (
             pytest.raises(DkvError) as exc_info,
+            # With `pin`, the client does not discover or try other nodes.
             Client(endpoint, timeout=timeout_s, pin=True, **credentials) as kv,
         ):
             kv.get("k")
@@ -281,7 +286,7 @@ def test_a_node_certificate_only_allows_its_node_to_join(cluster: Cluster) -> No
         assert reply_code(client.request("get", key=b"k")) == "denied"
         assert reply_code(client.request("put", key=b"k", value=b"v")) == "denied"
         # `disk` is the id of the node's data directory. "another_disk" means that the member is
-        # registered with a different id.
+        # registered with a different id. `level` is the newest cluster version that it supports.
         assert reply_code(client.request("join", name="n3", disk=5)) == "denied"
         assert (
             reply_code(client.request("join", name="n2", disk=5, level=CURRENT_RELEASE.level))
@@ -370,6 +375,7 @@ def test_server_key_is_rotated_without_downtime(cluster: Cluster, tmp_path: Path
     trust_file = cluster.directory / "certs" / "trust"
     old_trust = tmp_path / "old-trust"
     old_trust.write_bytes(trust_file.read_bytes())
+    # A staged certificate and its new key are not used until they are installed.
     new_certificate = stage_certificate(cluster, "server", "server")
     trust = load_trust(trust_file)
     combined_trust = trust._replace(

@@ -234,6 +234,7 @@ def test_members_are_added_before_helm_waits_for_pods() -> None:
         (frozenset({"pre-upgrade", "pre-rollback"}), True),
         (frozenset({"post-upgrade", "post-rollback"}), False),
     }
+    # dkv-invite is that ordinary Job. It adds the replicas beyond the initial members.
     assert "Job/dkv-invite" not in _render("replicas=5", options=("--is-upgrade",))
 
 

@@ -43,12 +43,12 @@ class Churn:
         self.world = world
         self.rng = rng
         self.lost_disks = lost_disks  # Nodes whose disks are lost. Shared with the caller.
-        self.size = len(world.names)
+        self.size = len(world.names)  # The initial number of voters.
         self.completed_changes: Counter[str] = Counter()
         self.ever_removed: set[str] = set()
-        self.removing = False
+        self.removing = False  # Whether the current change removes or replaces a member.
         self.uncertain_removals: set[str] = set()  # Members whose removal has an unknown outcome.
-        self.busy = False
+        self.busy = False  # Whether a change is in progress.
         self.is_stopped = False
         self._last_node_number = self.size
         self._latest_config = initial_configuration(world.names)
@@ -62,6 +62,7 @@ class Churn:
         configs = [n.raft.config_history.committed for n in nodes if hasattr(n.raft, "role")]
         self._latest_config = max(
             [self._latest_config, *configs],
+            # `has_initial_config` is false until the bootstrap has recorded the members in the log.
             key=lambda config: (config.has_initial_config, config.index),
         )
         self._configs[self._latest_config.index] = self._latest_config
@@ -83,7 +84,8 @@ class Churn:
     def _could_strand(self) -> bool:
         """Return whether a member with an outdated configuration knows just one current peer.
 
-        If that peer left, the member could never catch up (docs/operations/members.md).
+        A member accepts messages only from peers that it knows. If that peer left, the member
+        could therefore never catch up (docs/operations/members.md).
         """
         disks = [
             self.world.nodes[name].disk

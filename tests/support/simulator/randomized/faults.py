@@ -37,6 +37,7 @@ class Faults:
         self.lost_disks: set[str] = set()  # Nodes whose disks have lost durable data.
         self.rolled_back: dict[str, SimDisk] = {}  # Disks that were rolled back as a whole.
         self.write_failures: set[str] = set()  # Nodes whose disks failed a write but are intact.
+        # `Churn` performs the membership changes.
         self.churn = Churn(world, Random(f"churn {world.seed}"), self.lost_disks)
         self._partitions: dict[int, set[Link]] = {}
         self._last_partition_id = 0
@@ -120,6 +121,7 @@ class Faults:
 
     def _apply_partitions(self) -> None:
         self.world.blocked = set().union(*self._partitions.values())
+        # Deliver the frames that were waiting for a link that is now open.
         self.world.flush()
 
     def _crossing_links(self, side: set[str]) -> set[Link]:
@@ -188,7 +190,8 @@ class Faults:
     def stalled_sync(self, target: int, ms: int, inline: bool) -> bool:
         """Stall the next log sync.
 
-        With `inline`, a sync that the log expects to be fast blocks the whole node.
+        With `inline`, a sync that is expected to be fast runs on the node's main thread, as in a
+        real node. The stall then blocks the whole node, and not just its log.
         """
         node = self.world.nodes[self._resolve(target)]
         node.stall_us = ms * MS
@@ -223,7 +226,10 @@ class Faults:
         return True
 
     def low_space(self, targets: tuple[int, ...], level: int, ms: int) -> bool:
-        """Report disk pressure, which makes the nodes reject writes that need space."""
+        """Report disk pressure, which makes the nodes reject writes that need space.
+
+        `level` is the severity, as a `DiskPressure` value.
+        """
         for name in sorted({self._resolve(target) for target in targets}):
             disk = self.world.nodes[name].disk
             disk.pressure = level
@@ -263,6 +269,7 @@ class Faults:
                 self.start(name)
                 return
             self.mark_lost(name)
+        # `base` is the last entry that was trimmed from the start of the log.
         elif part == "state" and _get_applied_index(image) < (
             disk.hard_state.base.index if disk.hard_state else 0
         ):
@@ -272,6 +279,7 @@ class Faults:
             # The log no longer has the entries that this state needs to catch up.
             self.mark_lost(name)
         disk.roll_back(image, (part,))
+        # The older file makes indexes go back, which the monotonicity checks must allow.
         self.world.invariants.forget(name)
         self.start(name)
 
@@ -298,7 +306,7 @@ class Faults:
                 self.start(name)
 
         self._schedule(after_ms, restore)
-        return False
+        return False  # `restore` counts the fault if it happens.
 
     # -- attacks -----------------------------------------------------------------------------------
     def attack(self) -> bool:

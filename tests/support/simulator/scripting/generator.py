@@ -4,6 +4,10 @@ A profile selects a few kinds of fault, as in swarm testing: the fewer kinds a r
 it explores each. The steps are script commands (see `commands`).
 
 A session numbers a client's writes, so that the cluster can deduplicate retries.
+
+In these commands, `candidates` lets only the named nodes campaign, and `sync` sets the range of a
+node's fsync latency. `hold` delays matching messages until `release`, `drop` discards them, and
+`clear-rules` ends both. The `ttl` of a request is its timeout.
 """
 
 from random import Random
@@ -202,7 +206,7 @@ class ScheduleGenerator:
         self._at(0, f"sync {name} 50ms 900ms")
         self._at(self.rng.randint(200, 2_000), f"sync {name} 1ms 9ms")
 
-    # -- faults that target specific mutants -------------------------------------------------------
+    # -- faults that expose specific bugs, which the mutation tests inject -------------------------
     def _paused_leader(self) -> None:
         """Pause the leader through an election, and send reads around the time it resumes."""
         self._at(0, "pause leader")
@@ -259,6 +263,7 @@ class ScheduleGenerator:
         self._at(after_ms + self.rng.randint(0, 900), "resume")
 
     def _corrupt_log(self) -> None:
+        # "watermark" selects the last entry that the node has recorded on disk as committed.
         command = self.rng.choice(
             ("truncate-log {}", "corrupt-entry {} last", "corrupt-entry {} watermark")
         )
@@ -286,8 +291,8 @@ class ScheduleGenerator:
     def _rolled_back_majority(self) -> None:
         """Form a majority from a rolled-back node and two nodes that lack the lost entries.
 
-        n4 and n5 are down while the others write. n4 returns and learns the acknowledged indexes,
-        but receives no entries. Then n2 is rolled back, and only n2, n4 and n5 run.
+        n4 and n5 are down while the others write. n4 returns and learns which index n2 has
+        acknowledged, but receives no entries. Then n2 is rolled back, and only n2, n4 and n5 run.
         """
         randint = self.rng.randint
         self._at(0, "copy-disk n2", "crash n4 n5")
@@ -305,6 +310,7 @@ class ScheduleGenerator:
 
     def _change(self) -> None:
         change = self.rng.choice(("grow", "grow", "shrink", "replace", "transfer"))
+        # The target is the index of a voter, or -1 for the leader.
         target = self.rng.choice((-1, self.rng.randrange(20)))
         self._at(0, f"change {change} {target}")
 

@@ -4,8 +4,8 @@ The cluster configuration in trimmed entries moves into the hard state, so those
 verified first. Most tests use the in-memory store, where a corrupt row looks as it does in SQLite.
 
 The genesis entry is the first entry of every log. The INITIAL_CONFIG and BOOTSTRAPPED entries
-follow while a cluster bootstraps. The watermark is a separately stored lower bound on the log,
-which reveals lost entries.
+follow while a cluster bootstraps. The watermark is a separate file that records a committed entry.
+If the log ends before that entry, it has lost data.
 """
 
 from collections.abc import Callable
@@ -32,6 +32,7 @@ from dkv_actors.storage.log_db import SqliteLogStore
 from tests.support.sample_log import GENESIS, HARD_STATE
 from tests.support.stores import MemoryDiskSpace, MemoryLogStore, MemoryWatermarkStore, SimDisk
 
+# 7 and 8 are the ids of the members' data directories.
 MEMBERS = pack_members([("n1", 7)])
 ADD_N2 = pack_change((MemberRecord("n1", 7, True), MemberRecord("n2", 8, True)), ())
 
@@ -56,7 +57,7 @@ def build_entries() -> list[Entry]:
                 index=index,
                 term=1,
                 kind=kind,
-                cluster_time_ms=5,
+                cluster_time_ms=5,  # The replicated clock that expires leases.
                 wall_ms=6,
                 payload=payload,
             )
@@ -171,6 +172,7 @@ def test_trim_releases_disk_space(tmp_path: Path, is_idle: bool) -> None:
     log.handle([AdvanceBase(len(entries) - 1)], Instant(0, 0))
     assert 10 * MIB < log_store.sizes()["log_bytes"] < 23 * MIB
     if is_idle:
+        # Run the timers of the log until none is left.
         while log.deadline < NEVER_US:
             log.handle([], Instant(log.deadline, 0))
     else:
@@ -201,5 +203,6 @@ def test_the_first_entry_after_the_base_can_be_replaced(
         wall_ms=6,
         payload=b"",
     )
+    # Truncate from index 7 and append the replacement, in term 2 with commit index 6.
     log.handle([Persist(1, 7, (replacement,), 2, 0, 6, ())], Instant(0, 0))
     assert list(disk.entries.values()) == [replacement]

@@ -68,6 +68,7 @@ class StubActor:
         self._events = events
 
     def may_be_slow(self, batch: list[Message], _now_us: int) -> bool:
+        # If this is true for the log actor, the loop runs its turn on the background thread.
         return message("slow") in batch
 
     def handle(self, batch: list[Any], now: Instant) -> Outbox:
@@ -85,7 +86,7 @@ class StubActor:
 
 
 class Harness:
-    """A loop on its own thread. Handled messages, sent frames and reports become `events`."""
+    """A loop on its own thread. Handled messages, sent frames and actor exits become `events`."""
 
     def __init__(self, context: Context) -> None:
         self.events: SimpleQueue[Any] = SimpleQueue()
@@ -94,6 +95,7 @@ class Harness:
         }
         self.peers = StubPort(context, "peers")
         self.clients = StubPort(context, "clients")
+        # The outgoing connections to peers. They have no timer that could become due.
         links = SimpleNamespace(due_us=NEVER_US, send=lambda _name, frame: self.events.put(frame))
         actors = SimpleNamespace(**{name.value: actor for name, actor in self.actors.items()})
         stubs: list[Any] = [actors, self.peers, self.clients, links]

@@ -27,6 +27,7 @@ def test_jobs_run_round_robin_within_work_budget() -> None:
     for name in "ab":
         runner.start(name, partial(record_steps, steps, name, 4))
     runner.run()
+    # `deadline` is when the runner next has work to do. 0 means immediately.
     assert ("".join(steps), runner.deadline) == ("aba", 0)
     runner.cancel("a")
     runner.run()

@@ -40,7 +40,7 @@ from tests.support.replica import Replica
 from tests.support.sizes import IS_LONG
 from tests.support.stores import MemoryStores
 
-TTL_MS = 60_000
+TIMEOUT_MS = 60_000
 # The long test suite runs the tests that are marked `scalable` with more random seeds.
 SEEDS = range(8 if IS_LONG else 2)
 LARGE_GET = ("get", b"big")
@@ -97,7 +97,7 @@ class ReadHarness(GatewayHarness):
         count: int = 1,
         *,
         serializable: bool = False,
-        ttl_ms: int = TTL_MS,
+        ttl_ms: int = TIMEOUT_MS,
     ) -> None:
         """Send the read in `count` separate messages."""
         name, *_arguments = op
@@ -161,7 +161,7 @@ def test_reads_pause_for_slow_client_and_resume_when_it_drains(serializable: boo
     assert harness.response_counts[b"other"] == 1
     while harness.response_counts[b"slow"] < 100:
         assert harness.turn_count < 10_000
-        pipe.take(1)
+        pipe.take(1)  # The client reads one reply.
         harness.wait(10 * MS)
         harness.run_turn()
     assert harness.errors == []
@@ -178,6 +178,7 @@ def test_read_paused_by_backpressure_fails_at_its_deadline() -> None:
     harness.run_turn()
     assert harness.response_counts[b"slow"] == 20
     assert len(harness.errors) >= 10
+    # `applied` states whether the request took effect.
     assert {(error.code, error.applied) for error in harness.errors} == {("busy", "no")}
     assert "other large or long replies" in harness.errors[0].error_message
     assert harness.gateway.status()["in_flight"] == 0
@@ -221,6 +222,7 @@ def test_thousands_of_simultaneous_reads_are_spread_over_turns(is_expired: bool)
     harness.read_index = 10**6 if is_expired else 1
     message = pack_message(1, [SMALL_GET], ttl_ms=1_000)
     for start in range(0, 2_500, 50):
+        # Without certificates, every client is named "insecure".
         harness.handle(*[FromClient(b"%d" % start, "insecure", message)] * 50)
     if is_expired:
         harness.now_us += 900 * MS
@@ -273,7 +275,7 @@ def test_slow_lists_are_dropped_after_their_deadline() -> None:
 
 def test_backpressure_applies_within_one_message_of_large_gets() -> None:
     harness = ReadHarness()
-    harness.send(*[LARGE_GET] * MAX_OPERATIONS_PER_MESSAGE, client=b"slow", ttl_ms=TTL_MS)
+    harness.send(*[LARGE_GET] * MAX_OPERATIONS_PER_MESSAGE, client=b"slow", ttl_ms=TIMEOUT_MS)
     harness.run(100)
     assert harness.response_counts[b"slow"] == MAX_UNSENT_BYTES_PER_CONNECTION // MIB
     harness.pipes[b"slow"].take_all()
@@ -328,6 +330,7 @@ def test_client_with_unread_replies_cannot_tail_log() -> None:
     harness = ReadHarness()
     harness.send_reads(b"slow", LARGE_GET, 20)
     harness.run(100)
+    # "tail" lists recent log entries.
     harness.send(("tail",), client=b"slow")
     assert [error.code for error in harness.errors] == ["busy"]
 
@@ -360,7 +363,7 @@ def test_each_read_gets_exactly_one_response_under_random_scheduling(seed: int) 
         for _ in range(rng.randrange(4)):
             count = rng.choice((1, 1, 1, 30))
             serializable = rng.random() < 0.5
-            ttl_ms = rng.choice((TTL_MS, TTL_MS, 2))
+            ttl_ms = rng.choice((TIMEOUT_MS, TIMEOUT_MS, 2))
             harness.send_reads(
                 rng.choice(clients),
                 rng.choice(ops),
@@ -415,6 +418,7 @@ def test_concurrent_large_lists_use_bounded_memory() -> None:
     short_list = pack_message(1, [operation("list", start=b"k", limit=1)])
     harness.handle(*[FromClient(b"%d" % number, "insecure", large_list) for number in range(200)])
     harness.handle(FromClient(b"other", "insecure", short_list))
+    # Attribute all connections to one user, so that the per-user memory limit applies.
     harness.principal = "anna"
     principals = harness.gateway.unsent.principals
     principals.update(dict.fromkeys(principals, "anna"))

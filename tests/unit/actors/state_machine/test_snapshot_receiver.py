@@ -34,7 +34,8 @@ from tests.support.stores import MemoryStores, SimDisk
 DISK_ID = 9  # The random id of the node's data directory.
 # These sizes are tiny, so that a small state needs many chunks and commits.
 CHUNK_BYTES = 150
-STAGED_BYTES = 300
+BYTES_PER_COMMIT = 300
+# The names of the clients, each of which opens a session.
 AUTHORS = ("anna", "boris", "clara", "dora", "emil", "fritz", "gustav", "hans", "ida")
 
 
@@ -99,7 +100,7 @@ class Transfer:
         self.counters = Counters()
         self.runner = JobRunner(Replica(replica.limits).state)
         self.runner.state._committed_meta = Meta(DISK_ID)
-        self.receiver = SnapshotReceiver(self.runner, stores, self.counters, STAGED_BYTES)
+        self.receiver = SnapshotReceiver(self.runner, stores, self.counters, BYTES_PER_COMMIT)
         self.sender = SnapshotSender(CHUNK_BYTES)
 
     def run(self) -> None:
@@ -111,7 +112,7 @@ class Transfer:
     def fetch_chunk(self) -> Chunk:
         """Return the chunk that the receiver requests next, without delivering it."""
         self.run()
-        self.receiver.accept_offer(5)
+        self.receiver.accept_offer(5)  # The leader offers a snapshot. The log index is arbitrary.
         self.run()
         _destination, request = self.runner.outbox.pop()
         assert isinstance(request, ChunkRequest)
@@ -255,7 +256,7 @@ def build_chunk_request(member: str, version_id: int) -> ReadChunk:
         member=member,
         configuration=b"",
         version_id=version_id,
-        copy_index=0,
+        copy_index=0,  # No part of the sender's copy of the sessions has arrived yet.
         session_offset=0,
         checksum=bytes(8),
     )

@@ -19,7 +19,7 @@ from dkv_cli.node.main import dkv
 from dkv_cli.node.settings import build_etcd_spec, build_settings, explicit_options
 from tests.support.processes.cluster import make_certificates
 
-FILES = ("n1.etcd.crt", "n1.etcd.key", "etcd-ca.crt")
+DEFAULT_TLS_FILES = ("n1.etcd.crt", "n1.etcd.key", "etcd-ca.crt")
 MUTUAL_TLS = "--etcd-cert=a.crt --etcd-key=a.key --etcd-client-ca=ca.crt"
 
 
@@ -29,7 +29,7 @@ def certificate_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.chdir(tmp_path)
     for name in ("certs", "bare"):
         make_certificates(tmp_path / name, ["n1"])
-    for name in (*(f"certs/{name}" for name in FILES), "a.crt", "a.key", "ca.crt"):
+    for name in (*(f"certs/{name}" for name in DEFAULT_TLS_FILES), "a.crt", "a.key", "ca.crt"):
         (tmp_path / name).touch()
 
 
@@ -42,8 +42,10 @@ def parse_options(args: str) -> tuple[ChildSpec | None, Settings]:
 def parse_port_settings(args: str) -> PortSettings:
     child_spec, settings = parse_options(args)
     assert child_spec is not None
+    # The node passes these settings to the child process as one line of text.
     port_settings = PortSettings.from_line(child_spec.encode_config(NodeCredentials(settings)))
     assert ("anybody" in child_spec.warning) is port_settings.is_open
+    # The child gets keys for connecting to its node only if the node has certificate files.
     assert (port_settings.keys is None) is (settings.files is None)
     return port_settings
 
@@ -51,9 +53,13 @@ def parse_port_settings(args: str) -> PortSettings:
 @pytest.mark.parametrize(
     ("args", "files", "is_open"),
     [
-        ("--certs=certs", FILES, False),
-        ("--certs=certs --etcd-cert=a.crt --etcd-key=a.key", ("a.crt", "a.key", FILES[2]), False),
-        ("--certs=certs --etcd-client-ca=ca.crt", (*FILES[:2], "ca.crt"), False),
+        ("--certs=certs", DEFAULT_TLS_FILES, False),
+        (
+            "--certs=certs --etcd-cert=a.crt --etcd-key=a.key",
+            ("a.crt", "a.key", DEFAULT_TLS_FILES[2]),
+            False,
+        ),
+        ("--certs=certs --etcd-client-ca=ca.crt", (*DEFAULT_TLS_FILES[:2], "ca.crt"), False),
         ("--certs=bare --etcd-cert=a.crt --etcd-key=a.key", ("a.crt", "a.key", ""), False),
         ("--certs=certs --etcd-open", ("", "", ""), True),
         (

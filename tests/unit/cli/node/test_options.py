@@ -92,6 +92,7 @@ def test_invalid_initial_cluster_is_rejected(
 
 def test_file_option_overrides_certs_directory() -> None:
     context = dkv.make_context("dkv", ["--name=a", "--certs=c", "--peer-key-file=k"])
+    # The certificate, key and trust (CA) file for the peer port, then those for the client port.
     files = ("c/a.cert", "k", "c/trust", "c/server.cert", "c/server.key", "c/trust")
     assert build_settings(context.params, set()).files == tuple(map(Path, files))
 

@@ -5,6 +5,10 @@ authenticates by sending its certificate in a `present` operation. In an error o
 is the message and "place" is the index of the failed operation. A session deduplicates puts by
 sequence number: each message has the number of its first put, and the lowest number that still
 awaits a reply.
+
+`LoadConnection` generates the load of a benchmark. Its `maintain` method handles connecting,
+opening sessions and timeouts. An error's "applied" states whether the operation took effect, and
+"retry" whether and where to send it again. The fake node always reports revision 4.
 """
 
 from collections.abc import Iterator
@@ -188,7 +192,7 @@ def test_writes_wait_for_a_session_and_are_numbered_in_it(node: FakeNode) -> Non
     connection.maintain(now_us())
     request = node.receive()
     assert request.ops == (("open_session",),)
-    node.reply(request, (9, 1))
+    node.reply(request, (9, 1))  # The session id and its TTL.
     connection.fill()
     first = node.receive()
     second = node.receive()

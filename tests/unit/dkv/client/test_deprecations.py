@@ -135,5 +135,6 @@ def test_misconfigured_accepts_the_arguments_of_any_exception() -> None:
 
 
 def test_memory_cluster_treats_false_as_no_prefixes(cluster: MemoryCluster) -> None:
+    # `read` and `write` are the key prefixes that the client is granted. "" covers all keys.
     kv = cluster.client(name="app", read="", write=False)
     assert [grant.write for grant in kv.access().names["app"]] == [False]

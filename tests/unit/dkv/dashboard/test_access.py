@@ -111,6 +111,7 @@ def test_access_changes_are_log_rows_without_keys(cluster: MemoryCluster) -> Non
         (None, "require off"),
         (None, "revoke web"),
     ]
+    # `tail` lists recent log entries. No access change matches a filter on the key prefix.
     assert admin.tail(after=1, prefix="web")["items"] == ()
 
 
@@ -127,6 +128,7 @@ def test_cached_log_is_cleared_when_access_is_denied(cluster: MemoryCluster) -> 
 def test_unreadable_lock_does_not_hide_other_locks(cluster: MemoryCluster) -> None:
     async def read() -> dict[str, Any]:
         async with cluster.async_client(name="web", write=["a/1", "b/"], timeout=30) as kv:
+            # A key of the form NAME/LEASE_ID holds the lock NAME. This client cannot list "a/".
             for lease, key in ((1, "a/1"), (2, "b/2")):
                 await kv.txn(then=[Do.grant(lease, 60), Do.put(key, "", lease=lease)])
             return await LeasePoller(kv).poll_once()

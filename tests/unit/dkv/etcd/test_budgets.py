@@ -2,7 +2,8 @@
 
 The etcd port is the process that serves the etcd API by forwarding calls to a dkv node. A `Budget`
 tracks the resources of one user, and `Budgets` those of the whole port. An account holds the memory
-of one call or connection, and is closed when it is evicted. Lease renewals are urgent.
+of one call or connection, and is closed when it is evicted. Lease renewals are urgent: they run
+first and are evicted last. A call is stalled while its client does not read the response.
 """
 
 import asyncio
@@ -83,7 +84,7 @@ async def test_only_stalled_clients_time_out(budgets: Budgets) -> None:
     stalled.begin_stall()
     resumed.begin_stall()
     resumed.end_stall()
-    exempt.begin_stall(lambda: True)
+    exempt.begin_stall(is_exempt=lambda: True)
     budgets.evict_stalled(monotonic() + ETCD_STALL_S + 1)
     assert are_closed(stalled, resumed, exempt) == [True, False, False]
 
@@ -182,6 +183,7 @@ async def test_other_users_and_renewals_overtake_a_backlog(budgets: Budgets) -> 
     renewal = ResourceAccount(greedy.budget)
     renewal.is_urgent = True
     await asyncio.gather(
+        # Each of these tasks uses up a whole time slice of the scheduler.
         *[start(greedy, work("backlog", SLICE_S)) for _ in range(5)],
         start(renewal, work("renewal")),
         start(ResourceAccount(budgets.for_user("other")), work("other")),

@@ -231,8 +231,8 @@ async def test_watch_from_revision_lost_in_restore_is_cancelled_as_compacted(
     port: WatchFixture,
 ) -> None:
     state = port.cluster._node.state
-    # Pretend that this incarnation of the cluster began with a restore that skipped revisions 2 to
-    # 99.
+    # Pretend that a restore skipped revisions 2 to 99. `incarnation` describes the bootstrap or
+    # restore with which the cluster began.
     state.incarnation = state.incarnation._replace(gaps=RevisionGaps((Gap(2, 99),)))
     state.revision = 100
     stream = port.stream()
@@ -464,6 +464,7 @@ async def test_unread_responses_apply_backpressure_to_requests(port: WatchFixtur
 
 @with_watch_port
 async def test_a_revision_that_is_too_large_cancels_only_its_watches(port: WatchFixture) -> None:
+    # `revision_bytes` limits the total size of the events of one revision.
     port.set_limits(revision_bytes=300_000)
     await asyncio.gather(*[port.kv.put(f"k{n}", bytes(100_000)) for n in range(10)])
     stream = port.stream()
@@ -522,7 +523,10 @@ async def test_empty_first_revision_can_be_watched_and_compacted(port: WatchFixt
 
 @with_watch_port
 async def test_queued_response_holds_no_protobuf_arena(port: WatchFixture) -> None:
-    """An arena takes about three times the memory that is charged for a queued response."""
+    """Each protobuf object keeps its own memory pool (arena) alive.
+
+    That would take about three times the memory that is charged for a queued response.
+    """
     stream = _Stream(Call(port.node, port.kv))
     stream.enqueue(7, pb.WatchResponse(watch_id=1))
     (entry,) = stream._queue

@@ -1,4 +1,8 @@
-"""Reading a replica's state hash at a log index, and comparing the hashes of several nodes."""
+"""Reading a replica's state hash at a log index, and comparing the hashes of several nodes.
+
+The state hash is a checksum of the key-value history, like the result of etcd's HashKV. A request
+for index 0 returns the latest hash.
+"""
 
 import pytest
 
@@ -60,6 +64,7 @@ def test_restarted_replica_has_hashes_from_its_last_commit_on() -> None:
     replica = Replica()
     for _ in range(3):
         replica.put(b"k", b"v")
+    # This is a commit to disk, not a Raft commit.
     replica.state.commit()
     restarted_replica = replica.restart()
     restarted_replica.put(b"k", b"v")

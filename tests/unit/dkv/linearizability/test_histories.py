@@ -56,6 +56,7 @@ def test_single_wrong_response_is_detected(kind: str, number: int) -> None:
             simulate_history(seed, kind), MUTATIONS[kind][number], Random(seed)
         )
         if mutated is not None:
+            # Request an explanation for only every tenth history.
             report = check(mutated, explain=detected % 10 == 0)
             assert report.verdict is KeyVerdict.NOT_LINEARIZABLE, (kind, seed)
             assert detected % 10 or list(report.lines())

@@ -21,6 +21,7 @@ def test_only_one_probe_is_in_flight() -> None:
     assert progress.can_send
     progress.record_sent(last_index=15, size=100, now_us=0)
     assert (progress.can_send, progress.has_inflight, progress.next_index) == (False, True, 11)
+    # `record_ack` returns the time at which the acknowledged message was sent.
     assert progress.record_ack(DISK_ID, 15) == 0
     assert (progress.can_send, progress.has_inflight, progress.next_index) == (True, False, 16)
 
@@ -65,7 +66,7 @@ def test_probing_resets_in_flight_window() -> None:
 
 def test_nothing_is_sent_while_older_entries_are_being_fetched() -> None:
     progress = create_progress(10)
-    progress.fetch_index = 11
+    progress.fetch_index = 11  # The leader is reading the entries from index 11 on from its disk.
     assert not progress.can_send
 
 
