@@ -25,7 +25,7 @@ from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.frames import RequestMessage, UnreadableFrameError, read_message
 from dkv.protocol.ops import OPERATIONS, named_arguments
 from dkv.protocol.schema import RawOp
-from dkv.protocol.txn import classify_txn, read_txn
+from dkv.protocol.txn import classify_txn, decode_txn
 from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
 from dkv.security.armor import decode_pem
@@ -275,7 +275,7 @@ class FakeNode:
                 raise InvalidRequestError(CODE_BY_NAME["bad_request"], reason)
             # "read" is a read-only transaction.
             if op[0] in ("txn", "read"):
-                is_alone = classify_txn(read_txn(op[1], _VALIDATOR)).must_be_alone
+                is_alone = classify_txn(decode_txn(op[1], _VALIDATOR)).must_be_alone
                 if is_alone and message.session and len(message.ops) > 1:
                     reason = "a transaction with a read or a range must be alone in its message"
                     raise InvalidRequestError(CODE_BY_NAME["bad_request"], reason)

@@ -21,7 +21,7 @@ from dkv.ids import is_valid_name
 from dkv.kv.leases import LeaseRecord
 from dkv.kv.response import OperationRejectedError
 from dkv.limits import MAX_GRANT_BYTES, MAX_RESERVED_REVOCATIONS, MAX_REVOCATIONS, MAX_USERS
-from dkv.messages.entries import NO_CERTIFICATE, Caller
+from dkv.messages.entries import TRUSTED_CALLER, Caller
 from dkv.packing import pack, unpack
 from dkv.protocol import ops
 from dkv.protocol.ops import OPERATIONS
@@ -378,7 +378,7 @@ class Access:
         """Set whether all principals need grants."""
         return self if on == self.required else self._replace(required=on)
 
-    def revoke(self, new: Revocation, caller: Caller = NO_CERTIFICATE) -> "Access":
+    def revoke(self, new: Revocation, caller: Caller = TRUSTED_CALLER) -> "Access":
         """Add a revocation, and drop expired revocations.
 
         An attacker with a stolen admin key must not be able to avoid revocation by filling the

@@ -35,7 +35,7 @@ from dkv.kv.txn import DELETION, KeyWrite, TxnEvaluator, WriteSet
 from dkv.kv.version_cache import VersionCache
 from dkv.limits import KIB, MAX_KEYS_PER_REQUEST, MAX_SUB_REVISIONS, MAX_THROTTLED_DELETE_KEYS
 from dkv.messages.entries import (
-    NO_CERTIFICATE,
+    TRUSTED_CALLER,
     Caller,
     Entry,
     EntryKind,
@@ -49,7 +49,7 @@ from dkv.packing import pack
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.schema import Operation, RawOp
-from dkv.protocol.txn import TxnBody, read_txn
+from dkv.protocol.txn import TxnBody, decode_txn
 from dkv.release import FEATURE_LEVEL_4, TXN_LEVEL
 
 # The approximate memory overhead of a version that is not yet written to disk.
@@ -476,7 +476,7 @@ class Applier:
         # A token key verifies an etcd user's auth tokens. Only a node's own etcd server, which
         # calls without a certificate, may set one. Otherwise a stolen admin certificate could
         # plant a token key that outlives the certificate's revocation and shows in no user list.
-        if self._caller.serial != NO_CERTIFICATE.serial:
+        if self._caller.serial != TRUSTED_CALLER.serial:
             raise OperationRejectedError(Code.DENIED)
         state = self._state
         access = state.access.set_token_key(op.name, op.password_id, op.public_key)
@@ -485,7 +485,7 @@ class Applier:
 
     # -- transactions ----------------------------------------------------------------------------
     def _parse_txn(self, body: bytes) -> TxnBody:
-        txn = read_txn(body, self._state.validator)
+        txn = decode_txn(body, self._state.validator)
         self._state.budget.charge(len(body) // _TXN_BYTES_PARSED_PER_US)
         return txn
 

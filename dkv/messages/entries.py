@@ -215,7 +215,7 @@ class Caller(Struct, frozen=True, array_like=True, gc=False):
 
 
 # The node itself, and every client in insecure mode. The serial is too high to be revoked.
-NO_CERTIFICATE = Caller(INSECURE_PRINCIPAL, is_admin=True, serial=INT_MAX)
+TRUSTED_CALLER = Caller(INSECURE_PRINCIPAL, is_admin=True, serial=INT_MAX)
 
 
 class Request(Struct, frozen=True, array_like=True, gc=False):

@@ -176,7 +176,7 @@ def _branch_to_wire(branch: tuple[Operation | TxnBody, ...]) -> list[RawOp]:
     return [op.to_wire() for op in operations]
 
 
-def read_txn(body: bytes, validator: Validator) -> TxnBody:
+def decode_txn(body: bytes, validator: Validator) -> TxnBody:
     """Parse and validate the body of a transaction.
 
     Args:

@@ -44,7 +44,7 @@ class Validator:
 
         Args:
             raw: Any msgpack value, with arrays decoded as tuples. The body of a transaction is
-                not inspected; see `dkv.protocol.txn.read_txn`.
+                not inspected; see `dkv.protocol.txn.decode_txn`.
 
         Raises:
             InvalidRequestError: The operation is invalid.

@@ -18,8 +18,8 @@ from dkv.protocol.txn import (
     WriteFlags,
     classify_txn,
     copies_values,
+    decode_txn,
     estimate_part_count,
-    read_txn,
 )
 from dkv.protocol.validation import Validator
 
@@ -58,7 +58,7 @@ def classify_writes(writes: Sequence[Operation | RawOp], validator: Validator) -
             if not isinstance(op, Operation):
                 op = validator.parse(op)
             if isinstance(op, ops.Txn):
-                txn = read_txn(op.body, validator)
+                txn = decode_txn(op.body, validator)
                 flags = classify_txn(txn)
                 if not flags.needs_space:
                     overhead_bytes += len(op.body) - _count_deleted_key_bytes(txn)

@@ -25,9 +25,9 @@ def handle_append_accepted(raft: Raft, leader: Leader, sender: Peer, msg: Append
         raft.counters.add("acknowledgements_diverged")
         progress.probe_from(msg.index + 1)
         return
-    # The leader may hold back the entries after `flushed_index` in order to send them in one batch.
+    # The leader may hold back the entries after `released_index` to send them in one batch.
     # Those entries do not count as lag.
-    expected_index = min(raft.commit_index, leader.send_schedule.flushed_index)
+    expected_index = min(raft.commit_index, leader.send_schedule.released_index)
     progress.record_contact(raft.now.us, is_caught_up=msg.index >= expected_index)
     sent_us = progress.record_ack(sender.disk_id, msg.index)
     if sent_us is not None:

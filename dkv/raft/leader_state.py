@@ -68,33 +68,33 @@ class SendSchedule:
     that majority, the leader regularly holds a race: it sends one entry to all members at once.
 
     Attributes:
-        flushed_index: Entries through this index are sent to every member without delay.
-        flush_deadline_us: When delayed updates must be sent, or NEVER_US if there are none.
+        released_index: Entries through this index are sent to every member without delay.
+        release_deadline_us: When delayed updates must be sent, or NEVER_US if there are none.
         race_index: The entry that all members are sent at once, to find the fastest majority.
     """
 
     def __init__(self, first_index: int) -> None:
-        self.flushed_index = first_index
-        self.flush_deadline_us = NEVER_US
+        self.released_index = first_index
+        self.release_deadline_us = NEVER_US
         self.race_index = first_index
 
-    def flush(self, last_index: int) -> None:
+    def release_delayed(self, last_index: int) -> None:
         """Stop delaying the entries through `last_index`."""
-        self.flushed_index = last_index
+        self.released_index = last_index
 
     def start_race(self, last_index: int) -> None:
         """Flush the whole log, and let the next entry determine the fastest majority."""
-        self.flush(last_index)
+        self.release_delayed(last_index)
         self.race_index = last_index + 1
 
-    def schedule_flush(self, deadline_us: int) -> None:
-        """Start the flush timer, unless it is running already."""
-        if self.flush_deadline_us == NEVER_US:
-            self.flush_deadline_us = deadline_us
+    def schedule_release(self, deadline_us: int) -> None:
+        """Start the delay timer, unless it is running already."""
+        if self.release_deadline_us == NEVER_US:
+            self.release_deadline_us = deadline_us
 
-    def cancel_flush(self) -> None:
-        """Stop the flush timer, because no update is delayed."""
-        self.flush_deadline_us = NEVER_US
+    def cancel_release(self) -> None:
+        """Stop the delay timer, because no update is delayed."""
+        self.release_deadline_us = NEVER_US
 
 
 class LeadershipTransfer:

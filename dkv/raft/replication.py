@@ -42,39 +42,39 @@ def replicate(raft: Raft, leader: Leader) -> None:
     # Heartbeats are numbered in rounds. A read needs a round that starts after it has arrived.
     if leader.reads.required_round > leader.round:
         _start_round(raft, leader)
-    is_flush_due = raft.now.us >= schedule.flush_deadline_us
-    if is_flush_due or raft.needs_maintenance:
-        schedule.flush(raft.tail.last.index)
+    is_delay_over = raft.now.us >= schedule.release_deadline_us
+    if is_delay_over or raft.needs_maintenance:
+        schedule.release_delayed(raft.tail.last.index)
 
     has_delayed_updates = False
     for progress in leader.followers:
-        has_delayed_updates |= _send_updates(raft, leader, progress, is_flush_due)
+        has_delayed_updates |= _send_updates(raft, leader, progress, is_delay_over)
     if has_delayed_updates:
-        schedule.schedule_flush(raft.now.us + raft.timing.append_delay_us)
+        schedule.schedule_release(raft.now.us + raft.timing.append_delay_us)
     else:
-        schedule.cancel_flush()
+        schedule.cancel_release()
 
 
-def _send_updates(raft: Raft, leader: Leader, progress: Progress, is_flush_due: bool) -> bool:
+def _send_updates(raft: Raft, leader: Leader, progress: Progress, is_delay_over: bool) -> bool:
     """Send one member the updates that are due, and return whether any others were delayed."""
     priority = progress.priority
     is_delayed = False
 
     if progress.next_index <= raft.tail.last.index:
         is_urgent = priority.in_write_quorum or raft.now.us < priority.has_clients_until_us
-        if is_urgent or progress.next_index <= leader.send_schedule.flushed_index:
+        if is_urgent or progress.next_index <= leader.send_schedule.released_index:
             _send_entries(raft, progress)
         else:
             is_delayed = True
 
     if progress.sent_round < leader.reads.required_round:
-        if is_flush_due or priority.in_read_quorum:
+        if is_delay_over or priority.in_read_quorum:
             _send_heartbeat(raft, leader, progress, acknowledged=())
         else:
             is_delayed = True
 
     if progress.sent_commit_index < raft.commit_index:
-        if is_flush_due or progress.sent_commit_index < priority.awaited_index:
+        if is_delay_over or progress.sent_commit_index < priority.awaited_index:
             raft.send(progress.peer, Commit(term=raft.term, commit_index=raft.commit_index))
             progress.record_commit_sent(raft.commit_index)
         else:

@@ -40,7 +40,7 @@ def finish(raft: Raft) -> int:
     if isinstance(role, Leader):
         replication.replicate(raft, role)
         # Updates for followers that the quorum does not need are delayed until this deadline.
-        deadline = min(deadline, role.send_schedule.flush_deadline_us)
+        deadline = min(deadline, role.send_schedule.release_deadline_us)
     elif isinstance(role, Candidate):
         deadline = min(deadline, role.resend_at_us)
 

@@ -20,8 +20,8 @@ from dkv.kv.state import State
 from dkv.limits import MAX_LEASE_TTL_MS, ClusterLimits
 from dkv.messages.address import ClientConnection, Instant, Local
 from dkv.messages.entries import (
-    NO_CERTIFICATE,
     NO_CHECKSUM,
+    TRUSTED_CALLER,
     Entry,
     EntryKind,
     Request,
@@ -159,8 +159,8 @@ class MemoryNode:
 
     def write(self, *operations: ops.Operation, user: str = "") -> None:
         """Apply operations directly, on behalf of a user id or by default of the node itself."""
-        # The caller is the identity whose permissions apply. NO_CERTIFICATE is a built-in admin.
-        caller = self.certificates.owners[user].caller if user else replace(NO_CERTIFICATE, name="")
+        # The caller is the identity whose permissions apply. TRUSTED_CALLER is a built-in admin.
+        caller = self.certificates.owners[user].caller if user else replace(TRUSTED_CALLER, name="")
         # The request is never retried, so its deduplication fields (the session, two sequence
         # numbers and the digest) are 0.
         request = Request(

@@ -36,7 +36,7 @@ from dkv.messages.entries import Caller, Entry, read_genesis
 from dkv.packing import pack
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ops import Get, Watch, named_arguments
-from dkv.protocol.txn import read_txn
+from dkv.protocol.txn import decode_txn
 from dkv.protocol.validation import Validator
 from tests.support.replica import Replica
 
@@ -127,7 +127,7 @@ def _verdict(validator: Validator, op: Any) -> str:
         validator.parse(op)
         # "read" is a read-only transaction.
         if op[0] in ("txn", "read"):
-            read_txn(op[1], validator)
+            decode_txn(op[1], validator)
     except InvalidRequestError as error:
         return f"{int(error.code)}: {error.message}"
     return "ok"

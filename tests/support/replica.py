@@ -18,8 +18,8 @@ from dkv.kv.state import State
 from dkv.kv.steps import Steps, run_to_completion
 from dkv.limits import INT_MAX, ClusterLimits
 from dkv.messages.entries import (
-    NO_CERTIFICATE,
     NO_CHECKSUM,
+    TRUSTED_CALLER,
     Caller,
     EntryKind,
     Request,
@@ -65,8 +65,8 @@ def unpack_op_responses(packed: bytes) -> list[OpResponse]:
 def _execute_reads(state: State, ops: tuple[RawOp, ...]) -> Steps[bytes]:
     if ops[0][0] == "get" and not Get.from_wire(ops[0]).revision:
         # Gets of the current revision have a fast path.
-        return get(state, tuple(map(Get.from_wire, ops)), NO_CERTIFICATE, INT_MAX)[0]
-    return (yield from execute_read(state, decode_reads(pack(ops))[0], NO_CERTIFICATE))
+        return get(state, tuple(map(Get.from_wire, ops)), TRUSTED_CALLER, INT_MAX)[0]
+    return (yield from execute_read(state, decode_reads(pack(ops))[0], TRUSTED_CALLER))
 
 
 class SteppedRead:

@@ -14,7 +14,7 @@ from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import RawOp
-from dkv.protocol.txn import read_txn
+from dkv.protocol.txn import decode_txn
 from dkv.protocol.validation import Validator
 
 # Explanations by error code and operation name.
@@ -71,7 +71,7 @@ def explain_write_error(
         return f"{caller.name}, or the cluster, has as many sessions as it may, and all are in use"
     try:
         op = validator.parse(raw_op)
-        txn = read_txn(op.body, validator) if isinstance(op, ops.Txn) else None
+        txn = decode_txn(op.body, validator) if isinstance(op, ops.Txn) else None
     except InvalidRequestError as error:
         return error.message
     if explanation := _EXPLANATIONS.get(code, {}).get(op.kind.name):

@@ -5,7 +5,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from dkv.ids import INSECURE_PRINCIPAL
-from dkv.messages.entries import NO_CERTIFICATE, Caller
+from dkv.messages.entries import TRUSTED_CALLER, Caller
 from dkv.packing import pack
 from dkv.protocol.schema import Role
 
@@ -63,9 +63,9 @@ class KeyHolder(NamedTuple):
 
 # The principal of every client when security is disabled. Its serial is too high to be revoked.
 ANONYMOUS_ADMIN = Principal(
-    INSECURE_PRINCIPAL, Role.ADMIN, _NEVER_EXPIRES, serial=NO_CERTIFICATE.serial
+    INSECURE_PRINCIPAL, Role.ADMIN, _NEVER_EXPIRES, serial=TRUSTED_CALLER.serial
 )
 # The node's child process that serves the etcd API. No certificate can have this name.
 ETCD_PORT_PRINCIPAL = Principal(
-    "etcd port", Role.ADMIN, _NEVER_EXPIRES, serial=NO_CERTIFICATE.serial
+    "etcd port", Role.ADMIN, _NEVER_EXPIRES, serial=TRUSTED_CALLER.serial
 )

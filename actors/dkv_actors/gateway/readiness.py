@@ -13,7 +13,7 @@ from dkv.errors import RULES
 from dkv.health import PROBE_KEY
 from dkv.limits import SECOND
 from dkv.messages.address import Local
-from dkv.messages.entries import NO_CERTIFICATE
+from dkv.messages.entries import TRUSTED_CALLER
 from dkv.messages.messages import (
     ClientRead,
     Probe,
@@ -73,7 +73,7 @@ class ReadinessProbe:
                 client=b"",
                 deadline_us=context.now.us + _READ_TTL_US,
                 ops=_PACKED_GET,
-                caller=NO_CERTIFICATE,  # The identity of insecure mode, which has the admin role.
+                caller=TRUSTED_CALLER,  # The identity of insecure mode, which has the admin role.
             )
             context.outbox.append(
                 (Local.STATE_MACHINE, Read(batch=msg.batch, index=msg.index, reads=(read,)))

@@ -24,7 +24,7 @@ from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ops import UNKNOWN_OPERATION, operation_name
 from dkv.protocol.schema import Operation, RawOp
-from dkv.protocol.txn import READS, read_txn
+from dkv.protocol.txn import READS, decode_txn
 from dkv.protocol.validation import Validator
 
 # Estimates of the memory that Python objects take in addition to payloads and responses.
@@ -198,7 +198,7 @@ class AppliedEntries:
     def _describe_txn(self, name: str, body: bytes, prefix: bytes) -> _OperationInfo:
         """Describe a transaction by the first key that it may write, preferably under `prefix`."""
         try:
-            txn = read_txn(body, self._validator)
+            txn = decode_txn(body, self._validator)
         except InvalidRequestError:
             return _OperationInfo(name)
         parts = [

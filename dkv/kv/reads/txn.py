@@ -27,11 +27,11 @@ from dkv.kv.steps import OPERATION_US, STEP_US, Steps
 from dkv.kv.txn import TxnEvaluator
 from dkv.kv.version import id_at, last_id_in
 from dkv.limits import MAX_TXN_READ_BYTES
-from dkv.messages.entries import NO_CERTIFICATE, Caller
+from dkv.messages.entries import TRUSTED_CALLER, Caller
 from dkv.packing import unpack_fast
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
-from dkv.protocol.txn import TxnBody, classify_txn, read_txn
+from dkv.protocol.txn import TxnBody, classify_txn, decode_txn
 
 # The operation name under which the gateway sends a `Fill`. Clients cannot use it.
 FILL = "fill"
@@ -65,8 +65,8 @@ def get_at_revision(state: State, op: ops.Get) -> Steps[bytes]:
 
 
 def parse_txn(state: State, body: bytes) -> TxnBody:
-    """Parse a transaction with `read_txn`, and charge the work budget."""
-    txn = read_txn(body, state.validator)
+    """Parse a transaction with `decode_txn`, and charge the work budget."""
+    txn = decode_txn(body, state.validator)
     state.budget.charge(sum(OPERATION_US for _part in txn.parts()))
     return txn
 
@@ -103,9 +103,9 @@ def execute_read_only_txn(state: State, txn: TxnBody) -> Steps[bytes]:
     """
     if classify_txn(txn).writes:
         raise InvalidRequestError(Code.BAD_REQUEST, "`read` cannot write: send it as `txn`")
-    # The caller only matters for writes, so the node's own identity (NO_CERTIFICATE) will do.
+    # The caller only matters for writes, so the node's own identity (TRUSTED_CALLER) will do.
     # `value_prefix` reads the first bytes of a stored value, for value compares.
-    branch = TxnEvaluator(state, state.value_prefix, NO_CERTIFICATE).evaluate(txn)
+    branch = TxnEvaluator(state, state.value_prefix, TRUSTED_CALLER).evaluate(txn)
     result = TxnResult(branch.succeeded, branch.results, state.revision, change_count=0)
     return (yield from _execute_reads(state, list(_find_reads(txn, result)), result))
 

@@ -395,10 +395,10 @@ CATALOGUE = (
             Edit(
                 replication,
                 "replicate",
-                "    is_flush_due =",
+                "    is_delay_over =",
                 "    if leader.own_progress is not None:\n"
                 "        leader.own_progress.record_ack(raft.disk_id, raft.tail.last.index)\n"
-                "    is_flush_due =",
+                "    is_delay_over =",
             ),
         ),
     ),

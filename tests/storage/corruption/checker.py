@@ -23,7 +23,7 @@ from dkv.kv.store import Store
 from dkv.kv.version import Version
 from dkv.limits import NEVER_US
 from dkv.messages.address import Instant, Local, Peer
-from dkv.messages.entries import NO_CERTIFICATE, Entry, entry_position
+from dkv.messages.entries import TRUSTED_CALLER, Entry, entry_position
 from dkv.messages.messages import Apply, ClientRead, DeclareDataLost, Heartbeat, Read, ReadResponse
 from dkv.packing import pack, unpack_fast
 from dkv.protocol.ops import operation
@@ -153,7 +153,7 @@ class Node:
             Read(
                 1,
                 applied_index,
-                tuple(ClientRead(b"", NEVER_US, read, NO_CERTIFICATE) for read in reads),
+                tuple(ClientRead(b"", NEVER_US, read, TRUSTED_CALLER) for read in reads),
             ),
         ]
         # A deadline of 0 means that the state machine has more work to do.

@@ -23,7 +23,7 @@ from dkv.kv.response import OperationFailure, unpack_response
 from dkv.kv.state import State
 from dkv.limits import SEQUENCE_WINDOW, SESSION_IDLE_MS, ClusterLimits
 from dkv.messages.entries import (
-    NO_CERTIFICATE,
+    TRUSTED_CALLER,
     Caller,
     Entry,
     EntryKind,
@@ -449,7 +449,7 @@ def _add_users(log: _LogBuilder) -> None:
     log.write(
         "only the etcd port stores a token key",
         _request_from(ADMIN, store),
-        _request_from(NO_CERTIFICATE, store, stale),
+        _request_from(TRUSTED_CALLER, store, stale),
     )
     logins = [
         _request_from(replace(user, key=key), _put(b"pg")) for key in (password_id, bytes(32))

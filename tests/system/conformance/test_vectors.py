@@ -11,7 +11,7 @@ import pytest
 from dkv.limits import ClusterLimits
 from dkv.protocol.frames import Reply, RequestMessage, read_message, read_replies
 from dkv.protocol.ops import OPERATIONS
-from dkv.protocol.txn import pack_txn, read_txn
+from dkv.protocol.txn import decode_txn, pack_txn
 from dkv.protocol.validation import Validator
 from dkv.release import CURRENT_RELEASE
 from tests.system.conformance.vectors import from_json, load_vectors
@@ -38,7 +38,7 @@ def test_a_node_reads_each_message_as_recorded(name: str) -> None:
     assert [VALIDATOR.check(op).name for op in message.ops] == [op[0] for op in decoded[6]]
     # A transaction, or a read-only one ("read"), has a separately encoded body.
     for body in [op[1] for op in message.ops if op[0] in ("txn", "read")]:
-        assert pack_txn(read_txn(body, VALIDATOR)) == body
+        assert pack_txn(decode_txn(body, VALIDATOR)) == body
 
 
 @pytest.mark.parametrize("name", REPLIES)

@@ -17,7 +17,7 @@ from msgspec.msgpack import encode
 from dkv.errors import Code
 from dkv.kv.response import pack_response
 from dkv.limits import MAX_REQUESTS_IN_FLIGHT, MS
-from dkv.messages.entries import NO_CERTIFICATE, Request
+from dkv.messages.entries import TRUSTED_CALLER, Request
 from dkv.messages.messages import (
     Applied,
     FromClient,
@@ -153,7 +153,7 @@ def test_open_session_is_reproposed_to_new_leader() -> None:
         lowest_sequence=0,
         digest=0,
         ops=(("open_session",),),
-        caller=NO_CERTIFICATE.credentials,
+        caller=TRUSTED_CALLER.credentials,
     )
     (proposal,) = [msg for msg in harness.actor_messages if isinstance(msg, Propose)]
     assert proposal.requests == (encode(expected),)

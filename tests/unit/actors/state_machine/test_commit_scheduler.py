@@ -20,8 +20,8 @@ from dkv.kv.store import STATE_COMMIT_BYTES
 from dkv.limits import MIB, NEVER_US, SECOND
 from dkv.messages.address import Instant
 from dkv.messages.entries import (
-    NO_CERTIFICATE,
     NO_CHECKSUM,
+    TRUSTED_CALLER,
     Entry,
     EntryKind,
     create_entry,
@@ -143,7 +143,7 @@ def test_slow_disk_delays_entries_but_not_reads() -> None:
     half_commit = STATE_COMMIT_OPERATIONS // 2
     harness.run(Apply(harness.build_puts([half_commit] * 10)))
     assert (harness.state.applied_index, len(harness.commit_callbacks)) == (4, 1)
-    read = Read(1, 4, (ClientRead(b"", NEVER_US, pack([("get", b"k")]), NO_CERTIFICATE),))
+    read = Read(1, 4, (ClientRead(b"", NEVER_US, pack([("get", b"k")]), TRUSTED_CALLER),))
     assert [type(msg) for msg in harness.run(read)] == [ReadResponse]
     assert harness.machine.deadline == NEVER_US
     assert harness.finish_commit() == [2]
@@ -232,7 +232,7 @@ def test_failed_commit_is_fatal() -> None:
 
 def test_reads_and_commits_never_see_partially_applied_entry() -> None:
     harness = CommitHarness()
-    read = Read(1, 0, (ClientRead(b"client", NEVER_US, pack((("get", b"k"),)), NO_CERTIFICATE),))
+    read = Read(1, 0, (ClientRead(b"client", NEVER_US, pack((("get", b"k"),)), TRUSTED_CALLER),))
     outbox = harness.machine.handle(
         [Apply(harness.build_puts([5_000, 1])), read], Instant(SECOND, 0)
     )

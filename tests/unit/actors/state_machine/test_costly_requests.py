@@ -31,7 +31,7 @@ from dkv.limits import (
 )
 from dkv.messages.address import Instant
 from dkv.messages.entries import (
-    NO_CERTIFICATE,
+    TRUSTED_CALLER,
     Caller,
     EntryKind,
     create_entry,
@@ -85,8 +85,8 @@ def run_read_turn(replica: Replica, read: RawOp) -> list[Any]:
     """Submit 20 copies of a read on each of two connections, and return one turn's responses."""
     machine = StateMachine(replica.state, MemoryStores(replica.disk), "n1", 1, Counters())
     batches = [
-        # `NO_CERTIFICATE` is the identity of a client in an insecure cluster.
-        Read(batch, 0, (ClientRead(b"%d" % batch, 2, pack([read]), NO_CERTIFICATE),) * 20)
+        # `TRUSTED_CALLER` is the identity of a client in an insecure cluster.
+        Read(batch, 0, (ClientRead(b"%d" % batch, 2, pack([read]), TRUSTED_CALLER),) * 20)
         for batch in (1, 2)
     ]
     outbox = machine.handle(batches, Instant(1, 1))

@@ -21,7 +21,7 @@ from dkv.kv.steps import run_to_completion
 from dkv.limits import MAX_DETAILED_ERRORS, MAX_KEYS_PER_LEASE, MIB, NEVER_US, SECOND
 from dkv.messages.address import Instant
 from dkv.messages.entries import (
-    NO_CERTIFICATE,
+    TRUSTED_CALLER,
     Caller,
     EntryKind,
     create_entry,
@@ -47,8 +47,8 @@ WEB = Caller("web", is_admin=False, serial=1, key=b"w" * 32)
 def create_restricted_replica() -> Replica:
     """Return a replica on which the principal "web" can access only the prefix "web/"."""
     replica = create_bootstrapped_replica()
-    # NO_CERTIFICATE is the caller in a cluster without security, and has admin permissions.
-    write_as(replica, NO_CERTIFICATE, ("access_grant", "web", b"web/", True))
+    # TRUSTED_CALLER is the caller in a cluster without security, and has admin permissions.
+    write_as(replica, TRUSTED_CALLER, ("access_grant", "web", b"web/", True))
     return replica
 
 
@@ -78,7 +78,7 @@ def test_denial_of_thousands_of_watches_is_spread_over_short_turns(concurrent_ev
         for batch in range(1, count + 1)
     ]
     assert not run_turn(machine, polls)
-    write_as(replica, NO_CERTIFICATE, ("access_remove", "web"))
+    write_as(replica, TRUSTED_CALLER, ("access_remove", "web"))
     codes_per_turn = [run_turn(machine, [])]
     state = replica.state
     if concurrent_event == "a put":

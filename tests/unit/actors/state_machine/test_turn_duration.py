@@ -26,7 +26,7 @@ from dkv.kv.state import State
 from dkv.limits import MAX_KEYS_PER_LEASE, MS, NEVER_US, ClusterLimits, Timing
 from dkv.messages.address import Instant
 from dkv.messages.entries import (
-    NO_CERTIFICATE,
+    TRUSTED_CALLER,
     EntryKind,
     create_entry,
     pack_batch,
@@ -108,7 +108,7 @@ class TimedStateMachine:
         )
 
     def read(self, name: str, **fields: Any) -> Any:
-        read = ClientRead(b"client", NEVER_US, pack([operation(name, **fields)]), NO_CERTIFICATE)
+        read = ClientRead(b"client", NEVER_US, pack([operation(name, **fields)]), TRUSTED_CALLER)
         outbox = self.run(Read(1, 0, (read,)))
         (read_response,) = [msg for msg in outbox if isinstance(msg, ReadResponse)]
         return unpack_op_responses(read_response.responses[0])[0].result

@@ -24,7 +24,7 @@ from dkv.kv.revision_gaps import Gap
 from dkv.kv.state import State
 from dkv.limits import ClusterLimits
 from dkv.messages.entries import (
-    NO_CERTIFICATE,
+    TRUSTED_CALLER,
     Entry,
     EntryKind,
     create_entry,
@@ -100,7 +100,7 @@ class Log(NamedTuple):
                 )
             )
         if self.admin_ops:
-            request = pack(("admin", 0, 0, 0, 0, self.admin_ops, NO_CERTIFICATE.credentials))
+            request = pack(("admin", 0, 0, 0, 0, self.admin_ops, TRUSTED_CALLER.credentials))
             payload = pack_batch("n1", 1, 1, (request,))
             entries.append(
                 create_entry(

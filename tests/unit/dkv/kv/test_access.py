@@ -3,7 +3,7 @@
 A revocation applies to a principal's certificates up to a serial number, which is the time of issue
 in milliseconds, and optionally to a public key. It expires at `until`, in Unix seconds.
 
-If `Access.required` is set, a principal without grants is denied all keys. `NO_CERTIFICATE` is the
+If `Access.required` is set, a principal without grants is denied all keys. `TRUSTED_CALLER` is the
 admin caller in a cluster without security. A feature level is the counterpart of etcd's cluster
 version. Level 3 is that of dkv 0.4. For a user who logged in with a password, `Caller.key` holds an
 id of that password.
@@ -24,7 +24,7 @@ from dkv.limits import (
     MAX_REVOCATIONS,
     MAX_USERS,
 )
-from dkv.messages.entries import NO_CERTIFICATE, Caller, EntryKind, pack_bootstrapped
+from dkv.messages.entries import TRUSTED_CALLER, Caller, EntryKind, pack_bootstrapped
 from dkv.protocol.ops import Put
 from dkv.release import FEATURE_LEVEL_3
 from tests.support.replica import Replica, write_as
@@ -147,9 +147,9 @@ def test_revocation_matches_by_principal_and_serial_or_by_key() -> None:
 
 def test_nobody_is_locked_out_of_a_cluster_without_security() -> None:
     access = UNRESTRICTED.revoke(
-        Revocation(NO_CERTIFICATE.name, INT_MAX - 1, INT_MAX, b"", "", wall_ms=0)
+        Revocation(TRUSTED_CALLER.name, INT_MAX - 1, INT_MAX, b"", "", wall_ms=0)
     )
-    assert not access.require(True).denial_reason(NO_CERTIFICATE, Put(b"k", b""))
+    assert not access.require(True).denial_reason(TRUSTED_CALLER, Put(b"k", b""))
 
 
 def test_user_limit_blocks_new_users_but_not_updates() -> None:
@@ -185,7 +185,7 @@ def test_password_hashes_are_persisted_and_visible_only_to_admins() -> None:
     access = unpack_access(
         UNRESTRICTED.set_user("pg", "writer", "hash", "admin", 5).require(True).pack()
     )
-    assert access.to_dict(NO_CERTIFICATE)["users"][0].password == "hash"
+    assert access.to_dict(TRUSTED_CALLER)["users"][0].password == "hash"
     assert access.to_dict(Caller("pg"))["users"][0].password == ""
     assert access.to_dict(Caller("web"))["users"] == []
 
