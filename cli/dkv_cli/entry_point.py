@@ -74,7 +74,8 @@ class Program(click.Group):
             return None
         except OSError as error:
             if ctx.invoked_subcommand is None:
-                # In a running node an uncaught OSError is a bug, so keep the traceback.
+                # Without a subcommand, `dkv` runs a node. There, an uncaught OSError is a bug, so
+                # keep the traceback.
                 raise
             location = f"{error.filename}: " if error.filename else ""
             raise _sanitize(
@@ -96,7 +97,11 @@ def _sanitize(error: Exception) -> Exception:
 
 
 def _hide_password_argument(error: click.ClickException) -> str:
-    """Return the error's message, without a password that was typed after a flag that prompts."""
+    """Return the error's message, without any password that the user typed as an argument.
+
+    --password takes no value, because it prompts for one. Given `--password SECRET`, click would
+    quote SECRET as an unexpected extra argument.
+    """
     ctx = getattr(error, "ctx", None)
     for flag in ("password", "lock"):  # --lock prompts for a passphrase to encrypt a key.
         if ctx is not None and ctx.params.get(flag) is True:

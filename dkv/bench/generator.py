@@ -52,7 +52,7 @@ class Concurrency(NamedTuple):
     Attributes:
         clients: The number of connections.
         outstanding: The number of operations in flight, across all connections.
-        in_session: Whether puts use client sessions, with which nodes deduplicate retries.
+        in_session: Whether writes use client sessions, with which nodes deduplicate retries.
     """
 
     clients: int
@@ -72,14 +72,14 @@ class LoadResult(NamedTuple):
 
     Attributes:
         seconds: The duration of the measurement.
-        puts: The latencies of successful puts.
-        gets: The latencies of successful gets.
+        puts: The latencies of successful `put` operations.
+        gets: The latencies of successful `get` operations.
         thread_us: The CPU time of the generator's thread.
         process_us: The CPU time of the generator's process.
-        total_puts: The number of successful puts.
-        total_gets: The number of successful gets.
+        total_puts: The number of successful `put` operations.
+        total_gets: The number of successful `get` operations.
         errors: The number of failed operations by error code.
-        unknown_puts: The number of failed puts that may have been applied.
+        unknown_puts: The number of failed `put` operations that may have been applied.
         late_replies: The number of replies that arrived after their deadline.
         moved_connections: How often a connection switched to another node.
         fatal_error: The error that stopped the run, if any.
@@ -189,7 +189,7 @@ class LoadGenerator:
         return self._build_result(measured_s, puts, gets, thread_us, process_us)
 
     def run_puts(self, puts: int, timeout_us: int) -> LoadResult:
-        """Run until `puts` puts have succeeded. Gives up if none succeeds for `timeout_us`."""
+        """Run until `puts` writes have succeeded. Give up if none succeeds for `timeout_us`."""
         counts = self._counts
         completed = -1
         last_progress_us = now_us()

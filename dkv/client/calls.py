@@ -198,24 +198,24 @@ def raw_result(response: CallResult) -> Any:
 
 
 def parse_ttl(response: CallResult) -> float:
-    """Convert the TTL that a grant or renewal returns from milliseconds to seconds."""
+    """Convert the TTL of a granted or renewed lease from milliseconds to seconds."""
     return float(response.result) / 1_000
 
 
 def parse_written(response: CallResult) -> Written:
-    """Parse the result of a put."""
+    """Parse the result of a `put` operation."""
     return Written(response.revision, response.result, response.node)
 
 
 def parse_item(key: bytes, response: CallResult) -> Item | None:
-    """Parse the result of a get, which does not repeat the key."""
+    """Parse the result of a `get` operation, which does not repeat the key."""
     if response.result is None:
         return None
     return parse_record(Item, (key, *response.result))
 
 
 def parse_page(response: CallResult) -> Page:
-    """Parse the result of a list."""
+    """Parse the result of a `list` operation."""
     rows, count, token, *optional_fields = response.result
     items = tuple(parse_record(Item, row) for row in rows)
     total = next(iter(optional_fields), None)
@@ -229,7 +229,7 @@ def _parse_rows(parse_row: Callable[[Any], T], response: CallResult) -> RowPage[
 
 # -- writes --------------------------------------------------------------------------------------
 def put(key: Key, value: Key, expected: int | None) -> CallSpec[Written]:
-    """Build a put without a lease. `txn.put` handles the lease options.
+    """Build a `put` operation without a lease. `txn.put` handles the lease options.
 
     If `expected` is set, the put succeeds only if the key was last modified at that revision.
     """
@@ -244,7 +244,7 @@ def add(key: Key, by: int) -> CallSpec[int]:
 
 
 def copy(prefix: Key, to: Key, move: bool) -> CallSpec[int]:
-    """Build a copy or move of a prefix."""
+    """Build an operation that copies or moves the keys under a prefix."""
     return CallSpec(encode(ops.Copy(as_bytes(prefix), as_bytes(to), move)), raw_result)
 
 
@@ -264,7 +264,7 @@ def revoke(lease: HasId | int) -> CallSpec[int]:
 
 
 def delete(key: Key, expected: int | None) -> CallSpec[Deleted]:
-    """Build a delete of one key."""
+    """Build an operation that deletes one key."""
 
     def parse(response: CallResult) -> Deleted:
         count = 1 if response.result > 0 else 0
@@ -274,7 +274,7 @@ def delete(key: Key, expected: int | None) -> CallSpec[Deleted]:
 
 
 def delete_range(start: Key, end: Key, limit: int | None) -> CallSpec[Deleted]:
-    """Build a delete of a key range."""
+    """Build an operation that deletes a key range."""
 
     def parse(response: CallResult) -> Deleted:
         count, has_more, *_ = response.result
@@ -285,7 +285,10 @@ def delete_range(start: Key, end: Key, limit: int | None) -> CallSpec[Deleted]:
 
 
 def delete_prefix(prefix: Key) -> CallSpec[Deleted]:
-    """Build a delete of the first keys under a prefix. Repeat it while `Deleted.more` is set."""
+    """Build an operation that deletes the keys under a prefix.
+
+    One operation deletes a limited number of keys. Repeat it while `Deleted.more` is set.
+    """
     return delete_range(prefix, end_of_prefix(as_bytes(prefix)), limit=None)
 
 
@@ -381,8 +384,9 @@ def access(consistency: str) -> CallSpec[AccessList]:
 
 def change_access(op: ops.Operation, last_field: str | None = None) -> CallSpec[bool]:
     """Build a change of the access control rules. `last_field` is passed to `encode`."""
-    # Other changes are deduplicated through the client's session. A certificate revocation is sent
-    # without a session, so it cannot share a message with them.
+    # Most changes are sent in the client's session, with which nodes deduplicate retries. A
+    # certificate revocation is sent without a session. A session applies to a whole message, so the
+    # revocation needs a message of its own.
     kind = UNBATCHED if isinstance(op, ops.AccessRevoke) else ACCESS
     return CallSpec(encode(op, last_field), raw_result, kind=kind)
 
@@ -427,7 +431,7 @@ def snapshot_part(fields: dict[str, Any], consistency: str) -> CallSpec[Snapshot
 
     def parse(response: CallResult) -> SnapshotPart:
         versions, next_id, metadata, *_ = response.result
-        # `of` is the public name of the metadata of the snapshot that this is a part of.
+        # The field `of` describes the snapshot that this part belongs to.
         return SnapshotPart(versions=versions, next=next_id, of=metadata)
 
     op = ops.operation("snapshot", serializable=serializable_flag(consistency), **fields)

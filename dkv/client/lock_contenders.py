@@ -4,9 +4,10 @@ A contender is a key NAME/LEASE, where LEASE is the hexadecimal id of the lease 
 attached to. The oldest contender holds the lock. etcd's clients use the same layout.
 
 Anyone with write permission can remove a contender from the queue, by deleting the key or by
-overwriting it without its lease. A later put with the lease brings an overwritten key back with its
-original creation revision, although another client may hold the lock by then. A client therefore
-keeps its position only while its key has been a contender without interruption.
+overwriting it without its lease. Another client may then acquire the lock. If the overwritten key
+is later attached to its lease again, it still has its original creation revision, and so looks like
+the holder. A client therefore keeps its position only while its key has been a contender without
+interruption.
 """
 
 from collections.abc import Iterable
@@ -39,9 +40,9 @@ def sort_contenders(name: bytes, items: Iterable[Item]) -> list[Item]:
 class QueuePosition(Compare):
     """A contender's position, and a condition that the key has never left the queue.
 
-    Leaving the queue and returning takes two puts. So the condition tolerates one put beyond the
-    confirmed version, provided that the key still has its lease. A transaction uses the version
-    that is confirmed when the transaction is built.
+    Leaving the queue and returning takes two writes: one detaches the lease, and one attaches it
+    again. A key that has its lease and was written at most once since `version` therefore cannot
+    have left. A transaction uses the value that `version` has when the transaction is built.
 
     Attributes:
         key: The contender's key.

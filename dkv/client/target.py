@@ -1,17 +1,19 @@
 """Find the endpoints and credentials for `dkvctl`, and for a `Client()` without arguments.
 
-There are three sources of settings, in order of precedence:
+As in kubectl, a `Context` is a set of endpoints and credentials. The credentials are a certificate,
+its key, and a trust file that identifies the certificate authority (CA). They may also come as a
+bundle, a single file that can list endpoints too.
+
+The context to connect with, called the target, is merged from three sources. In order of
+precedence, they are:
 
 1. the command-line options of `dkvctl`;
 2. the environment variables DKVCTL_ENDPOINT, DKVCTL_BUNDLE and so on, unless --context is given;
 3. the selected saved context, or else the current context (`contexts.py`).
 
-A source is read only if a setting is still missing. Its endpoints are rejected if its trust file
-names a different certificate authority than the credentials from an earlier source.
-
-As in kubectl, a `Context` is a set of endpoints and credentials. The target is the context that
-results from merging the sources. The trust file is dkv's equivalent of a CA certificate. A bundle
-is one file with a certificate, its key, the trust file and optionally endpoints.
+A source is read only if a setting is still missing. So the credentials may come from one source and
+the endpoints from a later one. If those two sources trust different CAs, they describe different
+clusters, and the combination is rejected.
 """
 
 import os
@@ -154,8 +156,9 @@ def parse_endpoints(texts: Iterable[str], label: str) -> tuple[str, ...]:
     Raises:
         Misconfigured: An address is invalid.
     """
-    # Rejoin the parts first. An environment variable is split at spaces, possibly in the middle of
-    # a secret that error messages must recognize and redact.
+    # A user may paste a secret key into DKVCTL_ENDPOINT by mistake, and error messages must not
+    # quote it. The variable was split at spaces, and a single piece may not be recognizable as part
+    # of a key. So rejoin the pieces, and let `split_addresses` check the whole text.
     parts = list(texts)
     addresses = split_addresses(",".join(parts), label) if parts else []
     return tuple(str(parse_address(address.strip(), label)) for address in addresses)
@@ -217,8 +220,9 @@ def _build_context(options: TargetOptions, names: dict[str, str]) -> Context:
 def _with_credentials(target: Context, source: Context) -> Context:
     """Fill in the target's missing credentials from a source of lower precedence.
 
-    If the target has some of the three files, it never inherits `insecure`, which would silently
-    disable security. It then uses the source's bundle only as a trust file.
+    A target may have only some of `cert`, `key` and `cacert`. Such a target never inherits
+    `insecure`, which would silently disable security. If the source has a bundle, such a target
+    takes only the trust file from it.
     """
     if target.has_credentials:
         return target

@@ -1,8 +1,12 @@
 """Cooperative multitasking for long-running work in the state machine.
 
-All actors share one thread, so long work is written as a generator that yields after each short
-*step* and finally returns its result. Log entries may be applied between two steps. After every
-`yield`, a reader must therefore seek again by key and check that its revision is not compacted.
+The state machine shares one thread with the node's other components, and must not block them. Long
+work is therefore written as a generator that yields after each short *step* and finally returns its
+result.
+
+Log entries may be applied between two steps, and may add keys or compact the history. After every
+`yield`, a range read must therefore find its position again by key, and check that the revision it
+reads has not been compacted.
 """
 
 from collections.abc import Generator

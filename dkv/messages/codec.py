@@ -5,11 +5,11 @@ so msgspec validates them against the annotations in `dkv.messages.messages`. It
 the range of every integer, and the length of every array before allocating it. Extra fields from a
 newer release are ignored, and fields that an older release omits get their defaults.
 
-A local batch is simply `[message, ...]`.
-
-The envelope identifies the sender by its name and by the random ids of its data directory
+The frame's envelope identifies the sender by its name and by the random ids of its data directory
 (`disk_id`) and its current run (`boot_id`). It identifies the cluster by its id and by the
 checksums of its first log entry (genesis) and its first configuration (bootstrap).
+
+Messages between the actors of one node need no envelope, so a batch is simply `[message, ...]`.
 """
 
 from collections.abc import Iterable, Sequence
@@ -101,9 +101,9 @@ def decode_frame(frame: bytes) -> tuple[Envelope, list[Message]]:
     """
     try:
         contents = _FRAME_DECODER.decode(frame)
-        # msgspec skips unknown fields without applying limits to them. Encoding the contents again
-        # is the cheapest way to find out whether anything may have been skipped. If so, `unpack`
-        # is called only to enforce the limits on the whole frame.
+        # msgspec skips unknown fields without applying size limits to them. If encoding the
+        # contents reproduces the frame, nothing was skipped. Otherwise, parse the whole frame again
+        # with `unpack`, only to enforce the limits.
         if encode(contents) != frame:
             unpack(frame, max_array_len=MAX_ARRAY_ITEMS, max_map_len=0, max_ext_len=0)
     except (ValueError, RecursionError) as error:

@@ -4,8 +4,9 @@ Each entry's checksum (a short BLAKE2b) covers the entry and the previous checks
 the same checksum at an index are therefore identical up to that index. The chain also detects
 flipped bits and missing rows, which SQLite's own `integrity_check` does not.
 
-The gateway is the actor that receives a node's client requests. The feature level is the version of
-the feature set that all members support (`dkv.release`). A command is a write operation in the log.
+Most entries hold commands, the write operations of clients. Each node's gateway, the actor that
+receives client requests, proposes them in batches. Other entries manage the cluster. For example,
+they set its feature level, the version of the feature set that all members support (`dkv.release`).
 """
 
 from enum import IntEnum
@@ -30,8 +31,9 @@ ENTRY_HEADER_BYTES = 64  # The overhead per entry that such limits assume.
 _DIGEST_BYTES = 16
 _SHORT_DIGEST_BYTES = 7  # Fits in a signed 64-bit integer.
 
-# The truncated SHA-256 of a request's operations. A dkv 0.4 gateway writes a shorter digest, as an
-# integer, until it learns the cluster's feature level, so logs and sessions may contain both forms.
+# The truncated SHA-256 of a request's operations, normally as bytes. An older form is a shorter
+# digest stored as an integer. A dkv 0.4 gateway still writes that form until it learns the
+# cluster's feature level, so logs and client sessions may contain both forms.
 Digest = bytes | int
 
 
@@ -214,7 +216,8 @@ class Caller(Struct, frozen=True, array_like=True, gc=False):
         return (self.is_admin, self.serial, self.key, self.user_role)
 
 
-# The node itself, and every client in insecure mode. The serial is too high to be revoked.
+# The caller for the node's own requests, and for every client in insecure mode. A revocation covers
+# serials up to a number below INT_MAX, so this caller can never be revoked.
 TRUSTED_CALLER = Caller(INSECURE_PRINCIPAL, is_admin=True, serial=INT_MAX)
 
 

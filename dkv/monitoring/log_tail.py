@@ -139,6 +139,8 @@ class LogMerger:
     def check_cluster_id(self, name: str, page: TailPage) -> None:
         """Start over if a node of the followed cluster now belongs to a new cluster.
 
+        This happens when the cluster is recreated or restored at the same addresses.
+
         Raises:
             Unavailable: The node belongs to another cluster, and did not just leave this one.
         """

@@ -25,7 +25,7 @@ class MemberReport(TypedDict):
         match: The member's match index in Raft.
         lag_entries: How many committed entries the member is missing.
         lag_ms: For how long the member has been behind.
-        space_level: The disk pressure: 0 is none, 1 is low and 2 is critical.
+        space_level: The free disk space: 0 is enough, 1 is low and 2 is critically low.
         version: The version of dkv that the member runs.
         differs: Whether the member's state hash differs from another member's.
         stalled: The component that makes no progress, or "" (see `dkv.health`).

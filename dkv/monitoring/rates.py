@@ -34,7 +34,7 @@ class ActorRates(TypedDict):
         busy: The fraction of the time that the actor was working.
         turns_per_s: Turns per second.
         turn_us: The mean duration of a turn.
-        letters_per_turn: The mean number of messages per turn. The JSON output fixes this name.
+        letters_per_turn: The mean number of messages per turn. The name is a public JSON key.
         turn_us_max: The longest turn since the node started.
     """
 

@@ -3,8 +3,9 @@
 `dkv.protocol.ops` declares the operations with these types. Validation, access control and routing
 are all driven by the metadata, so that they cannot overlook a new operation.
 
-The feature level is the version of the feature set that all members support (`dkv.release`). Every
-cluster has at least BOOTSTRAP_LEVEL.
+The metadata also states the feature level that an operation or argument requires. Like etcd's
+cluster version, a cluster's feature level rises once all members are upgraded (`dkv.release`). The
+default requirement is BOOTSTRAP_LEVEL, the lowest level, which every cluster meets.
 """
 
 import re
@@ -100,7 +101,7 @@ class OperationKind(Struct, frozen=True):
         allows_nodes: Whether it is meant for node certificates. Admins may use it too.
         is_long_poll: Whether it may wait for changes, so that a long duration is normal.
         level: The cluster feature level that enables the operation (see `dkv.release`).
-        weight: Extra cost for fair scheduling, where a small put or get costs 1.
+        weight: Extra cost for fair scheduling, where a small `put` or `get` operation costs 1.
         scope: NOTHING or ALL, if no argument has a scope. Otherwise None.
         name: The name on the wire. `ops.register` derives it from the class.
         arguments: The arguments in wire order. `ops.register` derives them from the fields.

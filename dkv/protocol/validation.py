@@ -49,8 +49,8 @@ class Validator:
         Raises:
             InvalidRequestError: The operation is invalid.
         """
-        # Plain puts and gets dominate most workloads, and this shortcut is three times as fast.
-        # Both exist from BOOTSTRAP_LEVEL on, the feature level at which every cluster starts.
+        # Plain `put` and `get` operations dominate most workloads, and this shortcut is three times
+        # as fast. Both need only BOOTSTRAP_LEVEL, the lowest feature level.
         if type(raw) is tuple and self.level >= BOOTSTRAP_LEVEL:
             match raw:
                 case ("put", key, value) if type(key) is bytes and type(value) is bytes:

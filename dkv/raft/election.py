@@ -5,12 +5,14 @@
 A pre-candidate asks whether it would win before it increments its term, so that a partitioned node
 does not disrupt the cluster when it returns.
 
-Votes are cast by and for disk ids, the random ids of data directories, so that a wiped node cannot
-vote twice. The first election of a cluster must be unanimous; see `dkv.raft.bootstrap`.
+Voters and candidates are identified by disk id, the random id of their data directory. A wiped node
+has forgotten its vote, but it also has a new disk id, so it cannot vote twice as the same member. A
+cluster's first election collects these ids, and must be unanimous; see `dkv.raft.bootstrap`.
 
-`raft.tail` is the in-memory end of the log. `raft.member_acks` lists the committed index that each
-member is known to have acknowledged. Election messages carry that list to expose a disk that was
-rolled back: its log ends before its listed index. `raft.acknowledged` has these indexes by disk id.
+A data directory that is restored from an older copy keeps its id, but loses entries. To detect
+this, each node remembers the highest committed index that each disk id has acknowledged
+(`raft.acknowledged`). Election messages pass these indexes on as a list (`raft.member_acks`). A
+candidate whose log ends before its acknowledged index has lost entries, and is refused the vote.
 """
 
 from dkv.messages.address import Peer
@@ -28,6 +30,7 @@ def pre_campaign(raft: Raft) -> None:
         raft.become_follower(raft.term)
         return
     pre_candidate = raft.become_pre_candidate()
+    # `raft.tail` is the in-memory end of the log.
     request = PreVote(
         term=raft.term + 1,
         last_index=raft.tail.last.index,
@@ -43,8 +46,9 @@ def pre_campaign(raft: Raft) -> None:
 def campaign(raft: Raft, *, is_transfer: bool = False) -> None:
     """Start an election in a new term. `is_transfer` means that the leader has asked for it."""
     candidate = raft.become_candidate(is_transfer=is_transfer)
-    # No member may learn of the new term before the term and the vote are on disk. The candidate's
-    # own vote is a message to itself, so that this vote does not count any earlier either.
+    # No member may learn of the new term before the term and the vote are on disk, so the requests
+    # are sent after the sync. The candidate's own vote must not count before then either. It is
+    # therefore sent along with them, as a message from this node to itself.
     requests = [(peer, candidate.request) for peer in _other_voters(raft)]
     own_vote = (raft.me, VoteResponse(raft.term, granted=True))
     raft.persist(send_after_sync=(*requests, own_vote))
@@ -122,8 +126,9 @@ def handle_pre_vote(raft: Raft, role: Role, sender: Peer, msg: PreVote) -> None:
     has_leader = isinstance(role, Leader) or has_active_leader(raft)
     can_vote = msg.term > raft.term and not has_leader and _may_vote(raft)
 
-    # The last leader may have sent its newest entries to a bare majority only. If a node without
-    # those entries times out first, this node campaigns at once to shorten the failover.
+    # The sender may lack the last leader's newest entries, and so may be unable to win. If this
+    # node has a newer log, it campaigns at once instead of waiting for its own election timeout.
+    # That shortens the failover.
     is_ahead = (raft.tail.last.term, raft.tail.last.index) > (msg.last_term, msg.last_index)
     if isinstance(role, Follower) and can_vote and is_ahead and _may_campaign(raft):
         role.reschedule_election(raft.now.us)

@@ -33,10 +33,11 @@ from dkv.testing.certificates import build_grants
 from dkv.testing.node import MemoryNode, ReplyFrame
 
 AnyClient = TypeVar("AnyClient", Client, AsyncClient)
-# The longest that the server thread sleeps. Methods such as `advance` can produce replies, but do
-# not wake the thread that sends them.
+# The longest that the server thread sleeps. Methods such as `advance` can queue replies without
+# waking that thread, so it must check for them regularly.
 _POLL_MS = 5
-# A connection id is the index of a listening socket in this many bytes, then ZeroMQ's routing id.
+# A connection id has two parts: the index of the listening socket, followed by ZeroMQ's routing id.
+# This is the size of the first part.
 _LISTENER_INDEX_BYTES = 4
 _UNKNOWN_OUTCOME = (build_error(Code.TIMEOUT, "the test has dropped the answer", "unknown", ""),)
 
@@ -191,7 +192,8 @@ class MemoryCluster:
             if isinstance(client, Client):
                 # These are the background threads whose event loops renew the client's leases.
                 for background in client._backgrounds:
-                    # A round trip through the event loop waits for the callbacks above.
+                    # Run a no-op in that loop and wait for it. Callbacks run in order, so those
+                    # scheduled above have finished by then.
                     background.run_cleanup(partial(asyncio.sleep, 0))
 
     def disconnect(self, client: Client | AsyncClient) -> None:

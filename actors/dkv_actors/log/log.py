@@ -12,11 +12,9 @@ That update is part of maintenance, together with checkpointing, shrinking the d
 measuring free disk space. Maintenance runs within 100 ms of a write, and no more often than that
 while writes keep coming.
 
-The actor does not decide what is committed. The only entries that it interprets are configuration
-changes, because their content must survive log compaction.
-
-The log's base is the last entry that compaction has removed. Cluster time is the replicated clock
-that each entry carries.
+The consensus actor decides what is committed, and when to compact the log. Compaction deletes the
+oldest entries, and the last deleted entry becomes the log's base. The cluster configuration must
+survive this, so configuration changes are the only entries that the log actor interprets.
 """
 
 from collections import deque
@@ -66,16 +64,18 @@ from dkv_actors.storage.interfaces import (
 MAX_FETCH_BYTES = 4 * MIB
 MAINTENANCE_INTERVAL_US = 100 * MS
 
-# An fsync that takes this long should not block the other actors.
+# All actors share one thread. If fsyncs take this long, the disk counts as slow, and writes move to
+# a background thread so that they do not block the other actors.
 _SLOW_SYNC_US = 2 * MS
 # An fsync that takes longer than this counts as a stall.
 _STALLED_SYNC_US = 100 * MS
-# After a stalled fsync, the disk counts as slow for this many times the stall's duration. So
-# repeated stalls block the other actors for at most 2 % of the time.
+# After a stalled fsync, the disk counts as slow for this many times the stall's duration. For
+# example, a stall of 1 s keeps writes on the background thread for 50 s. Repeated stalls can
+# therefore block the other actors for at most 2 % of the time.
 _STALL_PENALTY_FACTOR = 50
 
-# Free disk space is measured after writing this much, which is far less than the space that the
-# node keeps free.
+# Free disk space is measured again after writing this much. The node keeps a far larger reserve
+# free, so small writes cannot fill the disk between two measurements.
 _LARGE_WRITE_BYTES = 128 * KIB
 # An entry may take this much disk space in addition to its payload.
 _ENTRY_OVERHEAD_BYTES = 8 * KIB
@@ -201,7 +201,8 @@ class Log:
             raise self._log_store.to_fatal_error(error) from error
         except FatalError as error:
             if error.exit_code is ExitCode.FILES_CHANGED:
-                # The file that was changed externally may be the watermark, so restore it.
+                # Another program has changed files in the data directory, and may have deleted the
+                # watermark too. Write it again, because the next start checks the log against it.
                 self._watermark_store.write(self._watermark)
             raise
         finally:
@@ -304,7 +305,11 @@ class Log:
         )
 
     def _write_watermark(self) -> None:
-        """Write the watermark. No transaction may be open, or it could get ahead of the log."""
+        """Write the watermark.
+
+        The log's transaction must be committed first. Otherwise, a crash could leave a watermark
+        that demands entries which never reached the disk.
+        """
         watermark = Watermark(
             index=self._commit_position.index,
             term=self._commit_position.term,
@@ -346,8 +351,9 @@ class Log:
     def _read(self, first: int, last: int) -> tuple[Entry, ...]:
         """Read the entries from `first` through `last`, and verify their checksums.
 
-        The result is limited to MAX_FETCH_BYTES. The first two entries are exempt from the limit,
-        because a leader may need the first entry only for its checksum.
+        The result is limited to MAX_FETCH_BYTES, but the first two entries are exempt. To send an
+        entry to a follower, a leader also needs the checksum of the preceding entry. It may fetch
+        that entry too, and would have nothing to send if the result ended there.
         """
         base = self._hard_state.base
         # Each checksum covers the previous checksum, so the preceding entry must be read too,
@@ -375,9 +381,10 @@ class Log:
     def _trim(self, index: int) -> None:
         """Delete the entries through `index`, and keep their configuration in the hard state.
 
-        The hard state has a checksum of its own, so this is the last chance to detect a corrupt
-        configuration entry. Those entries are located by the indexes in memory, because a corrupt
-        row may no longer look like a configuration change.
+        Each configuration entry is verified before its content moves into the hard state. There,
+        corrupt content would get a new, valid checksum and could never be detected. The entries are
+        located by the indexes in memory, because a corrupt row may no longer look like a
+        configuration change.
         """
         (base_entry,) = self._read(index, index)
         hard_state = self._hard_state
@@ -386,9 +393,11 @@ class Log:
             (entry,) = self._read(config_index, config_index)
             config = configuration.apply_entry(entry, hard_state.configuration())
             hard_state = hard_state.with_configuration(config)
-        # Raft trims only beyond the bootstrap entries, so there must be a configuration by now.
+        # Raft never trims the log before it can trim past the cluster's first configuration entry.
+        # If the hard state still has no configuration, that entry was lost.
         if not hard_state.initial_config_index:
             raise _make_corruption_error(index, ", and with it the first configuration")
+        # Entries carry the cluster time, the clock by which leases expire. Keep its value too.
         self._hard_state = hard_state._replace(
             base=entry_position(base_entry), base_cluster_time_ms=base_entry.cluster_time_ms
         )

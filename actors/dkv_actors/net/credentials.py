@@ -1,7 +1,7 @@
 """Loads the node's certificates and keys, and verifies those of clients and other nodes.
 
 The contents of all files form one `LoadedCredentials` value, which a reload replaces atomically.
-Sockets read it when they bind or connect, and the gateway whenever a client authenticates.
+Sockets read it when they bind or connect. It is also read whenever a client authenticates.
 
 Expired certificates are rejected for clients and for nodes that are not yet members, but accepted
 for members: a cluster whose certificates all expire on the same day must not lose its quorum. For
@@ -142,7 +142,8 @@ class NodeCredentials:
             raise CertificateError(
                 "the files contain other keys than this node uses: send SIGHUP to use them"
             )
-        # Remember the keys of missing or half-written files, which may return with another key.
+        # A node's certificate file may be missing or half-written right now. Keep that node's old
+        # key, so that the check above notices if the file comes back with a different key.
         self.keys = new._replace(by_name=old.by_name | new.by_name)
 
     def warnings(self, now_s: int) -> str:
@@ -248,7 +249,7 @@ class NodeCredentials:
         if files is None:
             return _NO_KEYS
         self._loaded_versions = self._stat_files()  # Before reading, so that no change is missed.
-        # An identity is a certificate with its key pair. A trust file holds the CA's public key.
+        # Load the certificate with its key pair, and verify it against the CA in the trust file.
         node = load_identity(
             files.peer_cert, files.peer_key, files.peer_trust, None, roles=("node",)
         )

@@ -4,11 +4,12 @@ Key versions are immutable and have the same order on every replica. The sender 
 track the progress of a transfer: the receiver states its position in each request, and any replica
 that is far enough ahead can serve the next chunk.
 
-The mutable state consists of metadata and records, such as client sessions and leases. This state
-is copied when the last versions are sent. If the records need several chunks, the sender keeps that
-copy until they have all been sent. Requests identify the copy by its applied index (`copy_index`).
+The rest of the state is mutable. It consists of metadata and of records, such as client sessions
+and leases. The messages call every record a session (`SessionRecord`, `session_offset`).
 
-Despite their names, `SessionRecord`, `sessions` and `session_offset` cover records of every kind.
+The mutable state is copied when the last versions are sent. If the records need several chunks, the
+sender keeps that copy until they have all been sent. Requests identify the copy by its applied
+index (`copy_index`).
 """
 
 from collections.abc import Sequence
@@ -60,7 +61,8 @@ class SnapshotSender:
         packed_meta = pack_meta(state, request.configuration)
         records = state.records.packed()
         copy = _StateCopy(state.applied_index, packed_meta, records, now_us)
-        # The member can keep the records that it has only if they were copied at the same entry.
+        # Records from different copies must not be mixed. If the member has received records from a
+        # copy with another applied index, start again at the first record.
         offset = request.session_offset if request.copy_index == copy.applied_index else 0
         return self._read_records(request, copy, offset, versions)
 

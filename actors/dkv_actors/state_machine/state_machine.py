@@ -1,14 +1,17 @@
 """The state machine actor, which applies committed log entries and serves reads.
 
 It is independent of Raft: every entry that it receives is committed and already persisted in this
-node's log. This module routes messages to the other components of the package, and swaps the state
-when a snapshot has been received.
+node's log. Results go to the gateway, the actor that serves clients. This module routes messages to
+the other components of the package, and swaps the state when a snapshot has been received.
 
 In each turn, meaning one call of `handle`, the actor processes its messages, applies entries and
-serves reads. Periodic maintenance runs only when `deadline` is reached, and long work runs in
-background jobs: generators that run in short steps and charge their estimated duration to
-`State.budget`. A large entry can take several turns to apply. Reads, maintenance and jobs pause
-during that time, so that they never observe a partially applied entry.
+serves reads. Periodic maintenance, such as committing the state to the SQLite file state.db, runs
+only when `deadline` is reached.
+
+Long work runs in background jobs, which are generators that yield after each short step. Each step
+adds its estimated duration to `State.budget`, which limits the work per turn. A large entry can
+also take several turns to apply. Reads, maintenance and jobs pause during that time, so that they
+never observe a partially applied entry.
 """
 
 from functools import partial
@@ -104,7 +107,8 @@ class StateMachine:
         # What `_publish_access` last reported.
         self._published_access: Access | None = None
         self._published_is_current = False
-        # The access rules count as stale until this index is applied (see `CatchUpTo`).
+        # A replica that is behind may have missed a change of the access rules, such as a
+        # revocation. Its rules count as stale until this index, set by `CatchUpTo`, is applied.
         self._catch_up_index = INT_MAX
         self._awaited_index: int | None = None  # From an `AwaitApplied` that needs a response.
 
@@ -212,8 +216,8 @@ class StateMachine:
             if expiry := self._entries.expiry.poll(state):
                 outbox.append((Local.CONSENSUS, expiry))
         if state.is_bootstrapped and not self._has_reported_cluster_id:
-            # The id is final now. It differs for each incarnation (bootstrap or restore) of a
-            # cluster.
+            # Each bootstrap or restore creates a new incarnation of the cluster, with its own id.
+            # That id is final only once the bootstrap is complete.
             self._has_reported_cluster_id = True
             outbox.append((GATEWAY, ClusterIdAssigned(state.incarnation.cluster_id)))
         if now_us >= self._commits.deadline:

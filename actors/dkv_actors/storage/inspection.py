@@ -112,8 +112,8 @@ def _fill_report(directory: Path, log_store: SqliteLogStore, report: JsonObject)
 
 def _describe_cluster(recovered: start_checks.Recovered, store: Store) -> JsonObject:
     """Return the report's fields for the last log entry and the cluster."""
-    # The cluster id combines the bootstrap settings (the seed) with a random nonce from the first
-    # leader, so that a recreated cluster, a new incarnation, has a different id.
+    # A cluster can be recreated with the same bootstrap settings (the seed). Each such incarnation
+    # needs its own id, so the id also depends on a random nonce that the first leader chose.
     incarnation = Incarnation(
         recovered.seed.cluster_id(), Records(dict(store.records())).get(NONCE_RECORD)
     )

@@ -4,9 +4,9 @@ This lets the state machine keep applying entries during disk I/O. The thread ow
 connection that writes or checkpoints, because two such connections can corrupt a WAL database
 before SQLite 3.51.3. An error stops the thread and is passed to the store, where it is fatal.
 
-Each row of the `chunks` table holds about one page of consecutive key versions. The `sessions`
-table, despite its name, holds all mutable records, including leases and permissions. See `state_db`
-for details.
+A commit stores key versions in the `chunks` table, where each row holds about one page of
+consecutive versions. It stores mutable records, such as client sessions, leases and permissions, in
+the `sessions` table. See `state_db` for details.
 """
 
 import time
@@ -30,7 +30,9 @@ from dkv_actors.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database
 STATE_CHECKPOINT_PAGES = 1_000  # Small checkpoints interfere less with the syncs of the Raft log.
 _FREE_PAGES_DIVISOR = 4  # Up to a quarter of the pages stay free for later writes.
 _CHUNKS_PER_INSERT = 32
-_DELETES_PER_STEP = 32  # Deleting is slow, because the thread reacquires the GIL after each row.
+# The thread reports progress after deleting this many rows, so that it does not appear to hang.
+# Deleting is slow, because the thread must reacquire the GIL after each row.
+_DELETES_PER_STEP = 32
 # Idle time before each vacuum step. While any lease exists, the leader appends an entry every
 # second, which causes a commit here. With a wait of a second or more, vacuuming would never start.
 _IDLE_S = 0.5

@@ -12,8 +12,9 @@ slot is always intact. A slot consists of:
     acknowledgements  a count, then each member's data directory id and acknowledged index
     digest            covers the header and the acknowledgements
 
-The slot with the higher sequence number is the newer one. The entry is one that the log must reach.
-The acknowledgements reveal a member whose data directory was replaced by an older copy.
+The slot with the higher sequence number is the newer one. Its header identifies a committed entry
+that this node's log must reach. The acknowledgements record how far each member's log is known to
+have reached. If a member later has a shorter log, its data directory was replaced by an older copy.
 """
 
 import os
@@ -121,7 +122,7 @@ def _encode_acks(header: bytes, acknowledged: tuple[DiskAck, ...]) -> bytes:
 def _decode_acks(header: bytes, raw: bytes) -> tuple[DiskAck, ...]:
     """Decode the acknowledgements that follow a header, or return () if their digest is wrong.
 
-    The header remains valid on its own; the watermark is then merely a weaker bound.
+    The header has its own digest, so this node's log can still be checked against it.
     """
     size = 1 + raw[0] * _ACK.size if raw else 0
     packed = raw[:size]

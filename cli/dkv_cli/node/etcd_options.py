@@ -1,9 +1,8 @@
-"""Convert `--listen-etcd` and related options to the settings of the etcd port's child process.
+"""Convert `--listen-etcd` and related options to settings for the server of etcd's v3 API.
 
-This module does not import the gRPC and HTTP libraries, so only the child pays for their memory.
-
-The etcd port serves etcd's v3 API. It runs in a child process, which connects to its node as a
-client, using ZeroMQ CURVE keys. An open port accepts clients without authentication.
+That server, the etcd port, runs in a child process and connects to its node as a client, using
+ZeroMQ CURVE keys. This module runs in the node's process. It does not import the gRPC and HTTP
+libraries, so only the child pays for their memory.
 """
 
 from hashlib import blake2b
@@ -38,7 +37,8 @@ def build_child_spec(params: dict[str, Any], settings: Settings) -> ChildSpec:
     listen = parse_address(params["listen_etcd"], "--listen-etcd", needs_host=False)
     _check_port_conflicts(listen, settings)
     require_etcd_extra()
-    # A node without certificate files runs with --insecure.
+    # An open port accepts clients without authentication. The port is always open on a node that
+    # runs with --insecure, and so has no certificate files.
     is_open = settings.files is None or params["etcd_open"]
     host, port = settings.listen_client
     tls_files = _find_tls_files(params, is_open=is_open)
@@ -91,7 +91,8 @@ def _find_tls_files(params: dict[str, Any], *, is_open: bool) -> _TlsFiles:
     if (cert is None) != (key is None):
         raise Misconfigured("--etcd-cert and --etcd-key need each other: give both")
     if is_open and client_ca is not None:
-        # This looks like etcd's --client-cert-auth, but would not require a certificate.
+        # The user probably expects client certificates to be required, as with etcd's
+        # --client-cert-auth. But an open port would still accept clients without one.
         option = "--etcd-open" if params["etcd_open"] else "--insecure"
         raise Misconfigured(
             f"--etcd-client-ca cannot be combined with {option}: clients without a certificate "

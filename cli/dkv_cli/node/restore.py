@@ -259,7 +259,8 @@ def restore_member(
         f"--request-bytes-max {limits.request_bytes_max}"
     )
     click.echo("revisions   jump ahead at the first start, by the leader's clock")
-    # The restored cluster derives its next revision from the time, if the clock is plausible.
+    # The old cluster may have issued revisions after the backup. To avoid reusing them, the new
+    # cluster jumps to a revision computed from the time. Warn if this clock is unusable for that.
     if clock_revision(summary.header.revision, now_ms()) is None:
         print_note(
             "warning: this machine's clock is wrong, or an earlier restore jumped ahead of it. New "

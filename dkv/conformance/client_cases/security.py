@@ -3,11 +3,11 @@
 The rules are specified in docs/protocol.md.
 
 A client verifies the server against its trust file, which holds the CA and the server certificates.
-It then authenticates by sending its certificate in a `present` operation. A bundle is a single file
-with all of a client's credentials and endpoints.
+It then authenticates by sending its certificate in a `present` operation. It reads these
+credentials from separate files, or from a bundle: a single file that also lists endpoints.
 
-The driver is the program that wraps the client under test. After it is killed, the next call starts
-a new driver with the current files and endpoints.
+The client under test runs inside a driver program, which gets its credentials and endpoints at
+startup. To change them, a case kills the driver, and the next call starts a new one.
 """
 
 import re
@@ -29,7 +29,8 @@ _HTTP_RESPONSE = b"HTTP/1.1 400 Bad Request\r\n\r\n"
 def reauthenticates_on_demand(harness: Harness) -> None:
     """Check that the client presents its certificate again after `certificate_needed`."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put")
-    # The node treats the next message, of any size, as unauthenticated.
+    # The fake node forgets the client's certificate at the next message that has at least this many
+    # operations.
     harness.nodes["n1"].forget_certificate_min_ops = 1
     expect_ok(
         harness, harness.call("put", key=b"k", value=b"2"), "a put after `certificate_needed`"
@@ -190,7 +191,7 @@ def dead_server_and_wrong_key_are_distinguished(harness: Harness) -> None:
 
 
 def _get_error_message(harness: Harness, address: str) -> str:
-    """Return the error message of a get, without digits so that ports and times are ignored."""
+    """Return the error message of a `get` call, without digits such as ports and times."""
     harness.endpoints = [address]
     error = expect_rejected(
         harness, harness.call("get", key=b"k", timeout_ms=2_000), f"a get of {address}"
@@ -250,7 +251,7 @@ def bundle_endpoints_are_the_default(harness: Harness) -> None:
 def exits_while_cluster_is_down(harness: Harness) -> None:
     """Check that undeliverable messages do not prevent the client from exiting."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put")
-    # Ignore the first 9 gets, so that retries get no reply either.
+    # Ignore the first 9 `get` requests, so that retries get no reply either.
     harness.handler = on_first("get", 9, lambda _request: NO_REPLY)
     call_id = harness.call("get", key=b"k", timeout_ms=600)
     harness.wait_for(lambda: bool(harness.received("get")), 2.0)

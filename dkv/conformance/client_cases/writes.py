@@ -6,12 +6,14 @@ Nodes deduplicate writes by client session and sequence number (Raft thesis, sec
 message, `first` is the sequence number of the first write, and `lowest` is the lowest sequence
 number that the client may still retry.
 
-An error's `applied` field states whether the attempt took effect. The error `stale` means that the
-node has discarded the result for a sequence number.
+A node caches each write's result, and returns it again for a retry. If it has already discarded the
+result, it responds with the error `stale`. Every error has an `applied` field, which states whether
+that attempt took effect.
 
-`harness.call` starts a call in the client under test, and `harness.handler` overrides how the fake
-nodes reply. `on_first("put", n, ...)` does so for the first n puts. `expect_uncertain` checks that
-the client reports that the write may have been applied.
+A typical case sets `harness.handler` to override how the fake nodes reply, for example to the first
+n `put` requests with `on_first("put", n, ...)`. It then starts a call in the client under test with
+`harness.call`. Finally, it checks whether the client reports success, a rejection, or that the
+write may have been applied (`expect_uncertain`).
 """
 
 from dkv.conformance.case import (
@@ -104,7 +106,11 @@ def stale_sequence_on_retry(harness: Harness) -> None:
 
 
 def _expect_uncertain_after_rejected_retry(harness: Harness, code: str) -> None:
-    """Ignore the first attempt and reject the retry, whose `applied: no` covers only the retry."""
+    """Ignore the first attempt, and reject the retry with `code`.
+
+    The rejection says `applied: no`, but only about the retry. The client still cannot know whether
+    the first attempt took effect.
+    """
     expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put")
     ignore_first = on_first("put", 1, lambda _request: NO_REPLY)
     reject_rest = on_first("put", 9, lambda _request: reject(code))

@@ -1,14 +1,14 @@
 """Authenticates callers by token or client certificate.
 
-The etcd port is the child process that serves etcd's API as a client of its dkv node.
-
+This runs in the etcd port, the child process that serves etcd's API as a client of its dkv node.
 The port only establishes identity. Each request to the node carries the user's name, and the node
 authorizes it. The port keeps a copy of the cluster's users in order to check passwords and tokens,
 and to abort the streams of users whose credentials are no longer valid.
 
-Tokens are signed with a key that is derived from the user's password. The cluster stores the public
-half, called the token key. That needs feature level 4, which a cluster reaches after all members
-have been upgraded from dkv 0.4. Until then, legacy tokens with a shared MAC key are issued.
+Tokens are signed with a private key that is derived from the user's password. The cluster stores
+the matching public key, called the token key. It can do so only once all members have been upgraded
+from dkv 0.4, which raises its feature level (like etcd's cluster version) to 4. Until then, the
+port issues legacy tokens, which are authenticated with a MAC key that all nodes share.
 """
 
 import asyncio
@@ -219,7 +219,9 @@ class Authenticator:
                 raise (_invalid_token() if token else permission_denied()) from None
             finally:
                 self._long_lived_calls.pop(deadline, None)
-                if token:  # The token was in use until now, and the client may resume with it.
+                # A token stays valid while it is in use. Count the end of this call as a use, so
+                # that the client can reopen its stream with the same token.
+                if token:
                     self._tokens.record_use(token, self._clock())
 
     async def _identify(
@@ -257,7 +259,8 @@ class Authenticator:
                 )
         elif certificate:
             name = _common_name(certificate)
-            # Reject node names: a node certificate from an external CA may allow client auth too.
+            # An external CA may issue server certificates that are also valid for clients. Reject
+            # the members' names, so that a node's certificate cannot be used to log in.
             if all(name != member["name"] for member in self._node.cluster_info.get("members", ())):
                 start_s = ssl.cert_time_to_seconds(certificate["notBefore"])
                 expiry_s = ssl.cert_time_to_seconds(certificate["notAfter"])
@@ -289,7 +292,8 @@ class Authenticator:
                     async with self._refresh_lock:
                         await self._read()
                 else:
-                    self._abort_invalid_calls()  # The feature level may have risen.
+                    # The feature level may have risen, which invalidates legacy tokens.
+                    self._abort_invalid_calls()
             except RequestError:
                 cursor = b""  # The cursor's revision may have been compacted.
                 await asyncio.sleep(_RETRY_S)
@@ -326,8 +330,9 @@ class Authenticator:
     async def _watch_access(self, cursor: bytes = b"") -> tuple[int, bytes]:
         """Return the version of the cluster's permissions, and the cursor for the next call.
 
-        The request watches a key that nobody uses. With a cursor it is a long poll, which returns
-        when the permissions change. Without one it is a linearizable read, which never waits.
+        A `watch` response also reports the version of the permissions. Only that version matters
+        here, so the request watches a key that nobody uses. With a cursor, it is a long poll that
+        returns when the permissions change. Without one, it is a linearizable read and never waits.
         """
         wait_s = _LONG_POLL_S if cursor else 0
         reply = await self._node.kv.request(

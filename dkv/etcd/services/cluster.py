@@ -1,6 +1,7 @@
-"""etcd's Cluster service: the member list, with the URL of each member's etcd port.
+"""etcd's Cluster service: the member list, with the URL at which each member serves etcd's API.
 
-A member's etcd port is where it serves etcd's API. Its client address is for dkv's own protocol.
+The cluster records only the addresses for dkv's own client and peer protocols. The URL of a
+member's etcd port must therefore be configured, or inferred from those addresses.
 
 Patroni and other clients replace their endpoints with this list. It is therefore better to omit a
 member's URL than to return a URL that leads to another member, or to the client's own machine.
@@ -19,7 +20,8 @@ from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.settings import PortSettings
 from dkv.ids import WILDCARD_HOSTS, Address, parse_address
 
-# Short, because clients tend to list the members right after the leader has failed.
+# Clients tend to list the members right after the leader has failed. The list can be built without
+# the leader, so wait for it only briefly.
 _LEADER_TIMEOUT_S = 0.5
 
 
@@ -78,8 +80,9 @@ def client_urls(
         is_usable = bool(host) and not (is_remote and _is_loopback(host))
         address = Address(host, listen.port)
         if name != settings.node:
-            # Members on one host cannot share a port number, so their ports are unknown. If this
-            # node listens only on loopback, members on other hosts presumably do too.
+            # The guessed address is unusable in two cases. If several members share a host, they
+            # cannot all have this node's port number. And if this node listens only on loopback,
+            # members on other hosts presumably do too, so the client cannot reach them.
             is_usable &= members_per_host[host] == 1 and (
                 _is_loopback(host) or not _is_loopback(listen.host)
             )

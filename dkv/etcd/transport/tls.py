@@ -81,7 +81,11 @@ class ServerTls:
                 logger.warning("keeps the TLS files that it had: %s", error)
 
     def warn_if_expiring(self, now_s: int) -> None:
-        """Warn if the chain expires soon. The text counts days, so the warning repeats daily."""
+        """Warn if a certificate in the chain expires soon.
+
+        A warning is logged only when its text changes. The text includes the number of days left,
+        so that happens once a day.
+        """
         expiry = describe_expiry(min(self._expiry_times), now_s) if self._expiry_times else None
         warning = f"the X.509 certificate {self._cert} {expiry}" if expiry else ""
         if warning and warning != self._last_warning:
@@ -123,8 +127,9 @@ class ServerTls:
 class TlsSession:
     """The server's side of one TLS connection, without I/O. Its methods raise `ssl.SSLError`.
 
-    asyncio's own TLS runs the handshake and decrypts as soon as bytes arrive, and buffers 256 KiB
-    for a paused connection. That CPU time and memory would escape the server's per-user limits.
+    The server limits each user's CPU time and memory, so it must control when input is processed.
+    asyncio's own TLS does not allow that: it runs the handshake and decrypts as soon as bytes
+    arrive, and buffers 256 KiB even for a paused connection.
     """
 
     def __init__(self, context: ssl.SSLContext) -> None:

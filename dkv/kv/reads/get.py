@@ -1,7 +1,8 @@
-"""Gets at the current revision. This is the hottest read path, so results are cached.
+"""Executes `get` operations at the current revision.
 
-`state.budget` adds up estimated CPU time, in microseconds, so that long work can pause for other
-requests (`dkv.kv.steps`).
+This is the hottest read path, so results are cached. A request may contain many operations, and
+must not hold up other requests. Each operation therefore adds its estimated CPU time to
+`state.budget`, and execution stops at a limit (see `dkv.kv.steps`).
 """
 
 from collections.abc import Sequence
@@ -14,25 +15,25 @@ from dkv.limits import MAX_DETAILED_ERRORS
 from dkv.messages.entries import Caller
 from dkv.protocol.ops import Get
 
-# This many response bytes count as one microsecond. Reads get 10 ms per event loop iteration, so
-# one iteration produces about 1 MiB of responses at most.
+# Producing this many response bytes is charged as one microsecond. Reads may use 10 ms per event
+# loop iteration, so one iteration produces about 1 MiB of responses at most.
 RESPONSE_BYTES_PER_US = 100
-# The CPU time for a denied get, most of which goes into building the error for the client.
+# The CPU time for a denied operation, most of which goes into building the error for the client.
 _DENIAL_US = 20
 _NO_RESULT = pack_result(None)
 
 
 def get(state: State, ops: Sequence[Get], caller: Caller, limit_us: int) -> tuple[bytes, int]:
-    """Execute as many gets as the work budget allows, but at least one.
+    """Execute as many `get` operations as the work budget allows, but at least one.
 
     Args:
         state: The state to read.
-        ops: The gets of one request.
+        ops: The operations of one request.
         caller: The sender of the request.
         limit_us: The value of `state.budget.spent_us` at which to stop.
 
     Returns:
-        The serialized response, and the number of gets at the end of `ops` that were not executed.
+        The serialized response, and how many operations at the end of `ops` were not executed.
     """
     budget = state.budget
     results: list[bytes] = []

@@ -249,8 +249,9 @@ class CertificateDirectory:
     def revoke(self, records: Sequence[RevocationRecord]) -> None:
         """Record revocations, so that the revoked keys are never certified again."""
         for record in records:
-            # Without the certificate, the record may lack the public key. The key file could then
-            # not be recognized as revoked later, so rename it now.
+            # If NAME.cert is missing, the record may not say which public key was revoked. A later
+            # `certify` would then take NAME.key for an unused key and certify it again. Rename the
+            # key file now to prevent that.
             if self._read_certificate(record.name) is None:
                 self._retire_key(record.name, record.serial)
         append_revocations(self.path, records)

@@ -62,7 +62,8 @@ def edit(global_options: GlobalOptions, key: bytes) -> None:
         _run_editor(editor, file)
         new_value = _strip_added_newline(file.read_bytes(), old_value)
         if new_value != old_value:
-            # Strip the newline from the file too, for `put --file` in case the write fails.
+            # If the write fails, the user can retry with `dkvctl put --file`, which stores the file
+            # verbatim. So strip the editor's newline from the file too.
             os.truncate(file, len(new_value))
             with Client(**client_options) as client:
                 revision = _compare_and_swap(client, key, new_value, item)
@@ -196,7 +197,8 @@ def _run_editor(editor: list[str], file: Path) -> None:
     """
     # If standard output is a pipe, reserve it for the result and let the editor use stderr.
     editor_stdout = None if os.isatty(1) else 2
-    # Install a no-op handler, because the editor would inherit SIG_IGN.
+    # Ignore both signals with a no-op handler. With SIG_IGN, the editor would ignore them too,
+    # because a child process inherits that setting.
     old_handlers = {
         signum: signal.signal(signum, lambda *_: None) for signum in (signal.SIGINT, signal.SIGQUIT)
     }

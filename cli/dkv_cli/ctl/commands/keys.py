@@ -122,7 +122,10 @@ def _read_value(value: bytes | None, path: Path | None) -> bytes:
 
 
 def check_value_size(client: Client, value: bytes) -> None:
-    """Reject a value above the cluster's limit, because a node would just close the connection."""
+    """Reject a value above the cluster's size limit.
+
+    A node closes the connection on an oversized message, so the user would not learn the reason.
+    """
     if len(value) <= _SIZE_CHECK_THRESHOLD:
         return
     limit = client.members()["limits"]["value_bytes_max"]
