@@ -15,14 +15,14 @@ Level 2 (no longer supported on its own):
 Level 3 (0.4.0):
     * BOOTSTRAPPED contains a random nonce that becomes part of the cluster id.
     * Session ids skip ahead at a leader's first entry, so that no id is issued twice even if the
-      members' disks are rolled back to older copies.
+      members' disks are rolled back to older copies and forget the latest sessions.
     * Leases are limited per principal, and only its owner may use a lease.
     * Permission grants, certificate revocations and user accounts. Requests record their caller.
     * The operations `withdraw` (cancel a watch) and `begin` (move an empty store to revision 1).
 Level 4 (0.5.0; may change until that release):
     * Keys for signing auth tokens. A request with a superseded password is denied.
-    * A restored cluster derives its revision from its bootstrap time. Transactions and compaction
-      take the skipped revisions into account.
+    * A restored cluster skips ahead to a revision that is derived from its bootstrap time.
+      Transactions and compaction take the skipped revisions into account.
     * Admins can revoke certificates and open sessions even when the maximum number of either has
       been reached. They can also undo a revocation.
     * Limits on the responses that a user's sessions cache, and on the keys that a request deletes.

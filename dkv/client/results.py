@@ -2,8 +2,6 @@
 
 Most results are named tuples. The results that describe nodes and the cluster are typed
 dictionaries, which also keep any keys that a newer node adds.
-
-A principal is the name in a client's certificate.
 """
 
 from collections.abc import Sequence
@@ -13,7 +11,7 @@ RecordT = TypeVar("RecordT", bound=NamedTuple)
 
 
 class Written(NamedTuple):
-    """The result of a put.
+    """The result of a `put` operation.
 
     Attributes:
         revision: The store's revision. It is above `key_revision` if later writes were sent in the
@@ -28,7 +26,7 @@ class Written(NamedTuple):
 
 
 class Deleted(NamedTuple):
-    """The result of a delete.
+    """The result of a `delete` or `delete_range` operation.
 
     Attributes:
         revision: The store's revision.
@@ -52,10 +50,10 @@ class Item(NamedTuple):
         key_revision: The revision of the last put (etcd's `mod_revision`).
         created: The revision that created the key (etcd's `create_revision`).
         version: The number of puts since the key was created.
-        author: The certificate name of the client that wrote the value. A list includes it only
-            with the option `full`.
-        wall: The wall-clock time of the put, in Unix milliseconds. A list includes it only with
-            the option `full`.
+        author: The certificate name of the client that wrote the value. A `list` operation
+            returns it only with the option `full`.
+        wall: The wall-clock time of the put, in Unix milliseconds. A `list` operation returns it
+            only with the option `full`.
         lease: The id of the key's lease, or 0.
     """
 
@@ -205,12 +203,13 @@ class Response(NamedTuple):
     revision: int
 
 
-# The deprecated name of `Response`. It cannot warn, because `import *` would trigger the warning.
+# The deprecated name of `Response`. Accessing it gives no deprecation warning, because
+# `from dkv.client import *` would then warn even in programs that never use the name.
 Answer = Response
 
 
 class AccessList(NamedTuple):
-    """The cluster's access control rules. Admins are never restricted.
+    """The access rules for principals (the names in certificates). Admins are never restricted.
 
     Attributes:
         required: Whether a principal that is not in `names` is denied everything. Otherwise such

@@ -465,8 +465,9 @@ def transact(transaction: Do, consistency: str = calls.LINEARIZABLE) -> CallSpec
 
 def _choose_kind(flags: WriteFlags) -> str:
     """Return the kind of calls with which a transaction may share a message (`grouping.py`)."""
-    # A node rejects all writes of a message together. PUTS are rejected if the disk is full, so
-    # they are batched separately from other WRITES, such as deletes.
+    # If the disk is full, a node rejects a whole message if any write in it needs space. Such
+    # writes (PUTS) are therefore batched separately, so that other WRITES, such as `delete`
+    # operations, still succeed.
     if flags.must_be_alone:
         return UNBATCHED
     return PUTS if flags.needs_space else WRITES

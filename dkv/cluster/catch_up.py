@@ -5,9 +5,10 @@ all their earlier versions, starting with "everybody may do everything". Writes 
 reads are safe, because they are checked at a log index that the leader chooses. Other requests are
 checked against the local state, so the node refuses them until it has caught up.
 
-A node catches up after every start, and after it was cut off from the leader. While it is cut off,
-it serves what it knows to be committed, so that the survivor of a lost quorum can still be read.
-A new member does that only if it knows that the entry that added it is committed.
+A node catches up after every start, and when it finds a leader again after being cut off. While it
+is cut off, it cannot learn the cluster's commit index, so it only has to reach its own. That keeps
+the surviving nodes readable after the quorum is lost. A new member may have received only the
+oldest part of the log, so it also has to know that the entry that added it is committed.
 """
 
 from dkv.limits import INT_MAX

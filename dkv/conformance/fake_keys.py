@@ -77,12 +77,12 @@ class FakeKeys:
     Attributes:
         revision: The current revision.
         compacted: The oldest revision that can still be watched.
-        max_page_size: The maximum number of items per list or watch result, which simulates a real
-            node's size limit.
+        max_page_size: The maximum number of items per `list` or `watch` result, which simulates a
+            real node's size limit.
         keys: The current version of each key.
         leases: The TTL of each lease in milliseconds, by id.
         history: All committed changes, in order.
-        executed: The accepted puts and deletes, in order.
+        executed: The accepted `put` and `delete` operations, in order.
     """
 
     def __init__(self) -> None:
@@ -199,7 +199,8 @@ class FakeKeys:
         return {key: stored for key, stored in last.items() if stored.value is not None}
 
     def _list(self, arguments: dict[str, Any]) -> Any:
-        # A list inside a transaction sees its earlier writes, which belong to the next revision.
+        # A `list` operation in a transaction sees the transaction's earlier writes, which belong to
+        # the next revision.
         revision = arguments["revision"] or self.revision + bool(self._changes)
         start = arguments["start"]
         if arguments["token"]:

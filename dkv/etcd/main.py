@@ -36,7 +36,7 @@ _SHUTDOWN_TIMEOUT_S = 2.0  # The node kills the process after 3 s.
 
 def main() -> int:
     """Serve until the node requests a shutdown, and return the exit code."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The node handles Ctrl-C, and then stops us.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The node handles Ctrl-C, and stops the port.
     configure_logging()
     line = sys.stdin.buffer.readline()
     if not line:

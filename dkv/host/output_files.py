@@ -118,7 +118,8 @@ def _create_temp_file(temp_path: str, mode: int) -> int:
     """Create and lock the temporary file, and return its descriptor."""
     while True:
         fd = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
-        # If the file system has no locks, the cleanup cannot lock and delete the file either.
+        # The lock keeps `remove_abandoned_temp_files` from deleting the file. A file system without
+        # locks is safe too, because that function deletes only files that it can lock.
         with suppress(OSError):
             fcntl.flock(fd, fcntl.LOCK_EX)
         if is_same_file(fd, temp_path):

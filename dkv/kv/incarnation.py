@@ -5,8 +5,8 @@ The new cluster must not accept their old sessions, watch cursors and page token
 therefore puts a random nonce into the BOOTSTRAPPED log entry, before any client is served. The
 cluster id, session ids and page tokens all depend on that nonce.
 
-A cluster that was bootstrapped without the features of dkv 0.4 never gets a nonce, so that its
-clients' cursors and tokens stay valid across upgrades.
+The nonce was introduced in dkv 0.4. A cluster that was bootstrapped without one never gets one,
+because adding it during an upgrade would invalidate its clients' cursors and tokens.
 """
 
 from typing import NamedTuple

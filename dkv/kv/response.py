@@ -101,7 +101,7 @@ def pack_result(result: object) -> bytes:
 def pack_get_response(
     revision: int, packed_results: list[bytes], errors: list[OperationFailure]
 ) -> bytes:
-    """Serialize the response to a batch of gets, whose results are already serialized."""
+    """Serialize the response to a batch of `get` operations, given their serialized results."""
     wire_errors = None
     if errors:
         # Unlike other failures, these include their message even if it is empty.

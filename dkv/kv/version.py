@@ -64,7 +64,7 @@ class Version(Struct, frozen=True, gc=False):
         return (self.key, *self.to_get_result())
 
     def to_get_result(self) -> tuple[object, ...]:
-        """Return the result array of a get, which is an item without its key."""
+        """Return the result array of a `get` operation, which is an item without its key."""
         return (
             self.value,
             self.revision,

@@ -1,9 +1,9 @@
 """Collect the state of every node, combining its own status with the leader's report about it.
 
-Throughout, `client_options` are keyword arguments for a client. With their `pin` flag, only the
-configured endpoints are queried.
-
-A node's status has a section for each of its components (actors). "machine" is the state machine.
+Each node is asked for its status, which has a section for each of its components (actors), such as
+"machine" for the state machine. The queries use clients that are created with the keyword arguments
+`client_options`. They go to the configured endpoints and, unless the option `pin` is set, to all
+other members that those endpoints know.
 """
 
 import asyncio
@@ -242,8 +242,9 @@ async def _include_other_members(
         name: address for name, address in other_addresses.items() if address not in unreachable
     }
     if to_query.keys() - {report.name for report in reports}:
-        # Query the working endpoints again too. Lag must be computed from simultaneous responses,
-        # and a dead endpoint may have delayed this second round by seconds.
+        # Lag is computed by comparing the nodes' indexes, so they must be read at the same time.
+        # The first responses may be seconds old by now, if a dead endpoint had to time out. So
+        # query the working endpoints again, together with the other members.
         addresses = [report.address for report in reports if not report.error]
         addresses += to_query.values()
         for report in reports:

@@ -8,7 +8,7 @@ Each class has a `kind` with the operation's metadata, and `Rules(minimum, maxim
 value or length of an argument. `dkv.protocol.schema` defines their fields, in particular:
 
     scope         the keys or lease for which the caller needs permission
-    weight        the extra cost for fair scheduling, where a small put or get costs 1
+    weight        the extra cost for fair scheduling, where a small `put` or `get` costs 1
     is_sequenced  whether a client session can deduplicate retries by sequence number
     needs_space   whether it is rejected while disk space is low
     allows_nodes  whether a node's certificate may request it
@@ -156,7 +156,8 @@ class DeleteRange(Operation, frozen=True):
 class Compact(Operation, frozen=True):
     """Discard the history before `revision`, or all but the last `keep` revisions.
 
-    It needs no key permissions, because automatic compaction runs without a principal.
+    It needs no key permissions. Automatic compaction uses this operation too, and has no principal
+    whose permissions could be checked.
     """
 
     kind = replace(_ADMIN_WRITE, returns="[compacted int]")
@@ -294,7 +295,8 @@ class AccessRevoke(Operation, frozen=True):
 
     Attributes:
         name: The principal whose certificates are revoked.
-        serial: The highest serial number to revoke. INT_MAX is reserved for internal callers.
+        serial: The highest serial number to revoke. It is below INT_MAX, the serial number of the
+            node's own requests, which must never be revoked.
         until: When all of these certificates will have expired, in Unix seconds.
         key: If not empty, also revoke every certificate for this public key.
     """
@@ -338,7 +340,11 @@ class AccessUser(Operation, frozen=True):
 
 @register
 class AccessTokenKey(Operation, frozen=True):
-    """Store the key that verifies a user's auth tokens, unless the password has changed."""
+    """Store the public key that verifies a user's auth tokens.
+
+    The key belongs to the password that `password_id` identifies. It is not stored if the user's
+    password has changed in the meantime.
+    """
 
     kind = replace(_ACCESS, returns="nil", is_sequenced=False, level=FEATURE_LEVEL_4)
 
@@ -425,7 +431,8 @@ class Watch(Operation, frozen=True):
 
     Attributes:
         start: The first key of the range.
-        end: The end of the range. Watching the longest possible key takes one extra byte here.
+        end: The exclusive end of the range. To watch a single key, it is that key plus a zero
+            byte, so it may be one byte longer than the longest key.
         revision: The first revision to report, or 0.
         cursor: Resume after an earlier response. With neither a revision nor a cursor, the watch
             immediately returns a cursor for the current revision.
@@ -439,7 +446,8 @@ class Watch(Operation, frozen=True):
 
     kind = replace(
         _READ,
-        # `through` is the last complete revision, and `whole` is false if a revision was cut off.
+        # All events up to the revision `through` have been returned. `whole` is false if the result
+        # ends in the middle of a revision's events.
         returns="[events array, cursor bin, through int, whole bool]",
         is_long_poll=True,
         level=TXN_LEVEL,
@@ -460,8 +468,9 @@ class Watch(Operation, frozen=True):
 class Withdraw(Operation, frozen=True):
     """Cancel the pending watch that this connection sent in the message `id`.
 
-    It needs a feature level although it is not a write: a message with a session may carry it into
-    the log, where all replicas must reject it with the same error code.
+    This operation is not a write, but it still needs a feature level. If a client wrongly sends it
+    in a message with a session, it can end up in the Raft log. All replicas must then reject it
+    with the same error code, including those whose release does not know the operation.
     """
 
     kind = replace(_LOCAL, returns="bool", level=FEATURE_LEVEL_3)
@@ -496,7 +505,8 @@ class Leases(Operation, frozen=True):
 class Hash(Operation, frozen=True):
     """Read the state hash at a log index, or the latest hash if `index` is 0.
 
-    It needs permission for all keys, because a short value can be guessed from two hashes.
+    It needs permission for all keys. Otherwise a caller could read the hashes before and after
+    another client's write, and try out short values until one explains the difference.
     """
 
     kind = replace(_READ, returns="[index int, hash str]", scope=Scope.ALL)
@@ -662,7 +672,8 @@ class LeaderTransfer(Operation, frozen=True):
 class Join(Operation, frozen=True):
     """Join the cluster as a node, with the data directory id `disk` and the feature level `level`.
 
-    The weight is very high because even a node that was never added may send this request.
+    Any node with a certificate may send this request, even if it was never added as a member. The
+    very high weight keeps such a node from taking much of the leader's time.
     """
 
     kind = replace(_LEADER, role=Role.NONE, allows_nodes=True, weight=16 * _HEAVY_WEIGHT)
@@ -680,8 +691,9 @@ class Introduce(Operation, frozen=True):
 
     kind = replace(
         _LOCAL,
-        # The CA's key, the cluster token, the initial members' names and a restore's salt identify
-        # the cluster. `open` says whether it has been bootstrapped.
+        # The cluster is identified by the CA's key (`authority`), the cluster token and the initial
+        # members' names. For a restored cluster, `salt` and `backup` also identify the restore.
+        # `open` says whether the cluster has been bootstrapped.
         returns="{authority bin, token str, names array, salt bin, limits map, members array, "
         "open bool, backup bin}",
         role=Role.NONE,
@@ -691,7 +703,7 @@ class Introduce(Operation, frozen=True):
 
 @register
 class Present(Operation, frozen=True):
-    """Authenticate by presenting a certificate. The weight pays for verifying its signature."""
+    """Authenticate with a certificate. The weight reflects the cost of verifying its signature."""
 
     kind = replace(_LOCAL, returns="{name str, role str, not_after int}", role=Role.NONE, weight=31)
 

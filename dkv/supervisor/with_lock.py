@@ -15,8 +15,9 @@ from dkv.supervisor.guard_control import GuardedCommand
 from dkv.supervisor.signals import receive_signals
 from dkv.tool_errors import AbortedError, OutcomeUnknownError, PreconditionError
 
-# The client considers a lock lost after 90 % of its TTL. Even if clock rates differ by 5 %, the
-# cluster keeps the lock for this further fraction of the TTL. SIGKILL is due by then.
+# The client considers a lock lost once 90 % of its TTL has passed without a renewal. Half of the
+# remaining 10 % allows for clocks that run at different rates. The other half is this margin,
+# during which the cluster still keeps the lock. The command must be killed before the margin ends.
 TTL_SAFETY_MARGIN = 0.05
 _LONG_WAIT_S = 1.0
 

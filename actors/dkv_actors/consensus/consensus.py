@@ -1,10 +1,12 @@
 """The consensus actor, which connects Raft (`dkv.raft`) with cluster management (`dkv.cluster`).
 
-The actor authenticates incoming frames, drives Raft, and encodes Raft's messages to other nodes.
-It also keeps the event loop informed of the members' addresses and keys.
+In each turn (one call of `handle`), the actor authenticates incoming frames, drives Raft, and
+encodes Raft's messages to other nodes. A frame identifies its sender and recipient by name, disk id
+and boot id. Both ids are random: one stands for a data directory, the other for one run of the
+process.
 
-One call of `handle` is a turn. A member is identified by its name and its disk id, the random id of
-its data directory. The boot id distinguishes the runs of its process.
+The event loop delivers the frames, so the actor keeps it informed of the members' addresses and
+keys.
 """
 
 from typing import Any
@@ -148,7 +150,8 @@ class Consensus:
         self._is_started = True
         self._leader_notifier.start()
         self._raft.start(self._address_book.lookup_initial_member)
-        # Warn if this node's options would make it bootstrap a second cluster after a disk loss.
+        # If this node's options name it as the only initial member, it would bootstrap a second
+        # cluster after losing its disk. Warn about that if the cluster has grown since.
         if warning := bootstrap_guard.own_warning(self._raft):
             self._raft.send(
                 Local.EVENT_LOOP, LogLine(severity="warning", reason="bootstrap", message=warning)
@@ -187,8 +190,8 @@ class Consensus:
                 self._address_book.apply_config_change(event.old_config, event.new_config)
             else:
                 if event.is_caught_up:
-                    # Introductions are other members' reports of who has joined. The local log now
-                    # has that information.
+                    # While this node lags, it learns of new members from its peers' reports, called
+                    # introductions. Now that its own log is current, it no longer needs them.
                     self._address_book.clear_introductions()
                 self._hash_checker.on_heartbeat()
         self._admin.poll()
@@ -197,7 +200,8 @@ class Consensus:
         """Do the periodic work of Raft and the cluster components; see `dkv.raft.turn`."""
         raft = self._raft
         if raft.now.us >= raft.role.deadline and not isinstance(raft.role, Leader):
-            # The election timer has expired. This node may have missed a membership change.
+            # The election timer has expired, perhaps because this node has missed a membership
+            # change and does not know the new leader. A Hello gives its peers a chance to tell it.
             self._announcer.broadcast_hello()
         self._announcer.maybe_update_own_record()
         turn.run_maintenance(raft)

@@ -9,9 +9,13 @@ if the state that was read had applied that index.** Such a state contains only 
 including all that were committed before the request arrived. It was therefore the cluster's state
 at some moment between request and reply, even if it was read before the index arrived.
 
-A leader uses this to execute a single get speculatively, while it confirms its leadership, and
-repeats the get if the state proves too old. All other reads wait for the index, because a response
-that is buffered here escapes the memory limit for replies, and a follower's state is often too old.
+A leader uses this for a batch that consists of a single `get` operation. It executes the operation
+speculatively while it confirms its leadership, and buffers the response until the index arrives. If
+the state proves too old, it executes the operation again.
+
+All other reads wait for the index. Their responses may be large, and a buffered response does not
+count toward the memory limit for replies. Followers never speculate, because their state would
+often prove too old.
 """
 
 from collections.abc import Callable
@@ -188,7 +192,8 @@ class ClientReads:
                 continue
             if not msg.responses:  # The reads have timed out.
                 if msg.applied_index >= read_index:
-                    # The state was recent enough, so the read waited behind other replies.
+                    # The state was recent enough, so replication did not cause the timeout. The
+                    # read must have waited behind other replies for the same connection.
                     request.rejection = _CONNECTION_BUSY
                 self._replies.give_up(request)
             elif msg.applied_index < read_index:
@@ -199,7 +204,8 @@ class ClientReads:
                 request.blocked_request.has_passed_barrier = True
                 self._dispatch(request.blocked_request)
             elif msg.remaining_gets and position == msg.indexes[-1]:
-                # The last response omits some of its request's gets. They follow in later messages.
+                # The last response covers only some of its request's `get` operations. The results
+                # of the others follow in later messages.
                 self._replies.reply_partially(request, msg.responses[i], msg.remaining_gets)
                 execution.requests[position] = request
             else:

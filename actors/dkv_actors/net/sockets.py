@@ -2,9 +2,12 @@
 
 All socket options are set before bind or connect, because ZeroMQ ignores later changes.
 
-A port identifies the sender of a message by the User-Id and routing id that the ZAP handler gave
-its connection (see `authenticator`). A port never doubles as an actor's mailbox: inproc frames have
-no User-Id, so the node's own actors could not be distinguished from unauthenticated senders.
+A `Port` wraps a ROUTER, and a `Link` wraps a DEALER. A port identifies the sender of a message by
+the User-Id and routing id of its connection. Both are assigned by the handler for ZAP, the ZeroMQ
+Authentication Protocol (see `authenticator`).
+
+The node's own components (actors) never send each other messages through a port. Their inproc
+frames have no User-Id, so they would look like the frames of an unauthenticated sender.
 """
 
 import errno
@@ -120,9 +123,10 @@ class Port:
         self.connections = connections
         self._is_skipping = False  # Whether a multipart message is partly discarded.
         self._skipped_sender: Connection | None = None
-        # Closed connections whose queued messages are being discarded, by routing id. A client key
-        # with too many such orphaned frames is blocked until they are gone. Discarding must
-        # therefore be fast, and this cache avoids identifying each message's sender.
+        # Frames that are still queued after their connection has closed are called orphaned. If a
+        # client leaves too many behind, its public key is blocked until the port has read and
+        # discarded them all. To make that fast, this cache maps the routing id of each closed
+        # connection to its User-Id, so that the sender is identified only once.
         self._closed_user_ids: dict[bytes, str] = {}
         self._address = address
         self._keys = keys
@@ -133,8 +137,9 @@ class Port:
         self.socket = context.socket(zmq.ROUTER)
         _set_tcp_options(self.socket, max_frame_bytes)
         self.socket.set(zmq.ROUTER_MANDATORY, 1)
-        # libzmq accepts the entire listen backlog before the ZAP handler can close any excess.
-        # `margin` is the number of connections that may briefly exceed the port's capacity.
+        # libzmq accepts all connections in the listen backlog before the ZAP handler can close any
+        # of them. The backlog is therefore limited to `margin`, the number of connections by which
+        # the port may briefly exceed its capacity.
         self.socket.set(zmq.BACKLOG, min(512, connections.limits.margin))
         self.socket.set(zmq.SNDHWM, MAX_REQUESTS_PER_CONNECTION)  # One response per request.
         # The receive queue is unbounded, because libzmq aborts the process (`!_io_error`) if it
@@ -393,7 +398,9 @@ class ClientPort(Port):
                             address=connection.address,
                         )
                     )
-                # Polling is cheaper than `zmq.Again` after a single request, but not in a burst.
+                # The socket is often empty after one request, and asking `has_more` is cheaper than
+                # catching `zmq.Again`. In a burst, one exception at the end is cheaper than asking
+                # after every request.
                 if size > limit.bytes or (count == 0 and not has_more(self.socket)):
                     break
         except zmq.Again:
@@ -443,8 +450,9 @@ class Link:
         keys: This node's peer keys, or None in insecure mode.
         server_key: The member's public key, Z85-encoded.
         max_frame_bytes: The size limit of incoming frames.
-        is_distrusted: Queue only the newest frame in each direction. Nothing reads from this
-            socket, so a hostile receiver could otherwise exhaust memory by sending frames back.
+        is_distrusted: Whether the member was removed, and may be hostile. Nothing reads from this
+            socket, so the member could exhaust memory by sending frames back. To prevent that,
+            the socket queues only the newest frame in each direction.
     """
 
     def __init__(
@@ -461,7 +469,7 @@ class Link:
         self.is_distrusted = is_distrusted
         self.down_since_us = 0  # When sends started failing, or 0 while the link works.
         self._last_failure_us = 0
-        self._failure_reason = ""  # Empty until a probe has found the cause.
+        self._failure_reason = ""  # Empty until a test connection (probe) has found the cause.
         self._context = context
         self._keys = keys
         self._max_frame_bytes = max_frame_bytes
@@ -524,8 +532,10 @@ class Link:
         """Record that the member has just connected to this node from the IP address `host`.
 
         The member is evidently running, so a link that is down reconnects now instead of waiting
-        for ZeroMQ's backoff. It does not do so twice in quick succession, or two distant nodes
-        could keep aborting each other's handshakes.
+        for ZeroMQ's backoff. Reconnecting aborts any handshake in progress, and makes the member
+        see an incoming connection in turn. Two nodes with high latency could thus keep restarting
+        their handshakes, so only the first of several connections in quick succession has this
+        effect.
         """
         is_first = now_us - self._incoming_us > _EAGER_LOOKUP_US
         self._incoming_ip = self._route.with_host(host)
@@ -552,9 +562,10 @@ class Link:
     def check(self, now_us: int) -> None:
         """Start a DNS lookup if one is due.
 
-        The host may have moved, or may have other addresses that work. A link to a vanished host
-        appears to be up for a few seconds, so the host is also looked up if the member has just
-        connected from a different address.
+        A link that is down needs lookups, because the host may have moved or may have other
+        addresses that work. A link that is up needs one only if the member has just connected from
+        a different address. The member may then have moved, since a link to a vanished host still
+        appears to be up for a few seconds.
         """
         is_eager = now_us < self._eager_until_us
         if self.is_up:

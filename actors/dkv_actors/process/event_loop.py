@@ -1,16 +1,17 @@
 """Runs the four actors on one thread, and routes their messages.
 
+The actors are consensus (Raft), the log, the state machine (`machine`), and the gateway, which
+serves clients.
+
 Each iteration reads the peer port and the client port once, up to a limit so that clients cannot
 delay Raft. Then every actor that has messages or has reached its deadline gets a turn (one call of
-`handle`), in the order consensus, log, state machine, gateway, and in that order a second time. A
-request is therefore proposed and persisted in the iteration that reads it, and an entry is applied
-and responded to in the iteration that commits it. Messages are sent after each turn, so a leader's
-AppendEntries is in flight before its own fsync starts.
+`handle`), in the order above. A second round of turns follows. A request is therefore proposed and
+persisted in the iteration that reads it, and an entry is applied and responded to in the iteration
+that commits it. Messages are sent after each turn, so a leader's AppendEntries is in flight before
+its own fsync starts.
 
 Turns of the log actor that may be slow run on a background thread, one at a time, while the other
 actors continue. If an fsync stalls unexpectedly on the loop's own thread, the whole node pauses.
-
-The gateway is the actor that serves clients, and `machine` is the state machine.
 
 An actor that raises an exception gets no further turns, and the node exits.
 """
@@ -54,8 +55,8 @@ from dkv_actors.process.waker import Waker
 from dkv_actors.process.watchdog import Watchdog
 
 _PEER_READ_LIMIT = ReadLimit(messages=256, bytes=4 * MIB)
-# This is more than the gateway processes per turn, so that a backlog builds up in the gateway's
-# fair queue and not in the socket.
+# This is more than the gateway processes per turn. Under overload, requests thus wait in the
+# gateway, which can schedule them fairly, instead of in the socket.
 _CLIENT_READ_LIMIT = ReadLimit(messages=1_024, bytes=16 * MIB)
 # After a longer turn the peer port is read again. Otherwise consensus might time out on peers whose
 # messages are waiting in the socket.

@@ -48,7 +48,8 @@ class Compactor:
         if gaps.ranges and not state.is_bootstrapped:
             # A restored cluster's revision is provisional until the bootstrap completes.
             return ()
-        # Record the revision's age on the cluster's replicated clock.
+        # Record when this revision was current, so that the policy can later tell its age. The time
+        # comes from the cluster's replicated clock.
         self._retention.observe(state.revision, state.cluster_time_ms)
         target = self._retention.compaction_target(
             state.revision, state.compacted_revision, is_full, gaps
@@ -86,7 +87,8 @@ class Compactor:
             self._counters.add("versions_deleted", deleted_count)
             # A step that deletes nothing may still have rewritten data to defragment the store.
             changes = max(deleted_count, self._updates_per_step)
-            # Count each change as a quarter of a client's write toward the next disk commit.
+            # The state is committed to disk once enough writes have accumulated. For that purpose,
+            # each change counts as a quarter of a client's write.
             self._commits.add(changes * NOMINAL_OPERATION_BYTES // 4, runner.now_us)
             is_idle = state.applied_index == last_applied_index
             last_applied_index = state.applied_index

@@ -1,16 +1,16 @@
 """Holds the long-poll requests of watches until they have events or time out.
 
-As in etcd, a poll is *synced* if it has seen every change so far. A change in its range makes the
-poll *unsynced*. A background job then searches for its events in steps, until the poll gets a
-response or is synced again. Changes that arrive in the meantime are batched into that response.
+Polls come from the gateway, the actor that serves clients, which identifies each by a batch number.
+A poll's position in the history is a version id, which combines revision and sub-revision. As in
+etcd, a poll is *synced* if it has seen every change so far. A change in its range makes the poll
+*unsynced*. A background job then searches for its events, until the poll gets a response or is
+synced again. Changes that arrive in the meantime are included in that response.
 
-Each principal has its own job, so that one principal's watches cannot starve those of another. A
-poll is identified by the batch number that the gateway has given it.
+Each principal has its own job, so that one principal's watches cannot starve those of another.
 
-A job is a generator that `JobRunner` advances in short steps. Each step charges its estimated
-duration in microseconds to `State.budget`, which limits the work per turn (one call of the actor's
-`handle`). Positions in the history are version ids, which combine revision and sub-revision.
-A job yields None to continue as soon as possible, or the time until which it wants to sleep.
+A job is a generator that `JobRunner` advances in short steps. It yields None to continue as soon as
+possible, or the time until which it wants to sleep. Each step charges its estimated duration in
+microseconds to `State.budget`, which limits the work per turn (one call of the actor's `handle`).
 """
 
 from bisect import bisect_right
@@ -34,8 +34,9 @@ from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 
-# The cost of a response, including the client's next poll. If a turn produced more responses than
-# the gateway can send, the follow-up polls would pile up in front of write requests.
+# A client sends its next poll as soon as it gets a response, so this cost covers both. It limits
+# the responses per turn to what the gateway can handle. Otherwise the new polls would pile up in
+# the gateway and delay write requests.
 _RESPONSE_US = 200
 # How many bytes can be read, and how many keys compared, per microsecond of the budget.
 _BYTES_PER_US = 32
@@ -45,8 +46,9 @@ _MIN_RECENT_CHANGES = MAX_SUB_REVISIONS
 # In memory, a cached segment of the history is about as large as one response.
 _SEGMENT_BYTES = WATCH_RESPONSE_BYTES // 4
 _MAX_CACHED_SEGMENTS = 16
-# An unsynced poll may overrun its wait by this much, or a poll with a short wait could never catch
-# up. WATCH_MARGIN_MS is the part of a request's timeout that is reserved for sending the response.
+# A poll with a very short wait could expire again and again before the search reaches its events.
+# An unsynced poll may therefore overrun its wait by this much. The time is taken from
+# WATCH_MARGIN_MS, the part of a request's timeout that is reserved for sending the response.
 _CATCH_UP_GRACE_US = WATCH_MARGIN_MS * MS // 2
 _BATCH_BITS = 64
 _OVERLOADED_MESSAGE = "this node has more events to tell than it could within the request's time"

@@ -78,7 +78,8 @@ def open_state(
 ) -> StateFiles:
     """Open all state databases in a directory, creating state.db if there is no state yet.
 
-    Skipping a corrupt file is safe, because `start_checks` verifies the state against the log.
+    A corrupt file is skipped, so the chosen state may be older than the one that the node last
+    used. That is safe, because `start_checks` later verifies that the state fits the log.
 
     Args:
         directory: The data directory.
@@ -220,7 +221,8 @@ class DataDirectory:
     def state_store(self, disk_id: int) -> SqliteStateStore:
         """Open the newest intact state and delete older ones.
 
-        An installed snapshot is never renamed to state.db, because its WAL would keep the old name.
+        That state may be an installed snapshot, which keeps the name state.N.db. Renaming it to
+        state.db would separate it from its WAL, which SQLite finds by the database's file name.
         """
         self._disk_id = disk_id
         self._state, others, corrupt = open_state(self.path, disk_id, self.guard, self._wake)

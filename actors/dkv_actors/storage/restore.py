@@ -1,9 +1,14 @@
 """Creates a member's data directory from a backup. The restored members form a new cluster.
 
 The new cluster's id includes a salt, so members of the old cluster never talk to it. It bootstraps
-like any other cluster: every member must vote once. Its log starts after the backup's last entry.
-That entry's checksum is replaced with the checksum of the new genesis entry (entry 1), which covers
-the salt and the backup's hash. Directories from different backups or salts thus reject each other.
+like any other cluster: every member must vote once.
+
+All members must be restored from the same backup with the same salt. Both go into the genesis
+entry, which describes a cluster and is normally entry 1 of its log. A restored log starts after the
+backup's last entry instead, and uses the genesis entry's checksum for that position. Members with
+different backups or salts thus have different checksums, and reject each other.
+
+The state is restored as follows:
 
 * Keys, permission grants and certificate revocations are restored.
 * Leases are restored with their full TTL.
@@ -115,9 +120,9 @@ def clear_if_unused(directory: Path) -> bool:
 def _clear_locked(directory: Path) -> bool:
     """Implement `clear_if_unused` for a directory that this process has locked.
 
-    The marker file permits deleting a state, but never a non-empty log or watermark, because a node
-    may have been started in the directory despite the marker. The watermark is a separate file that
-    records what the log must at least contain.
+    A state is deleted only if the marker file shows that its restore was interrupted. Even then, a
+    node may have been started in the directory since. Such a node would have written the log, or
+    the watermark file that records what the log must at least contain. So both must be empty.
     """
     if any(directory.glob("state*.db*")) and not (directory / _MARKER_FILE).exists():
         return False
@@ -183,7 +188,8 @@ def _fill_directory(
             exit_stack.callback(store.close)
         write_state(state_store, seed, summary, parts)
         marker.unlink()
-        # The marker must be gone before the log exists, because nothing removes it afterwards.
+        # Once the log exists, the restore counts as complete, and nothing would remove a marker
+        # that a crash has left behind. So make the marker's removal durable first.
         sync_directory(data_directory.path)
         create_log(log_store, watermark_store, name, disk_id, seed, summary)
 
@@ -210,7 +216,8 @@ def write_state(
 ) -> None:
     """Write the backup into an empty store. `restore` describes the arguments.
 
-    Intermediate commits are safe, because no node starts from a state without a log.
+    A crash between two commits leaves a partial state. That is safe, because the log is written
+    last, and a node refuses to start from a state without a log.
     """
     initial_meta = store.meta()
     size = 0
@@ -221,8 +228,8 @@ def write_state(
         if size >= STATE_COMMIT_BYTES:
             size = 0
             store.commit(initial_meta, (), ())
-    # Records hold the state other than keys. Leases expire in cluster time, the replicated clock
-    # that each log entry carries.
+    # Leases and access rules are stored as records, separately from the keys. Each lease gets its
+    # full TTL, counted from the backup's time on the cluster's replicated clock.
     records = Records({})
     leases = Leases(records)
     for lease, ttl_ms, owner in summary.header.leases:

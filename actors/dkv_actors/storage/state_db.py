@@ -1,6 +1,7 @@
 """state.db: stores the state machine's data in SQLite.
 
-A version is one put or delete of a key. Its id combines its revision and sub-revision.
+Most of the data consists of key versions. Each `put` or `delete` of a key adds one version, whose
+id combines its revision and sub-revision.
 
 There are three tables, and every row has a checksum (`chk`):
 
@@ -56,7 +57,9 @@ CREATE TABLE meta (id INTEGER PRIMARY KEY CHECK (id = 1), state BLOB NOT NULL, c
 _SELECT_CHUNK = "SELECT body FROM chunks WHERE id = ?"
 _SELECT_CHUNKS_AFTER = "SELECT id, body, chk FROM chunks WHERE id > ? ORDER BY id"
 
-_CACHE_KIB = 8 * 1024  # Each commit clears the reader's cache, which would take 5 ms for 64 MiB.
+# SQLite clears the read-only connection's page cache after each commit. The cache is kept small,
+# because clearing 64 MiB would take 5 ms.
+_CACHE_KIB = 8 * 1024
 _VERSION_OVERHEAD_BYTES = 100  # The approximate size of a version without its value.
 _CHECKSUM_BITS = 32
 _CHECKSUM_MASK = (1 << _CHECKSUM_BITS) - 1
@@ -163,7 +166,8 @@ class SqliteStateStore:
                     self._merge_candidates.add(chunk_id)
                 versions = unpack_versions(body)
                 result += versions
-                # The body alone understates the work, because it stores repeated fields only once.
+                # Decoding takes time for each version. A short body can hold many versions, because
+                # a field that is equal in all of them is stored only once.
                 budget_bytes -= max(len(body), len(versions) * _VERSION_OVERHEAD_BYTES)
                 if budget_bytes <= 0:
                     break

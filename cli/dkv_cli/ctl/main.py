@@ -1,6 +1,7 @@
 """The entry point of `dkvctl`, and the table of its commands.
 
-A bundle (--bundle) is a single file with a client's credentials and the cluster's endpoints.
+The root command takes the global options, which select a cluster. For example, --bundle names a
+single file with a client's credentials and the cluster's endpoints.
 """
 
 from functools import partial

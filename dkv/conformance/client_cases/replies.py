@@ -3,10 +3,11 @@
 The cases check the client rules C10 to C23 of docs/protocol.md. The harness runs the client under
 test against fake nodes, whose replies a case can override by setting `harness.handler`.
 
-A failed call is rejected if it was definitely not applied, and otherwise uncertain.
+A case then checks the outcome that the client reports: ok, rejected (definitely not applied), or
+uncertain (possibly applied).
 
-`harness.outstanding` is how many concurrent calls the client supports. A case that is declared with
-`outstanding=2` needs at least two.
+The last cases make concurrent calls, up to the number that the client supports
+(`harness.outstanding`). They declare with `outstanding=2` that this number must be at least two.
 """
 
 import itertools
@@ -188,7 +189,7 @@ def unknown_error_codes(harness: Harness) -> None:
     expect_uncertain(harness, harness.call("put", key=b"k", value=b"3"), "a put of unknown outcome")
 
 
-# A well-formed result of a get, with a value that the client must never return.
+# A well-formed result of a `get` operation, with a value that the client must never return.
 _WRONG_RESULTS = ((b"wrong", 9, 9, 1, "app", 0),)
 
 
@@ -241,7 +242,7 @@ def duplicate_replies(harness: Harness) -> None:
 
 @client_case("C17")
 def late_reply(harness: Harness) -> None:
-    """The first get gets no reply in time. Its replies arrive while the second get waits."""
+    """Let one `get` call time out, and send its replies while a second `get` call waits."""
     for name in (b"first", b"second"):
         expect_ok(harness, harness.call("put", key=name, value=name), "a put")
     delayed: list[ReceivedOp] = []
@@ -306,10 +307,10 @@ def _expect_puts_applied(harness: Harness, call_ids: Iterable[int]) -> None:
 
 
 def _get_many(harness: Harness, delay_s: Callable[[ReceivedOp], float]) -> None:
-    """Write many keys and read them concurrently, delaying each get's reply by `delay_s`."""
+    """Write many keys and read them concurrently, delaying each `get` reply by `delay_s`."""
     _expect_puts_applied(harness, _put_many(harness))
     for node in harness.nodes.values():
-        node.splits_reads = True  # Send a separate reply for each get in a batch.
+        node.splits_reads = True  # Send a separate reply for each `get` operation in a batch.
     harness.handler = on_every(
         "get", lambda request: [harness.process(request)._replace(delay_s=delay_s(request))]
     )
@@ -327,7 +328,7 @@ def _get_many(harness: Harness, delay_s: Callable[[ReceivedOp], float]) -> None:
 
 @client_case("C18", outstanding=2)
 def partial_replies_out_of_order(harness: Harness) -> None:
-    """Reply to the gets in reverse order."""
+    """Reply to the `get` operations in reverse order."""
     count = itertools.count()
     _get_many(harness, lambda _request: 0.1 - 0.002 * (next(count) % _CONCURRENT_CALLS))
 
@@ -351,7 +352,7 @@ def entire_message_rejected(harness: Harness) -> None:
 
 @client_case("C23", outstanding=2)
 def single_operation_rejected(harness: Harness) -> None:
-    """Check that failed conditions do not affect the other puts in the same message."""
+    """Check that failed conditions do not affect the other `put` operations in the same message."""
     expect_ok(harness, harness.call("put", key=b"m/1", value=b"before"), "a put")
     expect_ok(harness, harness.call("put", key=b"m/7", value=b"before"), "a put")
     call_ids = _put_many(harness, expected=0)

@@ -176,8 +176,9 @@ def _is_compare_and_swap(request: pb.TxnRequest) -> bool:
 async def _try_compare_and_swap(call: Call, request: pb.TxnRequest) -> pb.TxnResponse | None:
     """Run a compare-and-swap transaction as a plain conditional write.
 
-    Nearly all writes of Kubernetes have this shape. A transaction that contains a read cannot be
-    batched with other requests, which makes it three times as expensive for the nodes.
+    Nearly all writes of Kubernetes have this shape, with a read in the failure branch. dkv cannot
+    batch a transaction that contains a read with other requests, which makes it three times as
+    expensive for the nodes. A conditional write can be batched.
 
     Returns:
         None, without having changed anything, if the request has another shape or its compare

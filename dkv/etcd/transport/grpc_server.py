@@ -3,9 +3,9 @@
 grpclib's own `Server` is not used: it accepts messages of any size, it leaks a stream that is reset
 before its task has started, and Go clients cannot parse its response to an unknown method.
 
-A `ResourceAccount` counts the memory that one call or connection holds against its user's limit
-(see `dkv.etcd.budgets`). Each stream is charged CALL_BYTES for its task and headers, plus its
-buffered input.
+This server limits the memory that each user can occupy (see `dkv.etcd.budgets`). It charges what a
+call or connection holds to a `ResourceAccount`. Each stream costs CALL_BYTES for its task and
+headers, plus its buffered input.
 """
 
 import asyncio
@@ -55,8 +55,9 @@ _OK_TRAILERS = [("grpc-status", "0")]
 _PREFIX_BYTES = 5  # Each gRPC message starts with a compression flag and a 4-byte length.
 _MAX_UNREAD_BYTES = 2 * ETCD_MAX_REQUEST_BYTES
 
-# Control frames are rate-limited by a token bucket. The bucket refills over time, and also with
-# each response, because clients ping when data arrives, and may reset every stream.
+# Control frames are rate-limited by a token bucket, which refills over time. A well-behaved client
+# sends more such frames the more responses it gets: it pings when data arrives, and may reset each
+# stream when it is done. Each response therefore adds tokens too.
 _FRAME_COSTS: dict[type, int] = {
     events.StreamReset: 1,
     events.PingReceived: 1,
@@ -190,8 +191,9 @@ class GrpcConnection(H2Protocol, AbstractHandler):
                 text = NeverIndexedHeaderTuple("grpc-message", encode_grpc_message(error.message))
                 trailers = [("grpc-status", str(error.code)), cast(tuple[str, str], text)]
             if self._client.is_closing():
-                # `cancel` skips a call that the dispatcher is aborting at that moment. Such a call
-                # would wait forever for the closed connection to become writable.
+                # Closing a connection normally cancels its tasks. But `cancel` skips a task that
+                # the dispatcher is already aborting, so that task can get here. If it sent its
+                # trailers, it would wait forever for the closed connection to become writable.
                 return
             if exchange is not None and exchange.has_sent_headers:
                 response_headers = []
@@ -266,7 +268,8 @@ class _Inbox:
         client.account.charge(CALL_BYTES)
 
     def add(self, data: bytes, ack_size: int) -> None:
-        # Reopen the flow-control window immediately, or a waiting stream would block the others.
+        # All streams share the connection's flow-control window. Reopen it immediately, or the
+        # unread data of one stream could use it up and block the others.
         if not self._client.is_closing():
             self._acknowledge(self._id, ack_size)
         self._is_overrun |= len(self._unread) > _MAX_UNREAD_BYTES

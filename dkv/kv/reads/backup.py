@@ -6,9 +6,9 @@ versions up to that revision are immutable, so later writes do not affect the re
 The replica keeps no state between parts. Each request carries the client's position, so any replica
 that has caught up to the start of the backup can serve the next part.
 
-`state.incarnation` holds what distinguishes this cluster from one that it was restored from or has
-replaced: the cluster id, and the gaps, which are the ranges of revisions that restores have
-skipped.
+That replica must belong to the same incarnation of the cluster: wiping or restoring a cluster
+starts a new incarnation, with a new cluster id. A restore also skips a range of revisions, called a
+gap. The backup's header records both the id and the gaps.
 """
 
 from typing import NamedTuple, TypedDict
@@ -29,8 +29,9 @@ from dkv.messages.messages import CHUNK_BYTES
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 
-# A backup that has access rules gets this extra key in its header's `limits`. dkvctl 0.3 rejects an
-# unknown limit, whereas it would ignore the unknown field `access` and silently lose the rules.
+# dkvctl 0.3 does not know the header field `access`. It would ignore the field, and silently lose
+# the access rules. It does reject unknown limits, though. So a backup with access rules gets this
+# extra key in its header's `limits`, which makes that release fail instead.
 ACCESS_LIMIT = "grant_bytes_max"
 
 
