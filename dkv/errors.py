@@ -202,7 +202,8 @@ class FatalError(DkvError):
 class ObsoleteFeatureLevelError(FatalError):
     """The node would have to replay entries of a feature level that is no longer supported.
 
-    The feature level is the version of the feature set that all members support (`dkv.release`).
+    Each entry must be applied by the rules of the cluster's feature level at the time, the
+    counterpart of etcd's cluster version. This release lacks the rules of the oldest levels.
 
     Args:
         source: What contains the entries, such as "the data directory".

@@ -82,7 +82,9 @@ def check_settings(settings: Settings) -> None:
             f"--metrics-address {settings.metrics} is also a listening address of this node: "
             "choose another port"
         )
-    # The feature level is like etcd's cluster version. Capping it keeps a downgrade possible.
+    # Like etcd's cluster version, the feature level rises once all members have been upgraded, and
+    # older releases can then no longer take part. An operator may cap the level to keep a downgrade
+    # possible, but not below the lowest level that this release supports.
     if (
         settings.raft.max_feature_level is not None
         and settings.raft.max_feature_level < MIN_SUPPORTED_LEVEL

@@ -1,5 +1,8 @@
 """Write, read and verify backup files.
 
+A backup holds the store's history as key versions, one for each change to a key. Each version has
+an integer id that combines its revision and sub-revision.
+
 A file starts with the line `dkv-backup FORMAT`, followed by records. Each record consists of its
 kind (1 byte), length (4 bytes), content, and a CRC-32 of all three. Integers are big-endian.
 
@@ -13,9 +16,6 @@ the version ids detects a backup that does not match the store it was taken from
 
 Formats 2 to 4 have the same layout. A backup is marked as format 3 if it has leases, and as 4 if it
 has access rules, so that older releases reject it rather than silently dropping that data.
-
-A version's id combines its revision and sub-revision into one integer. A gap is a range of
-revisions that a restore skipped, because the lost cluster may already have used them.
 """
 
 import struct
@@ -69,8 +69,8 @@ class BackupHeader(NamedTuple):
         wall: When the backup started, in Unix milliseconds.
         leases: The leases that have keys attached.
         access: The serialized grants and revocations, or empty if there are none.
-        gaps: Revisions that clients may have seen in a history that was later lost (see
-            `dkv.kv.revision_gaps`). dkv 0.4 neither writes nor reads this field.
+        gaps: The ranges of revisions that earlier restores skipped, because the lost cluster may
+            already have used them (`dkv.kv.revision_gaps`). dkv 0.4 does not know this field.
     """
 
     cluster: bytes
@@ -148,7 +148,7 @@ class BackupSummary(NamedTuple):
         row_sum: The sum of all version ids.
         versions: The number of key versions.
         keys: The number of live keys.
-        cluster_time_ms: The replicated clock's value at the last version.
+        cluster_time_ms: The time of the last version, by the clock that leaders record in the log.
         size: The file size in bytes.
         digest: The hash in the trailer.
         orphans: Keys whose lease is not in the backup. A restored cluster deletes them.
@@ -310,8 +310,8 @@ class _GapFinder:
 
     def __init__(self, header: BackupHeader) -> None:
         self._header = header
-        # A watcher that resumes at the compacted revision has seen the one before it, so gaps
-        # matter from that revision on.
+        # A watch may be rejected if the revision just before its start lies in a gap. The earliest
+        # possible start is the compacted revision, so gaps matter from `compacted - 1` on.
         self._expected = max(header.compacted - 1, 1)
         self._gaps = [gap for gap in header.gaps if gap.last >= self._expected]
 

@@ -1,7 +1,8 @@
 """Keep the newest backups of a cluster in a directory, for `dkvctl snapshot save --keep`.
 
 Backups are named dkv-TIME-CLUSTER.dkv, so they sort by time. No other files are deleted, not even
-backups of another cluster: an accidentally recreated, empty cluster must not rotate them out.
+backups of another cluster. If a cluster is wiped by accident, it starts again empty and with a new
+id. Its scheduled backups must not displace the old ones, which are needed to recover the data.
 """
 
 import os

@@ -2,8 +2,9 @@
 
 Operations are not retried. A rejected, lost or timed-out operation is counted under its error code.
 
-Nodes deduplicate writes by session and sequence number (Raft thesis, section 6.3). A session may
-have only a limited window of sequence numbers in flight.
+Writes are sent in client sessions, which number them so that nodes can detect duplicates (Raft
+thesis, section 6.3). A session may have only a limited window of sequence numbers in flight, so a
+busy connection uses several sessions.
 """
 
 import time
@@ -31,12 +32,13 @@ _OPEN_SESSION_RETRY_US = 1_000 * MS
 _GRACE_US = 250 * MS  # A node may reply right at the deadline, and the reply takes time to arrive.
 # `STALE` means that the node has already discarded the result for a sequence number.
 _SESSION_ERRORS = frozenset((Code.SESSION_LOST, Code.STALE))
-# Use half of a session's sequence window, so that one slow reply does not block other writes.
+# A session's window starts at its oldest unanswered write, so one slow reply keeps the window from
+# advancing. Using only half of the window leaves room for further writes in the meantime.
 MAX_IN_FLIGHT_PER_SESSION = 512
 
 
 class LoadOperation(NamedTuple):
-    """A put or a get of one key."""
+    """A `put` or `get` operation on one key."""
 
     is_put: bool
     key: bytes
@@ -48,8 +50,8 @@ class Load(NamedTuple):
     Attributes:
         next_operation: Returns the next operation, or None if there are no more.
         on_failure: Receives each operation that failed or could not be sent.
-        put: The pre-encoded put.
-        get: The pre-encoded get.
+        put: The pre-encoded `put` operation.
+        get: The pre-encoded `get` operation.
         value_bytes: The size of each value.
         batch_size: The maximum number of operations per message.
         ttl_ms: The request timeout.
@@ -90,10 +92,11 @@ class LoadCounts:
     """Statistics shared by all connections.
 
     Attributes:
-        puts: The latencies of successful puts in the current phase, such as the warm-up.
-        gets: The same for gets.
+        puts: The latencies of successful `put` operations in the benchmark's current phase, such as
+            the warm-up.
+        gets: The same for `get` operations.
         errors: The number of failed operations by error code.
-        unknown_puts: The number of failed puts that may have been applied.
+        unknown_puts: The number of failed `put` operations that may have been applied.
         late_replies: The number of replies that arrived after their deadline.
         fatal_error: An error that every further message would also get, which stops the run.
     """
@@ -306,7 +309,7 @@ class LoadConnection:
             return
         results = reply.results
         load = self._load
-        # A put must return its revision, and a get must return a value of the size that was put.
+        # `put` must return its revision, and `get` a value of the size that the benchmark writes.
         succeeded = 0
         for result in results:
             if pending.is_put:

@@ -1,10 +1,10 @@
 """Computes a node's resource usage from its status before and after a benchmark.
 
-CPU time is split into two stages. "event_loop" is the main thread. "io" is the rest of the process:
-ZeroMQ's threads, which encrypt frames, and the threads that write to disk.
+A node consists of actors that share an event loop. Its status has a section of counters for each
+actor, such as "log", or "machine" for the state machine. The usage is the growth of those counters.
 
-A status has a section for each of the node's actors, of which "machine" is the state machine. In a
-turn, an actor processes one batch of messages.
+CPU time is split into two stages. "event_loop" is the thread that runs the event loop. "io" is the
+rest of the process: ZeroMQ's threads, which encrypt frames, and the threads that write to disk.
 """
 
 from typing import NamedTuple
@@ -24,7 +24,7 @@ class NodeCost(NamedTuple):
         us: CPU microseconds per operation, by stage. The total is under "process".
         entries: The number of log entries written.
         commands_per_entry: The mean number of write operations batched into an applied entry.
-        turns_per_entry: How often each of the node's actors ran per log entry.
+        turns_per_entry: How often the event loop called each actor, per log entry.
         syncs_per_entry: The number of disk syncs per log entry.
         us_per_sync: The mean duration of a sync.
     """

@@ -115,8 +115,9 @@ def open_pipe() -> tuple[int, int]:
     """Open a pipe, and return its read and write descriptors.
 
     Raises:
-        zmq.ZMQError: Too many files are open. Callers thus need not catch `OSError`, which would
-            also swallow a `TimeoutError` from the application's SIGALRM handler.
+        zmq.ZMQError: Too many files are open. The error is converted so that callers need not catch
+            `OSError`. An application's SIGALRM handler may raise `TimeoutError` at any point. That
+            is a subclass of `OSError`, so callers would swallow it by accident.
     """
     try:
         return os.pipe()

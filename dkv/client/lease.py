@@ -23,7 +23,8 @@ _RENEWALS_PER_TTL = 3
 # Do not wait long to revoke a lost lease. It expires soon anyway, and the cluster is probably
 # unreachable.
 _LOST_REVOKE_TIMEOUT_S = 0.5
-# Sleep in short steps, because asyncio's timers stop while the machine is suspended.
+# asyncio's timers stop while the machine is suspended, but the lease's TTL keeps running. Sleeping
+# in short steps lets the client notice an expired lease soon after the machine resumes.
 _MAX_SLEEP_S = 1.0
 
 # An ordered set of the leases that a client renews. Closing the client marks them as lost.
@@ -67,8 +68,9 @@ class AsyncLease:
         # The background tasks. The list is empty unless the lease is held.
         self._tasks: list[asyncio.Task[None]] = []
         self._not_held_reason = "it was not granted yet: await it"
-        # If the lease backs a lock, this key is deleted explicitly when the lease is revoked,
-        # because a put may have detached it from the lease.
+        # The key of the lock that this lease backs, if any. Revoking the lease normally deletes the
+        # key, but someone may have overwritten it with a `put` that has no lease. The lock would
+        # then never be released, so the key is also deleted explicitly.
         self._lock_key = b""
         # The calls that `_start_revoke` has started.
         self._cleanups: list[asyncio.Future[Any]] = []
@@ -191,7 +193,8 @@ class AsyncLease:
     async def _renew(self) -> None:
         clock = self._kv._clock
         while True:
-            # Renew at multiples of the period, so that a client's renewals share a message.
+            # Renew when the clock reaches a multiple of the period. A client's leases with the same
+            # TTL are then due together, so their renewals can share a message.
             period = self.ttl / _RENEWALS_PER_TTL
             due_at = ((self._renewed_at + RETRY_DELAY_S) // period + 1) * period
             await asyncio.sleep(min(max(due_at - clock(), RETRY_DELAY_S), _MAX_SLEEP_S))

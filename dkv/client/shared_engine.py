@@ -1,7 +1,6 @@
-"""Let several threads make concurrent calls through one engine.
+"""Let several threads make concurrent calls through one engine, the client's non-blocking core.
 
-The engine (`engine.py`) is the client's non-blocking core, which holds its sockets and pending
-calls.
+The engine (`engine.py`) holds the sockets and the pending calls, and is not thread-safe.
 
 The threads that wait for a result form a queue. The thread at its head is the driver: it polls the
 sockets for everyone, and is the only thread that changes the engine. Other threads submit their
@@ -214,7 +213,8 @@ class SharedEngine:
 
     def _poll_sockets(self) -> Iterable[tuple[int, int]]:
         """Wait for a socket, a wakeup or a timer, and return the result of `select.poll`."""
-        # An action may have been submitted before the wakeup pipe existed.
+        # Another thread may have submitted an action before the wakeup pipe existed. Nothing would
+        # interrupt the poll for that action, so do not block.
         if self._actions:
             return ()
         wake_us = self._engine.wake_us()

@@ -39,7 +39,8 @@ from dkv.raft.core import Raft
 from dkv.raft.membership import MembershipChange, MembershipError
 from dkv.raft.roles import Leader
 
-# The batch id of a request that the node makes by itself. No client waits for the response.
+# A response is matched to its request by a number, the batch id. This id marks a request that the
+# node makes by itself, so no client waits for the response.
 INTERNAL_BATCH_ID = 0
 
 
@@ -99,8 +100,9 @@ class Admin:
         elif role.leader is None:
             self._respond(origin, Code.NO_LEADER, "no leader is known here")
         else:
-            # Attach the number of the latest heartbeat. The leader knows when it sent that
-            # heartbeat, so it can estimate how old the request is.
+            # The leader must not execute a request that has expired on the way, but the nodes'
+            # clocks are not comparable. So attach the number of the latest heartbeat. The leader
+            # knows when it sent that heartbeat, and estimates the request's age from that.
             self._raft.send(role.leader, replace(msg, round=role.round))
 
     def handle_response(self, response: AdminResponse) -> None:
@@ -171,7 +173,7 @@ class Admin:
         raft = self._raft
         is_forwarded = origin.peer != raft.me
         if is_forwarded and leader.request_age_us(raft.now.us, msg.round) > msg.ttl_ms * MS:
-            # The stable counter names call an admin request a "question".
+            # The counters for admin requests are published under the prefix "questions".
             raft.counters.add("questions_expired")
             raise MembershipError(Code.TIMEOUT, "the request reached the leader after its deadline")
         request = read_request(msg.request)
@@ -256,7 +258,8 @@ class Admin:
         self, leader: Leader, command: Join, request: AdminRequest
     ) -> MembershipChange | None:
         raft = self._raft
-        # The node must support the feature level, the version of the features that are in use.
+        # Like etcd's cluster version, the feature level determines which features are in use.
+        # `command.level` is the highest level that the joining node supports.
         level = raft.config.feature_level
         if command.level < level:
             message = (
@@ -265,8 +268,8 @@ class Admin:
             )
             raise MembershipError(Code.NEWER_NEEDED, message)
         if command.name != raft.name:
-            # Adding the member passed this check too, but the leader may have been restarted with
-            # other command-line options since.
+            # The earlier `MemberAdd` request passed this check too. But the check depends on the
+            # leader's command-line options, which a restart may have changed since.
             self._check_can_grow()
         # The disk id is the random id of the joining node's data directory.
         record = _to_record(command)._replace(
@@ -294,7 +297,9 @@ class Admin:
         return change
 
     def _plan_remove(self, leader: Leader, command: MemberRemove) -> MembershipChange:
-        # Check this first, or retrying an uncommitted removal would fail with NO_SUCH_MEMBER.
+        # A member leaves the configuration as soon as its removal is appended to the log. If the
+        # client retries before the commit, it must learn that a change is pending. Without this
+        # check, it would get NO_SUCH_MEMBER.
         membership.check_ready_for_change(self._raft, leader)
         change = membership.remove(self._raft.config, command.name)
         if not command.force:
@@ -302,7 +307,11 @@ class Admin:
         return change
 
     def _check_can_grow(self) -> None:
-        """Reject a second member while this node would start a new cluster if it were wiped."""
+        """Reject a second member while this node's options name it as the only initial member.
+
+        If such a node lost its disk, it would bootstrap a new cluster by itself. The members that
+        had joined it would still form the old cluster, so there would be two.
+        """
         if problem := bootstrap_guard.growth_problem(self._raft):
             raise MembershipError(Code.CANNOT_GROW, problem)
 

@@ -2,8 +2,6 @@
 
 The pollers write to the model, and each browser's `Feed` reads from it at its own pace. A slow
 browser therefore delays neither the pollers nor other browsers. Every collection here is bounded.
-
-A command is one client operation in a Raft log entry.
 """
 
 from collections import deque
@@ -36,7 +34,7 @@ class NodeView:
         certificate_error: Why the node rejects the dashboard's certificate, if it does.
         is_log_denied: Whether the certificate lacks permission to read the log.
         lag_entries: How far the node is behind the leader, or None if unknown.
-        commands_per_s: The rate at which the node applies commands.
+        commands_per_s: The rate at which the node applies commands (client operations in the log).
         actor_utilization: The busy fraction of each of the node's actors, as in `ACTOR_NAMES`.
     """
 
@@ -225,7 +223,8 @@ class ClusterModel:
 
     def take_sample(self, now_s: int) -> None:
         """Append a plot sample. Call this once per second."""
-        # The highest rate of any node would mislead, because that node may be catching up.
+        # Take the cluster's throughput from one node, normally the leader. The maximum over all
+        # nodes would mislead, because a node that is catching up applies old commands very fast.
         source = self.log_source
         lags = [node.lag_entries for node in self.nodes.values() if node.lag_entries is not None]
         sample = PlotSample(

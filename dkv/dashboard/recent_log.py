@@ -58,7 +58,8 @@ class EntryTiming(NamedTuple):
 class EntryView:
     """A cached log entry.
 
-    `latency_ms` is the time from receiving the entry to applying it on the leader that proposed it.
+    The argument `latency_ms` is measured on the leader that proposed the entry. It is the time from
+    receiving the entry to applying it.
 
     Attributes:
         rows: One row per command.

@@ -1,6 +1,7 @@
-"""Per-user resource limits of the etcd port.
+"""Per-user resource limits of the etcd port, the child process that serves etcd's API.
 
-The etcd port is the child process that serves etcd's API as a client of its dkv node.
+The port translates the calls of all its users into requests to its dkv node. The limits keep one
+user from starving the others.
 
 Every user has a `Budget`, and all unauthenticated connections share another. If the port does not
 require authentication, its anonymous callers count as one user. A budget covers:
@@ -118,8 +119,9 @@ class Budgets:
             previous_bytes = self.used_bytes
             await asyncio.sleep(1)
             self.dropped_bytes += max(previous_bytes - self.used_bytes, 0)
-            # Cancelled tasks leave reference cycles. Python triggers collections by object count,
-            # not by size, so a few large responses could refill the budget before one runs.
+            # Cancelled tasks leave reference cycles, which keep their responses in memory although
+            # no budget counts them any more. Python triggers collections by object count, not by
+            # size, so a lot of such memory could pile up. Force a collection instead.
             if self.dropped_bytes > _GC_THRESHOLD_BYTES and monotonic() > next_collection_s:
                 self.dropped_bytes = 0
                 start_s = monotonic()
@@ -149,8 +151,9 @@ class Budget:
         self.pool = pool
         self.user = user
         self.is_authenticated = user is not None
-        # The user's tasks wait here for event-loop time. Among unauthenticated connections (the
-        # sources of input), new ones are parsed first, so that they can log in during a flood.
+        # The user's tasks wait here for event-loop time, and so do connections with unparsed input,
+        # which the queue calls sources. All unauthenticated connections share one queue. It prefers
+        # new connections, so that a client can log in while others flood the port.
         self.run_queue = RunQueue(prefers_new_sources=not self.is_authenticated)
         self.limiters = {kind: RequestLimiter(kind, self) for kind in RequestKind}
         self.accounts: dict[ResourceAccount, None] = {}  # An ordered set, oldest first.
@@ -165,8 +168,9 @@ class Budget:
 
         def eviction_priority(account: ResourceAccount) -> tuple[bool, float]:
             if not self.is_authenticated:
-                # Ties go to the oldest account. Evicting by size alone would let many tiny
-                # connections displace every login.
+                # First evict accounts that are larger than a login needs, then the oldest ones. If
+                # the largest always went first, an attacker could fill the budget with tiny
+                # connections. Every real login would then be the largest account, and be evicted.
                 return account.used_bytes > _LOGIN_BYTES, 0
             waited_s = account.waited_s(now_s)
             is_protected = account.is_urgent and waited_s < 1
@@ -299,9 +303,11 @@ class ResourceAccount:
 class RequestLimiter:
     """Limits one user's requests of one kind that are in flight at the node.
 
-    A sixteenth of the limit is always available. The rest is available only to authenticated
-    users, while all of them together have less than twice the limit in flight, and while the user
-    and the port have memory for the responses.
+    A sixteenth of the user's limit is always available. A further request needs all of these:
+
+    - The user is authenticated.
+    - All users together have fewer requests of this kind in flight than twice the per-user limit.
+    - If the request reads values, both the user and the port have memory left for the responses.
     """
 
     def __init__(self, kind: RequestKind, budget: Budget) -> None:

@@ -2,18 +2,16 @@
 
 All replicas must reach the same state, even if they run different releases. The effect of an
 operation, including whether it is rejected, may therefore depend only on the log, the cluster-wide
-limits and the feature level at that log position: the version of the feature set that all members
-support (`dkv.release`). Existing behavior must never change; new behavior needs a higher feature
-level. Golden logs in the tests enforce this.
+limits and the feature level at that log position. Like etcd's cluster version, that level rises
+only when all members support it (`dkv.release`). Existing behavior must never change; new behavior
+needs a higher level. The tests enforce this by replaying recorded logs. For the same reason, expiry
+uses cluster time, a monotonic clock that leaders record in log entries.
 
-Every committed operation gets a result or an error, even if it is malformed.
+Every committed operation gets a result or an error, even if it is malformed. Each change to a key
+is stored as a new *version*, whose id is `revision * MAX_SUB_REVISIONS + sub_revision`.
 
-`state.budget` adds up estimated CPU time, in microseconds, so that long work can pause for other
-requests (`dkv.kv.steps`). Cluster time is a monotonic clock that leaders record in log entries, so
-all replicas agree on it.
-
-A version is one put or delete of a key. Its id is `revision * MAX_SUB_REVISIONS + sub_revision`. A
-client session caches responses by sequence number, so that a retried write is applied only once.
+A large entry must not block the node's event loop. Operations therefore add their estimated CPU
+time in microseconds to `state.budget`, which determines when to pause (`dkv.kv.steps`).
 """
 
 from collections.abc import Callable
@@ -56,8 +54,8 @@ from dkv.release import FEATURE_LEVEL_4, TXN_LEVEL
 _UNCOMMITTED_VERSION_BYTES = 512
 # A cached value prefix starts with the full length of the value, in this many bytes.
 _LENGTH_BYTES = 4
-# Each new term skips a random number of session ids, taken from this many bytes. The ids then wrap
-# around after about a million terms.
+# The size of the random number of session ids that each new term skips (see `_apply_internal`).
+# With this size, the ids wrap around only after about a million terms.
 _SESSION_SKIP_BYTES = 4
 # The length of ["put", key, value, expected].
 _SIMPLE_PUT_LENGTH = 4
@@ -126,9 +124,10 @@ class Applier:
         }
 
     def take_expanded_bytes(self) -> int:
-        """Return the memory used by writes other than plain puts since the previous call.
+        """Return the memory used by writes other than a plain `put` since the previous call.
 
-        Transactions, deletes and lease expiry can write far more than the size of their log entry.
+        For a plain `put`, the caller can estimate the memory from the size of the log entry. But
+        transactions, deletions and lease expiry can write far more than their entry contains.
         """
         size = self._expanded_bytes
         self._expanded_bytes = 0
@@ -179,8 +178,9 @@ class Applier:
         if entry.kind == EntryKind.EXPIRE:
             self._expire(entry.cluster_time_ms)
         elif entry.kind == EntryKind.NOOP and state.begins_term and state.is_bootstrapped:
-            # Skip session ids in each new term, so that a cluster whose data directories were all
-            # rolled back does not issue an id twice.
+            # If all data directories are rolled back, for example to VM snapshots, the cluster
+            # forgets session ids that clients still use. It must not issue those ids again. So each
+            # new term skips a random number of ids, which is taken from the entry's checksum.
             state.sessions.skip_ids(entry.checksum[:_SESSION_SKIP_BYTES])
         elif entry.kind == EntryKind.BOOTSTRAPPED:
             self._finalize_restore(entry)
@@ -240,7 +240,9 @@ class Applier:
     def _keeps_compacted_revision(self, level: int) -> bool:
         """Return whether a restored cluster's history starts at the backup's compacted revision.
 
-        Operators often compact right before a backup, and watches must be able to resume there.
+        If so, `_set_feature_level` does not compact one more revision. Operators often compact up
+        to the current revision right before a backup. Clients that were up to date must be able to
+        resume their watches at that revision after a restore.
         """
         state = self._state
         # The backup ended at the compacted revision if the restore skipped the next one.
@@ -268,6 +270,7 @@ class Applier:
             return pack_rejection(Code.DENIED, state.revision, count=count)
         if not request.session:
             return (yield from self._execute(request.ops))
+        # A client session caches responses by sequence number, so a retry is not applied again.
         session = state.sessions.use(request.session, request.author, state.cluster_time_ms)
         if isinstance(session, Code):
             return pack_rejection(session, state.revision, count=count)
@@ -287,9 +290,11 @@ class Applier:
     def _identify_caller(self, request: Request) -> Caller:
         caller = Caller(request.author, *request.caller)
         if caller.user_role and self._state.feature_level < FEATURE_LEVEL_4:
-            # The caller is an etcd user, whose `key` identifies the password that it logged in
-            # with. Members that run dkv 0.4 treat that id as a certificate's public key, and so
-            # ignore it unless that key is revoked. This replica must reach the same decision.
+            # The caller is a user of the etcd API, so `key` identifies the password that it logged
+            # in with. Normally, the request is denied if that password has changed since. But at
+            # this level, other members may run dkv 0.4, which lacks that check and only looks for
+            # `key` among the revoked public keys. All replicas must decide alike, so clear `key`
+            # unless dkv 0.4 would deny the request too.
             as_certificate = replace(caller, user_role="")
             if not self._state.access.is_revoked(as_certificate):
                 return replace(caller, key=b"")
@@ -330,8 +335,9 @@ class Applier:
     # -- keys ------------------------------------------------------------------------------------
     def _put(self, op: ops.Put) -> int:
         state = self._state
-        # A put that was sent with more arguments runs as a transaction, even if they are all nil.
-        # Replicas must agree on this, because it affects the error format and `_is_throttled`.
+        # A `put` with further arguments, such as a lease, runs as a transaction. This holds even if
+        # those arguments are all nil. All releases must choose the same path, because a transaction
+        # reports errors differently, and its keys count towards `_is_throttled`.
         if len(self._raw_op) > _SIMPLE_PUT_LENGTH:
             self._execute_as_txn(op)
             return state.revision
@@ -392,8 +398,9 @@ class Applier:
         if revision > state.revision:
             raise OperationRejectedError(Code.FUTURE_REVISION)
         if state.feature_level >= FEATURE_LEVEL_4:
-            # A revision that was lost in a restore is accepted here, because Kubernetes compacts
-            # to a revision that it observed minutes earlier.
+            # Kubernetes compacts to a revision that it observed minutes earlier. After a restore,
+            # that revision may lie in a gap. Instead of rejecting it, `count_back` treats it as the
+            # last revision before the gap.
             state.compact(state.incarnation.gaps.count_back(revision, keep))
         else:
             state.compact(revision - keep)
@@ -435,7 +442,8 @@ class Applier:
     # -- access control --------------------------------------------------------------------------
     def _change_access(self, op: _AccessChange) -> bool:
         """Change the access rules, and return whether the operation had any effect."""
-        # Check the role again, because an older node cannot check operations unknown to it.
+        # The node that received the request normally checks the role. But if that node runs an
+        # older release, it may have proposed the operation without knowing that it needs an admin.
         if not self._caller.is_admin:
             raise OperationRejectedError(Code.DENIED)
         state = self._state
@@ -446,7 +454,9 @@ class Applier:
             state.budget.charge(new.principals[op.name].size // 8)
         if new is old:
             return False
-        # The state hash covers the operation as sent: omitted, nil and default arguments differ.
+        # The second argument goes into the hash with which replicas compare their states. It must
+        # contain the operation exactly as it was sent. Encoding `op` again could give other bytes,
+        # because parsing replaces omitted and nil arguments with their defaults.
         state.set_access(new, pack((self._raw_op, (self._caller.name, self._wall_ms))))
         return True
 
@@ -473,9 +483,10 @@ class Applier:
                 return access.revoke(revocation, self._caller)
 
     def _set_token_key(self, op: ops.AccessTokenKey) -> None:
-        # A token key verifies an etcd user's auth tokens. Only a node's own etcd server, which
-        # calls without a certificate, may set one. Otherwise a stolen admin certificate could
-        # plant a token key that outlives the certificate's revocation and shows in no user list.
+        # A token key verifies an etcd user's auth tokens, so whoever sets it can log in as that
+        # user. A thief with an admin certificate could thus keep access, unnoticed, even after the
+        # certificate is revoked. So only a node's own etcd API server may set the key. That server
+        # has no certificate, and is recognized by the special serial number of `TRUSTED_CALLER`.
         if self._caller.serial != TRUSTED_CALLER.serial:
             raise OperationRejectedError(Code.DENIED)
         state = self._state

@@ -7,17 +7,16 @@ inside the gap as compacted.
 
 The jump is decided in two steps:
 
-1. `dkv restore` runs on each member at a different time, so it cannot use a clock. It makes a
-   provisional jump and records the gaps in the genesis entry, the first log entry, which must be
-   identical on all members.
-2. The BOOTSTRAPPED entry, which a new cluster commits before it serves any client, carries the
-   first leader's clock to all members. From feature level 4 on, applying it replaces the
-   provisional jump: the revision becomes the number of microseconds since 2020. No cluster writes a
-   million revisions per second, so this exceeds every revision of every earlier cluster, including
-   revisions that are not in the backup.
+1. `dkv restore` makes a provisional jump, and records the gaps in the genesis entry, the first log
+   entry. That entry must be identical on all members. The command runs on each member at a
+   different time, so this jump cannot depend on a clock.
+2. Before it serves any client, the new cluster commits a BOOTSTRAPPED entry, which carries the
+   first leader's clock to all members. Applying it replaces the provisional jump: the revision
+   becomes the number of microseconds since 2020. No cluster writes a million revisions per second,
+   so this exceeds every revision of every earlier cluster, even those that are not in the backup.
 
-The feature level is the version of the feature set that all members support (`dkv.release`). Level
-4 came with dkv 0.5.
+The second step came with dkv 0.5. It is skipped if the cluster's feature level, the counterpart of
+etcd's cluster version, is below 4.
 """
 
 from collections.abc import Iterable
@@ -31,10 +30,10 @@ from dkv.packing import pack, unpack
 # dkv 0.4 jumps by exactly FIXED_JUMP. It is also the minimum jump if the clock is unusable.
 FIXED_JUMP = 10**9
 _JUMP_SPREAD = 2**40  # A jump without a clock exceeds FIXED_JUMP by less than this.
-# 2020-01-01 UTC. With the Unix epoch, revisions would run out in 2041.
+# 2020-01-01 UTC. Microseconds since 1970 would exceed MAX_REVISION as early as 2041.
 _EPOCH_MS = 1_577_836_800_000
 _REVISIONS_PER_MS = 1_000
-# The clock reaches this revision in 2082. Higher revisions are reserved for writes.
+# The highest revision to jump to, which leaves room for later writes. It corresponds to 2082.
 _MAX_CLOCK_REVISION = MAX_REVISION - 2**48
 
 MAX_RESTORABLE_REVISION = MAX_REVISION - 4 * _JUMP_SPREAD
@@ -88,17 +87,19 @@ class RevisionGaps(NamedTuple):
     def first_watchable(self, start: int) -> int:
         """Return the lowest revision, at or above `start`, at which a watch may begin.
 
-        A watch may begin at the first revision of a gap, because its client has seen only writes
-        that are in the backup. It may also begin once the client has seen the revision after the
-        gap, which only this cluster can have issued.
+        A client that resumes a watch at `start` has already seen the revisions before it.
+        Suppose that the gap is 101 to 200. A watch may begin at 101, because revision 100 is in the
+        backup. It may not begin at 102 to 200, because its client has then seen a lost write. The
+        result in that case is 201, the revision at which the restored cluster started.
         """
         return self.next_valid(start) if self.is_lost(start - 1) else start
 
     def is_far_ahead(self, start: int, current: int) -> bool:
         """Return whether a watch's start revision comes from a cluster that jumped further.
 
-        This can happen if a clock was wrong, or if the feature level was pinned below 4 during the
-        restore. Such a watch would otherwise wait silently for years.
+        The client may know the revision from an earlier restored cluster. That cluster can be ahead
+        of this one if a clock was wrong, or if this cluster made only the provisional jump. Unless
+        it is rejected, the watch would wait silently for years to reach its start revision.
         """
         return bool(self.ranges) and start > current + MAX_WATCH_AHEAD_REVISIONS
 

@@ -25,7 +25,8 @@ def send_probe_write(client: Client, client_options: dict[str, Any]) -> None:
     fetches next explains them.
 
     Args:
-        client: The client. A read-only client sends nothing, to avoid a logged access denial.
+        client: The client. If its role is read-only, no probe is sent, because the node would deny
+            the write and log the denial.
         client_options: The keyword arguments with which the client was created.
     """
     identity = load_caller_identity(client_options)
@@ -46,7 +47,9 @@ def probe_members(client: Client, client_options: dict[str, Any]) -> MemberList:
     Raises:
         RequestError: No leader responded.
     """
-    client.execute("member_list")  # Without a leader, fail after one timeout instead of two.
+    # Without a leader, this raises after one timeout. Otherwise the probe, which ignores errors,
+    # would time out first, and the request after it would have to time out as well.
+    client.execute("member_list")
     send_probe_write(client, client_options)
     return poll_member_list(lambda: client.execute("member_list"), client_options["timeout"])
 

@@ -1,10 +1,12 @@
 """Detects a member whose disk was rolled back, for example by restoring a VM snapshot.
 
 Raft assumes that a node never forgets what it has acknowledged. To check this, every member
-remembers, for each disk id (the random id of a data directory), the highest index that is both
-committed and acknowledged by that disk. A committed entry is never truncated, so a log that ends
-before this index has lost data. An uncommitted entry proves nothing, because a later leader may
-replace it.
+remembers the highest committed index that each member has acknowledged. A committed entry is never
+truncated, so a log that ends before this index has lost data. An uncommitted entry proves nothing,
+because a later leader may replace it.
+
+The indexes are kept by disk id, the random id of a data directory. A member that rejoins with a new
+directory is thus not expected to have the entries of its old one.
 
 The indexes spread as follows:
 

@@ -45,9 +45,11 @@ class StateMachineTracker:
             self.requested_compaction = msg.compaction
 
     def record_entry_times(self, index: int, times: EntryTimes) -> None:
-        """Keep an entry's timestamps for latency diagnostics, unless it is far from dispatch."""
-        # The command `dkvctl tail` shows the timestamps. `MAX_TAIL_ENTRIES` is its page size
-        # (unrelated to `LogTail`, the in-memory end of the log), and bounds how many are kept.
+        """Keep an entry's timestamps until it is dispatched, so that `dkvctl tail` can show them.
+
+        To bound memory, they are kept only for the next `MAX_TAIL_ENTRIES` entries. That constant
+        is the command's page size, and is unrelated to `LogTail`, the in-memory end of the log.
+        """
         if self.dispatched_index < index <= self.dispatched_index + MAX_TAIL_ENTRIES:
             self._entry_times[index] = times
 

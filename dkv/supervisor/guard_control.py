@@ -18,8 +18,9 @@ from dkv.supervisor.programs import make_start_error
 from dkv.supervisor.signals import GroupSignalDetector
 from dkv.tool_errors import OutcomeUnknownError
 
-# timeout(1) and systemd signal processes one by one. Wait this long before deciding whether a
-# signal went to the whole process group.
+# A signal that went to the whole process group has already reached the command, and must not be
+# delivered again. But timeout(1) and systemd signal processes one by one, so the others may get the
+# signal slightly later. Wait this long before deciding whether the whole group got it.
 _FORWARD_DELAY_S = 0.05
 
 
@@ -48,7 +49,8 @@ class GuardedCommand:
         self._kills_orphans = get_remaining_s() < math.inf
         self._unrelated_pids: list[int] = []
         if self._kills_orphans:
-            # If a shell started this process with `exec`, the shell's children must be spared.
+            # If a shell started this process with `exec`, the shell's background jobs are now
+            # children of this process. They do not belong to the command, so never kill them.
             self._unrelated_pids = guard.list_descendants()
             guard.adopt_orphans()
 
@@ -132,7 +134,8 @@ class GuardedCommand:
                 os.write(self._control_fd, message)
 
     def _deadline(self) -> float:
-        # Read the clock first: a pause between the two calls then makes the deadline earlier.
+        # Read the clock first. If this process is paused between the two calls, the deadline then
+        # comes out too early, which is safe. In the other order it would be too late.
         return guard.now() + self._get_remaining_s()
 
     async def _kill_orphans(self) -> None:

@@ -1,6 +1,7 @@
 """An in-memory replacement for the state machine's SQLite store.
 
-A `Version` is one put or delete of a key. Version ids increase in the order of the changes.
+The store holds the history of all keys as `Version` records, one for each time that a key was
+written or deleted. Their ids increase in the order of the changes.
 """
 
 from collections.abc import Iterable

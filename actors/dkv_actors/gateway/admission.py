@@ -1,15 +1,13 @@
 """Authenticate, decode and validate clients' messages, and check the sender's role.
 
-A message is untrusted until it has passed these checks. Its sender is identified by the ZAP User-Id
-of the connection, which is the client's CURVE key, and by the certificate that was presented for
-that key. A key whose certificate is revoked becomes unauthenticated again, and every reply to it
-reports the revocation.
+A message is untrusted until it has passed these checks. ZeroMQ labels it with a User-Id, which is
+the client's public CURVE key. The client authenticates by sending the certificate for that key in
+the `present` operation. From then on, the key stands for the certificate's owner, the principal. A
+key whose certificate is revoked becomes unauthenticated again, and every reply to it reports the
+revocation.
 
 The only sender that may state an identity inside a message is the etcd port, the node's child
 process that serves the etcd API. Such a message has the permissions of the stated user.
-
-Clients authenticate by sending their certificate in the `present` operation. Writes may belong to a
-client session, which numbers them so that retries are deduplicated (Raft thesis, section 6.3).
 """
 
 from collections import OrderedDict
@@ -59,10 +57,12 @@ Verifier = Callable[[bytes, str, int], Principal]
 UNAUTHENTICATED_PRINCIPAL = "the group of guests"
 
 _DEFAULT_FLAGS = WriteFlags()
+# A client session numbers its writes, so that retries are deduplicated (Raft thesis, section 6.3).
 # Using a session needs the same role as opening one. The name appears in error messages.
 _SESSION_USE = replace(ops.OpenSession.kind, name="a session")
 _RAW_OPEN_SESSION = ops.OpenSession().to_wire()
-# Each new session may evict another session of the same principal.
+# Each new session may evict another session of the same principal. Without this limit, a single
+# message could evict a large number of them.
 _MAX_NEW_SESSIONS_PER_MESSAGE = 16
 _SCALAR_TYPES = frozenset((bytes, int, str, bool, type(None)))
 
@@ -150,10 +150,11 @@ class Admission:
         return principal
 
     def find_charged_principal(self, user_id: str, frame: bytes) -> str:
-        """Return the principal name that limits and fair queues charge for a frame.
+        """Return the name of the principal against whose resource limits a frame counts.
 
-        A frame that the etcd port sends for a user is charged to that user. The port has one
-        connection per user, so this also decides who is charged for unsent replies.
+        A frame that the etcd port sends for a user is charged to that user. The gateway also
+        charges all unsent replies on the frame's connection to this name. That is correct even for
+        the etcd port, because it opens a separate connection for each user.
         """
         if self._verify is None:
             return ""
@@ -213,10 +214,13 @@ class Admission:
     ) -> PendingRequest:
         """Admit a message with a session as a single request.
 
-        The message cannot be split, because a retry must be identical. It enters the Raft log as a
-        whole, so its sender must be a writer whatever it contains. An invalid operation among
-        others is rejected only when it is applied. The sender still needs that operation's role,
-        because the operation becomes valid if the feature level rises in the meantime.
+        The session recognizes a retry only if it is identical, so the message cannot be split. It
+        enters the Raft log as a whole, so its sender needs the writer role whatever it contains.
+
+        If one of several operations is invalid, it enters the log too, and is rejected when it is
+        applied. However, it may be invalid only because the feature level is too low, and the level
+        may rise before the entry is applied. The operation would then be executed. So the sender's
+        role is checked for invalid operations as well.
         """
         _check_role(principal, _SESSION_USE)
         _check_sequence_numbers(message)
@@ -400,7 +404,8 @@ def _grouping_key(op: Operation) -> str | None:
         if op.revision:
             return None
         return "serializable get" if op.serializable else "linearizable get"
-    # `copies_values` is true for writes that take their values from the store, such as a copy.
+    # A write that takes its values from the store, such as `copy`, can be expensive even though the
+    # request is small. Like a transaction, it gets a request of its own.
     if op.kind.route != "write" or type(op) is ops.Txn or copies_values(op):
         return None
     return "lease renewal" if type(op) is ops.Renew else "simple write"
@@ -409,7 +414,8 @@ def _grouping_key(op: Operation) -> str | None:
 def _is_flat(raw_op: object) -> bool:
     """Return whether an invalid operation is safe to put into the Raft log.
 
-    Nested arrays could exceed the decoder's depth limit inside a log entry.
+    A log entry wraps the operation in further arrays. An operation with deeply nested arguments
+    could thus be decodable here, but exceed the decoder's depth limit when the entry is applied.
     """
     return type(raw_op) is tuple and bool(raw_op) and _SCALAR_TYPES.issuperset(map(type, raw_op))
 

@@ -9,17 +9,18 @@ that the node has capacity, and routes each request to one component:
     LeaderRequests   membership requests, to the leader
     LocalRequests    requests about this node
 
+A client is identified by its public key, which ZeroMQ reports as the `user_id`. Permissions belong
+to the principal, the identity that the key's certificate names.
+
 The state machine checks permissions for reads and writes. All other requests are authorized here,
 against this node's possibly stale copy of the access rules. Membership changes and `tail`, which
 lists recent log entries, therefore first wait for a *read barrier*, a linearizable read that brings
-the copy up to date. A node that is still catching up rejects requests that only its own copy would
-authorize.
+the copy up to date. While the node is catching up, its rules may be far out of date. It then
+rejects most requests other than writes and linearizable reads.
 
-One call of `handle` is a turn. `TURN_BUDGET` limits the work per turn, counted in small operations.
-A request's `cost` has the same unit.
-
-A key in this module is a client's public key, and a `user_id` is that key as ZeroMQ reports it. A
-principal is the identity that the key's certificate names.
+The gateway shares a thread with other actors, so each turn (one call of `handle`) must be short.
+Every request has a `cost`, where one small operation costs 1, and `TURN_BUDGET` limits the total
+cost per turn.
 """
 
 from collections import deque
@@ -192,7 +193,10 @@ class Gateway:
         }
 
     def find_key_holder(self, user_id: str) -> KeyHolder | None:
-        """Return whose connection limit applies to a key; None if unauthenticated. Thread-safe."""
+        """Return the owner of a client's public key, or None if the key is unauthenticated.
+
+        Connections with this key count against that owner's connection limit. Thread-safe.
+        """
         principal = self._admission.find_principal(user_id) if user_id else None
         if principal is None:
             return None
@@ -210,10 +214,11 @@ class Gateway:
             self._handlers[type(msg)](msg)
 
         due_us = NEVER_US
-        # This comes after the messages, which may be from a connection that has just closed.
+        # The batch may contain requests from a connection that has just closed. Cleaning up after
+        # the batch ensures that those requests are dropped too.
         if self._closed_clients:
             due_us = self._check_connections()
-        # Congested means that some connection may have reached its limit of unread replies.
+        # If a connection may be at its limit of unread replies, check whether it has read some.
         if self.unsent.is_congested:
             due_us = min(due_us, self._refresh_unsent())
         if self._disconnects:
@@ -263,7 +268,7 @@ class Gateway:
         if rejection := self._find_rejection(request):
             self.counters.add(f"refused_{rejection.code.name.lower()}")
             self._replies.reject(request, rejection.code, rejection.message)
-            # `weight` is the part of the cost that stands for executing the request.
+            # The request was only decoded, so do not charge `weight`, the cost of executing it.
             return request.cost - request.weight
         if not AUDITED_OPERATIONS.isdisjoint(request.op_names):
             self._audit.record_actions(request)
@@ -394,7 +399,8 @@ class Gateway:
 
     def _retry_all(self) -> None:
         """Make every batch that may be retried due immediately."""
-        # The proposals in flight may be lost, so they must no longer hold back new proposals.
+        # Only a limited window of proposals may be in flight. The current ones may be lost, so they
+        # must no longer occupy the window and hold back new proposals.
         self._writes.reset_window()
         for batch in self._tracker.batches.values():
             if batch.retry_us != NEVER_US:
@@ -472,7 +478,8 @@ def _needs_barrier(request: PendingRequest, has_leader: bool) -> bool:
     # operators then need to see what this node has applied.
     is_sensitive = request.kind.is_mutation or (request.kind.name == "tail" and has_leader)
     principal = request.principal
+    # Without security, every client is ANONYMOUS_ADMIN, which has no certificate to revoke.
     is_revocable_admin = principal.role is Role.ADMIN and principal is not ANONYMOUS_ADMIN
-    # `was_denied` marks a watch that possibly stale rules have denied, and that gets a second
-    # check. ANONYMOUS_ADMIN stands for every client when security is disabled.
+    # A watch may have been denied (`was_denied`) only because this node had not yet applied a new
+    # grant. It is therefore checked once more after a barrier.
     return request.was_denied or (is_sensitive and (is_revocable_admin or principal.is_node))

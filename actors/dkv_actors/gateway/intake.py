@@ -4,9 +4,10 @@ In each turn (one call of `Gateway.handle`), messages are decoded in arrival ord
 exhausts the turn's budget. The rest wait undecoded in a `FairQueue`, with a cost that is estimated
 from their first bytes.
 
-Lease renewals overtake the other messages of the same principal, even on the same connection. They
-still count against the principal's limit, or any message could bypass the limit by starting with a
-renewal.
+Each principal (authenticated client name) may have a limited number of bytes in the queue. Its
+lease renewals overtake its other messages, even on the same connection, but still count against
+that limit. This is because a queued message is classified only by its first operation. If renewals
+were exempt, any message could bypass the limit by starting with one.
 
 If the queue is full, a message is rejected with `busy`, which is very cheap. The node can therefore
 read as fast as clients send, and a client that sends too much is throttled, not disconnected.
@@ -96,8 +97,9 @@ class Intake:
         flow = Flow(client, is_urgent)
         size = len(msg.frame) + _MESSAGE_OVERHEAD_BYTES
         if reason := self._limiter.rejection_reason(client, charged_principal):
-            # One small message per flow may exceed the limits by a reserved margin, so that a flood
-            # blocks neither the principal's lease renewals nor its other connections.
+            # One flooding connection can use up its principal's whole limit. That must not block
+            # the principal's lease renewals or its other connections. So an empty flow may still
+            # queue one small message, using a reserve beyond the limits.
             is_small = len(msg.frame) <= _MAX_RENEWAL_FRAME_BYTES
             may_use_reserve = is_small and flow not in self._queue.flows
             if not (
@@ -120,7 +122,8 @@ class Intake:
 
     def drop_clients(self, clients: set[bytes]) -> None:
         """Discard the queued messages of closed connections."""
-        # A debt is what a message cost beyond its estimate. It delays the sender's next message.
+        # If a message costs more than estimated, the queue records the excess as a debt that delays
+        # the connection's next message. A closed connection has no next message.
         self._queue.forget_debts(clients)
         if not any(flow.client in clients for flow in self._queue.flows):
             return
@@ -149,8 +152,9 @@ class Intake:
                 self._replies.reject_unadmitted(request)
                 has_rejection = True
         if has_rejection or not cost:
-            # Charge for rejected messages too: parsing them may have been expensive. Parts are a
-            # transaction's compares and operations, and `weight` is an operation's extra cost.
+            # Charge for rejected messages too, because parsing them may have been expensive. The
+            # estimate counts the operations, and the parts (compares and nested operations) of a
+            # transaction. It adds the `weight`, the fixed extra cost of an expensive operation.
             op_count, first_op_name = peek_operations(msg.frame)
             cost += op_count + estimate_part_count(msg.frame) // TXN_PARTS_PER_COST_UNIT
             if first_op_name in OPERATIONS:

@@ -4,10 +4,6 @@ The gateway is the actor that serves clients. It proposes their writes to the co
 runs Raft. A write may be reported as "not applied" only if every attempt to propose it was rejected
 without being appended or forwarded. Each `PendingRequest` therefore counts its attempts and their
 rejections.
-
-A client numbers its writes within a session, so that the cluster can deduplicate retries. In a
-message, `first_sequence` numbers the first write, and `lowest_sequence` is the lowest number that
-the client may still retry.
 """
 
 from copy import copy
@@ -36,8 +32,8 @@ from dkv.protocol.txn import WriteFlags
 from dkv_actors.client_limiter import ClientLimiter
 from dkv_actors.gateway.principal import ANONYMOUS_ADMIN, Principal
 
-# Queues and limits measure requests in cost units. One small operation costs one unit. The parts of
-# a transaction are its compares and operations.
+# Queues and limits measure requests in cost units. One small operation costs one unit. A request
+# costs more if it is large, or if it is a transaction with many parts (compares and operations).
 BYTES_PER_COST_UNIT = 4 * KIB
 TXN_PARTS_PER_COST_UNIT = 4
 # The extra cost of a write that may visit 4,096 keys.
@@ -51,7 +47,8 @@ TRANSIENT_CODES = frozenset((Code.NO_LEADER, Code.NOT_LEADER))
 
 _FIRST_RETRY_DELAY_US = 500 * MS
 _MAX_BACKOFF_DOUBLINGS = 3
-# A retry also waits for as long as a slow disk needs to write all bytes in flight.
+# Large writes take long to commit, and resending them early would only add load. The retry delay is
+# therefore extended by the time that a disk of this speed needs for all bytes in flight.
 _SLOW_DISK_BYTES_PER_US = 4
 _WEIGHTS = {name: kind.weight for name, kind in OPERATIONS.items() if kind.weight}
 _pack = new_packer()
@@ -77,7 +74,11 @@ def parse_leader_code(number: int) -> Code:
 
 
 class DedupKey(Struct, frozen=True, gc=False):
-    """Identifies writes in a client session. Only retries of the same writes have equal keys."""
+    """Identifies writes in a client session. Only retries of the same writes have equal keys.
+
+    A client numbers the writes of its session, so that the cluster can deduplicate retries.
+    `first_sequence` is the number of a message's first write, and `digest` is a hash of its writes.
+    """
 
     author: str
     session: int
@@ -112,7 +113,7 @@ class PendingRequest:
         reply_to: The destination of the reply.
         principal: The sender.
         client: The routing id of the sender's connection.
-        charged_principal: The principal that limits and fair queues charge; "" without security.
+        charged_principal: The name against whose limits the request counts; "" without security.
         kind: The static properties of the first operation whose name this node recognizes. Its
             `route`, such as "read" or "write", selects how the request is executed.
         flags: Whether the writes also read keys (`reads`), may visit thousands of keys or copy
@@ -181,7 +182,7 @@ class PendingRequest:
                 principal.name,
                 message.session,
                 message.first_sequence,
-                message.lowest_sequence,
+                message.lowest_sequence,  # The oldest write that the client may still retry.
                 digest or 0,
                 self.payload,
                 principal.packed_caller,  # The credentials for checking permissions.
@@ -190,8 +191,9 @@ class PendingRequest:
 
         self.weight = RANGE_OPERATION_WEIGHT if flags.is_heavy or flags.revokes else kind.weight
         if self.op_count > 1 and not _WEIGHTS.keys().isdisjoint(self.op_names):
-            # A cheap first operation must not hide expensive ones. The sum is capped because
-            # MAX_KEYS_PER_REQUEST bounds their combined work.
+            # `kind` describes only the first operation, but later ones may be more expensive, so
+            # add up all weights. The sum is capped, because the state machine limits how many keys
+            # one request may change in bulk, however many operations it has.
             total_weight = sum(_WEIGHTS.get(name, 0) for name in self.op_names)
             self.weight = max(self.weight, min(total_weight, RANGE_OPERATION_WEIGHT))
         self.cost = (
@@ -217,7 +219,8 @@ class PendingRequest:
     def is_retryable(self) -> bool:
         """Whether these writes may be proposed again.
 
-        A session deduplicates its writes, and an extra session or lease renewal is harmless.
+        Writes in a session are deduplicated. `open_session` and `renew` may be applied twice, but
+        that only leaves an unused session or renews a lease once more.
         """
         return (
             self.dedup_key is not None
@@ -265,7 +268,8 @@ class PendingRequest:
     def create_txn_read(self, response: bytes) -> "PendingRequest":
         """Create the request that fills read results into this applied transaction's response."""
         assert isinstance(self.op, ops.Txn)
-        # Replicas skip a transaction's reads. The internal operation FILL runs them on this node.
+        # Applying a transaction does not execute its reads, because only the node that replies
+        # needs their results. That node runs them afterwards, with the internal operation FILL.
         read = copy(self)
         read.payload = pack(((FILL, self.op.body, response),))
         read.dedup_key = None
@@ -356,8 +360,9 @@ class RequestTracker:
     def drop_clients(self, clients: set[bytes]) -> None:
         """Close the batched requests of closed connections.
 
-        Their writes still count against the limit on proposals in flight, so a client cannot evade
-        that limit by reconnecting.
+        This releases their share of `limiter`. Writes that were already proposed still cause work,
+        so `ClientWrites` keeps counting them against its separate limit on proposals in flight. A
+        client therefore cannot flood the Raft log by reconnecting.
         """
         for number, batch in list(self.batches.items()):
             orphans = [
@@ -399,7 +404,8 @@ class RequestTracker:
     def pop_batch(self, number: int, owner: BatchOwner | None = None) -> PendingBatch | None:
         """Unregister and return a batch, or None if it is unknown or does not belong to `owner`.
 
-        The owner must be checked because a peer's message may contain any batch number.
+        The number may come from a faulty peer's message. Checking the owner ensures, for example,
+        that a response to a read is never matched with a batch of writes.
         """
         batch = self.batches.get(number)
         if batch is None or (owner is not None and batch.owner is not owner):

@@ -13,9 +13,9 @@ from dkv.protocol.ops import OPERATIONS, UNKNOWN_OPERATION
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import PendingRequest
 
-# A route is the way in which a request is served: as a write, as a read, by the leader, or locally
-# by the gateway, the actor that receives client requests. The values are the routes' stable labels
-# in the metrics and the node status.
+# Latency is measured separately for each route, the way in which a request is served: as a write,
+# as a read, by the leader, or locally by the gateway (the actor that receives client requests). The
+# metrics and the node status publish the routes under these labels.
 ROUTE_LABELS = {"write": "write", "read": "read", "leader": "lead", "local": "here"}
 _OK = Code.OK  # Looking up an enum member is too slow to do for every request.
 

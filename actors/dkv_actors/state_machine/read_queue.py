@@ -1,23 +1,22 @@
 """Queues reads until their read index is applied, and serves them fairly and with backpressure.
 
-Backpressure: a 60-byte request can have a one-megabyte response, and the size is unknown in
-advance. A read therefore starts only while its connection has little unsent data, and the response
-size is charged to the work budget.
+The reads come from the gateway, the actor that talks to clients. So that they do not hold up other
+work, each read charges its estimated duration in microseconds to `State.budget`. Reads may spend
+`TURN_WORK_US` per turn, which is one call of the state machine actor's `handle`.
 
-Fairness: each connection has one queue per operation type, so a get never waits behind a slow list.
-Users are served round-robin, and so are the queues of one user. Gets at the current revision are
-served directly. Every other queue runs as a job, a generator that `JobRunner` advances in short
-steps, while it can make progress.
+Backpressure: a 60-byte request can have a one-megabyte response, and the size is unknown in
+advance. A read therefore starts only while its connection has little unsent data. A large response
+also costs more of the budget, which limits how much data one turn can produce.
+
+Fairness: each connection has one queue per operation type, so a `get` never waits behind a slow
+`list`. Users are served round-robin, and so are the queues of one user. `get` operations at the
+current revision are served directly. Every other queue is served by a job, a generator that
+`JobRunner` advances in short steps. A job yields None to continue as soon as possible, or a time
+until which it sleeps.
 
 Memory: a *long read*, which needs several steps, builds up a response that is not yet counted as
-unsent data. Only a few long reads may run at once. The others discard the work of their first step
-and start over when a slot is free.
-
-Budget: reads charge their estimated duration in microseconds to `State.budget`, and may spend
-`TURN_WORK_US` per turn, which is one call of the actor's `handle`.
-
-The reads come from the gateway, the actor that talks to clients. A job yields None to continue as
-soon as possible, or a time until which it sleeps.
+unsent data. Only a few long reads may therefore run at once. A read turns out to be long when its
+first step does not finish it. If no slot is free then, it discards that work and starts over later.
 """
 
 from collections import defaultdict, deque
@@ -55,7 +54,7 @@ class _QueueId(Struct, frozen=True, gc=False, cache_hash=True):
     Attributes:
         client: The id of the connection.
         principal: The user who is charged for the reads.
-        op_type: The type of the operations, or None for gets at the current revision.
+        op_type: The type of the operations, or None for `get` operations at the current revision.
         has_read_index: Whether the reads must wait for a log index. Serializable reads need not,
             so they get a separate queue.
     """
@@ -74,8 +73,9 @@ class _PendingRead(Struct, gc=False):
         deadline_us: When the request times out.
         batch: The number of the gateway's `Read` message.
         batch_index: The request's position in that message.
-        ops: The operations that remain. Only gets at the current revision come in groups. A `Fill`
-            executes the reads of a transaction that has already been applied.
+        ops: The operations that remain. There is only one, unless they are `get` operations at the
+            current revision. `Fill` is an internal operation that adds the results of a
+            transaction's reads to its response, after its writes have been applied.
         caller: The sender.
     """
 
@@ -109,8 +109,9 @@ class ReadQueue:
         self._active: dict[_QueueId, deque[_PendingRead]] = {}
         # The user of each queue that holds a slot for a long read.
         self._long_reads: dict[_QueueId, str] = {}
-        # The value of `budget.spent_us` at each user's most recent get. It only grows, so it shows
-        # who was served least recently. It is kept only while gets are backed up.
+        # The value of `budget.spent_us` at each user's most recent `get`. That counter only grows,
+        # so the user with the lowest value was served least recently. The values are cleared once
+        # all `get` operations that are ready have been served.
         self._last_served: dict[str, int] = {}
         self._next_sweep_us = 0
 
@@ -257,7 +258,8 @@ class ReadQueue:
                 response: bytes = stop.value
             else:
                 if not self._acquire_long_read_slot(queue_id):
-                    # Free the partial result, and poll less often the more jobs there are.
+                    # Free the partial result, and poll for a slot. The interval grows with the
+                    # number of jobs, so that many waiting jobs do not use up the CPU by polling.
                     steps.close()
                     while not self._acquire_long_read_slot(queue_id):
                         yield runner.now_us + len(runner) * STEP_US // 4

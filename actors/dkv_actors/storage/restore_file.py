@@ -117,9 +117,10 @@ def find_skip_reason(
 ) -> str:
     """Return why a conditional restore should be skipped, or "" if it should proceed.
 
-    An empty directory may belong to a new cluster or to a member that lost its disk. The operator
-    therefore allows the restore only until a deadline, so a command that is left in a pod template
-    becomes harmless by itself.
+    A conditional restore runs before every start of a node, for example from a pod template, and
+    acts only on an empty directory. But the directory is also empty if the member loses its disk
+    months later, and the old backup must not be restored then. The operator therefore allows the
+    restore only until a deadline, after which a forgotten command is harmless.
 
     Raises:
         Misconfigured: The deadline `until` is too far in the future.
@@ -148,7 +149,8 @@ def describe_missed_deadline(name: str, until: datetime) -> str:
 
 def wait_for_input(file: Path, until: datetime) -> bool:
     """Wait until an input such as stdin is readable. Return False if the deadline passes first."""
-    fd = inherited_descriptor(file, 0)  # The path "-" means descriptor 0. None for ordinary paths.
+    # The path "-" stands for descriptor 0. An ordinary path gives None, and needs no waiting.
+    fd = inherited_descriptor(file, 0)
     if fd is None:
         return True
     poller = select.poll()

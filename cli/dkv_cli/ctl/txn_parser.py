@@ -3,8 +3,8 @@
 A token is unquoted, single-quoted (taken literally) or double-quoted (with backslash escapes).
 Syntax errors raise `click.UsageError`.
 
-The client's `If` builds compares, and `Do` builds operations. `put --stamp` appends the
-transaction's revision to the key, and `add` increments a key's integer value.
+The results are arguments for `Client.txn`, built with the client's `If` (compares) and `Do`
+(operations).
 """
 
 import operator
@@ -47,6 +47,8 @@ _ETCDCTL_ALIASES = {
     "del": "delete",
     "--ignore-lease": "--keep-lease",
 }
+# Among dkv's additions to etcdctl's syntax, `put --stamp` appends the transaction's revision to the
+# key, and `add` increments a key's integer value.
 _USAGES = {
     "put": "KEY VALUE [--lease=ID] [--keep-lease] [--stamp]",
     "get": "KEY [--prefix]",

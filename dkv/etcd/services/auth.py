@@ -106,7 +106,7 @@ async def _read_access(call: Call) -> tuple[pb.ResponseHeader, Access]:
 
 
 def _check_admin(call: Call, access: Access) -> None:
-    # `call.user` is empty if the port allows anonymous access, which is unrestricted.
+    # `call.user` is empty if this server allows anonymous access, which is unrestricted.
     if call.user and access.user_role(call.user) != "admin":
         raise permission_denied()
 

@@ -35,8 +35,10 @@ def decode_request(message_type: type[MessageT], data: bytes) -> MessageT:
     if len(data) > limit and count_list_elements(request, limit) > limit:
         del request  # The traceback would keep the message alive.
         raise invalid_argument("too many operations in txn request")
-    # Unknown fields, and values that a later duplicate has overwritten, stay in the message's
-    # arena, where memory accounting cannot see them. Only decoding into a new arena frees them.
+    # protobuf keeps all that it has decoded in one arena, which is only freed as a whole. That
+    # includes discarded unknown fields, and the earlier values of a field that was sent twice. A
+    # client could use these to hold memory that does not count against its limit. So if the data
+    # contained anything superfluous, decode a clean copy into a new arena.
     _discard_unknown_fields(request)
     canonical = request.SerializeToString()
     return request if canonical == data else message_type.FromString(canonical)

@@ -2,10 +2,11 @@
 
 A large response is encoded incrementally, so that other users' tasks run in between.
 
-protobuf allocates a message and all its children in one arena, which is only freed as a whole.
-Buffering the encoding of a large message would therefore double its memory. Instead, bulky list
-elements are *deferred*: they are encoded once to find the response's length, which precedes the
-data on the wire, and encoded again when they are about to be sent.
+protobuf allocates a message and all its children in one arena, which is only freed as a whole. The
+parts of a message therefore cannot be freed as they are encoded, and buffering the whole encoding
+would double the memory. Instead, bulky list elements are *deferred*. They are first encoded only to
+find the response's length, which precedes the data on the wire. Those bytes are discarded, and the
+elements are encoded again when they are about to be sent.
 """
 
 import asyncio
@@ -19,8 +20,9 @@ from dkv.limits import ETCD_MAX_REPLY_BYTES, KIB, MIB
 
 _LARGE_BYTES = 256 * KIB
 _CHUNK_BYTES = 32 * KIB  # How much is encoded or sent at once.
-# Smaller elements are not deferred. Handlers count a fixed overhead per element against the user's
-# memory limit, which already covers an encoded copy of this size.
+# Smaller elements are buffered instead of deferred. The RPC handler that built the response has
+# already counted a fixed overhead per element against the user's memory limit. That overhead is
+# enough to cover an encoded copy of this size.
 _MIN_DEFERRED_ELEMENT_BYTES = 256
 
 

@@ -3,8 +3,9 @@
 A lease's keys are visible only to its owner and to admins, and only if the caller may read them. A
 caller whose access is restricted to certain keys sees only its own leases in the list.
 
-A page token is the next lease id or key, followed by the cluster's nonce. These random bytes tell
-this incarnation of the cluster from an earlier one that was created with the same settings.
+A page token is the next lease id or key, followed by a random nonce that the cluster chose when it
+was created. If the cluster is recreated, the new incarnation has another nonce, and so rejects the
+old tokens.
 """
 
 from bisect import bisect_left

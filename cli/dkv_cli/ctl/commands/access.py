@@ -1,13 +1,9 @@
 """`dkvctl access`: manage and test prefix permissions, and manage the users of the etcd API.
 
-The argument NAME is a principal: the name in a client's certificate.
-
-Grants, users and revocations record who made them (`author`) and when (`wall`, in Unix
-milliseconds).
-
-In an `AccessList`, `names` maps principals to their grants, and `required` says whether all other
-principals, except admins, are denied access. `load_caller_identity` returns None if the client
-connects without a certificate.
+The argument NAME is a principal: the name in a client's certificate. The commands fetch the current
+rules as an `AccessList`. Its field `names` maps principals to their grants, and `required` says
+whether all other principals, except admins, are denied access. Each grant, user and revocation in
+the list records who made it (`author`) and when (`wall`, in Unix milliseconds).
 """
 
 import shlex
@@ -234,6 +230,7 @@ def user(
         print_note(
             f"If a certificate of {name} was stolen, also type `dkvctl certs revoke {name}`."
         )
+    # A client without a certificate has no identity, and only an insecure cluster accepts it.
     if load_caller_identity(client_options) is None:
         print_note(
             "warning: the nodes of this cluster are insecure, so their etcd ports ask for no user"
@@ -279,7 +276,8 @@ def _print_grants(output_format: str, rules: AccessList, name: str, changed: boo
 def _require_admin(client_options: dict[str, Any], action: str) -> None:
     """Fail unless the caller is an admin.
 
-    Other clients receive only their own grants, so every other principal would appear to have none.
+    The cluster shows a non-admin only its own grants. Without this check, a command would wrongly
+    report that another principal has none, instead of reporting that access is denied.
     """
     caller = load_caller_identity(client_options)
     if caller is not None and caller.certificate.role != "admin":
@@ -425,7 +423,8 @@ def simulate_command(
     caller = load_caller_identity(client_options)
     if caller is not None and caller.certificate.name == name:
         role = role or caller.certificate.role
-        # If the caller's own certificate were revoked, the cluster would reject the request.
+        # The caller is testing itself. If its certificate is revoked, the request below fails
+        # anyway. Otherwise, any revocation of this name concerns other certificates.
         renewed = True
     else:
         _require_admin(client_options, "testing another name")

@@ -99,7 +99,7 @@ def bench(
     if no_session and what == "get":
         raise click.UsageError("--no-session cannot be used with get: gets have no session")
     get_percent = {"put": 0, "get": 100}.get(what, 50 if gets is None else gets)
-    # A plan holds the benchmark's parameters, of which `what` is the type of workload.
+    # Collect the benchmark's parameters. `what` is the workload: "put", "get" or "mixed".
     plan = BenchPlan(what=what, gets=get_percent, session=not no_session, **plan_options)
     _validate_plan(plan)
     max_outstanding = plan.clients * max_in_flight(plan.value_size)
