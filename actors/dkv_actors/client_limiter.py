@@ -65,9 +65,12 @@ class ClientLimiter:
     def fits_reserve(self, client: bytes, principal: str, cost: int) -> bool:
         """Return whether a priority request may proceed although the client has reached a limit.
 
-        Each principal and the node may exceed their limit by half for such requests. This extra
-        room is the reserve, and one connection may use all of its principal's reserve. A request
-        gets at most half of what remains, so that large requests never lock out a small one.
+        Priority requests, such as lease renewals, may exceed the principal's limit and the node's
+        limit by 50%. This extra room is the reserve. A single connection may use all of its
+        principal's reserve.
+
+        One request may take at most half of the remaining room, so that a large request always
+        leaves room for smaller ones.
         """
         principal_reserve = self._principal_limit // 2
         node_reserve = self._node_limit // 2

@@ -8,9 +8,9 @@ A cursor holds the cluster id and a version id. A version id identifies one chan
 revision times MAX_SUB_REVISIONS, plus the index of the change within that revision.
 
 With the option `initial`, a watch first delivers the existing keys, called the initial keys. If it
-then misses changes because of a compaction, it delivers a "reset" event and all keys again.
-
-`Event.last` marks the final event of a revision, or of the initial keys.
+then misses changes because of a compaction, it delivers a "reset" event and all keys again. The
+application can tell when it has a consistent view: `Event.last` marks the final event of the
+initial keys, and of each later revision.
 """
 
 import asyncio
@@ -210,7 +210,9 @@ class AsyncWatch:
     @property
     def cursor(self) -> bytes:
         """The position after the last returned event, from which a new watch can resume."""
-        # Read the position before the buffers, because another thread may be adding events.
+        # Another thread may be in `_buffer`, which adds events and then advances the position. Read
+        # the position first. In the opposite order, this could see empty buffers and then the
+        # advanced position, and return a cursor that skips the new events.
         position = self._position
         if position is None:
             return self._start_cursor
@@ -416,8 +418,9 @@ class AsyncWatch:
             if tail.event.revision == entries[0].event.revision:
                 self._partial[-1] = tail._replace(event=tail.event._replace(last=False))
         entries = self._partial + entries
-        # In the middle of a revision, the application may already have seen events that are newer
-        # than `complete_revision`, so progress would appear to go backwards.
+        # Report progress only at the end of a revision. A watch that resumes in the middle of
+        # revision 8 has completed only revision 7. But the application has already seen events of
+        # revision 8, so reporting 7 would appear to go backwards.
         if self._progress and not entries and cursor.is_at_revision_end:
             progress = Event("progress", revision=complete_revision)
             entries = [_BufferedEvent(cursor.version_id, progress)]
@@ -437,7 +440,8 @@ class AsyncWatch:
                     events += [parse_event(item, last=False) for item in items]
                 break
             except Rejected as error:
-                # The revision is in the future if the cluster has just been recreated.
+                # Retry with a fresh revision if this one was compacted after the poll. Do the same
+                # if the cluster was recreated meanwhile, and has not reached this revision.
                 if error.code not in (Code.COMPACTED, Code.FUTURE_REVISION):
                     raise
         if events:
@@ -454,8 +458,8 @@ class AsyncWatch:
         kv = self._kv
         start = self._spec.start
         end = self._spec.end
-        # Use `get` for a single key. If the key has the maximum length, `list` would reject `end`
-        # as too long.
+        # Use `get` for a single key. `end` is one byte longer than the key, so `list` would reject
+        # it if the key has the maximum length.
         if start and end == start + b"\0":
             item = await kv.get(start, revision=revision, consistency=LINEARIZABLE)
             return [item] if item else []

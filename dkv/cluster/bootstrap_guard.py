@@ -1,9 +1,12 @@
 """Keeps a node that loses its disk from bootstrapping a second cluster.
 
-A new cluster needs the votes of all its initial members. That protects a cluster that started with
-several nodes, but a node whose options name only itself needs nobody's vote. Nothing in its data
-directory can prevent this, because the directory is what gets lost. So its options must change
-before the cluster grows. The flag `bootstraps_alone` marks a node that still has such options.
+A node that has lost its data directory cannot tell that it was ever a member, so it tries to
+bootstrap the cluster that its options describe. That needs the votes of all initial members. If
+there are several, the others already belong to a cluster, and the attempt fails.
+
+A node whose options name only itself needs nobody's vote, so it would start a second cluster next
+to the first. Its options must therefore change before its cluster grows. The flag
+`bootstraps_alone` marks a node that still has such options.
 """
 
 from dkv.raft.core import Raft
@@ -38,7 +41,10 @@ def member_warnings(raft: Raft, leader: Leader) -> list[str]:
 
 
 def _has_grown(raft: Raft) -> bool:
-    """Return whether another node has joined, which records the id of its data directory."""
+    """Return whether another node has joined.
+
+    A member's record gets its `disk_id`, the id of its data directory, only when its node joins.
+    """
     return any(record.disk_id and record.name != raft.name for record in raft.config.records)
 
 

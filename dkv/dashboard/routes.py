@@ -127,7 +127,8 @@ class Routes:
             response = web.json_response({"words": str(error)}, status=error.status)
         if not response.prepared:  # An event stream has already sent its headers.
             response.headers.update(_SECURITY_HEADERS)
-        # A proxy could otherwise reuse an authenticated connection for an unauthenticated client.
+        # An authenticated connection is exempt from the limits on unauthenticated connections.
+        # Close it, or a proxy could reuse it for another client that has not authenticated.
         response.force_close()
         return response
 
@@ -167,7 +168,10 @@ class Routes:
         return _file_response("login.html")
 
     async def _check_login(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Check the submitted secret. This creates no session, so it needs no CSRF protection."""
+        """Check the secret from the login form.
+
+        This creates no session and changes nothing, so it needs no CSRF protection.
+        """
         body = await _read_body(request, _MAX_FORM_BYTES)
         form = dict(parse_qsl(body.decode(errors="replace")))
         return _redirect(
@@ -225,7 +229,10 @@ class Routes:
     # Reads
 
     async def _get_log(self, request: web.BaseRequest) -> JsonObject:
-        """Return the log rows that precede a given row, oldest first."""
+        """Return the log rows that precede a given row, oldest first.
+
+        A row is one command, identified by its entry's index and its position within that entry.
+        """
         index = _parse_int(request, "before")
         position = _parse_int(request, "position")
         limit = min(_parse_int(request, "limit"), _MAX_LOG_ROWS_PER_REQUEST)
@@ -260,9 +267,10 @@ class Routes:
     async def _read_version(self, key: bytes, revision: int | None) -> Item | None:
         """Read the version of a key that was current at `revision`.
 
-        A key's oldest retained version may have been written at a revision that is no longer
-        readable: before the compacted revision, or in a range that the cluster's revisions skip
-        (see `dkv.kv.revision_gaps`). That version is read at the next readable revision instead.
+        The history can list a version whose own revision is no longer readable. For example, a
+        value written at revision 5 survives a compaction at 10 if it is still current, but a read
+        at 5 fails. The same happens inside a range of revision numbers that the cluster has skipped
+        (see `dkv.kv.revision_gaps`). Such a version is read at the next readable revision instead.
         """
         try:
             return await self._kv.get(key, revision=revision)
@@ -410,7 +418,8 @@ def _parse_int(request: web.BaseRequest, name: str) -> int:
 def _decode_base64(text: object) -> bytes:
     """Decode standard or URL-safe base64.
 
-    URLs use the URL-safe alphabet, because a percent-encoded key might not fit the request line.
+    Keys in URLs use the URL-safe alphabet. The standard alphabet would need percent-encoding, which
+    could make a long key exceed the size limit of the HTTP request line.
     """
     with suppress(ValueError):
         if isinstance(text, str):

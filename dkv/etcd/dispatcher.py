@@ -1,12 +1,11 @@
-"""Runs gRPC and JSON calls.
+"""Runs the gRPC and JSON calls of the etcd port, a node's child process that serves etcd's API.
 
 The dispatcher authenticates the caller from the headers before it reads the request, and then runs
 the handler. It aborts a call when the deadline passes, the call is evicted for exceeding a memory
 budget (see `budgets`), the leader is lost, or the process shuts down.
 
-The etcd port is the child process that serves etcd's API as a client of its dkv node. It gives each
-user a `Budget` of memory and event loop time. Each call and connection charges the memory that it
-holds to a budget, through its `ResourceAccount`.
+To enforce the memory limits, each user has a `Budget`, which also covers event loop time. Every
+call and connection has a `ResourceAccount`, through which it charges its memory to that budget.
 """
 
 import asyncio
@@ -56,7 +55,8 @@ from dkv.limits import (
 
 _LEADER_CHECK_INTERVAL_S = 0.5
 _EVENT_STREAMS = ("Watch.Watch", "Election.Observe")
-# Unlike a write, a read can safely fail with "no leader" while in flight.
+# A read has no effect, so it can safely be aborted with "no leader". The same error would be
+# misleading for a write in flight, which may still be applied.
 _RANGE_METHOD = "KV.Range"
 _KEEP_ALIVE_METHOD = "Lease.LeaseKeepAlive"
 # A request is in memory as a protobuf message, as Python values, and encoded for the node.
@@ -121,8 +121,9 @@ def parse_metadata(
     Raises:
         EtcdError: The call comes from a web page, or its timeout is malformed.
     """
-    # A browser adds Origin to every POST, even to the page's own host. This check therefore also
-    # stops DNS rebinding, and the Host header needs no validation.
+    # Reject calls from web pages. With DNS rebinding, a page can make the browser treat this server
+    # as the page's own host. But browsers add Origin to every POST, even to that host. So this
+    # check stops that attack too, and the Host header needs no validation.
     if "origin" in headers or "sec-fetch-site" in headers:
         raise EtcdError(PERMISSION_DENIED, "etcdserver: dkv: web pages may not use this port")
     timeout = None
@@ -175,9 +176,10 @@ class Dispatcher:
     def _is_stream_to_retry(self, method: Method) -> bool:
         """Return whether this is a stream at a node that is merely starting or catching up.
 
-        Clients permanently give up a stream after "no leader". That never happens while etcd
-        starts, because etcd does not serve until it has a leader. This port must serve status and
-        serializable reads earlier, so it returns a different error, which makes clients retry.
+        Clients permanently give up a stream after the error "no leader". A starting etcd never
+        returns that error, because it does not serve until it has a leader. This process serves
+        earlier, in order to answer status requests and serializable reads. It must therefore fail
+        such streams with a different error, which makes clients retry.
         """
         return method.streams_responses and (self.node.awaits_first_leader or self.node.has_leader)
 
@@ -197,8 +199,9 @@ class Dispatcher:
         self._running[deadline] = _RunningCall(method, metadata)
         try:
             async with deadline:
-                # A stream that the client will retry is left to fail in its handler. The handler
-                # delays the error, because some clients reopen a stream without any backoff.
+                # Do not reject a stream here if the client will retry it. Some clients reopen a
+                # stream without any backoff, so an immediate error would cause a busy loop. The
+                # stream's handler reports the error after a delay instead.
                 may_proceed = self.node.has_leader or self._is_stream_to_retry(method)
                 if metadata.needs_leader and not may_proceed:
                     raise no_leader()
@@ -223,7 +226,9 @@ class Dispatcher:
             raise
         except Exception as error:
             if deadline.expired():
-                # Storing the error in a local would create a cycle that keeps the handler's data.
+                # Raise the error without assigning it to a local variable. Its traceback refers to
+                # this frame, so the variable would form a reference cycle. The handler's data would
+                # then stay in memory until the next garbage collection.
                 raise self._abort_errors.get(deadline) or _deadline_exceeded() from None
             throttled_logger.warning(
                 "%s failed, which is a bug: %s", method.name, _describe_exception(error)
@@ -288,8 +293,11 @@ class Dispatcher:
         """Abort reads and streams whenever the node has no leader. Runs until cancelled.
 
         A watch is aborted even if its client does not require a leader, because on a partitioned
-        node it would silently stop receiving events. The Go client gives up after etcd's exact
-        "no leader" message, so in that case it gets a different message, and resumes the watch.
+        node it would silently stop receiving events.
+
+        Most clients get etcd's "no leader" error, because `parse_metadata` sets `needs_leader` for
+        their watches. The Go client, however, closes a watch for good after that exact message.
+        Unless it has asked to require a leader, it gets a different message and resumes the watch.
         """
         while True:
             await self.node.wait_until_leaderless()
@@ -320,8 +328,10 @@ class Dispatcher:
     def _abandon(self, budget: Budget, size: int) -> None:
         """Count a cancelled or failed request that may still be queued in libzmq.
 
-        `NodeView` polls the node periodically. A completed poll proves that the node is reading its
-        socket, so it resets all counts.
+        If the node stops reading its socket, such requests pile up in the send queue although their
+        calls have ended. A user who has abandoned too many bytes therefore has new calls rejected.
+        `NodeView` polls the node periodically. A completed poll proves that the node is reading
+        again, so it resets all counts.
         """
         if self._last_poll_count != self.node.poll_count:
             self._last_poll_count = self.node.poll_count
@@ -383,7 +393,8 @@ async def _receive_unary(exchange: Exchange, call: Call) -> Message:
     request = await exchange.receive(max_bytes)
     if request is None:
         raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the call has no request")
-    # Otherwise a client could open calls now, and use them after its credential has expired.
+    # The caller was authenticated when the headers arrived. Without a time limit, a client could
+    # send the headers now, and hold back the request until after its credential has expired.
     if monotonic() - start_s > ETCD_MAX_REQUEST_S:
         text = f"the request took over {ETCD_MAX_REQUEST_S} s to arrive; send it again"
         raise EtcdError(UNAVAILABLE, f"etcdserver: dkv: {text}")

@@ -1,9 +1,8 @@
 """The etcd port's /health, /readyz and /livez endpoints, and its heartbeat to the parent node.
 
-The endpoints report on the node behind the port, using the rules in `dkv.health`. They need no
-authentication, so concurrent requests share one check, and its result is cached for a moment.
-
-The etcd port is the child process that serves etcd's API as a client of its dkv node.
+The etcd port is the child process that serves etcd's API for a dkv node. Its endpoints report the
+health of that node, using the rules in `dkv.health`. Anyone can call them without authentication.
+To limit the load, concurrent requests share one check, and its result is cached for a moment.
 """
 
 import asyncio
@@ -106,8 +105,9 @@ class HealthEndpoints:
         except RequestError as error:
             # The message may contain addresses, which unauthenticated clients should not see.
             return error.code.name.lower()
-        # The read may have waited for an election. The port keeps rejecting calls until its own
-        # polling has found the new leader.
+        # The leader may have been lost and replaced while the read was waiting. This process only
+        # learns of the new leader when it next polls the node, and rejects calls until then. So a
+        # successful read is not enough to report that it is ready.
         return "" if self._node.has_leader else "no leader"
 
 

@@ -29,7 +29,7 @@ def item_to_json(item: Item) -> JsonObject:
 
 
 def event_to_json(event: Event) -> JsonObject:
-    """Return the fields that `dkvctl history` prints for a put or a delete."""
+    """Return the fields that `dkvctl history` prints for a `put` or `delete` event."""
     return {
         "event": event.kind,
         "revision": event.revision,

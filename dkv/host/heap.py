@@ -18,7 +18,8 @@ def keep_large_blocks_off_heap() -> None:
     with suppress(AttributeError):  # The C library is not glibc.
         mallopt = ctypes.CDLL(None).mallopt
         mallopt(_M_MMAP_THRESHOLD, 512 * KIB)
-        # The call above disables dynamic thresholds, and trimming at the default 128 KiB is slow.
+        # Setting one threshold also stops glibc from raising the trim threshold automatically. At
+        # its default of 128 KiB, the heap would constantly shrink and grow again, which is slow.
         mallopt(_M_TRIM_THRESHOLD, 8 * MIB)
 
 

@@ -1,14 +1,13 @@
 """An in-memory index of the latest version of every key.
 
-A put needs the id, creation revision and version count of the version that it replaces. Reading
-them from disk would double the cost of the put, so the index holds them for all keys. Deleted keys
-stay in the index until compaction removes their tombstones. The index is rebuilt at every start
-(see `dkv_actors.state_machine.state_check`).
+Each `put` or `delete` operation on a key creates a version, whose id combines its revision and
+sub-revision. A `put` needs the id, creation revision and version count of the version that it
+replaces. Reading them from disk would double its cost, so the index holds them for all keys.
+Deleted keys stay in the index until compaction removes their tombstones. The index is rebuilt at
+every start (see `dkv_actors.state_machine.state_check`).
 
 The three numbers are packed into one integer, called `latest` throughout this package. That takes
 48 bytes per key and gives the garbage collector nothing to track.
-
-A version is one put or delete of a key, and its id combines its revision and sub-revision.
 """
 
 from collections.abc import Iterator
@@ -17,8 +16,8 @@ from itertools import chain
 from dkv.limits import MAX_SUB_REVISIONS
 
 # Resizing a dict of a million keys would stall the node for 100 ms, so the index is split into
-# shards that resize at different times. With a prime count, the keys within a shard still differ in
-# the low bits of their hashes, which a dict relies on.
+# shards that resize at different times. The count is prime because a dict picks slots by the low
+# bits of a hash. With 256 shards, all keys in a shard would have the same low 8 bits, and collide.
 _SHARD_COUNT = 251
 
 # The layout of `latest`, from the top: version id (63 bits), creation revision, version count.
@@ -87,5 +86,5 @@ def is_live(latest: int) -> bool:
 
 
 def mod_revision(latest: int) -> int:
-    """Return the revision of the key's last put, or 0 if the key does not exist."""
+    """Return the revision of the key's last `put`, or 0 if the key does not exist."""
     return latest_id(latest) // MAX_SUB_REVISIONS if is_live(latest) else 0

@@ -1,5 +1,9 @@
 """The in-memory indexes over a replica's keys: latest versions, leases and sort order.
 
+Each `put` or `delete` operation on a key creates a version, whose id combines its revision and
+sub-revision. As in etcd, the counter `Version.version` is 1 when the key is created and 0 for a
+tombstone.
+
 Live keys and deleted keys are kept in separate sorted sets. Every use of a lock or queue leaves a
 deleted key behind until the next compaction, so a single set would make a range read skip thousands
 of deleted keys to find one live key.
@@ -7,10 +11,6 @@ of deleted keys to find one live key.
 Two logs record the creations and deletions since the compacted revision. They allow counting keys
 at a past revision without disk reads: take the keys that exist now, subtract those created since,
 and add those deleted since.
-
-A version is one put or delete of a key, and its id combines its revision and sub-revision.
-`Version.version` is 0 for a tombstone and 1 for the put that creates a key. A method that returns
-`Steps` is a generator that yields regularly, so that other work can run.
 """
 
 from array import array
@@ -61,8 +61,9 @@ class KeyLog:
 class Keys:
     """All indexes over a replica's keys.
 
-    To build the indexes, pass every stored version to `load` and then run `sort`. Afterwards
-    the state machine keeps the indexes up to date.
+    To build the indexes, pass every stored version to `load` and then run `sort`. Afterwards the
+    state machine keeps the indexes up to date. Slow methods such as `sort` are generators (`Steps`)
+    that yield regularly, so that other work can run.
 
     Attributes:
         index: The id, create revision and version count of each key's latest version, packed into
@@ -124,7 +125,8 @@ class Keys:
         while batch := list(islice(items, 2 * KEYS_PER_STEP)):
             live_keys = sorted([key for key, latest in batch if is_live(latest)])
             deleted_keys = sorted([key for key, latest in batch if not is_live(latest)])
-            # `register_block` triggers small garbage collections early, to avoid one long pause.
+            # The garbage collector scans every key in a new tuple, and scanning all runs at once
+            # would cause a long pause. `register_block` triggers frequent small collections.
             live_runs.append(register_block(tuple(live_keys)))
             deleted_runs.append(register_block(tuple(deleted_keys)))
             yield
@@ -212,7 +214,8 @@ def _is_valid_link(previous_id: int, latest: int, compacted_id: int) -> bool:
         return True
     if latest == ABSENT:
         return previous_id <= compacted_id
-    # A put does not link to a compacted tombstone, even if this replica still stores the tombstone.
+    # When a key is recreated after its tombstone was compacted, the new version has no link (0).
+    # Compacted versions are purged in the background, so this replica may still have the tombstone.
     return previous_id == 0 and not is_live(latest) and latest_id(latest) <= compacted_id
 
 

@@ -64,7 +64,7 @@ class PageResult(Result):
 
 
 class ListItem(Result):
-    """A listed key. `value` is None in a keys-only list.
+    """A listed key. `value` is None if the `list` operation asked only for keys.
 
     `revision`, `created` and `version` are etcd's mod_revision, create_revision and version.
     """
@@ -85,7 +85,10 @@ class FullListItem(ListItem):
 
 
 class ListResult(Result):
-    """One page of `list`. `count` covers the page, or the whole range in a count-only list."""
+    """One page from the `list` operation.
+
+    `count` is the number of keys on the page, or in the whole range if only a count was requested.
+    """
 
     items: list[ListItem]
     count: int

@@ -1,7 +1,8 @@
 """The storage interface for key versions, records and metadata.
 
-A version is one put or delete of a key. A record is a mutable item, such as a session or a lease.
-A version's id combines its revision and sub-revision into one integer.
+A version is the result of one `put` or `delete` operation on a key. It is immutable, and its id
+combines its revision and sub-revision into one integer. A record is a mutable item, such as a
+session or a lease.
 
 Nodes use an SQLite implementation, `dkv_actors.storage.state_db`. The simulator uses an in-memory
 implementation that loses uncommitted changes in a crash. One contract test runs against both.
@@ -94,8 +95,9 @@ class Store(Protocol):
     def load(self, after: int) -> list[Version]:
         """Read the next batch of versions during the initial pass over a newly opened store.
 
-        The pass establishes which versions the store must contain from then on. Unless the store is
-        empty, no versions may be read or written in any other way until the pass is complete.
+        The store remembers which versions this pass finds, so that it can notice if any go missing
+        later. Unless the store is empty, no versions may be read or written in any other way until
+        the pass is complete.
 
         Args:
             after: The id of the last version loaded so far, or -1.

@@ -5,8 +5,9 @@
    A's, and strictly higher if B is a write.
 3. A read at store revision R reflects every acknowledged write of its key up to R.
 
-An operation's `store_revision` is the revision in its response header. Its `revision` is the one
-that it created if it wrote, and otherwise the key's mod revision, or 0 for an absent key.
+An operation has two revisions. `store_revision` is the one in its response header. For a write,
+`revision` is the revision that the write created. For any other operation, it is the key's mod
+revision, or 0 if the key is absent.
 """
 
 from bisect import bisect_right

@@ -83,7 +83,7 @@ class SendSchedule:
         self.released_index = last_index
 
     def start_race(self, last_index: int) -> None:
-        """Flush the whole log, and let the next entry determine the fastest majority."""
+        """Release all delayed entries, and let the next entry determine the fastest majority."""
         self.release_delayed(last_index)
         self.race_index = last_index + 1
 

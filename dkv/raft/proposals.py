@@ -1,12 +1,12 @@
 """How the leader turns proposals into log entries.
 
-Here, entries are only appended to `raft.tail`, the in-memory end of the log. Once all the messages
+A proposal is a batch of client requests from a node's gateway, the actor that serves clients. The
+leader stamps each entry with the cluster time, by which leases expire. This is a monotonic clock
+that every leader continues from the last entry in the log.
+
+This module only appends entries to `raft.tail`, the in-memory end of the log. Once all the messages
 that arrived together have been handled, `dkv.raft.turn.finish` sends the new entries to the
 followers and then to the leader's own disk, so that the writes run in parallel (thesis §10.2.1).
-
-Proposals come from a node's gateway, the actor that serves clients. Each entry is stamped with the
-cluster time, a monotonic clock that every leader continues from the last entry. Leases expire by
-that clock.
 """
 
 from dkv.errors import Code
@@ -28,7 +28,9 @@ def handle_propose(raft: Raft, leader: Leader, sender: Peer, msg: Propose) -> No
     """
     is_forwarded = sender != raft.me
     code = rejection_reason(raft, leader, needs_space=msg.needs_space)
-    # `round` numbers the last heartbeat that the sender had seen, which shows the proposal's age.
+    # A forwarded proposal may have timed out while it waited in a queue. `msg.round` identifies the
+    # last heartbeat that the sender had seen. The leader knows when it sent the following
+    # heartbeat, and the proposal is about that old.
     if is_forwarded and leader.request_age_us(raft.now.us, msg.round) > msg.ttl_ms * MS:
         raft.counters.add("proposals_expired")
         code = Code.TIMEOUT
@@ -47,8 +49,9 @@ def handle_propose(raft: Raft, leader: Leader, sender: Peer, msg: Propose) -> No
 def rejection_reason(raft: Raft, leader: Leader, *, needs_space: bool) -> Code | None:
     """Return the error code with which a proposal would be rejected now, or None.
 
-    Deletes and lease renewals do not grow the database (`needs_space` is False). They are still
-    accepted when disk space is low, and until the apply backlog reaches twice its limit.
+    `needs_space` is False for requests that do not grow the database, such as deletions and lease
+    renewals. These are still accepted when disk space is low. They are also allowed twice the usual
+    backlog, which is the size of the entries that the state machine has not durably applied yet.
     """
     if not raft.is_bootstrapped:
         return Code.FORMING  # The protocol's term for bootstrapping.
@@ -100,8 +103,9 @@ def propose_housekeeping(raft: Raft, leader: Leader) -> None:
     if raft.commit_index < leader.first_index:  # No entry of this term is committed yet.
         return
     if rejection_reason(raft, leader, needs_space=False) is not None:
-        # Clients cannot renew their leases now. Postpone expiry even if no lease is known, because
-        # a slow state machine may not have reported its leases yet. The clock keeps running.
+        # Renewals are being rejected, so leases must not expire now. Postpone expiry even if no
+        # lease is known, because a slow state machine may not have reported its leases yet. Only
+        # the expiry is postponed: the cluster time still advances.
         leader.lease_timer.restart_grace_period(raft.now.us)
         leader.clock.advance(raft.now.us)
         return
@@ -122,6 +126,7 @@ def _propose_expiry(raft: Raft, leader: Leader) -> None:
         append_entry(raft, leader, EntryKind.EXPIRE)
         leader.lease_timer.await_entry(raft.tail.last.index)
     elif expiry.has_leases and time_ms - raft.cluster_time_ms >= CLOCK_CHECKPOINT_INTERVAL_MS:
-        # The next leader continues from the time of the last entry. Without this checkpoint, an
-        # election in an idle cluster would restart every TTL.
+        # The next leader continues the cluster time from the last entry, which may be old in an
+        # idle cluster. An election would then set the clock back and so extend every lease. This
+        # empty entry records the current time.
         append_entry(raft, leader, EntryKind.NOOP)

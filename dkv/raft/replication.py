@@ -3,8 +3,9 @@
 A commit needs only a majority, so the leader saves CPU by batching its messages to everyone else:
 
 - New entries, and the heartbeats that confirm reads, go at once to the members that formed the
-  previous majority.
-- A member with active clients is sent entries at once, and the commit index that they wait for.
+  previous majority. These are the preferred members.
+- A member with active clients is sent entries at once, because it must apply them before it can
+  respond. It is also sent the commit index at once if one of its clients is waiting for it.
 - All other updates are delayed by a few milliseconds, and then sent together.
 
 If a preferred member fails, another member completes the majority after that delay, and is
@@ -12,7 +13,9 @@ preferred from then on. After each periodic heartbeat, all members are sent the 
 so that the fastest majority wins. Entries are not delayed while Raft has housekeeping pending
 (`raft.needs_maintenance`), as it does during a membership change or a leadership transfer.
 
-`raft.tail` is the in-memory end of the log, and its `base` is the last compacted entry.
+Entries are normally sent from `raft.tail`, the in-memory end of the log. Older entries are fetched
+from disk. Those through `raft.tail.base` are compacted, so a member that needs them is offered a
+snapshot instead.
 """
 
 from dkv.limits import take_within_size
@@ -190,8 +193,11 @@ def _retransmit(raft: Raft, progress: Progress) -> None:
 # -- Heartbeats ----------------------------------------------------------------------------------
 def broadcast_heartbeat(raft: Raft, leader: Leader) -> None:
     """Send the periodic heartbeat to every member, and retransmit what may have been lost."""
-    # Heartbeats spread the committed index that each member's data directory has acknowledged, so
-    # that a member notices if it has lost entries (`dkv.raft.rollback_detection`).
+    # A member loses entries if its data directory is rolled back, for example to a VM snapshot. To
+    # detect that, the heartbeat lists the highest committed index that each member has
+    # acknowledged, under the id of that member's data directory. Committed entries are never
+    # truncated, so a member whose log ends before its listed index has lost data. See
+    # `dkv.raft.rollback_detection`.
     acks = [
         DiskAck(progress.acked_disk_id, min(progress.match_index, raft.commit_index))
         for progress in leader.progress.values()
@@ -212,7 +218,8 @@ def broadcast_heartbeat(raft: Raft, leader: Leader) -> None:
         if raft.now.us - progress.last_sent_us >= resend_after_us:
             _retransmit(raft, progress)
 
-    # The watermark file records the commit index, to reveal lost entries after a restart.
+    # Record the commit index in the watermark file, which is separate from the log. If the log ends
+    # before that index after a restart, this node knows that it has lost entries.
     raft.persist_watermark()
     raft.emit(HeartbeatEvent(is_caught_up=True))
     # The gateway, the actor that serves clients, tracks the last contact with a leader.
@@ -249,8 +256,9 @@ def handle_heartbeat_response(
     if progress is None:
         return
     progress.record_contact(raft.now.us, is_caught_up=progress.match_index >= raft.commit_index)
+    # The leader rejects writes if too many voters report disk pressure, a shortage of free space.
     has_pressure_changed = msg.disk_pressure != progress.status.disk_pressure
-    # The boot id identifies the member's current process. Disk pressure is lack of free space.
+    # Store the report with the sender's boot id, which changes whenever that member restarts.
     progress.status.update(msg, sender.boot_id)
     if has_pressure_changed:
         leader.update_quorum_disk_pressure()

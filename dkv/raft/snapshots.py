@@ -8,9 +8,6 @@ messages:
     follower's state machine ◀─────Chunk────── leader's Raft ◀──ChunkRead── leader's state machine
 
 After the last chunk, the follower's state machine reports Installed.
-
-`raft.tail` is the in-memory end of the log, and its `base` is the last compacted entry. The feature
-level is the version of the feature set that all members support (`dkv.release`).
 """
 
 from dkv.errors import ObsoleteFeatureLevelError
@@ -78,6 +75,9 @@ def handle_install_snapshot(
 ) -> None:
     """Pass an offer on to the state machine, or decline it if this node has the entries already.
 
+    The offer includes the cluster's feature level: the version of the feature set that its members
+    use (`dkv.release`).
+
     Raises:
         FatalError: This software does not support the cluster's feature level.
     """
@@ -86,9 +86,10 @@ def handle_install_snapshot(
     # BOOTSTRAP_LEVEL is not obsolete: it is the placeholder for a level that is not known yet.
     if BOOTSTRAP_LEVEL < msg.feature_level < MIN_SUPPORTED_LEVEL:
         raise ObsoleteFeatureLevelError("the cluster's log")
-    # A data directory that was rolled back to an older copy has forgotten its votes. A heartbeat
-    # reveals this, because the log then ends before an index that this node has acknowledged. A
-    # snapshot would advance the log and hide the evidence, so wait for that check.
+    # If this node's data directory was rolled back to an older copy, the node may have forgotten
+    # its votes. It checks for that when a heartbeat tells it the index that it has acknowledged:
+    # its log must not end before that index. Installing a snapshot would advance the log and hide
+    # the evidence, so ignore offers until the check has passed.
     if not follower.passed_rollback_check:
         return
     if _last_dispatched_index(raft) < msg.base_index:
@@ -129,10 +130,12 @@ def _last_dispatched_index(raft: Raft) -> int:
 def _acknowledge_dispatched(raft: Raft, follower: Follower) -> None:
     """Send an unsolicited acknowledgement, which makes the leader resume normal replication.
 
-    After a restart, or while the state machine lags, the entry may not be in memory. Then nothing
-    is sent, and the leader repeats its offer.
+    The acknowledgement needs the checksum of the last dispatched entry, which comes from
+    `raft.tail`, the in-memory end of the log. After a restart, or while the state machine lags,
+    that entry may not be in memory. Then nothing is sent, and the leader repeats its offer.
     """
     index = _last_dispatched_index(raft)
+    # The log starts at `base`, the last compacted entry, so earlier checksums are unknown.
     checksum = raft.tail.checksum_at(index) if index >= raft.tail.base.index else None
     if follower.leader is not None and checksum is not None:
         follower.confirm_match(index)

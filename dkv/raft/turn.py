@@ -91,7 +91,8 @@ def _is_steady_state(raft: Raft) -> bool:
 
 
 def _run_leader_maintenance(raft: Raft, leader: Leader) -> None:
-    # Address each follower's current process, in case the follower has restarted.
+    # A `Peer` identifies one run of a node, so it changes when the node restarts. Refresh each
+    # follower's `Peer`, so that messages are addressed to the run that is current.
     for progress in leader.followers:
         progress.update_peer(raft.peer(progress.name))
     if _must_step_down(raft, leader):

@@ -88,7 +88,8 @@ class Trust(NamedTuple):
         """
         certificate = read_certificate(text, self.authority, source)
         if now_s is not None:
-            # If the local clock is behind the certificate's time of issue, use that time instead.
+            # The real time cannot be earlier than the certificate's time of issue. If the local
+            # clock says so, it is wrong, and the CA is checked at the time of issue instead.
             self.check_time(certificate.adjust_clock(now_s), source)
             certificate.check_time(now_s, source)
         if certificate.role not in roles:

@@ -70,7 +70,7 @@ class Availability:
             self.is_starting = False
             if not self._is_logged_as_available:
                 self._is_logged_as_available = True
-                # "open" is the stable log keyword for a node that starts to serve clients.
+                # The log line is tagged "open", as in "open to clients".
                 self._context.log("info", "open", "the cluster serves clients")
 
     def log_outage(self) -> int:

@@ -2,9 +2,6 @@
 
 The response to a write is part of the replicated state, so it contains only an error code. The
 gateway, which serves clients, reconstructs the explanation from that code and the operation.
-
-In these messages, a "name" is a principal: the name in a certificate, or a user of the etcd API.
-The `access_*` operations manage permissions, users, and the keys for authentication tokens.
 """
 
 from dkv.errors import Code
@@ -17,7 +14,9 @@ from dkv.protocol.schema import RawOp
 from dkv.protocol.txn import decode_txn
 from dkv.protocol.validation import Validator
 
-# Explanations by error code and operation name.
+# Explanations by error code and operation name. The `access_*` operations manage permissions,
+# users, and the keys for authentication tokens. A "name" in their messages identifies a client: it
+# is the name in a certificate, or a user of the etcd API.
 _EXPLANATIONS = {
     Code.INVALID: {
         "copy": "neither prefix may begin with the other",

@@ -40,9 +40,13 @@ class _HeapEntry(Struct, Generic[K], order=True):
 class _Schedule(Generic[K]):
     """Orders competitors, either users or flows, so that each is served an equal cost.
 
-    Competitors are ordered by the virtual time at which their next item would finish if all had an
-    equal share. Virtual time advances by the cost served, but never passes a waiting competitor.
-    Otherwise a newcomer would wait for every competitor whose cost was underestimated.
+    The schedule has a virtual clock, which advances by the cost of each item served. With N
+    competitors, each gets 1/N of the service, so an item of cost C takes C * N of virtual time. The
+    competitor whose next item would finish first is served first.
+
+    Items that cost more than expected could push the clock past the finish times of waiting
+    competitors. A newcomer starts at the clock's time, so it would wait behind all of them. The
+    clock therefore never advances beyond the earliest finish time.
     """
 
     def __init__(self) -> None:

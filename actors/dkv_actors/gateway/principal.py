@@ -61,7 +61,8 @@ class KeyHolder(NamedTuple):
     is_node: bool = False
 
 
-# The principal of every client when security is disabled. Its serial is too high to be revoked.
+# The principal of every client when security is disabled. A revocation only covers serials up to a
+# given number, and this serial is too high for any revocation to cover.
 ANONYMOUS_ADMIN = Principal(
     INSECURE_PRINCIPAL, Role.ADMIN, _NEVER_EXPIRES, serial=TRUSTED_CALLER.serial
 )

@@ -17,7 +17,8 @@ from dkv_actors.process.logger import log_event
 from dkv_actors.settings import Settings
 from dkv_actors.storage.local_settings import LocalSettings
 
-_DNS_CACHE_KEY = "numbers"  # Numeric IP addresses. The key is part of the file format.
+# The setting that stores the results of DNS lookups. Its name is part of the file format.
+_DNS_CACHE_KEY = "numbers"
 
 
 class MemberAddresses:

@@ -1,11 +1,12 @@
 """Schedules commits of state.db, and applies backpressure when the disk cannot keep up.
 
-Commits can be infrequent, because the Raft log replays whatever a crash loses. A background thread
-writes one commit while the state machine accumulates the next, and changes pause once that next
-commit is full. Limiting the size of the entries in flight would not be enough to bound memory,
-because a small entry can write megabytes.
-
 A commit here is an SQLite transaction on state.db, the key-value database, and not a Raft commit.
+Commits can be infrequent, because the Raft log replays whatever a crash loses.
+
+A background thread writes one commit while the state machine collects changes for the next. To
+bound memory, the state machine pauses once it has collected `STATE_COMMIT_BYTES`. This limit counts
+the changes rather than just the log entries, because a small entry can write megabytes, for example
+by copying values.
 """
 
 from dkv.kv.state import State
@@ -15,7 +16,8 @@ from dkv.limits import NEVER_US, SECOND
 # A commit is due after this many operations or this much time, whichever comes first.
 STATE_COMMIT_OPERATIONS = 1_000
 STATE_COMMIT_US = 1 * SECOND
-# The operation limit is enforced by adding this nominal size for each operation.
+# Only bytes are counted. Each operation adds this nominal size to the count, so that
+# STATE_COMMIT_OPERATIONS operations reach the byte limit however small they are.
 NOMINAL_OPERATION_BYTES = STATE_COMMIT_BYTES // STATE_COMMIT_OPERATIONS
 
 

@@ -1,11 +1,10 @@
 """Queues committed log entries, and applies as many per turn as the work budget allows.
 
 A turn is one call of the state machine actor's `handle`. Work is not timed: each operation charges
-its estimated duration to `State.budget`, and a turn may spend `TURN_WORK_US`. Expiry times are in
-cluster time, the replicated clock that log entries carry.
+its estimated duration to `State.budget`, and a turn may spend `TURN_WORK_US`.
 
-`commits` refers to SQLite commits of the applied changes, not to Raft commits. Applying pauses
-while too many changes are waiting for such a commit (`has_capacity` is false).
+Applied changes are written to disk in periodic SQLite commits, which `CommitScheduler` starts.
+Applying pauses while too many changes are waiting for such a commit (`has_capacity` is false).
 """
 
 from collections import deque
@@ -38,7 +37,10 @@ class QueuedEntry(Struct, frozen=True):
 
 
 class ExpiryReporter:
-    """Reports when the next session or lease expires, so the leader can append an EXPIRE entry."""
+    """Reports when the next session or lease expires, so the leader can append an EXPIRE entry.
+
+    The times are in cluster time, the replicated clock that log entries carry.
+    """
 
     def __init__(self) -> None:
         self._session_expiry_ms = 0
@@ -46,8 +48,10 @@ class ExpiryReporter:
 
     def poll(self, state: State) -> NextExpiry | None:
         """Return a report on the first call and whenever an expiry time has changed."""
-        # The session expiry is cached, because computing it scans all sessions. Sessions share one
-        # TTL, so the true time can only move later, and an early EXPIRE entry is harmless.
+        # The earliest session expiry is cached, because computing it scans all sessions. All
+        # sessions have the same TTL, so a session that is opened or used later cannot expire before
+        # the cached time. At worst that time is too early, and the resulting EXPIRE entry finds
+        # nothing to remove.
         if not self._session_expiry_ms:
             self._session_expiry_ms = state.sessions.next_expiry()
         times_ms = (self._session_expiry_ms, state.leases.next_expiry())
@@ -62,7 +66,9 @@ class ExpiryReporter:
 
 
 class EntryQueue:
-    """Applies committed entries in order. `node` and `boot_id` identify this node's process.
+    """Applies committed entries in order.
+
+    `node` is this node's name, and `boot_id` is the random id that it chose when it started.
 
     Attributes:
         waiting: The entries that are not completely applied yet.
@@ -124,8 +130,8 @@ class EntryQueue:
             if self.applying is None:
                 self.applying = self._applier.apply_in_steps(entry)
             else:
-                # This entry has blocked reads and background jobs for a whole turn, so let them run
-                # next.
+                # This entry was started in an earlier turn, and has blocked reads and background
+                # jobs ever since. End the turn after this entry, so that they can run.
                 limit_us = 0
             try:
                 next(self.applying)
@@ -160,7 +166,8 @@ class EntryQueue:
         elif results is not NO_RESULTS:  # The entry holds requests that were proposed elsewhere.
             counts["entries_of_other_origins"] += 1
         elif item.entry.kind == EntryKind.EXPIRE:
-            # The leader waits for a fresh report after each EXPIRE entry.
+            # The leader waits for a report after each EXPIRE entry. A new reporter sends one even
+            # if the expiry times have not changed.
             self.expiry = ExpiryReporter()
         # At certain entries, replicas compare their state hashes in order to detect divergence.
         if index_and_hash := self._state.hash_to_compare():

@@ -1,9 +1,12 @@
 """Groups key versions into chunks, which are the rows of state.db.
 
-A chunk can occupy a whole SQLite page, and reading one version decodes its whole chunk. So a chunk
-should hold about one page of versions. The store merges an underfull chunk with its neighbours,
-unless they hold large versions. As a result, the pages in use take less than twice the size of the
-versions (`version_bytes`, plus the names of the principals that wrote them).
+A chunk should hold about one SQLite page of versions. A smaller chunk wastes space, because it can
+end up alone on a page. A larger chunk slows reads, because reading one version decodes the whole
+chunk.
+
+The store therefore merges an underfull chunk with its neighbours, unless they hold large versions.
+This keeps the pages in use below twice the size of the data. Here, the size of a version is its
+`version_bytes` plus the name of the client that wrote it.
 """
 
 from collections.abc import Iterable
@@ -61,7 +64,9 @@ def split_into_chunks(
 def rebalance_chunks(versions: list[Version]) -> list[list[Version]]:
     """Redistribute the versions of adjacent chunks into well-filled chunks.
 
-    `version_bytes` overestimates small versions, so the target is scaled by their encoded size.
+    `split_into_chunks` measures with `version_bytes`, which overestimates small versions and would
+    leave their pages partly empty. To compensate, the target size is multiplied by the ratio of the
+    estimated size to the actual encoded size.
     """
     full_bytes = _TARGET_BYTES * chunk_bytes(versions) // len(pack_versions(versions))
     return split_into_chunks(versions, min(max(full_bytes, UNDERFULL_BYTES), _LARGE_BYTES))

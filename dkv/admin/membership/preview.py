@@ -3,8 +3,6 @@
 The `plan_*` functions list the voters at each step of a change, starting with the current state and
 assuming that new members will be healthy. The `*_problem` functions return the reason why the
 leader would reject a change, or "" if the member list shows none.
-
-A member that has been added has the role "invited" until its node joins as a learner.
 """
 
 from collections.abc import Iterable
@@ -117,7 +115,7 @@ def addition_problem(member_list: MemberList, name: str) -> str:
 def growth_problem(member_list: MemberList) -> str:
     """Return why a single-node cluster's settings rule out a second node, or "".
 
-    A leader that runs dkv 0.4 omits the field.
+    The leader reports the reason in the field "cannot_grow", which dkv 0.4 does not send.
     """
     return member_list.get("cannot_grow", "")
 
@@ -127,7 +125,7 @@ def promotion_problem(member_list: MemberList, name: str) -> str:
     member = find_member(member_list, name)
     if member is None:
         return unknown_member_problem(member_list, name)
-    if member["role"] == "invited":
+    if member["role"] == "invited":  # The member was added, but its node has not joined yet.
         return f"{name} has not joined yet"
     return "" if member["role"] == "learner" else f"{name} votes already"
 
@@ -140,7 +138,7 @@ def check_quorum_for_legacy_leader(member_list: MemberList, before: Step, after:
     Raises:
         RequestError: With the code `quorum_at_risk`, if the change would stop writes.
     """
-    # Only dkv 0.5 and later report whether a member is installing a snapshot.
+    # The field "installing" was added in dkv 0.5, so its absence reveals an older leader.
     is_legacy = "installing" not in member_list["members"][0]
     if is_legacy and after.voters and (problem := quorum_problem(before.voters, after.voters)):
         # "no" means that the request was not applied.

@@ -7,11 +7,10 @@ reruns after an interruption therefore need no special handling.
 The order of changes keeps as many voters available as possible:
 
 1. Remove unwanted members that do not vote or cannot store entries. This never risks the quorum.
-2. Add the missing members, up to the member limit, and wait until they are voters.
+2. Add the missing members, up to the member limit, and wait until they are voters. A new member has
+   the role "invited" until its node joins, and is then a learner until it is promoted.
 3. Remove the remaining unwanted voters, starting with those that are low on disk space. Among
    equals the leader goes last, after transferring its leadership.
-
-A member that has been added has the role "invited" until its node joins as a learner.
 """
 
 import time
@@ -110,8 +109,8 @@ def _plan_changes(
     voters = get_voters(member_list)
     leader = member_list["leader"]
     while True:
-        # A voter that is low on disk space rejects puts (`can_persist` is false), but still
-        # replicates other entries, such as membership changes (`stores_entries` is true).
+        # Low disk space makes a voter unfit for writes that add data (`can_persist` is false). It
+        # still replicates other entries, such as membership changes (`stores_entries` is true).
         healthy = {name for name, voter in voters.items() if voter.can_persist}
         replicating = {name for name, voter in voters.items() if voter.stores_entries}
         to_add = desired_names - names

@@ -28,7 +28,7 @@ def _grant(harness: Harness, ttl_s: int) -> float:
     """Make the client hold a lease, and return the time at which its request reached a node."""
     expect_ok(harness, harness.call("lease", ttl_ms=ttl_s * 1_000), "a lease")
     expect(harness.store.leases, "no lease was granted")
-    # A client may send the grant by itself or inside a transaction.
+    # A client may send the `grant` operation by itself or inside a transaction.
     return harness.received("grant", "txn")[0].at_s
 
 
@@ -61,17 +61,22 @@ def expiry_after_slow_renewal(harness: Harness) -> None:
 
 @client_case("C101", needs="lease")
 def expiry_after_retried_grant(harness: Harness) -> None:
-    """Check that the TTL counts from the first attempt, since the retry is deduplicated."""
+    """Check that the TTL counts from the first attempt to obtain the lease.
+
+    The node recognizes the retry as a duplicate, so it does not restart the TTL.
+    """
     _expect_expiry_from_send_time(harness, "grant", "txn", send_reply=False)
 
 
 def _expect_expiry_from_send_time(harness: Harness, *names: str, send_reply: bool = True) -> None:
     """Delay or drop the reply to the first of the named operations, and ignore later renewals.
 
-    The check measures from the request's arrival, which is never earlier than its send time. A slow
-    machine therefore cannot make a correct client fail.
+    The client must count the TTL from when it sent the request. The harness does not know that
+    time, so it counts from the request's arrival. Any delay in between only makes the check more
+    lenient, so a slow machine cannot make a correct client fail.
     """
-    # Without a reply, the TTL is longer so that the retry arrives within its first half.
+    # A dropped reply makes the client wait and then retry. That case uses a longer TTL, so that the
+    # retry arrives before half of the TTL has passed.
     ttl_s = 3 if send_reply else 4
 
     def handler(request: ReceivedOp) -> list[FakeReply] | None:
@@ -112,7 +117,7 @@ def revoked_lease_is_lost(harness: Harness) -> None:
 
 @client_case("C103", needs="lease")
 def lease_is_revoked_on_exit(harness: Harness) -> None:
-    """Reject the first revoke, to catch a client that exits without waiting for the reply."""
+    """Reject the first `revoke`, to catch a client that exits without waiting for the reply."""
     _grant(harness, 60)
     harness.handler = on_first("revoke", 1, lambda _request: reject("not_leader"))
     harness.stop_driver()

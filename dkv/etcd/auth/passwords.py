@@ -121,7 +121,8 @@ class PasswordChecker:
         if len(password_bytes) > MAX_PASSWORD_BYTES:
             return None
         jobs = self._waiting.setdefault(login.host, {})
-        # A connection's first attempt is never rejected: the connection limit bounds their number.
+        # A connection's first attempt is never rejected. Such attempts cannot grow the queue
+        # without bound, because the number of connections is limited.
         if login.attempts and len(jobs) >= ETCD_MAX_LOGINS:
             raise too_many_requests()
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
@@ -184,11 +185,15 @@ def _verify(password_bytes: bytes, password_hash: str) -> bool:
 def _derive_signing_key(
     password_bytes: bytes, user: User, token_key: bytes | None
 ) -> SigningKey | None:
-    """Run argon2id with a second salt, so that the stored hash reveals nothing about the key.
+    """Derive the signing key from the password, or return None if the password is wrong.
 
-    `user.password` is that hash, and `token_key` is the public half of the signing key. Both use
-    the same cost parameters, so guessing the password from either is equally expensive. Once
-    `token_key` is stored, a matching key proves the password, so the hash check is skipped.
+    The key is derived with argon2id, like the stored password hash `user.password`. It uses a
+    different salt, so the hash reveals nothing about the key.
+
+    The key's public half is stored too, as `token_key`, so an attacker could test guessed passwords
+    against it. The derivation uses the hash's cost parameters, to make that no cheaper than
+    attacking the hash. Once `token_key` is stored, deriving a matching key proves that the password
+    is right, so the hash check is skipped.
     """
     if token_key is None and not _verify(password_bytes, user.password):
         return None

@@ -56,7 +56,7 @@ def check_range(request: pb.RangeRequest) -> None:
 
 
 def check_put(request: pb.PutRequest, node: NodeView) -> None:
-    """Check a put's options, and its size against the cluster's limits."""
+    """Check the options of a `PutRequest`, and its size against the cluster's limits."""
     check_key(request.key)
     key_bytes = len(request.key)
     value_bytes = len(request.value)
@@ -114,7 +114,7 @@ def _check_txn_conflicts(request: pb.TxnRequest) -> _WriteSet:
 
 
 def _check_branch_conflicts(branch: Iterable[pb.RequestOp]) -> _WriteSet:
-    """Reject a put of a key that another operation puts or deletes. Return the branch's writes."""
+    """Reject a branch that puts a key twice, or both puts and deletes it. Return its writes."""
     branch_writes = _WriteSet(puts=set(), deletions=[])
     for op in branch:
         if op.HasField("request_put"):

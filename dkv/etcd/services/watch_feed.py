@@ -5,9 +5,10 @@ then reads from history, as the watch's user, until the watch has caught up. A w
 unsynced when its stream's queue is full, when the feed skips revisions, and when permissions
 change. So a watch never misses an event, and a slow watch never blocks the feed.
 
-The feed reads as an admin. Each poll returns the version of the cluster's permissions
-(`access_version`), and a user's watch stays synced only while that is the version under which the
-node authorized its key range.
+The feed reads as an admin, so its polls do not check any user's permissions. The node checks them
+only when a watch reads from history. Both kinds of read return `access_version`, which changes
+whenever the cluster's permissions do. If the feed sees a new version, each user's watch becomes
+unsynced, so that the node authorizes its key range again.
 """
 
 import asyncio
@@ -107,7 +108,7 @@ class Feed:
 
     Attributes:
         position: How far the feed has read.
-        progress_waiters: Events that are set, and removed, after the next poll.
+        progress_waiters: Each `asyncio.Event` in here is set and removed after the next poll.
     """
 
     def __init__(self, node: NodeView) -> None:
@@ -120,7 +121,8 @@ class Feed:
         self._weight = 0  # The total of `watch_weight` over all watches.
         self._synced: dict[KeyRange, dict[Watcher, None]] = {}
         self._ranges: RangeTree | None = None  # An index of the key ranges in `_synced`.
-        # The feed moves on while a watch reads from history. Recent batches close that gap.
+        # The feed moves on while a watch reads from history, so the watch may still be slightly
+        # behind afterwards. It gets the events that it has missed from these recent batches.
         self._recent: deque[_RecentBatch] = deque()
         self._recent_bytes = 0
 
@@ -227,7 +229,9 @@ class Feed:
                 wait_ms=_LONG_POLL_MS,
             )
         except (Compacted, RevisionTooLargeError):
-            # Skip ahead. Each watch finds out from history whether its own range is affected.
+            # The feed cannot read the next revision, so it skips to the current one. All watches
+            # become unsynced and read the skipped revisions themselves. Each reads only its own key
+            # range, so it may succeed where the feed has failed.
             self._reset()
             self.position = await read_current_position(send)
         else:

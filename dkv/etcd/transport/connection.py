@@ -5,11 +5,10 @@ decrypts and parses input only when its user is scheduled (see `scheduler`), and
 to that user (see `budgets`). The limits are therefore the same for gRPC and JSON, and do not depend
 on the behavior of either library.
 
-A connection counts as unauthenticated until one of its calls has been authenticated.
-
-A `Budget` is one user's allowance of memory and event loop time. The connection's `ResourceAccount`
-counts the bytes that it has charged to that budget. A charge that exceeds the budget can close the
-connection. A connection is stalled while its client does not read its output.
+Each user has a `Budget`, an allowance of memory and event loop time. A connection records its
+charges to that budget in its `ResourceAccount`, and a charge that exceeds the budget can close the
+connection. The user is unknown until one of the connection's calls has been authenticated. Until
+then the connection is unauthenticated, and shares one budget with all other such connections.
 """
 
 import asyncio
@@ -29,8 +28,9 @@ from dkv.limits import ETCD_LOGIN_CONNECTIONS, ETCD_MAX_CONNECTIONS, KIB
 
 IO_CHUNK_BYTES = 32 * KIB  # Size of one socket read or write.
 CALL_BYTES = 20 * KIB  # Memory overhead of a call: its task, stream and headers.
-# Parsing cannot be interrupted, and an HTTP/2 frame that starts a call can be as short as nine
-# bytes. Input is therefore parsed in small pieces.
+# The HTTP library parses all the input that it is given without yielding. An HTTP/2 frame of only
+# nine bytes can start a call, so one socket read could start thousands of calls and block other
+# users. Input is therefore passed to the library in small pieces.
 _PARSE_BYTES = 4 * KIB
 _UNAUTHENTICATED_PARSE_BYTES = 512
 _UNAUTHENTICATED_READ_BYTES = 4 * KIB
@@ -38,7 +38,8 @@ _RECORD_BYTES = 16 * KIB  # Encrypt one TLS record at a time, as OpenSSL's buffe
 _TLS_BYTES = 32 * KIB  # OpenSSL's memory per connection.
 _HANDSHAKE_TIMEOUT_S = 10.0
 _MAX_UNPARSED_BYTES = 8 * IO_CHUNK_BYTES
-_STALLED_BYTES = 2 * IO_CHUNK_BYTES  # Size of asyncio's write buffer while a client does not read.
+# A connection is stalled while its client does not read. asyncio then buffers this much output.
+_STALLED_BYTES = 2 * IO_CHUNK_BYTES
 
 
 class Connections:
@@ -114,7 +115,9 @@ class Connections:
         self._warn_limit_reached()
         user_connections = self._by_user[budget]
         largest_share = max(self._by_user.values(), key=len)
-        # Users with equal shares would otherwise take the last slot from each other forever.
+        # Take a slot from another user only if that user has at least two more connections, or if
+        # this user has none. With a difference of one, the two users would just swap places, and
+        # would keep closing each other's connections as their clients reconnect.
         candidates = (
             user_connections
             if user_connections and len(largest_share) <= len(user_connections) + 1
@@ -248,7 +251,8 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
             self._socket.pause_reading()
             return
         self._input += self._connections.read_buffer[:nbytes]
-        # Keep reading while the backlog is small, in order to notice a disconnect.
+        # A disconnect is only noticed by reading from the socket. So keep reading while little
+        # input is waiting to be parsed.
         if self._has_input and len(self._input) >= _UNAUTHENTICATED_READ_BYTES:
             self._socket.pause_reading()
         self._has_input = True
@@ -296,7 +300,8 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
             self._socket.resume_reading()
 
     def _can_parse(self) -> bool:
-        # Parsing stops while a client does not read, or responses such as ping acks would pile up.
+        # Parsing produces output, such as the replies to HTTP/2 pings. It therefore stops while the
+        # client does not read, or that output would pile up.
         is_blocked = self._is_stalled or self._is_reading_paused or self._suspensions
         return self._has_input and not is_blocked and not self._is_closing
 

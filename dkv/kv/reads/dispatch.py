@@ -1,7 +1,8 @@
 """Decodes and authorizes read operations, and routes them to their implementations.
 
-The reads come from the gateway, the actor that receives client requests. It may also send a `Fill`,
-which requests the results of the reads in a transaction that has already been applied.
+The reads come from the gateway, the actor that receives client requests. Besides the clients'
+operations, it may send a `Fill`. Applying a transaction leaves placeholders for the results of the
+reads in it, and a `Fill` asks for those results.
 
 A long read is a generator (`Steps`) that yields between short steps, so that other work can run.
 `state.budget` adds up the estimated CPU time, in microseconds, that decides when to yield.
@@ -46,7 +47,7 @@ def decode_reads(packed: bytes) -> tuple[Operation | Fill, ...]:
     """Decode the array of read operations that the gateway has validated."""
     try:
         return _decode_gets(packed)
-    except ValidationError:  # These are other reads, or gets with nil arguments.
+    except ValidationError:  # Some operation is not a `get`, or has a nil argument.
         raw_ops = unpack_fast(packed, use_list=False)
     match raw_ops:
         case [(name, body, response)] if name == FILL:
@@ -57,7 +58,7 @@ def decode_reads(packed: bytes) -> tuple[Operation | Fill, ...]:
 def execute_read(state: State, op: Operation | TxnBody | Fill, caller: Caller) -> Steps[bytes]:
     """Execute one read, in as many steps as it needs.
 
-    Gets at the current revision take the faster path in `dkv.kv.reads.get` instead.
+    A `get` operation at the current revision takes the faster path in `dkv.kv.reads.get` instead.
 
     Args:
         state: The state to read.

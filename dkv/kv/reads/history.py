@@ -52,8 +52,8 @@ def read_history(state: State, op: ops.History) -> Steps[bytes]:
 def _resolve_token(state: State, key: bytes, token: bytes) -> Version:
     """Return the version that a page token refers to.
 
-    The id is untrusted, so this uses `Store.scan`. `Store.version` would treat a missing id as disk
-    corruption.
+    The id comes from the client, so there may be no such version. `Store.version` would treat that
+    as disk corruption, whereas `Store.scan` just returns nothing.
     """
     version_id = int.from_bytes(token[:VERSION_ID_BYTES])
     if len(token) in (VERSION_ID_BYTES, VERSION_ID_BYTES + NONCE_BYTES) and version_id:
@@ -81,9 +81,11 @@ def _next_id(state: State, key: bytes, last_version: Version | None) -> int:
         is_put = is_live(latest)
     elif last_version.id > state.compacted_id:
         version_id = last_version.previous_id
-        # The put that creates a key has version 1, and only a tombstone can precede that put.
+        # `version` counts the writes since the key was created, as in etcd. If it is 1, the key did
+        # not exist before, so any previous version is a tombstone.
         is_put = last_version.version != 1
     else:
         return 0
-    # A compacted tombstone is hidden, but the put that was live at the compaction is shown.
+    # A version at or before the compacted revision is shown only if it holds a value, which is then
+    # the key's value at that revision. A tombstone that old is hidden.
     return version_id if is_put or version_id > state.compacted_id else 0
