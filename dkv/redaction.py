@@ -11,7 +11,8 @@ from binascii import b2a_base64
 from functools import cache
 
 REDACTED = "<redacted>"
-# A bundle is a client's credentials, including its secret key, in a single file.
+# The error for a key that was given in place of a path. The exception that it mentions is the
+# bundle, the single file with all of a client's credentials.
 SECRET_KEY_ERROR = (
     "it contains a secret key. Give the path of the file instead; only a bundle can also be given "
     "as text, unchanged and not encoded"
@@ -30,7 +31,8 @@ _KEY_MARKERS = (
 _THROUGH_LAST_END_LINE = r"(?s).*-----END[A-Z ]+-----"
 _ENCODED_DATA = r"[A-Za-z0-9+/=%]{16,}"
 _PASSWORD_HASH = r"\$argon2[a-z]+\$[A-Za-z0-9+/=,$]+"
-# Without a scheme or a port, `a:b@c` is more likely a stored key, such as user:bob@example.com.
+# These patterns require a URL scheme or a port. Without either, text of the form `a:b@c` is more
+# likely the name of a key in the store, such as user:bob@example.com, and is left alone.
 _PASSWORD_IN_URL = r"(:/{1,2}[^\s/:]{0,128}:)\S{1,256}(?=@)"
 _PASSWORD_IN_ADDRESS = r"(\w:)(?!/)\S{1,256}(?=@[\w.-]{1,253}:\d)"
 
@@ -72,7 +74,10 @@ def _encoded_markers() -> tuple[str, ...]:
 
 
 def _base64_forms(marker: str) -> list[str]:
-    """Return how the marker appears inside base64, at each position in a group of three bytes."""
+    """Return the three forms that the marker can take inside base64-encoded text.
+
+    Base64 encodes groups of three bytes, so the form depends on where in a group the marker starts.
+    """
     forms = []
     for offset in range(3):
         rest = marker[offset:].encode()

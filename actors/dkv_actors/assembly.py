@@ -1,8 +1,9 @@
 """Builds a node's four actors from its data directory, for real nodes and for the simulator.
 
-The actors' storage consists of the Raft log, the state machine's store, and the watermark: a small
-separate file that reveals a log that has lost data. Every log starts with the genesis entry, which
-each node derives from the cluster's identity (`ClusterSeed`) and limits.
+A new directory gets a Raft log with one entry, the genesis entry, which each node derives from the
+cluster's identity (`ClusterSeed`) and limits. An existing directory is verified first. Its log must
+agree with the state machine's store, and with the watermark: a small separate file that records
+what the log must at least contain.
 """
 
 from collections.abc import Callable

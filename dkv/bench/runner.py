@@ -45,8 +45,8 @@ class BenchPlan(NamedTuple):
         warmup: The duration of the warm-up in seconds.
         single: Whether to disable batching, and send one operation per message.
         route: "leader" to connect only to the leader, or "spread" to use all nodes.
-        gets: The percentage of operations that are gets.
-        session: Whether puts use a client session, which deduplicates retries.
+        gets: The percentage of operations that are reads.
+        session: Whether writes use a client session, which deduplicates retries.
     """
 
     what: str
@@ -152,7 +152,7 @@ class Benchmark:
         }
 
     def _prepare(self) -> Target:
-        """Find the nodes and the leader, and check with one put that the client may write."""
+        """Find the nodes and the leader, and check with one write that the client may write."""
         with Client(**self._options) as kv:
             cluster = kv.members()
             self._check_limits(cluster["limits"])
@@ -197,7 +197,7 @@ class Benchmark:
         return format_key(self._prefix, number)
 
     def _random_load(self) -> Load:
-        """Return a load of uniformly distributed keys, with the planned percentage of gets."""
+        """Return a load of uniformly distributed keys, with the planned percentage of reads."""
         plan = self._plan
         numbers = self._rng.choices(range(plan.keys), k=_PREGENERATED_OPERATIONS)
         operations = [
@@ -209,7 +209,7 @@ class Benchmark:
         )
 
     def _preload(self, target: Target) -> None:
-        """Put each key once, retrying failed puts."""
+        """Write each key once, and retry the writes that fail."""
         plan = self._plan
         retries: deque[LoadOperation] = deque()
         numbers = iter(range(plan.keys))

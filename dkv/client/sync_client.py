@@ -2,9 +2,9 @@
 
 Most of its methods are in `sync_methods.py`, which is generated from `async_methods.py`.
 
-The engine (`engine.py`) is the client's non-blocking core, which holds its sockets and pending
-calls. Watches, leases and locks run on a background thread with its own `AsyncClient`. The session
-is the cluster's record of this client, with which it deduplicates retried writes.
+A call blocks while it runs the `Engine`, the non-blocking core that holds the sockets and pending
+calls. Watches, leases and locks must also make progress between calls, so they run on a background
+thread with its own `AsyncClient`.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -61,7 +61,8 @@ class Client(SyncMethods):
         consistency: The default for reads: "linearizable", or "serializable", which lets any node
             respond from its own, possibly stale, state.
         pin: Use only the given endpoints. Otherwise the client discovers all members, sends writes
-            and single linearizable gets to the leader, and spreads other reads over all nodes.
+            and unbatched linearizable `get` calls to the leader, and spreads other reads over all
+            nodes.
         passphrase: The passphrase, if the secret key is encrypted.
         pipeline: Whether concurrent calls may share a message. Disable it only for benchmarks.
         role: "node" to use a node's certificate, which only permits joining the cluster.
@@ -173,7 +174,7 @@ class Client(SyncMethods):
         """Grant a lease, and renew it until it is revoked or the client is closed.
 
         Args:
-            ttl: The time to live, in seconds. The cluster raises it to at least 2.
+            ttl: The time to live, in seconds. A value below 2 is increased to 2.
             on_lost: Called once with the lease, on a separate thread, if the lease is lost.
             existing: The id of a lease to renew instead of granting a new lease.
 
@@ -234,7 +235,7 @@ class Client(SyncMethods):
         )
 
     def close(self) -> None:
-        """Close the session and the connections.
+        """Close the connections, and the session with which the cluster deduplicates retries.
 
         Calls that are pending in other threads fail, as do later calls. Leases and locks that are
         still held are lost, and expire after their TTL. Closing again does nothing.

@@ -15,10 +15,11 @@ knows, with the index of its last committed configuration. A member with a newer
 responds with that member list. Messages from the listed nodes are then accepted until the local log
 has caught up. Only the log ever decides who votes.
 
-An introduction must not outlive the member that made it, because that member may have been removed
-for a stolen key. So introductions are kept separate, are neither saved nor passed on, and are
-dropped as a whole. One introduction cannot hide another: a node is accepted if any member lists it.
-If addresses conflict, the latest introduction wins. Members repeat theirs about once per second.
+An introduction may be forged by an attacker who has stolen a member's key. Removing that member
+must then undo everything that it has reported. So each member's introduction is kept separately,
+and is neither saved nor passed on. A node is accepted if any introduction lists it, so a forged
+list cannot lock out a real member. If addresses conflict, the latest introduction wins. Members
+repeat theirs about once per second.
 
 A node that has just joined replays old configurations, with keys that have since been removed.
 It therefore uses the configuration that it received when joining, until its log has got that far.
@@ -252,9 +253,10 @@ class AddressBook:
     def make_hello(self, committed_config: Configuration) -> Hello:
         """Return a Hello that announces this node's addresses and its configuration index.
 
-        The addresses are included even if the configuration has the same ones. Other members may
-        remember a different announcement, from before a restart or from a clone of this node, and
-        nothing else would correct that while there is no leader.
+        The addresses are included even if the configuration has the same ones. Suppose that this
+        node announced another address, and was then restarted at its original one. The other
+        members still use the announced address. Without a leader the log cannot change, so only a
+        new announcement can correct them.
         """
         index = self.effective_config(committed_config).index
         if self.own_address is None:
@@ -326,7 +328,8 @@ def _was_removed_or_replaced(
         return new_config.has_removed(member.disk_id)
     if new_record is None:
         return True
-    # A change to the key that the member is already using only means that the log is catching up.
+    # `member` has the disk id and key with which the member contacted this node. If the new record
+    # has the same ones, the local log is only catching up with an earlier replacement.
     return not any(
         new_record.disk_id == record.disk_id and new_record.key == record.key
         for record in (old_record, member)

@@ -10,8 +10,9 @@ from dkv.raft.configuration import MemberRecord
 from dkv.raft.core import Raft
 
 _REQUEST_TTL_MS = 1_000
-# The leader numbers its heartbeats (rounds). A request carries the last round that its sender has
-# seen, from which the leader estimates its age. With this round, a request never counts as expired.
+# The leader rejects a forwarded request that is older than its TTL. To show its age, a request
+# carries the number (round) of the last heartbeat that its sender has received. A request with a
+# round in the far future therefore never expires.
 _FAR_FUTURE_ROUND = 2**62
 
 
@@ -48,7 +49,7 @@ class Announcer:
         is_first_check = self._next_check_us == 0
         self._next_check_us = raft.now.us + raft.timing.election_us_max
         if is_first_check:
-            return  # The record may already be updated in entries that this node has yet to get.
+            return  # The log may still be catching up, and a later entry may update the record.
 
         record = raft.config.record(raft.name)
         # A record with another `disk_id` belongs to a different data directory of this member.

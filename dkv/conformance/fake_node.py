@@ -1,10 +1,9 @@
 """A fake dkv node, which validates requests and lets a test case override its replies.
 
 The node performs no I/O: `Harness` owns its socket. Ids such as "C4" name the client rules in
-docs/protocol.md. (The imported `RULES` is unrelated: it has each error code's retry hint and text.)
-
-Clients authenticate by sending their certificate in a `present` operation. A client session numbers
-its writes so that retries can be deduplicated, and may have `SEQUENCE_WINDOW` writes in flight.
+docs/protocol.md. For example, a client must first authenticate by sending its certificate in a
+`present` operation. It must also number the writes of its session, so that retries can be
+deduplicated, and may have at most `SEQUENCE_WINDOW` of them in flight.
 """
 
 from collections.abc import Callable
@@ -127,11 +126,11 @@ def build_error(code: str, applied: str = "no", leader: str = "", **extra: Any) 
     """Return an error in its wire form.
 
     Args:
-        code: The error code. A known code determines the default retry hint and text.
+        code: The error code. For a known code, `RULES` has the default retry hint and text.
         applied: Whether the request took effect: "no", "unknown" or "yes".
         leader: The leader hint.
         **extra: Wire fields to add or override, such as `retry`, `words` (the error text), or
-            `place` (the index of the failed operation, if not the entire message failed).
+            `place` (the index of the failed operation, unless the whole message failed).
     """
     known_code = CODE_BY_NAME.get(code)
     retry = RULES[known_code].retry if known_code is not None else "never"
@@ -173,10 +172,10 @@ class FakeNode:
         name: The node's name.
         store: The state shared by all nodes.
         certificate: The certificate that clients must present, or None to skip authentication.
-        forget_certificate_min_ops: If nonzero, the next message with at least this many operations
-            finds its connection unauthenticated.
+        forget_certificate_min_ops: If nonzero, the node forgets a client's certificate when the
+            next message with at least this many operations arrives, and rejects that message.
         certificate_error: If set, every certificate is rejected with this error code.
-        splits_reads: Whether each get in a batch receives a separate reply.
+        splits_reads: Whether each `get` operation in a message receives a separate reply.
         requests: All operations received so far.
         polls: The watch requests that are waiting for an event.
         messages: The routing id and message id of every message other than `present`.
@@ -231,8 +230,9 @@ class FakeNode:
     def on_disconnect(self) -> None:
         """Record that all of the node's connections were closed.
 
-        libzmq may reconnect after a client checks its socket monitor and before its next send. A
-        later connection may therefore start without `present`, so C4 is no longer enforced.
+        Rule C4 requires `present` as the first message of each connection. But libzmq reconnects in
+        the background, possibly just after the client has checked for new connections. Even a
+        correct client then sends an ordinary request first, so this is no longer reported.
         """
         self._has_disconnected = bool(self._connections)
         self.polls.clear()
@@ -294,7 +294,10 @@ class FakeNode:
             )
 
     def _group_operations(self, message: RequestMessage) -> list[tuple[int, int]]:
-        """Return the index and `group_size` of each operation, grouping adjacent writes or gets."""
+        """Return each operation's index and `group_size`.
+
+        Adjacent writes share a reply, as do adjacent `get` operations of the same consistency.
+        """
 
         def group_key(op_index: int) -> str | int:
             op = message.ops[op_index]

@@ -7,7 +7,7 @@ Any website that a user visits can make the browser send requests to the dashboa
 - Requests for unknown host names are rejected, which prevents DNS rebinding.
 - A write needs a CSRF token that only the dashboard's own frontend can read.
 
-Nothing here depends on the URL that the browser sees, so a proxy may change scheme, port and path.
+The checks ignore the URL's scheme, port and path, so a reverse proxy may change those.
 """
 
 import ipaddress

@@ -79,7 +79,7 @@ class LeasePoller:
     def _invalidate(self) -> None:
         # Keep only the lock names, so that a former holder is not displayed as the current holder.
         self._locks = dict.fromkeys(self._locks)
-        # The token is invalid if the cluster has been recreated.
+        # Restart the scan, because a cluster that has been recreated would reject the page token.
         self._next_page_token = b""
 
     async def _scan_leases(self) -> list[LeaseRecord]:

@@ -1,7 +1,8 @@
 """Present the flat key space as a tree of keys and folders, like a file browser.
 
 A folder is a key prefix that ends in a slash. After finding one key in a folder, the scan skips the
-rest of that folder. The cost of a listing thus depends on its rows, not on the keys below them.
+rest of that folder. The cost of a listing thus depends on how many rows it shows, and not on how
+many keys the folders contain.
 """
 
 import asyncio
@@ -32,8 +33,8 @@ class Tree:
         self._kv = kv
         self._prefix = prefix
         self._start = prefix + start
-        # Set once a scan has been denied. Nodes log every denial, so later scans cover only the
-        # prefixes that the client has been granted.
+        # Set once a scan has been denied. Repeating that scan would fill the node's log with
+        # denials, so later scans cover only the prefixes that the client may read.
         self._is_restricted = False
         self._watch_revision = 0  # The first revision that the listing may not reflect.
         self.listing: TreeListing = {}
@@ -73,8 +74,9 @@ class Tree:
 
     async def _fetch_readable_prefixes(self) -> list[bytes]:
         """Return the sorted, disjoint prefixes within the tree that the certificate may read."""
-        # A restricted client is not an admin, so the response contains only its own grants.
-        # `access.names` maps client names to their grants, which are permissions for a prefix.
+        # `access.names` maps client names to their grants, which are permissions for a prefix. Only
+        # admins see the grants of other clients. This client was denied a scan, so it is not an
+        # admin, and all grants in the response are its own.
         access = await self._kv.access()
         # A client without grants may read everything, unless the cluster requires grants.
         if not access.names and not access.required:
@@ -108,8 +110,9 @@ class Tree:
                         return children
                 if not page.token:  # The last page has no continuation token.
                     break
-                # Skip the rest of a folder. Otherwise read the last key again, because the next
-                # possible key (with a zero byte appended) might exceed the key size limit.
+                # If the last key is in a folder, continue after that folder. Otherwise, continue at
+                # the last key itself. Starting just after it would require appending a zero byte,
+                # which might exceed the key size limit.
                 start = end_of_prefix(folder) if folder else item.key
         return children
 

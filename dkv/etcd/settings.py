@@ -35,7 +35,8 @@ class PortSettings(NamedTuple):
         client_ca: Path of the CA bundle for client certificates. Empty disables them.
         is_open: Whether anonymous calls are allowed: the node is insecure or has --etcd-open.
         advertised: Each member's etcd URL from --advertise-etcd; "" if it has no etcd port.
-        token_key: The MAC key of auth tokens in dkv 0.4's format, in hex; empty if insecure.
+        token_key: The MAC key, in hex, for the legacy auth tokens that dkv 0.4 uses. Empty if the
+            node is insecure.
     """
 
     node: str

@@ -3,9 +3,10 @@
 Adding or removing a value takes a few microseconds, even in a set of a million values.
 
 Values are stored in small tuples called blocks. CPython's garbage collector scans a tuple of atomic
-values once and then stops tracking it. However, collections are triggered by the net number of
-allocations, and replacing a block does not raise that number. Unscanned blocks would pile up until
-one collection paused the node for 100 ms, so `register_block` triggers small collections early.
+values once and then stops tracking it. However, it only runs when allocations outnumber
+deallocations. Replacing a block allocates one tuple and frees another, so it never triggers a
+collection. Unscanned blocks would pile up until one collection paused the node for 100 ms.
+`register_block` therefore triggers small collections early.
 """
 
 import gc
@@ -33,7 +34,8 @@ def register_block(block: tuple[T, ...]) -> tuple[T, ...]:
     if _unscanned_values > _VALUES_PER_COLLECTION and gc.isenabled():
         _unscanned_values = 0
         _collection_count += 1
-        # Manual collections suppress automatic ones, so run a full collection now and then.
+        # Each manual collection resets the counter that triggers automatic ones. The older
+        # generations might then never be collected, so run a full collection now and then.
         gc.collect(generation=0 if _collection_count % _FULL_COLLECTION_INTERVAL else 2)
     return block
 

@@ -1,9 +1,10 @@
 """Shrinks a non-linearizable history to a small counterexample, and formats it.
 
 Operations are removed for as long as the remainder is still not linearizable. Removal must not
-create a violation, such as a get without the put that it read. A removed write therefore becomes
-optional: it may take effect at any time, or never. If no linearization exists even with that
-freedom, none exists for the full history. Reads can simply be dropped.
+create a new violation. For example, removing a write would leave a read of its value unexplained. A
+removed write therefore becomes optional: it may take effect at any time, or never. If no
+linearization exists even with that freedom, none exists for the full history. Reads can simply be
+dropped.
 """
 
 from collections.abc import Iterator, Sequence
@@ -104,7 +105,11 @@ class _Reduction:
         self._searches = 0
 
     def reduce(self) -> list[Operation]:
-        """Minimize, removing reads first so that the writes that a bad read contradicts remain."""
+        """Return the operations that remain after minimizing.
+
+        Reads are removed first. This favors a counterexample that shows a wrong read next to the
+        writes that it contradicts, rather than next to other reads.
+        """
         for reads_only in (True, False):
             size = max(len(self._remaining) // 2, 1)
             while self._has_budget():
@@ -136,7 +141,8 @@ class _Reduction:
 
     def _fails(self, remaining: list[Operation], optional: list[Operation]) -> bool:
         outcome = search(remaining, optional, _MAX_STATES_PER_SEARCH, self._initial_states)
-        # Every state tries every optional write, so many optional writes use up more budget.
+        # The search tries every optional write in every state that it explores. A state thus takes
+        # longer if there are many such writes, and is counted as several states.
         self._explored_states += outcome.states * (1 + len(optional) // 50)
         self._searches += 1
         return outcome.verdict is KeyVerdict.NOT_LINEARIZABLE

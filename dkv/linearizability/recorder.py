@@ -82,7 +82,7 @@ class _BaseRecorder:
         return _Attempt(self._new_operation("get", key), calls.get(key, "linearizable"))
 
     def _put(self, key: bytes, value: bytes, expected: int | None) -> _Attempt:
-        op = "put" if expected is None else "cap"  # "cap" is compare-and-put, on the revision.
+        op = "put" if expected is None else "cap"  # "cap": compare the revision, then put.
         operation = self._new_operation(op, key, value=value, expected=expected)
         return _Attempt(operation, calls.put(key, value, expected))
 

@@ -144,7 +144,7 @@ class Workload:
 
 
 async def random_operation(recorder: AsyncRecorder, rng: Random, key: bytes, value: bytes) -> None:
-    """Perform a random get, put or delete, or a get followed by a conditional write.
+    """Perform a random `get`, `put` or `delete`, or a `get` followed by a conditional write.
 
     Args:
         recorder: Executes and records the operations.

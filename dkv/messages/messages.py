@@ -138,9 +138,10 @@ class ClientRead(Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         client: The routing id of the client's connection.
         deadline_us: When the client stops waiting, on the monotonic clock.
-        ops: The packed operations: any number of gets, or one other read.
+        ops: The packed operations: any number of `get` operations, or one other read.
         caller: The identity whose permissions apply.
-        principal: Whom to charge for fair scheduling and backpressure. Empty in insecure mode.
+        principal: The client's authenticated name. Connections with the same name count as one
+            client for fair scheduling and backpressure. Empty in insecure mode.
     """
 
     client: bytes
@@ -197,8 +198,9 @@ class Propose(PeerMessage, frozen=True, tag=120):
     Attributes:
         batch: The batch number.
         ttl_ms: How long the proposal remains valid.
-        round: The last heartbeat round that the forwarding follower received, from which the
-            leader derives the proposal's minimum age. The gateway sets 0.
+        round: The number of the last heartbeat that the forwarding follower received. The leader
+            knows when it sent its heartbeats, so it can estimate whether `ttl_ms` has passed
+            without comparing clocks. The gateway sets 0.
         needs_space: Whether to reject the requests while disk space is low.
         requests: The packed `dkv.messages.entries.Request`s.
     """
@@ -213,8 +215,9 @@ class Propose(PeerMessage, frozen=True, tag=120):
 class ReadIndex(PeerMessage, frozen=True, tag=121):
     """Request the index that must be applied before a batch of linearizable reads runs (§6.4).
 
-    A voter that forwards the request sets `term` to its current term. The leader counts that like
-    a heartbeat response toward the quorum that must confirm its leadership for these reads.
+    The leader must first confirm that a majority still follows it, normally with heartbeats. A
+    voter that forwards the request sets `term` to its current term. If that is the leader's term,
+    the request itself serves as this voter's confirmation.
     """
 
     batch: Uint
@@ -271,10 +274,10 @@ class LeaderChanged(LocalMessage, frozen=True):
         term: The current term.
         leader: The leader's name, or empty if no leader is known.
         is_bootstrapped: Whether the cluster has completed its bootstrap and serves clients.
-        waiting_for: The members that the bootstrap still needs or, while no leader is known, the
-            members from which this node receives nothing.
+        waiting_for: The members that the bootstrap is waiting for. While no leader is known, these
+            are instead the members from which this node receives no messages.
         feature_level: The cluster's committed feature level.
-        is_level_stale: Whether the feature level may have risen without this node's knowledge.
+        is_level_stale: Whether entries that this node still lacks may have raised the level.
     """
 
     term: int
@@ -307,7 +310,7 @@ class Persist(LocalMessage, frozen=True):
         entries: The entries to append.
         term: The current term.
         voted_for: The disk id of the candidate that received this node's vote in `term`.
-        commit_index: Lets the log actor advance the watermark.
+        commit_index: The commit index, up to which the log actor may advance the watermark.
         send_after_sync: Votes, vote requests and acknowledgements. They promise durability, so
             only the log actor sends them, after the fsync.
         acknowledged: The members' `DiskAck`s if they have changed, and otherwise empty. They are
@@ -325,7 +328,11 @@ class Persist(LocalMessage, frozen=True):
 
 
 class Fetch(LocalMessage, frozen=True):
-    """Read the entries from index `first` to `last`: as many as fit in 4 MiB, but at least two."""
+    """Read the entries from index `first` to `last`: as many as fit in 4 MiB, but at least two.
+
+    The leader may need the first entry only for `AppendEntries.prev_checksum`. The second one
+    ensures that it also has an entry to send.
+    """
 
     first: int
     last: int
@@ -384,8 +391,9 @@ class Apply(LocalMessage, frozen=True):
 class CatchUpTo(LocalMessage, frozen=True):
     """Treat the permissions in the state as stale until `index` is applied.
 
-    INT_MAX means that the index is not known yet. Each message supersedes the previous one. See
-    `dkv.cluster.catch_up`.
+    A node that replays its log passes through old permissions, which may allow what has since been
+    forbidden (see `dkv.cluster.catch_up`). INT_MAX means that the index is not known yet. Each
+    message supersedes the previous one.
     """
 
     index: int
@@ -414,8 +422,8 @@ class Durable(LocalMessage, frozen=True):
         index: The last entry that state.db contains. The log may be compacted up to here, and the
             state machine can accept more entries.
         is_full: Whether the quota is exhausted, so that writes that need space must be rejected.
-        compaction: Packed requests that this node's retention policy wants proposed now. Only a
-            leader appends them.
+        compaction: Packed requests to compact the key history, if auto-compaction is due. Consensus
+            appends them to the log only if this node is the leader.
     """
 
     index: int
@@ -454,9 +462,11 @@ class ChunkRead(LocalMessage, frozen=True):
 class Installed(LocalMessage, frozen=True):
     """A snapshot was installed in state.db. The fields describe the last entry that it includes.
 
-    The gateway also receives this message, because the entries in a snapshot yield no responses.
-    If the log does not contain the last entry, consensus forwards the message to the log actor,
-    which restarts the log after that entry. `configuration` is packed.
+    The gateway also receives this message. Writes that it is waiting for may be part of the
+    snapshot, in which case it will never receive `Applied` for them.
+
+    If the log does not contain the snapshot's last entry, consensus forwards the message to the log
+    actor, which restarts the log after that entry. `configuration` is packed.
     """
 
     index: int
@@ -476,8 +486,9 @@ class ClusterIdAssigned(LocalMessage, frozen=True):
 class AccessChanged(LocalMessage, frozen=True):
     """The access rules, sent at startup and after each change.
 
-    The gateway receives them before the responses of the entry that changed them. It forwards the
-    message to consensus if the revocations have changed.
+    When an entry changes the rules, the gateway receives this message before that entry's
+    `Applied`. The new rules are thus in force by the time the change is acknowledged. If the
+    revoked certificates have changed, the gateway forwards the message to consensus.
 
     Attributes:
         access: The packed `dkv.kv.access.Access`.
@@ -534,7 +545,8 @@ class ReadResponse(LocalMessage, frozen=True):
         indexes: The positions of these reads in `Read.reads`.
         responses: One packed response per read, or none at all if the reads have timed out.
         applied_index: The last applied entry when the reads were executed.
-        remaining_gets: How many gets the last response omits. They follow in later messages.
+        remaining_gets: If the last response covers only some `get` operations of its read, the
+            number that remain. Their results follow in later messages.
     """
 
     batch: int
@@ -804,7 +816,8 @@ class DiskReplaced(PeerMessage, frozen=True, tag=92):
 class Removed(PeerMessage, frozen=True, tag=93):
     """Notifies a node that the committed entry at `index` removed it from the cluster.
 
-    `disk_id` is the removed disk, or 0 if the envelope names it. Only dkv 0.4 reads that field.
+    `disk_id` is the removed member's disk id, or 0 if that is already in `Envelope.to_disk_id`.
+    Only dkv 0.4 reads `disk_id`.
     """
 
     index: Uint
@@ -812,7 +825,10 @@ class Removed(PeerMessage, frozen=True, tag=93):
 
 
 class PreVote(PeerMessage, frozen=True, tag=100):
-    """Check whether the receiver would vote for the sender in `term`. No term changes (§9.6)."""
+    """Ask whether the receiver would vote for the sender in `term` (§9.6).
+
+    Unlike a real election, this does not increase the term of either node.
+    """
 
     term: Uint
     last_index: Uint
@@ -860,8 +876,9 @@ class AppendEntries(PeerMessage, frozen=True, tag=110):
         prev_checksum: The checksum of that entry.
         entries: The entries to append.
         commit_index: The leader's commit index.
-        match_index: How far the follower's log must reach unless it has lost data. It covers what
-            the follower acknowledged in this term, and committed entries acknowledged earlier.
+        match_index: The highest index that the follower has acknowledged. If its log is shorter, it
+            has lost data. Acknowledgements from earlier terms count only for committed entries,
+            because other entries may have been truncated since.
         min_match_index: The lowest match index of all members, which guides log compaction.
     """
 
@@ -923,7 +940,7 @@ class HeartbeatResponse(PeerMessage, frozen=True, tag=114):
         version: The follower's dkv version.
         bootstraps_alone: Whether the follower would start a second cluster if it lost its data
             directory (see `dkv.cluster.bootstrap_guard`).
-        stalled: The follower's stalled part, as in `StallChanged`.
+        stalled: The follower's component that is making no progress, as in `StallChanged`.
     """
 
     term: Uint
@@ -967,7 +984,7 @@ class InstallSnapshot(PeerMessage, frozen=True, tag=130):
 
 
 class ChunkRequest(PeerMessage, frozen=True, tag=131):
-    """Request the next chunk of a snapshot. Any member that has applied enough can respond.
+    """Request the next chunk of a snapshot. Any sufficiently up-to-date member can respond.
 
     A snapshot consists of all key versions, followed by a point-in-time copy of the sessions.
 

@@ -111,10 +111,10 @@ class WriteFlags(Struct, frozen=True):
     Attributes:
         writes: It may change the store.
         needs_space: It may store a value, and is rejected while disk space is low.
-        reads: It contains a get or a list.
+        reads: It contains a `get` or `list` operation.
         is_heavy: Even if it is small, it may visit thousands of keys or copy large values.
-        revokes: It revokes a lease inside a transaction. The transaction may visit all keys of the
-            lease and then fail, so a client can cause that work repeatedly.
+        revokes: It revokes a lease inside a transaction, which visits all keys of the lease. If the
+            transaction then fails, the keys remain, so a client can cause that work repeatedly.
         parts: The number of compares and operations in its transactions.
     """
 
@@ -129,7 +129,8 @@ class WriteFlags(Struct, frozen=True):
     def must_be_alone(self) -> bool:
         """Whether the write must be the only operation in its request.
 
-        A request is applied as a unit, so a thousand such writes would take seconds and gigabytes.
+        All operations of a request are applied without a pause. If a request had a thousand that
+        each read or copy a lot of data, it would block the node for seconds and use gigabytes.
         """
         return self.reads or self.is_heavy
 

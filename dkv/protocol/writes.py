@@ -1,7 +1,7 @@
 """Classify a write request before it is proposed, to find its cost and whether it needs space.
 
-A request that "needs space" is rejected while disk space is low. The feature level is the version
-of the feature set that all members support (`dkv.release`).
+A request that "needs space" is rejected while disk space is low. Other requests, such as deletions,
+are still accepted, so that users can free space.
 """
 
 from collections.abc import Sequence
@@ -32,15 +32,15 @@ _MUST_BE_ALONE_MESSAGE = (
 def classify_writes(writes: Sequence[Operation | RawOp], validator: Validator) -> WriteFlags:
     """Return what the operations of a request may do.
 
-    The Raft log stores every byte of a request, whatever its outcome. A request therefore also
-    needs space if it has an invalid operation, or transactions that are much larger than the keys
-    that they delete.
+    A request needs space if it may store a value. But even a request that stores nothing is written
+    to the Raft log in full, and could fill the disk that way. So it also needs space if it has an
+    invalid operation, or transactions that are much larger than the keys that they delete.
 
     Args:
-        writes: The operations. Those that are invalid at the cluster's current feature level (see
-            `dkv.release`) are still in wire format.
-        validator: A validator for the highest feature level, because the level may rise before
-            the request is applied.
+        writes: The operations. Those that failed validation are still in wire format. They may
+            merely use a feature that the cluster has not enabled yet (see `dkv.release`).
+        validator: A validator that accepts all features, because the cluster may enable more of
+            them before the request is applied.
 
     Raises:
         InvalidRequestError: The only operation is invalid, or one of several must be sent alone.

@@ -43,7 +43,7 @@ def maybe_complete(raft: Raft, leader: Leader) -> None:
     # The cluster starts at the newest version of the feature set that all members support.
     if feature_level := membership.common_feature_level(raft, leader):
         # The nonce distinguishes this cluster from an earlier cluster with the same settings.
-        # The boot id is suitable because every process start generates a random one.
+        # Any random value will do, so use the boot id, which this node drew at random on startup.
         nonce = raft.me.boot_id.to_bytes(NONCE_BYTES)
         proposals.append_entry(
             raft, leader, EntryKind.BOOTSTRAPPED, pack_bootstrapped(feature_level, nonce)

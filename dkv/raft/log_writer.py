@@ -3,8 +3,9 @@
 Raft never waits for the disk. It sends numbered write requests to the log actor, which executes
 them in order and responds with the sequence number of the last write that is durable.
 
-A write can also store `DiskAck`s: the index that each member is known to have acknowledged, so
-that a member whose log later turns out to be shorter is known to have lost data.
+Besides entries, term and vote, a write can store the highest committed index that each member has
+acknowledged (`DiskAck`). Committed entries are never truncated. So if a member's log later ends
+before that index, the member has lost data.
 """
 
 from collections import deque

@@ -4,8 +4,10 @@ The first part of this module computes the member list after a change, from the 
 The second part decides whether the leader may make the change now, and appends it to the log.
 
 An operator first invites a member. The node then joins as a learner, which registers its disk id,
-the random id of its data directory. A configuration also holds the feature level, the version of
-the feature set that all members support (`dkv.release`).
+the random id of its data directory. Once it has caught up, it can be promoted to a voter.
+
+Rolling upgrades use the same mechanism. When all members support a newer set of features, the
+leader enables it with a change that only raises the configuration's feature level (`dkv.release`).
 """
 
 from contextlib import suppress
@@ -126,7 +128,7 @@ def allow_replacement(config: Configuration, name: str) -> MembershipChange | No
     record = _require_record(config, name)
     if not record.is_voter or record.is_replaceable:
         return None
-    # On a voter, the stored flag `promote` means `is_replaceable`.
+    # A voter cannot be promoted, so its `promote` flag is reused to store `is_replaceable`.
     return _put_record(config, record._replace(promote=True))
 
 
@@ -232,8 +234,10 @@ def check_ready_for_change(raft: Raft, leader: Leader) -> None:
     if not raft.is_bootstrapped:
         # "Forming" is the client protocol's term for bootstrapping.
         raise MembershipError(Code.FORMING, "the cluster is still forming")
-    # Without this rule, uncommitted changes by two successive leaders could have disjoint
-    # majorities. The thesis omits the rule; see Ongaro's post to raft-dev of 10 July 2015.
+    # A new leader must first commit an entry of its own term. Its predecessor may have left an
+    # uncommitted change on other nodes. That configuration and a new one could differ by two
+    # members, so their majorities might not overlap. The thesis omits this rule; see Ongaro's post
+    # to raft-dev of 10 July 2015.
     if raft.commit_index < leader.first_index:
         message = "this leader is new: nothing of its own term is committed yet"
         raise MembershipError(Code.CHANGE_PENDING, message)
@@ -260,7 +264,8 @@ def validate_change(raft: Raft, leader: Leader, change: MembershipChange) -> Non
 
 def is_learner_ready(raft: Raft, progress: Progress) -> bool:
     """Return whether a learner has caught up enough not to delay commits as a voter (§4.2.1)."""
-    # The lag is measured from the commit index, because voters lack the entries in flight too.
+    # Measure the lag from the commit index, not from the end of the leader's log. Under load, even
+    # healthy voters lack the newest entries, which are still in flight.
     lag = raft.commit_index - progress.match_index
     return (
         progress.match_index > 0 and is_alive(raft, progress) and lag <= MAX_PROMOTION_LAG_ENTRIES

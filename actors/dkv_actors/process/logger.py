@@ -29,8 +29,9 @@ LEVELS = {
 }
 
 _RATE_LIMIT_INTERVAL_S = 1.0
-# Dropping a "leader" line would leave a former leader as the last one logged. Audit lines ("denied"
-# and "admin") and the output of the child process for the etcd API are rate-limited at the source.
+# These reasons are exempt from the rate limit. If the leader changed twice within a second and the
+# second "leader" line were dropped, the log would name the wrong leader. Audit lines ("denied" and
+# "admin") and lines from the etcd API's process are already limited by the code that emits them.
 _UNLIMITED_REASONS = ("leader", "denied", "admin", "etcd")
 
 _logger = logging.getLogger("dkv_actors")

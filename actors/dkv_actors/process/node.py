@@ -192,13 +192,15 @@ class Node:
     def _rejoin(self, error: EvictedError) -> None:
         """Mark the data directory for archiving, and re-execute the process to join again.
 
-        Returns only if the node should exit instead, because it is stopping or because it was
-        removed after it had begun to serve clients.
+        The new process moves the marked data aside, and starts with an empty directory.
+
+        This method returns only if the node should exit instead. That is the case if it is already
+        stopping, or if it was evicted after it had begun to serve clients.
         """
         archive.mark_evicted(self._directory.path, self._disk_id or self._directory.disk_id())
         self._is_running = False
         if not (self._has_served or self._is_stopping):
-            # "disowned" is the stable log keyword for an eviction.
+            # Evictions appear in the log under the reason "disowned".
             log_event("warning", "disowned", f"{error}. This node starts again, to join")
             if self._child is not None:  # After exec, nothing would supervise the child.
                 self._child.configure(None)
@@ -219,7 +221,8 @@ class Node:
     def _check_health(self) -> list[str]:
         """Return the names of the components that the watchdog considers hung. Thread-safe.
 
-        This also triggers a disk check, so that later calls detect a hung disk on an idle node.
+        An idle node does not write, so it would not notice a hung disk. This method therefore also
+        asks the log actor to test the disk. If that test hangs, a later call reports it.
         """
         stalled = self._network.loop.watchdog.stalled()
         if time.monotonic() >= self._next_disk_check_s and not health.liveness_problem(stalled):
@@ -334,7 +337,8 @@ class Node:
                 if self._credentials.have_files_changed():
                     self._load_renewed_certificates("warning")
             if time.monotonic() >= next_certificate_check_s:
-                # Unusable certificate files would prevent a restart, so keep reporting them.
+                # If the certificate files are unusable, the node keeps running with the ones in
+                # memory, but it could not restart. So report the problem at every check.
                 self._load_renewed_certificates("error")
                 self._log_certificate_warnings()
                 next_certificate_check_s = time.monotonic() + _CHECK_CERTIFICATES_S
@@ -407,7 +411,7 @@ class Node:
         zap_handler = self._network.zap_handler
         zap_handler.peers = {**zap_handler.peers, **keys.peers}
         self._network.loop.send(Local.CONSENSUS, self._member_addresses.peer_list(keys))
-        if self._etcd is not None and self._child is not None:  # The child pins the server's key.
+        if self._etcd is not None and self._child is not None:  # The child needs the new keys too.
             self._child.configure(self._etcd.encode_config(self._credentials))
         log_event("info", "reload", "certificates and keys were read again")
         self._log_certificate_warnings()
@@ -458,8 +462,9 @@ class Node:
     def _salvage_files(self) -> None:
         """Salvage data after files were deleted or moved while the node was running.
 
-        Some data may exist only in a deleted WAL. Stopping the log and the state machine cleanly
-        checkpoints that data into the main database files, which may still exist.
+        Recent data may exist only in a SQLite WAL file that was deleted but is still open. Exiting
+        would lose it. Stopping the log and the state machine cleanly makes SQLite copy that data
+        into the main database files, which may still exist.
         """
         for actor in (Local.STATE_MACHINE, Local.LOG):
             if actor.value not in self._failed_actors:

@@ -6,12 +6,12 @@ restart, the receiver verifies the staging store and resumes where that store en
 A transfer has two phases:
 
 1. The key versions arrive in id order, and are periodically committed to disk.
-2. The metadata and the records arrive, all as of one log entry. If the
-   checksums in the metadata do not match the received data, the transfer starts over.
+2. The rest of the state arrives, copied as of one log entry. It consists of metadata and of
+   records, such as sessions, leases and access rules. (A chunk's `sessions` field carries records
+   of all kinds.) If the checksums in the metadata do not match the data, the transfer starts over.
 
-Records are the mutable state: sessions, leases, access rules, and the gaps that restores have left
-in the revisions. Messages call all of them `sessions`. Slow work runs as a job: a generator that
-`JobRunner` advances in short steps.
+To keep the node responsive, slow work such as verifying the staging store runs as a job: a
+generator that `JobRunner` advances in short steps.
 """
 
 from collections.abc import Generator, Iterator
@@ -39,8 +39,9 @@ from dkv_actors.state_machine.state_check import load_keys
 
 RECEIVE_JOB = "receive snapshot"
 _MALFORMED_CHUNK_ERRORS = (VersionChainError, ValueError, TypeError, LookupError, OverflowError)
-# The sender's compacted revision is unknown during the transfer, so any version may have been
-# compacted. A version that is really missing is detected at the end, by the sum of all version ids.
+# Each version refers to the previous version of its key, which may be absent only if it was
+# compacted. The sender's compacted revision arrives last, so until then any version may be absent.
+# A lost version is still detected at the end, by comparing the sum of all ids with the sender's.
 _ALL_COMPACTED = INT_MAX
 _CORRUPT_MESSAGE = (
     "the state that this node was receiving failed its checks, and is received again. If this "
@@ -52,8 +53,9 @@ _NO_SPACE_MESSAGE = "this node's disk has no room for the state that it must rec
 class SnapshotReceiver:
     """The receiving side of a snapshot transfer, which commits after every `staged_bytes`.
 
-    While the job `RECEIVE_JOB` runs, offers and chunks are ignored. That is safe because the leader
-    repeats its offer, the `InstallSnapshot` message.
+    The leader offers a snapshot by sending `InstallSnapshot`. While the job `RECEIVE_JOB` runs,
+    offers and chunks are ignored. That is safe because the leader repeats its offer, which resumes
+    the transfer.
 
     Attributes:
         store: The staging store, or None if no transfer is in progress.
@@ -176,7 +178,8 @@ class SnapshotReceiver:
         self._checksum = chunk.checksum
         self._packed_meta = chunk.meta
         self.records.extend(chunk.sessions)
-        # `convert` validates the values that this node will copy into its own typed messages.
+        # These values come from another node, and will be copied into messages between this node's
+        # actors. Validate them with `convert` now, so that those messages cannot fail to decode.
         convert(self.last_id, Uint)
         if not chunk.meta:
             return None
@@ -190,11 +193,12 @@ class SnapshotReceiver:
         records = Records(dict(self.records))
         # Decode the records now, so that a malformed record fails the transfer and not the node.
         Sessions(self._runner.state.limits, records, meta.last_session_id)
-        unpack_gaps(records.get(GAPS_RECORD))
+        unpack_gaps(records.get(GAPS_RECORD))  # The revisions that restores from backups skipped.
         Leases(records)
         if (self.keys.id_sum, records.checksum()) != (meta.id_sum, meta.record_sum):
             raise ValueError("the checksums differ from those of what was received")
-        # This node restarts the purge of compacted versions from the beginning.
+        # `purged_id` is how far the sender has got with deleting compacted versions. It may have
+        # sent some of them before it deleted them, so this node must start from the beginning.
         return meta._replace(purged_id=0)
 
     def install(self, meta: Meta) -> Generator[int, None, State]:

@@ -3,7 +3,8 @@
 Each case checks one numbered client rule of docs/protocol.md, such as C50. The client under test
 talks to fake nodes, whose replies `harness.handler` can override.
 
-A failed call is rejected if it was definitely not applied, and otherwise uncertain.
+When the client gives up on a call, it must report it as "rejected" if it was definitely not
+applied, and as "uncertain" otherwise.
 """
 
 import time
@@ -27,7 +28,8 @@ from dkv.conformance.harness import DEADLINE_GRACE_S, Harness
 _PERMANENT_ERRORS = ("denied", "too_large", "bad_request", "unsupported", "compacted")
 _REJECTIONS_PER_CALL = 5
 _CALLS = 8
-# Backoff counts as jittered if the shortest few delays differ by at least both minimum spreads.
+# To detect jitter, the delay before the same retry is measured in several calls. Among the shortest
+# few samples, the spread (maximum minus minimum) must reach both of the minimums below.
 _COMPARED_DELAYS = 4
 _MIN_RELATIVE_SPREAD = 0.12
 _MIN_SPREAD_S = 0.006

@@ -4,10 +4,9 @@ docs/protocol.md defines the rules. A case with `needs` or `bundle` is skipped u
 supports that feature.
 
 A client has a certificate, a secret key, and a trust file with the CA and the server certificates.
-A bundle combines all three in one file.
-
-The driver is the program that wraps the client under test. The `renewed` credentials have a new
-certificate for the original key, and the `replaced` credentials also have a new key.
+A bundle combines all three in one file. The cases overwrite these files while the client runs
+inside its test program, the driver. They write either the `renewed` credentials, which have a new
+certificate for the original key, or the `replaced` credentials, which also have a new key.
 """
 
 import base64
@@ -152,8 +151,8 @@ def _survive_incomplete_files(harness: Harness, rotation: _Rotation) -> None:
     def provoke_reload(state: str) -> None:
         harness.handler = on_first("get", 1, lambda _request: reject("denied"))
         harness.wait_for_outcome(harness.call("get", key=b"k"))
-        # The node forgets the client's certificate at the next message that has at least one
-        # operation, so the client has to authenticate again.
+        # The denial has prompted the client to reload its files. Now make the node forget the
+        # certificate at the next message, so that the client must show that it still has one.
         harness.nodes["n1"].forget_certificate_min_ops = 1
         _put(harness, f"while {state}")
 

@@ -58,7 +58,10 @@ def failover_within_a_revision(harness: Harness) -> None:
 
 @client_case("C110", node_count=2, needs="watch")
 def event_during_failover(harness: Harness) -> None:
-    """Write during a failover before the first event, when only the cursor marks the position."""
+    """Check that a watch does not miss a write that happens while it switches nodes.
+
+    The watch has had no event yet, so it must resume from the cursor of its first, empty reply.
+    """
     stopped_nodes: list[str] = []
 
     def handler(request: ReceivedOp) -> list[FakeReply] | None:

@@ -46,7 +46,8 @@ class UserClients:
         Args:
             name: The user's name.
             serial: When the credential was issued, in Unix milliseconds.
-            password_id: Identifies the password behind a token. Empty for a certificate.
+            password_id: Identifies the password with which the user obtained its auth token. Empty
+                if the user authenticated with a certificate.
             is_admin: Whether the user may use the capacity that is reserved for admins.
 
         Raises:

@@ -1,8 +1,8 @@
 """An immutable interval tree that finds the key ranges containing a key in logarithmic time.
 
 It is a binary search tree of ranges, in which each node also stores the highest range end in its
-subtree. It is balanced as a treap, with each range's hash as its priority. Clients cannot choose
-the priorities, because Python randomizes hashes per process. None is the empty tree.
+subtree. It is balanced as a treap, with each range's hash as its priority. Python randomizes hashes
+per process, so a client cannot pick ranges that unbalance the tree. None is the empty tree.
 """
 
 from typing import NamedTuple
@@ -16,7 +16,7 @@ class KeyRange(NamedTuple):
 
     @staticmethod
     def from_etcd(key: bytes, range_end: bytes) -> "KeyRange":
-        """Convert from etcd, where an empty `range_end` means one key and a zero byte no bound."""
+        """Convert an etcd range, whose `range_end` is empty for one key, or NUL if unbounded."""
         if range_end == b"\0":
             return KeyRange(key, b"")
         return KeyRange(key, range_end or key + b"\0")

@@ -108,8 +108,9 @@ async def read_changes(
     """
     origin: dict[str, int | bytes]
     if after.access_version == UNKNOWN_ACCESS_VERSION:
-        # A first read uses a revision rather than a cursor, so that the node rejects a compacted
-        # revision even if it still has the changes in memory.
+        # Like etcd, reject a new watch that starts at a compacted revision. Given a revision, the
+        # node always checks this. Given a cursor, it may still serve compacted changes from memory.
+        # The first read therefore passes a revision.
         origin = {"revision": after.revision + 1}
     else:
         # A cursor addresses one change, as revision * MAX_SUB_REVISIONS + sub-revision. Continue

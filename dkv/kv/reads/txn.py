@@ -1,16 +1,17 @@
-"""Executes the reads in a transaction, and gets at a past revision.
+"""Executes the reads of transactions, and `get` operations that ask for a past revision.
 
-Applying a transaction leaves a placeholder for each read: the number of changes that precede the
-read (see `dkv.kv.txn`). The node that responds to the client later fills in the results from the
-history, and does so again for a retry. This keeps the responses cached in sessions small, and a
-read that fails on one node cannot make the replicas diverge.
+Both read from the history, in which every stored version of a key has an id. The id consists of the
+revision and the position within that revision. A read sees the versions up to a given id.
 
-The gateway is the actor that receives a node's client requests. `state.budget` adds up estimated
-CPU time, in microseconds, so that long work can pause for other requests (`dkv.kv.steps`). A
-function that can pause is a generator of type `Steps`.
+Applying a transaction does not execute its reads. In place of each result, it leaves a placeholder:
+the number of changes that the transaction made before that read (see `dkv.kv.txn`). The node that
+responds to the client later fills in the results from the history.
 
-Every stored version of a key has an id, made of its revision and its position within that revision.
-Ids ascend in write order, and a read sees the versions up to a given id.
+This has two advantages. The responses that are cached for retries stay small, because they hold
+only placeholders. And a read that fails on one node cannot make the replicas diverge.
+
+Reads can take long, so they run as generators (`Steps`). They add their estimated CPU time to
+`state.budget`, and yield to other requests after every `STEP_US` microseconds of it.
 """
 
 from collections.abc import Iterator
@@ -33,7 +34,8 @@ from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.txn import TxnBody, classify_txn, decode_txn
 
-# The operation name under which the gateway sends a `Fill`. Clients cannot use it.
+# The gateway, the actor that serves clients, sends a `Fill` under this operation name. Clients
+# cannot use the name themselves.
 FILL = "fill"
 _SEQUENCE_REUSED_MESSAGE = "another write had this sequence number"
 
@@ -59,7 +61,7 @@ class _PendingRead(NamedTuple):
 
 
 def get_at_revision(state: State, op: ops.Get) -> Steps[bytes]:
-    """Return the serialized response to a historical get. See `read_page` for errors."""
+    """Execute a `get` at a past revision, and serialize the response. Raises like `read_page`."""
     page = yield from read_page(state, _as_list(op), state.last_id, MAX_TXN_READ_BYTES)
     return pack_response(page.revision, [_to_get_result(page)])
 
@@ -113,9 +115,10 @@ def execute_read_only_txn(state: State, txn: TxnBody) -> Steps[bytes]:
 def _find_reads(txn: TxnBody, txn_result: object) -> Iterator[_PendingRead]:
     """Yield the reads in the executed branches, given a `BranchResult` or its decoded array.
 
-    The result's shape is validated, because it may belong to a different write. A client session
-    recognizes a retry by its sequence number and a hash of its content, so a reused number with a
-    colliding hash gets the earlier write's cached response (see `Session.deduplicate`).
+    The result's shape is validated, because it may belong to a different write. The cluster
+    recognizes a retry by its sequence number and a hash of its content (`Session.deduplicate`).
+    Suppose that a client reuses a number for a new transaction, and the hashes collide. The
+    transaction is then mistaken for a retry, and receives the earlier write's cached response.
     """
     match txn_result:
         case BranchResult(succeeded, results) | [bool(succeeded), list(results), *_]:
@@ -137,7 +140,8 @@ def _execute_reads(state: State, reads: list[_PendingRead], result: TxnResult) -
     """Replace the placeholders in `result` with real results, and serialize the response."""
     remaining_bytes = MAX_TXN_READ_BYTES
     yield_at_us = state.budget.spent_us + STEP_US
-    # Gets run first. When the response is full, a list can return a short page, but a get fails.
+    # Run the `get` operations first, because they fail once the response is full. A `list`
+    # operation can return fewer keys instead.
     for read in sorted(reads, key=lambda read: isinstance(read.op, ops.List)):
         is_get = isinstance(read.op, ops.Get)
         if is_get and remaining_bytes <= 0:
@@ -167,7 +171,7 @@ def _as_list(op: ops.Get | ops.List) -> ops.List:
 
 
 def _to_get_result(page: Page) -> list[object] | None:
-    """Convert a single-key page to the result of a get, which is the item without its key."""
+    """Convert a single-key page to the result of a `get`, which is the item without its key."""
     if not page.result.items:
         return None
     _key, *fields = astuple(page.result.items[0])

@@ -4,9 +4,8 @@ A watch is a series of polls. The node keeps no state between them: each respons
 which the next poll can continue on any node. Events and progress travel in the same response, so a
 progress notification can never overtake an event.
 
-A version is one put or delete of a key, and its id combines its revision and sub-revision.
-`state.incarnation` holds what distinguishes this cluster from one that it was restored from or has
-replaced: the cluster id, and the gaps, which are the ranges of revisions lost in restores.
+A cursor holds the cluster id and a position in the history. Every change to a key is stored as a
+version, whose id combines its revision and sub-revision. The position is such a version id.
 """
 
 from itertools import islice
@@ -60,6 +59,7 @@ class WatchPoll:
             if op.revision:
                 raise InvalidRequestError(Code.BAD_REQUEST, "`cursor` excludes `revision`")
             cluster, self.position = read_cursor(op.cursor)
+            # A cluster that is restored or recreated is a new incarnation, with a new cluster id.
             if cluster != state.incarnation.cluster_id:
                 raise self.compacted_error(state)
         elif op.revision:
@@ -71,7 +71,11 @@ class WatchPoll:
     def _check_not_lost(self, state: State, start: int) -> None:
         """Reject a client that has seen writes which were lost in a restore.
 
-        Cursors need no such check, because they contain the cluster id.
+        Restoring a backup loses the writes that were made after it. The restored cluster, a new
+        `incarnation`, skips their revisions and records the skipped ranges as `gaps`. A client that
+        resumes from within a gap has therefore seen writes that no longer exist.
+
+        Cursors need no such check, because they contain the cluster id, which a restore changes.
         """
         gaps = state.incarnation.gaps
         first_revision = gaps.first_watchable(start)
@@ -108,7 +112,7 @@ class WatchPoll:
             self.position = version_id
 
     def find_changes_by_key(self, state: State) -> list[int] | None:
-        """Find the changes after `position` by following the version chain of each watched key.
+        """Find the changes after `position` by walking back through each watched key's versions.
 
         Returns:
             The sorted ids of all pending changes in the range. None if the search would take too

@@ -1,10 +1,11 @@
 """`dkvctl certs revoke` and `dkvctl certs prune`. See `dkv.admin.revocations`.
 
-A certificate's serial number is the time at which it was issued. A revocation covers all of a
-principal's certificates up to a serial number.
+A revocation applies to a principal: a named client, node or user of the etcd API. It covers all of
+the principal's certificates up to a serial number. Serial numbers are times of issue, so
+certificates that are issued later are not covered.
 
-A principal is the name of a client, a node or a user of the etcd API. The authority is the
-cluster's CA, identified by its public key. A bundle is one file with all of a client's credentials.
+Revocations are stored in the cluster, and also in the directory of the certificate authority (CA)
+if it is available. `prune` compares the two to find revocations that an attacker has made.
 """
 
 from pathlib import Path
@@ -185,7 +186,11 @@ def _is_dir_option_default() -> bool:
 
 
 def _find_ca_directory(directory: Path, credentials_file: object) -> Path:
-    """Without --dir, prefer a CA next to the caller's credentials, as `dkv local` creates it."""
+    """Return the directory in which to look for the CA.
+
+    `dkv local` keeps the CA and the client's credentials in the same directory. So unless --dir is
+    given, the directory of `credentials_file` is preferred if it contains a CA key.
+    """
     if _is_dir_option_default() and isinstance(credentials_file, str):
         candidate = Path(credentials_file).parent
         if (candidate / AUTHORITY_KEY_FILE).exists():

@@ -1,7 +1,8 @@
 """`dkvctl conformance`: test whether a client library follows docs/protocol.md.
 
-The outcome `BROKEN` means that the client violates a rule, and `ADVICE` that it only ignores a
-recommendation. The JSON fields "words" and "says" both hold a rule's description.
+The report has one verdict per test. Its outcome is `BROKEN` if the client violates a rule, and
+`ADVICE` if it only ignores a recommendation. JSON output includes each rule's description: as
+"says" in a verdict, and as "words" in the output of --list.
 """
 
 import os

@@ -89,8 +89,9 @@ def _announce(options: "DashboardOptions", link: str) -> None:
     if options.link_file is None:
         click.echo(link)
     else:
-        # Delete an existing file, whose mode and owner would otherwise be preserved. If the file
-        # cannot be replaced, `open_output` reports the error.
+        # The link contains the secret, so only this user may read the file. An existing file would
+        # keep its mode and owner, so delete it first. If the file cannot be replaced, `open_output`
+        # reports the error.
         with suppress(OSError):
             if stat.S_ISREG(options.link_file.lstat().st_mode):
                 options.link_file.unlink()
