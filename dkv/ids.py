@@ -92,8 +92,9 @@ def split_addresses(text: str, label: str) -> list[str]:
         label: What the error message calls the list.
 
     Raises:
-        Misconfigured: The text contains a secret. This is checked before splitting, because the
-            pieces of a secret could not be recognised and redacted.
+        Misconfigured: The text contains a secret. A user may paste a key or password into the wrong
+            option, and error messages quote invalid addresses. The check comes before the split,
+            because a fragment of a secret could not be recognised and redacted.
     """
     _reject_secret(text, label)
     return text.split(",")
@@ -232,9 +233,10 @@ class ClusterSeed(NamedTuple):
         names: The names of the initial members.
         salt: Empty for a new cluster, and 16 bytes for a restored or recovered cluster.
         backup: For a restored cluster, the hash of the backup file, so that members restored from
-            different files reject each other. A restore skips ranges of revisions to avoid reusing
-            lost ones. These ranges are appended to the hash, where they survive a downgrade,
-            because dkv 0.4 preserves this field without parsing it.
+            different files reject each other. The hash is followed by the ranges of revisions that
+            the restore skipped, because the old cluster may have used them after the backup.
+            Storing the ranges here lets them survive a downgrade: dkv 0.4 preserves this field
+            without parsing it.
     """
 
     authority: bytes

@@ -1,7 +1,7 @@
 """Verify certificate files and bundles (see `dkv.client.bundle`) without contacting a cluster.
 
-The trust file holds the CA's public key. A bundle combines a client's certificate, secret key and
-trust file. Keys are ZeroMQ CURVE keys.
+A certificate must be signed by the CA in the trust file, and match its secret ZeroMQ CURVE key.
+These are either three separate files, or are combined in one file, a bundle.
 """
 
 from enum import Enum, auto
@@ -46,7 +46,8 @@ def verify_file(path: Path, cacert: Path | None, now_s: int) -> VerifiedFile:
     Raises:
         CertificateError: A check failed.
     """
-    # A pipe can be read only once, so it is assumed to contain a certificate.
+    # Testing for a bundle reads the file, and a pipe cannot be read a second time. A pipe is
+    # therefore assumed to contain a plain certificate.
     if path.is_file() and is_bundle(read_file(path, max_bytes=MAX_BUNDLE_BYTES)):
         result = _verify_bundle(path, cacert, now_s)
     else:

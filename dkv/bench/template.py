@@ -1,6 +1,7 @@
 """Pre-encoded requests: an operation is encoded once, and only its key is substituted.
 
-The header's integers have a fixed width, because msgpack does not require the shortest encoding.
+The header is built with a single `struct.pack`, which gives its integers a fixed width. That is
+valid msgpack, because the format does not require the shortest encoding.
 """
 
 import struct

@@ -1,10 +1,13 @@
 """Start threads and wait for them, whether or not gevent has patched the standard library.
 
 Under gevent, a `threading.Thread` is a greenlet. The client's background event loop needs a real
-thread: as a greenlet it would become the running loop of the entire application, and could not
-renew leases while the application computes. That thread must not use gevent to wait, because a
-second hub (gevent's event loop) can crash the interpreter at exit. A waiting greenlet must yield to
-other greenlets, but a real thread cannot use gevent's locks and events to wake it.
+thread. As a greenlet it would share the application's thread, so asyncio would report it as the
+running loop everywhere. It also could not renew leases while the application computes.
+
+That thread must not use gevent to wait. Doing so would create a second hub (gevent's event loop),
+which can crash the interpreter at exit. The application's greenlets do have to wait through gevent,
+so that other greenlets can run. A real thread cannot use gevent's locks and events to wake them, so
+`Wakeup` asks their hub to do it.
 
 A program may apply the patches after importing dkv or creating a client, so every function checks
 for gevent again.
@@ -107,8 +110,9 @@ def _start_callback(work: Callable[[], object]) -> None:
 class Wakeup:
     """Lets the thread or greenlet that created it sleep until another thread or greenlet wakes it.
 
-    The two sides share no lock. A signal handler may interrupt the sleeper anywhere, and a lock
-    held at that moment would block the client's event loop, and with it all lease renewals.
+    The two sides share no lock. A signal handler could interrupt the sleeper while it holds such a
+    lock. The client's event loop would then block in `notify`, and renew no leases until the
+    handler returns.
     """
 
     __slots__ = ("_hub", "_notifications")

@@ -1,16 +1,14 @@
 """`LoopClient`: the base class of `AsyncClient`, which executes calls in an asyncio event loop.
 
-The loop polls the sockets' file descriptors and drives the engine. A ZeroMQ descriptor is
+The engine (`engine.py`) is the client's non-blocking core, which holds its sockets and pending
+calls. The loop polls the sockets' file descriptors and drives the engine. A ZeroMQ descriptor is
 edge-triggered, so its socket must be drained after every wakeup and after every send.
 
-Calls that start in the same loop iteration are batched and sent together right after it. No timer
-delays a batch to wait for more calls.
+Calls that start in the same loop iteration are batched and sent together in a flush right after it.
+No timer delays a batch to wait for more calls.
 
 The loop holds only weak references to the client, so an unused client is garbage collected, which
 closes its sockets.
-
-The engine (`engine.py`) is the client's non-blocking core, which holds its sockets and pending
-calls.
 """
 
 import asyncio
@@ -158,8 +156,9 @@ class LoopClient(AsyncMethods):
     def _read(self, endpoint_id: int) -> None:
         """Read replies, and schedule a flush.
 
-        The tasks that receive these replies run before the flush. Their next calls are thus sent
-        one loop iteration earlier than if those calls had to schedule the flush.
+        The replies wake tasks, which often start their next calls at once. A flush that is
+        scheduled now runs right after those tasks, and sends their calls. If the tasks had to
+        schedule it, it would run one loop iteration later.
         """
         self._engine.read(endpoint_id)
         self._flush_soon()

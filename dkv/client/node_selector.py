@@ -1,7 +1,7 @@
 """Choose the node to which a message is sent.
 
-The choice only matters for speed: every node accepts every message. A `CallGroup` is the batch of
-calls that one message carries.
+The choice only matters for speed: every node accepts every message. It depends on the message's
+`CallGroup`, the batch of calls that it carries.
 """
 
 from random import Random
@@ -95,9 +95,9 @@ class NodeSelector:
     def choose(self, group: CallGroup, now_us: int) -> int | None:
         """Return the id of the endpoint for a group's message, or None if none is connected.
 
-        Writes go to the leader if it is known. So does a single linearizable get, for which a
-        follower would need a round trip to the leader. Other reads are distributed round-robin.
-        Endpoints that have recently failed are used only if there is no alternative.
+        Writes go to the leader if it is known. So does a single linearizable `get` operation, for
+        which a follower would need a round trip to the leader. Other reads are distributed
+        round-robin. Endpoints that have recently failed are used only if there is no alternative.
         """
         if group.pinned_endpoint is not None:
             endpoint = self.endpoints.get(group.pinned_endpoint)

@@ -10,7 +10,8 @@ These rules combine several attempts into one outcome:
 
 - A write fails with `Rejected` only if every attempt was definitely rejected. If any attempt timed
   out, lost its connection or had an unknown outcome, the write fails with `Uncertain`, unless a
-  later attempt returns its result. An error that applies to that one write counts as a result.
+  later attempt returns its result. An error for that individual write, such as a failed condition,
+  also counts as its result.
 - A write without a session is resent only after a definite rejection, unless repeating it is
   harmless.
 - Writes get new sequence numbers only if they certainly had no effect under the old numbers.
@@ -68,18 +69,19 @@ _ATTEMPTS_WITH_SHORT_TIMEOUT = 2
 _GRACE_US = 250 * MS
 _BACKOFF_US = 20 * MS
 _MAX_BACKOFF_US = 500 * MS
-# Attempt limits for errors that usually need an operator. Five attempts take 0.6 s, which allows
-# for a leader change if only the leader's disk is full.
+# Attempt limits for errors that usually need an operator. If only the leader's disk is full, it
+# soon transfers its leadership. Five attempts take 0.6 s, which is long enough to reach the new
+# leader.
 _MAX_ATTEMPTS = {Code.DISK_LOW: 5, Code.QUOTA: 5, Code.SESSIONS_FULL: 1}
 # How often an active client refreshes the member list and the leader's name.
 _MEMBERS_INTERVAL_US = 5_000 * MS
-# Opening a session times out this much earlier than the write that needs the session, so that the
-# write can report the cause.
+# Opening a session times out this much earlier than the write that needs it. The write then fails
+# with the reason why no session could be opened, instead of with a plain timeout.
 _SESSION_MARGIN_US = 50 * MS
-# The attempt timeout grows by this much per MiB in flight. Otherwise large puts would be resent
+# The attempt timeout grows by this much per MiB in flight. Otherwise large writes would be resent
 # repeatedly while their first attempts are still being transmitted.
 _TIMEOUT_PER_MIB_US = 250 * MS
-# How often a group is resent without backoff after a session or authentication error.
+# How many times a group is resent without backoff after a session or authentication error.
 _MAX_IMMEDIATE_RETRIES = 4
 # How long to wait before presenting the certificate again to a node that has rejected it.
 _PRESENT_RETRY_US = 1_000 * MS
@@ -233,8 +235,8 @@ class RetryEngine:
     def fail_all(self, reason: str, *, permanent: bool = False) -> None:
         """Fail all pending calls.
 
-        This works even if an exception has interrupted another method at any point, because a
-        call's callback is cleared only after it has run.
+        This works even if an exception, such as KeyboardInterrupt, has interrupted another method.
+        A call counts as pending until its callback has returned, so no caller is left waiting.
 
         Args:
             reason: The error message.
@@ -626,8 +628,9 @@ class RetryEngine:
             return
         node.denial = rejection
         node.next_present_us = self.now_us + _PRESENT_RETRY_US
-        # Reads sent before the certificate still get their responses. A write must wait for its own
-        # rejection, because another process with the same key may have presented a valid
+        # Reroute or fail the reads that were sent after the rejected `present`. Earlier reads still
+        # get their responses. Writes are left alone, because they may yet be executed: the node
+        # authenticates keys, and another process with the same key may have presented a valid
         # certificate in the meantime.
         for group in list(self._groups):
             if (
@@ -640,7 +643,8 @@ class RetryEngine:
     def _handle_denial(self, group: CallGroup, rejection: ErrorFields) -> None:
         """Handle a group that was sent to a node that has rejected the certificate.
 
-        That node's clock may be wrong, so the group fails only if no other node can be tried.
+        A node with a wrong clock may consider a valid certificate expired. The group therefore
+        fails only if no other node can be tried.
         """
         has_alternative = any(
             node.connected and node.denial is None for node in self.nodes.endpoints.values()

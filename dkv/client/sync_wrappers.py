@@ -149,8 +149,8 @@ class _Holder(Generic[InnerT]):
     def _undo_on_interrupt(self, undo: Callable[[], Awaitable[None]]) -> Iterator[None]:
         """Wrap an acquisition, and run `undo` if the caller is interrupted.
 
-        Ctrl-C may arrive just after the background thread has succeeded. That thread would then
-        renew the lease forever.
+        Ctrl-C may arrive just after the background thread has acquired the lease. The caller would
+        never learn of it, and that thread would renew it forever.
         """
         # Decide here, on the caller's thread, whether `on_lost` gets a thread or a gevent greenlet.
         self._start_callback = callback_starter()
@@ -224,8 +224,8 @@ class _Contender(_Holder[ContenderT]):
 
     def _acquire(self, value: Key, timeout: float | None) -> int:
         async def acquire() -> int:
-            # Clear the event on the thread that sets it, so that the loss of a previous acquisition
-            # cannot set it afterwards.
+            # The background thread may still be reporting that the previous acquisition was lost.
+            # Clear `lost` on that same thread, so that the old report cannot set it again.
             self.lost.clear()
             return await self._inner._acquire(value, timeout)
 

@@ -53,7 +53,8 @@ class LeaderNotifier:
             is_bootstrapped=raft.is_bootstrapped,
             waiting_for=waiting_for,
             feature_level=level,
-            # This node supports a higher level, which entries that it lacks may have enabled.
+            # This node supports a higher level than the one in its log. If it is behind, the
+            # cluster may already have enabled that level in an entry that has not arrived yet.
             is_level_stale=level < raft.settings.release.level and not is_caught_up,
         )
         previous = self._last_update
@@ -97,12 +98,14 @@ class LeaderNotifier:
         raft = self._raft
         other_voters = [name for name in raft.config.voters if name != raft.name]
         if not raft.config.has_initial_config:
-            # A joining node has no configuration yet either, but its cluster already exists.
+            # Without a configuration, a new cluster is waiting for its initial members. A joining
+            # node also lacks one, but its cluster already exists, so it reports nobody.
             if raft.joining:
                 return ()
             return tuple(name for name in other_voters if name not in raft.peers)
-        # Followers do not talk to each other while they have a leader. So a member's silence means
-        # something only after two election timeouts, in which this node has asked for its vote.
+        # Followers do not talk to each other while they have a leader. A member's silence is
+        # therefore normal at first. After two election timeouts without a leader, this node has
+        # asked every voter for its vote, so a voter that is still silent is unreachable.
         cutoff_us = raft.now.us - 2 * raft.timing.election_us_max
         if self._leaderless_since_us > cutoff_us:
             return ()

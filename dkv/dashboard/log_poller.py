@@ -73,7 +73,9 @@ class LogPoller:
         """Back off, because a certificate's role rarely changes and the node logs every denial."""
         for _ in range(_DENIED_RETRY_DELAY_S):
             if self._node.certificate_error:
-                return  # A revoked certificate may be replaced at any time.
+                # The certificate itself is now rejected, so the operator may replace it soon. The
+                # new one may be allowed to read the log.
+                return
             await asyncio.sleep(1)
 
     async def poll_once(self, kv: AsyncClient) -> float:
@@ -98,8 +100,8 @@ class LogPoller:
         if self._detect_cluster_change(page.get("cluster", b"")):
             self._cursor = 0
             return 0.0
-        # Entries must be stored in log order. The first response is therefore discarded: the next
-        # request goes back `_BACKFILL_ENTRIES` to load older entries.
+        # The first response (cursor 0) is not stored. The next request goes back by
+        # `_BACKFILL_ENTRIES`, and those older entries must be stored first to keep the log order.
         if self._cursor:
             for entry in page["items"]:
                 self._store_entry(entry, page, is_source)

@@ -6,8 +6,9 @@ few milliseconds in each iteration of the loop. That is the queue's turn. `FairL
 of a task into the queue of the task's `TASK_OWNER`. Tasks inherit that variable, so handlers need
 not know about scheduling.
 
-Time is measured, not estimated. A request or frame that is unexpectedly expensive therefore slows
-down its sender. If only one user has work, that user gets all of the loop's time.
+Time is measured, not estimated. An unexpectedly expensive request therefore uses up the turns of
+the user who sent it, and not those of other users. If only one user has work, that user gets all of
+the loop's time.
 
 A task with an owner may wait long for its next step. So it must not hold a lock that other users
 need: run shared work with `create_shared_task`.

@@ -28,12 +28,12 @@ class Operation(NamedTuple):
         return_time: When the operation returned. None means that the outcome is unknown: the
             operation may take effect at any later time, or never.
         value: The value to write or append.
-        expected_value: The value that a cas expects, or None for an absent key.
-        read_value: The value that a get returned, or None for an absent key.
+        expected_value: The value that a "cas" expects, or None for an absent key.
+        read_value: The value that a "get" returned, or None for an absent key.
         ok: False if the condition failed, so that nothing changed.
-        expected: The revision that a cap or delete expects, or 0 for an absent key.
-        found: Whether a delete found the key.
-        revision: The new revision for a write. For a get or a failed condition, the key's current
+        expected: The revision that a "cap" or "delete" expects, or 0 for an absent key.
+        found: Whether a "delete" found the key.
+        revision: The new revision for a write. For a "get" or a failed condition, the key's current
             revision, or 0 if the key is absent.
         store_revision: The revision of the whole store in the response.
         client: The client's id.
@@ -62,7 +62,7 @@ class Operation(NamedTuple):
 
     @property
     def is_read_only(self) -> bool:
-        """Whether this is a get, a write whose condition failed, or a delete of an absent key."""
+        """Whether this is a "get", a failed conditional write, or a "delete" of an absent key."""
         return self.op == "get" or not self.ok or self.found is False
 
     @property

@@ -261,7 +261,8 @@ class NodeSet:
         cluster, self.member_reports = await asyncio.gather(
             self._fetch_cluster_info(), self._fetch_member_reports()
         )
-        # Take the time after the requests, which last a whole interval if there is no leader.
+        # Without a leader, the requests take a whole interval to time out. Count the interval from
+        # their end, or the next refresh would be due immediately.
         self._last_refresh_s = time.monotonic()
         if cluster is None:
             return

@@ -34,8 +34,10 @@ class Role:
     Attributes:
         deadline: When the election timer expires or, for a leader, when the next periodic
             heartbeat is due. In monotonic microseconds.
-        leader: The leader of the current term, if known. Its disk and process ids come from its
-            own messages, because the local configuration may not list the leader yet.
+        leader: The leader of the current term, if known. A `Peer` has a name, a disk id (the random
+            id of its data directory) and a boot id (the random id of its current run). The ids are
+            taken from the leader's messages, because the local configuration may not list the
+            leader yet.
         round: The sequence number of the leader's latest heartbeat that this node knows of.
     """
 
@@ -54,12 +56,14 @@ class Follower(Role):
 
     Attributes:
         last_contact_us: When the last message from the leader arrived.
-        verified_index: The log is known to match the current leader's log through this index. A
-            follower never commits beyond it, because a commit index can overtake the AppendEntries
-            that replaces uncommitted entries from an earlier leader.
+        verified_index: The log is known to match the current leader's log through this index. Later
+            entries may be left over from an earlier leader. A new commit index can arrive before
+            the AppendEntries that replaces them, so a follower never commits beyond this index.
         passed_rollback_check: Whether the log contains everything that the leader knows this node
-            to have acknowledged; see `dkv.raft.rollback_detection`.
-        next_maintenance_us: Heartbeats that arrive before this time do not trigger periodic work.
+            to have acknowledged. It may not if the disk was restored from an older copy; see
+            `dkv.raft.rollback_detection`.
+        next_maintenance_us: Heartbeats trigger periodic work, such as trimming the log. They can be
+            very frequent, so those that arrive before this time skip that work.
     """
 
     def __init__(self, now_us: int, election_timeout_us: int) -> None:
@@ -99,8 +103,8 @@ class Campaign(Role):
     """The base class of the roles that collect votes.
 
     Attributes:
-        votes: The disk id (the id of the data directory) of each supporter, by name. During
-            bootstrap a node may be wiped and vote again; the new disk id then replaces the old.
+        votes: The disk id of each node that granted its vote, by name. During bootstrap a node may
+            be wiped and vote again with a new disk id. It still counts only once.
     """
 
     def __init__(self, deadline: int) -> None:
@@ -159,11 +163,15 @@ class Leader(Role):
         followers: All members other than the leader, including learners.
         voters: All voters, including the leader if it is one.
         follower_acks_needed: How many other voters the leader needs for a majority.
-        quorum_disk_pressure: The disk pressure of the other voters in the majority with the most
-            free space. So one full disk out of three does not stop writes.
+        quorum_disk_pressure: The shortage of disk space on the followers needed to commit. The
+            leader takes the `follower_acks_needed` voting followers with the lowest pressure, and
+            this is the highest pressure among them. With three voters, for example, one follower is
+            enough, so a full disk on the other follower does not stop writes.
         clock: The cluster time, a monotonic clock that each leader continues from the last entry.
-        send_schedule: Decides when the slower members are sent their batched updates.
-        health_timers: How long the leader has had a local problem that could justify a transfer.
+        send_schedule: The fastest majority is sent new entries at once, and the other members get
+            them later in batches. This decides when those batches are due.
+        health_timers: How long the leader has had a local problem, such as low disk space, that
+            could justify a leadership transfer.
         lease_timer: Decides when to append an entry that expires clients' leases.
     """
 
@@ -264,9 +272,11 @@ class Leader(Role):
     def request_age_us(self, now_us: int, sender_round: int) -> int:
         """Estimate the minimum age of a forwarded request, without comparing two nodes' clocks.
 
-        A request can wait in a queue for a long time, for example while the leader is paused. Its
-        sender had not seen any heartbeat after `sender_round`, so the request is about as old as
-        the next heartbeat. Only periodic heartbeats count, because others do not go to everyone.
+        A request can wait in a queue for a long time, for example while the leader is paused.
+        `sender_round` is the last heartbeat that the sender had seen when it forwarded the request.
+        So the request was sent before the next heartbeat arrived there, and the leader knows when
+        it sent that heartbeat. Only periodic heartbeats count, because the extra heartbeats that
+        confirm reads do not go to every member.
         """
         age_us = 0
         for heartbeat in reversed(self._heartbeats):
@@ -284,8 +294,10 @@ class Leader(Role):
         """Record the latency of the entries through `index`, and which members committed them."""
         while self._uncommitted and self._uncommitted[0].index <= index:
             latency.add(now_us - self._uncommitted.popleft().appended_us)
-        # The entry at `race_index` went to all members at once. From there on, the members that
-        # acknowledge first are the fastest, and are sent new entries without delay.
+        # To find the fastest members, the leader regularly sends one entry, at `race_index`, to all
+        # of them at once. Those that help to commit it, or a later entry, are then sent new entries
+        # without delay. An earlier entry says nothing about speed, because some members were sent
+        # it late.
         if index >= self.send_schedule.race_index:
             for progress in self.followers:
                 progress.update_write_priority(index)

@@ -55,8 +55,8 @@ _NAME = "memory"
 # The connection id that `authenticate` uses. Real connection ids are longer, so none can collide.
 _INTERNAL_CONNECTION = b"own"
 _NO_RAFT = "a MemoryCluster has no members"
-# Clients track session expiry with the real clock, so advancing the cluster's clock must not expire
-# sessions.
+# Tests advance the cluster's clock to expire leases. Clients track their sessions with the real
+# clock, and would not expect them to expire too. So sessions get a very long TTL.
 _LIMITS = ClusterLimits(session_ttl_ms=MAX_LEASE_TTL_MS)
 
 
@@ -148,7 +148,10 @@ class MemoryNode:
                 self._messages.append((Local.GATEWAY, response))
 
     def authenticate(self, user: str) -> None:
-        """Present a certificate for a user id, because the insecure test clients send none."""
+        """Authenticate a user id, which stands for a client's public key.
+
+        Test clients connect in insecure mode and send no certificate, so this sends it for them.
+        """
         frame = pack_message(1, (ops.Present(user.encode()).to_wire(),))
         self.run(FromClient(client=_INTERNAL_CONNECTION, user_id=user, frame=frame))
         while not (

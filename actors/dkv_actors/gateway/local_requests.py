@@ -93,8 +93,8 @@ class LocalRequests:
         principal = request.principal
         match request.op:
             case ops.Status():
-                # An open request counts toward the client's limit of requests in flight, which
-                # bounds how many statuses one message can request.
+                # Opening the request counts it toward the client's limit of requests in flight.
+                # Otherwise one message could queue an unlimited number of `status` operations.
                 self._tracker.open(request)
                 self._status_requests.append(request)
             case ops.Tail():
@@ -117,7 +117,7 @@ class LocalRequests:
                 self._reply_from_cache(request, self._build_members_result)
 
     def flush(self) -> None:
-        """Reply to all `status` requests, and start the query of the oldest ready `tail`."""
+        """Reply to all `status` requests, and send the query of the oldest ready `tail` poll."""
         self._response_cache.clear()
         if self._status_requests:
             self._complete_status_requests()

@@ -15,8 +15,9 @@ The handler also assigns each connection's routing id, as a property of the ZAP 
 libzmq would accept an id chosen by the client, who could then receive another client's responses.
 A client could also choose the id that libzmq will generate next, which aborts the process.
 
-libzmq keeps whichever id it reads last, so the handler replies only after the I/O thread has read
-the client's id (see `_Barrier`). Otherwise two connections could share an id, and libzmq would
+A client may still send an id of its own in the handshake, and libzmq keeps whichever of the two it
+reads last. The handler therefore replies only after libzmq's I/O thread has read the client's id
+(see `_Barrier`). If the client's id won, two connections could share an id, and libzmq would
 neither deliver nor free the messages of the second.
 """
 
@@ -53,8 +54,9 @@ from dkv_actors.net.sockets import AFFINITIES, CLIENT_DOMAIN, PEER_DOMAIN, ZAP_H
 from dkv_actors.net.unread_limit import select_connections_to_close
 
 # libzmq buffers unread messages without limit, so the handler checks for connections that have too
-# many. The checks are scheduled by the process's CPU time, because receiving data always uses CPU.
-# A check costs about 3 µs per connection, and is followed by a pause 20 times as long.
+# many. A backlog can only grow while the process uses CPU to receive data. The pause between checks
+# is therefore measured in CPU time, so an idle node rarely checks. A check costs about 3 µs per
+# connection, and is followed by a pause 20 times as long.
 _CHECK_PAUSE_FACTOR = 20
 # The pause ends early if the process touches this many new pages of memory.
 _CHECK_PAGES = 16 * MIB // resource.getpagesize()
@@ -125,7 +127,8 @@ class ZapHandler(threading.Thread):
         peers: To change it, assign a new mapping. This thread may be reading the old one.
         connections: Each port's connection table, by ZAP domain.
         rejections: Counts the connections that were rejected because a port was full.
-        incoming_peers: The source IPs of members that have just connected, for `PeerLinks`.
+        incoming_peers: The source IPs of members that have just connected, by name. They are
+            consumed by `PeerLinks`, which manages the outgoing connections to those members.
     """
 
     def __init__(
@@ -251,9 +254,10 @@ class ZapHandler(threading.Thread):
     def _close_connection(self, connections: Connections, connection: Connection) -> str:
         """Close a connection, and return its remote address, or "" if it was already closed.
 
-        This never hits a newer connection that reuses the descriptor. `attach` duplicates the
-        descriptor, so later reuse does not matter. Earlier reuse shows up in the events, because
-        libzmq reports a disconnect before it closes the descriptor.
+        libzmq may close the descriptor at any time, and reuse its number for a new connection that
+        must not be shut down. `attach` duplicates the descriptor, so reuse after that call is
+        harmless. To detect reuse before it, the events are read again: libzmq reports a disconnect
+        before it closes a descriptor, so `is_open` would then be False.
         """
         address = ""
         with suppress(OSError):  # The connection has already closed.

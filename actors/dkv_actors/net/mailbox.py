@@ -1,8 +1,8 @@
 """Delivers messages within a node, through one inproc DEALER/ROUTER pair per receiver.
 
 Each batch is encoded into one frame, so sender and receiver share no objects. The sockets have no
-high-water mark: nothing is dropped and no sender blocks. The gateway's admission limits and Raft's
-flow control keep the queues short.
+high-water mark: nothing is dropped and no sender blocks. The queues still stay short, because the
+node limits the client requests in flight, and Raft limits the entries in flight.
 
 This module and `sockets` call pyzmq's backend directly with plain integer flags, because wrappers
 such as `send_multipart` cost several times as much as the transfer itself.

@@ -2,12 +2,12 @@
 
 libzmq buffers everything that arrives (`sockets.Port` explains why there is no high-water mark),
 and does not report how much it holds. But the kernel counts the bytes that each connection has
-received, and the port counts the bytes that it has read. The difference is the backlog, including
-incomplete messages. A client that respects its flow control window (docs/protocol.md) stays below
-the limit.
+received, and the port (the node's ZeroMQ socket for clients or for peers) counts the bytes that it
+has read. The difference is the backlog, including incomplete messages. A client that respects its
+flow control window (docs/protocol.md) stays below the limit.
 
-A port is the node's listening socket for clients or for peers. This code runs on the thread that
-authenticates connections (ZeroMQ's ZAP handler), and needs no privileges.
+This code runs on the thread that authenticates connections (ZeroMQ's ZAP handler), and needs no
+privileges.
 """
 
 from collections import Counter
@@ -111,8 +111,9 @@ def _count_unread_bytes(
     acked, received = traffic(connection.descriptor)
     period_us = now_us - connection.overhead_updated_us
     if period_us >= _OVERHEAD_INTERVAL_US:
-        # Each ping causes a pong, and is at most 17/16 of its size. The outgoing bytes that TCP has
-        # acknowledged in this period therefore give an upper bound on the bytes of pings.
+        # Pings cannot be counted directly, but each one causes a pong. A ping (42 bytes) is at most
+        # 17/16 of the size of a pong (40 bytes). Assuming that all bytes sent and acknowledged in
+        # this period were pongs thus gives an upper bound on the bytes of pings.
         implied_by_pongs = (acked - connection.bytes_acked) * 17 // 16
         heartbeats = min(
             received - accounted, implied_by_pongs, _MAX_HEARTBEAT_BYTES_PER_S * period_us // SECOND

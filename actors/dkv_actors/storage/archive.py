@@ -1,12 +1,14 @@
 """Archives the files of an evicted node, so that it can join again with an empty data directory.
 
+A node is evicted when its cluster no longer accepts its data directory. The files are marked at
+once, and moved at the next start. The mark names them by their disk id, the random id that log.db
+gets when it is created.
+
     former/              exists after the first eviction; the node then never bootstraps a cluster
     former/moving-ID/    marks the files with this disk id for archiving at the next start
     former/1/ former/2/  archived data directories; the highest number is the newest
 
-A node is evicted when its cluster no longer accepts its data directory. The disk id is the random
-id that log.db gets when it is created. Each step can be interrupted and repeated. Callers must hold
-the data directory's lock.
+Each step can be interrupted and repeated. Callers must hold the data directory's lock.
 """
 
 import shutil
@@ -64,7 +66,8 @@ def archive_evicted(directory: Path) -> Path | None:
             if _has_replicated_entries(staging_dir):
                 archive_path = _rotate_archives(staging_dir)
             else:
-                # Delete log.db first: without its WAL, it would look corrupt after a crash.
+                # Delete log.db before its WAL. Otherwise a crash in between would leave log.db
+                # without the WAL, and the next start would consider it corrupt.
                 (staging_dir / "log.db").unlink(missing_ok=True)
                 shutil.rmtree(staging_dir)
             sync_directory(staging_dir.parent)

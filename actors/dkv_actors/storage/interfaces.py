@@ -189,7 +189,8 @@ class Watermark(NamedTuple):
         checksum: That entry's checksum.
         current_term: A copy of `HardState.term`.
         voted_for: A copy of `HardState.voted_for`.
-        acknowledged: The index that each member is known to have acknowledged, by disk id.
+        acknowledged: The highest committed index that each member has acknowledged, by disk id. If
+            a member's log later ends before its index, that member has lost data.
     """
 
     index: int

@@ -94,8 +94,9 @@ def invite_member(
 
 def promote_member(client: Client, member_list: MemberList, name: str, *, force: bool) -> None:
     """Make a learner a voter. `force` allows this even if the quorum would be lost."""
-    # The leader normally checks that the quorum survives. A legacy (dkv 0.4) leader considers only
-    # heartbeats, so the check is also done here.
+    # The leader normally checks that the quorum survives. A legacy (dkv 0.4) leader counts every
+    # voter that answers heartbeats, even one that cannot persist writes. For such a leader, the
+    # check is done here.
     if not force and not preview.promotion_problem(member_list, name):
         preview.check_quorum_for_legacy_leader(
             member_list, *preview.plan_promotion(member_list, name)

@@ -1,7 +1,8 @@
 """The read-only part of etcd's Maintenance service: status, alarms and hashes.
 
-A node's status has one section per component: "consensus" for Raft, "log" for the Raft log on disk,
-and "machine" for the key-value state machine. A nonzero "space_level" means that disk space is low.
+Most responses are built from the node's `status` operation. Its result has one section per
+component: "consensus" for Raft, "log" for the Raft log on disk, and "machine" for the key-value
+state machine. A nonzero "space_level" means that disk space is low.
 """
 
 from collections.abc import Mapping

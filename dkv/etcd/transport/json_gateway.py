@@ -1,8 +1,8 @@
 """Serves etcd's JSON gateway over HTTP/1.1: the same methods as gRPC, /version and /health.
 
-A `ResourceAccount` counts the memory that one call or connection holds against its user's limit
-(see `dkv.etcd.budgets`). Each request is charged CALL_BYTES for its task and headers. Raw input
-stays charged to the connection until `mark_parsed` is called.
+Each user's memory is limited, so the server charges what it holds for a call or connection to a
+`ResourceAccount` (see `dkv.etcd.budgets`). Each request is charged CALL_BYTES for its task and
+headers. Raw input stays charged to the connection until `mark_parsed` is called.
 """
 
 import logging
@@ -150,7 +150,8 @@ class _Exchange:
     """Receives and sends the messages of one HTTP request, as a `dispatcher.Exchange`."""
 
     def __init__(self, method: Method, request: web.BaseRequest, body: "_RequestBody") -> None:
-        # A `Response` would keep its body for as long as the connection waits for its next request.
+        # aiohttp keeps the last response until the connection's next request. A `web.Response`
+        # would hold its body in memory all that time, but a `StreamResponse` does not.
         self.response = web.StreamResponse(headers=_JSON_HEADERS)
         self._method = method
         self._request = request
@@ -175,7 +176,8 @@ class _Exchange:
         return body
 
     async def send(self, body: ResponseBody) -> None:
-        # A client that does not read stalls the whole connection, which has its own timeout.
+        # No timeout is needed here. If the client stops reading, the whole connection stalls, and
+        # the connection's own timeout closes it.
         if self._method.streams_responses:
             line = b"".join(body.chunks())  # Clients parse each HTTP chunk as one document.
             # Charge the joined line instead of the response from which it was built.
@@ -217,9 +219,12 @@ class _RequestBody:
                 self.is_invalid = True
                 raise
             finally:
-                text.clear()  # aiohttp keeps exceptions, whose tracebacks reference this frame.
+                # Free the buffer explicitly. aiohttp keeps exceptions, and their tracebacks would
+                # keep this function's local variables alive.
+                text.clear()
                 self.release()
-            # The dispatcher charges the message that is returned.
+            # Charge only the messages that stay queued here. The last element is returned now, and
+            # the dispatcher charges for it.
             self._charge(sum(map(estimate_message_bytes, self._messages[:-1])))
         if not self._messages:
             self.release()

@@ -167,8 +167,10 @@ class X509Issuer:
         authority = _load_certificate(self._authority_path)
         assert authority is not None
         signer = self._matching_authority_key(authority)
-        # A revocation covers a user's certificates whose validity starts before it. X.509 times
-        # are whole seconds, so start in the next second, and wait until the certificate is valid.
+        # A revocation covers a user's certificates whose validity starts before it. The new
+        # certificate must therefore start after the last revocation. X.509 times are whole seconds,
+        # so it starts in the following second at the earliest. If that is still in the future, wait
+        # for it.
         earliest_start = 0 if hosts else self._last_revocation_ms(name) // 1_000 + 1
         start = max(self._now_s - BACKDATE_S, earliest_start)
         time.sleep(min(max(start - time.time(), 0), 1))
@@ -263,7 +265,8 @@ class X509Issuer:
         return is_user and start * 1_000 <= self._last_revocation_ms(name)
 
     def _last_revocation_ms(self, name: str) -> int:
-        # dkv's serials are Unix milliseconds, and a revocation covers everything up to its serial.
+        # The serial of a native dkv certificate is its time of issue in Unix milliseconds. A
+        # revocation covers all serials up to its own, so its serial can be used as a time.
         serials = [
             record.serial
             for record in read_revocations(self._directory.path)

@@ -1,8 +1,7 @@
 """`dkvctl context`: manage named connection settings, like kubectl's contexts.
 
-The files are written by `dkv.admin.contexts`.
-
-A bundle is a single file with a client's credentials and, optionally, the cluster's endpoints.
+A context refers either to separate credential files or to a bundle: a single file with a client's
+credentials and, optionally, the cluster's endpoints. `dkv.admin.contexts` stores the contexts.
 """
 
 from pathlib import Path

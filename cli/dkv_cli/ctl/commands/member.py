@@ -6,9 +6,9 @@ A new member is "invited" until its node joins, and then a learner until it is p
 member's disk means letting it rejoin with an empty data directory. `MemberReport` documents the
 fields that the leader reports.
 
-`probe_members` sends a test write before it fetches the member list, so that the list shows which
-members can still persist entries. The `*_problem` functions return why a change would be rejected,
-or "".
+Whether a change is safe depends on which members can still persist entries. To find out,
+`probe_members` sends a test write before it fetches the member list. The `*_problem` functions then
+return why the change would be rejected, or "".
 """
 
 import time
@@ -306,7 +306,8 @@ def set_members(
     if len(desired_names) > MAX_MEMBERS:
         raise click.UsageError(f"a cluster has at most {MAX_MEMBERS} members: give fewer names")
     with global_options.client() as client:
-        # A member whose disk hangs still responds to heartbeats. Only a write makes it lag.
+        # A member whose disk hangs still responds to heartbeats. Send a test write, so that such a
+        # member falls behind and the plan does not count it as healthy.
         send_probe_write(client, global_options.client_options())
         reconciler = MembershipReconciler(
             client.execute, desired_names, timeout_s, wait_for_voters=not no_wait, log=print_note

@@ -1,7 +1,6 @@
 """`dkvctl snapshot`: save and verify backups. See `dkv.backup`.
 
-A backup contains every retained version of every key. Orphans are keys whose lease no longer
-exists. "wall" is the time of the backup, in Unix milliseconds.
+A backup contains every retained version of every key.
 """
 
 import os
@@ -98,6 +97,7 @@ def _show_progress(bar: ProgressBar, versions: int, revisions: int, total_revisi
 
 
 def _warn_about_orphans(summary: BackupSummary) -> None:
+    """Warn about keys that are attached to a lease that no longer exists."""
     if summary.orphans:
         print_note(
             f"warning: {format_count(len(summary.orphans), 'key')} outlived a lease under "
@@ -121,7 +121,7 @@ def inspect(global_options: GlobalOptions, file: Path) -> None:
     width = max(map(len, record))
     lines = []
     for name, value in record.items():
-        if name == "wall":
+        if name == "wall":  # The wall-clock time of the backup, in Unix milliseconds.
             lines.append(f"{'saved':<{width}}  {format_timestamp(value)}")
         else:
             lines.append(f"{name.replace('_', ' '):<{width}}  {value}")
