@@ -6,7 +6,7 @@ A part of a node is *stalled* when a single step of its work, such as one sync, 
     live                  The node responds, and no part in `VITAL_PARTS` is stalled.
     can serve a read      No part is stalled, and a linearizable read succeeds (`read_problem`).
     can persist a write   The member responds to heartbeats, no vital part is stalled, its disk
-                          accepts puts, and it has caught up (`MemberHealth.write_problem`).
+                          has enough space, and it has caught up (`MemberHealth.write_problem`).
 
 The `*_problem` functions return a phrase to print after the node's name, such as "has a full
 disk", or "" if there is no problem.
@@ -162,9 +162,10 @@ def write_problems(members: Mapping[str, MemberHealth]) -> list[str]:
 def quorum_problem(before: Mapping[str, MemberHealth], after: Mapping[str, MemberHealth]) -> str:
     """Return why a membership change would stop writes, or "" if it is safe.
 
-    A majority of the new voters must be able to persist a write. There is one exception, so that
-    a cluster whose disks are all nearly full can move to larger disks: to add a healthy voter or
-    remove an unhealthy voter, a majority only has to store the change itself.
+    A majority of the new voters must be able to persist a write. By that rule alone, a cluster
+    whose disks are all nearly full could never move to members with larger disks. Adding a healthy
+    voter or removing an unhealthy one is therefore also allowed if a majority can store the
+    membership change itself, which a nearly full disk still can.
 
     Args:
         before: The voters before the change, by name.

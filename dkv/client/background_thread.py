@@ -31,7 +31,8 @@ from dkv.client.watch import start_task
 from dkv.errors import Code, Rejected
 
 T = TypeVar("T")
-# How long to keep waiting for a cleanup after Ctrl-C, because the program may exit next.
+# After Ctrl-C, the caller still waits this long for a cleanup, such as releasing a lock. Otherwise
+# the program could exit before the background thread has sent the request.
 _CLEANUP_GRACE_S = 0.25
 _IN_FINALISER = "a finaliser cannot wait for a lease, lock or watch: use it outside of `__del__`"
 
@@ -166,7 +167,9 @@ class _LoopThread:
     def call_soon(self, function: Callable[[], None]) -> None:
         """Schedule a function on the loop from any thread. Do nothing if the loop is closed.
 
-        asyncio's `call_soon_threadsafe` would swallow a `TimeoutError` from a SIGALRM handler.
+        This avoids asyncio's `call_soon_threadsafe`, which ignores any `OSError` while it wakes the
+        loop. An application's SIGALRM handler may raise `TimeoutError` at just that moment. That is
+        a subclass of `OSError`, so the application would never see it.
         """
         if pipe := self._pipe():
             self._callbacks.append(function)
@@ -226,6 +229,7 @@ class _Job(Generic[T]):
         if task is not None and not task.cancelled():
             self._error = task.exception()
             self._results = [] if self._error else [task.result()]
-        # Free the task on this thread. On the main thread, its finalizer could swallow a Ctrl-C.
+        # Free the task on this thread. Python ignores exceptions in finalizers, so if the task's
+        # finalizer ran on the main thread, a KeyboardInterrupt at that moment would be lost.
         self._task = None
         self.finished.set()

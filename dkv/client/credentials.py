@@ -145,7 +145,8 @@ class CredentialFiles:
     def _stat_files(self) -> list[_FileVersion]:
         """Return the files' versions, or an empty list if any file is missing or not regular.
 
-        Reading a pipe for a second time would block.
+        An empty list prevents reloading. Credentials may have come from a named pipe, for example,
+        and reading that a second time would block.
         """
         try:
             statuses = [os.stat(path) for path in self._paths]

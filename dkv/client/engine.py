@@ -3,8 +3,8 @@
 The `Engine` is the core of a client, and never blocks. A driver waits for its sockets and timers:
 `shared_engine.py` for `Client`, and `loop_client.py` for `AsyncClient`.
 
-The first call opens the sockets. The engine discards its sockets and its session, so that the next
-call starts from scratch:
+The first call opens the sockets. Writes also use a session, with which the cluster deduplicates
+their retries. The engine discards both, so that the next call starts from scratch:
 
 - in a forked child, because they belong to the parent;
 - after an exception has interrupted the engine and left its state unknown;
@@ -12,8 +12,6 @@ call starts from scratch:
 
 Endpoints that the application has configured are never removed. A discovered endpoint is removed
 when its address is no longer in the member list and connecting to it fails.
-
-The session is the cluster's record of this client, with which it deduplicates retried writes.
 """
 
 import time

@@ -11,10 +11,11 @@ a member must not be able to change the term. It checks that:
 4. No other process is currently using the sender's disk id.
 5. After bootstrap, a leader or candidate has the same initial configuration as this node.
 
-An unknown sender is never trusted, even though it may be a new member. Anyone with a certificate
-could claim that, and a former member knows just as much about the cluster. Instead, known members
-introduce new ones; see `dkv.cluster.address_book`. A node that is known only from an introduction
-never counts towards a majority, because one stolen key could introduce any number of nodes.
+An unknown sender may be a member that joined while this node was offline. It cannot prove that
+itself: anyone with a certificate could make the claim, and a former member knows just as much about
+the cluster. So it is rejected until a known member introduces it, by sending this node a newer
+member list (see `dkv.cluster.address_book`). A node that is known only from an introduction never
+counts towards a majority, because one stolen key could introduce any number of nodes.
 
 Two kinds of rejected senders receive a notice that makes them exit:
 
@@ -24,9 +25,6 @@ Two kinds of rejected senders receive a notice that makes them exit:
 
 One compromised member must not be able to stop a node that has data. So Removed takes effect only
 when it comes from a majority of the other voters, and DiskReplaced from a majority of all voters.
-
-Counter names are part of the stable `status` output. In these names, a "letter" is a message, and a
-"formation" is one bootstrap of a cluster.
 """
 
 from enum import Enum, auto
@@ -93,8 +91,8 @@ class SenderStatus(Enum):
 class SenderClassifier:
     """Matches senders against the latest, the committed and the introduced member lists.
 
-    The name, key and disk id must all match. The key alone is not enough, because a replaced member
-    may keep its key, and a copy of that key may have been lost with the old disk. The disk id alone
+    The name, key and disk id must all match. The key alone is not enough: a member may keep its key
+    when its disk is replaced, so whoever has the old disk may have that key too. The disk id alone
     is not enough, because it is just a number that the sender claims.
 
     An instance is a snapshot, and must be recreated when `is_stale` returns True.
@@ -168,8 +166,9 @@ class SenderClassifier:
     def _is_revoked(self, name: str, key: bytes) -> bool:
         """Return whether this key is revoked and belongs to no member.
 
-        A member is accepted until it is removed. Otherwise a revocation could destroy the quorum,
-        and nothing could be committed to undo it, not even in a cluster restored from a backup.
+        A member with a revoked key is accepted until it is removed. Otherwise, revoking the keys of
+        a majority would destroy the quorum that is needed to undo the revocation. Restoring a
+        backup would not help either if the backup contained the revocation.
         """
         if key in self._member_keys or self._address_book.is_bootstrapping(self._raft.config):
             return False
@@ -289,7 +288,8 @@ class PeerFilter:
             return self._drop("peer_was_removed")
         if status is SenderStatus.UNKNOWN:
             return self._drop("peer_is_no_member")
-        # The envelope of the Hello tells the sender this node's current disk id and boot id.
+        # A frame (a "letter" in the counter names) may be addressed to an earlier disk or process
+        # of this node. Respond with a Hello, whose envelope tells the sender the current ids.
         if envelope.to_disk_id not in (UNKNOWN, raft.disk_id):
             self._respond(sender, self._address_book.make_hello(raft.config_history.committed))
             return self._drop("letter_for_another_disk")
@@ -315,8 +315,8 @@ class PeerFilter:
         """Return whether another process with the sender's disk id was active a moment ago.
 
         Either the sender runs on a clone of the data directory, or it has just restarted and must
-        wait briefly. If a clone could acknowledge entries, the original would lack those entries,
-        conclude that it has lost data, and exit.
+        wait briefly. If a clone could acknowledge entries, the leader would expect the original to
+        have them too. The original would then conclude that it has lost data, and exit.
         """
         cached = self._verified_senders.get(sender.name)
         if cached is None or cached.peer.disk_id != sender.disk_id:
@@ -347,6 +347,7 @@ class PeerFilter:
             elif may_lead or type(msg) not in _LEADER_OR_CANDIDATE_TYPES:
                 accepted_messages.append(msg)
             else:
+                # The sender comes from a different bootstrap ("formation") of this cluster.
                 self._raft.counters.add("letter_of_another_formation")
         return accepted_messages
 
@@ -356,8 +357,8 @@ class PeerFilter:
             self._handle_hello(envelope, key, msg)
         elif isinstance(msg, DiskReplaced | Removed):
             if not self._address_book.is_trusted_key(envelope.name, key, self._raft.config):
-                # A node that was only introduced does not count towards a majority.
-                # The counter records a notice to exit that was ignored for this reason.
+                # A node that was only introduced does not count towards a majority, so ignore its
+                # notice that this node must exit.
                 self._raft.counters.add("ended_by_who_was_introduced")
             elif isinstance(msg, Removed):
                 self._handle_removed(envelope.name, msg)
@@ -404,8 +405,8 @@ class PeerFilter:
         raft = self._raft
         directory = self.identity.directory
         if self._address_book.is_replaying(raft.config):
-            # The leader has already let this node join, so the reporter is lagging. The counter
-            # name calls receiving DiskReplaced being "disowned".
+            # This node has just joined, so the leader has accepted its disk id. A reporter that
+            # still rejects ("disowns") this disk has not learned of the join yet.
             raft.counters.add("disowned_by_who_lags")
             return
         self._replacement_reporters.add(reporter)
@@ -447,7 +448,8 @@ class PeerFilter:
         if status is SenderStatus.INVITED:
             return self._drop("peer_is_only_invited")
         # A sender with the same initial configuration may be a legitimate replacement that this
-        # node has not learned of. A node that has just joined may not be able to compare yet.
+        # node has not learned of, so it is not told to exit. Nor is any sender while this node is
+        # catching up after joining, because its log may not hold the initial configuration yet.
         has_same_bootstrap = envelope.bootstrap_checksum == config.initial_config_checksum
         if has_same_bootstrap or self._address_book.is_replaying(config):
             return self._drop("peer_disk_unknown")
@@ -487,7 +489,7 @@ class PeerFilter:
             if isinstance(msg, ClusterMismatched):
                 differences = self.identity.describe_mismatch(msg)
                 message = f"{sender.name} belongs to another cluster than this node: {differences}"
-                # "misfit" is the stable log reason for a node of another cluster.
+                # Log lines about a node that does not fit this cluster are tagged "misfit".
                 self._raft.send(
                     Local.EVENT_LOOP, LogLine(severity="error", reason="misfit", message=message)
                 )
@@ -516,7 +518,8 @@ class PeerFilter:
 def _without_quorum_votes(messages: list[Message]) -> list[Message]:
     """Remove everything that would count towards a majority.
 
-    A ReadIndex loses its term, because the leader would count that like a heartbeat response.
+    A follower puts its term into a ReadIndex to confirm that it still follows the leader, as a
+    heartbeat response does. Such a request is kept, but without the term.
     """
     return [
         ReadIndex(msg.batch) if isinstance(msg, ReadIndex) else msg

@@ -32,12 +32,12 @@ def to_key_value(item: Item) -> pb.KeyValue:
 
 
 class ListResult(NamedTuple):
-    """One page of a `list`.
+    """One page of the result of a `list` operation.
 
     Attributes:
         rows: The items, for `parse_item`.
         key_count: The number of keys in this page.
-        token: Continues the list; empty on the last page.
+        token: Requests the next page; empty on the last page.
         total: The number of keys in this and all later pages, if the request set `total`.
         current_revision: The store's latest revision, if the request set `total`.
     """

@@ -1,11 +1,13 @@
 """Authorization: key prefix grants, certificate revocations and etcd users.
 
 A *principal* is the name in a client certificate, or the name of an etcd user. All rules are held
-in one immutable `Access` value, which is part of the replicated state. The check is driven by the
-`Scope` that each operation declares for its arguments. docs/access.md describes the rules.
+in one immutable `Access` value, which is part of the replicated state. Each operation declares a
+`Scope` for its arguments, which says whether an argument names a key, a range, a prefix or a lease.
+`Access.check` uses the scopes to find the permissions needed. docs/access.md describes the rules.
 
-A `Caller` with a `user_role` is an etcd user, and its `key` is the `User.password_id` that it
-logged in with, if any. For other callers, `key` is the certificate's public key.
+The sender of an operation is described by a `Caller`. For a client with a dkv certificate,
+`Caller.key` is the certificate's public key. For an etcd user, `Caller.user_role` is set, and `key`
+is the `User.password_id` of the password that it logged in with, if any.
 """
 
 from bisect import bisect_right
@@ -381,10 +383,15 @@ class Access:
     def revoke(self, new: Revocation, caller: Caller = TRUSTED_CALLER) -> "Access":
         """Add a revocation, and drop expired revocations.
 
-        An attacker with a stolen admin key must not be able to avoid revocation by filling the
-        list. Each author therefore has reserved slots beyond the limit. A caller can also always
-        revoke itself, since the attacker may have used up the slots of the same principal.
-        Revocations are never merged, so that the attacker's can be deleted individually.
+        The list has a size limit, so an attacker with a stolen admin key could fill it to avoid
+        being revoked. Each author therefore has a few reserved slots beyond the limit.
+
+        An attacker with Alice's key acts under her name, and can use up her reserved slots too. So
+        a revocation that covers the caller's own certificate is always accepted. Alice can then
+        still revoke the certificate that she and the attacker share.
+
+        Revocations are never merged, so that those added by an attacker can later be deleted
+        without losing the legitimate ones.
         """
         if not is_valid_name(new.name):
             raise OperationRejectedError(Code.INVALID)
@@ -406,8 +413,9 @@ class Access:
     def unrevoke(self, identity: RevocationId, caller: Caller) -> "Access":
         """Delete a revocation.
 
-        The caller's certificate must be newer than the revocation, which proves access to the CA
-        key. Otherwise two stolen admin keys could keep undoing each other's revocation.
+        The caller's certificate must have been issued after the revocation was added. Otherwise an
+        attacker with two stolen admin keys could use one to restore the other. The attacker cannot
+        get a newer certificate, because issuing one takes the CA key.
         """
         revocation = next((old for old in self.revoked if old.identity == identity), None)
         if revocation is None:
@@ -458,7 +466,8 @@ class Access:
             return self
         if len(users) >= MAX_USERS and role:
             raise OperationRejectedError(Code.TOO_LARGE)
-        # A new password must not be covered by an existing revocation, even if clocks are skewed.
+        # A password counts as revoked if its serial is at most the highest revoked serial. That
+        # serial may come from a clock that runs ahead, so make sure that a new password exceeds it.
         serial = max(wall_ms, self._revoked_serials.get(name, 0) + 1)
         if old is not None and password is None:
             password = old.password
@@ -557,9 +566,12 @@ UNRESTRICTED = Access(required=False, principals={}, revoked=())
 
 
 def _earlier_clock_s(revocation: Revocation) -> int:
-    """Return the earlier of the admin's clock (`serial`) and the leader's, in Unix seconds.
+    """Estimate the current time from a revocation that is being added, in Unix seconds.
 
-    A single fast clock must not expire other revocations, which would let an attacker back in.
+    An admin normally revokes all certificates issued up to now, so `serial` is the time on the
+    admin's machine. `wall_ms` is the time on the leader. The result decides which older revocations
+    have expired. A clock that runs ahead would drop them too soon and make revoked certificates
+    usable again, so the earlier of the two times is used.
     """
     return min(revocation.serial, revocation.wall_ms) // 1_000
 
@@ -605,7 +617,7 @@ def _check_operation(
         elif permissions is not None:
             start, end = _key_range(op, argument, scope)
             write = kind.route == "write"
-            # A copy only reads its source keys, unless it moves them.
+            # A `copy` operation only reads its source keys, unless it moves them.
             if type(op) is ops.Copy and scope is Scope.SOURCE:
                 write = op.move
             if not permissions.covers(start, end, write):

@@ -1,5 +1,8 @@
 """Incrementally purge the versions that a compaction has made unreachable.
 
+Each write to a key stores a version, whose id combines its revision and sub-revision. A revision
+spans `MAX_SUB_REVISIONS` ids, and `State.compacted_id` is the highest id of the compacted revision.
+
 The compacted revision is replicated state. Purging, the physical deletion of old versions, is
 local: every replica proceeds at its own pace, and no response depends on its progress.
 
@@ -9,11 +12,8 @@ deletes them, and then advances `State.purged_id`. A round that a crash interrup
 skips the versions that are already gone.
 
 The tombstones of the compacted revision itself are kept, because a watch may start at that
-revision. Each round therefore rescans the last revision of the previous round.
-
-A version is one put or delete of a key, and its id combines its revision and sub-revision.
-`Version.version` counts the puts since the key was created, as in etcd. `State.compacted_id` is the
-highest id in the compacted revision, and subtracting MAX_SUB_REVISIONS goes back one revision.
+revision. They can be purged after the next compaction, but by then the scan has passed them. Each
+round therefore rescans the last revision of the previous round.
 """
 
 from collections.abc import Generator, Iterator
@@ -51,8 +51,9 @@ def is_compaction_due(state: State) -> bool:
 def pinned_tombstone_bytes(state: State) -> int:
     """Return the size of the tombstones that cannot be purged until there is a newer revision.
 
-    The quota must exclude these tombstones. A full store rejects puts, so if no key is left to
-    delete, nothing could ever create the newer revision.
+    The quota must exclude these tombstones. Suppose a client deletes all keys, and the tombstones
+    alone fill the quota. Every `put` would be rejected and no key would be left to delete, so
+    nothing could ever create the newer revision.
     """
     if state.compacted_revision < state.revision:
         return 0
@@ -104,7 +105,8 @@ def _purge_round(state: State, drops_per_step: int) -> Iterator[int]:
 
 
 def _find_garbage(state: State) -> Generator[int, None, _Garbage]:
-    # If a new compaction moved this bound during the round, the scan could skip tombstones.
+    # Use one bound for the whole round. If a new compaction raised it midway, the scan would move
+    # on past the tombstones that it had kept at the old bound, and no round would return to them.
     compacted_id = state.compacted_id
     position = max(state.purged_id - MAX_SUB_REVISIONS, 0)
     ids: list[int] = []
@@ -112,7 +114,8 @@ def _find_garbage(state: State) -> Generator[int, None, _Garbage]:
     while position < compacted_id and (len(ids) < _IDS_PER_ROUND or position <= state.purged_id):
         versions = state.store.scan(position, through=compacted_id)
         for version in versions:
-            # Only a tombstone can precede a key's first put, and tombstones are handled below.
+            # As in etcd, `version` is 1 for the write that creates a key. Its predecessor can only
+            # be a tombstone, and tombstones are collected below.
             if version.version != 1:
                 ids.append(version.previous_id)
             if version.value is None and version.id <= compacted_id - MAX_SUB_REVISIONS:

@@ -1,12 +1,12 @@
 """The sequential specification of one key.
 
-If the response to a write was lost, the write's revision is unknown. The model then tracks a lower
-bound and the revisions that failed conditions have ruled out, until a later response reveals the
-exact revision. One state thus represents all possible revisions, which keeps `step` deterministic.
+A write can be conditional: `cas` compares the key's value, and a write with `expected` compares
+the key's revision. The recorded operation has `ok` set to False if its condition failed.
 
-"cas" is a put that is conditional on the key's value. `Operation.expected` makes a put or delete
-conditional on the key's revision. `ok` is False if a condition failed, and `is_known` is False if
-there was no response.
+If the response to a write was lost (`is_known` is False), the write's revision is unknown. The
+model then tracks a lower bound, until a later response reveals the exact revision. It also tracks
+the revisions that are ruled out: if a write that expects revision 7 fails, the revision is not 7.
+One state thus represents all possible revisions, which keeps `step` deterministic.
 """
 
 from typing import NamedTuple

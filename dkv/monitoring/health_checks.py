@@ -1,8 +1,6 @@
 """The checks behind `dkvctl health`, for operators, probes and load balancers.
 
 What counts as a problem is defined in `dkv.health` and `dkv.monitoring.health_rules`.
-
-A part of a node, such as its log writer, is stalled if it has stopped making progress.
 """
 
 import asyncio
@@ -52,7 +50,7 @@ def check_liveness(client: Client) -> str:
         The node's name.
 
     Raises:
-        UnhealthyError: The node is stalled.
+        UnhealthyError: A part of the node, such as its log writer, has stopped making progress.
         RequestError: The node did not respond.
     """
     status = client.status()
@@ -66,7 +64,7 @@ def check_readiness(client: Client) -> None:
     """Check that the client's node can serve a linearizable read.
 
     Raises:
-        UnhealthyError: The node is stalled.
+        UnhealthyError: A part of the node has stopped making progress.
         RequestError: The read failed.
     """
     status = client.status()
@@ -75,7 +73,8 @@ def check_readiness(client: Client) -> None:
     try:
         client.get(PROBE_KEY, consistency="linearizable")
     except Denied:
-        # A client that is restricted to certain prefixes can still read its own grants.
+        # The client may have no permission for the probe key. Every client may read its own access
+        # rules, so use that as the linearizable read instead.
         client.access(consistency="linearizable")
 
 

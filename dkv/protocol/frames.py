@@ -1,15 +1,15 @@
 """Encode and decode the ZeroMQ frames that clients and nodes exchange.
 
     client → node      [2, id, session, first, lowest, ttl_ms, [operation, …]]
-    etcd port → node   the same, followed by user, serial, password_id
     node → client      [2, [id, op_index, errors, revision, results], …]
 
-`first` and `lowest` are sequence numbers: `first_sequence` and `lowest_sequence` in
-`RequestMessage`.
+docs/protocol.md specifies the fields. In `RequestMessage`, `first` and `lowest` are called
+`first_sequence` and `lowest_sequence`. One special client is the etcd port, the node's child
+process that serves the etcd API. It acts on behalf of etcd users, so it appends `user`, `serial`
+and `password_id` to its requests.
 
-The etcd port is the node's child process that serves the etcd API. The fields are specified in
-docs/protocol.md. A request may come from an attacker, so decoding it must use bounded memory: maps
-are forbidden, and a large frame may contain only a few arrays.
+A request may come from an attacker, so decoding it must use bounded memory: maps are forbidden, and
+a large frame may contain only a few arrays.
 """
 
 from collections.abc import Sequence

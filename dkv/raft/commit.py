@@ -1,8 +1,7 @@
 """How the leader counts acknowledgements and advances the commit index (thesis §3.5, §3.6.2).
 
-`raft.tail` is the in-memory end of the log. `leader.first_index` is the first entry of the leader's
-term. Acknowledgements are recorded with the id of the member's data directory (`disk_id`), so that
-a wiped member does not inherit them.
+Acknowledgements are recorded with the id of the member's data directory (`disk_id`). A member that
+was wiped has a new id, so it is not credited with the entries that it has lost.
 """
 
 from dkv.messages.address import Peer
@@ -16,6 +15,7 @@ from dkv.raft.roles import Leader
 def handle_append_accepted(raft: Raft, leader: Leader, sender: Peer, msg: AppendAccepted) -> None:
     """Advance a follower's match index, and commit what a majority now has."""
     progress = leader.find_progress(sender)
+    # Check the acknowledged entry against `raft.tail`, the in-memory end of the leader's log.
     if progress is None or msg.index > raft.tail.last.index:
         return
     checksum = raft.tail.checksum_at(msg.index)
@@ -48,7 +48,8 @@ def acknowledge_own_log(raft: Raft, leader: Leader) -> None:
 def _maybe_commit(raft: Raft, leader: Leader) -> None:
     index = majority_value([voter.match_index for voter in leader.voters])
     # An entry from an earlier term can still be overwritten even if a majority has it (thesis
-    # Figure 3.7). Such entries are committed only together with an entry of the current term.
+    # Figure 3.7). Such entries are committed only together with an entry of the current term, which
+    # starts at `leader.first_index`.
     if index < leader.first_index or index <= raft.commit_index:
         return
     is_first_commit_of_term = raft.commit_index < leader.first_index

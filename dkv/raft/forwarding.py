@@ -21,7 +21,8 @@ def forward_proposal(raft: Raft, role: Role, sender: Peer, msg: Propose) -> None
         # This node could not store the entry, so it would never learn the result.
         raft.send(GATEWAY, Refused(batch=msg.batch, code=Code.DISK_LOW))
     else:
-        # The latest heartbeat round lets the leader estimate how old the request is.
+        # `round` is the number of the last heartbeat that this node received. The leader knows when
+        # it sent its heartbeats, so it can estimate the request's age and reject an expired one.
         raft.send(role.leader, replace(msg, round=role.round))
 
 
@@ -31,8 +32,9 @@ def forward_read_index(raft: Raft, role: Role, sender: Peer, msg: ReadIndex) -> 
         _reject(raft, sender, msg.batch)
         return
     # The leader counts a request with the current term like a heartbeat response, as proof that it
-    # still leads (`dkv.raft.reads`). A node must first have checked that its disk was not rolled
-    # back to an older copy, because it could have forgotten a vote in a later term.
+    # still leads (`dkv.raft.reads`). If this node's disk was rolled back to an older copy, it may
+    # have forgotten voting for a newer leader, and the proof would be false. So it sends its term
+    # only after it has ruled out such a rollback.
     can_confirm = isinstance(role, Follower) and role.passed_rollback_check
     raft.send(role.leader, ReadIndex(msg.batch, term=raft.term if can_confirm else 0))
 

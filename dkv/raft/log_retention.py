@@ -1,7 +1,7 @@
 """Log compaction policy: when old entries are deleted, and when a follower's log is full.
 
-An entry is dispatched once it was sent to the state machine, and durable once the state machine has
-written its effects to disk.
+Both depend on the state machine's progress. A committed entry is first dispatched (sent to the
+state machine), and becomes durable when the state machine has written its effects to disk.
 """
 
 from dkv.limits import MAX_BACKLOG_BYTES
@@ -33,8 +33,8 @@ def trim(raft: Raft) -> None:
     if index_by_count - raft.trimmed_index < retention.step:
         index_by_count = 0  # Wait until enough entries can be deleted in one transaction.
 
-    # Of the entries that nobody needs, keep one flow control window, or just one AppendEntries if
-    # disk space is low.
+    # The recent entries that all members already have are also limited by size. Keep as many bytes
+    # as may be in flight to one follower or, if disk space is low, as fit into one AppendEntries.
     max_recent_bytes = MAX_APPEND_BYTES if raft.disk_pressure else WINDOW_BYTES
     trim_index = max(
         index_by_count,

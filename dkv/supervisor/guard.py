@@ -156,9 +156,9 @@ class Guard:
         while self._reap():
             terminate_at = min(self._deadline, self._linger_deadline)
             if now() >= terminate_at:
-                # Without a deadline, leftover processes may keep running. This is decided only
-                # after `_LINGER_S`, because Ctrl-C may kill the command before dkvctl reacts to the
-                # same signal by setting a deadline.
+                # Without a deadline, leftover processes may keep running. After Ctrl-C they must
+                # not, so dkvctl then sets a deadline. But Ctrl-C also reaches the command, which
+                # may exit first. Deciding only after `_LINGER_S` gives dkvctl time to react.
                 if self._deadline == math.inf:
                     break
                 timed_out = bool(self._command_pid)
@@ -215,7 +215,8 @@ def _prepare_command(guard_pid: int) -> None:
     _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != guard_pid:  # The guard died before the prctl call.
         os._exit(1)
-    # Deliver the signals that the process group received before this process existed.
+    # The process group may have been signaled before this process existed. The guard blocks such
+    # signals, so they are still pending there. Deliver them to this process too.
     for signum in pending_signals(guard_pid):
         os.kill(os.getpid(), signum)
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:

@@ -55,7 +55,7 @@ class AuditLog:
             if request.op.after and request.client == self._last_snapshot_client:
                 return
             self._last_snapshot_client = request.client
-        # A request holds a batch of writes, or another operation. A raw op is one in wire format.
+        # A request holds either a batch of writes or one other operation, in wire ("raw") format.
         for raw_op in request.unpack_writes() or (request.raw_op,):
             if operation_name(raw_op) in AUDITED_OPERATIONS:
                 self._counters.add("admin_actions")

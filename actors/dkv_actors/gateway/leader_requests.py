@@ -71,7 +71,8 @@ class LeaderRequests:
         number = self._tracker.add_batch(self, [request], retry_us)
         request.attempts += 1
         ttl_ms = max((request.deadline_us - self._context.now.us) // MS, 1)
-        # A follower fills in `round`, its last heartbeat round, when it forwards the call.
+        # If a follower forwards the call, it sets `round` to the number of the last heartbeat that
+        # it received. The leader uses that number to estimate whether the TTL has run out.
         msg = AdminCall(batch=number, ttl_ms=ttl_ms, round=0, request=payload)
         self._context.outbox.append((Local.CONSENSUS, msg))
 

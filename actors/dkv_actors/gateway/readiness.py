@@ -3,8 +3,6 @@
 A probe is a linearizable read that takes the same path as a client's: a quorum confirms the leader,
 and this node's state machine responds. Only the latest probe counts. The HTTP server that requested
 the probe is responsible for timing it out.
-
-`batch` is the number by which the other actors' responses are matched to the probe.
 """
 
 from typing import NamedTuple
@@ -54,7 +52,10 @@ class ReadinessProbe:
     def start(
         self, msg: Probe, batch: int, rejection: Rejection | None, context: GatewayContext
     ) -> None:
-        """Start a probe, or fail it immediately if a client's read would get `rejection`."""
+        """Start a probe, or fail it immediately if a client's read would get `rejection`.
+
+        The probe's requests to other actors carry the number `batch`, which their responses repeat.
+        """
         self._batch = batch
         if rejection:
             self.result = ProbeResult(msg.number, rejection.message)

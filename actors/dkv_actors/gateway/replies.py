@@ -85,7 +85,10 @@ class ReplySender:
         self.reply(request, response)
 
     def reply_partially(self, request: PendingRequest, response: bytes, remaining: int) -> None:
-        """Reply to the first gets of a request, which stays open for the last `remaining` gets."""
+        """Reply to a request of several `get` operations, of which only some have been executed.
+
+        The request stays open for its last `remaining` operations.
+        """
         op_names = request.op_names
         request.op_names = op_names[:-remaining]
         self.reply(request, response)
@@ -120,7 +123,8 @@ class ReplySender:
         for failure in response.errors:
             assert failure.op_index is not None
             code = codes[failure.op_index]
-            # The state machine explains only failed reads. Explaining a write is expensive.
+            # The state machine supplies a message for a failed read, but only a code for a failed
+            # write. Building that message here is expensive, so only the first few errors get one.
             if writes and len(errors) < MAX_DETAILED_ERRORS:
                 raw_op = writes[failure.op_index]
                 message = explain_write_error(
@@ -191,7 +195,7 @@ class ReplySender:
 
     def give_up(self, request: PendingRequest) -> None:
         """Fail an open request whose deadline has passed, or that must not be retried."""
-        # `request.kind` describes the operation. An attempt is one submission to Raft.
+        # `attempts` counts how often the request has been submitted to Raft.
         if request.kind.route == "write" and not request.attempts and self._context.cluster.leader:
             # The request spent all of its time queued behind other writes.
             self.fail(request, Code.BUSY, "")
@@ -237,9 +241,10 @@ def _was_applied(request: PendingRequest, code: Code) -> Applied:
     if code is Code.ANSWER_DROPPED:
         # The transaction was applied, but its results are no longer available.
         return "yes"
-    # These errors are conclusive only on the first attempt. An earlier attempt may have been
-    # applied before the session was forgotten, its cached response was deleted (STALE), or the
-    # certificate was revoked.
+    # An earlier attempt may have been applied without this node seeing the response. The retry then
+    # normally gets the cached response. It fails instead if the session has ended (SESSION_LOST),
+    # the response was deleted (STALE), or the certificate was revoked (DENIED). After a retry,
+    # these errors therefore do not prove that the request had no effect.
     is_retry = request.attempts > 1 and request.kind.is_mutation
     if is_retry and code in (Code.SESSION_LOST, Code.STALE, Code.DENIED):
         return "unknown"

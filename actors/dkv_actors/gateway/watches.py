@@ -91,8 +91,9 @@ class ClientWatches:
     def handle_leader_alive(self, msg: LeaderAlive) -> None:
         """Extend the lifetime of all polls if this node keeps up with the leader.
 
-        Under load a node is always slightly behind, so it only has to have applied what was
-        committed when the lifetime was last extended.
+        Under load a node is always slightly behind, so it need not reach the current commit index.
+        Instead, each extension records the commit index as a target. The next extension is granted
+        once the node has applied that target.
         """
         applied_index = msg.commit_index - msg.lag
         if applied_index >= min(self._target_index, msg.commit_index):

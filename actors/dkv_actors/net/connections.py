@@ -1,27 +1,32 @@
 """A port's connection table: issues routing ids, and chooses whom to evict when the port is full.
 
-Two threads share a table without locks. The ZAP handler's thread records connections as they open
-and close, and the event loop looks up the sender of each message. Each thread writes only its own
-fields, so the order of the assignments in these methods matters.
+A port is a listening ZeroMQ ROUTER socket. Two threads share its table without locks. The thread of
+the ZAP (ZeroMQ authentication) handler records connections as they open and close, and the event
+loop looks up the sender of each message. Each thread writes only its own fields, so the order of
+the assignments in these methods matters.
 
 Routing ids. An id is an increasing number followed by a MAC of that number. Ids are therefore never
-reused and cannot be guessed, and the node need not store an id before it is first used. The number
-also resolves the reuse of file descriptors. Connections and ids are numbered by the same counter,
-and a connection is recorded before its id is issued, so an id never belongs to a connection with a
-higher number.
+reused and cannot be guessed, and the node need not store an id before it is first used.
 
-Eviction. An authenticated client reserves its connection slot. One principal can reserve half of
-the slots, and all principals together seven eighths. Admins are exempt, so they can always connect.
-Node certificates reserve nothing, because they are only used to join and the node may never have
-been invited. Connections without a reservation are evicted when a new client needs the slot. Silent
-connections, which have sent nothing, go first because they have no handshake to lose. After them
-the oldest goes, because it has had the most time to authenticate.
+A connection's first message is matched to it by file descriptor. By the time the message is read,
+however, a newer connection may have reused that descriptor. To detect this, connections and ids are
+numbered by the same counter, and a connection is recorded before its id is issued. A connection
+with a higher number than the message's id therefore cannot be the sender.
 
-Orphaned frames. Frames from a closed connection stay in libzmq's memory until the port reads them,
-but the module `unread_limit`, which bounds each open connection's unread input, no longer counts
-them. A client could exhaust memory by reconnecting repeatedly.
-So a key with too many orphaned frames is blocked: its connections are closed, and new ones wait
-until those frames have been read. All unauthenticated clients count as one key.
+Eviction. An authenticated client reserves its connection slot. One principal (certificate name) can
+reserve half of the slots, and all principals together seven eighths. Admins are exempt, so they can
+always connect. A client with a node certificate reserves nothing: it connects only to ask to join,
+and the certificate does not prove that an admin has added it as a member.
+
+Connections without a reservation are evicted when a new client needs the slot. Silent connections,
+which have sent nothing, go first because they have not even begun a handshake. After them the
+oldest goes, because it has had the most time to authenticate.
+
+Orphaned frames. Frames from a closed connection stay in libzmq's memory until the port reads them.
+The limit on unread input (see the module `unread_limit`) covers only open connections, so a client
+could exhaust memory by sending and reconnecting repeatedly. A public key with too many orphaned
+frames is therefore blocked: its connections are closed, and new ones wait until those frames have
+been read. All unauthenticated clients count as one key.
 """
 
 import os
@@ -63,7 +68,11 @@ def trust_all(user_id: str) -> KeyHolder | None:
 
 
 class BacklogSample(NamedTuple):
-    """A snapshot of a connection's read counters, and the frame density just before it."""
+    """A snapshot of a connection's read counters.
+
+    `frames_per_byte` is measured since the previous snapshot. It is used to estimate how many
+    frames the connection's unread bytes contain.
+    """
 
     bytes_read: int
     frames_read: int
@@ -261,7 +270,10 @@ class Connections:
         )
 
     def _find_oldest_evictable(self) -> Connection | None:
-        """Return the oldest connection that cannot reserve a slot, reserving for all older ones."""
+        """Return the oldest connection that cannot reserve a slot.
+
+        Each older connection that the search passes gets its reservation and stops being evictable.
+        """
         while self._evictable:
             descriptor, candidate = next(iter(self._evictable.items()))
             holder = self._get_key_holder(candidate.user_id)

@@ -146,7 +146,8 @@ class ChildSupervisor(threading.Thread):
         assert process.stdout is not None
         output = select.poll()
         output.register(process.stdout, select.POLLIN)
-        # Use many short waits, because a single long wait would expire if the machine is paused.
+        # Use many short waits. If the whole machine is paused, one long wait could expire and get a
+        # healthy child killed. This way, a pause counts as only one missed heartbeat.
         if not any(output.poll(HEARTBEAT_S * 1_000) for _ in range(max_missed)):
             self._warn(
                 f"{CHILD_NAME} has not responded for {max_missed * HEARTBEAT_S:g} s; killing it"

@@ -5,7 +5,7 @@ from dkv.kv.state import State
 from dkv.messages.address import Local, Outbox
 from dkv.messages.messages import LogLine
 
-# Once the quota is reached, puts are allowed again only when 1/20 of it is free.
+# Once the quota is reached, `put` operations are rejected until 1/20 of it is free.
 _HYSTERESIS_DIVISOR = 20
 _QUOTA_REACHED = LogLine(
     severity="warning",
@@ -33,8 +33,10 @@ class Quota:
             return
         limit = self.size - self.size // _HYSTERESIS_DIVISOR if self.is_reached else self.size
         used_bytes = state.store.sizes()["live_bytes"]
-        # Compaction keeps ("pins") the tombstones of the current revision. They must not count: a
-        # full store rejects puts, so with no key left to delete, it would never get a new revision.
+        # Compaction keeps ("pins") the latest revision's tombstones until a newer revision exists.
+        # Suppose a client deletes all keys, and these tombstones alone fill the quota. If they
+        # counted, every `put` would be rejected, and no key would be left to delete. Nothing could
+        # create the newer revision, so the store would stay full forever.
         is_reached = used_bytes >= limit and used_bytes - pinned_tombstone_bytes(state) >= limit
         if is_reached != self.is_reached:
             self.is_reached = is_reached

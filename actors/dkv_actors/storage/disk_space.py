@@ -8,8 +8,9 @@ So the node reacts in two stages:
 * CRITICAL: free space is below a quarter of the mark, usually because of another program. No
   entries are accepted, and a reserve file of that size is deleted so that accepted work can finish.
 
-Pages in a WAL count twice, because a checkpoint will copy them into the database. The unused part
-of the Raft log's preallocated WAL counts as free for LOW, but not for CRITICAL.
+A checkpoint will copy the pages in a WAL into the database, so their size is subtracted from the
+free space in advance. The Raft log's WAL is preallocated, and new entries can fill its unused part
+without taking more space. That part counts as free when testing for LOW, but not for CRITICAL.
 """
 
 import os

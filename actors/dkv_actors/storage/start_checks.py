@@ -10,11 +10,6 @@ acknowledgements, so it must not take part in Raft. The checks are:
   write: SQLite has already rolled those back, so the entry may have been acknowledged.
 * The log contains the last entry that state.db applied, or starts right after it. If the node
   crashed just after installing a snapshot, the log is reset to start after the snapshot.
-
-The log's base is its last trimmed entry. Entry 1, the genesis entry, holds the cluster's bootstrap
-settings (`ClusterSeed`). The feature level is the counterpart of etcd's cluster version. The disk
-id is a random number that identifies the data directory. Cluster time is the replicated clock that
-leaders record in log entries.
 """
 
 from typing import NamedTuple
@@ -60,7 +55,7 @@ class Recovered(NamedTuple):
         recent: The positions of the entries after the watermark.
         config_indexes: The indexes of the configuration entries in the log.
         start: The state from which Raft starts.
-        seed: The cluster's identity.
+        seed: The bootstrap settings that identify the cluster.
         limits: The cluster-wide limits.
     """
 
@@ -103,7 +98,7 @@ def verify(log_store: LogStore, watermark_store: WatermarkStore, meta: Meta) -> 
         meta: The metadata of the state store.
 
     Raises:
-        FatalError: The files are corrupt, inconsistent, or at an unsupported feature level.
+        FatalError: The files are corrupt, inconsistent, or too old for this release.
     """
     hard_state = log_store.hard_state()
     assert hard_state is not None, "a directory is created before it is examined"
@@ -136,7 +131,10 @@ def verify(log_store: LogStore, watermark_store: WatermarkStore, meta: Meta) -> 
 
 
 def read_seed(hard_state: HardState) -> tuple[ClusterSeed, ClusterLimits]:
-    """Return the seed and the limits of the cluster for which a directory was created."""
+    """Return the bootstrap settings and the limits of the cluster that a directory belongs to.
+
+    Both come from log entry 1, the genesis entry, of which the hard state keeps a copy.
+    """
     first_entry = Entry(
         index=1,
         term=0,
@@ -153,6 +151,7 @@ def _read_log(
     log_store: LogStore, hard_state: HardState, watermark: Watermark, meta: Meta
 ) -> "_LogReader":
     reader = _LogReader(hard_state, watermark, meta.applied_index)
+    # The log starts after `base`, the last entry that was trimmed from it.
     for entry in log_store.entries(hard_state.base.index + 1, 2**62):
         reader.read(entry)
     if reader.last.index < watermark.index:
@@ -164,7 +163,10 @@ def _read_log(
 
 
 def _check_feature_level(reader: "_LogReader", meta: Meta) -> None:
-    """Refuse a directory whose state machine would have to apply entries at an obsolete level."""
+    """Refuse a directory whose state machine would have to apply entries at an obsolete level.
+
+    The feature level is the counterpart of etcd's cluster version.
+    """
     if meta.feature_level >= MIN_SUPPORTED_LEVEL:
         return  # The log may still contain older entries, but they are already applied.
     # A new or restored state.db has the placeholder `BOOTSTRAP_LEVEL` until it applies the entry
@@ -177,12 +179,14 @@ def _check_feature_level(reader: "_LogReader", meta: Meta) -> None:
 def _is_snapshot_install_unfinished(reader: "_LogReader", meta: Meta) -> bool:
     """Return whether the node stopped after installing a snapshot but before resetting its log.
 
-    The snapshot must be newer than the watermark. The watermark's entry is committed, so an intact
-    log would contain the last entry of any older snapshot.
+    After such a crash, state.db ends at the snapshot's last entry, which the log lacks. A damaged
+    log can look the same. An intact log holds the committed entries up to the watermark, so a
+    missing entry is only put down to a crash if it lies beyond the watermark.
     """
     if (
         not meta.snapshot_index
         or meta.snapshot_index != meta.applied_index
+        # Both files record the random id of the data directory that they were created in.
         or meta.disk_id != reader.hard_state.disk_id
     ):
         return False
@@ -225,6 +229,7 @@ class _LogReader:
         self.hard_state = hard_state
         self.watermark = watermark
         self.last = hard_state.base
+        # The latest reading of the replicated clock, which leaders record in each entry.
         self.cluster_time_ms = hard_state.base_cluster_time_ms
         self.entries: list[Entry] = []  # Starts at the watermark's entry.
         # The first index and the term of each run of entries with the same term.

@@ -25,7 +25,11 @@ _PERCENTILES = (("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999))
 
 
 def report_to_json(plan: dict[str, Any], measurement: Measurement) -> JsonObject:
-    """Return the JSON report. Its "all" field includes the warm-up and the final drain."""
+    """Return the JSON report.
+
+    Its "all" field also counts the operations outside the measured period: those of the warm-up,
+    and those that were still in flight at the end.
+    """
     result = measurement.result
     operations = result.puts.count + result.gets.count
     return {

@@ -370,12 +370,13 @@ def dkv(ctx: click.Context, /, **params: Any) -> None:
     settings = build_settings(params, explicit_options(ctx))
     # The settings of the child process that serves etcd's API, if it is enabled.
     etcd = build_etcd_spec(params, explicit_options(ctx), settings)
-    # The node may restart itself with exec. Export the env file's values, because the file could
-    # be a pipe, which cannot be read twice.
+    # The node may restart itself with exec, and then parses its options again. The env file could
+    # be a pipe, which cannot be read twice, so pass its values on through the environment.
     for name, value in params.items():
         if value is not None and ctx.get_parameter_source(name) is _FROM_FILE:
             os.environ[f"DKV_{name.upper()}"] = str(ctx.lookup_default(name))
-    # From here on, SIGTERM and SIGHUP are no longer treated like Ctrl-C.
+    # So far, SIGTERM and SIGHUP have raised KeyboardInterrupt. From now until the node sets up its
+    # own signal handling, they simply terminate the process.
     restore_default_signals()
     log_handler = configure_logging(settings.name, params["log_level"], params["log_format"])
     try:

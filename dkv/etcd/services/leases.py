@@ -1,7 +1,4 @@
-"""etcd's Lease service. etcd leases are dkv leases with the same IDs, and TTLs in whole seconds.
-
-To charge memory is to count it, in `call.account`, against the calling user's memory budget.
-"""
+"""etcd's Lease service. etcd leases are dkv leases with the same IDs, and TTLs in whole seconds."""
 
 import asyncio
 import random
@@ -18,8 +15,9 @@ from dkv.etcd.services.validation import check_lease
 from dkv.limits import ETCD_MAX_RENEWALS, KIB, MAX_LEASE_ID, MAX_LEASE_TTL_MS
 from dkv.protocol import ops
 
-# The memory charged per pending renewal. This is twice the size of its task and request, to allow
-# for fragmentation: a few surviving small objects keep Python from reusing a whole block.
+# Each user has a memory budget, to which `call.account` charges this much per pending renewal. It
+# is twice the size of the renewal's task and request, to allow for fragmentation: a few surviving
+# small objects keep Python from reusing a whole block.
 _RENEWAL_BYTES = 12 * KIB
 # The limit of pending renewals per stream while its user has used up half of the memory budget.
 _MAX_RENEWALS_UNDER_PRESSURE = 32
@@ -74,8 +72,9 @@ async def keep_alive(
 ) -> AsyncGenerator[pb.LeaseKeepAliveResponse, None]:
     """Renew leases, and respond in request order.
 
-    The node batches renewals for up to 250 ms, so they must run concurrently. While too many are
-    pending, no further requests are read.
+    The node holds each renewal for up to 250 ms in order to batch it with others. Sending them one
+    at a time would be too slow, so they run concurrently. While too many are pending, no further
+    requests are read.
     """
     renewals: asyncio.Queue[asyncio.Task[pb.LeaseKeepAliveResponse] | None] = asyncio.Queue()
     budget = call.account.budget
@@ -136,8 +135,8 @@ async def time_to_live(
         if request.keys:
             keys += row.keys
         if not (token and keys):
-            # `remaining_ms` is as of the last log entry, so the true value is always lower.
-            # Subtracting 1 ms therefore rounds an exact number of seconds down as well.
+            # `remaining_ms` is as of the last log entry, and some time has passed since. A value of
+            # 5,000 thus means just under 5 s. Subtract 1 ms so that it is rounded down to 4.
             remaining_s = max(row.remaining_ms - 1, 0) // 1_000
             return pb.LeaseTimeToLiveResponse(
                 header=header, ID=lease, TTL=remaining_s, grantedTTL=row.ttl_ms // 1_000, keys=keys

@@ -2,12 +2,12 @@
 
 The commands in this module work offline. `revoke` and `prune` are in `certs_revoke`.
 
-The trust file holds the CA's public key and the server certificates. A bundle is a single file with
-a client's certificate, private key, trust file and endpoints. `--lock` encrypts a private key with
-a passphrase.
+Most commands create files in dkv's own certificate format. A client needs its certificate, its
+private key, and the trust file, which holds the CA's public key and the server certificates. These
+three can be combined with the cluster's endpoints into a single file, a bundle.
 
-dkv's own protocol uses its own certificate format. Only the "etcd port", on which a node serves
-etcd's API, uses X.509.
+Some commands also create X.509 files. Those are used only on the "etcd port", where a node serves
+etcd's API.
 """
 
 import sys
