@@ -98,8 +98,9 @@ class UnsentResponses:
     def is_blocked(self, client: bytes) -> bool:
         """Return whether the connection must not even be sent small responses.
 
-        That is the case if it is full, and has reached either twice its own limit or an equal
-        share of half the node's limit.
+        This applies only to a full connection, once its unsent bytes reach either of two
+        thresholds. One is twice the limit per connection. The other is half the node's limit,
+        divided by the number of connections that have unsent responses.
         """
         if not self.is_full(client) or client not in self._segments:
             return False

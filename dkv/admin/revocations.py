@@ -3,8 +3,9 @@
 An attacker with a stolen admin key can write to the cluster, but not to the CA's directory. The
 directory is therefore the source of truth for which revocations are genuine.
 
-A certificate's serial is its time of issue in Unix milliseconds. A revocation covers a name's
-certificates up to a serial, and optionally all those for one CurveZMQ public key (`curve_key`).
+A revocation covers the certificates that were issued for a name up to a given time. That time is
+called `serial`, because a certificate's serial is its time of issue in Unix milliseconds. A
+revocation may also cover all certificates for one CurveZMQ public key (`curve_key`).
 """
 
 from collections.abc import Sequence
@@ -118,8 +119,10 @@ def revoke_certificates(
     The process may be interrupted at any point, so the order of the steps matters:
 
     1. Validate everything. If this fails, nothing has changed.
-    2. Record the revocation in the CA's directory. From then on, no renewal keeps the key.
-    3. Send the revocation to the cluster. If this came first, a renewal could bypass it.
+    2. Record the revocation in the CA's directory. From then on, the CA issues no new certificate
+       for the revoked key.
+    3. Send the revocation to the cluster. If this came first and step 2 never ran, a later renewal
+       could give the stolen key a certificate that is newer than the revocation.
 
     The directory stays locked throughout, so no certificate is issued between the steps.
 
@@ -161,7 +164,8 @@ def revoke_certificates(
             raise NotFoundError(
                 f"{directory} has no certificate of {name}: check the name, or add --force"
             )
-        # The CA's clock may have been ahead of the local clock.
+        # If the CA's clock was ahead of the local clock, a certificate's serial may lie in the
+        # future. The revocation must cover that certificate too.
         serial = max([now_ms(), *(cert.serial for cert in certificates)])
         keys = sorted({cert.curve_key for cert in certificates})
         records = [RevocationRecord(name, serial, key) for key in keys]
@@ -177,7 +181,8 @@ def revoke_certificates(
         if ca:
             ca.revoke(records)
 
-        # A user's serial is the time at which the password was set.
+        # A revocation also covers the password of the etcd user with this name, if the password was
+        # set (`user.serial`) no later than `serial`.
         if user and user.password and user.serial > serial:
             # The password is dated in the future, so the revocation would not cover it. Clear it.
             kv.access_user(name, user.role, "")
@@ -200,7 +205,9 @@ def _check_revocable(name: str, certificates: list[Certificate]) -> None:
 
 
 def _send_all(kv: Client, records: list[RevocationRecord], caller: Certificate) -> None:
-    # A revoked caller cannot send any more requests, so only the last record may cover the caller.
+    # Admins may revoke their own name, but can send no more requests once that takes effect. So the
+    # record for the caller's key goes last. The other records get a serial just below the caller's,
+    # so that they do not cover its certificate.
     *others, last = sorted(records, key=lambda record: record.key == caller.curve_key)
     if caller.name == last.name:
         others = [record._replace(serial=caller.serial - 1) for record in others]
@@ -228,8 +235,9 @@ def _send(kv: Client, record: RevocationRecord) -> None:
 
 def _expiry_s(serial: int) -> int:
     """Return the Unix time by which all certificates up to `serial` have expired."""
-    # The directory may be an outdated copy, and a renewal may have overwritten a longer-lived
-    # certificate. Only the maximum lifetime is certain to cover every certificate.
+    # The CA's directory may not contain the certificate that expires last: the directory may be an
+    # outdated copy, or a renewal may have overwritten that certificate. So assume the maximum
+    # lifetime, which is that of the CA itself.
     return serial // 1_000 + (AUTHORITY_DAYS + 1) * DAY_S
 
 

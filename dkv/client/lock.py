@@ -4,9 +4,11 @@ Each contender puts a key with its own lease under the lock's prefix (`lock_cont
 oldest key holds the lock, and its creation revision is the fencing token. Each waiter watches only
 its predecessor's key, so a release wakes a single client (Hunt et al., "ZooKeeper", §2.4).
 
-A `QueuePosition` records up to which version a key is confirmed to have stayed in the queue. It
-also serves as a transaction condition that the key has never left. `Do` builds a transaction's
-operations, and a list with `full=True` includes all metadata of the keys.
+A key leaves this queue when it is deleted, or overwritten without its lease. A later put could
+attach the lease again, but another client may have acquired the lock in between. Each contender
+therefore keeps a `QueuePosition`, which records up to which version its key is confirmed to have
+stayed in the queue. The position also serves as a transaction condition that the key has never
+left.
 """
 
 import asyncio
@@ -87,8 +89,9 @@ class _Contender:
         # The id of the process that is waiting in `_acquire`, or 0. A plain flag would stay set in
         # a forked child.
         self._waiting_pid = 0
-        # Serializes `proclaim` and reads of this contender's key, because the `QueuePosition`
-        # condition fails if the key is more than one put ahead of the confirmed version.
+        # Serializes `proclaim` and reads of this contender's key. Two puts are enough to leave the
+        # queue and return, so the `QueuePosition` condition allows only one put after the confirmed
+        # version. Concurrent `proclaim` calls could exceed that, and make a held lock look lost.
         self._version_lock = asyncio.Lock()
 
     left = DeprecatedAlias("remaining")
@@ -144,6 +147,7 @@ class _Contender:
         prefix = self._prefix
         if page is None:
             when = [] if own_position is None else [own_position]
+            # `Do.list` builds a `list` operation, and `full=True` includes all key metadata.
             outcome = await kv.txn(when, [Do.list(prefix, full=True)], consistency=LINEARIZABLE)
             if not outcome:
                 raise LeaseLost(_OUT_OF_QUEUE)
@@ -306,8 +310,8 @@ class _Contender:
 
     def _mark_lost(self, lease: AsyncLease) -> None:
         if lease is not self._lease:
-            # The lease belongs to a waiter, which must leave the queue even if the client is
-            # closing.
+            # The lease was lost before the lock was acquired. Revoke it right away, so that its key
+            # leaves the queue even if the client is closing.
             lease._start_revoke()
             return
         self.lost.set()

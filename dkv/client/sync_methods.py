@@ -254,8 +254,8 @@ class SyncMethods(ABC):
             The outcome, which is true if the conditions held.
 
         Raises:
-            Invalid: A list has more than 128 elements, a key would be changed twice, or more than
-                4,096 keys would be changed.
+            Invalid: `when`, `then` or `otherwise` has more than 128 elements, a key would be
+                changed twice, or more than 4,096 keys would be changed.
         """
         return self._call(
             txn.transact(Do.txn(when, then, otherwise), consistency or self.consistency)
@@ -675,7 +675,7 @@ class SyncMethods(ABC):
     ) -> bool:
         """Revoke certificates.
 
-        Prefer `dkvctl certs revoke`, which also stops the CA from renewing the key.
+        Prefer `dkvctl certs revoke`, which also stops the CA from certifying the same key again.
 
         Args:
             name: The name in the certificates.

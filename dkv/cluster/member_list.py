@@ -69,8 +69,9 @@ class MemberListResponse(TypedDict):
         level: The cluster's feature level, the version of the feature set that all members support.
         removed: The names of recently removed members.
         members: The current members.
-        cannot_grow: Why no member can be added, or "". It is set if the only member has options
-            with which it would bootstrap a second cluster after losing its data directory.
+        cannot_grow: Why no member can be added, or "". It is set if the only member's command-line
+            options name no other node. If that member lost its data directory after the cluster had
+            grown, it would bootstrap a second cluster.
         warnings: Warnings about members of a larger cluster that have such options.
         configuration: The encoded committed configuration. Only in the response to `join`.
     """

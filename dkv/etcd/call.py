@@ -1,8 +1,8 @@
 """The context that a handler receives with each etcd call.
 
-The etcd port is the child process that serves etcd's API as a client of its dkv node. A
-`ResourceAccount` counts the memory that one call or connection holds against its user's limit (see
-`dkv.etcd.budgets`). To charge memory is to add it to that count.
+Handlers run in the etcd port, a child process that serves etcd's API by sending requests to its dkv
+node. All users share that process, so each has a memory limit (see `dkv.etcd.budgets`). A handler
+charges the data that it keeps to the call's `ResourceAccount`, which counts it against that limit.
 """
 
 from typing import Any
@@ -23,9 +23,9 @@ from dkv.protocol import ops
 from dkv.protocol.txn import classify_txn
 
 _LEADERLESS_OPERATIONS = ("members", "status")
-# Handlers keep the results of these operations while they wait for further responses. List pages
-# and watch events are charged by the handlers instead, which know how much of them they keep.
-# "read" is a read-only transaction, and "leases" lists leases.
+# `Call.request` charges the results of these operations, because handlers keep them while they wait
+# for further responses. ("read" is a read-only transaction, and "leases" lists leases.) A handler
+# may keep only part of a `list` or `watch` result, so it charges those itself.
 _CHARGED_OPERATIONS = ("txn", "read", "leases")
 
 
@@ -107,8 +107,9 @@ class Call:
             reply = await self.kv.request(op, self.timeout, **arguments)
         finally:
             limiter.release()
-        # A call that holds a partial result gets priority for its further requests, so that it
-        # frees that memory soon. A long-lived watch stream must not keep this priority forever.
+        # A call may need several requests, for example one per page, and keeps the earlier results
+        # in memory. Its further requests get priority, so that it finishes and frees them soon.
+        # Watch streams are excluded, because they may never finish.
         self._has_partial_result = op != "watch"
         if op in _CHARGED_OPERATIONS:
             self.charge_response(estimate_result_bytes(reply.result))

@@ -1,10 +1,9 @@
 """Leases, whose keys are deleted unless the holder renews in time (Gray and Cheriton, 1989).
 
-Leases are fully replicated. Grants and renewals go through the log, deadlines use the cluster time
-that log entries carry, and a lease expires only when an EXPIRE entry is applied. A leader change
-therefore neither resets a TTL nor loses a renewal.
-
-Cluster time is a monotonic clock that leaders record in log entries, so all replicas agree on it.
+Leases are fully replicated. Grants and renewals go through the log, and a lease expires only when
+an EXPIRE entry is applied. Deadlines use cluster time, a monotonic clock that leaders record in log
+entries, so all replicas agree on them. A leader change therefore neither resets a TTL nor loses a
+renewal.
 """
 
 from bisect import bisect_left, insort
@@ -52,8 +51,9 @@ class LeasedKeys:
     def __init__(self) -> None:
         self._lease_by_key: dict[bytes, int] = {}
         self.lease_by_key = MappingProxyType(self._lease_by_key)
-        # The lists are kept sorted. Sorting on demand would be too slow for a request that repeats
-        # a failing revoke a thousand times.
+        # The lists are kept sorted, because each `revoke` operation needs the lease's keys in
+        # order. If the operation fails, the keys remain. One request could repeat it a thousand
+        # times, and sorting the keys each time would be too slow.
         self._keys_by_lease: dict[int, list[bytes]] = {}
 
     def attach(self, key: bytes, lease: int) -> None:

@@ -1,8 +1,9 @@
 """Change tracking and checksums for the state that is updated in place.
 
-Unlike key versions, sessions, leases and a few cluster-wide values are mutable. Each is stored as a
-*record*: an integer id and opaque bytes. Commits, checksums and snapshots treat all records alike.
-In state.db and in snapshot messages, records of every kind go by the name `sessions`.
+A stored version of a key never changes, but sessions, leases and a few cluster-wide values do. Each
+of these is stored as a *record*: an integer id and opaque bytes. Commits, checksums and snapshots
+treat all records alike. In state.db and in snapshot messages, records of every kind go by the name
+`sessions`.
 """
 
 from typing import Protocol

@@ -1,7 +1,7 @@
 """The leader's view of each member's health, including its own. `dkv.health` has the rules.
 
-In a `MemberHealth`, `stalled` names a component of the member that makes no progress, or is empty.
-`space_level` says how full the member's disk is. `raft.tail` is the in-memory end of the log.
+A member that responds to heartbeats can still be unhealthy. One of its components may make no
+progress (`stalled` names it), or its disk may be nearly full (`space_level`).
 """
 
 from dkv.health import REPLICATION, MemberHealth
@@ -42,5 +42,6 @@ def track_replication(raft: Raft, progress: Progress) -> None:
     """
     if progress.installing or not is_alive(raft, progress):
         progress.reset_stall_timer()
+    # `raft.tail` is the in-memory end of the leader's log.
     elif progress.match_index < raft.tail.last.index:
         progress.start_stall_timer(raft.now.us)

@@ -1,7 +1,4 @@
-"""The Raft settings, which are fixed for the lifetime of a process.
-
-The feature level is the version of the feature set that all members support (`dkv.release`).
-"""
+"""The Raft settings, which are fixed for the lifetime of a process."""
 
 from typing import NamedTuple
 
@@ -16,7 +13,8 @@ class RaftSettings(NamedTuple):
     Attributes:
         timing: The heartbeat interval and the timeouts.
         retention: How much of the log to keep. None keeps every entry.
-        release: The version and feature level of this software; see `dkv.release`.
+        release: This software's version, and the highest feature level that it supports. Like
+            etcd's cluster version, the cluster's level is one that all members support.
         max_append_bytes: The size limit for the entries in one AppendEntries. A larger entry is
             sent on its own.
         max_feature_level: The operator's cap on the cluster's feature level, which keeps a

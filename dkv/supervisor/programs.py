@@ -16,7 +16,8 @@ def check_program(name: str, not_found_hint: str) -> None:
         ProgramNotFoundError: The program does not exist.
         ProgramStartError: The program is not executable.
     """
-    from shutil import which  # Imported lazily, because `dkvctl get` loads this module.
+    # Imported lazily to keep startup fast: even `dkvctl get` loads this module.
+    from shutil import which
 
     if which(name, os.F_OK) is None:
         raise ProgramNotFoundError(f"{name}: there is no such program: {not_found_hint}")

@@ -7,14 +7,17 @@
    change or with exponential backoff, until their deadline. Other writes are never retried.
 4. A write that times out is reported as "not applied" only if all its proposals were rejected.
 
-Batches are pipelined within a window. The window limits the cost, counted in small operations, of
-writes that are proposed but not yet applied, even if their clients have given up. It matches the
-work that a node can do while one batch commits, so it grows with the network latency. Further
-writes wait in a `FairQueue` rather than in the Raft log, where they would delay every client.
+Batches are pipelined within a window. Each write has a cost, where one small operation costs 1. The
+window limits the total cost of the writes that are proposed but not yet applied, even if their
+clients have given up. It matches the work that a node can do while one batch commits, so it grows
+with the network latency.
+
+Further writes wait in a `FairQueue` rather than in the Raft log, where they would delay every
+client. The queue gives an equal share to each principal (user or certificate name), and a request
+uses the share of its `charged_principal`.
 
 Lease renewals are first collected, so that they need few log entries. They then join the same
-queue, ahead of the other writes of their `charged_principal`: the user or certificate name whose
-share of the queue they use. A `Flow` is one connection's queued renewals, or its other writes.
+queue, ahead of their principal's other writes.
 """
 
 from msgspec import Struct
@@ -99,13 +102,15 @@ class ClientWrites:
 
     def drop_clients(self, clients: set[bytes]) -> None:
         """Close the unproposed writes of closed connections."""
-        # A debt is cost beyond the queue's estimate, which delays the connection's next write.
+        # If a request costs more than estimated, the queue records the excess as a debt, which
+        # delays the connection's next request. A closed connection has no next request.
         self._queue.forget_debts(clients)
         for request in self._list_unproposed():
             if request.client in clients and not request.done:
                 self._tracker.close(request)
 
     def _enqueue(self, request: PendingRequest, is_urgent: bool) -> None:
+        # The queue keeps the order within a `Flow`: one connection's urgent or regular requests.
         self._queue.add(
             Flow(request.client, is_urgent), request.charged_principal, request, request.cost
         )
@@ -232,7 +237,9 @@ class ClientWrites:
         msg = Propose(
             batch=number,
             ttl_ms=max((deadline_us - now_us) // MS, 1),
-            round=0,  # A follower fills in its last heartbeat round when it forwards the batch.
+            # A follower that forwards the batch fills in the number of the last heartbeat that it
+            # has seen. The leader estimates the batch's age from it.
+            round=0,
             needs_space=requests[0].flags.needs_space,
             requests=tuple(payloads),
         )
@@ -253,9 +260,10 @@ class ClientWrites:
             if not request.done:
                 request.ready_us = msg.received_us  # When the request was committed.
                 self._complete(request, response)
-            # The rejection of a whole request does not carry over to its retries. A retry may
-            # succeed because it acknowledges more responses, which makes room in its session, or
-            # because it has arrived in time.
+            # Pending retries get the same response, unless the whole request was rejected. In that
+            # case a retry may still succeed. For example, the original may have arrived too late.
+            # Or the session's cache of responses was full, and the retry makes room by
+            # acknowledging some of them.
             if request.dedup_key in by_dedup_key and not is_rejection(response):
                 for duplicate in list(by_dedup_key[request.dedup_key]):
                     self._complete(duplicate, response)

@@ -272,7 +272,8 @@ class LocalCluster:
 def _die_with_parent(parent: int) -> None:
     """Have Linux kill the calling child process when its parent dies.
 
-    SIGTERM could be lost, because the child still has the parent's signal handler.
+    This runs between `fork` and `exec`, where the child still has the parent's SIGTERM handler.
+    That handler would not end the child, so the signal is SIGKILL.
     """
     with suppress(OSError, AttributeError):
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)

@@ -1,12 +1,12 @@
 """A node's HTTP server for monitoring.
 
+The health endpoints check the parts of the node that can hang, such as the event loop and the log
+writer. All parts are vital except the child process for the etcd API, which the node can restart.
+
     /metrics   Prometheus metrics.
     /livez     Succeeds if no vital part is stalled (see `dkv.health`), and throughout startup.
     /readyz    Succeeds if no part is stalled and a linearizable read works.
     ?verbose   Lists the individual checks even if all of them pass.
-
-A part is a component of the node that can hang, such as the event loop or the log writer. All parts
-are vital except the child process for the etcd API, which the node restarts by itself.
 
 The port is unauthenticated, so a client must not be able to slow down the node or other clients.
 One thread serves all connections without blocking. Each connection carries a single GET request,

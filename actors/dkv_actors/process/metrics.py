@@ -5,11 +5,9 @@ them messages, so values may be slightly stale, but a scrape adds no work for th
 succeeds while an actor hangs. File sizes and free space are omitted while the disk does not
 respond. Metrics never contain keys or values.
 
-Metric names, help texts and status fields are a public interface with a few terms of its own. A
-"letter" is a message between actors, and a "turn" is one call in which an actor handles a batch of
-messages. A "command" is a write operation, "saved" means persisted, and "differing" means diverged.
-A "part" is a component that can hang, such as the event loop. The "machine" section of the status
-belongs to the state machine.
+The node's actors handle their messages in batches. The exported names and help texts call such a
+message a "letter", and the handling of one batch a "turn". They call a client's write operation a
+"command". These terms are part of the public interface.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -65,6 +63,7 @@ METRICS = (
     MetricDescription(
         "dkv_build_info", "gauge", "Always 1: version and name of the node.", ("version", "node")
     ),
+    # A part is a component that can hang, such as the event loop.
     MetricDescription(
         "dkv_stalled",
         "gauge",
@@ -238,6 +237,7 @@ _GAUGES: dict[str, dict[str, str | Callable[[dict[str, Any]], int]]] = {
         "dkv_log_last_index": "last",
         "dkv_log_space_level": "space_level",
     },
+    # The state machine's section.
     "machine": {
         "dkv_state_applied_index": "applied",
         "dkv_state_compacted_revision": "compacted",
@@ -273,7 +273,7 @@ _DEDICATED_COUNTERS = {
     ("gateway", "denied"): "dkv_access_denied_total",
     ("gateway", "admin_actions"): "dkv_admin_actions_total",
 }
-# "letters" is the stable, exported name for the number of messages that an actor has handled.
+# The counters that the event loop keeps for every actor. Each has its own metric.
 _EVENT_LOOP_COUNTERS = ("turns", "letters", "busy_us", "turn_us_max")
 _REFUSAL_PREFIX = "refused_"
 

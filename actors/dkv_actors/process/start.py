@@ -6,10 +6,8 @@
   `detect_existing_cluster` checks whether the cluster already exists.
 * Any other node, including one that was evicted earlier, waits until it can join a cluster.
 
-A cluster identifies each member's data directory by a random disk id, and evicts a node whose
-directory it no longer accepts. The cluster's own id and its first log entry, the genesis entry, are
-derived from a `ClusterSeed`: the CA, the cluster token, the initial members and, after a restore, a
-unique salt.
+A node is evicted when the cluster no longer accepts its data directory, which the cluster knows by
+a random disk id. The node then archives the old data, and joins with a new disk id.
 """
 
 import time
@@ -73,9 +71,9 @@ def start(
         FatalError: The files are unusable, or the cluster rejects this node.
         Misconfigured: The settings do not match the data directory.
     """
-    # This comes first because, on a full disk, it frees space by deleting a file that was
-    # preallocated for that purpose. The "unprotected" warning says that this file cannot be
-    # created.
+    # The node keeps a preallocated file that it can delete when the disk is full. This call may
+    # delete it, so it must precede any write. If the file cannot be created, the node warns that it
+    # is "unprotected" against a full disk.
     disk_space = directory.disk_space(
         lambda message: report(LogLine(severity="warning", reason="unprotected", message=message))
     )
@@ -83,7 +81,7 @@ def start(
         message = (
             f"the cluster does not count this node's old data any more; it is in {archive_path} now"
         )
-        log_event("warning", "set_aside", message)  # The stable log keyword for archiving.
+        log_event("warning", "set_aside", message)
     log_store = directory.log_store()
     is_member = has_configuration(log_store)
     if (hard_state := log_store.hard_state()) is not None:
@@ -91,9 +89,11 @@ def start(
     elif settings.joining or archive.was_evicted(directory.path):
         settings = settings._replace(joining=True)
     members = MemberAddresses(settings, is_member=is_member)
+    # The cluster's id and its first log entry, the genesis entry, are derived from this seed.
     seed = ClusterSeed(credentials.keys.authority, settings.token, tuple(members.addresses))
-    # `join_config` is the configuration that the leader returned when this node joined. It is saved
-    # because the log at first lacks the node's own entry, the one that made it a member.
+    # A node that has just joined has not yet received its own entry, the log entry that made it a
+    # member. Until then it relies on `join_config`, a saved copy of the configuration that the
+    # leader returned when the node joined.
     if hard_state is None or (
         members.join_config
         and not members.join_config.is_member(hard_state.name, hard_state.disk_id)
@@ -168,8 +168,11 @@ def detect_existing_cluster(
 
     Bootstrap only completes once every initial member has stored the first configuration. If the
     cluster is running and this node lacks that configuration, its data directory must have been
-    wiped or replaced, and `on_evicted` is called. A restored node ignores clusters with another
-    salt, because the cluster that it replaces may still be running.
+    wiped or replaced, and `on_evicted` is called.
+
+    After a restore from backup, the old cluster may still be running with the same CA and token. A
+    restore therefore adds a unique salt to the seed, and a restored node ignores clusters with
+    another salt.
 
     This function blocks, so it needs its own thread.
     """

@@ -34,8 +34,9 @@ CREATE TABLE hard (id INTEGER PRIMARY KEY CHECK (id = 1), state BLOB NOT NULL, c
 
 _INSERT = "INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?, ?)"
 _SELECT_WHERE = "SELECT idx, term, kind, tick, wall, payload, chk FROM entries WHERE"
-# The WAL's preallocated size. `_dirty_pages` estimates four pages for committing a small entry, but
-# only about one is written. So the WAL holds far fewer than CHECKPOINT_PAGES at a checkpoint.
+# The WAL's preallocated size. A checkpoint happens when an estimate of the written pages exceeds
+# CHECKPOINT_PAGES. That estimate counts four pages for committing a small entry, but only about one
+# is written. A third of CHECKPOINT_PAGES is therefore usually enough.
 WAL_BYTES = CHECKPOINT_PAGES // 3 * PAGE_BYTES
 
 
@@ -172,7 +173,9 @@ class SqliteLogStore:
     def commit(self) -> int:
         """Make all changes durable. Return the duration in microseconds, or 0 without changes."""
         if not self._buffered_entries and not self._db.connection.in_transaction:
-            self._db.check_paths()  # The caller may still acknowledge earlier entries.
+            # The caller may now acknowledge entries that were written earlier. So even without
+            # changes, check that the files have not been deleted or replaced.
+            self._db.check_paths()
             return 0
         self._db.check_lengths()
         start_ns = time.monotonic_ns()

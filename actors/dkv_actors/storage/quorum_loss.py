@@ -75,8 +75,9 @@ class Survivor(NamedTuple):
         A later leader may have used the same revisions for other writes, which clients have seen.
         They therefore become a `Gap`: a range of revisions that the restored cluster rejects.
         """
-        # The first revision is not always the lowest: a restored cluster starts at a provisional
-        # revision, and may replace it with a lower one when its bootstrap completes.
+        # Take the minimum, because the revision can decrease along the log. A cluster that was
+        # restored from a backup starts at a provisional revision. The entry that completes its
+        # bootstrap sets the final revision, which may be lower.
         recent = [revision for index, revision in self.revisions.items() if index >= self.committed]
         confirmed = min(recent, default=self.revision)
         return Gap(confirmed + 1, self.revision) if confirmed < self.revision else None
@@ -124,8 +125,8 @@ def _replay(directory: Path, exit_stack: ExitStack) -> tuple[Survivor, State]:
     if hard_state is None:
         message = "this directory has no data, because its creation was never finished"
         raise FatalError(ExitCode.STORAGE_FAULT, message)
-    # A directory can hold several state databases, for example during a snapshot transfer. The disk
-    # id is the random id of the data directory.
+    # There may be several state databases, for example after an interrupted snapshot transfer. If
+    # there is none, one is created and marked with `disk_id`, the random id of this directory.
     store, others, _corrupt = open_state(directory, hard_state.disk_id)
     for state_store in (store, *others):
         # An orderly close would vacuum and checkpoint the file, which a copy does not need.

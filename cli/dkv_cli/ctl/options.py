@@ -1,11 +1,11 @@
 """The global options of `dkvctl`, which select the cluster, the credentials and the output.
 
-`dkv.client.target` combines them with environment variables and saved contexts. The client library
-is imported lazily, to keep `--help` and shell completion fast.
+Together, the endpoints and credentials are called the target. `dkv.client.target` resolves it from
+these options, from environment variables and from contexts, which are saved targets as in kubectl.
+The credentials are a certificate, its key and the cluster's trust file (`cacert`). They come as
+three files, or as one bundle file that may also list endpoints.
 
-The target is the selected cluster's endpoints and credentials. A context is a target that is saved
-under a name, as in kubectl. A bundle is one file with a certificate, its key, the trust file
-(`cacert`) and endpoints, and `BundleText` is such a file's content given in place of its path.
+The client library is imported lazily, to keep `--help` and shell completion fast.
 """
 
 import os
@@ -42,6 +42,7 @@ class GlobalOptions:
     """
 
     endpoint: tuple[str, ...] | None = None
+    # The bundle's path, or its content.
     bundle: "Path | BundleText | None" = None
     certs: Path | None = None
     cert: Path | None = None

@@ -104,7 +104,7 @@ def one_batched_call_is_denied(harness: Harness) -> None:
         if request.name != "get":
             return None
         reply = harness.process(request)
-        # The reply covers `group_size` adjacent gets of the message.
+        # The reply covers `group_size` adjacent `get` operations of the message.
         indexes = range(request.op_index, request.op_index + request.group_size)
         # On the wire, "place" is the index of the operation that an error belongs to.
         errors = tuple(

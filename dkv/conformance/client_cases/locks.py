@@ -3,8 +3,8 @@
 As in etcd, each contender creates the key NAME/LEASE_ID attached to its lease, and the oldest such
 key holds the lock. The cases simulate other contenders by writing to the store directly.
 
-A key's create revision (`created`) is the fencing token. A guarded write is a transaction whose
-compares check that the lock is still held.
+The holder's fencing token is the create revision (`created`) of its key. The holder can also guard
+a write, by sending it in a transaction whose compares check that the lock is still held.
 
 `harness.call` starts a call in the client under test, and `harness.handler` intercepts its requests
 at the fake node. `needs="lock"` skips a case if the client does not implement locks.

@@ -4,11 +4,9 @@ A contender puts the key NAME/LEASE, with its lease ID in hex, and the oldest ke
 the lock. etcd's client libraries and `dkv.client` use the same keys, so they exclude each other.
 All requests run as the caller, who only needs write permission for NAME/.
 
-To charge memory is to count it, in `call.account`, against the calling user's memory budget.
-`call.limiter` bounds the user's concurrent requests to the node.
-
-`Item.created` and `Item.key_revision` are etcd's create and mod revisions. `call.node.singleton`
-returns the process-wide instance of a class.
+A call may wait for a long time, so it must stay within its user's limits. Values that it keeps are
+charged to the user's memory budget, and `call.limiter` bounds the user's concurrent requests to the
+node.
 """
 
 import asyncio
@@ -101,6 +99,7 @@ async def unlock(call: Call, request: pb.UnlockRequest) -> pb.UnlockResponse:
 async def campaign(call: Call, request: pb.CampaignRequest) -> pb.CampaignResponse:
     """Wait to become the leader. A repeated campaign with the same lease keeps its position."""
     item, revision = await _acquire(call, request.name + b"/", request.lease, request.value)
+    # `Item.created` is etcd's create revision.
     leader_key = pb.LeaderKey(name=request.name, key=item.key, rev=item.created, lease=item.lease)
     return pb.CampaignResponse(header=call.header(revision), leader=leader_key)
 
@@ -143,6 +142,7 @@ async def observe(call: Call, request: pb.LeaderRequest) -> AsyncGenerator[pb.Le
         item, revision = await _read_leader(call, prefix)
         leader_key = None if item is None else item.key
         unsent = []
+        # `Item.key_revision` is etcd's mod revision.
         if item is not None and item.key_revision != sent_revision:
             sent_revision = item.key_revision
             unsent.append(pb.LeaderResponse(header=call.header(revision), kv=to_key_value(item)))
@@ -186,8 +186,9 @@ async def _watch_prefix(
                 raise EtcdError(UNAVAILABLE, response.cancel_reason)
             if response.canceled:
                 return
-            # A response is only charged until the next is requested, and a leftover reference to
-            # any of its events would keep all of it in memory.
+            # The memory budget stops counting a response when the next one is requested, so it must
+            # be freed by then. A reference to one event keeps the whole response alive. Iterate by
+            # index, so that no loop variable holds such a reference.
             for index in range(len(response.events)):
                 yield response.events[index]
             del response
@@ -208,6 +209,7 @@ async def _acquire(
     Returns:
         The caller's key, and a revision at which it held the lock.
     """
+    # All calls in this process share one instance.
     cleanups = call.node.singleton(CleanupTasks)
     if not lease:
         lease = (await leases.grant(call, pb.LeaseGrantRequest(TTL=_DEFAULT_LEASE_TTL_S))).ID
@@ -216,7 +218,8 @@ async def _acquire(
     if key in cleanups:
         # This is a retry. The earlier call must not delete the key after this call has succeeded.
         await asyncio.wait([cleanups[key]])
-    # The put must outlive a short deadline, because the cleanup needs its result.
+    # If the caller's deadline expires during the put, the key may still be created. The cleanup
+    # needs the put's result to delete that key, so the put gets at least the default timeout.
     put_call = copy(call)
     put_call.timeout = max(call.timeout, DEFAULT_REQUEST_TTL_MS / 1_000)
     enqueue_task = asyncio.create_task(_enqueue(put_call, key, lease, value))
@@ -277,7 +280,9 @@ async def _dequeue(
     """
     with suppress(EtcdError, RequestError):
         contender = await enqueue_task
-        # A key taken over from an earlier call may hold the lock, unless this call had to wait.
+        # If an earlier call created the key, that call may have acquired the lock, and the key must
+        # stay. But if this call had to wait behind an older key, the earlier call had not acquired
+        # the lock either.
         if contender.is_new or has_waited:
             is_unchanged = Compare("revision", "=", contender.mod_revision, key)
             is_same_key = Compare("created", "=", contender.create_revision, key)

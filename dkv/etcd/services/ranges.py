@@ -3,7 +3,8 @@
 The node returns pages, which all show the store at the revision of the first page. This module
 collects these pages. With a limit, it keeps only the items that can still be part of the response.
 
-To charge memory is to count it, in `call.account`, against the calling user's memory budget.
+The collected items can be large, so their size is charged to the calling user's memory budget.
+`call.account` holds the amount that this call has been charged.
 """
 
 import asyncio
@@ -40,8 +41,9 @@ _TOO_LARGE = (
 def clamp_range(key: bytes, range_end: bytes, max_key_bytes: int) -> KeyRange | None:
     """Convert an etcd range to bounds that the node accepts, or None if no key can be in it.
 
-    The node rejects bounds longer than `max_key_bytes`, but a client sends such a bound when it
-    continues a list after a maximum-length key. That bound is rounded up to the next possible key.
+    The node rejects bounds longer than `max_key_bytes`. But an etcd client requests the next page
+    by appending a zero byte to the last key, which may already have the maximum length. Such a
+    bound is rounded up to the next possible key.
     """
     start, end = KeyRange.from_etcd(key, range_end)
     if len(start) > max_key_bytes:
@@ -109,7 +111,8 @@ class RangeReader:
             if self._is_filtered:
                 new_items = [item for item in new_items if self._matches(item)]
             token = page.token
-            del page  # Rows that were filtered out are not charged, so they must not be kept.
+            # Free the rows that were filtered out, because the memory budget does not count them.
+            del page
             call.charge_response(sum(map(_item_bytes, new_items)))
             if call.account.response_bytes > ETCD_MAX_RANGES_BYTES:
                 raise EtcdError(RESOURCE_EXHAUSTED, _TOO_LARGE)
@@ -120,7 +123,8 @@ class RangeReader:
                 del items[limit:]
                 has_more = True
             if self._node_applies_limit and len(items) == limit:
-                # A token does not imply more keys: they may not have existed at this revision.
+                # The node may return a page token even if none of the remaining keys existed at
+                # this revision. Only the total shows whether there are more.
                 has_more = first_page.total > limit
                 break
             if not token or (has_more and not self._needs_sort):

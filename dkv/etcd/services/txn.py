@@ -1,8 +1,11 @@
 """Translates a validated `TxnRequest` to a dkv transaction, and its result back.
 
-Every range becomes a dkv `list`, even for one key: if the results do not fit into one message, the
-node can paginate a `list`, but must fail a `get`. `prev_kv` adds no operation. Instead, this module
-reads the previous values afterwards, at the revision before the transaction.
+Every `RangeRequest` becomes a dkv `list` operation, even for one key. The reason is that the
+results may not fit into one message. The node can then paginate a `list` operation, whereas a `get`
+operation would fail.
+
+`prev_kv` adds no operation. Instead, this module reads the previous values afterwards, at the
+revision before the transaction.
 """
 
 from collections.abc import Iterable, Iterator

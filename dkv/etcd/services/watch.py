@@ -1,14 +1,16 @@
 """etcd's Watch service. Each stream multiplexes many watches.
 
 All responses of a stream pass through one queue, so a progress notification cannot overtake an
-event. The feed, a single long poll of all keys that all streams share (see `watch_feed`), queues
-the events of synced watches. Whenever the stream has sent a round of responses, it reads from
-history for one unsynced watch. A client that does not read therefore causes no work.
+event. Queued responses are charged to the user's memory budget, through `call.account`.
 
-To charge memory is to count it, in `call.account`, against the calling user's memory budget.
-`budget.pool` holds the totals and limits of the port, which is the process that serves etcd's API.
-The access version is a number that changes whenever the cluster's permissions change. A watch's
-position includes the version under which it was authorized.
+As in etcd, a watch is synced if it has caught up with the store. Synced watches get their events
+from the feed, a single long poll of all keys that all streams share (see `watch_feed`). Unsynced
+watches read from history instead. A stream does one such read each time it has sent its queued
+responses, so a client that does not read causes no work.
+
+A user may lose permission while a watch runs. Each change of the cluster's permissions changes a
+number, the access version. A watch's position records the version under which it was authorized, so
+a different version shows that the watch must be authorized again.
 """
 
 import asyncio
@@ -176,12 +178,14 @@ class _Stream:
         self._queued_bytes = 0  # Includes the response that is being sent.
         self._sending_bytes = 0
         self._pending_progress_requests = 0
-        # The revisions that the feed must reach for the next and for the last pending progress
+        # A progress request is answered once the feed reaches the revision that the store had when
+        # the request arrived. These are the target revisions for the next and for the last pending
         # request. With a single target, frequent requests would keep raising it, and a slightly
         # lagging feed would never reach it.
         self._next_progress_target = 0
         self._last_progress_target = 0
-        # Reporting progress below this revision would make clients resume from too far back.
+        # The highest revision in any response so far. A client resumes after the last reported
+        # revision, so reporting progress below this one could make it receive events twice.
         self._highest_revision = 0
         self._access_version = self.feed.position.access_version  # As of the last `_reauthorize`.
         self._error: Exception | None = None
@@ -192,14 +196,15 @@ class _Stream:
     def has_capacity(self) -> bool:
         """Return whether a watch may queue another batch.
 
-        The last part of a user's queue capacity (from `shared_bytes` to `total_bytes`) is reserved
-        for streams with an empty queue.
+        All streams of a user may together queue `total_bytes`. Above `shared_bytes`, only streams
+        with an empty queue may add more, so that slow streams do not starve the others.
         """
         limits = self.feed.limits
         budget = self.call.account.budget
         user_bytes = budget.queued_event_bytes
-        # When the process runs out of memory budget, it evicts (aborts) calls. Stop queuing well
-        # before that, because the events can still be read from the node's history later.
+        # `budget.pool` counts the memory of all users of this process (the etcd port). At
+        # `port_bytes`, the process evicts (aborts) calls. Stop queuing well before that, because
+        # the events can still be read from the node's history later.
         is_port_full = budget.pool.used_bytes > budget.pool.limits.port_bytes // 2
         if self.call.account.is_closed or (is_port_full and user_bytes >= limits.stream_bytes):
             return False
@@ -246,8 +251,9 @@ class _Stream:
                 await self._has_work.wait()
             elif self.has_capacity():
                 await asyncio.sleep(0)
-            # The user's other streams fill the queues. They are evicted if their clients read
-            # nothing for `stall_s`, so wait longer than that.
+            # This stream's queue is empty, so the user's other streams have used up the capacity.
+            # They are evicted if their clients read nothing for `stall_s`, which frees it. Wait
+            # longer than that before giving up.
             elif monotonic() - last_capacity_s < 2 * self.call.account.budget.pool.limits.stall_s:
                 await asyncio.sleep(_RETRY_S)
                 continue
@@ -414,7 +420,8 @@ class _Stream:
     async def _reauthorize(self) -> None:
         """Reauthorize watches in bulk after permissions have changed.
 
-        Watches that still need their own check go first, so that a denial is reported promptly.
+        Watches that pass move to the end of `_unsynced`. `_catch_up` therefore checks the remaining
+        watches first, and promptly cancels those that have lost permission.
         """
         self._access_version = self.feed.position.access_version
         exempt_versions = UNKNOWN_ACCESS_VERSION, self._access_version
@@ -493,7 +500,8 @@ class _Stream:
         except Compacted as error:
             if not watch.prev_kv:
                 raise
-            # With previous values, the first readable revision is one after the compact revision.
+            # The values from before the compact revision are gone. So when previous values are
+            # requested, the node reports the revision after it as the first readable one.
             error.first -= 1
             compact_revision = error.first
             if compact_revision != after.revision + 1:

@@ -22,8 +22,9 @@ from dkv.limits import (
 # slots for new users and for admins. File descriptors are reserved for that pool, and for sockets
 # that are still being closed.
 _RESERVED_FILES = 10 * (ETCD_MAX_USER_CLIENTS + 2 * ETCD_SPARE_CLIENTS) + 256
-# At the connection limit, each new connection displaces an unauthenticated one. Accepting then
-# slows down, so that a new client has this long to log in.
+# At the connection limit, each new connection displaces an unauthenticated one. A flood of
+# connections could thus displace a new client before it has logged in. Accepting therefore slows
+# down, so that displacing all unauthenticated connections takes this long.
 _LOGIN_GRACE_S = 1.0
 _TCP_OPTIONS = {
     # Keepalives detect vanished clients, which frees their watches and lock requests.

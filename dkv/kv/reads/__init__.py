@@ -1,9 +1,9 @@
 """The read operations. A read never changes anything that applying a log entry depends on.
 
 dispatch     routes each read to its implementation
-get          gets at the current revision
+get          `get` operations at the current revision
 list_keys    paginated range reads at any revision
-txn          reads inside transactions, and gets at a past revision
+txn          reads inside transactions, and `get` operations at a past revision
 history      the versions of one key
 list_leases  leases and their keys
 watch_poll   one long-poll request of a watch

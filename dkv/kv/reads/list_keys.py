@@ -1,15 +1,14 @@
 """The `list` operation, which pages through a key range at a fixed point in history.
 
-That point is a version id, called `snapshot_id` here: versions with higher ids are invisible. No
-database cursor stays open between steps, and every step checks the compacted revision. A concurrent
-compaction therefore fails the read instead of silently shortening the page.
+The store keeps a version for each put or delete of a key. A version's id combines its revision and
+sub-revision, so an id marks a point in history. The read ignores all versions above one such id,
+`snapshot_id`.
 
-A version is one put or delete of a key, and its id combines its revision and sub-revision. The read
-is a generator that yields to other work whenever the estimated CPU time in `state.budget` has grown
-by `STEP_US` microseconds.
+The read is a generator that runs in steps. It adds its estimated CPU time to `state.budget`, and
+yields to other work after every `STEP_US` microseconds.
 
-`state.incarnation` holds what distinguishes this cluster from one that it was restored from or has
-replaced: a random nonce, and the gaps, which are the ranges of revisions lost in restores.
+No database cursor stays open between steps, and every step checks the compacted revision. A
+concurrent compaction therefore fails the read instead of silently shortening the page.
 """
 
 from bisect import bisect_right
@@ -44,13 +43,13 @@ class Page(NamedTuple):
 
 
 class _PageToken(NamedTuple):
-    """The position at which a list continues. The field order is part of the token format.
+    """The position at which the next page starts. The field order is part of the token format.
 
     Attributes:
         revision: The revision of the first page.
         next_key: The key at which the next page starts.
         sub_revision: The position within the revision, which matters only inside a transaction.
-        nonce: Identifies the cluster (see `dkv.kv.incarnation`).
+        nonce: A random id of the cluster, so that a restored or recreated one rejects the token.
     """
 
     revision: int
@@ -81,6 +80,8 @@ def read_page(state: State, op: ops.List, snapshot_id: int, remaining_bytes: int
     end = op.end
     check_range(start, end)
     if op.revision:
+        # A restore from backup starts a new incarnation of the cluster. It skips the revisions that
+        # the old cluster may have used after the backup, which leaves a gap.
         if state.incarnation.gaps.is_lost(op.revision):
             raise _lost_revision_error(state, op.revision)
         snapshot_id = last_id_in(op.revision)
@@ -182,7 +183,8 @@ def _begin_step(state: State, snapshot_id: int) -> int:
 def _candidate_keys(state: State, start: bytes, end: bytes, snapshot_id: int) -> Iterator[bytes]:
     """Yield the keys in a range that may exist at the snapshot. The state may change meanwhile."""
     while True:
-        # Each seek may scan the deletions that happened after the snapshot.
+        # Keys that were deleted after the snapshot must be listed too, so each seek (`between`) may
+        # scan those deletions. Charge a microsecond for every eight of them.
         deletion_ids = state.keys.deletions.ids
         deletion_count = len(deletion_ids) - bisect_right(deletion_ids, snapshot_id)
         state.budget.charge(min(deletion_count, KEYS_PER_STEP) // 8)

@@ -1,8 +1,9 @@
 """The `space` operation, which reports storage usage by key prefix, like `du`.
 
-It scans all versions in write order and groups keys by their leading path components, such as
-`a/b/`. Each page covers a bounded part of the scan, and the client adds up the pages. No request
-runs for long, and the replica keeps no state between pages.
+The store keeps one version for each put or delete of a key, with ids in write order. The operation
+scans these versions and groups keys by their leading path components, such as `a/b/`. Each page
+covers a bounded part of the scan, and the client adds up the pages. No request runs for long, and
+the replica keeps no state between pages.
 
 The result is only informational: keys written during the scan may be counted partly or not at all.
 """
@@ -54,8 +55,8 @@ def read_space_usage(state: State, op: ops.Space) -> Steps[bytes]:
     next_token = b""
     scanned_bytes = 0
     while versions := state.store.scan(after_id, SLICE_BYTES, through_id):
-        # Scanning one slice counts as a full step of CPU time. The generator then yields, so that
-        # other requests can run.
+        # A long read yields to other requests after about STEP_US of CPU time, which `state.budget`
+        # adds up. Scanning SLICE_BYTES is assumed to take that long.
         state.budget.charge(STEP_US)
         for version in versions:
             if version.key.startswith(op.prefix):

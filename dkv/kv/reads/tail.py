@@ -1,11 +1,10 @@
 """A buffer of recently applied log entries, and their summaries for the `tail` operation.
 
-Buffering an entry only stores references. The entry is decoded when a client requests it. Summaries
-never contain values, or operation names other than the known ones. Because the log can contain
-malformed operations, this module inspects them in their raw form.
+Buffering an entry only stores references. When a client requests the entry, it is decoded and each
+of its write operations ("commands" in the response) is summarized. Summaries never contain values.
 
-The `tail` response calls the write operations in an entry "commands", and so do the types that
-mirror it.
+The log can contain malformed operations, so this module inspects operations in their raw form. An
+unknown operation name is replaced by a placeholder.
 """
 
 from collections.abc import Iterator
@@ -190,7 +189,8 @@ class AppliedEntries:
         if info.name.startswith("access_"):
             # An access change affects no key, so a prefix filter must never match it.
             return _OperationInfo(info.name, b"" if prefix else self._describe_access(raw_op))
-        # A "read" is a read-only transaction. The first argument of both is the encoded body.
+        # "txn" and its read-only variant "read" take the encoded transaction as their first
+        # argument. `_inspect_raw` has returned that argument as the key.
         if info.name in ("txn", "read"):
             return self._describe_txn(info.name, body=info.key, prefix=prefix)
         return info if len(info.key) <= self._max_key_bytes else info._replace(key=b"")

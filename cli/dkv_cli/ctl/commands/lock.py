@@ -126,7 +126,8 @@ def _hold(
     """Hold the lock while the command runs, and exit with the command's exit code."""
     ttl = ttl or _DEFAULT_TTL_S
     if grace is None:
-        # The cluster keeps a lock for this fraction of its TTL after the client considers it lost.
+        # A client that cannot renew its lease gives up the lock before the lease expires. That
+        # leaves the command this fraction of the TTL to exit before another holder can start.
         grace = TTL_SAFETY_MARGIN * ttl
     if 3 * grace > ttl:
         raise click.UsageError(f"--grace {grace:g}s needs at least --ttl {3 * grace:g}s")
