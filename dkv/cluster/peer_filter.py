@@ -406,7 +406,7 @@ class PeerFilter:
         directory = self.identity.directory
         if self._address_book.is_replaying(raft.config):
             # This node has just joined, so the leader has accepted its disk id. A reporter that
-            # still rejects ("disowns") this disk has not learned of the join yet.
+            # still rejects this disk has not learned of the join yet.
             raft.counters.add("disowned_by_who_lags")
             return
         self._replacement_reporters.add(reporter)

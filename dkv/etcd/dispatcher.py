@@ -174,12 +174,15 @@ class Dispatcher:
             raise
 
     def _is_stream_to_retry(self, method: Method) -> bool:
-        """Return whether this is a stream at a node that is merely starting or catching up.
+        """Return whether a call that failed with "no leader" must get a retryable error instead.
 
         Clients permanently give up a stream after the error "no leader". A starting etcd never
         returns that error, because it does not serve until it has a leader. This process serves
         earlier, in order to answer status requests and serializable reads. It must therefore fail
         such streams with a different error, which makes clients retry.
+
+        The same applies if the node does have a leader. The call then failed only because the node
+        is still catching up with that leader.
         """
         return method.streams_responses and (self.node.awaits_first_leader or self.node.has_leader)
 

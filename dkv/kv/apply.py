@@ -484,7 +484,7 @@ class Applier:
 
     def _set_token_key(self, op: ops.AccessTokenKey) -> None:
         # A token key verifies an etcd user's auth tokens, so whoever sets it can log in as that
-        # user. A thief with an admin certificate could thus keep access, unnoticed, even after the
+        # user. An attacker with an admin certificate could thus keep access, unnoticed, after the
         # certificate is revoked. So only a node's own etcd API server may set the key. That server
         # has no certificate, and is recognized by the special serial number of `TRUSTED_CALLER`.
         if self._caller.serial != TRUSTED_CALLER.serial:

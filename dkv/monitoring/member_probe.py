@@ -47,8 +47,8 @@ def probe_members(client: Client, client_options: dict[str, Any]) -> MemberList:
     Raises:
         RequestError: No leader responded.
     """
-    # Without a leader, this raises after one timeout. Otherwise the probe, which ignores errors,
-    # would time out first, and the request after it would have to time out as well.
+    # This first call makes the function fail after one timeout if there is no leader. Starting with
+    # the probe would take two timeouts, because the probe ignores errors.
     client.execute("member_list")
     send_probe_write(client, client_options)
     return poll_member_list(lambda: client.execute("member_list"), client_options["timeout"])

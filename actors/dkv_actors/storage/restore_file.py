@@ -126,8 +126,7 @@ def find_skip_reason(
         Misconfigured: The deadline `until` is too far in the future.
     """
     if check_name(name, "--name") not in initial_members:
-        # In these messages, a "founder" is an initial member.
-        return f"{name} is no founder, and gets its data from the cluster"
+        return f"{name} is not an initial member, and gets its data from the cluster"
     if not clear_if_unused(directory):
         return f"{directory} has a node's data"
     remaining = until - datetime.now(UTC)
@@ -143,7 +142,7 @@ def describe_missed_deadline(name: str, until: datetime) -> str:
     """Return the message for a member whose restore deadline has passed."""
     return (
         f"--until {until.isoformat()} has passed. If the cluster still serves, type `dkvctl member "
-        f"replace {name}`. To restore all founders, empty their directories and give a new time"
+        f"replace {name}`. To restore all members, empty their directories and give a new time"
     )
 
 

@@ -472,7 +472,7 @@ def test_attacker_counts_once_however_many_members_it_introduces(
             forgery = impersonate(frame, record._replace(disk_id=disk_id), msg)
             envelope, messages = decode_frame(forgery.frame)
             world.deliver(target, Local.CONSENSUS, forgery)
-            # Also claim that the cluster was bootstrapped differently than the target believes.
+            # Also claim that the cluster was bootstrapped differently than the target recorded.
             other = encode_frame(
                 replace(envelope, bootstrap_checksum=b"another bootstrap"), messages
             )

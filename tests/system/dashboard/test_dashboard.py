@@ -3,7 +3,7 @@
 Tests marked `scalable` run at a larger size under `make test-long`, which sets `IS_LONG`.
 
 `dashboard.link` is the login URL. `find_violations` runs an accessibility audit. A grant lets a
-user read or write a key prefix. "#limited" is the notice that the dashboard lacks admin rights.
+user read or write a key prefix. "#limited" is the notice that the dashboard is not an admin.
 """
 
 import json

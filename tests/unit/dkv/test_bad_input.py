@@ -428,15 +428,15 @@ def test_message_with_non_peer_tag_is_malformed() -> None:
 # -- Limits, names, logging and authorization ------------------------------------------------------
 def test_gateway_rejects_oversized_keys_and_values() -> None:
     limits = ClusterLimits()
-    for key, value, code in (
+    for key_size, value_size, expected_error in (
         (limits.key_bytes_max, limits.value_bytes_max, None),
         (limits.key_bytes_max + 1, 0, ("too_large", "no")),
         (1, limits.value_bytes_max + 1, ("too_large", "no")),
     ):
         gateway = GatewayHarness()
-        gateway.send(("put", bytes(key), bytes(value)))
-        if code:
-            assert gateway.error() == code
+        gateway.send(("put", bytes(key_size), bytes(value_size)))
+        if expected_error:
+            assert gateway.error() == expected_error
         else:
             assert len(gateway.take_actor_message().requests) == 1
 
@@ -502,6 +502,8 @@ def test_unauthenticated_client_must_present_valid_certificate() -> None:
     for op in (GET, ("put", b"k", bytes(17 * KIB)), ("nothing",)):
         gateway.send(op, user="key")
         assert gateway.error() == ("certificate_needed", "no")
+    # A fake certificate has the form name:role:public key, and `user` is the connection's public
+    # key. This certificate was issued for a different key.
     gateway.send(("present", b"anna:writer:other"), user="key")
     assert gateway.error() == ("certificate_refused", "no")
 

@@ -1,4 +1,4 @@
-"""The simulated cluster in which a seed of the randomized simulation runs.
+"""The simulated cluster for one run of the randomized simulation. A random seed defines the run.
 
 A lease must not expire early. Any node may be the leader that measures its TTL, so expiry is
 checked against the fastest clock.
@@ -13,10 +13,9 @@ from tests.support.simulator.world import World
 class SeedWorld(World):
     """A `World` that authenticates clients and tracks clock drift, for checking leases."""
 
-    # The virtual time, `fastest_us` and the highest clock rate at the last change of any rate.
-    _rate_changed_us = 0
-    _fastest_at_change_us = 0.0
-    _max_rate = 1.0
+    _rate_changed_us = 0  # The simulated time at which any node's clock rate last changed.
+    _fastest_at_change_us = 0.0  # The value of `fastest_us` at that time.
+    _max_rate = 1.0  # The highest clock rate since that time.
 
     @property
     def fastest_us(self) -> float:

@@ -94,8 +94,8 @@ def test_restore_skips_existing_data_and_non_initial_members(tmp_path: Path) -> 
     for until in (UNTIL_SOON, UNTIL_PAST, until_option(1_000)):
         assert "has a node's data" in run_restore(directory, until, data=INVALID_BACKUP)
     assert read_disk_id(directory) == disk_id
-    # The message calls an initial member a founder.
-    assert "no founder" in run_restore(tmp_path / "dkv-3", UNTIL_SOON, data=INVALID_BACKUP)
+    output = run_restore(tmp_path / "dkv-3", UNTIL_SOON, data=INVALID_BACKUP)
+    assert "not an initial member" in output
     assert not (tmp_path / "dkv-3").exists()
 
 
