@@ -148,7 +148,7 @@ class StateHashChecker:
             message = (
                 f"the state hashes of {', '.join(names)} differ, and no majority agrees "
                 'so far: clients may get different answers from them. See "Replicas differ" in '
-                "docs/operations/recovery.md"
+                "docs/operations/disaster-recovery.md"
             )
             self._raft.send(
                 Local.EVENT_LOOP,

@@ -3,7 +3,8 @@
 A *principal* is the name in a client certificate, or the name of an etcd user. All rules are held
 in one immutable `Access` value, which is part of the replicated state. Each operation declares a
 `Scope` for its arguments, which says whether an argument names a key, a range, a prefix or a lease.
-`Access.check` uses the scopes to find the permissions needed. docs/access.md describes the rules.
+`Access.check` uses the scopes to find the permissions needed. docs/access-control.md describes the
+rules.
 
 The sender of an operation is described by a `Caller`. For a client with a dkv certificate,
 `Caller.key` is the certificate's public key. For an etcd user, `Caller.user_role` is set, and `key`

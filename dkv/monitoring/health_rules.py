@@ -17,7 +17,7 @@ from dkv.monitoring.member_list import MemberReport
 
 _DIVERGED_MESSAGE = (
     "differs in its data from another member, and no majority agrees: "
-    'see "Replicas differ" in docs/operations/recovery.md'
+    'see "Replicas differ" in docs/operations/disaster-recovery.md'
 )
 
 

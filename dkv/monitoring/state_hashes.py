@@ -105,7 +105,9 @@ def require_agreement(nodes: Sequence[NodeHash]) -> None:
         message = f"the state of {names} differs from that of the others"
         if len(diverged) == len(nodes) - missing:
             message = f"the states of {names} differ, and no majority of them agrees"
-        raise UnhealthyError(f'{message}. See "Replicas differ" in docs/operations/recovery.md')
+        raise UnhealthyError(
+            f'{message}. See "Replicas differ" in docs/operations/disaster-recovery.md'
+        )
     if missing:
         raise UnreachableError(
             f"{missing} of {len(nodes)} nodes could not be asked; the others were compared"

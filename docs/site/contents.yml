@@ -3,14 +3,14 @@ root: docs/README
 subtrees:
   - caption: Tutorial
     entries:
-      - file: docs/tutorial
+      - file: docs/quick-start
 
   - caption: Tasks
     entries:
-      - file: docs/configuration
+      - file: docs/dynamic-configuration
       - file: docs/locks
       - file: docs/watches
-      - file: docs/service-registry
+      - file: docs/service-discovery
       - file: docs/testing
       - file: bindings/README
         title: C++, Ruby and Rust
@@ -18,21 +18,21 @@ subtrees:
           - file: bindings/cpp/README
           - file: bindings/ruby/README
           - file: bindings/rust/README
-      - file: docs/access
+      - file: docs/access-control
       - file: docs/dashboard
       - file: docs/operations/backup
       - file: docs/operations/README
         entries:
-          - file: docs/operations/install
+          - file: docs/operations/installation
           - file: docs/operations/compose
           - file: docs/kubernetes
           - file: docs/operations/monitoring
           - file: docs/operations/members
           - file: docs/operations/upgrade
           - file: docs/operations/disks
-          - file: docs/operations/recovery
-      - file: docs/failures
-      - file: docs/from-etcd
+          - file: docs/operations/disaster-recovery
+      - file: docs/troubleshooting
+      - file: docs/migrating-from-etcd
         entries:
           - file: docs/patroni
           - file: docs/kubernetes-store

@@ -1,4 +1,4 @@
-# What somebody should look at. docs/failures.md says what to do.
+# What somebody should look at. docs/troubleshooting.md says what to do.
 groups:
   - name: dkv
     rules:
@@ -19,7 +19,7 @@ groups:
         expr: max(max_over_time(dkv_raft_differing_members[1m])) > 0
         labels: {severity: page}
         annotations:
-          summary: The data of members differ, and no majority agrees. See "Replicas differ" in docs/operations/recovery.md.
+          summary: The data of members differ, and no majority agrees. See "Replicas differ" in docs/operations/disaster-recovery.md.
       - alert: DkvNodeRunsTwice
         expr: rate(dkv_actor_events_total{event="peer_runs_twice"}[1m]) > 0
         for: 3m

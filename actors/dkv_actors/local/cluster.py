@@ -65,7 +65,7 @@ def _ensure_certificates(directory: Path, console: Console) -> None:
         raise CertificateError(
             f"{directory / nodes_with_data[0]} belongs to a cluster whose certificates are gone. "
             f"Bring back {certs}, or start another cluster with --dir. To take the data over, see "
-            "'Certificates are gone' in docs/failures.md"
+            "'Certificates are gone' in docs/troubleshooting.md"
         )
     provision_cluster(
         certs, _NODE_NAMES, get_passphrase=console.get_passphrase, report=console.info

@@ -32,7 +32,7 @@ def local(tmp_path: Path) -> Iterator[Local]:
 @pytest.mark.smoke
 def test_tutorial(local: Local) -> None:
     local.start()
-    with local.terminal("tutorial.md") as terminal:
+    with local.terminal("quick-start.md") as terminal:
         terminal.run_until("dkvctl watch")
         # Run the next command in the background.
         terminal.leave_running()
@@ -58,7 +58,7 @@ def test_tutorial(local: Local) -> None:
 
 def test_configuration_guide(local: Local) -> None:
     local.start()
-    with local.terminal("configuration.md") as terminal:
+    with local.terminal("dynamic-configuration.md") as terminal:
         terminal.run_until("python service.py")
         service = terminal.leave_running()
         terminal.run_until()

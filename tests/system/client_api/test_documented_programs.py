@@ -106,7 +106,7 @@ def test_watches(examples: ExampleRunner) -> None:
 
 
 def test_service_registry(examples: ExampleRunner) -> None:
-    examples.extract("service-registry.md")
+    examples.extract("service-discovery.md")
     caller = examples.start("discover.py")
     assert read_line(caller) == "instances:"
     service = examples.start("register.py", "a", "host:80")

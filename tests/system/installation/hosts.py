@@ -1,4 +1,4 @@
-"""Runs the commands of docs/operations/install.md on four simulated hosts.
+"""Runs the commands of docs/operations/installation.md on four simulated hosts.
 
     python -m tests.system.installation.hosts DIRECTORY
 
@@ -20,7 +20,7 @@ from tests.support.processes.network import run_privileged
 from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[3]
-PAGE = ROOT / "docs" / "operations" / "install.md"
+PAGE = ROOT / "docs" / "operations" / "installation.md"
 HOSTS = ("n1", "n2", "n3", "n4")
 WAIT_TIMEOUT_S = 60
 
