@@ -82,77 +82,177 @@ class Rule(NamedTuple):
 
     Attributes:
         retry: Whether and how a client may send the same request again.
-        message: Advice for the user.
+        summary: What went wrong, for errors that have no more specific description.
+        advice: What the user can do about it, or "" if that is obvious.
     """
 
     retry: Retry
-    message: str
+    summary: str
+    advice: str = ""
+
+    @property
+    def message(self) -> str:
+        """The error message to use if no details are known."""
+        return self.describe("")
+
+    def describe(self, detail: str) -> str:
+        """Return an error message of the form "problem; advice".
+
+        Args:
+            detail: What went wrong, or "" for the summary. If it already has advice of its own
+                after a semicolon, the standard advice is omitted.
+        """
+        problem = detail or self.summary
+        if not self.advice or "; " in problem:
+            return problem
+        return f"{problem}; {self.advice}"
 
 
 RULES: dict[Code, Rule] = {
-    Code.INVALID: Rule("never", "The command is not well formed; see docs/protocol.md."),
-    Code.TOO_LARGE: Rule("never", "Make it smaller, or raise the limit at the cluster's creation."),
-    Code.CONDITION_FAILED: Rule("never", "Read the key again and decide anew."),
-    Code.SESSION_LOST: Rule("never", "Open a new session; check what earlier writes did."),
-    Code.STALE: Rule("never", "This sequence was answered and confirmed; the answer is deleted."),
-    Code.SEQUENCE_REUSED: Rule("never", "Give each command of a session its own sequence."),
-    Code.SEQUENCE_WINDOW: Rule("later", "Wait for answers before sending more in this session."),
+    Code.INVALID: Rule("never", "invalid combination of arguments"),
+    Code.TOO_LARGE: Rule("never", "key, value or request exceeds the cluster's size limit"),
+    Code.CONDITION_FAILED: Rule("never", "key is not at the expected revision"),
+    Code.SESSION_LOST: Rule(
+        "never",
+        "client session has expired or was evicted",
+        "check whether the write was applied before you retry it",
+    ),
+    Code.STALE: Rule(
+        "never", "client has already acknowledged this write, so its response is no longer cached"
+    ),
+    Code.SEQUENCE_REUSED: Rule(
+        "never", "sequence number was already used for a different write in this session"
+    ),
+    Code.SEQUENCE_WINDOW: Rule(
+        "later",
+        "too many unacknowledged writes in this session",
+        "wait for responses before sending more",
+    ),
     Code.SESSIONS_FULL: Rule(
         "later",
-        "Open fewer clients: share one within each program, and close it at the end. Or give "
-        "the programs certificates with different names.",
+        "too many client sessions",
+        "reuse one client per process, close unused clients, or give each application its own "
+        "certificate name",
     ),
-    Code.COMPACTED: Rule("never", "This revision was deleted; begin again with the newest one."),
-    Code.FUTURE_REVISION: Rule("never", "This revision does not exist yet."),
-    Code.ANSWER_DROPPED: Rule("never", "The transaction was executed; read the keys again."),
-    Code.NO_SUCH_LEASE: Rule("never", "The lease has ended or was not granted; grant a new one."),
-    Code.LEASE_EXISTS: Rule("never", "A lease with this id exists; draw another id."),
+    Code.COMPACTED: Rule(
+        "never", "requested revision has been compacted", "use a more recent revision"
+    ),
+    Code.FUTURE_REVISION: Rule("never", "requested revision does not exist yet"),
+    Code.ANSWER_DROPPED: Rule(
+        "never",
+        "transaction was applied, but its read results are no longer available",
+        "read the keys again, and do not repeat the transaction",
+    ),
+    Code.NO_SUCH_LEASE: Rule("never", "lease not found", "it may have expired or been revoked"),
+    Code.LEASE_EXISTS: Rule("never", "lease already exists", "choose another lease ID"),
     Code.LEASES_FULL: Rule(
         "never",
-        "A cluster has at most 50,000 leases of 4,096 keys each, and one name at most as many "
-        "leases as are free: revoke some (see `dkvctl lease list`), or delete keys.",
+        "too many leases, or too many keys attached to one lease",
+        "revoke unused leases (see `dkvctl lease list`), and attach at most 4,096 keys to each",
     ),
-    Code.TXN_TOO_LARGE: Rule("never", "Divide the work among several transactions."),
+    Code.TXN_TOO_LARGE: Rule(
+        "never", "transaction is too large", "split it into smaller transactions"
+    ),
     Code.NOT_READY: Rule(
-        "other", "This node has just started or is catching up; use another, or wait."
+        "other", "node is still starting or catching up", "retry shortly or use another node"
     ),
-    Code.BAD_REQUEST: Rule("never", "Correct the request; see docs/protocol.md."),
-    Code.UNSUPPORTED: Rule("never", "Use what every member's version knows, or upgrade them all."),
-    Code.CERTIFICATE_NEEDED: Rule("same", "Present your certificate, then send this again."),
-    Code.CERTIFICATE_REFUSED: Rule("never", "Ask the cluster's operator for a certificate."),
-    Code.CERTIFICATE_EXPIRED: Rule("never", "Ask the cluster's operator for a new certificate."),
-    Code.DENIED: Rule("never", "Ask an admin for the right, or for a new certificate."),
-    Code.BUSY: Rule("later", "The node has too much work; try again shortly."),
-    Code.FORMING: Rule("later", "The cluster is forming; start the members it waits for."),
-    Code.NO_LEADER: Rule("later", "No leader is known here; try again or another node."),
-    Code.NOT_LEADER: Rule("same", "The leader has changed; try again."),
-    Code.DISK_LOW: Rule("later", "Free space on the nodes' disks; reads and deletes still work."),
+    Code.BAD_REQUEST: Rule("never", "malformed request"),
+    Code.UNSUPPORTED: Rule(
+        "never",
+        "this version of dkv does not support the request",
+        "check that all members have been upgraded",
+    ),
+    Code.CERTIFICATE_NEEDED: Rule(
+        "same", "connection is not authenticated", "present a client certificate, then retry"
+    ),
+    Code.CERTIFICATE_REFUSED: Rule(
+        "never",
+        "certificate was rejected",
+        "ask the cluster's administrator for a valid certificate",
+    ),
+    Code.CERTIFICATE_EXPIRED: Rule(
+        "never",
+        "certificate has expired or is not valid yet",
+        "renew it with `dkvctl certs renew NAME`, or check the node's clock",
+    ),
+    Code.DENIED: Rule("never", "permission denied"),
+    Code.BUSY: Rule("later", "node is overloaded", "retry shortly"),
+    Code.FORMING: Rule(
+        "later", "cluster is still bootstrapping", "make sure that all initial members are running"
+    ),
+    Code.NO_LEADER: Rule(
+        "later",
+        "no leader is available",
+        "the cluster needs a quorum (a majority of its voting members). Run `dkvctl status`, and "
+        "start or reconnect the members that are down",
+    ),
+    Code.NOT_LEADER: Rule(
+        "same", "leader changed while the request was in flight", "retry the request"
+    ),
+    Code.DISK_LOW: Rule(
+        "later",
+        "write rejected because a node's disk is full or nearly full",
+        "run `dkvctl status` to find the node, then free up space or enlarge its disk. Writes "
+        "resume automatically",
+    ),
     Code.QUOTA: Rule(
         "later",
-        "The store has reached its quota: delete keys, or raise --quota on all nodes; reads, "
-        "deletes and compaction still work.",
+        "write rejected because the storage quota is exceeded",
+        "delete keys (`dkvctl space` shows usage by prefix), or raise --quota on every node",
     ),
-    Code.STOPPING: Rule("other", "This node is stopping; use another."),
-    Code.TIMEOUT: Rule("same", "The outcome is unknown; a retry in the same session is safe."),
-    Code.CHANGE_PENDING: Rule("later", "Another change of the members is under way; wait for it."),
-    Code.ALREADY_MEMBER: Rule("never", "`dkvctl member list` shows the members."),
-    Code.NO_SUCH_MEMBER: Rule("never", "`dkvctl member list` shows the members' names."),
-    Code.NOT_A_LEARNER: Rule("never", "Only a learner that has joined can be promoted."),
-    Code.NOT_CAUGHT_UP: Rule("later", "Wait until its lag is small: `dkvctl member list`."),
+    Code.STOPPING: Rule("other", "node is shutting down", "use another node"),
+    Code.TIMEOUT: Rule("same", "request timed out", "it may or may not have been applied"),
+    Code.CHANGE_PENDING: Rule(
+        "later", "another membership change is in progress", "retry when it has finished"
+    ),
+    Code.ALREADY_MEMBER: Rule("never", "member already exists", "see `dkvctl member list`"),
+    Code.NO_SUCH_MEMBER: Rule("never", "member not found", "see `dkvctl member list`"),
+    Code.NOT_A_LEARNER: Rule(
+        "never",
+        "member is not a learner",
+        "only a learner that has joined the cluster can be promoted",
+    ),
+    Code.NOT_CAUGHT_UP: Rule(
+        "later",
+        "learner has not caught up with the leader",
+        "retry when `dkvctl member list` shows little or no lag",
+    ),
     Code.QUORUM_AT_RISK: Rule(
-        "never", "Repair the unhealthy members first, or repeat it with --force."
+        "never",
+        "membership change would leave too few healthy voters for a quorum",
+        "fix the unhealthy members first, or override this check with --force",
     ),
-    Code.NOT_INVITED: Rule("never", "Run `dkvctl member add` against the running cluster first."),
+    Code.NOT_INVITED: Rule(
+        "never", "node has not been added to the cluster", "run `dkvctl member add NAME` first"
+    ),
     Code.ANOTHER_DISK: Rule(
-        "never", "Put the member's old data directory back, or `dkvctl member replace` it."
+        "never",
+        "member is registered with a different data directory",
+        "restore its original data directory, or run `dkvctl member replace NAME`",
     ),
-    Code.MEMBERS_FULL: Rule("never", "Remove a member first."),
+    Code.MEMBERS_FULL: Rule(
+        "never", "cluster has reached its member limit", "remove a member first"
+    ),
     Code.SUCCESSOR_UNFIT: Rule(
-        "later", "Choose a voter that is up and caught up, or name no node."
+        "later",
+        "cannot transfer leadership to that member",
+        "choose a healthy voter, or omit the name to let the leader choose",
     ),
-    Code.NEWER_NEEDED: Rule("never", "Install the version of dkv that the members run."),
-    Code.CANNOT_GROW: Rule("never", 'See "Growing from one node" in docs/operations/members.md.'),
-    Code.LOST: Rule("same", "The connection ended; the outcome is unknown."),
+    Code.NEWER_NEEDED: Rule(
+        "never",
+        "node's version of dkv is too old for this cluster",
+        "install the version that the other members run",
+    ),
+    Code.CANNOT_GROW: Rule(
+        "never",
+        "single-node cluster is not configured to accept more members",
+        "see docs/operations/members.md for how to expand a single-node cluster",
+    ),
+    Code.LOST: Rule(
+        "same",
+        "connection closed before the response arrived",
+        "the request may or may not have been applied",
+    ),
 }
 
 CODE_BY_NAME = {code.name.lower(): code for code in Code}
@@ -212,10 +312,10 @@ class ObsoleteFeatureLevelError(FatalError):
     def __init__(self, source: str) -> None:
         super().__init__(
             ExitCode.WRONG_DIRECTORY,
-            f"{source} has entries below feature level 3, which this version of dkv cannot replay. "
-            "No data was changed. Run dkv 0.4 without --feature-level-max on every member, this "
-            "one included, until all have caught up and `dkvctl status -o json` shows level 3. "
-            "Then stop this node with SIGTERM and upgrade it",
+            f"{source} contains log entries that are too old for this version of dkv (below "
+            "feature level 3). No data was changed. Run dkv 0.4 without --feature-level-max on "
+            "every member, including this one, until all have caught up and `dkvctl status -o "
+            "json` shows level 3. Then stop this node with SIGTERM and upgrade it",
         )
 
 
@@ -254,6 +354,10 @@ class RequestError(DkvError):
         self.applied = applied
         self.leader = leader
         self.retry: Retry = RULES[code].retry
+
+    def __reduce__(self) -> tuple[object, ...]:
+        # Process pools pickle exceptions. By default, only the message would reach `__init__`.
+        return type(self), (self.code, str(self)), self.__dict__
 
 
 class Rejected(RequestError):

@@ -41,11 +41,11 @@ def metric_rows() -> Iterator[Row]:
 
 def error_code_rows() -> Iterator[Row]:
     """Yield a header and a row for each error code that a node can return."""
-    yield "code", "retry", "advice"
+    yield "Code", "Retry", "Default message"
     for code in Code:
         if code not in (Code.OK, Code.LOST):  # only clients use LOST
-            retry, advice = RULES[code]
-            yield f"`{code.name.lower()}`", retry, advice
+            rule = RULES[code]
+            yield f"`{code.name.lower()}`", rule.retry, rule.message
 
 
 TABLES = {"reasons": log_reason_rows, "metrics": metric_rows, "codes": error_code_rows}

@@ -274,7 +274,7 @@ def build_error(code: Code, message: str, applied: Applied, leader: str, **extra
 
     Args:
         code: The error code.
-        message: What went wrong, or "". The code's standard advice is appended.
+        message: What went wrong, or "". `Rule.describe` adds the code's standard advice.
         applied: Whether the request took effect.
         leader: The leader's name, or "" if no leader is known.
         **extra: Keys that only some errors have, such as "place".
@@ -287,7 +287,7 @@ def build_error(code: Code, message: str, applied: Applied, leader: str, **extra
         "retry": rule.retry,
         "leader": leader,
         # The protocol's key for the human-readable message.
-        "words": f"{message}. {rule.message}" if message else rule.message,
+        "words": rule.describe(message),
         **extra,
     }
 
