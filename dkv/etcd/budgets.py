@@ -110,7 +110,9 @@ class Budgets:
         """Evict the accounts whose client has not read for too long. `now_s` is monotonic."""
         for account, is_exempt in list(self.stalled.items()):
             if account.waited_s(now_s) > self.limits.stall_s and not (is_exempt and is_exempt()):
-                account.evict(f"the client has read no response for {self.limits.stall_s:g} s")
+                account.evict(
+                    f"the client has not read any responses for {self.limits.stall_s:g} s"
+                )
 
     async def clean_up_forever(self) -> None:
         """Evict stalled accounts, and free the garbage that finished calls leave behind."""
@@ -177,12 +179,12 @@ class Budget:
             # Prefer large accounts whose client is slow, and whose eviction aborts few calls.
             return not is_protected, account.used_bytes * (1 + 10 * waited_s) / (1 + account.calls)
 
-        owner = f"user {self.user}" if self.user else "clients without a user"
+        owner = f"user {self.user}" if self.user else "unauthenticated clients"
         for account in sorted(self.accounts, key=eviction_priority, reverse=True):
             if self.used_bytes <= size * (1 - _SPARE_FRACTION):
                 break
             if account.used_bytes:
-                account.evict(f"the requests and responses of {owner} take too much memory")
+                account.evict(f"memory limit exceeded for the requests and responses of {owner}")
 
 
 class ResourceAccount:

@@ -125,11 +125,11 @@ def parse_metadata(
     # as the page's own host. But browsers add Origin to every POST, even to that host. So this
     # check stops that attack too, and the Host header needs no validation.
     if "origin" in headers or "sec-fetch-site" in headers:
-        raise EtcdError(PERMISSION_DENIED, "etcdserver: dkv: web pages may not use this port")
+        raise EtcdError(PERMISSION_DENIED, "etcdserver: dkv: browser requests are not allowed")
     timeout = None
     if (timeout_header := headers.get("grpc-timeout")) is not None:
         if not (match := _TIMEOUT.fullmatch(timeout_header)):
-            raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: grpc-timeout is malformed")
+            raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: invalid grpc-timeout header")
         amount, unit = match.groups()
         timeout = int(amount) * _UNITS_S[unit]
     needs_leader = (headers.get("hasleader") or headers.get("grpc-metadata-hasleader")) == "true"
@@ -234,7 +234,9 @@ class Dispatcher:
                 # then stay in memory until the next garbage collection.
                 raise self._abort_errors.get(deadline) or _deadline_exceeded() from None
             throttled_logger.warning(
-                "%s failed, which is a bug: %s", method.name, _describe_exception(error)
+                "internal error in %s (please report this bug): %s",
+                method.name,
+                _describe_exception(error),
             )
             text = "etcdserver: dkv: internal error; see the node's log"
             raise EtcdError(INTERNAL, text) from None
@@ -350,7 +352,7 @@ class Dispatcher:
         )
 
     def _evict(self, deadline: asyncio.Timeout, method: Method, reason: str) -> None:
-        throttled_logger.warning("ended a call of %s: %s", method.name, reason)
+        throttled_logger.warning("aborted a %s request: %s", method.name, reason)
         if method.streams_responses:  # Clients reopen a stream after UNAVAILABLE.
             self._abort(deadline, EtcdError(UNAVAILABLE, f"etcdserver: dkv: {reason}; try again"))
         elif method.name == _RANGE_METHOD:
@@ -395,11 +397,11 @@ async def _receive_unary(exchange: Exchange, call: Call) -> Message:
     start_s = monotonic()
     request = await exchange.receive(max_bytes)
     if request is None:
-        raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the call has no request")
+        raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the request message is missing")
     # The caller was authenticated when the headers arrived. Without a time limit, a client could
     # send the headers now, and hold back the request until after its credential has expired.
     if monotonic() - start_s > ETCD_MAX_REQUEST_S:
-        text = f"the request took over {ETCD_MAX_REQUEST_S} s to arrive; send it again"
+        text = f"the request body took more than {ETCD_MAX_REQUEST_S}s to arrive; retry the request"
         raise EtcdError(UNAVAILABLE, f"etcdserver: dkv: {text}")
     return request
 

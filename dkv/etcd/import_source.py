@@ -23,7 +23,7 @@ from dkv.tool_errors import AccessDeniedError, PreconditionError, UnreachableErr
 
 PAGE_KEYS = 500  # Kubernetes' page size. etcd sends a page as one message, however large.
 _DEFAULT_PORT = 2379
-_NOTHING_IMPORTED = "Nothing was put"
+_NOTHING_IMPORTED = "No keys were imported"
 _AUTH_FAILURES = (Status.INVALID_ARGUMENT, Status.PERMISSION_DENIED, Status.UNAUTHENTICATED)
 
 
@@ -137,11 +137,11 @@ def _open_channel(source: EtcdSource) -> Channel:
         is_valid = False
     if not is_valid or not host:
         # Do not quote the URL, because it may contain a password.
-        raise Misconfigured("--from-etcd needs http://HOST:PORT or https://HOST:PORT")
+        raise Misconfigured("--from-etcd must be http://HOST:PORT or https://HOST:PORT")
     if url.scheme == "https":
         return _Channel(host, port, ssl=_create_tls_context(source))
     if source.cacert or source.cert:
-        raise Misconfigured("--etcd-cacert and --etcd-cert need a URL with https://")
+        raise Misconfigured("--etcd-cacert and --etcd-cert require an https:// URL in --from-etcd")
     return _Channel(host, port)
 
 
@@ -153,7 +153,7 @@ def _create_tls_context(source: EtcdSource) -> ssl.SSLContext:
         if source.cert:
             context.load_cert_chain(source.cert, source.key)
     except OSError as error:
-        message = f"{options} cannot be used ({error.strerror}): give the files that etcdctl takes"
+        message = f"cannot load {options}: {error.strerror}; use the same PEM files as for etcdctl"
         raise Misconfigured(message) from None
     context.set_alpn_protocols(["h2"])
     return context
@@ -163,11 +163,11 @@ def _translate_grpc_error(source: EtcdSource, error: GRPCError, revision: int) -
     reason = error.message or error.status.name
     if reason.endswith("required revision has been compacted"):
         message = f"etcd compacted revision {revision} while its keys were being read"
-        advice = "Import again, or pause etcd's compaction first"
+        advice = "Retry the import, pausing etcd's compaction if necessary"
         return PreconditionError(join_sentences(message, _NOTHING_IMPORTED, advice))
-    message = f"{source.url} answered: {reason}"
+    message = f"etcd at {source.url} returned an error: {reason}"
     if error.status in _AUTH_FAILURES:
-        advice = "Name a user who may read these keys, with --etcd-user or --etcd-cert"
+        advice = "Use --etcd-user or --etcd-cert to authenticate as a user who can read these keys"
         return AccessDeniedError(join_sentences(message, _NOTHING_IMPORTED, advice))
     return UnreachableError(join_sentences(message, _NOTHING_IMPORTED))
 
@@ -175,13 +175,13 @@ def _translate_grpc_error(source: EtcdSource, error: GRPCError, revision: int) -
 def _translate_connection_error(source: EtcdSource, error: Exception) -> DkvError:
     if isinstance(error, ssl.SSLCertVerificationError):
         message = f"the certificate of {source.url} is not trusted: {error.verify_message}"
-        advice = "Give its authority with --etcd-cacert, and use a host that it names"
+        advice = "Pass etcd's CA with --etcd-cacert, and use a host name listed in the certificate"
         return Misconfigured(join_sentences(message, _NOTHING_IMPORTED, advice))
     if isinstance(error, TimeoutError):
-        message = f"{source.url} did not answer within {source.timeout:g} s"
+        message = f"etcd at {source.url} did not respond within {source.timeout:g}s"
         return UnreachableError(
             join_sentences(message, _NOTHING_IMPORTED, "Try a longer --timeout")
         )
-    advice = "Check the address, http or https, and whether etcd demands --etcd-cert"
-    message = f"{source.url} cannot be read: {str(error) or 'the connection was closed'}"
+    advice = "Check the address, the scheme (http or https), and whether etcd requires --etcd-cert"
+    message = f"cannot read from etcd at {source.url}: {str(error) or 'the connection was closed'}"
     return UnreachableError(join_sentences(message, _NOTHING_IMPORTED, advice))

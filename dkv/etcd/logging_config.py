@@ -31,7 +31,7 @@ class _ThrottleFilter(logging.Filter):
             self._suppressed_count += 1
             return False
         if self._suppressed_count:
-            record.msg = f"{record.msg} (and {self._suppressed_count} more warnings)"
+            record.msg = f"{record.msg} ({self._suppressed_count} more warnings suppressed)"
         self._next_record_s = now_s + _THROTTLE_INTERVAL_S
         self._suppressed_count = 0
         return True

@@ -56,7 +56,7 @@ async def _serve(settings: PortSettings) -> int:
         tls = (
             ServerTls(Path(settings.cert), Path(settings.key), client_ca) if settings.cert else None
         )
-        listener = listen(settings.listen, "etcd's clients", "--listen-etcd")
+        listener = listen(settings.listen, "etcd clients", "--listen-etcd")
     except (CertificateError, FatalError) as error:
         logger.error("%s", error)
         return 1
@@ -69,10 +69,13 @@ async def _serve(settings: PortSettings) -> int:
     node = NodeView(kv, settings)
     dispatcher = Dispatcher(node)
     server = Port(listener, tls.context if tls else None, dispatcher)
-    logger.info("serves etcd's API at %s, %s TLS", settings.listen, "with" if tls else "without")
+    logger.info("serving the etcd API on %s %s TLS", settings.listen, "with" if tls else "without")
     # `is_open` means that anonymous calls are allowed.
     if not settings.is_open and not settings.client_ca:
-        logger.info("users need a password: for certificates, give --etcd-client-ca or etcd-ca.crt")
+        logger.info(
+            "client certificate authentication is disabled, so users must log in with a password; "
+            "to enable it, set --etcd-client-ca or add etcd-ca.crt to the --certs directory"
+        )
     gc.freeze()  # Exclude the objects created at startup from future collections.
 
     shutdown = asyncio.Event()

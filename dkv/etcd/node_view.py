@@ -151,8 +151,8 @@ def _warn_about_low_limits(limits: dict[str, int]) -> None:
     defaults = ClusterLimits()
     if value_bytes < defaults.value_bytes_max or request_bytes < defaults.request_bytes_max:
         logger.warning(
-            "this cluster takes values of %d bytes and requests of %d, and etcd's "
-            "clients, such as Kubernetes, may send more. To raise the limits, restore a backup "
+            "this cluster limits values to %d bytes and requests to %d bytes, but etcd "
+            "clients such as Kubernetes may send more. To raise the limits, restore a backup "
             "with `dkv restore --value-bytes-max %d --request-bytes-max %d`",
             value_bytes,
             request_bytes,

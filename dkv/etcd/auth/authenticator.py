@@ -134,8 +134,8 @@ class Authenticator:
         elif token := await self._issue_token(user, password, login):
             return token
         # Do not log an unknown name: it may be a password typed into the wrong field.
-        logged_name = name if user else "a name that is no user"
-        logger.warning("refused a login of %s from %s", logged_name, host)
+        logged_name = name if user else "an unknown user"
+        logger.warning("authentication failed for %s from %s", logged_name, host)
         message = "etcdserver: authentication failed, invalid user ID or password"
         raise EtcdError(INVALID_ARGUMENT, message)
 
@@ -241,7 +241,11 @@ class Authenticator:
         if token:
             raise _invalid_token()
         name = _common_name(certificate or {})[:MAX_NAME_BYTES]
-        logger.warning("refused the certificate of %r: no such user, revoked, or expired", name)
+        logger.warning(
+            "rejected the client certificate for %r: the user does not exist, or the certificate "
+            "is revoked or expired; check `dkvctl access list`",
+            name,
+        )
         raise permission_denied()
 
     def _verify_credential(

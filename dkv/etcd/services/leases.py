@@ -46,7 +46,8 @@ async def grant(call: Call, request: pb.LeaseGrantRequest) -> pb.LeaseGrantRespo
         raise EtcdError(OUT_OF_RANGE, "etcdserver: too large lease TTL")
     if not 0 <= request.ID <= MAX_LEASE_ID:
         raise invalid_argument(
-            "dkv's lease IDs are from 1 to 2^62-1: send 0, and the server draws one"
+            f"lease ID {request.ID} is outside dkv's range of 1 to 2^62-1; "
+            "use 0 to let the server choose an ID"
         )
     while True:
         lease = request.ID or call.node.singleton(LeaseIdGenerator).generate()

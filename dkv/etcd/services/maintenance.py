@@ -53,7 +53,7 @@ async def alarm(call: Call, request: pb.AlarmRequest) -> pb.AlarmResponse:
     An alarm clears automatically with its cause, so DEACTIVATE does nothing.
     """
     if request.action not in (pb.AlarmRequest.GET, pb.AlarmRequest.DEACTIVATE):
-        raise _unsupported("to raise an alarm; use `dkv --quota` to limit the data")
+        raise _unsupported("activating an alarm; use `dkv --quota` to limit the database size")
     node_status = (await call.request("status")).result
     names = set()
     if request.action == pb.AlarmRequest.GET and request.alarm in (pb.NONE, pb.NOSPACE):
@@ -89,8 +89,8 @@ async def hash_kv(call: Call, request: pb.HashKVRequest) -> pb.HashKVResponse:
         raise EtcdError(OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision")
     if 0 < request.revision < revision:
         raise _unsupported(
-            "the hash of an earlier revision; the members compare their hashes by themselves, "
-            "and `dkvctl health` tells a difference"
+            "hashing an earlier revision; members compare their state hashes automatically, "
+            "and `dkvctl health` reports any mismatch"
         )
     compact_revision = (await call.request("status")).result["machine"]["compacted"]
     return pb.HashKVResponse(

@@ -33,8 +33,8 @@ _SORT_KEYS = {
 _ITEM_OVERHEAD_BYTES = 512  # Approximate memory of an item, excluding its key and value.
 _COPY_BYTES_PER_STEP = MIB
 _TOO_LARGE = (
-    f"etcdserver: the reply exceeds dkv's limit of {ETCD_MAX_RANGES_BYTES // MIB} MiB: "
-    "read the range in parts, with a limit"
+    f"etcdserver: the response exceeds dkv's limit of {ETCD_MAX_RANGES_BYTES // MIB} MiB; "
+    "set a limit and read the range in pages"
 )
 
 

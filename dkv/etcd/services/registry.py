@@ -42,7 +42,7 @@ HANDLERS: dict[str, Callable[..., Any]] = {
 }
 
 _USERS_HINT = "use `dkvctl access user`"
-_ROLES_HINT = "the roles are reader, writer and admin; use `dkvctl access grant` for rights to keys"
+_ROLES_HINT = "roles are fixed (reader, writer, admin); set permissions with `dkvctl access grant`"
 _ALTERNATIVES = {
     "KV.RangeStream": "use Range",
     "Cluster.MemberAdd": "use `dkvctl member add`",
@@ -51,8 +51,8 @@ _ALTERNATIVES = {
     "Cluster.MemberPromote": "use `dkvctl member promote`",
     "Maintenance.Snapshot": "use `dkvctl snapshot save`",
     "Maintenance.MoveLeader": "use `dkvctl leader transfer`",
-    "Maintenance.Downgrade": "use `dkv --feature-level-max` before an upgrade",
-    "Auth.AuthEnable": "a secured node asks for users, unless it runs with `dkv --etcd-open`",
+    "Maintenance.Downgrade": "to keep a downgrade possible, upgrade with `dkv --feature-level-max`",
+    "Auth.AuthEnable": "authentication is on unless the node runs with --etcd-open or --insecure",
     "Auth.AuthDisable": "use `dkv --etcd-open`",
     "Auth.UserAdd": _USERS_HINT,
     "Auth.UserDelete": _USERS_HINT,

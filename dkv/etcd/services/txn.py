@@ -46,10 +46,10 @@ class TxnTooLargeError(EtcdError):
     def __init__(self) -> None:
         super().__init__(
             INVALID_ARGUMENT,
-            f"etcdserver: txn exceeds dkv's limits: {MAX_TXN_DEPTH} levels, {MAX_TXN_PARTS} "
-            f"operations in all branches, {MAX_TXN_KEYS} keys that it changes or compares by "
-            f"range, and {MAX_TXN_READ_BYTES // MIB} MiB of values that it compares or keeps; "
-            "split it",
+            f"etcdserver: txn exceeds dkv's limits ({MAX_TXN_DEPTH} nesting levels, "
+            f"{MAX_TXN_PARTS} operations in total, {MAX_TXN_KEYS} keys changed or compared, "
+            f"{MAX_TXN_READ_BYTES // MIB} MiB of existing values compared or reused); "
+            "split it into smaller transactions",
         )
 
 
@@ -69,7 +69,7 @@ def error_after_write(error: RequestError | EtcdError) -> EtcdError:
     """Translate a failure that followed a write, so that it does not look like a rejection."""
     if isinstance(error, EtcdError) and "dkv's limit" in error.message:
         reason = error.message.removeprefix("etcdserver: ")
-        return EtcdError(error.code, f"etcdserver: the write was done, but {reason}")
+        return EtcdError(error.code, f"etcdserver: the write was applied, but {reason}")
     return EtcdError(UNAVAILABLE, "etcdserver: request timed out")
 
 

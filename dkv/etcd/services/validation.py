@@ -68,7 +68,9 @@ def check_put(request: pb.PutRequest, node: NodeView) -> None:
     if value_bytes > node.max_value_bytes or key_bytes + value_bytes > max_total_bytes:
         raise invalid_argument("request is too large")
     if key_bytes > node.max_key_bytes:
-        raise invalid_argument(f"key is too long: dkv's limit is {node.max_key_bytes} bytes")
+        raise invalid_argument(
+            f"key is too long ({key_bytes} bytes): dkv's limit is {node.max_key_bytes} bytes"
+        )
     if request.lease:
         check_lease(request.lease)
 
@@ -92,7 +94,7 @@ def _check_txn_ops(request: pb.TxnRequest, node: NodeView, max_ops: int) -> None
     for compare in request.compare:
         check_key(compare.key)
         if compare.target not in _COMPARE_TARGETS or compare.result not in _COMPARE_RESULTS:
-            raise invalid_argument("a compare has an unknown target or result")
+            raise invalid_argument("invalid compare target or result in txn request")
     for op in (*request.success, *request.failure):
         if op.HasField("request_put"):
             check_put(op.request_put, node)

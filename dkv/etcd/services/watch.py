@@ -52,8 +52,8 @@ _DENIED = "rpc error: code = PermissionDenied desc = etcdserver: permission deni
 _EMPTY_RANGE = "mvcc: watcher range is empty"
 _DUPLICATE_ID = "mvcc: duplicate watch ID provided on the WatchStream"
 _NEGATIVE_REVISION = "etcdserver: mvcc: required revision has been compacted"
-_TOO_MANY_WATCHES = "etcdserver: dkv: too many watches of this stream, user or node: cancel some"
-_QUEUES_FULL = "etcdserver: dkv: other streams of this user have too many unread events"
+_TOO_MANY_WATCHES = "etcdserver: dkv: too many watches for this stream, user or node; cancel some"
+_QUEUES_FULL = "etcdserver: dkv: this user's other streams have too many unread events"
 
 
 async def watch(

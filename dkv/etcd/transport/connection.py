@@ -125,14 +125,14 @@ class Connections:
         )
         idle_connection = next((other for other in candidates if not other.account.calls), None)
         if idle_connection is None and candidates is user_connections:
-            text = "this user has too many connections; let its clients share them"
+            text = "this user has too many connections; reuse existing connections"
             raise EtcdError(RESOURCE_EXHAUSTED, f"etcdserver: dkv: {text}")
         (idle_connection or next(reversed(candidates))).abort()
 
     def _warn_limit_reached(self) -> None:
         throttled_logger.warning(
-            "all %s connections are taken, so some are closed; "
-            "let clients share connections, or allow more open files (ulimit -n)",
+            "connection limit of %s reached, closing some connections; "
+            "make clients reuse connections, or raise the open file limit (ulimit -n)",
             f"{self._authenticated_capacity:,}",
         )
 
@@ -285,7 +285,11 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
             self._context.run(self._parse)
         except SSLError as error:
             if self._handshake_timer is not None and error.reason:
-                throttled_logger.warning("a client's TLS handshake failed: %s", error.reason)
+                throttled_logger.warning(
+                    "TLS handshake failed for a connection from %s: %s",
+                    self.host or "a client",
+                    error.reason,
+                )
             self.close()
         except EOFError:
             self.close()
@@ -355,7 +359,7 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
         self._unparsed_bytes += size
         self.account.charge(size)
         if self._unparsed_bytes > _MAX_UNPARSED_BYTES:
-            self.drop("its headers are too long, or it sends requests far ahead of the replies")
+            self.drop("request headers too large, or too many pipelined requests")
 
     def _deliver(self, data: bytes) -> None:
         self._count_unparsed(len(data))

@@ -181,7 +181,10 @@ class GrpcConnection(H2Protocol, AbstractHandler):
             try:
                 if headers.get("content-type") not in _CONTENT_TYPES:
                     response_headers = [(":status", "415")]
-                    raise EtcdError(UNIMPLEMENTED, "dkv: HTTP/2 is for gRPC; send JSON by HTTP/1.1")
+                    raise EtcdError(
+                        UNIMPLEMENTED,
+                        "dkv: only gRPC is supported over HTTP/2; use HTTP/1.1 for JSON",
+                    )
                 method = _find_method(headers)
                 metadata = parse_metadata(self._client, method, headers)
                 headers.clear()  # Hundreds of short headers would exceed the CALL_BYTES charged.
@@ -314,7 +317,7 @@ class _Inbox:
                     return body
             if self.at_eof:
                 if unread:
-                    raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the request is cut off")
+                    raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the request is truncated")
                 return None
             self._data_waiter = asyncio.get_running_loop().create_future()
             await self._data_waiter

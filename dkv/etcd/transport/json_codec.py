@@ -129,7 +129,7 @@ def from_json(message_type: type[MessageT], body: bytes | bytearray) -> list[Mes
             document, end = _DECODER.raw_decode(text, start)
             messages.append(message_type(**_parse_fields(descriptor, document, depth=0)))
     except (ValueError, RecursionError) as error:
-        raise invalid_argument(f"dkv: this is no {descriptor.name}: {error}") from None
+        raise invalid_argument(f"dkv: invalid {descriptor.name}: {error}") from None
     return messages
 
 
@@ -148,9 +148,9 @@ def _index_fields(descriptor: Descriptor) -> dict[str, FieldDescriptor]:
 def _parse_fields(descriptor: Descriptor, document: object, depth: int) -> dict[str, Any]:
     """Validate a JSON object, and return keyword arguments for the message's constructor."""
     if not isinstance(document, dict):
-        raise ValueError(f"a {descriptor.name} must be an object")
+        raise ValueError(f"{descriptor.name} must be a JSON object")
     if depth > _MAX_DEPTH:
-        raise ValueError("it is nested too deeply")
+        raise ValueError("the JSON document is nested too deeply")
     arguments = {}
     fields = _index_fields(descriptor)
     oneof_member = ""  # No message has more than one oneof.
@@ -166,7 +166,7 @@ def _parse_fields(descriptor: Descriptor, document: object, depth: int) -> dict[
             raise ValueError(f"{name} must be a list")
         if field.containing_oneof is not None:
             if oneof_member:
-                raise ValueError(f"{oneof_member} and {name} exclude each other")
+                raise ValueError(f"{oneof_member} and {name} are mutually exclusive")
             oneof_member = name
         if value or field.has_presence:
             arguments[field.name] = value
@@ -180,15 +180,15 @@ def _parse_value(field: FieldDescriptor, value: Any, depth: int) -> Any:
         with suppress(AttributeError, ValueError):
             text = value.replace("\n", "").replace("\r", "")
             return b64decode(text + "=" * (-len(text) % 4), b"-_", validate=True)
-        expected = "text in base64"
+        expected = "a base64-encoded string"
     elif field.type == FieldDescriptor.TYPE_STRING:
         if isinstance(value, str):
             return value.encode().decode()  # Raises ValueError for a lone surrogate.
-        expected = "of the type string"
+        expected = "a string"
     elif field.type == FieldDescriptor.TYPE_BOOL:
         if isinstance(value, bool):
             return value
-        expected = "of the type bool"
+        expected = "a boolean"
     elif field.enum_type is not None:
         names = [member.name for member in field.enum_type.values]
         if value in names:
@@ -200,7 +200,7 @@ def _parse_value(field: FieldDescriptor, value: Any, depth: int) -> Any:
         integer_type = _INTEGER_TYPES[field.type]
         if (number := _parse_integer(value, integer_type.values)) is not None:
             return number
-        expected = f"of the type {integer_type.name}"
+        expected = f"an integer of type {integer_type.name}"
     raise ValueError(f"{field.name} must be {expected}")
 
 

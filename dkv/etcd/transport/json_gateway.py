@@ -271,7 +271,7 @@ class _RequestBody:
         try:
             chunk = await self._request.content.readany()
         except (HttpProcessingError, web.RequestPayloadError):
-            raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the body is malformed") from None
+            raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: malformed request body") from None
         # With chunked encoding, one byte of the body can take six bytes on the wire.
         weight = 1 if self._request.content_length else 6
         self._connection.mark_parsed(weight * len(chunk))

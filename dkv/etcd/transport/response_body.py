@@ -134,7 +134,7 @@ class ResponseBody:
     def _grow(self, size: int) -> None:
         self.size += size
         if self.size > ETCD_MAX_REPLY_BYTES:
-            text = f"a reply may have {ETCD_MAX_REPLY_BYTES // MIB} MiB; ask for fewer keys at once"
+            text = f"response exceeds {ETCD_MAX_REPLY_BYTES // MIB} MiB; request fewer keys"
             raise EtcdError(RESOURCE_EXHAUSTED, f"etcdserver: dkv: {text}")
         if self.size > self.account.response_bytes:
             self.account.resize_response(self.size)

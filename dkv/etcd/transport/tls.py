@@ -73,12 +73,12 @@ class ServerTls:
                 self.context.current = self._load()
                 self._file_contents = content
                 self._expiry_times = _parse_expiry_times(content[self._cert])
-                logger.info("uses the new TLS files (%s)", self._cert)
+                logger.info("reloaded the TLS certificate %s", self._cert)
             self._last_error = ""
         except CertificateError as error:
             if str(error) != self._last_error:
                 self._last_error = str(error)
-                logger.warning("keeps the TLS files that it had: %s", error)
+                logger.warning("cannot reload the TLS files, keeping the current ones: %s", error)
 
     def warn_if_expiring(self, now_s: int) -> None:
         """Warn if a certificate in the chain expires soon.
@@ -89,7 +89,7 @@ class ServerTls:
         expiry = describe_expiry(min(self._expiry_times), now_s) if self._expiry_times else None
         warning = f"the X.509 certificate {self._cert} {expiry}" if expiry else ""
         if warning and warning != self._last_warning:
-            logger.warning("%s: renew it, with `dkvctl certs etcd` if dkv has made it", warning)
+            logger.warning("%s; renew it with `dkvctl certs etcd` or your own CA", warning)
         self._last_warning = warning
 
     def _read(self) -> dict[Path, bytes]:
@@ -106,9 +106,9 @@ class ServerTls:
             context.load_cert_chain(self._cert, self._key, password=b"")
         except OSError as error:
             raise CertificateError(
-                f"{self._cert} and {self._key} are not an X.509 certificate and its key, in PEM "
-                f"and without a passphrase ({_describe_error(error)}): "
-                "`dkvctl certs etcd` makes such files"
+                f"cannot load the TLS certificate {self._cert} with key {self._key}: "
+                f"{_describe_error(error)}. Both must be PEM files without a passphrase; "
+                "create them with `dkvctl certs etcd`"
             ) from error
         if self._client_ca:
             context.verify_mode = ssl.CERT_OPTIONAL  # A client may use a password instead.
@@ -118,8 +118,8 @@ class ServerTls:
                 context.load_verify_locations(self._client_ca)
             except OSError as error:
                 raise CertificateError(
-                    f"{self._client_ca} is not the X.509 certificate of an authority, in PEM "
-                    f"({_describe_error(error)}): `dkvctl certs etcd` makes etcd-ca.crt"
+                    f"cannot load the client CA {self._client_ca}: {_describe_error(error)}. "
+                    "It must be a PEM certificate, such as etcd-ca.crt from `dkvctl certs etcd`"
                 ) from error
         return context
 

@@ -1,4 +1,4 @@
-"""The dkv equivalent of each etcd RPC, as listed in docs/migrating-from-etcd.md.
+"""The dkv equivalent of each etcd RPC, as listed in docs/etcd-api.md.
 
 There is one test per RPC of the KV, Watch, Lease, Lock and Election services, named after the RPC.
 
@@ -17,7 +17,7 @@ from tests.support.waiting import WAIT_TIMEOUT_S
 
 
 def test_every_documented_rpc_has_a_test() -> None:
-    page = (Path(__file__).parents[3] / "docs/migrating-from-etcd.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/etcd-api.md").read_text()
     names = re.findall(r"^\| `\w+\.(\w+)`", page, re.MULTILINE)
     assert len(set(names)) == 18
     assert {"test" + re.sub("([A-Z])", r"_\1", name).lower() for name in names} <= globals().keys()

@@ -153,10 +153,10 @@ def test_tls_with_a_certificate_or_a_password(
         as_root = [*tls_options("admin"), "--etcd-user=root"]
         for endpoint, options, password, code, message in (
             (url, [], None, Exit.USAGE, "is not trusted"),
-            (url, [f"--etcd-cacert={ca}"], None, Exit.UNAVAILABLE, "demands --etcd-cert"),
+            (url, [f"--etcd-cacert={ca}"], None, Exit.UNAVAILABLE, "requires --etcd-cert"),
             (url, tls_options("admin"), None, Exit.DENIED, "permission denied"),
             (url, as_root, "wrong", Exit.DENIED, "authentication failed"),
-            (f"http://{address}", [], None, Exit.DENIED, "Name a user"),
+            (f"http://{address}", [], None, Exit.DENIED, "Use --etcd-user"),
             (url, [*as_root, f"--prefix={prefix.decode()}password/"], "secret", Exit.DONE, ""),
             (url, [*tls_options("root"), f"--prefix={prefix.decode()}cert/"], None, Exit.DONE, ""),
         ):
@@ -185,9 +185,9 @@ def test_no_tls_connection_outlives_the_event_loop(tmp_path: Path) -> None:
     ("url", "option", "code", "message"),
     [
         ("http://127.0.0.1:1", "--dry-run", Exit.UNAVAILABLE, "Check the address"),
-        ("127.0.0.1:1", "--dry-run", Exit.USAGE, "needs http://HOST:PORT"),
-        ("http://me:secret@host", "--dry-run", Exit.USAGE, "needs http://HOST:PORT"),
-        ("http://host", "--etcd-cacert=ca", Exit.USAGE, "need a URL with https://"),
+        ("127.0.0.1:1", "--dry-run", Exit.USAGE, "must be http://HOST:PORT"),
+        ("http://me:secret@host", "--dry-run", Exit.USAGE, "must be http://HOST:PORT"),
+        ("http://host", "--etcd-cacert=ca", Exit.USAGE, "require an https:// URL"),
         ("https://host", "--etcd-cert=none", Exit.USAGE, "cannot be used (No such file"),
         ("https://host", "--etcd-user=me", Exit.USAGE, "set DKVCTL_ETCD_PASSWORD"),
         ("https://host", "file", Exit.USAGE, "either PATH or --from-etcd"),

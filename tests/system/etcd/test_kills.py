@@ -70,7 +70,7 @@ def test_guarantees_hold_while_nodes_and_ports_are_killed(tmp_path: Path, second
         stop_watchers.set()
         watch_results = [watcher.result() for watcher in watchers]
         nodes_with_bugs = [
-            name for name in cluster.names if "which is a bug" in cluster.read_log(name)
+            name for name in cluster.names if "internal error in" in cluster.read_log(name)
         ]
 
     report = check(history)

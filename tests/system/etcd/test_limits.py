@@ -135,7 +135,7 @@ def test_oversized_response_is_rejected(node: EtcdCluster) -> None:
     with node.grpc() as etcd, node.json() as gateway:
         for number in range(ETCD_MAX_REPLY_BYTES // 1_000_000 + 1):
             etcd("KV.Put", key=b"big/%d" % number, value=bytes(1_000_000))
-        with pytest.raises(EtcdError, match="a reply may have"):
+        with pytest.raises(EtcdError, match="response exceeds"):
             etcd("KV.Range", key=b"big/", range_end=b"big0")
         assert gateway("/v3/kv/range", {"key": "YmlnLw==", "range_end": "YmlnMA=="})[0] == 429
         assert len(etcd("KV.Range", key=b"big/", range_end=b"big0", limit=20)["kvs"]) == 20
@@ -349,7 +349,7 @@ def test_unread_stream_times_out(node: EtcdCluster) -> None:
     opening = PREFACE + raw.ZERO_STREAM_WINDOW + raw.call(1, WATCH_HEADERS, create, 0)
     with raw.connect(node.address(), opening) as connection:
         trailer = next(raw.read_trailers(connection))
-    assert (trailer["grpc-status"], "read no response" in trailer["grpc-message"]) == ("14", True)
+    assert (trailer["grpc-status"], "has not read any" in trailer["grpc-message"]) == ("14", True)
 
 
 def test_abandoned_requests_to_slow_node_are_limited(fresh_node: EtcdCluster) -> None:
@@ -420,5 +420,5 @@ def test_idle_connections_are_evicted_at_file_limit(tmp_path: Path, has_tls: boo
             kv.put(b"k", b"v")
         for lines in watches:
             assert "events" in json.loads(list(islice(lines, 2))[1])["result"]
-        wait_until(lambda: "connections are taken" in cluster.read_log("n1"), "a warning is logged")
+        wait_until(lambda: "connection limit of" in cluster.read_log("n1"), "a warning is logged")
         assert "cannot accept" not in cluster.read_log("n1")

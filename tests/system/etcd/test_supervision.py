@@ -56,7 +56,7 @@ def test_killed_child_is_restarted_logged_and_counted(tmp_path: Path) -> None:
         messages = [
             (line["level"], line["message"][:21]) for line in lines if line["reason"] == "etcd"
         ]
-        startup_messages = [("info", "serves etcd's API at "), ("warning", "this cluster takes va")]
+        startup_messages = [("info", "serving the etcd API "), ("warning", "this cluster limits v")]
         open_warning = ("warning", "the etcd port is open")
         crash_warning = ("warning", "the etcd port died of")
         assert messages == [open_warning, *startup_messages, crash_warning, *startup_messages]
@@ -80,7 +80,7 @@ def test_hung_child_does_not_outlive_its_node(
     assert fresh_node.stop() == {"n1": 0}
     assert not is_running(second_pid)
     assert "is killed" in fresh_node.read_log("n1")
-    assert "this cluster takes" not in fresh_node.read_log("n1")
+    assert "this cluster limits" not in fresh_node.read_log("n1")
 
 
 def test_ctrl_c_stops_child_while_node_still_serves(tmp_path: Path) -> None:

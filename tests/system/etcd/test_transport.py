@@ -254,4 +254,4 @@ def test_open_calls_get_errors_when_node_stops(fresh_node: EtcdCluster) -> None:
             next(events)
         with pytest.raises(EtcdError, match="etcdserver: request timed out"):
             next(lock_call)
-    assert "warning etcd" not in fresh_node.read_log("n1").partition("serves etcd")[2]
+    assert "warning etcd" not in fresh_node.read_log("n1").partition("serving the etcd API")[2]

@@ -127,7 +127,8 @@ def test_failed_login_does_not_reveal_the_reason(secured: SecuredEtcdCluster, na
                 == BAD_LOGIN
             )
     wait_until(
-        lambda: f"refused a login of {name}" in secured.read_log("n1"), "the failed login is logged"
+        lambda: f"authentication failed for {name}" in secured.read_log("n1"),
+        "the failed login is logged",
     )
 
 

@@ -202,7 +202,7 @@ def test_response_size_is_limited(port: KvFixture) -> None:
     port.fill(3, b"x" * 800 * KIB)
     code, message = port.error(kv.txn, success=[put(b"a"), *[{"request_range": ALL_KEYS}] * 127])
     assert code == RESOURCE_EXHAUSTED
-    assert "the write was done, but the reply exceeds dkv's limit of 256 MiB" in message
+    assert "the write was applied, but the response exceeds dkv's limit of 256 MiB" in message
 
 
 # -- writes ---------------------------------------------------------------------------------------

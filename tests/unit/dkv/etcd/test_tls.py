@@ -96,7 +96,7 @@ def test_changed_files_are_loaded_only_when_all_are_valid(
             path.write_bytes(content)
         tls.refresh()
         assert handshake(tls, old.file, old_user) == ("first", "anna")
-    assert "keeps the TLS files that it had" in caplog.text
+    assert "keeping the current ones" in caplog.text
     caplog.clear()
     tls.refresh()
     assert not caplog.records
