@@ -71,7 +71,7 @@ bench: $(INSTALLED)-test  ## Benchmark dkv and its etcd port against etcd (8 min
 
 ROUNDS ?= 5
 bench-check: $(INSTALLED)-test  ## Compare CPU per operation with the commit BASE=…; fail if it is 10 % higher.
-	@test -n "$(BASE)" || { echo "say against which commit: make bench-check BASE=…"; exit 2; }
+	@test -n "$(BASE)" || { echo "Set BASE to the commit to compare with, for example: make bench-check BASE=main"; exit 2; }
 	@$(BIN)/python -m benchmarks.check --rounds $(ROUNDS) $(BENCH) "$(BASE)"
 
 bench-scale: $(INSTALLED)-runtime  ## Measure scaling with keys, value size, nodes and connections (BENCH="--max-keys …").
@@ -127,12 +127,12 @@ check: $(INSTALLED)-dev check-workflows  ## Check formatting, lint, types, impor
 	$(PYTEST) tests/unit/project/test_markdown.py
 	$(SITE)
 	@if command -v helm >/dev/null; then helm lint --strict --quiet kubernetes/dkv; \
-		else echo "The chart is not linted: Helm is not installed."; fi
+		else echo "Skipping the chart lint because Helm is not installed."; fi
 
 check-workflows: $(INSTALLED)-dev
 	$(BIN)/zizmor --offline --quiet --strict-collection .github
 	@if command -v actionlint >/dev/null; then actionlint .github/workflows/*.yml; \
-		else echo "The workflows are audited, but not linted: actionlint is not installed."; fi
+		else echo "Skipping the workflow lint because actionlint is not installed."; fi
 
 bindings: $(INSTALLED)-runtime  ## Build and test the clients in other languages: NAMES="cpp ruby rust".
 	@nice sh bindings/run.sh $(NAMES)

@@ -42,7 +42,7 @@ def check_out(base: str, directory: Path, stack: ExitStack) -> Path:
         return subprocess.run(["git", *args], cwd=machine.ROOT, capture_output=True, text=True)
 
     if git("rev-parse", "--verify", "--quiet", f"{base}^{{commit}}").returncode:
-        raise SetupError(f"BASE={base}: this repository has no such commit")
+        raise SetupError(f"BASE={base}: no such commit in this repository")
     tree = directory / "base"
     stack.callback(git, "worktree", "prune")
     stack.callback(git, "worktree", "remove", "--force", str(tree))
@@ -51,7 +51,9 @@ def check_out(base: str, directory: Path, stack: ExitStack) -> Path:
         raise SetupError(f"BASE={base} could not be checked out: {result.stderr.strip()}")
     missing = [name for name in _PACKAGES if not (tree / name).is_dir()]
     if missing:  # Without this check, Python would silently import the working tree's packages.
-        raise SetupError(f"BASE={base} has no {', '.join(missing)}: it has no nodes to start")
+        raise SetupError(
+            f"cannot benchmark BASE={base}: that commit does not contain {', '.join(missing)}"
+        )
     return tree
 
 
@@ -62,7 +64,7 @@ def start_cluster(name: str, directory: Path, source: Path, stack: ExitStack) ->
     try:
         nodes.start()
     except (StartupError, RunFailedError) as error:
-        raise SetupError(f"the cluster of {name} does not start: {error}") from error
+        raise SetupError(f"failed to start the cluster for {name}: {error}") from error
     return nodes
 
 
@@ -96,7 +98,9 @@ class Comparison:
         nodes = self._trees[tree]
         record = measure_run(nodes, "python", workload, self._seconds)
         if record["errors"]:
-            raise RunFailedError(f"{tree}: {record['errors']} errors at {workload.name}")
+            raise RunFailedError(
+                f"{record['errors']} requests failed in workload {workload.name} ({tree} tree)"
+            )
         return float(record["cpu_us"])
 
 
@@ -122,13 +126,17 @@ def format_comparison(comparison: Comparison, tolerance: float) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.check")
-    parser.add_argument("base", help="a commit")
+    parser.add_argument("base", help="commit to compare the working tree with")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=3.0, help="duration of each run")
-    parser.add_argument("--allow", type=float, default=10.0, help="tolerated increase in percent")
+    parser.add_argument(
+        "--seconds", type=float, default=3.0, help="duration of each run, in seconds"
+    )
+    parser.add_argument(
+        "--allow", type=float, default=10.0, help="maximum allowed increase in CPU time, in percent"
+    )
     args = parser.parse_args()
     if args.rounds < 1 or args.seconds < 1:
-        parser.error("--rounds and --seconds are at least 1")
+        parser.error("--rounds and --seconds must be at least 1")
     tolerance = args.allow / 100
     try:
         with ExitStack() as stack:
@@ -142,10 +150,12 @@ def main() -> None:
                 print("possible regression: repeating the rounds to confirm")
                 comparison.run(args.rounds)
     except (SetupError, RunFailedError, ValueError) as error:
-        print(f"not measured: {error}", file=sys.stderr)
+        print(f"benchmark failed: {error}", file=sys.stderr)
         sys.exit(_EXIT_NOT_MEASURED)
     report = format_comparison(comparison, tolerance)
-    print(f"\nCPU time of all nodes per operation, {args.base} and this tree:\n{report}")
+    print(
+        f"\nCPU time per operation across all nodes, {args.base} versus the working tree:\n{report}"
+    )
     if has_regression(comparison, tolerance):
         sys.exit(_EXIT_REGRESSION)
 

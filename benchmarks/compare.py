@@ -114,8 +114,8 @@ def start_systems(names: list[str], directory: Path, stack: ExitStack) -> list[S
         system_class = SYSTEMS[name]
         missing = system_class.missing_packages()
         if missing:
-            suffix = "" if system_class.can_run() else f"; {name} is left out"
-            print(f"absent: {', '.join(missing)} (apt-get install {' '.join(missing)}){suffix}")
+            suffix = "" if system_class.can_run() else f"; skipping {name}"
+            print(f"missing packages (install with `apt-get install {' '.join(missing)}`){suffix}")
         if not system_class.can_run():
             continue
         system: System = system_class(directory / name)
@@ -123,7 +123,7 @@ def start_systems(names: list[str], directory: Path, stack: ExitStack) -> list[S
         try:
             system.start()
         except (StartupError, RunFailedError, OSError) as error:
-            print(f"{name} is left out: {error}", file=sys.stderr)
+            print(f"skipping {name}, which failed to start: {error}", file=sys.stderr)
             system.close()
             continue
         print(f"{name} {system.version()} is up", flush=True)
@@ -162,10 +162,12 @@ def print_report(report: dict[str, Any]) -> None:
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.compare")
     parser.add_argument("--rounds", type=int, default=5, help="number of throughput rounds")
-    parser.add_argument("--seconds", type=float, default=2.0, help="duration of a throughput run")
+    parser.add_argument(
+        "--seconds", type=float, default=2.0, help="duration of each throughput run, in seconds"
+    )
     parser.add_argument("--wait-rounds", type=int, default=20, help="number of latency rounds")
     parser.add_argument(
-        "--wait-seconds", type=float, default=0.25, help="duration of a latency run"
+        "--wait-seconds", type=float, default=0.25, help="duration of each latency run, in seconds"
     )
     parser.add_argument(
         "--only", nargs="+", choices=SYSTEMS, default=[*results.DKV_SYSTEMS, "etcd"]
@@ -205,7 +207,7 @@ def main() -> None:
             }
             systems = start_systems(args.only, directory, stack)
             if not systems:
-                raise SetupError("no system is up: nothing to measure")
+                raise SetupError("none of the systems to benchmark could be started")
             metadata["versions"] = {s.name: s.version() for s in systems}
             comparison = Comparison(systems)
             comparison.run(latency_workloads, args.wait_rounds, args.wait_seconds)

@@ -43,9 +43,9 @@ def plot_comparison(report: Report) -> list[Path]:
         _bar_chart(
             report, "throughput", "operations per second", "per_second", single_client=False
         ),
-        _bar_chart(report, "wait", "median wait of one client, ms", "p50_ms", single_client=True),
+        _bar_chart(report, "wait", "median latency, one client (ms)", "p50_ms", single_client=True),
         _bar_chart(
-            report, "cpu", "CPU of all nodes, us per operation", "cpu_us", single_client=False
+            report, "cpu", "CPU per operation, all nodes (µs)", "cpu_us", single_client=False
         ),
     ]
 
@@ -118,7 +118,7 @@ def _line_chart(report: Report, series: str, axis_label: str) -> Path:
     axes.set_xticks(ticks, [f"{t:,}" for t in ticks], minor=False)
     axes.minorticks_off()
     axes.set_xlabel(axis_label)
-    axes.set_ylabel("CPU of all nodes, us per operation")
+    axes.set_ylabel("CPU per operation, all nodes (µs)")
     axes.legend(frameon=False)
     return _save(report, f"scale-{series}")
 
@@ -127,8 +127,8 @@ def plot_tail(report: Report) -> list[Path]:
     axes = _create_axes(7.5, 3.0)
     seconds = range(len(report["steady_by_second"]))
     axes.plot(seconds, [longest for _, longest in report["steady_by_second"]], linewidth=0.8)
-    axes.set_xlabel("second")
-    axes.set_ylabel("longest wait in that second, ms")
+    axes.set_xlabel("elapsed time (s)")
+    axes.set_ylabel("maximum latency (ms)")
     axes.set_ylim(bottom=0)
     return [_save(report, "tail-waits")]
 
@@ -172,7 +172,10 @@ def main() -> None:
     parser.add_argument("files", nargs="*", type=Path, metavar="FILE")
     files = parser.parse_args().files or [f for f in default_files if f.exists()]
     if not files:
-        sys.exit("nothing to draw: run make bench, bench-scale or bench-tail first")
+        sys.exit(
+            "no benchmark reports found; run `make bench`, `make bench-scale` or `make "
+            "bench-tail` first"
+        )
     matplotlib.rcParams["svg.hashsalt"] = "dkv"  # Makes the SVG output reproducible.
     for file in files:
         try:

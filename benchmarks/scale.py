@@ -93,7 +93,7 @@ class ScaleBenchmark:
             nodes.boot()
             yield nodes
         except _FAILURES as error:
-            self._record_failure(f"a cluster of {size}", error)
+            self._record_failure(f"{size}-node cluster", error)
         finally:
             nodes.close()
 
@@ -148,15 +148,20 @@ def main() -> None:
     series = ("keys", "values", "nodes", "connections")
     parser = argparse.ArgumentParser(prog="python -m benchmarks.scale")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=4.0, help="duration of each run")
+    parser.add_argument(
+        "--seconds", type=float, default=4.0, help="duration of each run, in seconds"
+    )
     parser.add_argument("--series", nargs="+", choices=series, default=series)
     parser.add_argument(
-        "--max-keys", type=int, default=1_000_000, help="10000000 takes an hour and 20 GB"
+        "--max-keys",
+        type=int,
+        default=1_000_000,
+        help="largest number of keys to test (10 million takes an hour and 20 GB)",
     )
     parser.add_argument("--out", type=Path, default=machine.ROOT / "build" / "bench-scale.json")
     args = parser.parse_args()
     if args.rounds < 1 or args.seconds < 1:
-        parser.error("--rounds and --seconds are at least 1")
+        parser.error("--rounds and --seconds must be at least 1")
     with ExitStack() as stack:
         try:
             directory = cleanup.create_scratch_directory(stack)
@@ -188,7 +193,7 @@ def main() -> None:
     }
     machine.save(args.out, report)
     if not benchmark.points:
-        sys.exit("nothing could be measured")
+        sys.exit("all benchmark runs failed")
     print(format_summary(benchmark.points))
 
 

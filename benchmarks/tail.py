@@ -78,9 +78,7 @@ class LatencyRecorder:
     def summarize(self, seconds: float) -> Metrics:
         """Return the metrics. Raise RunFailedError if no put was acknowledged."""
         if not self.latencies_ms:
-            raise RunFailedError(
-                f"nothing was acknowledged in {seconds:.0f} s, {self.errors} errors"
-            )
+            raise RunFailedError(f"no request succeeded in {seconds:.0f} s ({self.errors} errors)")
         ordered = sorted(self.latencies_ms)
         fractions = {"p50_ms": 0.5, "p99_ms": 0.99, "p999_ms": 0.999, "max_ms": 1.0}
         return {
@@ -205,7 +203,8 @@ def format_report(report: dict[str, Any]) -> str:
         f"{results.format_table(rows)}\n"
         f"longest stall {steady['longest_gap_ms']:.0f} ms, {steady['longest_gap_at_s']:.0f} s from "
         f"the start; max latency {steady['max_ms']:.0f} ms\n"
-        f"p99 of small puts: {alone['p99_ms']:.1f} ms alone, {mixed['p99_ms']:.1f} ms with large"
+        f"p99 of small puts: {alone['p99_ms']:.1f} ms alone, {mixed['p99_ms']:.1f} ms "
+        "alongside large puts"
     )
 
 
@@ -216,7 +215,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=machine.ROOT / "build" / "bench-tail.json")
     args = parser.parse_args()
     if args.seconds < 1 or args.beside_seconds < 1:
-        parser.error("--seconds and --beside-seconds are at least 1")
+        parser.error("--seconds and --beside-seconds must be at least 1")
     try:
         with ExitStack() as stack:
             directory = cleanup.create_scratch_directory(stack)
@@ -233,7 +232,7 @@ def main() -> None:
             nodes.fill(Load(Workload("put", _STEADY_OUTSTANDING), keys=KEY_COUNT))
             report |= measure(nodes, args.seconds, args.beside_seconds)
     except (SetupError, StartupError, RunFailedError, DkvError) as error:
-        sys.exit(f"not measured: {error}")
+        sys.exit(f"benchmark failed: {error}")
     machine.save(args.out, report)
     print(format_report(report))
 

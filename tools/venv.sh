@@ -31,15 +31,16 @@ done
 if [ -z "$interpreter" ]; then
     for python in ${requested_python:-/usr/bin/python3 python3}; do
         is_supported "$python" || continue
-        echo "The module venv of $python is missing. Install it, then type make again:" >&2
+        echo "$python has no venv module. Install it, then run make again:" >&2
         echo "    sudo apt-get install $(venv_package "$python")" >&2
         exit 1
     done
     python=${requested_python:-python3}
     version=$("$python" -V 2>/dev/null || echo missing)
-    echo "dkv needs Python 3.11 or newer; $python is $version. Name another: make PYTHON=..." >&2
+    echo "dkv requires Python 3.11 or newer, but $python is $version." >&2
+    echo "To use another interpreter, run: make PYTHON=/path/to/python3" >&2
     exit 1
 fi
-echo "Setting up $venv with $("$interpreter" -V) of $(command -v "$interpreter") (once) ..."
+echo "Setting up $venv with $("$interpreter" -V) from $(command -v "$interpreter") (first run only) ..."
 rm -rf "$venv"
 "$interpreter" -m venv "$venv"

@@ -26,11 +26,11 @@ jobs:
         run: |
           version=$(sed -n 's/^version = "\(.*\)"$/\1/p' pyproject.toml)
           if [[ $GITHUB_REF_NAME != "v$version" || $version == *dev* ]]; then
-            echo "::error::The tag is $GITHUB_REF_NAME, but the version is $version. Tag a finished version as vX.Y.Z."
+            echo "::error::Cannot release tag $GITHUB_REF_NAME with version $version. The tag must be vX.Y.Z and match a non-dev version in pyproject.toml."
             exit 1
           fi
       - run: make packages
-      - name: Pack the chart, with the published image as its default
+      - name: Package the chart, with the published image as its default
         run: |
           sed -i "s|^  repository: .*|  repository: ghcr.io/${GITHUB_REPOSITORY,,}|" kubernetes/dkv/values.yaml
           helm package kubernetes/dkv --destination build/packages
@@ -96,4 +96,4 @@ jobs:
           sha256sum dkv-* >SHA256SUMS
           gh release create "$GITHUB_REF_NAME" dkv-* SHA256SUMS --repo "$GITHUB_REPOSITORY" \
             --verify-tag --title "dkv ${GITHUB_REF_NAME#v}" \
-            --notes "[What is new, and how to upgrade]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md)"
+            --notes "[Changelog and upgrade notes]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md)"

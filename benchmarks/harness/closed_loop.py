@@ -88,7 +88,9 @@ class ClosedLoop:
         """Send a fixed number of requests. Raise RunFailedError if any of them fails."""
         self._run_without_gc(0.0, float("inf"), max_requests)
         if self._errors:
-            raise RunFailedError(f"{self._client}: {self._errors} of {max_requests} were refused")
+            raise RunFailedError(
+                f"{self._client}: {self._errors} of {max_requests} requests were rejected"
+            )
 
     def _run_without_gc(
         self, start_s: float, end_s: float, max_requests: int | None

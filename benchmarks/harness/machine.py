@@ -52,7 +52,8 @@ def check_disk(directory: Path) -> None:
     fs_type, _ = _filesystem(directory)
     if fs_type in _MEMORY_FILESYSTEMS:
         raise SetupError(
-            f"{directory} is on {fs_type}, where fsync is free: set TMPDIR to a directory on a disk"
+            f"{directory} is on {fs_type}, where fsync does nothing; set TMPDIR to a directory on "
+            "a disk"
         )
 
 

@@ -118,7 +118,7 @@ def _median_ratio(pairs: Sequence[tuple[Metrics, Metrics]], metric: str) -> floa
 
 
 def format_ratios(ratios: Ratios, baseline: str) -> str:
-    rows = [[f"over {baseline}", "", "dkv", "p99", "port", "p99", "rounds"]]
+    rows = [[f"ratio to {baseline}", "", "dkv", "p99", "port", "p99", "rounds"]]
     for workload, systems in ratios.items():
         cells = [
             f"{systems[system][name]:.2f}" if system in systems else "-"

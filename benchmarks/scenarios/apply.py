@@ -120,7 +120,10 @@ class TimedStateMachine:
         puts = _PUTS_PER_ENTRY * len(entries)
         apply_us = self.apply_s / puts * 1e6
         commit_us = self.commit_s / puts * 1e6
-        print(f"{label}: {apply_us + commit_us:.2f} us per put ({commit_us:.2f} of it commits)")
+        print(
+            f"{label}: {apply_us + commit_us:.2f} us per put (including {commit_us:.2f} us to "
+            "commit)"
+        )
 
 
 def measure_decoding(entries: list[Entry]) -> None:
@@ -129,7 +132,7 @@ def measure_decoding(entries: list[Entry]) -> None:
     for entry in entries:
         read_batch(entry.payload)
     elapsed_s = time.thread_time() - start
-    print(f"of which {elapsed_s / len(entries) / _PUTS_PER_ENTRY * 1e6:.2f} us to unpack the batch")
+    print(f"batch decoding: {elapsed_s / len(entries) / _PUTS_PER_ENTRY * 1e6:.2f} us per put")
 
 
 def measure_gets(state: State, keys: list[bytes]) -> None:
@@ -138,7 +141,7 @@ def measure_gets(state: State, keys: list[bytes]) -> None:
     for ops in requests:
         assert SteppedRead(state, ops).step() is not None
     elapsed_s = time.thread_time() - start
-    print(f"a get: {elapsed_s / len(keys) * 1e6:.2f} us")
+    print(f"get: {elapsed_s / len(keys) * 1e6:.2f} us")
 
 
 def measure_list(state: State, fields: dict[str, Any]) -> None:
@@ -152,8 +155,8 @@ def measure_list(state: State, fields: dict[str, Any]) -> None:
     _items, count, _token = unpack_response(packed).results[0]
     elapsed_s = time.thread_time() - start
     print(
-        f"a list {fields}: {elapsed_s / count * 1e6:.2f} us per key, "
-        f"{elapsed_s / steps * 1e3:.2f} ms per step"
+        f"list {fields}: {elapsed_s / count * 1e6:.2f} us per key, {elapsed_s / steps * 1e3:.2f} "
+        "ms per step"
     )
 
 
@@ -191,12 +194,12 @@ def measure_restart(keys: int, directory: Path) -> None:
         for entry in factory.puts([make_key(n * 7919 % keys) for n in numbers]):
             machine.apply(entry)
     puts = machine.apply_s + machine.commit_s
-    print(f"{keys:,} new keys in any order: {puts / keys * 1e6:.2f} us per put")
+    print(f"{keys:,} new keys in scattered order: {puts / keys * 1e6:.2f} us per put")
     machine.state.commit()
     machine.store.close()
     size = sum(p.stat().st_size for p in directory.iterdir())
     live_bytes = keys * (len(_VALUE) + len(make_key(0)))
-    print(f"state.db: {size / live_bytes:.2f} times keys and values")
+    print(f"state.db is {size / live_bytes:.2f} times the size of its keys and values")
     del machine
     subprocess.run(
         [sys.executable, "-m", "benchmarks.scenarios.apply", "--load-state", str(directory)],
@@ -235,7 +238,10 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--puts", type=int, default=100_000)
     parser.add_argument(
-        "--keys", type=int, default=1_000_000, help="number of keys for the restart; 0 skips it"
+        "--keys",
+        type=int,
+        default=1_000_000,
+        help="number of keys for the restart benchmark; 0 skips it",
     )
     parser.add_argument("--profile", action="store_true")
     parser.add_argument("--load-state", type=Path, help=argparse.SUPPRESS)

@@ -75,7 +75,7 @@ async def measure(cluster: Cluster, trials: int) -> None:
         gaps = []
         for _ in range(trials):
             gaps.append(await run_trial(cluster, client, state))
-            print(f"  next success after {gaps[-1]:.2f} s")
+            print(f"  writes resumed after {gaps[-1]:.2f} s")
         state.running = False
         await asyncio.gather(*tasks)
         item = await client.get(b"counter")
@@ -85,8 +85,14 @@ async def measure(cluster: Cluster, trials: int) -> None:
             item = await client.get(key)
             lost += item is None or int(item.value or b"-1") < step
     fast_trials = sum(gap <= 1.5 for gap in gaps)
-    print(f"within 1.5 s: {fast_trials} of {trials}; slowest {max(gaps):.2f} s")
-    print(f"counter {value}, acknowledged {state.acknowledged}, unknown {state.unknown}")
+    print(
+        f"{fast_trials} of {trials} failovers completed within 1.5 s; the slowest took "
+        f"{max(gaps):.2f} s"
+    )
+    print(
+        f"counter value: {value} ({state.acknowledged} increments acknowledged, {state.unknown} "
+        "with unknown outcome)"
+    )
     print(f"acknowledged writes lost: {lost} of {len(state.last_values)} keys")
 
 

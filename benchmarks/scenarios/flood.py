@@ -98,8 +98,8 @@ def print_latencies(label: str, latencies: list[float], rejected: int) -> float:
     p50 = latencies[len(latencies) // 2]
     p99 = latencies[len(latencies) * 99 // 100]
     print(
-        f"{label:<8} {len(latencies)} requests, {rejected} refused; p50 {p50:.2f} ms, "
-        f"p99 {p99:.2f} ms, longest {latencies[-1]:.2f} ms"
+        f"{label:<8} {len(latencies)} requests, {rejected} rejected; p50 {p50:.2f} ms, p99 "
+        f"{p99:.2f} ms, max {latencies[-1]:.2f} ms"
     )
     return p99
 
@@ -108,7 +108,7 @@ async def measure(cluster: Cluster, seconds: float, times: float, reads: bool) -
     node = cluster.leader()
     async with cluster.async_client(node) as client:
         rate, _latencies = await run_load(client, 256, 3.0)
-        print(f"the cluster does {rate:,.0f} puts/s for one client with 256 pending")
+        print(f"baseline throughput: {rate:,.0f} puts/s (one client, 256 requests in flight)")
     async with cluster.async_client(node) as client:
         await run_probe(client, 1.0, reads)
         before = await count_elections(cluster)
@@ -117,9 +117,12 @@ async def measure(cluster: Cluster, seconds: float, times: float, reads: bool) -
         await asyncio.sleep(2.0)
         flooded_p99 = print_latencies("flooded", *await run_probe(client, seconds, reads))
         output, _stderr = await asyncio.to_thread(process.communicate)
-    print(f"the flood, at {rate * times:,.0f} requests/s: {json.loads(output)}")
+    print(f"flood results at {rate * times:,.0f} requests/s: {json.loads(output)}")
     elections = await count_elections(cluster) - before
-    print(f"p99 flooded / alone: {flooded_p99 / baseline_p99:.1f}; elections: {elections}")
+    print(
+        f"p99 latency during the flood: {flooded_p99 / baseline_p99:.1f} times the baseline; "
+        f"leader elections: {elections}"
+    )
 
 
 def main() -> None:

@@ -98,7 +98,7 @@ async def compare(baseline: Cluster, restricted: Cluster, rounds: int, seconds: 
             overheads = [100 * (b / a - 1) for a, b in zip(*costs, strict=True)]
             low, middle, high = quantiles(overheads, n=4)
             print_result(
-                f"{operation.__name__}, {outstanding} outstanding",
+                f"{operation.__name__}, {outstanding} in flight",
                 f"{median(costs[0]):.1f} µs without grants, {median(costs[1]):.1f} µs with them: "
                 f"{middle:+.1f} % (quartiles {low:+.1f} and {high:+.1f})",
                 "+5 %",
@@ -109,7 +109,9 @@ def main() -> None:
     formatter = argparse.RawTextHelpFormatter
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=formatter)
     parser.add_argument("--rounds", type=int, default=15)
-    parser.add_argument("--seconds", type=float, default=1.0, help="duration of each run")
+    parser.add_argument(
+        "--seconds", type=float, default=1.0, help="duration of each run, in seconds"
+    )
     parser.add_argument("--control", action="store_true")
     args = parser.parse_args()
     with running_cluster() as baseline, running_cluster() as restricted:

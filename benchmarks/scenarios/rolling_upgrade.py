@@ -67,7 +67,7 @@ def upgrade(cluster: MixedVersionCluster, kv: Client) -> None:
                 operator.transfer(leader)
             wait_for_progress(kv)
         versions = {member: info["version"] for member, info in operator.members().items()}
-        print(f"{name} is upgraded, and each node has led: {versions}", flush=True)
+        print(f"upgraded {name} and tested each node as leader; versions: {versions}", flush=True)
     wait_until(
         lambda: kv.execute("member_list")["level"] == CURRENT_RELEASE.level,
         "the feature level is raised",

@@ -44,7 +44,7 @@ class Load:
         with lock:
             for key in self._keys("hold"):
                 outcome = self.kv.txn([lock.held], [Do.put(key, key)])
-                assert outcome.succeeded, "the lock is lost"
+                assert outcome.succeeded, "lost the lock during the upgrade"
                 self.acknowledged[key] = outcome.revision
 
     def contend(self) -> None:

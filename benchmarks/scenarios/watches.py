@@ -147,22 +147,25 @@ def measure(cluster: Cluster, scenario: Scenario) -> None:
         delays = fetch_stats(pipe).delays_ms
         print_result("events delivered", f"{sum(delays.values()):,} of {scenario.events:,}")
         print_result(
-            "cores",
+            "CPU cores used",
             f"nodes {nodes_s / scenario.seconds:.2f}, watchers {watchers_s / scenario.seconds:.2f}",
         )
-        print_result("events' p50", format_delay(delays, 0.5 * scenario.events))
-        print_result("events' p99", format_delay(delays, 0.99 * scenario.events), "at most 100 ms")
+        print_result("p50 event latency", format_delay(delays, 0.5 * scenario.events))
+        print_result(
+            "events' p99", format_delay(delays, 0.99 * scenario.events), "p99 event latency"
+        )
         rate = asyncio.run(measure_throughput(cluster, scenario, lambda: fetch_stats(pipe).cpu_s))
         time.sleep(_SETTLE_S)
         saturated_delays = Counter(fetch_stats(pipe).delays_ms) - Counter(delays)
         print_result(
-            f"p99 of the {saturated_delays.total():,} events delivered",
+            f"p99 latency of the {saturated_delays.total():,} events delivered",
             format_delay(saturated_delays, 0.99 * saturated_delays.total()),
         )
     rates = (
-        f"{rate:,.0f}/s, without watches {baseline_rate:,.0f}/s: {rate / baseline_rate:.2f} times"
+        f"{rate:,.0f}/s with watches, {baseline_rate:,.0f}/s without (ratio "
+        f"{rate / baseline_rate:.2f})"
     )
-    print_result("highest put rate", rates, "at least 0.5")
+    print_result("maximum put throughput", rates, "at least 0.5")
 
 
 def main() -> None:

@@ -101,7 +101,9 @@ class Dkv:
         except (DkvError, AssertionError) as error:
             log_tails = {n: self.cluster.read_log(n).splitlines()[-3:] for n in self.cluster.names}
             self.close()
-            raise StartupError(f"dkv does not serve ({error}). Last lines: {log_tails}") from error
+            raise StartupError(
+                f"dkv failed to start ({error}). Last log lines: {log_tails}"
+            ) from error
 
     def run(self, _client: str, workload: Workload, seconds: float) -> RunResult:
         return self.load(Load(workload), seconds)
@@ -111,13 +113,13 @@ class Dkv:
         try:
             generator = self._generator(load)
         except (DkvError, AssertionError) as error:  # AssertionError means that there is no leader.
-            raise RunFailedError(f"dkv, at {load.workload.name}: {error}") from error
+            raise RunFailedError(f"dkv failed in workload {load.workload.name}: {error}") from error
         generator.wait_ready(_CONNECT_TIMEOUT_US)
         result = generator.run(warmup_s(seconds), seconds)
         latencies = result.puts if load.workload.operation == "put" else result.gets
         if result.fatal_error or not latencies.count:
             reason = f"{result.fatal_error or result.errors} {result.down_reason}"
-            raise RunFailedError(f"dkv, at {load.workload.name}: {reason}")
+            raise RunFailedError(f"dkv failed in workload {load.workload.name}: {reason}")
         p50, p90, p99, maximum = (
             latencies.percentile_us(fraction) / 1000 for fraction in (0.5, 0.9, 0.99, 1)
         )
@@ -175,7 +177,7 @@ class Dkv:
                     *[worker(c) for c in clients for _ in range(workers_per_client)]
                 )
             except RequestError as error:
-                raise RunFailedError(f"dkv, while keys were put: {error}") from error
+                raise RunFailedError(f"failed to preload keys into dkv: {error}") from error
 
     @asynccontextmanager
     async def connect_clients(self, connection_count: int) -> AsyncIterator[list[AsyncClient]]:

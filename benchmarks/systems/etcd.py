@@ -82,7 +82,7 @@ class Etcd:
                 "--quota-backend-bytes", str(_QUOTA_BYTES),
                 "--logger", "zap", "--log-level", "warn",
             ])  # fmt: skip
-        self._processes.wait_until(self._all_have_leader, "leader of etcd")
+        self._processes.wait_until(self._all_have_leader, "etcd leader")
         self._fill()
 
     def _fill(self) -> None:
@@ -172,7 +172,7 @@ class EtcdPort(Etcd):
         try:
             self.cluster.serve()
         except (DkvError, AssertionError) as error:
-            raise StartupError(f"dkv's etcd port does not serve: {error}") from error
+            raise StartupError(f"dkv's etcd port failed to start: {error}") from error
         self._fill()
 
     def close(self) -> None:
@@ -192,10 +192,10 @@ def _fetch_status(port: int) -> dict[str, Any]:
         response = connection.getresponse()
         status = json.loads(response.read())
     except (http.client.HTTPException, ValueError) as error:
-        raise OSError(f"etcd's status: {error}") from error
+        raise OSError(f"etcd status request failed: {error}") from error
     finally:
         connection.close()
     if response.status != http.client.OK:
-        raise OSError(f"etcd's status: {response.status}")
+        raise OSError(f"etcd status request returned HTTP {response.status}")
     assert isinstance(status, dict)
     return status

@@ -44,7 +44,7 @@ def parse_summary(text: str) -> Summary:
     statuses = re.search(r"^status codes: (\d+) 2xx", text, re.M)
     traffic = re.search(r"^traffic: .* \((\d+)\) data$", text, re.M)
     if requests is None or statuses is None or traffic is None:
-        raise ParseError(f"not a summary of h2load: {text[-200:]!r}")
+        raise ParseError(f"cannot parse the h2load summary: {text[-200:]!r}")
     succeeded, *failures = map(int, requests.groups())
     http_errors = succeeded - int(statuses[1])
     return Summary(succeeded - http_errors, sum(failures) + http_errors, int(traffic[1]))
@@ -59,7 +59,7 @@ def parse_latencies(log: str) -> list[float]:
             if status == "200":
                 latencies.append(int(duration_us) / 1e6)
         except ValueError as error:
-            raise ParseError(f"not a line of h2load's log: {line!r}") from error
+            raise ParseError(f"cannot parse h2load log line: {line!r}") from error
     return latencies
 
 

@@ -88,7 +88,7 @@ class ZooKeeper:
                 f"-Dzookeeper.log.dir={self.directory}", "-cp", f"{_CONF}:{_JAR}",
                 "org.apache.zookeeper.server.quorum.QuorumPeerMain", str(settings),
             ])  # fmt: skip
-        self._processes.wait_until(self._all_serve, "leader of ZooKeeper")
+        self._processes.wait_until(self._all_serve, "ZooKeeper leader")
         self._preload(_CreateParentSession, 1, 1)
         self._preload(_CreateKeySession, 64, KEY_COUNT)
         for workload in (Workload("put", 64), Workload("get", 64)):
@@ -204,7 +204,7 @@ class Session(ABC):
                 body = buffer[offset + 4 + _REPLY_HEADER_BYTES : end]
                 responses.append((xid, error == 0 and self.is_valid_response(body)))
             elif xid > 0 and error:
-                raise RunFailedError(f"ZooKeeper refused a sync: {error}")
+                raise RunFailedError(f"ZooKeeper rejected a sync request with error {error}")
             offset = end
         self._buffer = buffer[offset:]
         return responses, b""

@@ -48,7 +48,21 @@ class LazyCommand(click.Command):
         return self.load().make_context(*args, **kwargs)
 
 
-class Program(click.Group):
+class CommandGroup(click.Group):
+    """A group whose help wraps long command summaries, which click would truncate."""
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List each visible command with its complete summary."""
+        rows = [
+            (name, self.commands[name].get_short_help_str(limit=sys.maxsize))
+            for name in self.list_commands(ctx)
+            if not self.commands[name].hidden
+        ]
+        with formatter.section("Commands"):
+            formatter.write_dl(rows)
+
+
+class Program(CommandGroup):
     """A root command that reports expected errors as a message instead of a traceback."""
 
     def make_context(self, *args: Any, **kwargs: Any) -> click.Context:
@@ -105,7 +119,10 @@ def _hide_password_argument(error: click.ClickException) -> str:
     ctx = getattr(error, "ctx", None)
     for flag in ("password", "lock"):  # --lock prompts for a passphrase to encrypt a key.
         if ctx is not None and ctx.params.get(flag) is True:
-            hint = f"--{flag} takes no value: it prompts for one, or reads standard input"
+            hint = (
+                f"--{flag} takes no value; enter the secret at the prompt, or pipe it to standard "
+                "input"
+            )
             return re.sub(r"(?s)Got unexpected extra argument.*", hint, error.message)
     return error.message
 
@@ -130,9 +147,9 @@ def _describe_value_source(error: click.ClickException) -> str:
             name = param.envvar
         else:
             name = f"{ctx.auto_envvar_prefix}_{param.name.upper()}"
-        return f"; it comes from the variable {name}"
+        return f" (set by the environment variable {name})"
     if source is ParameterSource.DEFAULT_MAP:
-        return "; it comes from the file of variables (.env or --env-file)"
+        return " (set in .env or the file given by --env-file)"
     return ""
 
 

@@ -49,7 +49,7 @@ def resolve_exclusive_options(
         return
     if rank(first) == rank(second):
         raise Misconfigured(
-            f"{_format_options(first)} excludes {_format_options(second)}: give one or the other"
+            f"{_format_options(first)} cannot be used with {_format_options(second)}"
         )
     for name in max(first, second, key=rank):
         values[name] = None

@@ -29,12 +29,12 @@ def _find_text_problem(text: str) -> str:
     different files or clusters.
     """
     if not text:
-        return "it is empty"
+        return "must not be empty"
     if contains_secret_key(text):
         return SECRET_KEY_ERROR
     if problem := describe_control_character(text):
         return problem
-    return "" if text == text.strip() else "it begins or ends with a space"
+    return "" if text == text.strip() else "must not start or end with a space"
 
 
 class Bytes(click.ParamType[bytes]):
@@ -49,7 +49,7 @@ class Bytes(click.ParamType[bytes]):
         """Return the bytes that the operating system passed to the process."""
         data = value if isinstance(value, bytes) else os.fsencode(value)
         if not data and not self._allow_empty:
-            self.fail("it is empty", param, ctx)
+            self.fail("must not be empty", param, ctx)
         return data
 
 
@@ -77,9 +77,14 @@ class _Path(click.Path):
         if message := _find_text_problem(text):
             self.fail(f"{text!r}: {message}", param, ctx)
         if redact(text) != text:
-            self.fail(f"{text!r} contains a password: give a local path", param, ctx)
+            self.fail(
+                f"{text!r} looks like a URL with a password; expected a local path", param, ctx
+            )
         if text[0] in "~$":
-            message = f"the shell did not expand {text[0]}: type the whole path (or ./{text})"
+            message = (
+                f"the shell did not expand {text[0]}; use the full path, or ./{text} if the name "
+                f"really starts with {text[0]}"
+            )
             self.fail(f"{text!r}: {message}", param, ctx)
         return super().convert(value, param, ctx)
 
@@ -109,10 +114,14 @@ class Duration(click.ParamType[float]):
             return value
         match = re.fullmatch(_DURATION_PATTERN, str(value))
         if match is None:
-            self.fail(f"{value!r} is not a time such as 500ms, 90s, 10m, 1h or 7d", param, ctx)
+            self.fail(
+                f"{value!r} is not a valid duration (examples: 500ms, 90s, 10m, 1h, 7d)", param, ctx
+            )
         seconds = float(match[1]) * _SECONDS_PER_UNIT[match[2] or "s"]
         if not self._minimum <= seconds <= self._maximum:
-            message = f"{value} is not between {self._minimum:g} and {self._maximum:g} seconds"
+            message = (
+                f"must be between {self._minimum:g} and {self._maximum:.0f} seconds, got {value}"
+            )
             self.fail(message, param, ctx)
         return seconds
 
@@ -131,11 +140,11 @@ class Size(click.ParamType[int]):
             return value
         match = re.fullmatch(_SIZE_PATTERN, str(value))
         if match is None:
-            message = f"{value!r} is not a size such as 4096, 64KiB, 10MiB or 2GiB"
+            message = f"{value!r} is not a valid size (examples: 4096, 64KiB, 10MiB, 2GiB)"
             self.fail(message, param, ctx)
         size = int(match[1]) * _BYTES_PER_UNIT.get(match[2], 1)
         if size > self._maximum:
-            self.fail(f"{value} is more than {self._maximum} bytes", param, ctx)
+            self.fail(f"must be at most {self._maximum} bytes, got {value}", param, ctx)
         return size
 
 
@@ -156,9 +165,9 @@ class Integer(click.ParamType[int]):
     def convert(self, value: Any, param: Any, ctx: Any) -> int:
         """Parse a decimal number and check its range."""
         if not re.fullmatch(r"[+-]?[0-9]{1,19}", str(value)) or int(value) > INT_MAX:
-            self.fail(f"{value!r} is not a whole number of 64 bits", param, ctx)
+            self.fail(f"{value!r} is not a valid 64-bit integer", param, ctx)
         if int(value) < self._minimum:
-            self.fail(f"{value} is less than {self._minimum}", param, ctx)
+            self.fail(f"must be at least {self._minimum}, got {value}", param, ctx)
         return int(value)
 
 
@@ -170,7 +179,10 @@ class LeaseId(click.ParamType[int]):
     def convert(self, value: Any, param: Any, ctx: Any) -> int:
         """Parse a hexadecimal number and check its range."""
         if not (re.fullmatch(r"[0-9a-fA-F]{1,16}", value) and 0 < int(value, 16) <= MAX_LEASE_ID):
-            message = "is not the id of a lease, as `dkvctl lease grant TTL -o raw` prints it"
+            message = (
+                "is not a valid lease ID; use the hexadecimal ID printed by `dkvctl lease grant "
+                "TTL -o raw`"
+            )
             self.fail(f"{value!r} {message}", param, ctx)
         return int(value, 16)
 

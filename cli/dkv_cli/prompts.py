@@ -11,7 +11,7 @@ from dkv_cli.exit_codes import CommandError, Exit
 
 def prompt_passphrase(key_file: Path) -> str:
     """Prompt for the passphrase of an encrypted key file."""
-    passphrase: str = click.prompt(f"Passphrase of {key_file}", hide_input=True, err=True)
+    passphrase: str = click.prompt(f"Passphrase for {key_file}", hide_input=True, err=True)
     return passphrase
 
 
@@ -27,7 +27,10 @@ def confirm(question: str, declined_message: str) -> None:
     """
     if not sys.stdin.isatty():
         raise CommandError(
-            join_sentences(question, "There is no terminal to answer: add --yes"), Exit.USAGE
+            join_sentences(
+                question, "Cannot ask for confirmation without a terminal; add --yes to proceed"
+            ),
+            Exit.USAGE,
         )
     if not click.confirm(question, err=True):
         raise CommandError(declined_message, Exit.FAILED)

@@ -125,10 +125,12 @@ def parse_header(fields: Mapping[str, Any], wall: int = 0) -> BackupHeader:
     header = BackupHeader(**values)
     for value, (name, kind) in zip(header, BackupHeader.__annotations__.items(), strict=True):
         if name not in ("leases", "gaps") and type(value) is not kind:
-            raise TypeError(f"{value!r} is not of type {kind.__name__}")
+            raise TypeError(
+                f"header field {name} must be of type {kind.__name__}, got {type(value).__name__}"
+            )
     for first, last in header.gaps:
         if not (type(first) is type(last) is int and 0 < first <= last <= header.revision):
-            raise ValueError("a revision gap is malformed")
+            raise ValueError("invalid range of skipped revisions")
     unpack_access(header.access)
     return header
 
@@ -136,7 +138,7 @@ def parse_header(fields: Mapping[str, Any], wall: int = 0) -> BackupHeader:
 def _parse_lease(lease: Any, ttl_ms: Any, owner: Any, *_future_fields: Any) -> BackupLease:
     has_valid_types = type(lease) is type(ttl_ms) is int and type(owner) is str
     if not (has_valid_types and 0 < lease <= MAX_LEASE_ID and 0 < ttl_ms <= MAX_LEASE_TTL_MS):
-        raise ValueError("a lease is malformed")
+        raise ValueError("invalid lease record")
     return BackupLease(lease, ttl_ms, owner)
 
 
@@ -209,14 +211,15 @@ class BackupReader:
         self._read_first_line()
         kind, content = self._read_record()
         if kind != _HEADER:
-            raise self._error("its first record is not a head")
+            raise self._error("the backup header is missing")
         try:
             fields = unpack(content)
             self.header = parse_header(fields)
             self.has_leases_field = "leases" in fields
         except (ValueError, TypeError, KeyError) as error:
             message = (
-                f"its head cannot be read ({error}); a newer version of dkv may have written it"
+                f"cannot parse the backup header ({error}); it may have been written by a newer "
+                "version of dkv"
             )
             raise self._error(message) from error
 
@@ -224,16 +227,17 @@ class BackupReader:
         line = self._file.readline(_MAX_FIRST_LINE_BYTES)
         number = line.removeprefix(_MAGIC).removesuffix(b"\n")
         if not line.startswith(_MAGIC) or not line.endswith(b"\n") or not number.isdigit():
-            raise BackupError(f"{self._name} is not a dkv backup, or its beginning is damaged")
+            raise BackupError(f"{self._name} is not a dkv backup, or its header is corrupt")
         if int(number) == 1:
             raise BackupError(
-                f"{self._name} has format 1, which this version of dkv no longer reads: restore it "
-                "with dkv 0.4, start that node, and run `dkvctl snapshot save`"
+                f"{self._name} uses backup format 1, which is no longer supported; to convert it, "
+                "restore it with dkv 0.4, start that node, and run `dkvctl snapshot save`"
             )
         if not _FORMAT_WITHOUT_LEASES <= int(number) <= _LATEST_FORMAT:
             raise BackupError(
-                f"{self._name} has format {int(number)}, and this version of dkv reads up to "
-                f"{_LATEST_FORMAT}: use the version that saved it, or a newer one"
+                f"{self._name} uses backup format {int(number)}, but this version of dkv supports "
+                f"only formats up to {_LATEST_FORMAT}; use the version of dkv that saved it, or a "
+                "newer one"
             )
         self._advance(line)
 
@@ -245,7 +249,7 @@ class BackupReader:
             digest = self._hash.digest()
             kind, content = self._read_record()
             if kind not in (_VERSIONS, _TRAILER):
-                raise self._error(f"a record is of an unknown kind ({kind})")
+                raise self._error(f"the backup contains an unknown record type ({kind})")
             try:
                 if kind == _TRAILER:
                     trailer = dict(unpack(content))
@@ -253,17 +257,19 @@ class BackupReader:
                 versions = unpack_versions(content)
                 row_sum += sum(version.id for version in versions)
             except (ValueError, TypeError, LookupError) as error:
-                raise self._error("a record cannot be read") from error
+                raise self._error(
+                    f"cannot decode the backup record before byte {self.offset}"
+                ) from error
             count += len(versions)
             yield versions
         if trailer.get("versions") != count or trailer.get("hash") != digest:
-            raise self._error("its hash does not match its content: it was changed")
+            raise self._error("checksum mismatch; the backup is corrupt or has been modified")
         if self._file.read(1):
-            raise self._error(f"data follows its end, at byte {self.offset}")
+            raise self._error(f"unexpected data after the end of the backup, at byte {self.offset}")
         if row_sum & SUM_MASK != self.header.row_sum:
             raise BackupError(
-                f"the versions are not those that the store had at entry {self.header.index}: "
-                "their sum differs, so some are missing or changed"
+                f"{self._name} does not match the cluster's checksum at log index "
+                f"{self.header.index}; some key versions are missing or have been modified"
             )
         self.digest = digest
 
@@ -292,11 +298,12 @@ class BackupReader:
         return BackupError(f"{self._name}: {message}. Use another backup")
 
     def _corruption_error(self, offset: int) -> BackupError:
-        return self._error(f"it is damaged in the record at byte {offset}")
+        return self._error(f"the backup is corrupt in the record at byte {offset}")
 
     def _truncation_error(self, offset: int) -> BackupError:
         message = (
-            f"it ends within the record at byte {offset}: it was cut short, or is damaged there"
+            f"unexpected end of file in the record at byte {offset}; the backup is truncated or "
+            "corrupt"
         )
         return self._error(message)
 
@@ -347,15 +354,21 @@ def verify_backup(reader: BackupReader) -> BackupSummary:
             for version in batch:
                 gap_finder.add(version.id // MAX_SUB_REVISIONS)
     except (VersionChainError, ValueError, TypeError, OverflowError) as error:
-        raise BackupError(f"its versions cannot be those of a store: {error}") from error
+        raise BackupError(f"the backup contains an inconsistent key history: {error}") from error
     if keys.last_loaded_id // MAX_SUB_REVISIONS > header.revision:
-        raise BackupError(f"it has versions beyond its revision, {header.revision}")
+        raise BackupError(
+            f"the backup is inconsistent: it was taken at revision {header.revision} but contains "
+            "later changes"
+        )
     leases = {record.lease for record in header.leases}
     orphans = tuple(
         sorted(key for key, lease in keys.leased.lease_by_key.items() if lease not in leases)
     )
     if orphans and not reader.has_leases_field:
-        raise BackupError("it lacks the leases of its keys: save it with dkvctl 0.3 or newer")
+        raise BackupError(
+            "the backup contains keys with leases, but not the leases themselves; save a new "
+            "backup with dkvctl 0.3 or newer"
+        )
     return BackupSummary(
         header=header,
         row_sum=keys.id_sum,
@@ -386,8 +399,11 @@ def save_backup(
     try:
         return verify_backup(BackupReader(stream, "the backup"))
     except BackupError as error:
-        message = f"no backup was saved, because it could not be restored ({error})"
-        hint = "Run `dkvctl check hash`, and save from one node with --endpoint ADDRESS --pin"
+        message = f"no backup was saved because the downloaded data failed verification ({error})"
+        hint = (
+            "Run `dkvctl check hash` to compare the nodes, then back up a healthy one with "
+            "--endpoint ADDRESS --pin"
+        )
         raise BackupError(f"{message}. {hint}") from error
 
 

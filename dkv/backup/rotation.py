@@ -40,7 +40,9 @@ class Rotation:
         try:
             remove_abandoned_temp_files(str(self.path.parent), self._matches_name)
         except OSError as error:
-            raise FileError(f"{self.path.parent} cannot be read: {error.strerror}") from error
+            raise FileError(
+                f"cannot read backup directory {self.path.parent}: {error.strerror}"
+            ) from error
 
     def remove_old(self, keep: int) -> list[Path]:
         """Delete all but the newest `keep` backups, and return the deleted paths.
@@ -55,6 +57,6 @@ class Rotation:
             for path in old_paths:
                 path.unlink(missing_ok=True)
         except OSError as error:
-            message = f"{self.path} is saved, but old backups stay: {error.filename}"
+            message = f"saved {self.path}, but could not delete old backups: {error.filename}"
             raise FileError(f"{message}: {error.strerror}") from error
         return old_paths

@@ -141,7 +141,7 @@ class LoadConnection:
         self.capacity = capacity
         self.is_connected = False
         self.disconnected_us = now_us()
-        self.down_reason = "no connection came about in time"
+        self.down_reason = "connection timed out"
         self.target = address
         self.move_requested_us = 0
         self.members: dict[str, Any] | None = None

@@ -199,7 +199,9 @@ class LoadGenerator:
                     completed = counts.puts.count
                     last_progress_us = now_us()
                 elif now_us() - last_progress_us > timeout_us:
-                    message = f"the keys could not be written. {self._describe_down_nodes()}"
+                    message = (
+                        f"timed out while preloading the test keys. {self._describe_down_nodes()}"
+                    )
                     counts.fatal_error = request_error(Code.LOST, message, "no")
                 self._poll(sending=True)
             self._finish()

@@ -121,10 +121,10 @@ class Benchmark:
         plan = self._plan
         target = self._prepare()
         if plan.what != "put":
-            self._notify(f"putting {plan.keys:,} keys under {escape(self._prefix)} ...")
+            self._notify(f"preloading {plan.keys:,} keys under {escape(self._prefix)} ...")
             self._preload(target)
         before = self._fetch_statuses(target)
-        self._notify(f"measuring {plan.seconds:g} s after {plan.warmup:g} s of warm-up ...")
+        self._notify(f"measuring for {plan.seconds:g}s after a {plan.warmup:g}s warm-up ...")
         concurrency = Concurrency(
             plan.clients, plan.outstanding, plan.what != "get" and plan.session
         )
@@ -164,13 +164,16 @@ class Benchmark:
             endpoints += filter(None, map(client_address, cluster["members"]))
         statuses = self._query_addresses(dict.fromkeys(endpoints))
         if not statuses:
-            raise UnreachableError("no node reported its status: see dkvctl status")
+            raise UnreachableError(
+                "cannot start the benchmark because no node responded; check the cluster with "
+                "`dkvctl status`"
+            )
         addresses = {status["node"]["name"]: address for address, status in statuses.items()}
         if self._plan.route == "leader" and leader not in addresses:
-            message = "no leader is known: try again, or use --route spread"
+            message = "the cluster has no leader; try again, or use --route spread"
             if leader:
-                message = f"no client address of the leader, {leader}, is known"
-                message += ": name it with --endpoint, or use --route spread"
+                message = f"cannot find a reachable client address for leader {leader}"
+                message += "; specify it with --endpoint, or use --route spread"
             raise UnreachableError(message)
         files = CredentialFiles(
             self._options.get("cert"),
@@ -191,7 +194,7 @@ class Benchmark:
         ):
             if size > limits[name]:
                 message = f"{subject} of {size} bytes is too large"
-                raise Misconfigured(f"{message}: the limit of this cluster is {limits[name]}")
+                raise Misconfigured(f"{message}; this cluster's limit is {limits[name]} bytes")
 
     def _key(self, number: int) -> bytes:
         return format_key(self._prefix, number)
@@ -270,7 +273,7 @@ class Benchmark:
         if not self._needs_cleanup:
             return
         if keep:
-            self._notify(f"the keys under {escape(self._prefix)} were kept")
+            self._notify(f"kept the test keys under {escape(self._prefix)}")
             return
         try:
             with Client(**self._options) as kv:
@@ -279,5 +282,5 @@ class Benchmark:
             return
         except RequestError as error:
             self._notify(
-                f"warning: the keys under {escape(self._prefix)} were not deleted: {error}"
+                f"warning: could not delete the test keys under {escape(self._prefix)}: {error}"
             )

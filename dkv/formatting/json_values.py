@@ -32,7 +32,7 @@ def bytes_from_json(value: Any) -> bytes:
         return value.encode()
     if isinstance(value, dict) and list(value) == ["base64"] and isinstance(value["base64"], str):
         return b64decode(value["base64"], validate=True)
-    raise ValueError('it must be a string, or {"base64": "..."}')
+    raise ValueError('expected a string or {"base64": "..."}')
 
 
 def dump_json(value: Any, indent: int | None = None) -> str:

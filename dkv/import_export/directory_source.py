@@ -33,7 +33,9 @@ def read_directory(
         for name in sorted(files + links):
             yield _read_file(root, os.path.join(parent, name), prefix, limits)
     for error in listing_errors:
-        yield _skip(os.path.relpath(error.filename, root), f"cannot be read: {error.strerror}")
+        yield _skip(
+            os.path.relpath(error.filename, root), f"cannot read directory: {error.strerror}"
+        )
 
 
 def _read_file(root: str, path: str, prefix: bytes, limits: SizeLimits) -> KeyValue | SkippedItem:
@@ -41,10 +43,10 @@ def _read_file(root: str, path: str, prefix: bytes, limits: SizeLimits) -> KeyVa
     key = prefix + os.fsencode(relative_path).replace(os.fsencode(os.sep), b"/")
     real_path = os.path.realpath(path)
     if os.path.commonpath((root, real_path)) != root:
-        return _skip(relative_path, "a link that leads out of the folder")
+        return _skip(relative_path, "symlink points outside the directory being imported")
     if len(key) > limits.key_bytes:
         return _skip(
-            relative_path, f"its key has {len(key)} bytes, and the limit is {limits.key_bytes}"
+            relative_path, f"key is too large ({len(key)} bytes; the limit is {limits.key_bytes})"
         )
     try:
         # The file type is checked after opening, so O_NONBLOCK keeps a named pipe from blocking.
@@ -55,11 +57,11 @@ def _read_file(root: str, path: str, prefix: bytes, limits: SizeLimits) -> KeyVa
                 return _skip(relative_path, "not a regular file")
             value = file.read(limits.value_bytes + 1)
     except OSError as error:
-        return _skip(relative_path, f"cannot be read: {error.strerror}")
+        return _skip(relative_path, f"cannot read file: {error.strerror}")
     if len(value) > limits.value_bytes:
         size = max(file_stat.st_size, len(value))
         return _skip(
-            relative_path, f"it has {size} bytes, and the limit for a value is {limits.value_bytes}"
+            relative_path, f"value is too large ({size} bytes; the limit is {limits.value_bytes})"
         )
     return KeyValue(key, value)
 

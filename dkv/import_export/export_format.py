@@ -26,11 +26,8 @@ _DIGEST_BYTES = 16
 _MAX_CHARS_PER_BYTE = 6  # The worst case in JSON is an escape such as \u0000.
 
 
-_TRUNCATED_MESSAGE = "this export was cut short: its last line is missing"
-_MODIFIED_MESSAGE = (
-    "the lines of this export were changed or are incomplete. If you changed them on purpose, "
-    "delete the first and the last line"
-)
+_TRUNCATED_MESSAGE = "the export is truncated (its final checksum line is missing)"
+_MODIFIED_MESSAGE = "checksum mismatch; the export is incomplete or has been modified"
 
 
 class SizeLimits(NamedTuple):
@@ -144,14 +141,14 @@ def read_lines(
             if checksum is not None:
                 checksum.add(line, *rest)
             if is_too_long:
-                reason = "too long to be a key and a value within the limits"
+                reason = "line is too long for the cluster's key and value size limits"
                 yield SkippedItem(f"line {line_number}", reason)
             else:
                 yield _parse_key_value(f"line {line_number}", fields, prefix, limits)
     if checksum is not None:
         yield ExportProblem(_TRUNCATED_MESSAGE)
     elif not line_number:
-        yield ExportProblem("it is empty")
+        yield ExportProblem("the input is empty")
 
 
 def _read_rest_of_line(file: IO[bytes], max_line_bytes: int) -> Iterator[bytes]:
@@ -173,29 +170,32 @@ def _parse_json(line: bytes) -> Any:
 def _validate_boundary(checksum: _Checksum | None, fields: dict[str, Any]) -> str:
     """Validate a header or trailer against the lines before it. Return the problem, or ""."""
     if fields.get(_HEADER_FIELD, fields.get(_TRAILER_FIELD)) != _FORMAT_VERSION:
-        return "this export was made by a newer version of dkv: use that version to import it"
+        return "the export was created by a newer version of dkv; use that version to import it"
     if _HEADER_FIELD in fields:
         return "" if checksum is None else _TRUNCATED_MESSAGE
     if checksum is None:
-        return "this is only the end of an export: its first lines are missing"
+        return "the export is incomplete (its header line is missing)"
     expected = {name: fields.get(name) for name in checksum.fields()}
     if expected == checksum.fields():
         return ""
-    return f"{_MODIFIED_MESSAGE} (it had {expected['keys']} keys)"
+    return (
+        f"{_MODIFIED_MESSAGE} (it originally had {expected['keys']} keys). If you edited it on "
+        "purpose, delete its first and last lines to skip this check"
+    )
 
 
 def _parse_key_value(
     name: str, fields: Any, prefix: bytes, limits: SizeLimits
 ) -> KeyValue | SkippedItem:
     if not isinstance(fields, dict) or not {"key", "value"} <= set(fields):
-        return SkippedItem(name, 'not a JSON object with "key" and "value"')
+        return SkippedItem(name, 'expected a JSON object with "key" and "value" fields')
     try:
         pair = KeyValue(prefix + bytes_from_json(fields["key"]), bytes_from_json(fields["value"]))
     except ValueError:
         return SkippedItem(name, 'key and value must each be a string, or {"base64": "..."}')
     if reason := size_problem(pair, limits):
         return SkippedItem(name, reason)
-    return pair if pair.key else SkippedItem(name, "its key is empty")
+    return pair if pair.key else SkippedItem(name, "key is empty")
 
 
 def size_problem(pair: KeyValue, limits: SizeLimits) -> str:
@@ -205,5 +205,5 @@ def size_problem(pair: KeyValue, limits: SizeLimits) -> str:
         ("value", len(pair.value), limits.value_bytes),
     ):
         if size > limit:
-            return f"its {field} has {size} bytes, and the limit is {limit}"
+            return f"{field} is too large ({size} bytes; the limit is {limit})"
     return ""

@@ -49,7 +49,7 @@ def write_export(
                 leased_count += 1
             else:
                 writer.add(item.key, item.value)
-        label = f"exporting, {format_count(writer.key_count, 'key')}"
+        label = f"exporting: {format_count(writer.key_count, 'key')}"
         progress.show(label, writer.key_count + leased_count, total)
         if not page.token:  # The last page has no continuation token.
             break

@@ -31,8 +31,10 @@ if TYPE_CHECKING:
     from dkv.etcd.import_source import EtcdSource
 
 MAX_CONCURRENT_PUTS = 64
-_LEASED_REASON = "the key has a lease, which a put would take from it: delete the key first"
-_EXISTS_REASON = "the key exists with another value, and --if-absent keeps that"
+_LEASED_REASON = (
+    "key already exists and is attached to a lease; to overwrite it, delete the key first"
+)
+_EXISTS_REASON = "key already exists with a different value, and --if-absent is set"
 
 
 class Importer:
@@ -122,7 +124,7 @@ class Importer:
     async def _import_directory(self, client: AsyncClient, path: Path, limits: SizeLimits) -> None:
         self._total_keys = sum(len(files) for _, _, files in os.walk(path))
         if not self._total_keys:
-            self.source_problem = "there is no file in it"
+            self.source_problem = "the directory contains no files"
         await self.put_all(client, read_directory(path, self._prefix, limits))
 
     async def _import_file(self, client: AsyncClient, path: Path, limits: SizeLimits) -> None:
@@ -150,8 +152,10 @@ class Importer:
                 file.seek(0)
                 await self.put_all(client, read_lines(file, self._prefix, limits))
         except OSError as error:
-            message = f"a temporary file cannot hold etcd's keys: {error.strerror}"
-            raise FileError(join_sentences(message, "Set TMPDIR to another folder")) from None
+            message = f"cannot write the keys from etcd to a temporary file: {error.strerror}"
+            raise FileError(
+                join_sentences(message, "Set TMPDIR to a writable directory with enough free space")
+            ) from None
 
     async def _download_etcd(
         self, source: "EtcdSource", file: IO[bytes], limits: SizeLimits
@@ -165,21 +169,25 @@ class Importer:
                 key = item.key
                 value = item.value
                 if item.lease:
-                    self._skip(escape(key), f"it has the lease {item.lease:x} in etcd")
+                    self._skip(
+                        escape(key),
+                        f"key is attached to etcd lease {item.lease:x}, and leases are not "
+                        "imported",
+                    )
                 elif problem := size_problem(KeyValue(self._prefix + key, value), limits):
                     self._skip(escape(key), problem)
                 else:
                     writer.add(key, value)
             read_count = writer.key_count + self.skipped_count
             self._progress.show(
-                f"reading etcd, {format_count(read_count, 'key')}", read_count, page.total
+                f"reading from etcd: {format_count(read_count, 'key')}", read_count, page.total
             )
             self.etcd_revision = page.revision
         assert writer is not None
         writer.finish()
         self._total_keys = writer.key_count
         if not writer.key_count and not self.skipped_count:
-            self.source_problem = "it has no key" + (" with this prefix" if source.prefix else "")
+            self.source_problem = "no keys found" + (" with this prefix" if source.prefix else "")
 
     async def _put(self, client: AsyncClient, item: KeyValue) -> None:
         try:
@@ -188,7 +196,7 @@ class Importer:
             else:
                 self.put_count += 1
                 if self.put_count % MAX_CONCURRENT_PUTS == 0:
-                    label = f"importing, {format_count(self.put_count, 'key')}"
+                    label = f"importing: {format_count(self.put_count, 'key')}"
                     self._progress.show(label, self.put_count, self._total_keys)
         except Invalid as error:
             self._skip(escape(item.key), str(error))
@@ -212,7 +220,9 @@ class Importer:
                 return "" if outcome.succeeded else _LEASED_REASON
         existing = await client.get(item.key, consistency="linearizable")
         if existing is None:
-            return "" if self._dry_run else "the key has just been deleted: import again"
+            return (
+                "" if self._dry_run else "key was deleted during the import; run the import again"
+            )
         if existing.lease:
             return _LEASED_REASON
         return _EXISTS_REASON if self._if_absent and existing.value != item.value else ""

@@ -52,7 +52,10 @@ def minimize(operations: Sequence[Operation], blocked_at: int) -> Counterexample
     minimal = _Reduction(remaining, initial_states).reduce()
     omitted_writes = _count_writes(remaining) - _count_writes(minimal)
     return Counterexample(
-        "No order of these explains every answer:", tuple(minimal), omitted_writes, initial_states
+        "No valid ordering of these operations matches their results:",
+        tuple(minimal),
+        omitted_writes,
+        initial_states,
     )
 
 
@@ -159,11 +162,14 @@ def describe(counterexample: Counterexample) -> Iterator[str]:
     yield counterexample.message
     if counterexample.initial_states != (ABSENT,):
         states = " or ".join(_format_state(state) for state in counterexample.initial_states)
-        yield f"  before, the key is {states}"
+        yield f"  initial value of the key: {states}"
     visible = counterexample.operations[-_MAX_PRINTED_OPERATIONS:]
     if len(visible) < len(counterexample.operations):
         hidden = len(counterexample.operations) - len(visible)
-        yield f"  … {hidden:,} earlier operations of this key, which may be needed too"
+        yield (
+            f"  … {hidden:,} earlier operations on this key are not shown, but may be part of the "
+            "violation"
+        )
     start = min(op.call_time for op in visible)
     rows = [
         (_format_client(op), _format_interval(op, start), _format_operation(op)) for op in visible
@@ -174,8 +180,8 @@ def describe(counterexample: Counterexample) -> Iterator[str]:
     if counterexample.omitted_writes:
         writes = "write" if counterexample.omitted_writes == 1 else "writes"
         yield (
-            f"(this holds whatever {counterexample.omitted_writes:,} other {writes} of the key did "
-            "that began before its end)"
+            f"(omitted {counterexample.omitted_writes:,} other {writes} to this key that cannot "
+            "explain the violation)"
         )
 
 
@@ -221,17 +227,19 @@ def _format_response(operation: Operation) -> str:
     if operation.op == "get":
         message = f": {_format_bytes(operation.read_value)}"
     elif not operation.ok:
-        message = ": refused, it was not"
+        message = ": condition failed"
     elif operation.found is not None:
-        message = ": done" if operation.found else ": there was nothing"
+        message = ": done" if operation.found else ": key not found"
     else:
         message = ": done"
     if operation.revision:
         message += f", revision {operation.revision}"
     elif operation.revision == 0 and not operation.ok:
-        message += ", but absent"
+        message += ", key not found"
     return message + (
-        f" (store {operation.store_revision})" if operation.store_revision is not None else ""
+        f" (store revision {operation.store_revision})"
+        if operation.store_revision is not None
+        else ""
     )
 
 

@@ -103,21 +103,23 @@ def read_line(line: str) -> Operation:
     try:
         fields = json.loads(line)
     except (ValueError, RecursionError):
-        raise ValueError("it is not JSON") from None
+        raise ValueError("invalid JSON") from None
     if type(fields) is not dict:
-        raise ValueError("it is not a JSON object")
+        raise ValueError("expected a JSON object")
     op = fields.get("op")
     if op not in OPS:
         raise ValueError(f"`op` must be one of {', '.join(OPS)}")
     call_time = _read_int(fields, "call")
     return_time = _read_int(fields, "ret")
     if call_time is None:
-        raise ValueError("`call` is missing")
+        raise ValueError("required field `call` is missing")
     if return_time is not None and return_time < call_time:
-        raise ValueError(f"`ret` {return_time} is before `call` {call_time}")
+        raise ValueError(
+            f"response time (`ret` {return_time}) is before request time (`call` {call_time})"
+        )
     key = _read_bytes(fields, "key")
     if key is None:
-        raise ValueError("`key` is missing")
+        raise ValueError("required field `key` is missing")
     operation = Operation(
         op,
         key,
@@ -141,26 +143,32 @@ def read_line(line: str) -> Operation:
 def _validate(operation: Operation, fields: dict[str, Any]) -> None:
     """Check for required fields. Response fields are optional if the outcome is unknown."""
     if operation.op in ("put", "append", "cas", "cap") and operation.value is None:
-        raise ValueError(f"a {operation.op} needs `value`")
+        raise ValueError(f"operation `{operation.op}` requires the field `value`")
     if operation.op == "cap" and operation.expected is None:
-        raise ValueError("a cap needs `expected`")
+        raise ValueError("operation `cap` requires the field `expected`")
     if operation.op == "cas" and "from" not in fields:
-        raise ValueError("a cas needs `from`")
+        raise ValueError("operation `cas` requires the field `from`")
     if operation.op == "get" and operation.is_known and "out" not in fields:
-        raise ValueError("a get that was answered needs `out`")
+        raise ValueError("a completed `get` requires the field `out`")
     if operation.op in ("cas", "cap") and operation.is_known and _read_bool(fields, "ok") is None:
-        raise ValueError(f"a {operation.op} that was answered needs `ok`")
+        raise ValueError(f"a completed `{operation.op}` requires the field `ok`")
     conditional = operation.op in ("cas", "cap") or operation.expected is not None
     if not operation.ok and operation.is_known and not conditional:
-        raise ValueError(f"a {operation.op} without a condition cannot be `ok` false: leave it out")
+        raise ValueError(
+            f"`ok` cannot be false for an unconditional `{operation.op}`; omit rejected "
+            "operations from the history"
+        )
     if operation.expected is not None and operation.op not in ("cap", "delete"):
-        raise ValueError(f"a {operation.op} has no `expected`: a put with one is a cap")
+        raise ValueError(
+            f"operation `{operation.op}` does not accept the field `expected`; use `cap` for a "
+            "put with an expected revision"
+        )
 
 
 def _read_int(fields: dict[str, Any], name: str) -> int | None:
     value = fields.get(name)
     if value is not None and type(value) is not int:
-        raise ValueError(f"`{name}` must be a whole number")
+        raise ValueError(f"`{name}` must be an integer")
     return value
 
 

@@ -71,10 +71,14 @@ def _find_regressions(completed: list[Operation]) -> Iterator[Counterexample]:
         if highest_reporter is None or revision is None:
             continue
         if revision < highest or (write_revision is not None and revision == highest):
-            message = "The second began after the first had ended, and is not at a later revision:"
+            message = (
+                "The second operation started after the first completed, but its revision is not "
+                "higher:"
+            )
             if write_revision is None:
                 message = (
-                    "The second began after the first had ended, and is at an earlier revision:"
+                    "The second operation started after the first completed, but has a lower "
+                    "revision:"
                 )
             yield Counterexample(message, (highest_reporter, operation))
 
@@ -92,6 +96,6 @@ def _find_missed_writes(completed: list[Operation]) -> Iterator[Counterexample]:
         index = bisect_right(writes, read.store_revision, key=lambda write: write.revision or 0)
         if index and (writes[index - 1].revision or 0) > read.revision:
             message = (
-                "The second is as of a revision at which the first was done, and does not see it:"
+                "The read missed a write that was already committed at the revision it read from:"
             )
             yield Counterexample(message, (writes[index - 1], read))

@@ -28,7 +28,7 @@ class KeyVerdict(Enum):
 
     LINEARIZABLE = "linearizable"
     NOT_LINEARIZABLE = "NOT linearizable"
-    GAVE_UP = "not decided"
+    GAVE_UP = "inconclusive"
 
 
 class SearchOutcome(NamedTuple):

@@ -79,7 +79,7 @@ class Workload:
         """
         interruption: BaseException | None = None
         # Open the file first, so that a bad path is reported before the run.
-        with open_output(path, replace=replace, exists_hint="use --force") as file:
+        with open_output(path, replace=replace, exists_hint="use --force to overwrite it") as file:
             try:
                 result = asyncio.run(self._run(seconds))
             except BaseException as error:
@@ -94,7 +94,9 @@ class Workload:
             return result
         if result.errors:
             raise result.errors[-1]
-        raise UnreachableError("nothing was answered")
+        raise UnreachableError(
+            "no request received a response; check the cluster with `dkvctl status`"
+        )
 
     def _history(self) -> list[Operation]:
         return list(merge_histories(*self._recorders))
@@ -139,7 +141,7 @@ class Workload:
                 await kv.delete_prefix(self._prefix)
         except RequestError as error:
             self._notify(
-                f"warning: the keys under {escape(self._prefix)} were not deleted: {error}"
+                f"warning: could not delete the test keys under {escape(self._prefix)}: {error}"
             )
 
 

@@ -120,8 +120,8 @@ class GuardedCommand:
         if not read_task.result():
             if self._kills_orphans:
                 await self._kill_orphans()
-            message = f"the process that guards {self._program} has died, so the command was killed"
-            raise OutcomeUnknownError(f"{message}: check what it has left undone")
+            message = f"{self._program} was killed because its watchdog process died"
+            raise OutcomeUnknownError(f"{message}; its work may be incomplete")
         report = guard.Report(*guard.REPORT_FORMAT.unpack(read_task.result()))
         if report.exit_code < 0:
             raise make_start_error(self._program, os.strerror(-report.exit_code))

@@ -79,7 +79,7 @@ class WatchRunner:
                 "DKV_LEASE": format_lease_id(event.lease) or "",
                 "DKV_LAST": str(int(event.last)),
             }
-            trigger = f"{escape(event.key)}, revision {event.revision}"
+            trigger = f'key "{escape(event.key)}" at revision {event.revision}'
             await self._run_command(variables, event.value or b"", trigger)
 
     async def _run_batches(self, events: AsyncIterator[Event]) -> None:
@@ -133,7 +133,7 @@ class WatchRunner:
             raise AbortedError("interrupted")
         if report.exit_code:
             program = escape(self._argv[0])
-            self._log(f"{program} ended with exit code {report.exit_code} for {trigger}")
+            self._log(f"{program} exited with code {report.exit_code} while handling {trigger}")
 
     def _get_remaining_s(self) -> float:
         return self._deadline - guard.now()

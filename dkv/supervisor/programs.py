@@ -20,12 +20,12 @@ def check_program(name: str, not_found_hint: str) -> None:
     from shutil import which
 
     if which(name, os.F_OK) is None:
-        raise ProgramNotFoundError(f"{name}: there is no such program: {not_found_hint}")
+        raise ProgramNotFoundError(f"{name}: command not found; {not_found_hint}")
     if which(name) is None:
-        raise make_start_error(name, "it is not executable")
+        raise make_start_error(name, "file is not executable")
 
 
 def make_start_error(name: str, reason: str) -> ProgramStartError:
     """Return the error for a program that exists but cannot be executed."""
-    hint = "check its permissions (chmod +x) and its first line (#!)"
-    return ProgramStartError(f"{name} cannot be started ({reason}): {hint}")
+    hint = "check its permissions (`chmod +x`) and its #! line"
+    return ProgramStartError(f"cannot run {name}: {reason}; {hint}")

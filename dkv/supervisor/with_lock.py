@@ -48,7 +48,8 @@ class LockRequest(NamedTuple):
     @property
     def description(self) -> str:
         """The kind and name of the lock, for messages."""
-        return f"the {self.kind} `{escape(self.name)}`"
+        subject = "lock" if self.kind == "lock" else "leadership of"
+        return f'{subject} "{escape(self.name)}"'
 
 
 class LockRunner:
@@ -123,7 +124,7 @@ class LockRunner:
         if report.timed_out:
             raise self._make_loss_error(lock)
         if report.killed_processes:
-            self._log("the command has left processes behind; they were ended before the release")
+            self._log("terminated background processes that the command left running")
         return report.exit_code
 
     async def _acquire(self, lock: AsyncElection) -> int:
@@ -133,8 +134,11 @@ class LockRunner:
         finally:
             timer.cancel()
         if not token:
-            hint = "try again later, or allow a longer --timeout"
-            raise PreconditionError(f"{self._request.description} was not free in time: {hint}")
+            hint = "try again later, or increase --timeout"
+            raise PreconditionError(
+                f"could not acquire {self._request.description} within "
+                f"{self._request.timeout_s:g}s; {hint}"
+            )
         return token
 
     def _handle_signal(self, signum: int) -> None:
@@ -149,12 +153,12 @@ class LockRunner:
             self._command.send_deadline()
 
     def _make_loss_error(self, lock: AsyncElection) -> OutcomeUnknownError:
-        reason = "it was not renewed in time"
+        reason = "its lease was not renewed in time"
         try:
             lock.check()
         except LeaseLost as error:
             reason = str(error)
         message = f"{self._request.description} was lost: {reason}"
         if self._command is not None:
-            message += ". The command was ended: check what it has left undone"
+            message += ". The command was terminated, so its work may be incomplete"
         return OutcomeUnknownError(message)

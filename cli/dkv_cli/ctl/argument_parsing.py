@@ -18,7 +18,7 @@ class NegativeNumberCommand(CtlCommand):
         try:
             self.make_parser(ctx).parse_args(masked_args)
         except click.NoSuchOption as error:
-            hint = "If it is a key or a value, type -- before it."
+            hint = "To pass a key or value that starts with a dash, put -- before it."
             ctx.fail(join_sentences(error.format_message(), hint))
         # The trial parse succeeded, so every remaining unknown option is a number.
         ctx.ignore_unknown_options = True
@@ -37,7 +37,7 @@ class WrapperCommand(CtlCommand):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Split off the wrapped command, and parse the arguments before it."""
         separator = _find_separator(args)
-        hint = "To run a command, type -- before it."
+        hint = "To run a command, put -- before it."
         try:
             extra_args = super().parse_args(ctx, args[:separator])
         except click.NoSuchOption as error:
@@ -52,7 +52,11 @@ class WrapperCommand(CtlCommand):
     def invoke(self, ctx: click.Context) -> object:
         """Check the program first, so that a typo is reported before a long wait for a lock."""
         if command := ctx.params["command"]:
-            check_program(command[0], "give its path, or use sh -c '…' for a line of the shell")
+            check_program(
+                command[0],
+                "check the name or use its full path. To run a shell command line, use `sh -c "
+                "'...'`",
+            )
         return super().invoke(ctx)
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:

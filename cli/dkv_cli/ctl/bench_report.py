@@ -101,7 +101,7 @@ def format_report(report: JsonObject, measurement: Measurement, *, stages: bool)
         console.print(_latency_table(report))
         for name, latencies in (("put", measurement.result.puts), ("get", measurement.result.gets)):
             if latencies.count:
-                console.print(f"\n{name}: operations by latency")
+                console.print(f"\n{name} latency distribution")
                 for line in format_histogram(latencies):
                     console.print(line)
         console.print()
@@ -117,9 +117,9 @@ def format_report(report: JsonObject, measurement: Measurement, *, stages: bool)
 def _format_summary(report: JsonObject) -> str:
     plan = report["plan"]
     # "outstanding" is the number of operations in flight, and "single" disables batching.
-    load = f"{plan['outstanding']} at a time on {plan['clients']} connection"
+    load = f"{plan['outstanding']} in flight on {plan['clients']} connection"
     load += "s" if plan["clients"] > 1 else ""
-    load += ", one per message" if plan["single"] else ""
+    load += ", no batching" if plan["single"] else ""
     return (
         f"{report['operations']:,} operations in {report['seconds']:.2f} s: "
         f"{report['per_second']:,.0f} per second ({load})"
@@ -153,7 +153,7 @@ def format_histogram(histogram: LatencyHistogram) -> list[str]:
 
 def _cpu_table(report: JsonObject) -> Table:
     """Tabulate the CPU time per operation, for this client and each node."""
-    table = _create_table("CPU, us per operation", "all", *THREAD_GROUPS)
+    table = _create_table("CPU per operation (us)", "total", *THREAD_GROUPS)
     client = report["client_us"]
     if client["thread"] is not None:
         io_us = client["process"] - client["thread"]
@@ -175,14 +175,14 @@ def _log_statistics_table(report: JsonObject) -> Table:
     costs = {name: cost for name, cost in report["nodes"].items() if cost is not None}
     table = _create_table("stages", *(f"{name} {cost['role']}" for name, cost in costs.items()))
     rows: list[tuple[str, list[float | None]]] = [
-        ("entries", [cost["entries"] for cost in costs.values()]),
+        ("log entries", [cost["entries"] for cost in costs.values()]),
         ("commands per entry", [cost["commands_per_entry"] for cost in costs.values()]),
-        ("syncs per entry", [cost["syncs_per_entry"] for cost in costs.values()]),
-        ("us per sync", [cost["us_per_sync"] for cost in costs.values()]),
+        ("fsyncs per entry", [cost["syncs_per_entry"] for cost in costs.values()]),
+        ("fsync time (us)", [cost["us_per_sync"] for cost in costs.values()]),
     ]
     for actor in ACTOR_NAMES:
         turns = [(cost["turns_per_entry"] or {}).get(actor) for cost in costs.values()]
-        rows.append((f"{actor} turns per entry", turns))
+        rows.append((f"{actor} actor batches per entry", turns))
     for heading, values in rows:
         table.add_row(heading, *map(_format_number, values))
     return table
@@ -202,14 +202,16 @@ def _format_problems(report: JsonObject) -> list[str]:
     if report["unknown_puts"]:
         lines.append(f"{report['unknown_puts']:,} puts may or may not have been applied")
     if report["late_answers"]:
-        lines.append(f"{report['late_answers']:,} answers came after their deadline")
+        lines.append(
+            f"{report['late_answers']:,} responses arrived after their request had timed out"
+        )
     if report["moved_connections"]:
-        lines.append(f"connections moved to another node: {report['moved_connections']:,}")
+        lines.append(f"reconnections to a different node: {report['moved_connections']:,}")
     unknown = [name for name, cost in report["nodes"].items() if cost is None]
     if unknown:
         names = ", ".join(unknown)
         lines.append(
-            f"no costs are known for {names}: it was away, or was restarted during the run"
+            f"CPU usage is unavailable for {names} (unreachable or restarted during the benchmark)"
         )
     return ["", *lines] if lines else []
 

@@ -66,18 +66,31 @@ def cli() -> None:
     Global options may appear before or after the command, and can also be set through the listed
     environment variables.
 
-    Exit codes: 0 success, 2 usage error, 3 not found, 4 condition failed or partial success, 5
-    unavailable (not applied), 6 outcome unknown or lock lost, 7 permission denied, 8 unhealthy, 126
-    program cannot be started, 127 program not found, 130 interrupted.
+    \b
+    Examples:
+      dkvctl put greeting hello
+      dkvctl list config/ -o json
+      dkvctl --bundle admin.dkvkey status
+
+    \b
+    Exit codes:
+      0  success                              6    outcome unknown or lock lost
+      2  usage error                          7    permission denied
+      3  not found                            8    unhealthy
+      4  condition failed or partial success  126  command cannot be run
+      5  unavailable (nothing was applied)    127  command not found
+                                              130  interrupted
     """
 
 
-@click.command(cls=CtlCommand, short_help="Print the script that completes commands in a shell.")
+@click.command(cls=CtlCommand, short_help="Print a shell completion script.")
 @click.argument("shell", type=click.Choice(("bash", "zsh", "fish")))
 def completion(shell: str) -> None:
     """Print the shell completion script for bash, zsh or fish.
 
-    For bash: dkvctl completion bash > ~/.local/share/bash-completion/completions/dkvctl
+    \b
+    Example:
+      dkvctl completion bash > ~/.local/share/bash-completion/completions/dkvctl
     """
     from click.shell_completion import get_completion_class
 
@@ -88,114 +101,114 @@ def completion(shell: str) -> None:
 
 # The commands, under the headings and in the order of `dkvctl --help`.
 COMMANDS_BY_SECTION: dict[str, tuple[click.Command, ...]] = {
-    "Read and write keys": (
+    "Keys and values": (
         LazyCommand("get", "Print the value of a key.", "dkv_cli.ctl.commands.keys"),
         LazyCommand(
             "list",
-            "List keys in order: all, a prefix, or a range.",
+            "List keys, optionally by prefix or range.",
             "dkv_cli.ctl.commands.list_keys",
             "list_keys",
         ),
-        LazyCommand("put", "Set a key.", "dkv_cli.ctl.commands.keys"),
-        LazyCommand("set", "The same as put.", "dkv_cli.ctl.commands.keys", "put"),
-        LazyCommand("edit", "Change a value in an editor.", "dkv_cli.ctl.commands.edit"),
-        LazyCommand("add", "Add to a value that is a number.", "dkv_cli.ctl.commands.keys"),
+        LazyCommand("put", "Set the value of a key.", "dkv_cli.ctl.commands.keys"),
+        LazyCommand("set", "Alias for put.", "dkv_cli.ctl.commands.keys", "put"),
+        LazyCommand(
+            "edit", "Edit the value of a key in a text editor.", "dkv_cli.ctl.commands.edit"
+        ),
+        LazyCommand(
+            "add", "Atomically increment or decrement a counter.", "dkv_cli.ctl.commands.keys"
+        ),
         LazyCommand(
             "delete", "Delete a key, or all keys with a prefix.", "dkv_cli.ctl.commands.keys"
         ),
         LazyCommand(
-            "copy", "Copy all keys with a prefix, atomically.", "dkv_cli.ctl.commands.copy_keys"
+            "copy", "Atomically copy keys to another prefix.", "dkv_cli.ctl.commands.copy_keys"
         ),
         LazyCommand(
-            "move", "Rename all keys with a prefix, atomically.", "dkv_cli.ctl.commands.copy_keys"
+            "move", "Atomically move keys to another prefix.", "dkv_cli.ctl.commands.copy_keys"
         ),
-        LazyCommand(
-            "txn", "Compare, then change several keys atomically.", "dkv_cli.ctl.commands.txn"
-        ),
+        LazyCommand("txn", "Run an atomic transaction.", "dkv_cli.ctl.commands.txn"),
     ),
-    "Follow and undo changes": (
+    "Watches and history": (
         LazyCommand(
             "watch",
-            "Print each change of keys, or run a command for it.",
+            "Watch keys, and print changes or run a command.",
             "dkv_cli.ctl.commands.watch",
         ),
+        LazyCommand("history", "Show the change history of a key.", "dkv_cli.ctl.commands.history"),
+        LazyCommand("diff", "Compare keys between two revisions.", "dkv_cli.ctl.commands.history"),
         LazyCommand(
-            "history", "Print the earlier values of a key.", "dkv_cli.ctl.commands.history"
-        ),
-        LazyCommand(
-            "diff", "Print how keys differ between two revisions.", "dkv_cli.ctl.commands.history"
-        ),
-        LazyCommand(
-            "revert", "Make keys what they were at a revision.", "dkv_cli.ctl.commands.history"
+            "revert", "Restore keys to an earlier revision.", "dkv_cli.ctl.commands.history"
         ),
     ),
-    "Coordinate programs": (
-        LazyCommand("lock", "Hold a lock while a command runs.", "dkv_cli.ctl.commands.lock"),
+    "Locks, elections and leases": (
         LazyCommand(
-            "elect", "Lead while a command runs, or see who leads.", "dkv_cli.ctl.commands.lock"
+            "lock", "Run a command while holding a distributed lock.", "dkv_cli.ctl.commands.lock"
+        ),
+        LazyCommand(
+            "elect", "Campaign in a leader election, or observe one.", "dkv_cli.ctl.commands.lock"
         ),
         LazyCommand("lease", "Grant, renew, revoke and show leases.", "dkv_cli.ctl.commands.lease"),
     ),
-    "Back up and move data": (
+    "Backup, import and export": (
         LazyCommand(
             "snapshot",
-            "Back up a running cluster; verify a backup.",
+            "Save and verify backups.",
             "dkv_cli.ctl.commands.snapshot",
         ),
         LazyCommand(
             "export",
-            "Write keys and values to a file.",
+            "Export keys and values to a JSON Lines file.",
             "dkv_cli.ctl.commands.export",
             "export_keys",
         ),
         LazyCommand(
             "import",
-            "Put many keys from a folder, a file or etcd.",
+            "Import keys from a file, a directory or etcd.",
             "dkv_cli.ctl.commands.import_keys",
             "import_keys",
         ),
     ),
-    "Observe the cluster": (
-        LazyCommand("status", "Show the state of every node.", "dkv_cli.ctl.commands.status"),
+    "Monitoring": (
+        LazyCommand("status", "Show the status of every node.", "dkv_cli.ctl.commands.status"),
         LazyCommand(
             "health", "Check whether the cluster is healthy.", "dkv_cli.ctl.commands.health"
         ),
-        LazyCommand("top", "Show the load of every node, live.", "dkv_cli.ctl.commands.top"),
-        LazyCommand("tail", "Print each write as it happens.", "dkv_cli.ctl.commands.tail"),
-        LazyCommand("df", "Show how much space keys take.", "dkv_cli.ctl.commands.space"),
-        LazyCommand(
-            "dashboard", "Watch the cluster in a browser.", "dkv_cli.ctl.commands.dashboard"
-        ),
+        LazyCommand("top", "Show live load statistics for every node.", "dkv_cli.ctl.commands.top"),
+        LazyCommand("tail", "Stream writes as they are committed.", "dkv_cli.ctl.commands.tail"),
+        LazyCommand("df", "Show storage usage by key prefix.", "dkv_cli.ctl.commands.space"),
+        LazyCommand("dashboard", "Start the web dashboard.", "dkv_cli.ctl.commands.dashboard"),
     ),
-    "Manage the cluster": (
+    "Cluster administration": (
         LazyCommand(
             "member", "List, add, replace and remove members.", "dkv_cli.ctl.commands.member"
         ),
         LazyCommand("leader", "Show or transfer leadership.", "dkv_cli.ctl.commands.leader"),
-        LazyCommand("compact", "Delete old versions of keys.", "dkv_cli.ctl.commands.space"),
         LazyCommand(
-            "access", "Say who may read and write which keys.", "dkv_cli.ctl.commands.access"
+            "compact", "Discard old revisions to free up space.", "dkv_cli.ctl.commands.space"
         ),
+        LazyCommand("access", "Manage access control (RBAC).", "dkv_cli.ctl.commands.access"),
         LazyCommand(
-            "certs", "Make, check and revoke certificates and keys.", "dkv_cli.ctl.commands.certs"
+            "certs", "Create, inspect, renew and revoke certificates.", "dkv_cli.ctl.commands.certs"
         ),
     ),
-    "Test and measure": (
+    "Testing and benchmarking": (
         LazyCommand(
             "check",
-            "Check a history or a running cluster for correctness.",
+            "Check linearizability and replica consistency.",
             "dkv_cli.ctl.commands.check",
         ),
-        LazyCommand("bench", "Measure how fast the cluster is.", "dkv_cli.ctl.commands.bench"),
+        LazyCommand("bench", "Measure throughput and latency.", "dkv_cli.ctl.commands.bench"),
         LazyCommand(
             "conformance",
             "Test a client library against the protocol.",
             "dkv_cli.ctl.commands.conformance",
         ),
     ),
-    "Set up dkvctl": (
+    "Settings": (
         LazyCommand(
-            "context", "Save clusters by name, and choose one.", "dkv_cli.ctl.commands.context"
+            "context",
+            "Save connection settings and switch between clusters.",
+            "dkv_cli.ctl.commands.context",
         ),
         completion,
     ),

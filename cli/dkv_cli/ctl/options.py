@@ -20,6 +20,7 @@ from click.core import ParameterSource
 from dkv.host.files import open_input
 from dkv.host.memory_file import create_memory_file
 from dkv.host.variables import read_variable
+from dkv_cli.entry_point import CommandGroup
 from dkv_cli.output import FORMATS
 from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER, Duration
 
@@ -96,11 +97,15 @@ class GlobalOptions:
         """
         target = self.target()
         if target.bundle and not target.endpoints:
-            raise click.UsageError(f"{target.bundle} names no node: give --endpoint HOST:PORT")
+            raise click.UsageError(
+                f"bundle {target.bundle} contains no endpoints; specify one with --endpoint "
+                "HOST:PORT"
+            )
         if not target.endpoints:
             raise click.UsageError(
-                "no cluster is named: give --bundle FILE or --endpoint HOST:PORT, or save one with "
-                "`dkvctl context save` (`dkv local` starts a trial cluster and saves its context)"
+                "no cluster specified; use --bundle FILE or --endpoint HOST:PORT, or save a "
+                "default with `dkvctl context save`. To start a local test cluster, run `dkv "
+                "local`"
             )
         return {
             "endpoints": list(target.endpoints),
@@ -122,9 +127,9 @@ class GlobalOptions:
         missing = [option for option, path in files.items() if not path]
         if missing:
             raise click.UsageError(
-                f"{', '.join(missing)} missing: a client needs its certificate, its key and the "
-                "cluster's trust file. --bundle FILE has all three, and --certs DIR those of the "
-                "admin; --insecure is for a cluster that runs without certificates"
+                f"missing client credentials ({', '.join(missing)}); use --bundle FILE, --certs "
+                "DIR, or all of --cert, --key and --cacert. If the cluster runs without "
+                "certificates, use --insecure"
             )
         paths = {option.strip("-"): self._make_rereadable(path) for option, path in files.items()}
         return {**paths, "passphrase": _get_passphrase(Path(paths["key"]))}
@@ -154,7 +159,7 @@ def _get_passphrase(key: "Path | BundleText") -> str | None:
         return None
     passphrase = read_variable("DKVCTL_PASSPHRASE")
     if passphrase is None and sys.stdin.isatty():
-        passphrase = click.prompt(f"Passphrase of {key}", hide_input=True, err=True)
+        passphrase = click.prompt(f"Passphrase for {key}", hide_input=True, err=True)
     return passphrase
 
 
@@ -201,24 +206,32 @@ def _cluster_options() -> list[click.Option]:
             "--endpoint",
             multiple=True,
             metavar="HOST:PORT",
-            help="The client address of a node. Can be given several times.",
+            help="Client address of a node to connect to. Can be repeated.",
         ),
         _make_option(
             "--bundle",
             type=_BundleType(),
-            help="One file with your certificate, its key, the trust file and endpoints. The "
-            "variable may hold the file's text instead of its path.",
+            help="Credentials bundle: one file with the client certificate, private key, CA "
+            "trust file and endpoints. The environment variable accepts either a path or "
+            "the file's contents.",
         ),
         _make_option(
             "--certs",
             type=DIRECTORY,
-            help="A folder with admin.cert, admin.key and trust, instead of --cert, --key and "
-            "--cacert.",
+            help="Directory containing the files admin.cert, admin.key and trust. Shorthand for "
+            "--cert, --key and --cacert.",
         ),
-        _make_option("--cert", type=FILE, help="The certificate that identifies you."),
-        _make_option("--key", type=FILE, help="The key of your certificate."),
-        _make_option("--cacert", type=FILE, help="The cluster's trust file."),
-        _make_option("--insecure", is_flag=True, help="The cluster runs without certificates."),
+        _make_option("--cert", type=FILE, help="Client certificate file."),
+        _make_option("--key", type=FILE, help="Private key file for the client certificate."),
+        _make_option(
+            "--cacert", type=FILE, help="The cluster's CA trust file, used to verify the nodes."
+        ),
+        _make_option(
+            "--insecure",
+            is_flag=True,
+            help="Connect without encryption or authentication, to a cluster started with "
+            "--insecure.",
+        ),
         _make_option(
             "--context",
             type=IDENTIFIER,
@@ -233,27 +246,28 @@ def _request_options() -> list[click.Option]:
         _make_option(
             "--timeout",
             type=Duration(0.001, 600),
-            metavar="TIME",
-            help="How long a request may take, for example 500ms or 10s.  "
-            f"[default: {_DEFAULT_TIMEOUT_S:g}s]",
+            metavar="DURATION",
+            help="Timeout for each request, such as 500ms or 10s.  [default: "
+            f"{_DEFAULT_TIMEOUT_S:g}s]",
         ),
         _make_option(
             "--read-level",
             type=click.Choice(_READ_LEVELS),
-            help="linearizable: reads see every write that was acknowledged before. serializable: "
-            f"faster, but data may be out of date.  [default: {_READ_LEVELS[0]}]",
+            help="Read consistency. Linearizable reads see every acknowledged write. "
+            "Serializable reads are faster but may return stale data.  [default: "
+            f"{_READ_LEVELS[0]}]",
         ),
         _make_option(
             "--pin",
             is_flag=True,
-            help="Use only the nodes named by --endpoint, not the cluster's other members.",
+            help="Connect only to the given endpoints, and never fail over to other members.",
         ),
         _make_option(
             "-o",
             "--output",
             type=click.Choice(FORMATS),
-            help="The output format. jsonl: one JSON object per line; raw: the bytes unchanged.  "
-            "[default: table]",
+            help="Output format. jsonl prints one JSON object per line, and raw prints unescaped "
+            "bytes.  [default: table]",
         ),
     ]
 
@@ -273,7 +287,9 @@ class CtlCommand(click.Command):
     """A command that also accepts the global options after its name, hidden from its help."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        kwargs.setdefault("epilog", "For --endpoint and other shared options: dkvctl --help")
+        kwargs.setdefault(
+            "epilog", "Run `dkvctl --help` for global options such as --endpoint and --output."
+        )
         super().__init__(*args, **kwargs)
         own_flags = {name for param in self.params for name in param.opts}
         self.params += [option for option in _hidden_options() if own_flags.isdisjoint(option.opts)]
@@ -288,7 +304,7 @@ def _hidden_options() -> list[click.Option]:
     return options
 
 
-class CtlGroup(click.Group):
+class CtlGroup(CommandGroup):
     """A command group whose subcommands are `CtlCommand`s."""
 
     command_class = CtlCommand

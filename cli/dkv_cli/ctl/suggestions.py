@@ -29,7 +29,7 @@ EQUIVALENTS = {
         ("del, rm, kv delete", "dkvctl delete KEY"),
         ("del --prefix, rm -r, kv delete -recurse", "dkvctl delete PREFIX --prefix"),
         ("setnx", "dkvctl put KEY VALUE --if-absent"),
-        ("setex", "dkvctl put KEY VALUE --ttl TIME"),
+        ("setex", "dkvctl put KEY VALUE --ttl DURATION"),
         ("put --ignore-lease", "dkvctl put KEY VALUE --keep-lease"),
         ("incr, incrby, decr, decrby", "dkvctl add KEY NUMBER"),
         ("cp", "dkvctl copy PREFIX TO"),
@@ -61,7 +61,7 @@ EQUIVALENTS = {
         ("--rev", "--revision N"),
         ("--write-out, -w", "--output json"),
         ("--consistency", "--read-level serializable"),
-        ("--command-timeout, --dial-timeout", "--timeout TIME"),
+        ("--command-timeout, --dial-timeout", "--timeout DURATION"),
     )
     for pattern in patterns.split(", ")
 }

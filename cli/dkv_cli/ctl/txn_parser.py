@@ -79,21 +79,25 @@ def parse_compare(text: bytes) -> Compare:
     """Parse a compare such as `value(KEY) = TEXT` or `absent(KEY)`."""
     match = _COMPARE.fullmatch(text.strip())
     if match is None:
-        raise click.UsageError("a compare looks like value(KEY) = TEXT, or absent(KEY)")
+        raise click.UsageError(
+            "invalid comparison; expected a form such as value(KEY) = TEXT or absent(KEY)"
+        )
     target = _parse_keyword(match[1])
     key = _unquote(match[2])
     relation = match[3]
     operands = [_unquote(token) for token in _tokenize(match[4])]
     if target in ("exists", "absent"):
         if relation or operands:
-            raise click.UsageError(f"nothing may follow {target}(KEY)")
+            raise click.UsageError(f"{target}(KEY) does not take an operator or a value")
         return If.exists(key) if target == "exists" else If.absent(key)
     if target not in _COMPARE_TARGETS:
         raise click.UsageError(
-            f"a compare begins with {', '.join(_COMPARE_TARGETS)}, exists or absent"
+            f"unknown comparison; expected {', '.join(_COMPARE_TARGETS)}, exists or absent"
         )
     if relation not in _RELATIONS or len(operands) != 1:
-        raise click.UsageError("give =, !=, < or >, then one word; quote a text with spaces")
+        raise click.UsageError(
+            "expected =, !=, < or > followed by one value; quote values that contain spaces"
+        )
     operand_parsers: dict[str, Callable[[bytes], Any]] = {"value": bytes, "lease": _parse_lease_id}
     compare: Compare = _RELATIONS[relation](
         getattr(If, target)(key), operand_parsers.get(target, _parse_integer)(operands[0])
@@ -106,12 +110,14 @@ def parse_operation(text: bytes) -> ParsedOperation:
     first, *rest = _tokenize(text) or [b""]
     name = _parse_keyword(first)
     if name not in _USAGES:
-        raise click.UsageError(f"an operation begins with one of {', '.join(_USAGES)}")
+        raise click.UsageError(f"unknown operation; expected one of {', '.join(_USAGES)}")
     tokens, options = _separate_options(rest)
     options_are_valid = options.keys() <= {*re.findall(r"--[a-z-]+", _USAGES[name])}
     operation = _build_operation(name, tokens, options) if options_are_valid else None
     if operation is None:
-        raise click.UsageError(f"write {name} {_USAGES[name]}; quote a text with spaces")
+        raise click.UsageError(
+            f"expected `{name} {_USAGES[name]}`; quote arguments that contain spaces"
+        )
     return ParsedOperation("list" if name == "get" and options else name, tokens[0], operation)
 
 
@@ -167,7 +173,7 @@ def _tokenize(text: bytes) -> list[bytes]:
     while position < len(text):
         match = _TOKEN.match(text, position)
         if match is None:
-            raise click.UsageError("close each quote, and leave a space after it")
+            raise click.UsageError("unterminated quote, or missing space after a closing quote")
         tokens.append(match[1])
         position = match.end()
     return tokens
@@ -188,7 +194,7 @@ def _unescape(match: re.Match[bytes]) -> bytes:
             bytes((number,)) if escape_char == b"x" else chr(number).encode(errors="surrogatepass")
         )
     if escape_char not in _SIMPLE_ESCAPES:
-        raise click.UsageError(r"the escapes are \n, \r, \t, \", \\, \xNN and \uNNNN")
+        raise click.UsageError(r"invalid escape sequence; use \n, \r, \t, \", \\, \xNN or \uNNNN")
     return _SIMPLE_ESCAPES[escape_char]
 
 

@@ -53,6 +53,19 @@ def test_every_command_has_self_contained_help(name: str) -> None:
     assert re.search(POSITIONAL_REFERENCE, text) is None
 
 
+@pytest.mark.parametrize("width", [50, 80])
+@pytest.mark.parametrize(
+    "name", [name for name, command in COMMANDS.items() if isinstance(command, click.Group)]
+)
+def test_command_summaries_are_not_truncated(name: str, width: int) -> None:
+    group = COMMANDS[name]
+    # Ignore whitespace, because lines may wrap at spaces and after hyphens.
+    listing = "".join(group.get_help(click.Context(group, terminal_width=width)).split())
+    for command in group.commands.values():
+        summary = command.short_help or command.help.partition("\n\n")[0]
+        assert command.hidden or "".join(summary.split()) in listing, summary
+
+
 @pytest.mark.parametrize(
     "text",
     [

@@ -21,59 +21,69 @@ _OVERHEAD_BYTES = 1 * KIB  # A generous estimate of an operation's size without 
 
 @click.command(cls=CtlCommand, context_settings={"show_default": True})
 @click.argument("what", type=click.Choice(("put", "get", "mixed")))
-@click.option("--clients", type=click.IntRange(1, 256), default=1, help="How many connections.")
+@click.option(
+    "--clients", type=click.IntRange(1, 256), default=1, help="Number of client connections."
+)
 @click.option(
     "--outstanding",
     type=click.IntRange(1, MAX_REQUESTS_IN_FLIGHT),
     default=64,
-    help="How many operations wait for an answer at any time, on all connections together. "
-    "A connection has at most 16 MiB of values under way.",
+    help="Total number of requests in flight across all connections. Each connection is limited "
+    "to 16 MiB of values in flight.",
 )
 @click.option(
-    "--keys", type=click.IntRange(1, MAX_KEYS), default=10_000, help="How many different keys."
+    "--keys", type=click.IntRange(1, MAX_KEYS), default=10_000, help="Number of distinct keys."
 )
 @click.option(
-    "--value-size", type=Size(16 * MIB), default=256, help="Bytes per value, for example 4KiB."
+    "--value-size",
+    type=Size(16 * MIB),
+    default=256,
+    help="Size of each value, in bytes or with a unit such as 4KiB.",
 )
-@click.option("--seconds", type=Duration(0.1, 86_400), default=10.0, help="How long to measure.")
+@click.option(
+    "--seconds",
+    type=Duration(0.1, 86_400),
+    default=10.0,
+    help="Duration of the measurement, in seconds.",
+)
 @click.option(
     "--warmup",
     type=Duration(0, 3_600),
     default=1.0,
-    help="How many seconds of load come before the measurement.",
+    help="Duration of the warm-up before the measurement, in seconds.",
 )
 @click.option(
     "--single",
     is_flag=True,
-    help="Send each operation in a message of its own. Otherwise those that are ready at the same "
-    "time share one, as in the client libraries.",
+    help="Disable batching, and send each request in its own message. By default, requests are "
+    "batched as they are in the client libraries.",
 )
 @click.option(
     "--route",
     type=click.Choice(("leader", "spread")),
     default="leader",
-    help="Connect to the leader only (and follow it), or spread the connections over all nodes.",
+    help="Send all requests to the current leader, or spread the connections across all nodes.",
 )
 @click.option(
     "--gets",
     type=click.IntRange(1, 99),
-    help="For mixed: how many of 100 operations are gets.  [default: 50]",
+    help="Percentage of gets in the mixed workload.  [default: 50]",
 )
 @click.option(
     "--prefix",
     type=BYTES,
     default=b"bench/",
     show_default="bench/",
-    help="What the names of the test keys begin with.",
+    help="Prefix for the test keys.",
 )
 @click.option(
     "--no-session",
     is_flag=True,
-    help="Put without a session, so without the protection that applies a repeated put once.",
+    help="Send puts without a client session, which disables deduplication of retried writes.",
 )
 @click.option("--keep", is_flag=True, help="Do not delete the test keys afterwards.")
 @click.option(
-    "--stages", is_flag=True, help="Also show log entries, syncs and turns for each node."
+    "--stages", is_flag=True, help="Also show batching and fsync statistics for each node."
 )
 @click.pass_obj
 def bench(
@@ -95,9 +105,11 @@ def bench(
     results so far.
     """
     if gets is not None and what != "mixed":
-        raise click.UsageError("--gets can only be used with mixed")
+        raise click.UsageError("--gets can only be used with the mixed workload")
     if no_session and what == "get":
-        raise click.UsageError("--no-session cannot be used with get: gets have no session")
+        raise click.UsageError(
+            "--no-session cannot be used with the get workload, because only writes use sessions"
+        )
     get_percent = {"put": 0, "get": 100}.get(what, 50 if gets is None else gets)
     # Collect the benchmark's parameters. `what` is the workload: "put", "get" or "mixed".
     plan = BenchPlan(what=what, gets=get_percent, session=not no_session, **plan_options)
@@ -122,14 +134,14 @@ def _validate_plan(plan: BenchPlan) -> None:
     """Raise `UsageError` for a plan that could not be measured, before any request is sent."""
     if plan.outstanding < plan.clients:
         message = f"--outstanding {plan.outstanding} is less than --clients {plan.clients}"
-        raise click.UsageError(f"{message}: each connection needs at least one operation")
+        raise click.UsageError(f"{message}; each connection needs at least one request in flight")
     size = plan.value_size + _OVERHEAD_BYTES
     if plan.outstanding * size > _MAX_IN_FLIGHT_BYTES:
-        message = "--outstanding times --value-size is more than 64 MiB"
-        raise click.UsageError(f"{message}: the run would measure memory, not the cluster")
+        message = "the benchmark would have more than 64 MiB in flight"
+        raise click.UsageError(f"{message}; reduce --outstanding or --value-size")
     if plan.what != "put" and plan.keys * size > _MAX_PRELOAD_BYTES:
-        message = "--keys times --value-size is more than 4 GiB"
-        raise click.UsageError(f"{message}, which would have to be put before the measurement")
+        message = "the benchmark would have to preload more than 4 GiB"
+        raise click.UsageError(f"{message}; reduce --keys or --value-size")
 
 
 def _raise_if_failed(measurement: Measurement) -> None:
@@ -138,10 +150,10 @@ def _raise_if_failed(measurement: Measurement) -> None:
     if result.fatal_error is not None:
         raise result.fatal_error
     if measurement.interrupted:
-        message = "interrupted: the figures are for the time until then"
+        message = "benchmark interrupted; the results are partial"
         raise CommandError(message, Exit.INTERRUPTED)
     if not result.puts.count + result.gets.count:
-        reason = result.down_reason or "the errors are counted in the report"
+        reason = result.down_reason or "see the error counts in the report"
         raise CommandError(
-            f"no operation succeeded in the measured time: {reason}", Exit.UNAVAILABLE
+            f"no operation succeeded during the benchmark: {reason}", Exit.UNAVAILABLE
         )

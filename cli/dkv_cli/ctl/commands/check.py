@@ -26,11 +26,11 @@ from dkv_cli.parameter_types import FILE, Duration
 
 _HASH_COLUMNS = ("node", "address", "index", "state_hash", "verdict")
 _SUCCESS_EXPLANATION = (
-    "Proven: the answers are those of a single copy of the data that does one operation at a time,",
-    "each between its call and its answer. No read was stale. No acknowledged write was lost or",
-    "applied twice. Revisions agree with time across keys.",
-    "Not proven: anything about other keys, other times, or faults that did not happen during the",
-    "run. To learn more, run it while nodes are killed or cut off.",
+    "Verified: every operation took effect atomically between its request and its response.",
+    "No read was stale, and no acknowledged write was lost or applied twice.",
+    "Revisions increased in real-time order across all keys.",
+    "This result covers only the test keys and any faults that occurred during this run.",
+    "For a stronger test, run the check while you kill or partition nodes.",
 )
 
 
@@ -45,28 +45,28 @@ def check() -> None:
     type=Duration(0.1, 3600),
     default=10.0,
     show_default=True,
-    help="How long to read and write.",
+    help="Duration of the test, in seconds.",
 )
 @click.option(
     "--clients",
     type=click.IntRange(1, 64),
     default=6,
     show_default=True,
-    help="How many clients work at the same time, spread over the nodes.",
+    help="Number of concurrent clients, spread across the nodes.",
 )
 @click.option(
     "--keys",
     type=click.IntRange(1, 1000),
     default=5,
     show_default=True,
-    help="How many keys the clients share. Fewer keys mean more conflicts.",
+    help="Number of keys that the clients share. Fewer keys cause more contention.",
 )
 @click.option(
     "--history",
     type=FILE,
-    help="The file for the recorded history.  [default: dkvctl-check-ID.jsonl]",
+    help="File to save the recorded operations to.  [default: dkvctl-check-ID.jsonl]",
 )
-@click.option("--force", is_flag=True, help="Replace the file of --history if it exists.")
+@click.option("--force", is_flag=True, help="Overwrite the history file if it exists.")
 @click.pass_obj
 def linearizable(
     global_options: GlobalOptions,
@@ -89,7 +89,9 @@ def linearizable(
     report = check_history(result.history)
     _print_workload_report(global_options, path, result, report)
     if report.verdict is not KeyVerdict.LINEARIZABLE:
-        raise CommandError(f"the history is {report.verdict.value}", Exit.UNHEALTHY)
+        raise CommandError(
+            f"linearizability check did not pass (result: {report.verdict.value})", Exit.UNHEALTHY
+        )
 
 
 def _print_workload_report(
@@ -103,7 +105,8 @@ def _print_workload_report(
     ]
     if result.unresponsive_nodes:
         lines.append(
-            f"Not checked, because they did not answer: {', '.join(result.unresponsive_nodes)}."
+            "These nodes did not respond and were not checked: "
+            f"{', '.join(result.unresponsive_nodes)}."
         )
     if report.verdict is KeyVerdict.LINEARIZABLE:
         lines += _SUCCESS_EXPLANATION
@@ -126,9 +129,9 @@ def _format_counts(result: WorkloadResult, report: Report) -> str:
     reads = sum(operation.op == "get" for operation in result.history)
     nodes = ", ".join(f"{name} {count:,}" for name, count in sorted(_count_by_node(result).items()))
     return (
-        f"{report.operations:,} operations on {format_count(report.keys, 'key')}: {reads:,} reads, "
-        f"{report.operations - reads:,} writes; answered by {nodes}. {report.unknown} have an "
-        f"unknown outcome (they may have been applied), {result.rejected} were refused."
+        f"{report.operations:,} operations on {format_count(report.keys, 'key')}: {reads:,} "
+        f"reads, {report.operations - reads:,} writes. Responses by node: {nodes}. Unknown "
+        f"outcome: {report.unknown}. Rejected: {result.rejected}."
     )
 
 
@@ -181,7 +184,7 @@ def history(global_options: GlobalOptions, files: tuple[Path, ...]) -> None:
             failures += 1
     if failures:
         histories = "histories" if len(files) > 1 else "history"
-        message = f"{failures} of {len(files)} {histories} could not be shown to be linearizable"
+        message = f"{failures} of {len(files)} {histories} did not pass the linearizability check"
         raise CommandError(message, Exit.UNHEALTHY)
 
 
@@ -195,14 +198,16 @@ def _read_history_file(file: Path) -> list[Operation]:
         except Misconfigured as error:
             raise Misconfigured(f"{name}: {error}") from None
     if not operations:
-        raise Misconfigured(f"{name} has no operation to check")
+        raise Misconfigured(f"{name} contains no operations")
     return operations
 
 
 def _print_file_report(global_options: GlobalOptions, name: str, report: Report) -> None:
     details = list(report.lines())
     if report.verdict is KeyVerdict.GAVE_UP:
-        details.append(f"the search gave up after {report.states:,} configurations")
+        details.append(
+            f"the checker reached its search limit after exploring {report.states:,} states"
+        )
     print_result(
         global_options.output_format,
         _report_to_json(name, report),

@@ -39,17 +39,21 @@ def move(global_options: GlobalOptions, prefix: bytes, to: bytes) -> None:
 def _copy(global_options: GlobalOptions, prefix: bytes, to: bytes, *, delete_source: bool) -> None:
     if prefix.startswith(to) or to.startswith(prefix):
         raise click.UsageError(
-            "neither prefix may begin with the other: end both with /, as in conf/ conf-old/"
+            f'prefixes "{escape(prefix)}" and "{escape(to)}" overlap; use prefixes where neither '
+            "starts with the other, such as conf/ and conf-old/"
         )
     if prefix.endswith(b"/") and to[-1:].isalnum():
-        raise click.UsageError("TO would run into the rest of each key: end it with /, like PREFIX")
+        raise click.UsageError(
+            f'source prefix "{escape(prefix)}" has a trailing slash but the destination does not; '
+            f'did you mean "{escape(to)}/"?'
+        )
     with global_options.client() as client:
         try:
             count = client.copy(prefix, to, move=delete_source)
         except ConditionFailed as error:
             raise CommandError(str(error), Exit.FAILED) from None
     if not count:
-        raise CommandError(f"no key begins with {escape(prefix)}", Exit.NOT_FOUND)
+        raise CommandError(f'no keys found with prefix "{escape(prefix)}"', Exit.NOT_FOUND)
     verb = "moved" if delete_source else "copied"
     print_result(
         global_options.output_format, {verb: count}, f"{verb} {format_count(count, 'key')}"

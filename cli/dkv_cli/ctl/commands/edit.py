@@ -76,8 +76,10 @@ def _check_text(key: bytes, value: bytes) -> None:
     with suppress(UnicodeDecodeError):
         if "\0" not in value.decode():
             return
-    message = f"{escape(key)} has a binary value, which an editor would damage"
-    hint = "Use `dkvctl get KEY > FILE`, and then `dkvctl put KEY --file FILE`"
+    message = f'cannot edit key "{escape(key)}" because its value is binary'
+    hint = (
+        "Download it with `dkvctl get KEY > FILE`, and upload it with `dkvctl put KEY --file FILE`"
+    )
     raise CommandError(join_sentences(message, hint), Exit.USAGE)
 
 
@@ -103,14 +105,19 @@ def _compare_and_swap(client: Client, key: bytes, value: bytes, original: Item |
             conflict = "was changed"
         else:
             conflict = "was created"
-        message = f"{escape(key)} {conflict} while you edited it, so nothing was written"
+        message = (
+            f'key "{escape(key)}" {conflict} while you were editing it, so your changes were not '
+            "written"
+        )
         condition = f"--if-revision {current_revision}" if current_revision else "--if-absent"
         condition += " --keep-lease" if current_revision and lease else ""
-        hint = f"To write your text after all: dkvctl put KEY --file FILE {condition}"
+        hint = f"To write them anyway, run `dkvctl put KEY --file FILE {condition}`"
         raise CommandError(join_sentences(message, hint), Exit.FAILED) from None
     except KeyboardInterrupt:
         raise CommandError(
-            "interrupted: the text may have been written", Exit.INTERRUPTED
+            f'interrupted while writing key "{escape(key)}"; check whether your changes were '
+            "applied",
+            Exit.INTERRUPTED,
         ) from None
 
 
@@ -158,7 +165,7 @@ def _locate_edits(file: Path, value: bytes) -> str:
             return (
                 f"The editor may have left unsaved text in {file.parent}" if has_other_files else ""
             )
-    return f"Your text is in {file}"
+    return f"Your changes are saved in {file}"
 
 
 def _to_click_error(error: BaseException) -> click.ClickException | None:
@@ -180,12 +187,17 @@ def _find_editor() -> list[str]:
     """Return the editor's program and arguments."""
     line = read_variable("VISUAL") or read_variable("EDITOR")
     if not line and not os.isatty(0):
-        raise click.UsageError("there is no terminal for vi: set EDITOR, or use `dkvctl put`")
+        raise click.UsageError(
+            "cannot start vi without a terminal; set EDITOR, or use `dkvctl put`"
+        )
     try:
         program, *options = shlex.split(line or "vi")
     except ValueError:
-        raise click.UsageError(f"{line!r} is no command: correct VISUAL or EDITOR") from None
-    check_program(program, "name your editor in VISUAL or EDITOR")
+        raise click.UsageError(
+            f"cannot parse the editor command {line!r}; check the VISUAL and EDITOR environment "
+            "variables"
+        ) from None
+    check_program(program, "set VISUAL or EDITOR to an installed editor")
     return [program, *options]
 
 
@@ -218,5 +230,5 @@ def _run_editor(editor: list[str], file: Path) -> None:
     if code in (-signal.SIGINT, Exit.INTERRUPTED):
         raise KeyboardInterrupt
     if code:
-        cause = f"exit code {code}" if code > 0 else f"signal {-code}"
-        raise CommandError(f"{editor[0]} ended with {cause}, so nothing was written", Exit.FAILED)
+        cause = f"exited with code {code}" if code > 0 else f"was killed by signal {-code}"
+        raise CommandError(f"editor {editor[0]} {cause}, so nothing was written", Exit.FAILED)

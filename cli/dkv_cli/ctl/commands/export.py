@@ -16,16 +16,16 @@ from dkv_cli.progress import ProgressBar
 @click.command(name="export", cls=CtlCommand)
 @click.argument("path", type=FILE)
 @click.option(
-    "--prefix", type=BYTES, default=b"", metavar="TEXT", help="Export only keys with this prefix."
+    "--prefix", type=BYTES, default=b"", metavar="PREFIX", help="Export only keys with this prefix."
 )
 @click.option(
     "--revision",
     type=click.IntRange(1),
     metavar="N",
-    help="Export the data as it was at revision N, if that is not compacted yet.  "
-    "[default: the newest]",
+    help="Export the keys as of revision N, which must not have been compacted.  [default: the "
+    "current revision]",
 )
-@click.option("--force", is_flag=True, help="Replace PATH if it exists.")
+@click.option("--force", is_flag=True, help="Overwrite PATH if it exists.")
 @click.pass_obj
 def export_keys(
     global_options: GlobalOptions, path: Path, prefix: bytes, revision: int | None, force: bool
@@ -41,12 +41,12 @@ def export_keys(
     """
     with (
         global_options.client() as client,
-        open_output(path, replace=force, exists_hint="use --force") as file,
+        open_output(path, replace=force, exists_hint="use --force to overwrite it") as file,
         ProgressBar() as bar,
     ):
         result = write_export(client, file, prefix, revision, bar)
     message = f"exported {format_count(result.key_count, 'key')} as of revision {result.revision}"
     if result.leased_count:
         leased_keys = format_count(result.leased_count, "key")
-        message += f"; left out {leased_keys} with a lease, which an import would make permanent"
+        message += f"; skipped {leased_keys} attached to a lease"
     print_note(message)

@@ -21,7 +21,7 @@ from dkv_cli.prompts import confirm
 # -- history -------------------------------------------------------------------------------------
 @click.command(cls=CtlCommand)
 @click.argument("key", type=KEY)
-@click.option("--limit", type=COUNT, metavar="N", help="Print only the newest N changes.")
+@click.option("--limit", type=COUNT, metavar="N", help="Show only the N most recent changes.")
 @click.pass_obj
 def history(global_options: GlobalOptions, key: bytes, limit: int | None) -> None:
     """Print the uncompacted history of KEY, newest change first."""
@@ -29,7 +29,8 @@ def history(global_options: GlobalOptions, key: bytes, limit: int | None) -> Non
         records = [event_to_json(event) for event in islice(client.history(key), limit)]
     if not records:
         raise CommandError(
-            f"{escape(key)}: there is no such key, and no history of it", Exit.NOT_FOUND
+            f'key "{escape(key)}" not found in the current data or the retained history',
+            Exit.NOT_FOUND,
         )
     print_rows(
         global_options.output_format,
@@ -97,9 +98,14 @@ def _format_difference(old: Item | None, new: Item | None) -> str:
 @click.command(cls=CtlCommand)
 @click.argument("key", type=BYTES)
 @click.argument("revision", type=REVISION)
-@click.option("--prefix", is_flag=True, help="Revert all keys that begin with KEY.")
-@click.option("--dry-run", is_flag=True, help="Print what would change, and change nothing.")
-@click.option("--yes", is_flag=True, help="With --prefix: delete newer keys without asking.")
+@click.option("--prefix", is_flag=True, help="Revert all keys that start with KEY.")
+@click.option("--dry-run", is_flag=True, help="Show the changes without applying them.")
+@click.option(
+    "--yes",
+    is_flag=True,
+    help="With --prefix, delete keys that did not exist at REVISION without asking for "
+    "confirmation.",
+)
 @click.pass_obj
 def revert(
     global_options: GlobalOptions, key: bytes, revision: int, prefix: bool, dry_run: bool, yes: bool
@@ -111,15 +117,15 @@ def revert(
     if a key is modified concurrently, or if KEY would be detached from its current lease.
     """
     if not key and not prefix:
-        raise click.UsageError("KEY is empty: to revert all keys, add --prefix")
+        raise click.UsageError("KEY must not be empty; to revert all keys, add --prefix")
     with global_options.client() as client:
         plan_revert = plan_prefix_revert if prefix else plan_key_revert
         changes, leased_count = plan_revert(client, key, revision)
         if leased_count:
-            print_note(f"left alone: {format_count(leased_count, 'key')} with a lease")
+            print_note(f"skipped {format_count(leased_count, 'key')} attached to a lease")
         if dry_run:
             _print_differences(global_options.output_format, changes)
-            print_note(f"{format_count(len(changes), 'key')} would change; nothing was changed")
+            print_note(f"dry run: {format_count(len(changes), 'key')} would change")
         elif not changes:
             print_result(
                 global_options.output_format,
@@ -130,9 +136,10 @@ def revert(
             deletions = sum(change.target is None for change in changes)
             if deletions and not yes:
                 question = (
-                    f"Delete {format_count(deletions, 'key')} that did not exist at {revision}?"
+                    f"Delete {format_count(deletions, 'key')} that did not exist at revision "
+                    f"{revision}?"
                 )
-                confirm(question, "nothing was reverted")
+                confirm(question, "cancelled; nothing was reverted")
             _revert_prefix(global_options.output_format, client, key, revision)
         else:
             _revert_key(global_options.output_format, client, key, revision, changes[0].target)
@@ -146,7 +153,8 @@ def _revert_key(
     except ConditionFailed as error:
         raise CommandError(str(error), Exit.FAILED) from None
     message = (
-        f"{escape(key)}  revision {new_revision}, {'' if target else 'absent '}as at {revision}"
+        f"{escape(key)}  revision {new_revision}, reverted to revision "
+        f"{revision}{'' if target else ' (key deleted)'}"
     )
     print_result(output_format, {"reverted": 1, "key": key, "key_revision": new_revision}, message)
 
@@ -158,9 +166,10 @@ def _revert_prefix(output_format: str, client: Client, prefix: bytes, revision: 
     except Denied:
         raise
     except Rejected as error:  # Only the last batch was rejected; earlier ones stay applied.
-        hint = "Some keys may be reverted already; --dry-run shows the rest."
+        hint = "Some keys may already have been reverted; use --dry-run to see which remain"
         raise CommandError(join_sentences(str(error), hint), Exit.FAILED) from None
     message = (
-        f"{format_count(count, 'key')} as at {revision}; to undo this, revert to {undo_revision}"
+        f"reverted {format_count(count, 'key')} to revision {revision}; to undo this, revert to "
+        f"revision {undo_revision}"
     )
     print_result(output_format, {"reverted": count, "undo_revision": undo_revision}, message)

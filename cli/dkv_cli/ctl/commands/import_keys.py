@@ -34,7 +34,7 @@ def _build_etcd_source(
         message = missing_extra("--from-etcd", "etcd")
         raise CommandError(message, Exit.USAGE) from None
     if etcd_options["etcd_key"] and not etcd_options["etcd_cert"]:
-        raise click.UsageError("--etcd-key needs --etcd-cert")
+        raise click.UsageError("--etcd-key requires --etcd-cert")
     return EtcdSource(
         url,
         prefix=etcd_options["etcd_prefix"] or b"",
@@ -49,39 +49,58 @@ def _build_etcd_source(
 
 def _get_etcd_password(user: str) -> str:
     if ":" in user:
-        message = "--etcd-user takes only the name: put the password into DKVCTL_ETCD_PASSWORD"
+        message = "--etcd-user must not include a password; set DKVCTL_ETCD_PASSWORD instead"
         raise click.UsageError(message)
     if (password := read_utf8_variable("DKVCTL_ETCD_PASSWORD")) is not None:
         return password
     if not sys.stdin.isatty():
-        raise click.UsageError("--etcd-user needs a password: set DKVCTL_ETCD_PASSWORD")
-    return str(click.prompt(f"Password of {user} in etcd", hide_input=True, err=True))
+        raise click.UsageError("--etcd-user requires a password; set DKVCTL_ETCD_PASSWORD")
+    return str(click.prompt(f"Password for etcd user {user}", hide_input=True, err=True))
 
 
 # -- the command ---------------------------------------------------------------------------------
 @click.command(name="import", cls=CtlCommand)
 @click.argument("path", type=FILE_OR_DIRECTORY, required=False)
 @click.option(
-    "--prefix", type=BYTES, default=b"", metavar="TEXT", help="Add this text before every key."
+    "--prefix",
+    type=BYTES,
+    default=b"",
+    metavar="PREFIX",
+    help="Prepend this prefix to every imported key.",
 )
-@click.option("--if-absent", is_flag=True, help="Replace no value: name and skip such keys.")
-@click.option("--dry-run", is_flag=True, help="Put nothing, and name what would be skipped.")
+@click.option(
+    "--if-absent",
+    is_flag=True,
+    help="Do not overwrite existing keys. Keys that have a different value are reported and "
+    "skipped.",
+)
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    help="Validate the input and report what would be skipped, without writing any keys.",
+)
 @click.option(
     "--from-etcd",
     "url",
     type=IDENTIFIER,
     metavar="URL",
-    help="Copy from a running etcd instead of PATH, for example https://10.0.0.1:2379.",
+    help="Import from a running etcd server, such as https://10.0.0.1:2379, instead of PATH.",
 )
-@click.option("--etcd-prefix", type=BYTES, metavar="TEXT", help="Copy only keys that begin so.")
-@click.option("--etcd-cacert", type=FILE, help="The authority of etcd's certificate.")
-@click.option("--etcd-cert", type=FILE, help="Your X.509 certificate for etcd.")
-@click.option("--etcd-key", type=FILE, help="The key of that certificate.")
+@click.option(
+    "--etcd-prefix",
+    type=BYTES,
+    metavar="PREFIX",
+    help="Import only the etcd keys with this prefix.",
+)
+@click.option("--etcd-cacert", type=FILE, help="CA certificate used to verify the etcd server.")
+@click.option("--etcd-cert", type=FILE, help="TLS client certificate for connecting to etcd.")
+@click.option("--etcd-key", type=FILE, help="Private key file for --etcd-cert.")
 @click.option(
     "--etcd-user",
     type=IDENTIFIER,
     metavar="NAME",
-    help="Your user in etcd. The password is asked for, or taken from DKVCTL_ETCD_PASSWORD.",
+    help="User name for etcd authentication. The password is read from DKVCTL_ETCD_PASSWORD, or "
+    "prompted for.",
 )
 @click.pass_obj
 def import_keys(
@@ -116,9 +135,9 @@ def import_keys(
         source = _build_etcd_source(global_options, url, etcd_options)
         source_name = url
     elif url or not path:
-        raise click.UsageError("give either PATH or --from-etcd URL")
+        raise click.UsageError("specify either PATH or --from-etcd URL")
     elif any(value is not None for value in etcd_options.values()):
-        raise click.UsageError("the options --etcd-... need --from-etcd URL")
+        raise click.UsageError("the --etcd-* options require --from-etcd URL")
     else:
         source = path
         source_name = input_name(path)
@@ -127,9 +146,9 @@ def import_keys(
         try:
             asyncio.run(importer.run(global_options.client_options(), source))
         except KeyboardInterrupt:
-            message = f"interrupted after {format_count(importer.put_count, 'key')}"
+            message = f"interrupted after importing {format_count(importer.put_count, 'key')}"
             if importer.in_flight:
-                message += f"; {len(importer.in_flight)} more may have been put"
+                message += f"; {len(importer.in_flight)} more may have been written"
             raise CommandError(message, Exit.INTERRUPTED) from None
     _print_summary(global_options.output_format, importer, dry_run)
     _raise_if_incomplete(importer, source_name, dry_run)
@@ -137,12 +156,14 @@ def import_keys(
 
 def _print_summary(output_format: str, importer: Importer, dry_run: bool) -> None:
     record = {"put": importer.put_count, "skipped": importer.skipped_count}
-    message = f"{'would put' if dry_run else 'put'} {importer.put_count:,}"
+    message = (
+        f"{'would import' if dry_run else 'imported'} {format_count(importer.put_count, 'key')}"
+    )
     if importer.skipped_count:
         message += f", skipped {importer.skipped_count:,}"
     if importer.etcd_revision is not None:
         record["etcd_revision"] = importer.etcd_revision
-        message += f", as of etcd's revision {importer.etcd_revision}"
+        message += f", as of etcd revision {importer.etcd_revision}"
     print_result(output_format, record, message)
 
 
@@ -152,22 +173,29 @@ def _raise_if_incomplete(importer: Importer, source_name: str, dry_run: bool) ->
         if len(keys) > _MAX_LISTED_KEYS:
             examples += ", ..."
         message = (
-            f"{format_count(len(keys), 'key')} may or may not have been put ({examples}): "
-            "import again, which is safe"
+            f"{format_count(len(keys), 'key')} may or may not have been imported ({examples}); it "
+            "is safe to run the import again"
         )
         raise CommandError(join_sentences(str(importer.error), message), Exit.OUTCOME_UNKNOWN)
     if importer.error:
         exit_code = Exit.FAILED if importer.put_count else exit_code_for(importer.error)
         raise CommandError(
-            join_sentences(str(importer.error), "The rest was not put: import again"), exit_code
+            join_sentences(
+                str(importer.error), "The remaining keys were not imported; run the import again"
+            ),
+            exit_code,
         )
     if importer.source_problem:
         message = f"{source_name}: {importer.source_problem}"
         if dry_run or not importer.put_count:
-            raise CommandError(join_sentences(message, "Nothing was put"), Exit.USAGE)
-        outcome = f"{format_count(importer.put_count, 'key')} of it were put"
+            raise CommandError(join_sentences(message, "No keys were imported"), Exit.USAGE)
+        outcome = (
+            f"Imported {format_count(importer.put_count, 'key')} before detecting this problem"
+        )
         raise CommandError(join_sentences(message, outcome), Exit.FAILED)
     if importer.skipped_count:
         raise CommandError(
-            f"{importer.skipped_count:,} could not be imported; each was named", Exit.FAILED
+            f"{format_count(importer.skipped_count, 'item')} could not be imported; see the "
+            "reasons listed above",
+            Exit.FAILED,
         )

@@ -31,7 +31,8 @@ _if_revision_option = click.option(
     "--if-revision",
     type=click.IntRange(1),
     metavar="N",
-    help="Change the key only if its revision is N: the `key_revision` of `dkvctl get -o json`.",
+    help="Change the key only if it was last modified at revision N (shown as `key_revision` by "
+    "`dkvctl get -o json`).",
 )
 
 
@@ -43,10 +44,21 @@ _if_revision_option = click.option(
 @_if_revision_option
 @click.option("--if-absent", is_flag=True, help="Set the key only if it does not exist.")
 @click.option(
-    "--ttl", type=TTL, metavar="TIME", help="Delete the key after this time, such as 30s."
+    "--ttl",
+    type=TTL,
+    metavar="DURATION",
+    help="Time to live, such as 30s, after which the key is deleted.",
 )
-@click.option("--lease", type=LEASE, help="Delete the key when this lease ends.")
-@click.option("--keep-lease", is_flag=True, help="Keep the lease of the key, which must exist.")
+@click.option(
+    "--lease",
+    type=LEASE,
+    help="Attach the key to this lease. The key is deleted when the lease expires or is revoked.",
+)
+@click.option(
+    "--keep-lease",
+    is_flag=True,
+    help="Keep the key attached to its current lease. The key must already exist.",
+)
 @click.pass_obj
 def put(
     global_options: GlobalOptions,
@@ -65,11 +77,17 @@ def put(
 
     Without --ttl, --lease or --keep-lease, the key never expires. If it had a lease, it is detached
     from the lease and a warning is printed.
+
+    \b
+    Examples:
+      dkvctl put config/db/port 5432
+      dkvctl put config/app --file app.json --if-absent
+      dkvctl put maintenance on --ttl 10m
     """
     if sum(map(bool, lease_options.values())) > 1:
-        raise click.UsageError("give only one of --ttl, --lease and --keep-lease")
+        raise click.UsageError("specify only one of --ttl, --lease and --keep-lease")
     if if_absent and if_revision is not None:
-        raise click.UsageError("--if-absent excludes --if-revision")
+        raise click.UsageError("--if-absent cannot be used with --if-revision")
     # The revision that the key must have. A key that does not exist has revision 0.
     expected = 0 if if_absent else if_revision
     data = _read_value(value, path)
@@ -97,17 +115,21 @@ def _warn_if_lease_detached(client: Client, key: bytes, previous_revision: int) 
         )
         for lease in [item.lease for item in page.items if item.lease]:
             effect = (
-                "so its owner has lost the lock"
+                "so its holder has lost the lock"
                 if parse_lock_name(key, lease)
-                else "and stays for ever"
+                else "so it will no longer expire"
             )
-            message = f"{escape(key)} has lost its lease {format_lease_id(lease)}, {effect}"
-            print_note(f"{message}: --keep-lease would have kept it")
+            message = (
+                f'key "{escape(key)}" was detached from lease {format_lease_id(lease)}, {effect}'
+            )
+            print_note(f"warning: {message}; use --keep-lease to avoid this")
 
 
 def _read_value(value: bytes | None, path: Path | None) -> bytes:
     if (value is None) == (path is None):
-        raise click.UsageError("give one value: as VALUE, as - (standard input) or with --file")
+        raise click.UsageError(
+            "specify exactly one value: a VALUE argument, - for standard input, or --file FILE"
+        )
     if value not in (None, b"-"):
         return value
     path = path or Path("-")
@@ -115,9 +137,10 @@ def _read_value(value: bytes | None, path: Path | None) -> bytes:
         data = file.read(_MAX_VALUE_BYTES + 1)
     if len(data) > _MAX_VALUE_BYTES:
         message = (
-            f"{input_name(path)} has more than {_MAX_VALUE_BYTES} bytes, which no cluster allows"
+            f"{input_name(path)} is larger than {_MAX_VALUE_BYTES // MIB} MiB, the largest value "
+            "size that dkv supports"
         )
-        raise CommandError(f"{message}: split the value", Exit.USAGE)
+        raise CommandError(f"{message}; split the value across several keys", Exit.USAGE)
     return data
 
 
@@ -130,9 +153,12 @@ def check_value_size(client: Client, value: bytes) -> None:
         return
     limit = client.members()["limits"]["value_bytes_max"]
     if len(value) > limit:
-        message = f"the value has {len(value)} bytes, and this cluster's limit is {limit}"
-        hint = "split the value; the limit can only be set when a cluster is created"
-        raise CommandError(f"{message}: {hint}", Exit.USAGE)
+        message = f"value is too large ({len(value)} bytes; this cluster's limit is {limit})"
+        hint = (
+            "split the value across several keys. The limit can only be raised when a cluster is "
+            "created or restored"
+        )
+        raise CommandError(f"{message}; {hint}", Exit.USAGE)
 
 
 # -- add -----------------------------------------------------------------------------------------
@@ -167,10 +193,8 @@ def get(global_options: GlobalOptions, key: bytes, revision: int | None) -> None
     with global_options.client() as client:
         item = client.get(key, revision=revision)
     if item is None:
-        message = (
-            f"there was no such key at revision {revision}" if revision else "there is no such key"
-        )
-        raise CommandError(f"{escape(key)}: {message}", Exit.NOT_FOUND)
+        suffix = f" at revision {revision}" if revision else ""
+        raise CommandError(f'key "{escape(key)}" not found{suffix}', Exit.NOT_FOUND)
     assert item.value is not None
     if global_options.output_format == "raw" or (
         global_options.output is None and not sys.stdout.isatty()
@@ -185,30 +209,36 @@ def get(global_options: GlobalOptions, key: bytes, revision: int | None) -> None
 @click.command(cls=CtlCommand)
 @click.argument("key", type=BYTES)
 @_if_revision_option
-@click.option("--prefix", is_flag=True, help="Delete all keys that begin with KEY. Asks first.")
-@click.option("--yes", is_flag=True, help="With --prefix: delete without asking.")
+@click.option(
+    "--prefix",
+    is_flag=True,
+    help="Delete all keys that start with KEY, after asking for confirmation.",
+)
+@click.option("--yes", is_flag=True, help="With --prefix, skip the confirmation prompt.")
 @click.pass_obj
 def delete(
     global_options: GlobalOptions, key: bytes, if_revision: int | None, prefix: bool, yes: bool
 ) -> None:
     """Delete KEY, or with --prefix, all keys that start with KEY."""
     if prefix and if_revision is not None:
-        raise click.UsageError("--prefix excludes --if-revision")
+        raise click.UsageError("--prefix cannot be used with --if-revision")
     if not key and not prefix:
-        raise click.UsageError("KEY is empty: to delete all keys, add --prefix")
+        raise click.UsageError("KEY must not be empty; to delete all keys, add --prefix")
     if yes and not prefix:
-        raise click.UsageError("--yes is only for --prefix: one key is deleted without asking")
+        raise click.UsageError(
+            "--yes requires --prefix; deleting a single key never asks for confirmation"
+        )
     with global_options.client() as client:
         if prefix:
             count = _delete_prefix(client, key, yes)
         else:
             count = client.delete(key, expected=if_revision).count
     if not count and not prefix:
-        raise CommandError(f"{escape(key)}: there is no such key", Exit.NOT_FOUND)
+        raise CommandError(f'key "{escape(key)}" not found', Exit.NOT_FOUND)
     print_result(
         global_options.output_format,
         {"deleted": count},
-        f"deleted {count:,}" if prefix else f"{escape(key)}  deleted",
+        f"deleted {format_count(count, 'key')}" if prefix else f"{escape(key)}  deleted",
     )
 
 
@@ -225,7 +255,7 @@ def _delete_prefix(client: Client, prefix: bytes, yes: bool) -> int:
                 raise
             exit_code = Exit.OUTCOME_UNKNOWN if isinstance(error, Uncertain) else Exit.FAILED
             raise CommandError(
-                f"{format_count(deleted_count, 'key')} deleted, then: {error}", exit_code
+                f"failed after deleting {format_count(deleted_count, 'key')}: {error}", exit_code
             ) from None
         deleted_count += batch.count
         has_more = batch.more
@@ -235,5 +265,5 @@ def _delete_prefix(client: Client, prefix: bytes, yes: bool) -> int:
 def _confirm_deletion(count: int, prefix: bytes) -> None:
     if not count:
         return
-    scope = f"all that begin with {escape(prefix)}" if prefix else "all keys in the cluster"
-    confirm(f"Delete {format_count(count, 'key')} ({scope})?", "nothing was deleted")
+    scope = f'with prefix "{escape(prefix)}"' if prefix else "(all keys in the cluster)"
+    confirm(f"Delete {format_count(count, 'key')} {scope}?", "cancelled; nothing was deleted")

@@ -37,7 +37,7 @@ def grant(global_options: GlobalOptions, ttl: float) -> None:
 
 @lease.command(name="keep-alive")
 @_lease_id_argument
-@click.option("--once", is_flag=True, help="Renew the lease once, and end.")
+@click.option("--once", is_flag=True, help="Renew the lease once and exit.")
 @click.pass_obj
 def keep_alive(global_options: GlobalOptions, lease_id: int, once: bool) -> None:
     """Keep a lease alive until interrupted.
@@ -111,8 +111,10 @@ def _print_ttl(output_format: str, lease_id: int, ttl: float) -> None:
 
 
 def _make_not_found_error(lease_id: int) -> CommandError:
-    message = "this lease has ended or never existed; `dkvctl lease list` shows all"
-    return CommandError(f"{format_lease_id(lease_id)}: {message}", Exit.NOT_FOUND)
+    message = (
+        "it may have expired or been revoked. Run `dkvctl lease list` to see the active leases"
+    )
+    return CommandError(f"lease {format_lease_id(lease_id)} not found; {message}", Exit.NOT_FOUND)
 
 
 def _lease_to_json(info: LeaseInfo) -> JsonObject:

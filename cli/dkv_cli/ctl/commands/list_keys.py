@@ -18,17 +18,21 @@ from dkv_cli.parameter_types import BYTES, REVISION
 
 @click.command(name="list", cls=CtlCommand)
 @click.argument("prefix", type=BYTES, required=False)
-@click.option("--from", "start", type=BYTES, metavar="KEY", help="List keys from this one on.")
-@click.option("--to", "end", type=BYTES, metavar="KEY", help="List keys before this one.")
+@click.option(
+    "--from", "start", type=BYTES, metavar="KEY", help="Start of the key range (inclusive)."
+)
+@click.option("--to", "end", type=BYTES, metavar="KEY", help="End of the key range (exclusive).")
 @click.option("--limit", type=click.IntRange(1), metavar="N", help="List at most N keys.")
 @click.option(
-    "--token", metavar="TOKEN", help="Continue a list that --limit ended; it printed the token."
+    "--token",
+    metavar="TOKEN",
+    help="Continuation token from an earlier listing that was truncated by --limit.",
 )
 @click.option(
     "--revision", type=REVISION, metavar="N", help="List the keys as they were at revision N."
 )
-@click.option("--tree", is_flag=True, help="Indent the keys as a tree, with / between its levels.")
-@click.option("--keys-only", is_flag=True, help="Print no values.")
+@click.option("--tree", is_flag=True, help="Show the keys as a tree, using / as the separator.")
+@click.option("--keys-only", is_flag=True, help="Print keys without their values.")
 @click.option("--count-only", is_flag=True, help="Print only the number of keys.")
 @click.pass_obj
 def list_keys(
@@ -50,13 +54,17 @@ def list_keys(
     """
     output_format = global_options.output_format
     if prefix is not None and (start or end):
-        raise click.UsageError("PREFIX excludes --from and --to")
+        raise click.UsageError("PREFIX cannot be used with --from or --to")
     if end and end <= (start or b""):
-        raise click.UsageError("--to must come after --from in the order of keys")
+        raise click.UsageError("the key range is empty; --to must sort after --from")
     if tree and count_only:
-        raise click.UsageError("--tree excludes --count-only; `dkvctl df` counts keys by level")
+        raise click.UsageError(
+            "--tree cannot be used with --count-only; to count keys by prefix, run `dkvctl df`"
+        )
     if tree and output_format != "table":
-        raise click.UsageError(f"--tree excludes the output format {output_format}: use -o table")
+        raise click.UsageError(
+            f"--tree cannot be used with the output format {output_format}; use -o table"
+        )
     query: dict[str, Any] = {"start": start, "end": end, "revision": revision}
     if not (start or end):
         query["prefix"] = prefix or b""
@@ -69,7 +77,7 @@ def list_keys(
         print_pages = _print_tree if tree else _PRINTERS[output_format]
         next_token = print_pages(pages, keys_only)
     if next_token and output_format != "json":
-        print_note(f"there are more keys: continue with --token {next_token}")
+        print_note(f"more keys are available; continue with --token {next_token}")
 
 
 def _fetch_pages(
@@ -81,8 +89,11 @@ def _fetch_pages(
         page_size = DEFAULT_LIST_LIMIT if remaining is None else min(remaining, DEFAULT_LIST_LIMIT)
         page = client.page(**query, limit=page_size, token=token)
         if query["revision"] not in (None, page.revision):
-            message = f"--token continues a list of revision {page.revision}"
-            raise click.UsageError(f"{message}: leave out --token or --revision")
+            message = (
+                f"--token belongs to a listing at revision {page.revision}, but --revision is "
+                f"{query['revision']}"
+            )
+            raise click.UsageError(f"{message}; omit one of these options")
         yield page
         token = page.token
         if remaining is not None:
@@ -95,7 +106,9 @@ def _parse_token(text: str | None) -> bytes:
     try:
         return b64decode(text or "", altchars=b"-_", validate=True)
     except ValueError:
-        raise click.UsageError("--token: this is not a token that `dkvctl list` printed") from None
+        raise click.UsageError(
+            "invalid --token; use the token printed by `dkvctl list --limit N`"
+        ) from None
 
 
 def format_token(page: Page) -> str:

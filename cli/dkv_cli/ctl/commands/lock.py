@@ -26,20 +26,23 @@ _DEFAULT_TTL_S = 10.0
 _ttl_option = click.option(
     "--ttl",
     type=TTL,
-    metavar="TIME",
-    help=f"How long the others must wait if this holder dies.  [default: {_DEFAULT_TTL_S:g}s]",
+    metavar="DURATION",
+    help="Lease TTL: how long other clients have to wait if this process crashes.  [default: "
+    f"{_DEFAULT_TTL_S:g}s]",
 )
 _timeout_option = click.option(
     "--timeout",
     type=DURATION,
-    metavar="TIME",
-    help="Exit with 4 after waiting so long; 0 tries once.  [default: wait for ever]",
+    metavar="DURATION",
+    help="Maximum time to wait for the lock or leadership before exiting with code 4. Use 0 to "
+    "try only once.  [default: no limit]",
 )
 _grace_option = click.option(
     "--grace",
     type=DURATION,
-    metavar="TIME",
-    help="The time between SIGTERM and SIGKILL, at most a third of --ttl.  [default: 5% of --ttl]",
+    metavar="DURATION",
+    help="Time that COMMAND has to exit after SIGTERM before it is killed. At most a third of "
+    "--ttl.  [default: 5% of --ttl]",
 )
 
 
@@ -61,6 +64,10 @@ def lock(global_options: GlobalOptions, /, name: bytes, **lock_options: Any) -> 
     suspended. This does not cover processes owned by another user (sudo) or a daemon (docker run),
     and happens too late if the machine was paused or the lease was revoked. A resource is safe only
     if it rejects stale fencing tokens.
+
+    \b
+    Example:
+      dkvctl lock migrations --timeout 1m -- ./migrate.sh
     """
     _hold(global_options, "lock", name, b"", **lock_options)
 
@@ -71,8 +78,14 @@ def lock(global_options: GlobalOptions, /, name: bytes, **lock_options: Any) -> 
 @_ttl_option
 @_timeout_option
 @_grace_option
-@click.option("--observe", is_flag=True, help="Do not campaign; print who leads, and each change.")
-@click.option("--limit", type=COUNT, metavar="N", help="With --observe: end after N rows.")
+@click.option(
+    "--observe",
+    is_flag=True,
+    help="Print the current leader and every leader change, without campaigning.",
+)
+@click.option(
+    "--limit", type=COUNT, metavar="N", help="With --observe, exit after printing N rows."
+)
 @click.pass_obj
 def elect(
     global_options: GlobalOptions,
@@ -92,13 +105,15 @@ def elect(
     if observe:
         if any(argument not in (None, []) for argument in (value, *lock_options.values())):
             raise click.UsageError(
-                "--observe excludes VALUE, COMMAND, --ttl, --timeout and --grace"
+                "--observe cannot be used with VALUE, COMMAND, --ttl, --timeout or --grace"
             )
         _observe(global_options, name, limit)
     elif limit:
-        raise click.UsageError("--limit is only for --observe")
+        raise click.UsageError("--limit requires --observe")
     elif value and not lock_options["command"] and _looks_like_program(value):
-        raise click.UsageError("VALUE names a program: to run it as the COMMAND, put -- before it")
+        raise click.UsageError(
+            "VALUE looks like the path of a program; to run it as a command, put -- before it"
+        )
     else:
         value = os.fsencode(os.uname().nodename) if value is None else value
         _hold(global_options, "leadership", name, value, **lock_options)
@@ -130,7 +145,10 @@ def _hold(
         # leaves the command this fraction of the TTL to exit before another holder can start.
         grace = TTL_SAFETY_MARGIN * ttl
     if 3 * grace > ttl:
-        raise click.UsageError(f"--grace {grace:g}s needs at least --ttl {3 * grace:g}s")
+        raise click.UsageError(
+            f"--grace {grace:g}s is more than a third of the TTL; reduce it, or use at least "
+            f"--ttl {3 * grace:g}s"
+        )
     request = LockRequest(kind, name, value, command, ttl_s=ttl, timeout_s=timeout, grace_s=grace)
 
     def print_waiting() -> None:
@@ -160,5 +178,5 @@ def _observe(global_options: GlobalOptions, name: bytes, limit: int | None) -> N
                 "lease": leader and format_lease_id(leader.lease),
             }
             needs_placeholder = leader is None and global_options.output_format != "raw"
-            cells = record | {"value": "(nobody leads)"} if needs_placeholder else record
+            cells = record | {"value": "(no leader)"} if needs_placeholder else record
             stream.add(record, cells)

@@ -39,12 +39,13 @@ def snapshot() -> None:
 
 @snapshot.command()
 @click.argument("file", type=FILE_OR_DIRECTORY)
-@click.option("--force", is_flag=True, help="Replace FILE if it exists.")
+@click.option("--force", is_flag=True, help="Overwrite FILE if it exists.")
 @click.option(
     "--keep",
     type=click.IntRange(1),
     metavar="N",
-    help="FILE is a folder: save into it, and keep the newest N backups of this cluster there.",
+    help="Treat FILE as a directory: save a timestamped backup in it, and keep only this "
+    "cluster's N most recent backups.",
 )
 @click.pass_obj
 def save(global_options: GlobalOptions, file: Path, force: bool, keep: int | None) -> None:
@@ -62,9 +63,14 @@ def save(global_options: GlobalOptions, file: Path, force: bool, keep: int | Non
     """
     is_directory = os.path.isdir(file) and not is_stdout(file)
     if keep and not is_directory:
-        raise click.UsageError(f"--keep needs a folder that exists, and {file} is none")
+        raise click.UsageError(
+            f"directory {file} does not exist; --keep requires an existing directory"
+        )
     if is_directory and not keep:
-        raise click.UsageError(f"{file} is a directory: name a file in it, or add --keep N")
+        raise click.UsageError(
+            f"{file} is a directory; specify a file name, or add --keep N to save timestamped "
+            "backups in it"
+        )
     with global_options.client() as kv:
         # The field "of" holds the metadata of the snapshot that a part belongs to.
         rotation = Rotation(file, kv.snapshot_part()["of"]["cluster"], now_ms()) if keep else None
@@ -72,13 +78,16 @@ def save(global_options: GlobalOptions, file: Path, force: bool, keep: int | Non
             rotation.remove_unfinished()
             file = rotation.path
         with (
-            open_output(file, replace=force, exists_hint="use --force") as stream,
+            open_output(file, replace=force, exists_hint="use --force to overwrite it") as stream,
             ProgressBar() as bar,
         ):
             summary = download_backup(kv, stream, partial(_show_progress, bar))
     record = {"file": str(file), "versions": summary.versions, "bytes": summary.size}
     destination = "standard output" if is_stdout(file) else file
-    message = f"{destination}: {format_count(summary.versions, 'version')}, {decimal(summary.size)}"
+    message = (
+        f"Saved backup to {destination}: {format_count(summary.versions, 'key version')}, "
+        f"{decimal(summary.size)}"
+    )
     # If the backup went to standard output, print the result to standard error instead.
     with reserve_stdout_for(file):
         print_result(
@@ -89,20 +98,21 @@ def save(global_options: GlobalOptions, file: Path, force: bool, keep: int | Non
     _warn_about_orphans(summary)
     if rotation and keep:
         for path in rotation.remove_old(keep):
-            print_note(f"{path}: deleted")
+            print_note(f"deleted old backup {path}")
 
 
 def _show_progress(bar: ProgressBar, versions: int, revisions: int, total_revisions: int) -> None:
-    bar.show(f"saving, {format_count(versions, 'version')}", revisions, total_revisions)
+    bar.show(f"saving backup: {format_count(versions, 'key version')}", revisions, total_revisions)
 
 
 def _warn_about_orphans(summary: BackupSummary) -> None:
     """Warn about keys that are attached to a lease that no longer exists."""
     if summary.orphans:
         print_note(
-            f"warning: {format_count(len(summary.orphans), 'key')} outlived a lease under "
-            "dkv 0.3.0, and will be deleted by a restore or an upgrade. "
-            "`dkvctl snapshot inspect -o json` names them; see CHANGELOG.md"
+            f"warning: the backup contains {format_count(len(summary.orphans), 'key')} whose "
+            "lease no longer exists, due to a bug in dkv 0.3.0. A restore or upgrade deletes "
+            "such keys. To list them, run `dkvctl snapshot inspect FILE -o json`; see "
+            "CHANGELOG.md for details"
         )
 
 
@@ -125,7 +135,7 @@ def inspect(global_options: GlobalOptions, file: Path) -> None:
             lines.append(f"{'saved':<{width}}  {format_timestamp(value)}")
         else:
             lines.append(f"{name.replace('_', ' '):<{width}}  {value}")
-    message = "\n".join((*lines, "\nSound: its hash was verified."))
+    message = "\n".join((*lines, "\nChecksum OK"))
     print_result(global_options.output_format, record | {"orphans": summary.orphans}, message)
     _warn_about_orphans(summary)
 

@@ -20,7 +20,9 @@ _COLUMNS = ("prefix", "keys", "live", "history")
     "--keep", type=click.IntRange(0, INT_MAX), metavar="N", help="Keep the last N revisions."
 )
 @click.option(
-    "--dry-run", is_flag=True, help="Only show where history would begin; change nothing."
+    "--dry-run",
+    is_flag=True,
+    help="Show the revision that history would be compacted to, without compacting.",
 )
 @click.pass_obj
 def compact(
@@ -32,7 +34,7 @@ def compact(
     revisions then fail with the error `compacted`, including lists and backups already in progress.
     """
     if revision is not None and keep is not None:
-        raise click.UsageError("REVISION excludes --keep")
+        raise click.UsageError("REVISION cannot be used with --keep")
     with global_options.client() as client:
         if dry_run:
             _print_compaction_preview(global_options.output_format, client.status(), revision, keep)
@@ -41,7 +43,7 @@ def compact(
     print_result(
         global_options.output_format,
         {"compacted": compact_revision},
-        f"history begins at revision {compact_revision}",
+        f"compacted history up to revision {compact_revision}",
     )
 
 
@@ -53,16 +55,18 @@ def _print_compaction_preview(
     old_start = state_machine["compacted"]
     target = latest if revision is None else revision
     if target > latest:
-        raise click.UsageError(f"there is no revision {target} yet: the newest is {latest}")
+        raise click.UsageError(
+            f"revision {target} does not exist yet; the current revision is {latest}"
+        )
     # Revision numbers can jump, for example after a restore. --keep counts only real revisions.
     gaps = gaps_from_pairs(state_machine.get("revision_gaps", ()))
     new_start = max(gaps.count_back(target, keep or 0), old_start)
     if new_start == old_start:
-        message = f"nothing would change: history begins at revision {old_start} already"
+        message = f"nothing to compact: history already starts at revision {old_start}"
     else:
         message = (
-            f"history would begin at revision {new_start} instead of {old_start}; "
-            f"the newest is {latest}"
+            f"would compact history up to revision {new_start} (last compacted at {old_start}, "
+            f"current revision {latest})"
         )
     record = {"revision": latest, "compacted": old_start, "compacted_after": new_start}
     print_result(output_format, record, message)
@@ -75,7 +79,7 @@ def _print_compaction_preview(
     type=click.IntRange(0, MAX_SPACE_DEPTH),
     default=1,
     show_default=True,
-    help="How many levels of the names (a/b/) to list separately.",
+    help="Number of /-separated key segments to group by.",
 )
 @click.pass_obj
 def df(global_options: GlobalOptions, prefix: bytes, depth: int) -> None:
@@ -118,5 +122,5 @@ def _describe_file_sizes(status: NodeStatus) -> str:
     message += f"; log.db {decimal(log['log_bytes'])}"
     if state_machine["quota"]:
         message += f"; quota {decimal(state_machine['quota'])}"
-        message += ", reached: puts are refused" if state_machine["quota_reached"] else ""
-    return message + f"; history begins at revision {state_machine['compacted']}"
+        message += " (exceeded, so puts are rejected)" if state_machine["quota_reached"] else ""
+    return message + f"; history starts at revision {state_machine['compacted']}"

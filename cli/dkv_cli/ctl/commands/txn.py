@@ -24,7 +24,7 @@ from dkv_cli.parameter_types import BYTES
 
 T = TypeVar("T")
 Lines = Sequence[bytes]
-_PROMPTS = "Compares", "Operations if all compares hold", "Operations otherwise"
+_PROMPTS = "Comparisons", "Operations to run on success", "Operations to run on failure"
 _MAX_EXCERPT_BYTES = 80  # How much of an invalid line an error message quotes.
 
 
@@ -34,15 +34,15 @@ _MAX_EXCERPT_BYTES = 80  # How much of an invalid line an error message quotes.
     "when",
     type=BYTES,
     multiple=True,
-    metavar="COMPARE",
-    help="A condition that must hold. Can be given several times.",
+    metavar="COMPARISON",
+    help="Comparison that must be true for the --then branch to run. Can be repeated.",
 )
 @click.option(
     "--then",
     type=BYTES,
     multiple=True,
     metavar="OPERATION",
-    help="Do this if all conditions hold. Can be given several times.",
+    help="Operation to run if all comparisons are true. Can be repeated.",
 )
 @click.option(
     "--else",
@@ -50,7 +50,7 @@ _MAX_EXCERPT_BYTES = 80  # How much of an invalid line an error message quotes.
     type=BYTES,
     multiple=True,
     metavar="OPERATION",
-    help="Do this if a condition does not hold. Can be given several times.",
+    help="Operation to run if any comparison is false. Can be repeated.",
 )
 @click.pass_obj
 def txn(global_options: GlobalOptions, when: Lines, then: Lines, otherwise: Lines) -> None:
@@ -112,12 +112,15 @@ def _read_paragraphs() -> list[Lines]:
     paragraphs: list[Lines] = []
     for prompt in _PROMPTS:
         if is_interactive:
-            click.echo(f"{prompt}, one per line, then an empty line:", err=True)
+            click.echo(f"{prompt} (one per line; finish with a blank line):", err=True)
         paragraphs.append([*takewhile(bool, lines)])
     if not is_interactive and any(lines):
-        raise click.UsageError("there are more than three paragraphs: each empty line ends one")
+        raise click.UsageError(
+            "the transaction has more than three sections; expected comparisons, success "
+            "operations and failure operations, separated by single blank lines"
+        )
     if not any(paragraphs):
-        raise click.UsageError("the transaction is empty: give --if, --then or --else")
+        raise click.UsageError("the transaction is empty; specify --if, --then or --else")
     return paragraphs
 
 
@@ -142,7 +145,7 @@ def _make_rejection_error(
     code = exit_code_for(error)
     # `Exit.FAILED` (code 4) would wrongly tell a script that the --else branch ran.
     return CommandError(
-        f"nothing was changed, because {candidates} was refused: {error}",
+        f"transaction was not applied because {candidates} was rejected: {error}",
         Exit.USAGE if code is Exit.FAILED else code,
     )
 
@@ -159,7 +162,7 @@ def _print_outcome(output_format: str, outcome: Outcome, branch: list[ParsedOper
         f"{_format_operation(op)}  " + "\n  ".join(_format_result(op, result))
         for op, result in pairs
     ]
-    header = f"{'then' if outcome else 'else'}, revision {outcome.revision}"
+    header = f"ran the {'--then' if outcome else '--else'} branch, revision {outcome.revision}"
     print_result(output_format, record, "\n".join((header, *lines)))
 
 
@@ -182,13 +185,13 @@ def _result_to_json(op: ParsedOperation, result: Any) -> JsonObject:
 
 def _format_result(op: ParsedOperation, result: Any) -> Iterator[str]:
     if op.name == "get":
-        yield escape(result.value) if result else "(no such key)"
+        yield escape(result.value) if result else "(key not found)"
     elif op.name == "list":
         yield format_count(result.count, "key")
         yield from (f"{escape(item.key)}  {escape(item.value)}" for item in result.items)
         if result.token:
             token = format_token(result)
-            yield f"there are more keys: dkvctl {_format_operation(op)} --token {token}"
+            yield f"more keys are available: dkvctl {_format_operation(op)} --token {token}"
     elif op.name == "put":
         yield "done"
     else:

@@ -23,18 +23,30 @@ _SILENCE_WARNING_S = 15.0
 
 @click.command(cls=WrapperCommand)
 @click.argument("key", type=BYTES)
-@click.option("--prefix", is_flag=True, help="Watch all keys that begin with KEY.")
+@click.option("--prefix", is_flag=True, help="Watch all keys that start with KEY.")
 @click.option(
     "--revision",
     type=REVISION,
     metavar="N",
-    help="Begin with the changes of revision N.  [default: the first new one]",
+    help="Start watching at revision N (inclusive).  [default: new changes only]",
 )
-@click.option("--initial", is_flag=True, help="Begin with the present keys, as puts.")
-@click.option("--previous", is_flag=True, help="Also print what each key was before.")
-@click.option("--only", type=click.Choice(("puts", "deletes")), help="Leave out other changes.")
-@click.option("--limit", type=COUNT, metavar="N", help="End after N events.")
-@click.option("--batch", is_flag=True, help="Run COMMAND once for all changes that are waiting.")
+@click.option(
+    "--initial",
+    is_flag=True,
+    help="Report the existing keys as put events before watching for changes.",
+)
+@click.option(
+    "--previous", is_flag=True, help="Also print each key's value from before the change."
+)
+@click.option(
+    "--only", type=click.Choice(("puts", "deletes")), help="Report only events of this type."
+)
+@click.option("--limit", type=COUNT, metavar="N", help="Exit after N events.")
+@click.option(
+    "--batch",
+    is_flag=True,
+    help="Run COMMAND once per batch of pending changes instead of once per event.",
+)
 @click.pass_obj
 def watch(
     global_options: GlobalOptions,
@@ -63,18 +75,23 @@ def watch(
 
     If COMMAND fails, the watch reports the failure and continues. A signal that stops the watch is
     forwarded to COMMAND, which then has 5 seconds to exit, along with its children.
+
+    \b
+    Examples:
+      dkvctl watch config/ --prefix --initial
+      dkvctl watch config/ --prefix --batch -- systemctl reload nginx
     """
     if not key and not prefix:
-        raise click.UsageError("KEY is empty: to watch all keys, add --prefix")
+        raise click.UsageError("KEY must not be empty; to watch all keys, add --prefix")
     if watch_options["initial"] and watch_options["revision"]:
-        raise click.UsageError("--initial excludes --revision")
+        raise click.UsageError("--initial cannot be used with --revision")
     if batch and not command:
-        raise click.UsageError("--batch needs a COMMAND: type it after --")
+        raise click.UsageError("--batch requires a COMMAND after --")
     if watch_options["previous"] and command and not batch:
-        raise click.UsageError("--previous excludes COMMAND, except with --batch")
+        raise click.UsageError("--previous cannot be used with COMMAND unless --batch is set")
     if key.endswith(b"/") and not prefix:
         print_note(
-            f"only the key {escape(key)} is watched; for all that begin with it, add --prefix"
+            f'watching only the exact key "{escape(key)}"; to watch all keys under it, add --prefix'
         )
     watch_options |= {
         "prefix" if prefix else "key": key,
@@ -90,9 +107,12 @@ def watch(
             )
     except Compacted as error:
         # `error.first` is the oldest revision that can still be watched.
-        hint = f"use --initial, or --revision {error.first} for what is left"
+        hint = (
+            f"use --initial to start from the current keys, or --revision {error.first} to start "
+            "from the oldest available revision"
+        )
         message = "the watched revision was compacted, or the cluster was restored or recreated"
-        raise CommandError(f"{message}: {hint}", Exit.FAILED) from None
+        raise CommandError(f"{message}; {hint}", Exit.FAILED) from None
 
 
 async def _watch_events(
@@ -111,9 +131,11 @@ async def _watch_events(
         while count != limit:
             event = await watcher.next(_SILENCE_WARNING_S)
             if event is None:
-                print_note("the cluster does not answer; the watch waits for it")
+                print_note(
+                    "the cluster is not responding; the watch will resume when it is reachable"
+                )
                 event = await anext(watcher)
-                print_note("the cluster answers again")
+                print_note("the cluster is responding again; watch resumed")
             if event.kind != "progress" or is_initial:
                 yield event
             if event.kind != "progress":
