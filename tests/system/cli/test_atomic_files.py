@@ -155,7 +155,7 @@ def test_dash_means_a_standard_stream_wherever_a_file_is_expected(
         backup = shell.ctl("snapshot", "save", name)
         assert backup.stdout.startswith(b"dkv-backup 2\n")
         assert b"hash" in backup.stderr
-    assert b"Sound" in shell.ctl("snapshot", "inspect", "-", input_data=backup.stdout).stdout
+    assert b"Checksum OK" in shell.ctl("snapshot", "inspect", "-", input_data=backup.stdout).stdout
     restore = ("restore", "-", "--name=n1", "--initial-cluster=n1=127.0.0.1:9", "--insecure")
     assert shell.run("dkv", *restore, input_data=backup.stdout).returncode == 0
     assert shell.run("dkv", "inspect", "n1.dkv").returncode == 0
@@ -202,23 +202,23 @@ def test_export_is_imported_completely_or_not_at_all(shell: Shell, insecure_node
         "small/c",
     ]
     expected_errors = {
-        b"".join(lines[:-1]): "this export was cut short: its last line is missing",
-        b"".join(lines)[:-30]: "this export was cut short: its last line is missing",
-        b"".join(lines[:2] + lines[3:]): "lines of this export were changed",
-        b"".join(lines[1:]): "its first lines are missing",
-        b"": "it is empty",
+        b"".join(lines[:-1]): "the export is truncated (its final checksum line is missing)",
+        b"".join(lines)[:-30]: "the export is truncated (its final checksum line is missing)",
+        b"".join(lines[:2] + lines[3:]): "the export is incomplete or has been modified",
+        b"".join(lines[1:]): "its header line is missing",
+        b"": "the input is empty",
     }
     for text, message in expected_errors.items():
         (shell.directory / "cut").write_bytes(text)
         result = shell.ctl("import", "cut", "--prefix=new/")
         assert result.returncode == Exit.USAGE
         assert message in result.stderr.decode()
-        assert b"Nothing was put" in result.stderr
+        assert b"No keys were imported" in result.stderr
     assert shell.ctl("list", "new/", "--count-only").stdout == b"0\n"
     pipe_result = shell.ctl("import", "-", "--prefix=new/", input_data=b"".join(lines[:-1]))
     assert pipe_result.returncode == Exit.FAILED
-    assert b"standard input: this export was cut short" in pipe_result.stderr
-    assert b"3 keys of it were put" in pipe_result.stderr
+    assert b"standard input: the export is truncated" in pipe_result.stderr
+    assert b"Imported 3 keys before" in pipe_result.stderr
     # Two concatenated exports with Windows line endings are valid input.
     concatenation = b"".join(lines + lines).replace(b"\n", b"\r\n")
     assert (
@@ -233,7 +233,7 @@ def test_import_accepts_list_output_and_rejects_an_empty_directory(shell: Shell)
     assert shell.ctl("import", "-", "--prefix=again/", input_data=listing).returncode == Exit.DONE
     (shell.directory / "empty").mkdir()
     result = shell.ctl("import", "empty")
-    assert (result.returncode, b"there is no file in it" in result.stderr) == (Exit.USAGE, True)
+    assert (result.returncode, b"contains no files" in result.stderr) == (Exit.USAGE, True)
 
 
 def test_restore_that_fails_leaves_no_directory(shell: Shell) -> None:

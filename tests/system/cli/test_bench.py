@@ -116,13 +116,13 @@ def test_errors_have_the_usual_exit_codes(cluster: Cluster, tmp_path: Path) -> N
     assert code == Exit.USAGE, output
     code, output = ctl.run("bench", "put", "--value-size=2000000", "--outstanding=1")
     assert code == Exit.USAGE, output
-    assert "the limit of this cluster is 1572864" in output
+    assert "this cluster's limit is 1572864" in output
     follower = next(name for name in cluster.names if name != cluster.leader())
     # --pin keeps the client from discovering the leader.
     follower_only = ("--pin", f"--endpoint={cluster.endpoints(follower)[0]}")
     code, output = ctl.run("bench", "put", *follower_only)
     assert code == Exit.UNAVAILABLE, output
-    assert "name it with --endpoint, or use --route spread" in output
+    assert "specify it with --endpoint, or use --route spread" in output
     for name in cluster.names:
         cluster.kill(name)
     code, output = ctl.run("bench", "mixed", "--timeout=1")

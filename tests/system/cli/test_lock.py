@@ -49,7 +49,7 @@ def test_command_waits_for_the_lock_and_inherits_token_stdin_and_descriptors(
     os.close(writer)
     script = f"read a; echo $DKV_LOCK_TOKEN $a $(cat /dev/fd/{reader}); exit 42"
     with kv.lock("job", ttl=600), kv.watch(prefix="job/") as queue:
-        assert "not free" in start(f"{LOCK} --timeout 0", "echo ran").finish(Exit.FAILED)
+        assert "could not acquire" in start(f"{LOCK} --timeout 0", "echo ran").finish(Exit.FAILED)
         waiter = start(LOCK, script, stdin=reader, pass_fds=[reader])
         event = queue.next(WAIT_TIMEOUT_S)
     os.close(reader)
@@ -80,7 +80,7 @@ def test_signals_reach_the_command_unless_they_are_ignored(start: Start, kv: Cli
         holder.process.send_signal(signum)
         assert holder.read_line() == "got"
     assert kv.count("job/") == 1
-    assert "left processes behind" in holder.finish(128 + SIGTERM, SIGTERM)
+    assert "the command left running" in holder.finish(128 + SIGTERM, SIGTERM)
 
 
 def test_command_has_the_terminal_and_gets_ctrl_c_once(start: Start) -> None:
@@ -184,7 +184,7 @@ def test_command_outlasts_the_ttl(start: Start) -> None:
 def test_program_that_cannot_start_frees_the_lock(start: Start, kv: Client, tmp_path: Path) -> None:
     (tmp_path / "script").write_text("#!/no/such/shell\n")
     (tmp_path / "script").chmod(0o700)
-    assert "first line" in start(f"{LOCK} -- ./script").finish(Exit.NOT_STARTED)
+    assert "#! line" in start(f"{LOCK} -- ./script").finish(Exit.NOT_STARTED)
     assert [*kv.leases()] == []
 
 

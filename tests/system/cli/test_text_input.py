@@ -24,7 +24,7 @@ def test_windows_line_endings_never_create_a_second_data_directory(standalone_sh
     )
     assert result.returncode == 2
     assert "is a carriage return" in _last_error_line(result)
-    assert _last_error_line(result).endswith("; it comes from the variable DKV_DATA_DIR")
+    assert _last_error_line(result).endswith("(set by the environment variable DKV_DATA_DIR)")
     assert list(standalone_shell.directory.iterdir()) == []
     variables = f"\ufeffDKV_INSECURE=1\r\nDKV_LISTEN_CLIENT_ADDRESS=127.0.0.1:{client}\r\n"
     (standalone_shell.directory / ".env").write_text(
@@ -67,10 +67,7 @@ def test_options_override_variables(standalone_shell: Shell) -> None:
     assert result.returncode == ExitCode.CERTIFICATE
     assert "--peer-key-file" in _last_error_line(result)
     result = standalone_shell.run("dkv", "--insecure", "--peer-cert-file=none", *conflicting_ports)
-    assert (
-        _last_error_line(result)
-        == "dkv: --insecure excludes --peer-cert-file: give one or the other"
-    )
+    assert _last_error_line(result) == "dkv: --insecure cannot be used with --peer-cert-file"
     restore = ("restore", "none", "--name=n1", "--initial-cluster=n1=a:1", "--insecure")
     result = standalone_shell.run("dkv", *restore, env={"DKV_PEER_TRUSTED_CA_FILE": "other"})
     assert _last_error_line(result) == "dkv: none does not exist"
@@ -78,7 +75,7 @@ def test_options_override_variables(standalone_shell: Shell) -> None:
 
 @pytest.mark.parametrize(
     ("content", "message"),
-    [(b"\xff\xfeD\0K\0", "is not UTF-8 text"), (b"DKV_QUOTA=10GB", "; it comes from the file of")],
+    [(b"\xff\xfeD\0K\0", "is not UTF-8 text"), (b"DKV_QUOTA=10GB", "(set in .env or the file")],
 )
 def test_invalid_env_file_is_reported(
     standalone_shell: Shell, content: bytes, message: str

@@ -56,7 +56,7 @@ def test_command_runs_for_each_event_even_if_it_fails(start: Start, kv: Client) 
         r"1 put k\x00 6b00 large",
         "2 put k $(x) 6b2024287829 v",
         "3 delete k $(x) 6b2024287829 ",
-        r"sh ended with exit code 3 for k\x00, revision 1",
+        r'sh exited with code 3 while handling key "k\x00" at revision 1',
     ]
 
 

@@ -85,16 +85,16 @@ def test_import_copies_keys_and_reports_skipped_ones(
         assert result.exit_code == Exit.FAILED
         counts = {"put": len(MANY_ITEMS | EDGE_CASE_ITEMS), "skipped": 3, "etcd_revision": revision}
         assert json.loads(result.stdout) == counts
-        assert "skipped z/leased: it has the lease abc in etcd" in result.stderr
+        assert "skipped z/leased: key is attached to etcd lease abc" in result.stderr
         assert "skipped z/large: its value has 1900000 bytes" in result.stderr
-        assert "longlong: its key has" in result.stderr
+        assert "longlong: key is too large" in result.stderr
 
 
 def test_etcd_prefix_selects_keys(source: Source, shared_node: EtcdCluster, prefix: bytes) -> None:
     real_run = _import(shared_node, source.url, f"--prefix={prefix.decode()}", "--etcd-prefix=em")
     assert (real_run.exit_code, _read_prefix(shared_node, prefix)) == (Exit.DONE, {b"empty": b""})
     no_match = _import(shared_node, source.url, "--etcd-prefix=none")
-    assert (no_match.exit_code, "it has no key with this prefix" in no_match.stderr) == (
+    assert (no_match.exit_code, "no keys found with this prefix" in no_match.stderr) == (
         Exit.USAGE,
         True,
     )

@@ -49,7 +49,7 @@ def test_compaction_deletes_history_keeps_keys_and_survives_a_restart(tmp_path: 
             items_before_restart = [*kv.list()]
         code, output = ctl.run("df", "--depth=0")
         assert code == 0, output
-        assert "history begins at revision" in output
+        assert "history starts at revision" in output
         cluster.kill("n1")
         cluster.start("n1")
         cluster.wait_serving()

@@ -195,7 +195,7 @@ def test_commands_that_open_extra_connections_accept_piped_bundle(
         return run_shell(f"{bundle_command} | dkvctl --bundle - {command}", tmp_path)
 
     bench = run_with_bundle("bench put --seconds 0.2 --warmup 0")
-    if "no operation succeeded in the measured time" in bench.stderr:
+    if "no operation succeeded during the benchmark" in bench.stderr:
         # On a busy machine, a single put can outlast the short measurement.
         bench = run_with_bundle("bench put --seconds 8 --warmup 0")
     for result in (bench, run_with_bundle("check hash"), run_with_bundle("lock a -- true")):

@@ -33,9 +33,9 @@ def _get_error(kind: click.ParamType[Any], text: str) -> str:
         ("n\n1", "character 2 is a line feed"),
         ("\x1b[2J", "character 1 is an escape character"),
         ("n\x851", "character 2 is the control character '\\x85'"),
-        ("n1 ", "it begins or ends with a space"),
-        ("\u00a0n1", "it begins or ends with a space"),
-        ("", "it is empty"),
+        ("n1 ", "must not start or end with a space"),
+        ("\u00a0n1", "must not start or end with a space"),
+        ("", "must not be empty"),
     ],
 )
 def test_invisible_characters_are_identified_and_rejected(
@@ -74,7 +74,7 @@ def test_duration_has_a_unit_or_is_in_seconds(text: str, seconds: float) -> None
 
 @pytest.mark.parametrize("text", ["nan", "inf", "1e3", "-1", "1_000", "٣", "10 m", "5\r", "5M"])
 def test_invalid_durations_are_rejected(text: str) -> None:
-    assert "is not a time" in _get_error(DURATION, text)
+    assert "is not a valid duration" in _get_error(DURATION, text)
 
 
 def test_duration_has_bounds() -> None:
@@ -91,8 +91,8 @@ def test_size_is_in_bytes_or_in_powers_of_1024(text: str, size: int) -> None:
 
 @pytest.mark.parametrize("text", ["10GB", "10G", "1.5GiB", "-1", "1_000", "10 MiB", "GiB"])
 def test_invalid_sizes_are_rejected(text: str) -> None:
-    assert "is not a size" in _get_error(SIZE, text)
-    assert "more than 1024 bytes" in _get_error(Size(1024), "1MiB")
+    assert "is not a valid size" in _get_error(SIZE, text)
+    assert "at most 1024 bytes" in _get_error(Size(1024), "1MiB")
 
 
 # Precedence. Values from the .env file have click's source DEFAULT_MAP.
@@ -115,7 +115,7 @@ def test_precedence_is_option_then_variable_then_file(
     values: dict[str, Any] = {"insecure": True, "cert": "a", "key": "b"}
     sources = {"insecure": insecure, "cert": cert, "key": Source.DEFAULT_MAP}
     if winner is None:
-        with pytest.raises(Misconfigured, match="--insecure excludes --cert, --key"):
+        with pytest.raises(Misconfigured, match="--insecure cannot be used with --cert, --key"):
             resolve_exclusive_options(values, sources.get, ("insecure",), ("cert", "key"))
         return
     resolve_exclusive_options(values, sources.get, ("insecure",), ("cert", "key"))

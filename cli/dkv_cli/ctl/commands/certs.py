@@ -50,7 +50,7 @@ from dkv.security.issuing.provisioning import (
 from dkv.security.secrets import is_encrypted
 from dkv.security.trust_file import load_trust
 from dkv_cli.ctl.options import GlobalOptions
-from dkv_cli.entry_point import LazyCommand
+from dkv_cli.entry_point import CommandGroup, LazyCommand
 from dkv_cli.parameter_types import DIRECTORY, FILE
 from dkv_cli.prompts import prompt_passphrase
 
@@ -100,7 +100,7 @@ _host_option = click.option(
 )
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def certs() -> None:
     """Create, renew, verify and revoke certificates and keys.
 

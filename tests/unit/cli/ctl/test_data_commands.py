@@ -68,13 +68,13 @@ def test_import_overwrites_values_unless_if_absent_is_set(ctl: Ctl, tmp_path: Pa
     before = ctl.keys()
     for name in ("new", "other", "same"):
         (tmp_path / name).write_text("v")
-    assert ctl.lines(f"import {tmp_path} --dry-run") == ["would put 3"]
+    assert ctl.lines(f"import {tmp_path} --dry-run") == ["would import 3 keys"]
     for option, keys in (("--dry-run", before), ("", before | {b"new": b"v"})):
         result = ctl.run(f"import {tmp_path} --if-absent {option}", Exit.FAILED)
-        assert result.stdout.endswith("put 2, skipped 1\n")
-        assert "skipped other: the key exists with another value" in result.stderr
+        assert result.stdout.endswith("imported 2 keys, skipped 1\n")
+        assert "skipped other: key already exists with a different value" in result.stderr
         assert ctl.keys() == keys
-    assert ctl.lines(f"import {tmp_path}") == ["put 3"]
+    assert ctl.lines(f"import {tmp_path}") == ["imported 3 keys"]
     assert set(ctl.keys().values()) == {b"v"}
 
 
@@ -127,7 +127,7 @@ def test_page_token_is_tied_to_its_revision(ctl: Ctl) -> None:
         ctl.run(line)
     token = ctl.run("list --revision 2 --limit 1").stderr.split()[-1]
     assert ctl.lines(f"list --revision 2 --token={token} -o raw") == ["b\t1"]
-    assert "of revision 2" in ctl.run(f"list --revision 3 --token={token}", Exit.USAGE).stderr
+    assert "at revision 2" in ctl.run(f"list --revision 3 --token={token}", Exit.USAGE).stderr
 
 
 # Txn
@@ -135,10 +135,18 @@ def test_page_token_is_tied_to_its_revision(ctl: Ctl) -> None:
 
 def test_txn_exit_code_reflects_the_branch_taken(ctl: Ctl) -> None:
     line = "txn --if 'absent(lead)' --then 'put lead n1' --then 'get x' --else 'list l'"
-    assert ctl.lines(line) == ["then, revision 1", "put lead  done", "get x  (no such key)"]
-    assert ctl.lines(line, Exit.FAILED) == ["else, revision 1", "list l  1 key", "  lead  n1"]
+    assert ctl.lines(line) == [
+        "ran the --then branch, revision 1",
+        "put lead  done",
+        "get x  (key not found)",
+    ]
+    assert ctl.lines(line, Exit.FAILED) == [
+        "ran the --else branch, revision 1",
+        "list l  1 key",
+        "  lead  n1",
+    ]
     result = ctl.run("txn --then 'put a 1' --then 'add lead'", Exit.USAGE)
-    assert "nothing was changed, because `add lead` was refused" in result.stderr
+    assert "not applied because `add lead` was rejected" in result.stderr
     assert ctl.keys() == {b"lead": b"n1"}
 
 
@@ -147,7 +155,7 @@ def test_txn_accepts_the_etcdctl_input_format(ctl: Ctl) -> None:
     ctl.run("txn", Exit.FAILED, text)
     ctl.run("txn", Exit.DONE, text.replace(b"\n", b"\r\n"))
     ctl.run("txn", Exit.DONE, b"\nput \xff always")
-    assert "three paragraphs" in ctl.run("txn", Exit.USAGE, text + b"del k").stderr
+    assert "three sections" in ctl.run("txn", Exit.USAGE, text + b"del k").stderr
     assert ctl.keys() == {b"k": b"over written", b"\xff": b"always"}
 
 
@@ -184,7 +192,7 @@ def test_only_put_detaches_a_key_from_its_lease_and_warns(ctl: Ctl, tmp_path: Pa
     for name in "abd":
         (tmp_path / name).write_text("3")
     import_errors = ctl.run(f"import {tmp_path} --prefix to/", Exit.FAILED).stderr
-    assert "skipped to/b: the key has a lease" in import_errors
+    assert "skipped to/b: key already exists and is attached to a lease" in import_errors
     assert [item.value for item in ctl.kv.list("to/")] == [b"3", b"1", b"2", b"3"]
     ctl.run("add to/b")
     ctl.kv.update("to/b", lambda _value: "4")
@@ -193,7 +201,7 @@ def test_only_put_detaches_a_key_from_its_lease_and_warns(ctl: Ctl, tmp_path: Pa
     item = ctl.kv.get("to/b")
     assert (item.value, item.lease) == (b"5", lease)
     warning = ctl.run(f"put to/b 6 --if-revision {item.key_revision}").stderr
-    assert f"to/b has lost its lease {lease:x}" in warning
+    assert f'"to/b" was detached from lease {lease:x}' in warning
     assert not ctl.run("put to/b 7").stderr
     ctl.kv.put(f"job/{lease:x}", "", lease=lease)
     assert "has lost the lock" in ctl.run(f"put job/{lease:x} 1").stderr
@@ -209,7 +217,7 @@ def test_export_skips_leased_keys(ctl: Ctl, tmp_path: Path) -> None:
     ctl.run("put plain 2")
     export = ctl.run(f"export {tmp_path}/file")
     lines = (tmp_path / "file").read_text().splitlines()
-    assert "left out 1 key with a lease" in export.stderr
+    assert "skipped 1 key attached to a lease" in export.stderr
     assert [json.loads(line).get("key") for line in lines] == [None, "plain", None]
 
 
@@ -267,19 +275,19 @@ def test_prefix_revert_matches_its_dry_run_and_can_be_undone(ctl: Ctl) -> None:
     assert "add --yes" in ctl.run("revert c/ 2 --prefix", Exit.USAGE).stderr
     undo = ctl.json("revert c/ 2 --prefix --yes")["undo_revision"]
     assert ctl.keys() == {b"c/a": b"1", b"c/b": b"1", b"c/d": b"1"}
-    assert "left alone" not in ctl.run(f"revert c/ {undo} --prefix --yes").stderr
+    assert "skipped" not in ctl.run(f"revert c/ {undo} --prefix --yes").stderr
     assert ctl.keys() == before
 
 
 def test_key_is_reverted_unless_its_lease_has_expired(ctl: Ctl) -> None:
     for line in ("put k a", "put k b --ttl 5", "put k c"):
         ctl.run(line)
-    assert ctl.lines("revert k 1") == ["k  revision 4, as at 1"]
+    assert ctl.lines("revert k 1") == ["k  revision 4, reverted to revision 1"]
     assert ctl.json("revert k 1") == {"reverted": 0}
     ctl.cluster.advance(6)
     assert "get --revision 2" in ctl.run("revert k 2", Exit.FAILED).stderr
     ctl.run("put k2 c")
-    assert ctl.lines("revert k2 1") == ["k2  revision 6, absent as at 1"]
+    assert ctl.lines("revert k2 1") == ["k2  revision 6, reverted to revision 1 (key deleted)"]
 
 
 def test_missing_program_is_reported_before_any_waiting(ctl: Ctl) -> None:

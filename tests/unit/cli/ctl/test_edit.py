@@ -58,7 +58,7 @@ class EditHarness:
 
     def read_draft(self, result: EditResult) -> bytes:
         """Return the draft that the error message points to, and check that it is private."""
-        file = Path(result.stderr.partition("Your text is in ")[2].strip())
+        file = Path(result.stderr.partition("Your changes are saved in ")[2].strip())
         assert file.parent.parent == self.directory, result.stderr
         assert [stat.S_IMODE(path.stat().st_mode) for path in (file.parent, file)] == [0o700, 0o600]
         return file.read_bytes()
@@ -120,7 +120,7 @@ def test_unchanged_text_is_not_written(harness: EditHarness) -> None:
 def test_binary_value_is_rejected(harness: EditHarness, value: bytes) -> None:
     harness.kv.put("k", value)
     result = harness.edit(SAVE_SCRIPT)
-    assert (result.code, "binary value" in result.stderr) == (Exit.USAGE, True)
+    assert (result.code, "value is binary" in result.stderr) == (Exit.USAGE, True)
     assert (harness.value(), harness.has_no_temp_files()) == (value, True)
 
 
@@ -130,7 +130,7 @@ def test_binary_value_is_rejected(harness: EditHarness, value: bytes) -> None:
         (b"a", _edit_with_conflict("put k theirs"), Exit.FAILED, "--if-revision 2", b"theirs"),
         (b"a", _edit_with_conflict("delete k"), Exit.FAILED, "was deleted while", None),
         (None, _edit_with_conflict("put k theirs"), Exit.FAILED, "was created while", b"theirs"),
-        (b"a", f"{SAVE_SCRIPT}; exit 1", Exit.FAILED, "exit code 1", b"a"),
+        (b"a", f"{SAVE_SCRIPT}; exit 1", Exit.FAILED, "exited with code 1", b"a"),
         (b"a", f"{SAVE_SCRIPT}; kill -INT $PPID $$", Exit.INTERRUPTED, "interrupted", b"a"),
         (b"a", f"{SAVE_SCRIPT}; kill -TERM $PPID", Exit.INTERRUPTED, "interrupted", b"a"),
     ],
@@ -187,9 +187,9 @@ def test_long_key_fits_into_a_file_name(harness: EditHarness) -> None:
 @pytest.mark.parametrize(
     ("editor", "code", "message"),
     [
-        ("no-such-editor", Exit.NO_PROGRAM, "name your editor"),
-        ("'", Exit.USAGE, "is no command"),
-        ("", Exit.USAGE, "no terminal"),
+        ("no-such-editor", Exit.NO_PROGRAM, "set VISUAL or EDITOR"),
+        ("'", Exit.USAGE, "cannot parse the editor command"),
+        ("", Exit.USAGE, "without a terminal"),
     ],
 )
 def test_missing_editor_is_explained(

@@ -34,4 +34,4 @@ def test_hidden_alias_sets_option(
 def test_error_names_the_variable_that_is_set(variable: str) -> None:
     result = CliRunner().invoke(dkv, ["inspect", "data"], env={variable: "yaml"})
     assert result.exit_code == 2
-    assert f"it comes from the variable {variable}" in result.stderr
+    assert f"set by the environment variable {variable}" in result.stderr

@@ -123,7 +123,7 @@ def test_error_reports_offset_of_corrupt_record() -> None:
     for start in starts[:-1]:
         corrupt = bytearray(BACKUP)
         corrupt[start + 9] ^= 4
-        with pytest.raises(BackupError, match=f"damaged in the record at byte {start}"):
+        with pytest.raises(BackupError, match=f"corrupt in the record at byte {start}"):
             verify(bytes(corrupt))
 
 
@@ -135,7 +135,7 @@ def test_truncated_file_is_rejected() -> None:
 
 @pytest.mark.parametrize("suffix", [b"\0", b"\n", BACKUP])
 def test_trailing_data_is_rejected(suffix: bytes) -> None:
-    with pytest.raises(BackupError, match=f"follows its end, at byte {len(BACKUP)}"):
+    with pytest.raises(BackupError, match=f"after the end of the backup, at byte {len(BACKUP)}"):
         verify(BACKUP + suffix)
 
 
@@ -148,13 +148,13 @@ def test_non_backup_file_is_rejected(data: bytes) -> None:
 def test_malformed_access_rules_are_rejected() -> None:
     for access in (b"\xc1", pack(7), pack({"names": [1]}), "text"):
         header = build_header(build_replica())._replace(access=access)  # type: ignore[arg-type]
-        with pytest.raises(BackupError, match="its head cannot be read"):
+        with pytest.raises(BackupError, match="cannot parse the backup header"):
             verify(b"".join(pack_backup(header, ())))
 
 
 def test_newer_format_is_rejected() -> None:
     newer = BACKUP.replace(b"dkv-backup 2\n", b"dkv-backup 5\n")
-    with pytest.raises(BackupError, match=r"has format 5, and this version of dkv reads up to 4"):
+    with pytest.raises(BackupError, match=r"uses backup format 5, but .* only formats up to 4"):
         verify(newer)
 
 
@@ -190,14 +190,14 @@ def test_missing_reordered_or_repeated_record_is_detected(
 def test_replaced_header_is_detected() -> None:
     """Every record has a valid CRC, so only the trailer's hash reveals the change."""
     start, header, _end = pack_backup(build_header(build_replica())._replace(state_hash=1), ())
-    with pytest.raises(BackupError, match="its hash does not match its content"):
+    with pytest.raises(BackupError, match="checksum mismatch"):
         verify(start + header + b"".join(split_records()[2:]))
 
 
 def test_missing_version_is_detected() -> None:
     replica = build_replica()
     chunks = pack_backup(build_header(replica), [replica.state.store.scan(0, through=2**62)[:-1]])
-    with pytest.raises(BackupError, match="not those that the store had at entry 8"):
+    with pytest.raises(BackupError, match="does not match the cluster's checksum at log index 8"):
         verify(b"".join(chunks))
 
 
@@ -222,9 +222,9 @@ def forge_backup(
             lambda v: [*v[:3], replace(v[3], previous_id=4096), *v[4:]],
             "does not follow",
         ),
-        (lambda v: [defstruct("OnlyId", ["id"])(version.id) for version in v], "cannot be read"),
-        (lambda v: [*v, Version(2**50, *["x"] * 9)], "cannot be those of a store"),
-        (lambda v: [*v, Version(2**50, [], *range(8))], "cannot be those of a store"),
+        (lambda v: [defstruct("OnlyId", ["id"])(version.id) for version in v], "cannot decode"),
+        (lambda v: [*v, Version(2**50, *["x"] * 9)], "inconsistent key history"),
+        (lambda v: [*v, Version(2**50, [], *range(8))], "inconsistent key history"),
     ],
 )
 def test_inconsistent_versions_are_rejected_despite_valid_checksums(
@@ -235,7 +235,7 @@ def test_inconsistent_versions_are_rejected_despite_valid_checksums(
 
 
 def test_versions_beyond_header_revision_are_rejected() -> None:
-    with pytest.raises(BackupError, match="beyond its revision, 6"):
+    with pytest.raises(BackupError, match="at revision 6 but contains later changes"):
         verify(forge_backup(lambda v: v, {"revision": 6}))
 
 
@@ -243,7 +243,7 @@ def test_versions_beyond_header_revision_are_rejected() -> None:
     "header", [{"index": "x"}, {"cluster": 7}, {"limits": ClusterLimits(), "term": None}]
 )
 def test_malformed_header_is_rejected(header: dict[str, object]) -> None:
-    with pytest.raises(BackupError, match="its head cannot be read"):
+    with pytest.raises(BackupError, match="cannot parse the backup header"):
         verify(forge_backup(lambda v: v, header))
 
 
@@ -260,12 +260,12 @@ def test_leased_keys_require_leases_field_in_header() -> None:
         b"b",
         b"\xff",
     )
-    with pytest.raises(BackupError, match="it lacks the leases of its keys"):
+    with pytest.raises(BackupError, match="but not the leases themselves"):
         save_backup(io.BytesIO(), HeaderWithoutLeases(*build_header(replica)), [versions])
 
 
 def test_save_fails_if_a_version_is_missing() -> None:
     replica = build_replica()
     versions = replica.state.store.scan(0, through=2**62)[:-1]
-    with pytest.raises(BackupError, match="some are missing or changed"):
+    with pytest.raises(BackupError, match="are missing or have been modified"):
         save_backup(io.BytesIO(), build_header(replica), [versions])

@@ -15,12 +15,12 @@ from tests.unit.dkv.bench.statuses import AFTER, BEFORE
 BENCH_OPTIONS: dict[str, Any] = {"outstanding": 4, "clients": 2, "single": True}
 
 EXPECTED_REPORT = """\
-30 operations in 2.00 s: 15 per second (4 at a time on 2 connections, one per message)
+30 operations in 2.00 s: 15 per second (4 in flight on 2 connections, no batching)
       per second    mean     p50      p90      p99    p99.9      max
 puts          10  370 us  100 us  1.00 ms  1.00 ms  1.00 ms  1.00 ms
 gets           5   50 us   50 us    50 us    50 us    50 us    50 us
 
-put: operations by latency
+put latency distribution
    100 us – 116 us           14  ████████████████████████████████████████
    116 us – 133 us            0
    133 us – 154 us            0
@@ -38,7 +38,7 @@ put: operations by latency
    755 us – 872 us            0
    872 us – 1.01 ms           6  █████████████████▏
 
-get: operations by latency
+get latency distribution
     50 us – 51 us            10  ████████████████████████████████████████
 
 CPU, us per operation   all  event_loop    io
@@ -46,7 +46,7 @@ this client            10.0         8.0   2.0
 n1 leader              50.0        25.0  25.0
 n2                        ?           ?     ?
 
-no costs are known for n2: it was away, or was restarted during the run
+CPU usage is unavailable for n2 (unreachable or restarted during the benchmark)
 """
 
 
@@ -101,9 +101,9 @@ def test_errors_and_unknown_outcomes_are_printed_at_the_end() -> None:
     assert render(measurement).splitlines()[-5:] == [
         "errors: lost 2,000, no_leader 1",
         "3 puts may or may not have been applied",
-        "4 answers came after their deadline",
-        "connections moved to another node: 1",
-        "no costs are known for n2: it was away, or was restarted during the run",
+        "4 responses arrived after their request had timed out",
+        "reconnections to a different node: 1",
+        "CPU usage is unavailable for n2 (unreachable or restarted during the benchmark)",
     ]
 
 

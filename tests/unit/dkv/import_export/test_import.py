@@ -59,7 +59,7 @@ def test_symlinks_are_followed_only_within_the_directory(tmp_path: Path) -> None
         b"file": b"v",
         b"same": b"v",
     }
-    reason = "a link that leads out of the folder"
+    reason = "symlink points outside the directory being imported"
     assert results["out"] == results["all"] == results["sibling"] == reason
 
 
@@ -80,8 +80,8 @@ def test_oversized_files_are_skipped(tmp_path: Path) -> None:
     (tmp_path / ("k" * 21)).write_bytes(b"v")
     (tmp_path / "z").write_bytes(b"v" * 10)
     assert _walk(tmp_path) == {
-        "a-value": "it has 11 bytes, and the limit for a value is 10",
-        "k" * 21: "its key has 21 bytes, and the limit is 20",
+        "a-value": "value is too large (11 bytes; the limit is 10)",
+        "k" * 21: "key is too large (21 bytes; the limit is 20)",
         b"z": b"v" * 10,
     }
 

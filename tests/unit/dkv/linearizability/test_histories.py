@@ -74,15 +74,18 @@ def test_a_history_is_unchanged_after_writing_and_reading() -> None:
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        ("nonsense", "line 2: it is not JSON"),
-        ("[1]", "line 2: it is not a JSON object"),
-        ('{"op": "get", "key": "k", "call": 1, "ret": 2}', "that was answered needs `out`"),
+        ("nonsense", "line 2: invalid JSON"),
+        ("[1]", "line 2: expected a JSON object"),
+        ('{"op": "get", "key": "k", "call": 1, "ret": 2}', "`get` requires the field `out`"),
         ('{"op": "pet", "key": "k", "call": 1, "ret": 2}', "`op` must be one of get, put"),
         ('{"op": "put", "key": "k", "value": "v", "call": 3, "ret": 2}', "`ret` 2 is before"),
         ('{"op": "put", "key": "k", "value": "v", "ret": 2}', "`call` is missing"),
         ('{"op": "put", "key": "k", "value": 7, "call": 1, "ret": 2}', "`value` must be a string"),
-        ('{"op": "cap", "key": "k", "value": "v", "call": 1, "ret": 2}', "needs `expected`"),
-        ('{"op": "put", "key": "k", "value": "v", "call": true}', "must be a whole number"),
+        (
+            '{"op": "cap", "key": "k", "value": "v", "call": 1, "ret": 2}',
+            "requires the field `expected`",
+        ),
+        ('{"op": "put", "key": "k", "value": "v", "call": true}', "must be an integer"),
         ('{"op": "put", "key": "k", "value": "v", "ok": false, "call": 1, "ret": 2}', "cannot be"),
     ],
 )

@@ -195,7 +195,7 @@ def test_a_report_of_a_stale_read_shows_only_the_relevant_operations() -> None:
         Operation("get", b"k", 140, 141, read_value=b"new", client=3),
     ]
     assert list(check(history).lines()) == [
-        "No order of these explains every answer:",
+        "No valid ordering of these operations matches their results:",
         "  client 1  0 to 10   put 'k' = 'old': done",
         "  client 1  20 to 25  put 'k' = 'new': done",
         "  client 2  30 to 31  get 'k': 'old'",
@@ -220,8 +220,8 @@ def test_long_history_is_reported_as_suffix_with_initial_state() -> None:
     puts = [Operation("put", b"k", 3 * n, 3 * n + 1, value=b"%d" % n) for n in range(100)]
     stale = Operation("get", b"k", 400, 405, read_value=b"98")
     assert list(check([*puts, stale]).lines()) == [
-        "No order of these explains every answer:",
-        "  before, the key is '99'",
+        "No valid ordering of these operations matches their results:",
+        "  initial value of the key: '99'",
         "  client 0  0 to 5  get 'k': '98'",
     ]
 
