@@ -44,7 +44,10 @@ from dkv_actors.storage.interfaces import (
 
 def no_certificates(_text: bytes, _name: str, _wall_s: int) -> bytes:
     """Reject any member certificate, as a node in insecure mode must."""
-    raise InvalidRequestError(Code.BAD_REQUEST, "this cluster runs without certificates")
+    raise InvalidRequestError(
+        Code.BAD_REQUEST,
+        "cannot register a member certificate because the cluster runs with --insecure",
+    )
 
 
 class NodeSpec(NamedTuple):
@@ -257,8 +260,8 @@ def open_log(
     if hard_state.name != settings.name:
         raise FatalError(
             ExitCode.WRONG_DIRECTORY,
-            f"{settings.data_dir} is the data directory of {hard_state.name}, not of "
-            f"{settings.name}: check --name and --data-dir",
+            f"data directory {settings.data_dir} belongs to node {hard_state.name}, not "
+            f"{settings.name}; check --name and --data-dir",
         )
     return hard_state
 
@@ -289,16 +292,18 @@ def _check_settings_match(spec: NodeSpec, recovered: start_checks.Recovered) -> 
     if configured_seed.authority != stored_seed.authority:
         raise FatalError(
             ExitCode.WRONG_DIRECTORY,
-            f"{directory} belongs to a cluster with another authority, or only one of the two uses "
-            "--insecure: check --certs and --data-dir",
+            f"data directory {directory} was created with a different CA or a different "
+            "--insecure setting; check that --certs points to this cluster's certificates and "
+            "that --data-dir is correct",
         )
     if recovered.hard_state.joining:
         return  # A joining node takes all other settings from its cluster.
     if configured_seed.token != stored_seed.token:
         raise FatalError(
             ExitCode.WRONG_DIRECTORY,
-            f"{directory} belongs to a cluster with another --initial-cluster-token "
-            f"({stored_seed.token!r}, not {configured_seed.token!r})",
+            f"--initial-cluster-token is {configured_seed.token!r}, but data directory "
+            f"{directory} was created with {stored_seed.token!r}; use the original token, or "
+            "check --data-dir",
         )
     config = recovered.start.config_history[-1]
     members = set(config.names)
@@ -307,8 +312,9 @@ def _check_settings_match(spec: NodeSpec, recovered: start_checks.Recovered) -> 
         set(stored_seed.names),
     ):
         raise Misconfigured(
-            f"--initial-cluster names {', '.join(sorted(configured_seed.names))}, but the cluster "
-            f"in {directory} has the members {', '.join(sorted(members))}: name these"
+            f"--initial-cluster lists {', '.join(sorted(configured_seed.names))}, but the members "
+            f"recorded in {directory} are {', '.join(sorted(members))}; update --initial-cluster "
+            "to match"
         )
     for name, configured, stored in zip(
         ClusterLimits._fields, settings.limits, recovered.limits, strict=True
@@ -316,5 +322,5 @@ def _check_settings_match(spec: NodeSpec, recovered: start_checks.Recovered) -> 
         if configured < stored:
             raise Misconfigured(
                 f"--{name.replace('_', '-')} is {configured}, but the cluster was created with "
-                f"{stored}: a member with a smaller limit could not store what the others accept"
+                f"{stored}; set it to at least {stored}"
             )

@@ -47,9 +47,9 @@ class ClientLimiter:
     def rejection_reason(self, client: bytes, principal: str) -> str:
         """Return an error message if the client has reached a limit, and "" otherwise."""
         if self._by_connection.get(client, 0) >= self._connection_limit:
-            return f"this connection has too many {self._resource}"
+            return f"too many {self._resource} on this connection"
         if principal and self._by_principal.get(principal, 0) >= self._principal_limit:
-            return f"{principal} has too many {self._resource} at this node"
+            return f"client {principal} has too many {self._resource} on this node"
         if self.total < self._node_limit:
             return ""
         is_light_user = principal and self.principal_usage(principal) < self._light_user_limit

@@ -79,8 +79,8 @@ def check_settings(settings: Settings) -> None:
     check_limits(settings.limits, settings.raft.timing)
     if settings.metrics in (settings.listen_peer, settings.listen_client):
         raise Misconfigured(
-            f"--metrics-address {settings.metrics} is also a listening address of this node: "
-            "choose another port"
+            f"--metrics-address {settings.metrics} conflicts with this node's client or peer "
+            "address; choose another port"
         )
     # Like etcd's cluster version, the feature level rises once all members have been upgraded, and
     # older releases can then no longer take part. An operator may cap the level to keep a downgrade
@@ -90,8 +90,8 @@ def check_settings(settings: Settings) -> None:
         and settings.raft.max_feature_level < MIN_SUPPORTED_LEVEL
     ):
         raise Misconfigured(
-            f"--feature-level-max must be at least {MIN_SUPPORTED_LEVEL}, the level of dkv 0.4: "
-            "no older version can work with this one"
+            f"--feature-level-max must be at least {MIN_SUPPORTED_LEVEL} (the feature level of "
+            f"dkv 0.4), got {settings.raft.max_feature_level}"
         )
     if min(settings.policy) < 0:
         raise Misconfigured("--compact-keep-revisions and --quota must not be negative")
@@ -99,6 +99,6 @@ def check_settings(settings: Settings) -> None:
     # A joining node does not have to list the other members.
     if unknown_names and not settings.joining:
         raise Misconfigured(
-            f"--advertise-nodes names {', '.join(unknown_names)}, which --initial-cluster "
-            "does not name"
+            "--advertise-nodes lists nodes that are not in --initial-cluster: "
+            f"{', '.join(unknown_names)}"
         )

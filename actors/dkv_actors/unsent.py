@@ -54,7 +54,7 @@ class UnsentResponses:
         self._untracked_bytes: dict[bytes, int] = {}
         self._segments: dict[bytes, deque[_Segment]] = {}
         self._limiter = ClientLimiter(
-            "unread replies",
+            "unread responses",
             connection=MAX_UNSENT_BYTES_PER_CONNECTION,
             principal=_MAX_BYTES_PER_PRINCIPAL,
             node=MAX_UNSENT_BYTES,

@@ -96,9 +96,9 @@ class Admin:
             except MembershipError as error:
                 self._respond(origin, error.code, error.message)
         elif sender != self._raft.me:
-            self._respond(origin, Code.NOT_LEADER, "this node is not the leader any more")
+            self._respond(origin, Code.NOT_LEADER, f"{self._raft.name} is no longer the leader")
         elif role.leader is None:
-            self._respond(origin, Code.NO_LEADER, "no leader is known here")
+            self._respond(origin, Code.NO_LEADER, f"{self._raft.name} currently has no leader")
         else:
             # The leader must not execute a request that has expired on the way, but the nodes'
             # clocks are not comparable. So attach the number of the latest heartbeat. The leader
@@ -120,7 +120,10 @@ class Admin:
     def _poll_change(self, pending: _PendingChange) -> None:
         if self._raft.role is not pending.leader:
             # The next leader may or may not commit the entry.
-            message = "the leader changed before it was committed"
+            message = (
+                "the leader changed while the membership change was in progress; check the "
+                "result with `dkvctl member list`"
+            )
             self._respond(pending.origin, Code.TIMEOUT, message, applied="unknown")
             self.pending = None
         elif pending.log_index <= self._raft.commit_index:
@@ -136,12 +139,12 @@ class Admin:
         self.pending = None
         if is_still_leader:
             # SUCCESSOR_UNFIT is the error code for a transfer target that cannot take over.
-            message = f"the chosen voter did not take over in time; {raft.name} still leads"
+            message = f"leader transfer timed out; {raft.name} is still the leader"
             self._respond(pending.origin, Code.SUCCESSOR_UNFIT, message)
         elif state.timeout_now_sent and raft.term > pending.term:
             self._respond(pending.origin, Code.OK, {"leader": state.target}, applied="yes")
         else:
-            message = "the chosen voter did not take over"
+            message = "leader transfer failed: the target member did not become the leader"
             self._respond(pending.origin, Code.SUCCESSOR_UNFIT, message)
 
     def _respond(
@@ -175,19 +178,28 @@ class Admin:
         if is_forwarded and leader.request_age_us(raft.now.us, msg.round) > msg.ttl_ms * MS:
             # The counters for admin requests are published under the prefix "questions".
             raft.counters.add("questions_expired")
-            raise MembershipError(Code.TIMEOUT, "the request reached the leader after its deadline")
+            raise MembershipError(
+                Code.TIMEOUT, "the request timed out before it reached the leader"
+            )
         request = read_request(msg.request)
         if request is None:
             raft.counters.add("questions_garbled")
-            raise MembershipError(Code.BAD_REQUEST, "the request cannot be read")
+            raise MembershipError(Code.BAD_REQUEST, "the leader cannot decode the admin request")
         command = parse_command(request)
         if command is None:
-            raise MembershipError(Code.UNSUPPORTED, f"this leader does not know {request.op}")
+            raise MembershipError(
+                Code.UNSUPPORTED,
+                f"leader {raft.name} does not support the operation {request.op}; it may be "
+                "running an older version of dkv",
+            )
 
         if isinstance(command, MemberList):
             # The leader must have committed the first entry of its term.
             if raft.commit_index < leader.first_index:
-                message = "this leader is new and does not know yet which members are committed"
+                message = (
+                    f"leader {raft.name} was just elected and has not confirmed the member list "
+                    "yet; try again shortly"
+                )
                 raise MembershipError(Code.NOT_LEADER, message)
             self._respond_with_members(leader, origin, command)
         elif isinstance(command, LeaderTransfer):
@@ -214,12 +226,18 @@ class Admin:
         raft = self._raft
         eligible_targets = transfer.eligible_targets(raft, leader)
         if name and raft.config.record(name) is None:
-            raise MembershipError(Code.NO_SUCH_MEMBER, f"{name} is no member")
+            raise MembershipError(Code.NO_SUCH_MEMBER, f"{name} is not a cluster member")
         if name and name not in eligible_targets:
-            message = f"{name} does not vote, or is not up and caught up"
+            message = (
+                f"cannot transfer leadership to {name}: it is a learner, is down, or has not "
+                "caught up"
+            )
             raise MembershipError(Code.SUCCESSOR_UNFIT, message)
         if not eligible_targets:
-            raise MembershipError(Code.SUCCESSOR_UNFIT, "no other voter is up")
+            raise MembershipError(
+                Code.SUCCESSOR_UNFIT,
+                "cannot transfer leadership: no other voting member is available",
+            )
         target = name or (transfer.healthy_targets(raft, leader) or eligible_targets)[0]
         if problem := transfer.target_problem(raft, leader, target):
             raise MembershipError(Code.SUCCESSOR_UNFIT, f"{target} {problem}")
@@ -263,8 +281,9 @@ class Admin:
         level = raft.config.feature_level
         if command.level < level:
             message = (
-                f"this cluster is at level {level}, and the dkv of {command.name} knows level "
-                f"{command.level} only; {raft.name} runs version {raft.settings.release.version}"
+                f"the cluster is at feature level {level}, but {command.name} only supports level "
+                f"{command.level}; upgrade it to dkv {raft.settings.release.version}, which the "
+                "leader runs"
             )
             raise MembershipError(Code.NEWER_NEEDED, message)
         if command.name != raft.name:
@@ -292,7 +311,11 @@ class Admin:
             progress = leader.progress[command.name]
             if not membership.is_learner_ready(raft, progress):
                 lag = raft.commit_index - progress.match_index
-                raise MembershipError(Code.NOT_CAUGHT_UP, f"{command.name} lags by {lag:,} entries")
+                raise MembershipError(
+                    Code.NOT_CAUGHT_UP,
+                    f"cannot promote {command.name} until it has caught up: it is {lag:,} "
+                    "entries behind the leader",
+                )
             membership.validate_change(raft, leader, change)
         return change
 
@@ -326,15 +349,15 @@ class Admin:
         read_serial = self._address_book.read_serial
         if self._address_book.is_revoked(record.name, record.key, record.certificate):
             message = (
-                f"this certificate of {record.name} is revoked. Make a new key with `dkvctl certs "
-                f"renew --new-key {record.name}`"
+                f"the certificate of {record.name} is revoked; issue a new key and certificate "
+                f"with `dkvctl certs renew --new-key {record.name}`"
             )
             raise MembershipError(Code.CERTIFICATE_REFUSED, message)
         if is_key_superseded(config, record, read_serial):
             message = (
-                f"this key of {record.name} was replaced by one with a newer certificate, and does "
-                f"not count any more. Use the newest pair, or make another one: `dkvctl certs "
-                f"renew --new-key {record.name}`"
+                f"the key presented for {record.name} has been superseded by a newer one; use the "
+                "latest key and certificate, or issue new ones with `dkvctl certs renew "
+                f"--new-key {record.name}`"
             )
             self._raft.counters.add("replaced_keys_refused")
             raise MembershipError(Code.CERTIFICATE_REFUSED, message)

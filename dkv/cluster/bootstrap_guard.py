@@ -19,7 +19,7 @@ def growth_problem(raft: Raft) -> str:
     A cluster that has grown already is only warned: it must stay able to replace failed members.
     """
     if raft.settings.bootstraps_alone and not _has_grown(raft):
-        return f"this cluster cannot grow yet: {_format_warning(raft.name)}"
+        return f"cannot add a member yet: {_format_warning(raft.name)}"
     return ""
 
 
@@ -50,8 +50,7 @@ def _has_grown(raft: Raft) -> bool:
 
 def _format_warning(name: str) -> str:
     return (
-        f"{name} is configured as the only founder (initial member), so it would bootstrap a "
-        f"second cluster if it lost its data directory. Restart {name} with "
-        "--initial-cluster-state existing (DKV_INITIAL_CLUSTER_STATE=existing), and keep that "
-        "option"
+        f"{name} is configured as the only initial member, so it would bootstrap a second cluster "
+        f"if it lost its data directory. Restart {name} with --initial-cluster-state existing "
+        "(DKV_INITIAL_CLUSTER_STATE=existing), and keep that option set"
     )

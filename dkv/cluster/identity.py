@@ -47,18 +47,20 @@ class ClusterIdentity(NamedTuple):
         differences = []
         if remote.names != local.names:
             differences.append(
-                f"its --initial-cluster names {', '.join(remote.names)}, "
-                f"ours {', '.join(local.names)}"
+                f"--initial-cluster differs (peer: {', '.join(remote.names)}; local: "
+                f"{', '.join(local.names)})"
             )
         if remote.token_check != local.token_check:
-            differences.append("its --initial-cluster-token differs")
+            differences.append("--initial-cluster-token differs")
         if remote.authority_check != local.authority_check:
-            differences.append("its certificates are of another authority")
+            differences.append("the peer's certificates were issued by a different CA")
         limits = zip(ClusterLimits._fields, local.limits, remote.limits, strict=False)
         for name, local_value, remote_value in limits:
             if local_value != remote_value:
                 option = name.replace("_", "-")
-                differences.append(f"its --{option} is {remote_value}, ours {local_value}")
+                differences.append(
+                    f"--{option} differs (peer: {remote_value}; local: {local_value})"
+                )
         if not differences:
-            return "one of the two was restored from a backup, or each from another one"
+            return "the two nodes were not restored from the same backup with the same --salt"
         return "; ".join(differences)

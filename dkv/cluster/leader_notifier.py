@@ -79,14 +79,15 @@ class LeaderNotifier:
         if cluster_level > cap:
             severity = "warning"
             message = (
-                f"the cluster is at feature level {cluster_level} already, and --feature-level-max "
-                f"{cap} cannot lower it: older versions are refused. Take the option away"
+                f"--feature-level-max {cap} cannot lower the cluster's feature level, which is "
+                f"already {cluster_level}. A downgrade is no longer possible; remove the option"
             )
         else:
             severity = "info"
             message = (
-                f"--feature-level-max holds the cluster at feature level {cap}, so that you can "
-                f"go back. For level {settings.release.level}, take it away on every member"
+                f"--feature-level-max holds the cluster at feature level {cap} to allow a "
+                "downgrade; remove the option from every member to enable level "
+                f"{settings.release.level}"
             )
         # The event loop writes the process's log messages.
         self._raft.send(

@@ -72,11 +72,6 @@ _LEADER_OR_CANDIDATE_TYPES = frozenset(
 # These messages count towards a majority.
 _QUORUM_TYPES = frozenset({AppendAccepted, HeartbeatResponse, PreVoteResponse, VoteResponse})
 
-_REJOIN_ADVICE = (
-    "If it is lost: run `dkvctl member replace NAME` against the other members, and start this "
-    "node with an empty directory"
-)
-
 
 class SenderStatus(Enum):
     """How the sender of a frame relates to the member list."""
@@ -390,7 +385,7 @@ class PeerFilter:
         other_voters = set(self._latest_config.voters) - {raft.name}
         if reporter in other_voters and reporter not in self._removal_reporters:
             self._removal_reporters.add(reporter)
-            message = f"{reporter} says that {raft.name} was removed from the cluster"
+            message = f"peer {reporter} reports that {raft.name} was removed from the cluster"
             raft.send(
                 Local.EVENT_LOOP, LogLine(severity="warning", reason="removed", message=message)
             )
@@ -410,26 +405,31 @@ class PeerFilter:
             raft.counters.add("disowned_by_who_lags")
             return
         self._replacement_reporters.add(reporter)
+        advice = (
+            "Put the correct data directory back. If it is lost, run "
+            f"`dkvctl member replace {raft.name}` and start this node with an empty directory"
+        )
         if raft.config.has_initial_config:
             if len(self._replacement_reporters) < majority(len(raft.config.voters)):
                 return
             reporters = ", ".join(sorted(self._replacement_reporters))
             raise FatalError(
                 ExitCode.DISK_REPLACED,
-                f"{directory} holds an earlier or another formation of this cluster: "
-                f"{reporters} know another disk as {raft.name}. "
-                f"Put today's data directory back. {_REJOIN_ADVICE}",
+                f"data directory {directory} is from a different bootstrap of this cluster: "
+                f"according to {reporters}, {raft.name} is registered with a different data "
+                f"directory. {advice}",
             )
         message = (
-            f"DiskReplaced: {raft.name} is a member of this cluster with another disk than "
-            f"the empty one in {directory}. Put the old data directory back. {_REJOIN_ADVICE}"
+            f"{raft.name} is already a member of this cluster, but its data directory {directory} "
+            f"is empty. {advice}"
         )
         if msg.is_bootstrapped:
             raise EvictedError(ExitCode.DISK_REPLACED, message)
         raise FatalError(
             ExitCode.DISK_REPLACED,
-            f"{message}. If the cluster never opened (its nodes say so), nothing was acknowledged: "
-            "stop all nodes and empty all data directories",
+            f"{message}. If the other nodes log that the cluster never finished bootstrapping, no "
+            "writes were accepted; in that case, stop all nodes, empty their data directories "
+            "and start again",
         )
 
     # -- Rejecting a sender ----------------------------------------------------------------------
@@ -467,18 +467,22 @@ class PeerFilter:
     def _log_replaced_disk(self, name: str) -> None:
         config = self._raft.config
         severity = "warning"
-        message = f"{name} has come with another disk than the cluster's member {name}"
+        message = f"member {name} connected with an empty or different data directory"
         if len(config.voters) - len(self.replaced_disks) < majority(len(config.voters)):
             severity = "error"  # Errors are exempt from the log's rate limit.
             message += (
-                f". QUORUM LOST: the disks of {', '.join(sorted(self.replaced_disks))} were "
-                "members and are gone; this disk holds what it had. Put the old data directories "
-                "back"
+                ". QUORUM LOST: too many members have lost their data "
+                f"({', '.join(sorted(self.replaced_disks))}); this node's data is unaffected. Put "
+                "their original data directories back, or see "
+                "docs/operations/disaster-recovery.md"
             )
             if not config.bootstrapped_index:
                 message += (
-                    ", or, as the cluster never opened and nothing was acknowledged, empty all"
+                    ". The cluster never finished bootstrapping and accepted no writes, so you "
+                    "can also empty all data directories and start again"
                 )
+        else:
+            message += f"; if the original is lost, run `dkvctl member replace {name}`"
         self._raft.send(
             Local.EVENT_LOOP, LogLine(severity=severity, reason="disk_replaced", message=message)
         )
@@ -488,7 +492,7 @@ class PeerFilter:
         for msg in messages:
             if isinstance(msg, ClusterMismatched):
                 differences = self.identity.describe_mismatch(msg)
-                message = f"{sender.name} belongs to another cluster than this node: {differences}"
+                message = f"peer {sender.name} belongs to a different cluster: {differences}"
                 # Log lines about a node that does not fit this cluster are tagged "misfit".
                 self._raft.send(
                     Local.EVENT_LOOP, LogLine(severity="error", reason="misfit", message=message)

@@ -146,16 +146,19 @@ class StateHashChecker:
         self._diverged_voters = names
         if names:
             message = (
-                f"the state hashes of {', '.join(names)} differ, and no majority agrees "
-                'so far: clients may get different answers from them. See "Replicas differ" in '
-                "docs/operations/disaster-recovery.md"
+                f"data inconsistency detected: the state hashes of {', '.join(names)} differ and "
+                "no majority agrees, so clients may read different values from different "
+                'members. See "Replicas differ" in docs/operations/disaster-recovery.md'
             )
             self._raft.send(
                 Local.EVENT_LOOP,
                 LogLine(severity="error", reason="replicas_differ", message=message),
             )
         else:
-            message = "the replicas no longer differ without a majority; one that is outvoted ends"
+            message = (
+                "state hash conflict resolved; any member that still differs from the majority "
+                "will exit"
+            )
             self._raft.send(
                 Local.EVENT_LOOP, LogLine(severity="info", reason="replicas_agree", message=message)
             )

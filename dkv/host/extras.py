@@ -25,6 +25,6 @@ def missing_extra(feature: str, extra: str) -> str:
         extra: The name of the extra in pyproject.toml.
     """
     return (
-        f"{feature} needs packages that are not installed: "
-        f"run `pip install '.[{extra}]'` in dkv's source directory"
+        f"{feature} requires optional packages that are not installed; run `pip install "
+        f"'.[{extra}]'` in the dkv source directory"
     )

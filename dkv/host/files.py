@@ -26,7 +26,7 @@ def open_input(path: Path) -> Iterator[IO[bytes]]:
     """
     # A user may paste a secret key in place of a path. An OSError would leak it in its message.
     if contains_secret_key(str(path)):
-        raise FileError(f"a file name cannot be used: {SECRET_KEY_ERROR}")
+        raise FileError(f"invalid file name: {SECRET_KEY_ERROR}")
     fd = inherited_descriptor(path, 0)
     try:
         with open(path if fd is None else os.dup(fd), "rb") as stream:
@@ -38,7 +38,7 @@ def open_input(path: Path) -> Iterator[IO[bytes]]:
     except OSError as error:
         if error.filename not in (None, str(path)) or isinstance(error, BrokenPipeError):
             raise
-        raise FileError(f"{input_name(path)} cannot be read: {error.strerror}") from error
+        raise FileError(f"cannot read {input_name(path)}: {error.strerror}") from error
 
 
 def input_name(path: Path) -> str:

@@ -41,7 +41,11 @@ def is_stdout(path: Path) -> bool:
 
 @contextmanager
 def open_output(
-    path: Path, *, replace: bool = False, mode: int = 0o600, exists_hint: str = "move it away"
+    path: Path,
+    *,
+    replace: bool = False,
+    mode: int = 0o600,
+    exists_hint: str = "move the existing file",
 ) -> Iterator[IO[bytes]]:
     """Open a stream that durably becomes the file `path` when the `with` block succeeds.
 
@@ -65,12 +69,15 @@ def open_output(
     except BrokenPipeError:  # The caller handles a closed pipe.
         raise
     except FileExistsError:
-        message = f"{path} exists already: give another name, or {exists_hint}"
+        message = f"{path} already exists; choose another name or {exists_hint}"
         raise FileError(message) from None
     except OSError as error:
-        message = f"{path} cannot be written: {error.strerror}"
+        message = f"cannot write {path}: {error.strerror}"
         if error.errno in _CANNOT_REPLACE_ERRNOS and path.is_file() and os.access(path, os.W_OK):
-            message += " (no new file can be made beside it); use - and redirect the output there"
+            message += (
+                " (the file cannot be replaced atomically); pass - as the file name and "
+                "redirect standard output instead"
+            )
         raise FileError(message) from error
 
 

@@ -23,8 +23,8 @@ from dkv.ids import Address, parse_address
 _LOOKUP_TIMEOUT_S = 3.0
 _FIRST_CONNECT_TIMEOUT_S = 0.25  # For a quick first pass over a host's IP addresses.
 _CONNECT_TIMEOUT_S = 2.0
-_LOOKUP_TIMEOUT_ERROR = "no name server answers"
-_CONNECT_TIMEOUT_ERROR = "no answer"
+_LOOKUP_TIMEOUT_ERROR = "DNS lookup timed out"
+_CONNECT_TIMEOUT_ERROR = "connection timed out"
 
 LookUp = Callable[[Address], tuple[str, ...]]  # The signature of `look_up`.
 _Task = Callable[[], None]
@@ -320,7 +320,7 @@ def _try_connect(ip: str, timeout_s: float) -> str:
 
 
 def _lookup_error(address: Address, reason: str) -> str:
-    return f"the host name {address.host} cannot be looked up ({reason})"
+    return f"cannot resolve host {address.host} ({reason})"
 
 
 def _error_message(error: Exception) -> str:

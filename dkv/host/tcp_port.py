@@ -35,6 +35,7 @@ def listen(address: Address, purpose: str, option: str) -> socket.socket:
         errno = getattr(error, "errno", None)
         reason = os.strerror(errno) if errno else error
         message = (
-            f"cannot listen on {address} for {purpose}: {reason}. Give {option} another address"
+            f"cannot listen on {address} for {purpose}: {reason}; choose another address with "
+            f"{option}"
         )
         raise FatalError(ExitCode.PORT_TAKEN, message) from error

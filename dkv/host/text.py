@@ -4,7 +4,7 @@ _NAMES = {
     "\0": "a null character",
     "\t": "a tab",
     "\n": "a line feed",
-    "\r": "a carriage return (from a file with Windows line ends?)",
+    "\r": "a carriage return (check for Windows line endings)",
     "\x1b": "an escape character",
 }
 

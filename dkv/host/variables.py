@@ -15,7 +15,7 @@ def read_variable(name: str) -> str | None:
     """
     text = os.environ.get(name)
     if text and (message := describe_control_character(text)):
-        raise Misconfigured(f"the variable {name} cannot be used: {message}")
+        raise Misconfigured(f"invalid value in environment variable {name}: {message}")
     return text
 
 
@@ -27,5 +27,5 @@ def read_utf8_variable(name: str) -> str | None:
     """
     text = read_variable(name)
     if text and text.encode(errors="ignore").decode() != text:
-        raise Misconfigured(f"the variable {name} cannot be used: it must be UTF-8")
+        raise Misconfigured(f"environment variable {name} is not valid UTF-8")
     return text

@@ -684,6 +684,8 @@ Reason = Literal[
     "certificate",  # a certificate is renewed, expiring or unusable, or the clock is behind
     "connections_full",  # the connection limit is reached, so new clients are rejected
     "denied",  # a client's role, grants or revoked certificate did not allow an operation
+    "disk_low",  # the data directory's file system is nearly full, or full
+    "disk_ok",  # there is enough free disk space again
     "disk_replaced",  # a member returned with a new disk; `QUORUM LOST` if no majority remains
     "disk_stalled",  # this node gave up leadership, because its disk or another part is stalled
     "disowned",  # the cluster does not recognize this node's disk id, so it restarts to rejoin

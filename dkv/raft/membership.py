@@ -60,11 +60,14 @@ def invite(config: Configuration, record: MemberRecord) -> MembershipChange:
         MembershipError: The name is invalid or taken, or the cluster is full.
     """
     if not is_valid_name(record.name):
-        raise MembershipError(Code.BAD_REQUEST, f"{record.name!r} cannot be a node's name")
+        raise MembershipError(Code.BAD_REQUEST, f"{record.name!r} is not a valid node name")
     if config.record(record.name) is not None:
-        raise MembershipError(Code.ALREADY_MEMBER, f"{record.name} is a member already")
+        raise MembershipError(Code.ALREADY_MEMBER, f"{record.name} is already a member")
     if len(config.records) >= MAX_MEMBERS:
-        message = f"a cluster has at most {MAX_MEMBERS} members, and this one has them"
+        message = (
+            f"cannot add {record.name}: the cluster already has the maximum of {MAX_MEMBERS} "
+            "members"
+        )
         raise MembershipError(Code.MEMBERS_FULL, message)
     return _put_record(config, record._replace(disk_id=UNKNOWN, is_voter=False))
 
@@ -89,10 +92,15 @@ def join(
     """
     record = config.record(joiner.name)
     if record is None:
-        message = f"{joiner.name} is no member and was not invited"
-        raise MembershipError(Code.NOT_INVITED, f"{message}: `dkvctl member add {joiner.name}`")
+        message = f"{joiner.name} is not a cluster member"
+        raise MembershipError(
+            Code.NOT_INVITED, f"{message}; add it with `dkvctl member add {joiner.name}`"
+        )
     if config.has_removed(joiner.disk_id):
-        message = f"the disk of {joiner.name} was removed from this cluster: it must begin empty"
+        message = (
+            f"{joiner.name} was removed from the cluster and can only rejoin with an empty data "
+            "directory"
+        )
         # This error code makes the node try again with a new disk id.
         raise MembershipError(Code.NO_SUCH_MEMBER, message)
 
@@ -102,12 +110,15 @@ def join(
 
     if record.is_voter and not record.is_replaceable:
         message = (
-            f"{joiner.name} is a member with another disk than the one that has come now. If "
-            f"the old one is lost: `dkvctl member replace {joiner.name}`"
+            f"{joiner.name} is already a member, but with a different data directory; if the "
+            f"original directory is lost, run `dkvctl member replace {joiner.name}`"
         )
         raise MembershipError(Code.ANOTHER_DISK, message)
     if is_member_alive:
-        message = f"another disk of {joiner.name} is still at work"
+        message = (
+            f"another node named {joiner.name} is still running with a different data directory; "
+            "stop it first"
+        )
         raise MembershipError(Code.CHANGE_PENDING, message)
     records = _put_record(config, new_record._replace(is_voter=False)).records
     removed = (*config.removed, record)
@@ -144,7 +155,9 @@ def promote(config: Configuration, name: str) -> MembershipChange:
     """
     record = _require_record(config, name)
     if record.is_voter or not record.disk_id:
-        reason = "votes already" if record.is_voter else "has not come yet"
+        reason = (
+            "is already a voting member" if record.is_voter else "has not joined the cluster yet"
+        )
         raise MembershipError(Code.NOT_A_LEARNER, f"{name} {reason}")
     return _put_record(config, record._replace(is_voter=True, promote=False))
 
@@ -158,7 +171,7 @@ def remove(config: Configuration, name: str) -> MembershipChange:
     member = _require_record(config, name)
     records = tuple(record for record in config.records if record is not member)
     if not any(record.is_voter for record in records):
-        message = f"{name} is the last voter: nobody would be left"
+        message = f"cannot remove {name}: it is the last voting member"
         raise MembershipError(Code.QUORUM_AT_RISK, message)
     removed = (*config.removed, member) if member.disk_id else config.removed
     return MembershipChange(records, removed[-MAX_REMOVED_MEMBERS:])
@@ -182,7 +195,9 @@ def _require_record(config: Configuration, name: str) -> MemberRecord:
     record = config.record(name)
     if record is None:
         names = ", ".join(config.names)
-        raise MembershipError(Code.NO_SUCH_MEMBER, f"{name} is no member; the members are {names}")
+        raise MembershipError(
+            Code.NO_SUCH_MEMBER, f"{name} is not a cluster member; the members are {names}"
+        )
     return record
 
 
@@ -233,19 +248,28 @@ def check_ready_for_change(raft: Raft, leader: Leader) -> None:
     config = raft.config
     if not raft.is_bootstrapped:
         # "Forming" is the client protocol's term for bootstrapping.
-        raise MembershipError(Code.FORMING, "the cluster is still forming")
+        raise MembershipError(Code.FORMING, "the cluster is still bootstrapping")
     # A new leader must first commit an entry of its own term. Its predecessor may have left an
     # uncommitted change on other nodes. That configuration and a new one could differ by two
     # members, so their majorities might not overlap. The thesis omits this rule; see Ongaro's post
     # to raft-dev of 10 July 2015.
     if raft.commit_index < leader.first_index:
-        message = "this leader is new: nothing of its own term is committed yet"
+        message = (
+            f"leader {raft.name} was just elected and cannot change the membership yet; try "
+            "again shortly"
+        )
         raise MembershipError(Code.CHANGE_PENDING, message)
     if config.index > raft.commit_index:
-        message = f"the previous change, entry {config.index}, is not committed yet"
+        message = (
+            f"the previous membership change (log entry {config.index}) is not committed yet; "
+            "try again shortly"
+        )
         raise MembershipError(Code.CHANGE_PENDING, message)
     if leader.transfer.target:
-        message = f"{raft.name} transfers leadership to {leader.transfer.target}"
+        message = (
+            f"a leader transfer from {raft.name} to {leader.transfer.target} is in progress; try "
+            "again shortly"
+        )
         raise MembershipError(Code.NOT_LEADER, message)
 
 
@@ -259,7 +283,9 @@ def validate_change(raft: Raft, leader: Leader, change: MembershipChange) -> Non
     old_health = {name: get_health(raft, leader, name) for name in raft.config.voters}
     new_health = {name: get_health(raft, leader, name) for name in new_voters}
     if problem := quorum_problem(old_health, new_health):
-        raise MembershipError(Code.QUORUM_AT_RISK, f"afterwards {problem}")
+        raise MembershipError(
+            Code.QUORUM_AT_RISK, f"this change would leave the cluster without quorum: {problem}"
+        )
 
 
 def is_learner_ready(raft: Raft, progress: Progress) -> bool:
@@ -339,6 +365,6 @@ def make_removal_error(name: str, index: int) -> EvictedError:
     """Return the error that stops the node `name`, which is not a member as of entry `index`."""
     return EvictedError(
         ExitCode.REMOVED,
-        f"{name} was removed from its cluster (entry {index}). To bring it back, type `dkvctl "
+        f"{name} was removed from the cluster (log entry {index}); to add it back, run `dkvctl "
         f"member add {name}`",
     )

@@ -138,8 +138,8 @@ def _must_step_down(raft: Raft, leader: Leader) -> bool:
     if raft.log_writer.oldest_write_age_us(raft.now.us) > raft.timing.stall_us:
         raft.counters.add("step_downs_disk_stalled")
         message = (
-            "this node no longer leads, because its disk has taken seconds for a write: "
-            "look for other work on that disk, or for its failure"
+            "stepping down as leader because a disk write has stalled; check for heavy I/O load "
+            "or a failing disk"
         )
         raft.send(
             Local.EVENT_LOOP, LogLine(severity="warning", reason="disk_stalled", message=message)

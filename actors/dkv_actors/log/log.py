@@ -396,7 +396,7 @@ class Log:
         # Raft never trims the log before it can trim past the cluster's first configuration entry.
         # If the hard state still has no configuration, that entry was lost.
         if not hard_state.initial_config_index:
-            raise _make_corruption_error(index, ", and with it the first configuration")
+            raise _make_corruption_error(index, " (it held the initial cluster configuration)")
         # Entries carry the cluster time, the clock by which leases expire. Keep its value too.
         self._hard_state = hard_state._replace(
             base=entry_position(base_entry), base_cluster_time_ms=base_entry.cluster_time_ms
@@ -468,6 +468,6 @@ class Log:
 def _make_corruption_error(index: int, detail: str = "") -> FatalError:
     return FatalError(
         ExitCode.STORAGE_FAULT,
-        f"entry {index} of the log is damaged or missing{detail}: this disk must "
-        "not be trusted any more",
+        f"Raft log entry {index} is corrupt or missing{detail}; check the disk, then replace this "
+        "member with `dkvctl member replace`",
     )

@@ -63,8 +63,9 @@ _CHECK_PAGES = 16 * MIB // resource.getpagesize()
 _BUSY_POLL_MS = 10  # The poll timeout directly after a check.
 _IDLE_POLL_MS = 50
 _NO_TRAFFIC_COUNTERS_WARNING = (
-    "this system does not count the bytes of a TCP connection (tried on 127.0.0.1), so whoever "
-    "reaches a port can fill this node's memory; run it on Linux 4.1 or later, without a sandbox"
+    "memory flood protection is disabled because the kernel does not report TCP byte counters "
+    "(tested on 127.0.0.1). Anyone who can connect to this node can exhaust its memory; run it "
+    "on Linux 4.1 or later, outside a sandbox"
 )
 _UNREACHABLE_ENDPOINT = "ipc:///dev/null"  # Connecting to it fails immediately.
 _EVENT = struct.Struct("=HI")  # A socket monitor's message: event type and file descriptor.
@@ -287,7 +288,10 @@ class ZapHandler(threading.Thread):
             if address := self._close_connection(connections, connection):
                 self.counters.add("connections_ended_unread")
                 if self._backlog_closures.add(_now_us()) and self._log is not None:
-                    message = f"{address} has sent more than this node could read, and was cut off"
+                    message = (
+                        f"closed the connection from {address}: it sent data faster than this "
+                        "node could read it"
+                    )
                     self._log(LogLine(severity="warning", reason="unread", message=message))
         if to_close:
             trim_heap()  # Return the freed memory to the operating system.
@@ -337,7 +341,7 @@ class ZapHandler(threading.Thread):
         # `add` returns whether a log line is due, which limits their rate.
         if self.rejections.add(_now_us()) and self._log is not None:
             count = len(self.connections[CLIENT_DOMAIN])
-            message = f"{count} clients are connected, new ones are refused"
+            message = f"connection limit reached ({count} clients), rejecting new connections"
             self._log(
                 LogLine(
                     severity="warning",

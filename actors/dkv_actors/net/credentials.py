@@ -30,6 +30,7 @@ from dkv_actors.net.sockets import KeyPair
 from dkv_actors.settings import Settings
 
 _MAX_CLOCK_SKEW_S = 3_600
+_CA_LABEL = "of the authority"
 
 
 class LoadedCredentials(NamedTuple):
@@ -140,7 +141,7 @@ class NodeCredentials:
         is_rekeyed = any(old.by_name.get(name, key) != key for name, key in new.by_name.items())
         if is_rekeyed or (new.peer, new.server) != (old.peer, old.server):
             raise CertificateError(
-                "the files contain other keys than this node uses: send SIGHUP to use them"
+                "a node key or the server key has changed on disk; send SIGHUP to load the new keys"
             )
         # A node's certificate file may be missing or half-written right now. Keep that node's old
         # key, so that the check above notices if the file comes back with a different key.
@@ -157,20 +158,24 @@ class NodeCredentials:
             for description, expiry_s in keys.expiries.items()
         )
         warnings = [
-            f"the certificate {description} {message}"
+            f"{_describe_certificate(description)} {message}"
             for description, message in expiries
             if message
         ]
         if warnings:
-            warnings[-1] += f": {renewal_hint(files.peer_cert.parent)}"
+            warnings[-1] += f"; {renewal_hint(files.peer_cert.parent)}"
         late_s = keys.newest_issued_s - now_s
         if late_s > _MAX_CLOCK_SKEW_S:
             warnings.append(
-                f"this machine's clock is at least {late_s // 3_600} h late (a certificate here is "
-                "newer): set the clock; until then clients with expired certificates may get in"
+                f"the system clock is at least {late_s // 3_600}h behind the issue time of the "
+                "newest certificate, so expired client certificates may be accepted; correct the "
+                "clock"
             )
         return "; ".join(
-            (*warnings, *(f"file ignored: {message}" for message in keys.ignored_files))
+            (
+                *warnings,
+                *(f"ignoring certificate file: {message}" for message in keys.ignored_files),
+            )
         )
 
     @property
@@ -202,9 +207,9 @@ class NodeCredentials:
         """
         if user_id == self.etcd_port_keys.public.decode():
             return ETCD_PORT_PRINCIPAL
-        certificate = self._read_certificate(text, "your certificate", wall_s, ROLES)
+        certificate = self._read_certificate(text, "the client certificate", wall_s, ROLES)
         if z85.encode(certificate.curve_key).decode() != user_id:
-            message = "your certificate is not for this connection's key"
+            message = "the client certificate does not match the key used for this connection"
             raise InvalidRequestError(Code.CERTIFICATE_REFUSED, message)
         # A node connects as a client only to join the cluster, so it gets no client role.
         if certificate.role == "node":
@@ -215,7 +220,8 @@ class NodeCredentials:
             )
         if certificate.role not in CLIENT_ROLES:
             message = (
-                f"a {certificate.role} certificate is not for clients: use a client's certificate"
+                f"a certificate with role {certificate.role} cannot be used as a client "
+                "certificate; create one with `dkvctl certs client`"
             )
             raise InvalidRequestError(Code.CERTIFICATE_REFUSED, message)
         role = Role[certificate.role.upper()]
@@ -231,7 +237,7 @@ class NodeCredentials:
         """
         certificate = self._read_certificate(text, "the certificate", wall_s, ("node",))
         if certificate.name != name:
-            message = f"the certificate is {certificate.name}'s, not {name}'s"
+            message = f"the certificate was issued to node {certificate.name}, not {name}"
             raise InvalidRequestError(Code.CERTIFICATE_REFUSED, message)
         return certificate.curve_key
 
@@ -255,8 +261,8 @@ class NodeCredentials:
         )
         if node.certificate.name != self._settings.name:
             raise CertificateError(
-                f"{files.peer_cert} is the certificate of {node.certificate.name}, and this node "
-                f"is {self._settings.name}: check --name and --certs"
+                f"certificate {files.peer_cert} was issued to node {node.certificate.name}, but "
+                f"this node is {self._settings.name}; check --name and --certs"
             )
         server = load_identity(
             files.server_cert, files.server_key, files.trust, None, roles=("server",)
@@ -267,7 +273,7 @@ class NodeCredentials:
         expiries[str(files.server_cert)] = server.certificate.not_after
         expiries |= {f"of {name}": cert.not_after for name, cert in node_certs.items()}
         del expiries[f"of {node.certificate.name}"]
-        expiries["of the authority"] = server.trust.not_after
+        expiries[_CA_LABEL] = server.trust.not_after
         now_s = int(time.time())
         # A certificate's serial number is its time of issue in Unix milliseconds.
         newest_serial = max(cert.serial for cert in (server.certificate, *node_certs.values()))
@@ -287,6 +293,11 @@ class NodeCredentials:
             newest_issued_s=newest_serial // 1_000,
             ignored_files=tuple(ignored_files),
         )
+
+
+def _describe_certificate(label: str) -> str:
+    """Name a certificate, given its key in `expiries`. The keys are stable metric labels."""
+    return "the CA certificate" if label == _CA_LABEL else f"the certificate {label}"
 
 
 def _encode_key_pair(identity: Identity) -> KeyPair:

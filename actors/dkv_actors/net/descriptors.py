@@ -72,8 +72,14 @@ def capacity_advice(limit: int) -> str:
     """Return advice for an operator whose client port is full, given the open file limit."""
     _peer_limits, client_limits = compute_connection_limits(limit)
     if client_limits.capacity < _split_margin(MAX_CONNECTIONS).capacity:
-        return f"this process may open only {limit:,} files; allow more (ulimit -n, LimitNOFILE=)"
-    return "this is the most that a node accepts; let clients share connections or use other nodes"
+        return (
+            f"the open file limit is only {limit:,}; raise it with `ulimit -n` or systemd's "
+            "LimitNOFILE"
+        )
+    return (
+        "the per-node connection limit cannot be raised; reuse connections or spread clients "
+        "across more nodes"
+    )
 
 
 def _split_margin(count: int) -> ConnectionLimits:

@@ -126,7 +126,9 @@ class PeerLinks:
             if self._logged.pop(member, ""):
                 self._log(
                     LogLine(
-                        severity="info", reason="reached", message=f"{member} can be reached again"
+                        severity="info",
+                        reason="reached",
+                        message=f"peer {member} is reachable again",
                     )
                 )
 
@@ -167,7 +169,9 @@ class PeerLinks:
         """Log the unreachable members if anything has changed."""
         unreachable = self.unreachable()
         if not unreachable.items() <= self._logged.items():
-            message = "; ".join(f"{name} at {reason}" for name, reason in unreachable.items())
+            message = "; ".join(
+                f"cannot reach peer {name} at {reason}" for name, reason in unreachable.items()
+            )
             self._log(LogLine(severity="warning", reason="unreachable", message=message))
             self._logged |= unreachable
 

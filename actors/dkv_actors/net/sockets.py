@@ -42,7 +42,10 @@ _CURVE_OVERHEAD_BYTES = 33  # Added to each frame by encryption.
 # Multipart messages are discarded in batches, so that a huge one cannot stall the event loop.
 _SKIP_BATCH_FRAMES = 32
 _ZERO_COPY_RECV = 10  # A libzmq context option for which pyzmq has no constant.
-_NO_HANDSHAKE_REASON = "a program accepts connections at this address, but takes no messages"
+_NO_HANDSHAKE_REASON = (
+    "the port is open, but the peer does not respond (check that both nodes use the same CA and "
+    "have each other's current certificate, and that the peer is not hung)"
+)
 _LOOKUP_INTERVAL_US = 1 * SECOND  # The time between DNS lookups while a link is down.
 # For this long after a sign that a member may have moved, every `Link.check` does a DNS lookup.
 _EAGER_LOOKUP_US = 3 * SECOND
@@ -129,6 +132,9 @@ class Port:
         # connection to its User-Id, so that the sender is identified only once.
         self._closed_user_ids: dict[bytes, str] = {}
         self._address = address
+        self._option = (
+            "--listen-client-address" if domain == CLIENT_DOMAIN else "--listen-peer-address"
+        )
         self._keys = keys
         self._bound_keys = keys()
         self._frame_overhead = 0 if self._bound_keys is None else _CURVE_OVERHEAD_BYTES
@@ -169,10 +175,14 @@ class Port:
             for ip in _resolve_listen_addresses(self._address):
                 self._bind_one(ip, time.monotonic() + retry_s)
             if not self._endpoints:
-                raise Misconfigured("this machine has no such address")
+                raise Misconfigured("the address is not assigned to this host")
         except (zmq.ZMQError, Misconfigured) as error:
             self.socket.close()
-            message = f"cannot listen on {self._address}: {getattr(error, 'strerror', error)}"
+            reason = getattr(error, "strerror", error)
+            message = (
+                f"cannot listen on {self._address}: {reason}; choose another address with "
+                f"{self._option}"
+            )
             raise FatalError(ExitCode.PORT_TAKEN, message) from error
 
     def _bind_one(self, ip: str, deadline_s: float) -> None:
@@ -494,7 +504,7 @@ class Link:
                 self._dial(self._socket, ip)
             except zmq.ZMQError as error:
                 self.close()
-                self._socket_error = f"no connection can be opened: {error.strerror or error}"
+                self._socket_error = f"cannot open a socket: {error.strerror or error}"
 
     def _dial(self, socket: "zmq.Socket[bytes]", ip: str) -> None:
         _set_tcp_options(socket, self._max_frame_bytes)

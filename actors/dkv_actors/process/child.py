@@ -25,7 +25,8 @@ from dkv.messages.messages import LogLine, Stopped
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.logger import LEVELS
 
-CHILD_NAME = "the etcd port"  # Used in log lines and in the `Stopped` message.
+CHILD_NAME = "the etcd port"  # Used in error messages and in the `Stopped` message.
+_PROCESS_NAME = "the etcd API process"
 MAX_LINES_PER_PERIOD = 100  # Rate limit for the child's output. A traceback fits within it.
 MAX_LINE_BYTES = 2_048
 _PERIOD_S = 10.0
@@ -98,7 +99,7 @@ class ChildSupervisor(threading.Thread):
                 if time.monotonic() - start_s >= _SHORT_RUN_S:
                     backoff_s = _MIN_BACKOFF_S
                 self.restarts += 1
-                self._warn(f"{CHILD_NAME} {outcome}; it starts again in {backoff_s:g} s")
+                self._warn(f"{_PROCESS_NAME} {outcome}; restarting it in {backoff_s:g}s")
                 with self._changed:
                     self._changed.wait_for(lambda: self._config != config, backoff_s)
                 backoff_s = min(2 * backoff_s, _MAX_BACKOFF_S)
@@ -117,7 +118,7 @@ class ChildSupervisor(threading.Thread):
                 env={k: v for k, v in os.environ.items() if not k.startswith("DKV_")},
             )
         except OSError as error:
-            return f"could not start ({error.strerror})"
+            return f"failed to start ({error.strerror})"
         assert process.stdin is not None
         self._is_output_open = True
         reader = threading.Thread(
@@ -132,11 +133,11 @@ class ChildSupervisor(threading.Thread):
         try:
             code = process.wait(_GRACE_S)
         except subprocess.TimeoutExpired:
-            self._warn(f"{CHILD_NAME} did not end within {_GRACE_S:g} s, and is killed")
+            self._warn(f"{_PROCESS_NAME} did not exit within {_GRACE_S:g}s; killing it")
             process.kill()
             code = process.wait()
         reader.join()
-        return f"died of signal {-code}" if code < 0 else f"ended with exit code {code}"
+        return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
 
     def _expect_heartbeat(self) -> None:
         self.heartbeat_due_us = int((time.monotonic() + HEARTBEAT_S) * SECOND)
@@ -150,7 +151,7 @@ class ChildSupervisor(threading.Thread):
         # healthy child killed. This way, a pause counts as only one missed heartbeat.
         if not any(output.poll(HEARTBEAT_S * 1_000) for _ in range(max_missed)):
             self._warn(
-                f"{CHILD_NAME} has not responded for {max_missed * HEARTBEAT_S:g} s; killing it"
+                f"{_PROCESS_NAME} has not responded for {max_missed * HEARTBEAT_S:g}s; killing it"
             )
             process.kill()
 
@@ -205,7 +206,8 @@ class OutputForwarder:
         self._remaining_lines -= len(lines)
         if self._remaining_lines < 0:
             message = (
-                f"{CHILD_NAME} writes too much: its lines are left out for up to {_PERIOD_S:g} s"
+                f"{_PROCESS_NAME} exceeded the log rate limit; dropping its output for up to "
+                f"{_PERIOD_S:g}s"
             )
             self._report(LogLine(severity="warning", reason="etcd", message=message))
 

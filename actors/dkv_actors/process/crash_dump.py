@@ -21,8 +21,8 @@ _TEMPLATE = """\
 # {node}: the {actor} actor failed on {when}.
 #
 {trace}#
-# The messages contain keys and values of clients: check them before you pass this file on. To see
-# the failure again, build the actors on a copy of the data directory {directory}
+# This file may contain keys and values written by clients. Review it before sharing it. To
+# reproduce the crash, build the actors on a copy of the data directory {directory}
 # (see actors/dkv_actors/assembly.py), and call the {actor} actor's `handle` with BATCH.
 
 from dkv.messages.entries import *  # noqa: F403
@@ -51,8 +51,10 @@ class ActorCrashError(Exception):
     """
 
     def __init__(self, actor: str, error: BaseException, path: Path | None) -> None:
-        dump_hint = f"; its batch is in {path}" if path else ""
-        super().__init__(f"the {actor} actor failed: {type(error).__name__}: {error}{dump_hint}")
+        dump_hint = f"; crash dump written to {path}" if path else ""
+        super().__init__(
+            f"internal error in the {actor} actor: {type(error).__name__}: {error}{dump_hint}"
+        )
 
 
 def write_crash_dump(

@@ -15,7 +15,7 @@ class StartupHealthCheck:
         reason: Why the node is not ready.
     """
 
-    reason = "it reads its files"
+    reason = "the node is starting and still loading its data"
 
     def problems(self, checks: tuple[str, ...]) -> dict[str, str] | None:
         """Return each check's problem, or "". Only "read", the linearizable read check, fails."""
@@ -67,10 +67,10 @@ class HealthCheck:
             results[EVENT_LOOP] = ""
             if read_problem is not None:
                 results["read"] = read_problem
-        results |= {part: f"it {stall_problem(part)}" for part in self._stalled()}
+        results |= {part: f"the node {stall_problem(part)}" for part in self._stalled()}
         can_wait = now_s < self._probe_sent_s + self._timeout_s
         if can_wait and not all(check in results for check in checks):
             self._last_pending_s = now_s
             return None
-        timeout_problem = f"no answer within {self._timeout_s:g} s"
+        timeout_problem = f"health check timed out after {self._timeout_s:g}s"
         return {check: results.get(check, timeout_problem) for check in checks}

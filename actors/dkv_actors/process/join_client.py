@@ -61,7 +61,7 @@ class NetworkJoinClient:
         # "open" says that the cluster is bootstrapped. Only versions before 0.4 omit the field.
         if "open" not in response:
             raise JoinPendingError(
-                "the cluster runs a version of dkv before 0.4: upgrade its members"
+                "the cluster runs a dkv version older than 0.4; upgrade its members first"
             )
         # These two fields identify the restore, if the cluster was restored from a backup.
         salt = response["salt"]
@@ -106,8 +106,8 @@ class NetworkJoinClient:
             return listen_address
         if not host:
             raise Misconfigured(
-                "this node listens on every interface, so the others need an address to reach it: "
-                "give --host"
+                "cannot determine which address to advertise, because this node listens on all "
+                "interfaces; set --host to an address that the other members can reach"
             )
         return Address(host, listen_address.port)
 
@@ -128,6 +128,6 @@ class NetworkJoinClient:
                 # removed. The node can join only with an empty data directory, which gets a new id.
                 raise EvictedError(ExitCode.REMOVED, str(error)) from error
             if isinstance(error, Denied) or error.code in _PERMANENT_ERRORS:
-                message = f"the cluster at {', '.join(endpoints)} does not let this node in"
+                message = f"cannot join the cluster at {', '.join(endpoints)}"
                 raise FatalError(ExitCode.NOT_JOINED, f"{message}: {error}") from error
             raise JoinPendingError(str(error)) from error

@@ -74,7 +74,7 @@ class _NodeFormatter(logging.Formatter):
         timestamp = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
         message = printable(redact(record.getMessage()))
         if suppressed := getattr(record, "suppressed", 0):
-            message += f" (and {suppressed} more like this)"
+            message += f" (similar messages suppressed: {suppressed})"
         fields = {
             "ts": timestamp.replace("+00:00", "Z"),
             "level": record.levelname.lower(),

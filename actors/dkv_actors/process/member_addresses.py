@@ -40,7 +40,7 @@ class MemberAddresses:
         try:
             self._file = LocalSettings(settings.data_dir / "local_settings.db", self._warn)
         except FatalError as error:
-            self._warn(f"{error}; addresses are not remembered")
+            self._warn(f"cannot save peer addresses for the next restart: {error}")
         self.addresses = self._initial_addresses(is_member=is_member)
         packed = self._load("joined")
         self.join_config = unpack_configuration(packed) if packed else None
@@ -125,7 +125,7 @@ class MemberAddresses:
         try:
             self._file.write(values)
         except FatalError as error:
-            self._warn(f"{error}; addresses are not remembered")
+            self._warn(f"cannot save peer addresses for the next restart: {error}")
 
     def _load(self, name: str) -> Any:
         return self._file.get(name) if self._file else None

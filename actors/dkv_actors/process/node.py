@@ -158,7 +158,7 @@ class Node:
             self._main_loop()
             self._stop()
             loop.join(_STOP_TIMEOUT_S)
-            log_event("info", "stopped", "all files are closed")
+            log_event("info", "stopped", "shutdown complete")
         except FatalError as error:
             if error.exit_code is ExitCode.FILES_CHANGED:
                 self._salvage_files()
@@ -181,7 +181,7 @@ class Node:
     def _log_join_pending(self, reason: str) -> None:
         """Log why the node has not joined yet, backing off while the reason stays the same."""
         now_us = time.monotonic_ns() // 1_000
-        message = f"this node waits to join: {reason}"
+        message = f"waiting to join the cluster: {reason}"
         if message != self._startup_check.reason:
             self._startup_check.reason = message
             self._join_log_backoff = BackoffTimer(now_us)
@@ -201,7 +201,7 @@ class Node:
         self._is_running = False
         if not (self._has_served or self._is_stopping):
             # Evictions appear in the log under the reason "disowned".
-            log_event("warning", "disowned", f"{error}. This node starts again, to join")
+            log_event("warning", "disowned", f"restarting to rejoin the cluster: {error}")
             if self._child is not None:  # After exec, nothing would supervise the child.
                 self._child.configure(None)
                 self._child.join(_STOP_TIMEOUT_S)
@@ -311,19 +311,20 @@ class Node:
         settings = self._settings
         if not self._credentials.is_secure:
             message = (
-                "this node runs without certificates: anybody who reaches its ports is an admin"
+                "running with --insecure: traffic is not encrypted, and anyone who can connect "
+                "has admin access"
             )
             log_event("warning", "insecure", message)
         self._busy_since_us = time.monotonic_ns() // 1_000
         self._member_addresses.save()
         self._log_certificate_warnings()
         self._gc.apply()
-        metrics_suffix = f", metrics at {settings.metrics}" if settings.metrics else ""
+        metrics_suffix = f", metrics on {settings.metrics}" if settings.metrics else ""
         log_event(
             "info",
             "listening",
-            f"clients at {settings.listen_client}, peers at {settings.listen_peer}, "
-            f"data in {settings.data_dir}{metrics_suffix}",
+            f"serving clients on {settings.listen_client}, peers on "
+            f"{settings.listen_peer}{metrics_suffix}; data directory {settings.data_dir}",
         )
         next_certificate_check_s = time.monotonic() + _CHECK_CERTIFICATES_S
         next_file_check_s = 0.0
@@ -396,7 +397,7 @@ class Node:
                 exit_with_signal(signum)
             self._is_stopping = True
             if not self._is_running:
-                log_event("info", "stopped", "this node had not begun to serve")
+                log_event("info", "stopped", "received a stop signal during startup; exiting")
                 os._exit(0)
         self._events.put(signum)
 
@@ -405,7 +406,11 @@ class Node:
         try:
             self._credentials.reload()
         except DkvError as error:
-            log_event("error", "reload", f"{error}; the previous certificates stay in use")
+            log_event(
+                "error",
+                "reload",
+                f"certificates not reloaded, still using the previous ones: {error}",
+            )
             return
         keys = self._credentials.keys
         zap_handler = self._network.zap_handler
@@ -413,7 +418,7 @@ class Node:
         self._network.loop.send(Local.CONSENSUS, self._member_addresses.peer_list(keys))
         if self._etcd is not None and self._child is not None:  # The child needs the new keys too.
             self._child.configure(self._etcd.encode_config(self._credentials))
-        log_event("info", "reload", "certificates and keys were read again")
+        log_event("info", "reload", "reloaded certificates and keys")
         self._log_certificate_warnings()
 
     def _load_renewed_certificates(self, severity: str) -> None:
@@ -422,13 +427,13 @@ class Node:
         try:
             self._credentials.use_renewed()
         except DkvError as error:
-            message = f"{error}; the previous certificates stay in use"
+            message = f"certificates not reloaded, still using the previous ones: {error}"
             log_event(severity, "certificate", message)
         if any(
             expiry_s != old_expiries.get(name, expiry_s)
             for name, expiry_s in self._credentials.keys.expiries.items()
         ):
-            log_event("info", "certificate", "renewed certificates are in use")
+            log_event("info", "certificate", "loaded renewed certificates")
 
     def _log_certificate_warnings(self) -> None:
         message = self._credentials.warnings(int(time.time()))
@@ -438,7 +443,12 @@ class Node:
     # -- stop --------------------------------------------------------------------------------------
     def _stop(self) -> None:
         """Stop the actors in order, waiting for each one."""
-        log_event("info", "stopping", "finishing requests; send the signal again to stop at once")
+        log_event(
+            "info",
+            "stopping",
+            "shutting down after in-flight requests finish; send the signal again to exit "
+            "immediately",
+        )
         if self._child is not None:
             self._child.configure(None)
             self._wait_until_stopped(CHILD_NAME)
@@ -453,7 +463,9 @@ class Node:
                 event = self._events.get(timeout=max(deadline_s - time.monotonic(), 0))
             except Empty:
                 raise FatalError(
-                    ExitCode.STORAGE_FAULT, f"{actor} did not stop within {_STOP_TIMEOUT_S:.0f} s"
+                    ExitCode.STORAGE_FAULT,
+                    f"shutdown timed out: {actor} did not stop within "
+                    f"{_STOP_TIMEOUT_S:.0f}s; check for a slow or hung disk",
                 ) from None
             if isinstance(event, Stopped) and event.actor == actor:
                 return

@@ -72,14 +72,12 @@ def start(
         Misconfigured: The settings do not match the data directory.
     """
     # The node keeps a preallocated file that it can delete when the disk is full. This call may
-    # delete it, so it must precede any write. If the file cannot be created, the node warns that it
-    # is "unprotected" against a full disk.
-    disk_space = directory.disk_space(
-        lambda message: report(LogLine(severity="warning", reason="unprotected", message=message))
-    )
+    # delete it, so it must precede any write.
+    disk_space = directory.disk_space(report)
     if archive_path := archive.archive_evicted(directory.path):
         message = (
-            f"the cluster does not count this node's old data any more; it is in {archive_path} now"
+            f"moved this node's old data to {archive_path}, because it does not belong to a "
+            "current cluster member"
         )
         log_event("warning", "set_aside", message)
     log_store = directory.log_store()
@@ -104,10 +102,10 @@ def start(
     must_join = settings.joining and members.join_config is None and lacks_own_entry(log_store)
     if must_join and join_client is None:
         raise Misconfigured(
-            f"the node in {directory.path} must join a cluster, but knows no member to ask: name "
-            "the members in --initial-cluster. If it has lost its data, also run `dkvctl member "
-            f"replace {settings.name}`. Only to bootstrap a new cluster, use an empty directory "
-            "and no --initial-cluster-state"
+            f"the node in {directory.path} must join an existing cluster, but no other members "
+            "are configured; list them in --initial-cluster. If the node has lost its data, also "
+            f"run `dkvctl member replace {settings.name}`. To bootstrap a new cluster instead, "
+            "use an empty data directory and omit --initial-cluster-state"
         )
     # The watermark file records what the log must at least contain, in order to detect data loss.
     watermark_store = directory.watermark_store()
@@ -125,7 +123,7 @@ def start(
         settings = settings._replace(limits=cluster.limits)
         members.adopt(config)
         members.save()
-        message = f"{settings.name} is a member now, as a learner until it has caught up"
+        message = f"{settings.name} joined the cluster as a learner and is catching up"
         log_event("info", "joining", message)
 
     spec = NodeSpec(
@@ -153,11 +151,17 @@ def _join(
     cluster = join_client.discover()
     seed = cluster.seed
     if seed.authority != authority:
-        raise FatalError(ExitCode.NOT_JOINED, "the cluster has certificates of another authority")
+        raise FatalError(
+            ExitCode.NOT_JOINED,
+            "cannot join the cluster: it uses a different CA than this node; check --certs",
+        )
     spec = NodeSpec(settings._replace(limits=cluster.limits), seed, PeerList(()))
     hard_state = open_log(spec, log_store, watermark_store, SystemRandom())
     if hard_state.genesis_checksum != genesis(seed, cluster.limits).checksum:
-        raise EvictedError(ExitCode.WRONG_DIRECTORY, "this node had begun to join another cluster")
+        raise EvictedError(
+            ExitCode.WRONG_DIRECTORY,
+            "the data directory is left over from an attempt to join a different cluster",
+        )
     return cluster, join_client.join(hard_state.disk_id, cluster)
 
 
@@ -190,6 +194,10 @@ def detect_existing_cluster(
             )
             if is_same_cluster and actors.consensus.is_bootstrapping():
                 on_evicted(
-                    EvictedError(ExitCode.DISK_REPLACED, "the cluster has formed without this disk")
+                    EvictedError(
+                        ExitCode.DISK_REPLACED,
+                        "the cluster was already bootstrapped without this node's current data "
+                        "directory",
+                    )
                 )
                 return

@@ -2,17 +2,12 @@
 
 from dkv.kv.compaction import pinned_tombstone_bytes
 from dkv.kv.state import State
+from dkv.limits import MIB
 from dkv.messages.address import Local, Outbox
 from dkv.messages.messages import LogLine
 
 # Once the quota is reached, `put` operations are rejected until 1/20 of it is free.
 _HYSTERESIS_DIVISOR = 20
-_QUOTA_REACHED = LogLine(
-    severity="warning",
-    reason="quota",
-    message="the data has reached the quota: delete keys, or raise --quota",
-)
-_BELOW_QUOTA = LogLine(severity="info", reason="quota", message="the data is below the quota again")
 
 
 class Quota:
@@ -40,4 +35,12 @@ class Quota:
         is_reached = used_bytes >= limit and used_bytes - pinned_tombstone_bytes(state) >= limit
         if is_reached != self.is_reached:
             self.is_reached = is_reached
-            outbox.append((Local.EVENT_LOOP, _QUOTA_REACHED if is_reached else _BELOW_QUOTA))
+            outbox.append((Local.EVENT_LOOP, self._describe_change(used_bytes)))
+
+    def _describe_change(self, used_bytes: int) -> LogLine:
+        usage = f"{used_bytes / MIB:,.1f} MiB of {self.size / MIB:,.1f} MiB"
+        if self.is_reached:
+            message = f"storage quota exceeded ({usage}); delete keys or raise --quota"
+            return LogLine(severity="warning", reason="quota", message=message)
+        message = f"storage usage is below the quota again ({usage})"
+        return LogLine(severity="info", reason="quota", message=message)

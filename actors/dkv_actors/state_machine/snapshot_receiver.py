@@ -44,10 +44,13 @@ _MALFORMED_CHUNK_ERRORS = (VersionChainError, ValueError, TypeError, LookupError
 # A lost version is still detected at the end, by comparing the sum of all ids with the sender's.
 _ALL_COMPACTED = INT_MAX
 _CORRUPT_MESSAGE = (
-    "the state that this node was receiving failed its checks, and is received again. If this "
-    "repeats, check this node's disk, and let another node lead (dkvctl leader transfer)"
+    "the snapshot received from the leader failed verification; retrying the transfer. If this "
+    "keeps happening, check this node's disk and change the leader with `dkvctl leader transfer`"
 )
-_NO_SPACE_MESSAGE = "this node's disk has no room for the state that it must receive: free some"
+_NO_SPACE_MESSAGE = (
+    "not enough disk space to receive a snapshot from the leader; free up space or enlarge the "
+    "data volume"
+)
 
 
 class SnapshotReceiver:
@@ -196,7 +199,7 @@ class SnapshotReceiver:
         unpack_gaps(records.get(GAPS_RECORD))  # The revisions that restores from backups skipped.
         Leases(records)
         if (self.keys.id_sum, records.checksum()) != (meta.id_sum, meta.record_sum):
-            raise ValueError("the checksums differ from those of what was received")
+            raise ValueError("snapshot checksum mismatch")
         # `purged_id` is how far the sender has got with deleting compacted versions. It may have
         # sent some of them before it deleted them, so this node must start from the beginning.
         return meta._replace(purged_id=0)

@@ -15,6 +15,7 @@ from dkv.kv.keys import Keys, VersionChainError
 from dkv.kv.steps import Steps
 from dkv.kv.store import Store
 from dkv.kv.version import last_compacted_id
+from dkv_actors.storage.interfaces import REPLACE_MEMBER_ADVICE
 
 
 def check_store(store: Store, keys: Keys) -> Steps[None]:
@@ -33,10 +34,7 @@ def check_store(store: Store, keys: Keys) -> Steps[None]:
     except VersionChainError as error:
         raise _corruption_error(str(error)) from error
     if keys.id_sum != meta.id_sum:
-        raise _corruption_error(
-            "its versions are not those that were committed, so some are missing or come from an "
-            "earlier moment"
-        )
+        raise _corruption_error("checksum mismatch, some key versions are missing or out of date")
     yield from keys.sort()
 
 
@@ -53,5 +51,5 @@ def load_keys(store: Store, keys: Keys, compacted_id: int) -> Steps[None]:
 def _corruption_error(message: str) -> FatalError:
     return FatalError(
         ExitCode.STORAGE_FAULT,
-        f"state.db is damaged: {message}. Keep the data directory for inspection",
+        f"state.db is corrupt: {message}. {REPLACE_MEMBER_ADVICE}",
     )

@@ -286,7 +286,7 @@ class StateMachine:
                 # This message only triggers maintenance, which polls the commit.
                 pass
             case _:
-                raise AssertionError(f"the state machine does not know {msg!r}")
+                raise AssertionError(f"the state machine received an unexpected message: {msg!r}")
 
     def _send_chunk(self, request: ReadChunk, state: State) -> Job:
         """Send a snapshot chunk to a member, once the state is loaded."""

@@ -51,7 +51,9 @@ _MAX_CACHED_SEGMENTS = 16
 # WATCH_MARGIN_MS, the part of a request's timeout that is reserved for sending the response.
 _CATCH_UP_GRACE_US = WATCH_MARGIN_MS * MS // 2
 _BATCH_BITS = 64
-_OVERLOADED_MESSAGE = "this node has more events to tell than it could within the request's time"
+_OVERLOADED_MESSAGE = (
+    "the node is overloaded and could not deliver watch events before the request timed out"
+)
 
 
 class _Poll(WatchPoll):

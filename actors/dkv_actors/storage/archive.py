@@ -108,5 +108,8 @@ def _rotate_archives(staging_dir: Path) -> Path:
 
 
 def _unwritable_error(directory: Path, error: OSError) -> FatalError:
-    message = f"the old files in {directory} cannot be set aside: {error.strerror}. Check its disk"
+    message = (
+        f"cannot archive the old data files in {directory}: {error.strerror}; check the disk and "
+        "the directory's permissions"
+    )
     return FatalError(ExitCode.DISK_UNWRITABLE, message)

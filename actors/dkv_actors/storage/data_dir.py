@@ -23,8 +23,10 @@ from typing import NamedTuple
 
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.host.files import sync_directory
+from dkv.messages.messages import LogLine
 from dkv_actors.storage.disk_space import FileDiskSpace, has_free_space
 from dkv_actors.storage.file_guard import FileGuard
+from dkv_actors.storage.interfaces import REPLACE_MEMBER_ADVICE
 from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.state_db import SqliteStateStore
 from dkv_actors.storage.watermark import FileWatermarkStore
@@ -51,8 +53,8 @@ def check_no_node_files(directory: Path) -> None:
     if paths:
         names = ", ".join(path.name for path in paths[:4])
         raise Misconfigured(
-            f"{directory} is a node's data directory already (it holds {names}), and a backup is "
-            "never restored over existing data. Give a new directory, or move these files away"
+            f"cannot restore into {directory}: it already contains node data ({names}); choose a "
+            "new directory, or move these files elsewhere"
         )
 
 
@@ -159,8 +161,8 @@ class DataDirectory:
         except OSError as error:
             raise FatalError(
                 ExitCode.DISK_UNWRITABLE,
-                f"{directory} cannot be written: {error.strerror}. Check --data-dir, its owner and "
-                "its file system",
+                f"cannot write to data directory {directory}: {error.strerror}; check --data-dir, "
+                "its permissions and its file system",
             ) from error
 
     def _acquire_lock(self) -> None:
@@ -168,10 +170,11 @@ class DataDirectory:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
             holder = os.pread(self._lock, 32, 0).decode("ascii", "replace").strip()
+            owner = f" (pid {holder})" if holder else ""
             raise FatalError(
                 ExitCode.LOCKED,
-                f"{self.path} is in use by another process{f' ({holder})' if holder else ''}: "
-                "each node needs a data directory of its own",
+                f"data directory {self.path} is in use by another process{owner}; stop that "
+                "process or choose a different --data-dir",
             ) from error
 
     def log_store(self) -> SqliteLogStore:
@@ -184,9 +187,10 @@ class DataDirectory:
         if log_store.is_new and any(self.path.glob("state*.db")):
             raise FatalError(
                 ExitCode.STORAGE_FAULT,
-                f"{self.path} has a state.db, but its log.db is empty. If log.db was moved away, "
-                "put it back. If `dkv restore` was interrupted, empty the directory and restore "
-                "again. Otherwise this disk has lost data that it acknowledged: replace the member",
+                f"{self.path} contains state.db, but log.db is missing or empty. If log.db was "
+                "moved, put it back. If `dkv restore` was interrupted, empty the directory and "
+                "run it again. Otherwise the node has lost data; replace it with `dkvctl member "
+                "replace`",
             )
         self._stores.append(log_store)
         self.log = log_store
@@ -203,9 +207,9 @@ class DataDirectory:
         self.guard.add(self.path / "watermark")
         return watermark_store
 
-    def disk_space(self, warn: Callable[[str], None]) -> FileDiskSpace:
-        """Return a free-space monitor. `warn` is called if the reserve file cannot be created."""
-        return FileDiskSpace(self.path, self._pending_bytes, self._preallocated_bytes, warn)
+    def disk_space(self, log: Callable[[LogLine], None]) -> FileDiskSpace:
+        """Return a free-space monitor that reports problems to `log`."""
+        return FileDiskSpace(self.path, self._pending_bytes, self._preallocated_bytes, log)
 
     def _pending_bytes(self) -> int:
         return sum(store.pending_bytes for store in self._stores)
@@ -245,8 +249,10 @@ class DataDirectory:
         new_path = path.with_name(f"{path.name}.damaged")
         os.replace(path, new_path)
         path.with_name(f"{path.name}-wal").unlink(missing_ok=True)
+        cause = str(error).removesuffix(f". {REPLACE_MEMBER_ADVICE}")
         self._warn(
-            f"{path} is not needed. It was damaged, and is called {new_path.name} now: {error}"
+            f"renamed the corrupt file {path} to {new_path.name}; the node can run without it "
+            f"(original error: {cause})"
         )
 
     @property
@@ -269,7 +275,7 @@ class DataDirectory:
 
     def adopt(self) -> None:
         """Make the staged snapshot the current state, and delete the old state."""
-        assert self._staged is not None, "nothing was installed"
+        assert self._staged is not None, "no snapshot is staged"
         old = self._state
         self._state = self._staged
         self._staged = None

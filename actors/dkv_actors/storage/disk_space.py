@@ -14,12 +14,16 @@ without taking more space. That part counts as free when testing for LOW, but no
 """
 
 import os
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from dkv.limits import LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES
-from dkv.messages.messages import DiskPressure
+from dkv.limits import LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES, MIB
+from dkv.messages.messages import DiskPressure, LogLine
+
+# Free space may hover around a threshold, so warnings are at least this far apart.
+_WARNING_INTERVAL_S = 2.0
 
 
 def low_water_mark(stats: os.statvfs_result) -> int:
@@ -43,7 +47,7 @@ class FileDiskSpace:
         directory: The data directory.
         pending_bytes: Returns how much the files may still grow without any new entry.
         preallocated_bytes: Returns how much allocated space is available for new entries.
-        warn: Called at most once, if the reserve file cannot be created.
+        log: Receives log lines about changes in disk pressure, and about the reserve file.
 
     Attributes:
         mark: The low-water mark in bytes.
@@ -54,9 +58,12 @@ class FileDiskSpace:
         directory: Path,
         pending_bytes: Callable[[], int] = lambda: 0,
         preallocated_bytes: Callable[[], int] = lambda: 0,
-        warn: Callable[[str], None] | None = None,
+        log: Callable[[LogLine], None] = lambda _line: None,
     ) -> None:
-        self._warn = warn
+        self._log = log
+        self._logged_pressure = DiskPressure.NONE
+        self._next_warning_s = 0.0
+        self._has_logged_reserve_failure = False
         self._directory = directory
         self._pending_bytes = pending_bytes
         self._preallocated_bytes = preallocated_bytes
@@ -78,12 +85,37 @@ class FileDiskSpace:
         free = stats.f_bavail * stats.f_frsize - self._pending_bytes()
         if free < self._reserve_bytes:
             self._release_reserve()
-            return DiskPressure.CRITICAL
-        if not self._has_reserve and free > 3 * self._reserve_bytes:
-            self._allocate_reserve()
-        return (
-            DiskPressure.LOW if free + self._preallocated_bytes() < self.mark else DiskPressure.NONE
-        )
+            pressure = DiskPressure.CRITICAL
+        else:
+            if not self._has_reserve and free > 3 * self._reserve_bytes:
+                self._allocate_reserve()
+            is_low = free + self._preallocated_bytes() < self.mark
+            pressure = DiskPressure.LOW if is_low else DiskPressure.NONE
+        if pressure != self._logged_pressure:
+            self._log_pressure(pressure, free)
+        return pressure
+
+    def _log_pressure(self, pressure: DiskPressure, free: int) -> None:
+        """Log a change. A warning that comes too soon is left to a later measurement."""
+        available = f"{max(free, 0) / MIB:,.1f} MiB available in {self._directory}"
+        if pressure == DiskPressure.NONE:
+            message = f"enough disk space is free again ({available})"
+            self._log(LogLine(severity="info", reason="disk_ok", message=message))
+        elif time.monotonic() < self._next_warning_s:
+            return
+        else:
+            self._next_warning_s = time.monotonic() + _WARNING_INTERVAL_S
+            problem = (
+                "disk is nearly full, so writes may be rejected"
+                if pressure == DiskPressure.LOW
+                else "disk is full, so this node cannot store writes"
+            )
+            message = (
+                f"{problem} ({available}, {self.mark / MIB:,.1f} MiB required); "
+                "free up space or enlarge the volume"
+            )
+            self._log(LogLine(severity="warning", reason="disk_low", message=message))
+        self._logged_pressure = pressure
 
     def limit_preallocation(self, size: int) -> int:
         """Return how many of `size` bytes may be preallocated: fewer on a small or full disk."""
@@ -106,13 +138,14 @@ class FileDiskSpace:
             self._has_reserve = True
         except OSError as error:
             self._delete_reserve_file()
-            warn = self._warn
-            self._warn = None
-            if warn is not None:
-                warn(
-                    f"{self._reserve_path} cannot be made ({error.strerror}), so this node may "
-                    "end if another program fills its disk; give it a disk of its own"
+            if not self._has_logged_reserve_failure:
+                self._has_logged_reserve_failure = True
+                message = (
+                    f"cannot reserve emergency disk space in {self._reserve_path}: "
+                    f"{error.strerror}. The node may exit if another program fills the disk; use "
+                    "a dedicated disk"
                 )
+                self._log(LogLine(severity="warning", reason="unprotected", message=message))
 
     def _delete_reserve_file(self) -> None:
         with suppress(OSError):

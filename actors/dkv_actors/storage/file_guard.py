@@ -68,7 +68,6 @@ def _identity(path: str) -> tuple[int, int]:
 def _files_changed_error(path: str) -> FatalError:
     return FatalError(
         ExitCode.FILES_CHANGED,
-        f"{path} was deleted, renamed or replaced while the node ran, so the node stopped before "
-        "it acknowledged more. Put back what was moved, then start it again: it then says whether "
-        "anything is lost",
+        f"{path} was deleted, renamed or replaced while the node was running. If it was moved, "
+        "put it back. Then restart the node, which checks for data loss at startup",
     )

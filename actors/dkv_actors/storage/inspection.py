@@ -36,7 +36,7 @@ def copy_data_directory(directory: Path) -> Iterator[Path]:
         FatalError: A running node has locked the directory.
     """
     if not (directory / "log.db").exists():
-        raise Misconfigured(f"{directory} is not a data directory: there is no log.db in it")
+        raise Misconfigured(f"{directory} is not a data directory: log.db not found")
     _check_not_in_use(directory)
     with tempfile.TemporaryDirectory(prefix="dkv-inspect-") as copy:
         for file in (file for pattern in _FILE_PATTERNS for file in directory.glob(pattern)):
@@ -52,7 +52,10 @@ def _check_not_in_use(directory: Path) -> None:
     try:
         fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
-        message = f"{directory} is in use by a running node: ask it with `dkvctl status`"
+        message = (
+            f"{directory} is in use by a running node; stop the node first, or query it with "
+            "`dkvctl status`"
+        )
         raise FatalError(ExitCode.LOCKED, message) from None
     finally:
         os.close(lock)
@@ -71,7 +74,7 @@ def inspect_directory(directory: Path) -> tuple[JsonObject, FatalError | None]:
     except FatalError as error:
         return report, error
     except SqliteLogStore.errors as error:
-        return report, FatalError(ExitCode.STORAGE_FAULT, f"a file is damaged: {error}")
+        return report, FatalError(ExitCode.STORAGE_FAULT, f"a database file is corrupt: {error}")
     return report, None
 
 
@@ -106,7 +109,10 @@ def _fill_report(directory: Path, log_store: SqliteLogStore, report: JsonObject)
     }
     report |= _describe_cluster(start_checks.verify(log_store, watermark_store, meta), store)
     if meta.diverged:
-        message = "this replica's state differs from that of the other members: it must be replaced"
+        message = (
+            "this node's data has diverged from the other members; replace it with `dkvctl "
+            "member replace`"
+        )
         raise FatalError(ExitCode.DIVERGED, message)
 
 
@@ -137,6 +143,6 @@ def _describe_cluster(recovered: start_checks.Recovered, store: Store) -> JsonOb
 def _read_hard_state(log_store: SqliteLogStore) -> HardState:
     hard_state = log_store.hard_state()
     if hard_state is None:
-        message = "the creation of this directory was never finished: it can be emptied"
+        message = "the data directory was never fully initialised; it is safe to empty it"
         raise FatalError(ExitCode.STORAGE_FAULT, message)
     return hard_state

@@ -90,7 +90,7 @@ class LocalSettings:
         if self._path.exists():
             os.replace(self._path, quarantine_path)
             self._warn(
-                f"{self._path} was damaged, and is called {quarantine_path.name} now ({reason})"
+                f"renamed the corrupt file {self._path} to {quarantine_path.name} ({reason})"
             )
         for suffix in _SIDECAR_SUFFIXES:
             self._path.with_name(self._path.name + suffix).unlink(missing_ok=True)
@@ -131,7 +131,7 @@ def _open(path: Path) -> SqliteDict:
 
 def _write(path: Path, file: SqliteDict, values: dict[str, Any]) -> None:
     def operation() -> None:
-        assert file.conn.is_alive(), "its thread has ended"
+        assert file.conn.is_alive(), "the database thread has exited"
         for name, value in values.items():
             file[name] = value
         file.conn.select_one("SELECT 1")
@@ -159,7 +159,9 @@ def _run_with_timeout(path: Path, operation: Callable[[], T]) -> T:
     thread.start()
     thread.join(_TIMEOUT_S)
     if thread.is_alive():
-        message = f"{path}: writing takes longer than {_TIMEOUT_S:.0f} s (is the disk full?)"
+        message = (
+            f"writing {path} timed out after {_TIMEOUT_S:.0f}s; check whether the disk is full"
+        )
         raise FatalError(ExitCode.DISK_UNWRITABLE, message)
     if errors:
         raise storage_error(path, errors[0]) from errors[0]
@@ -177,5 +179,5 @@ def _encode(value: Any) -> bytes:
 def _decode(data: bytes) -> Any:
     packed = data[_CHECKSUM_BYTES:]
     if crc32(packed).to_bytes(_CHECKSUM_BYTES) != data[:_CHECKSUM_BYTES]:
-        raise ValueError("a value is damaged")
+        raise ValueError("checksum mismatch in a stored setting")
     return unpack(packed)

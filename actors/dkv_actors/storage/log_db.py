@@ -16,7 +16,12 @@ from dkv.errors import ExitCode, FatalError
 from dkv.messages.entries import Entry, LogPosition, compute_checksum
 from dkv.packing import unpack
 from dkv_actors.storage.file_guard import FileGuard
-from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, MAX_DIRECTORY_FORMAT, HardState
+from dkv_actors.storage.interfaces import (
+    DIRECTORY_FORMAT,
+    MAX_DIRECTORY_FORMAT,
+    REPLACE_MEMBER_ADVICE,
+    HardState,
+)
 from dkv_actors.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database, storage_error
 
 _CACHE_KIB = 8 * 1024
@@ -83,8 +88,8 @@ class SqliteLogStore:
         if not isinstance(packed, bytes) or _hard_state_checksum(packed) != checksum:
             raise FatalError(
                 ExitCode.STORAGE_FAULT,
-                f"{self._db.path}: the hard state (term and vote) is damaged or missing, so this "
-                "node must not vote. Keep the directory for inspection",
+                f"{self._db.path}: the Raft hard state (term and vote) is corrupt or missing. "
+                f"{REPLACE_MEMBER_ADVICE}",
             )
         return self._decode_hard_state(packed)
 
@@ -93,14 +98,16 @@ class SqliteLogStore:
         if format_version < DIRECTORY_FORMAT:
             raise FatalError(
                 ExitCode.WRONG_DIRECTORY,
-                f"{self._db.path.parent} is too old for this version of dkv: run `dkvctl snapshot "
-                "save` with the version that made it, and `dkv restore` with dkv 0.4",
+                f"data directory {self._db.path.parent} is too old for this version of dkv; back "
+                "it up with `dkvctl snapshot save` using the version that created it, then "
+                "restore the backup with dkv 0.4",
             )
         if format_version > MAX_DIRECTORY_FORMAT:
             raise FatalError(
                 ExitCode.NEWER_NEEDED,
-                f"{self._db.path.parent} has format {format_version}, but this version of dkv "
-                f"reads up to {MAX_DIRECTORY_FORMAT}: install the version that made it",
+                f"data directory {self._db.path.parent} has format {format_version}, but this "
+                f"version of dkv only supports formats up to {MAX_DIRECTORY_FORMAT}; install the "
+                "newer version that wrote it",
             )
         hard_state = HardState(format_version, *fields)
         return hard_state._replace(base=LogPosition(*hard_state.base))

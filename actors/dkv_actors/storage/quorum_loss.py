@@ -123,7 +123,7 @@ def _replay(directory: Path, exit_stack: ExitStack) -> tuple[Survivor, State]:
     exit_stack.callback(watermark_store.close)
     hard_state = log_store.hard_state()
     if hard_state is None:
-        message = "this directory has no data, because its creation was never finished"
+        message = "the directory was never fully initialised and contains no data"
         raise FatalError(ExitCode.STORAGE_FAULT, message)
     # There may be several state databases, for example after an interrupted snapshot transfer. If
     # there is none, one is created and marked with `disk_id`, the random id of this directory.
@@ -187,8 +187,8 @@ def most_up_to_date(survivors: Sequence[Survivor]) -> int:
     genesis_checksums = {survivor.hard_state.genesis_checksum for survivor in survivors}
     if len(genesis_checksums) > 1 or len({survivor.cluster for survivor in survivors} - {b""}) > 1:
         raise Misconfigured(
-            "the directories belong to different clusters (`dkv inspect` shows the cluster id of "
-            "each): name those of one cluster"
+            "the directories belong to different clusters; check their cluster IDs with `dkv "
+            "inspect`, and pass only directories from the same cluster"
         )
     last_positions = [(survivor.last.term, survivor.last.index) for survivor in survivors]
     return last_positions.index(max(last_positions))
@@ -229,8 +229,8 @@ def save(state: State, file: IO[bytes], wall_ms: int, unconfirmed: Gap | None = 
     """
     if not state.applied_index:
         raise Misconfigured(
-            "this node had joined and not received any data yet, so there is nothing to save. Use "
-            "another directory"
+            "nothing to recover: this node joined the cluster but never received any data; use "
+            "another member's data directory"
         )
     header = parse_header(backup_metadata(state), wall_ms)
     if unconfirmed is not None:

@@ -84,8 +84,9 @@ def restore(
     """
     if not 0 <= summary.header.revision <= MAX_RESTORABLE_REVISION:
         raise Misconfigured(
-            f"the backup is at revision {summary.header.revision}, which leaves no room for new "
-            "revisions: use an older backup, or move the keys with `dkvctl export` and `import`"
+            f"cannot restore the backup: its revision {summary.header.revision} is outside the "
+            f"supported range (0 to {MAX_RESTORABLE_REVISION}); use an older backup, or copy the "
+            "keys with `dkvctl export` and `dkvctl import`"
         )
     keep_directory = directory.exists()
     with closing(DataDirectory(directory)) as data_directory:

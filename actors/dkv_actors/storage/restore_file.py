@@ -84,9 +84,8 @@ def _override_limits(
     for limit, size in limit_overrides.items():
         if size < getattr(backup_limits, limit):
             raise Misconfigured(
-                f"--{limit.replace('_', '-')} is {size}, but the backup has "
-                f"{getattr(backup_limits, limit)}: a restore only raises limits. "
-                "Give that much or more"
+                f"--{limit.replace('_', '-')} must be at least {getattr(backup_limits, limit)} "
+                f"(the limit in the backup), got {size}"
             )
     limits = backup_limits._replace(**limit_overrides)
     if limit_overrides:
@@ -126,14 +125,14 @@ def find_skip_reason(
         Misconfigured: The deadline `until` is too far in the future.
     """
     if check_name(name, "--name") not in initial_members:
-        return f"{name} is not an initial member, and gets its data from the cluster"
+        return f"{name} is not an initial member and will receive its data from the cluster"
     if not clear_if_unused(directory):
-        return f"{directory} has a node's data"
+        return f"{directory} already contains node data"
     remaining = until - datetime.now(UTC)
     if remaining > timedelta(hours=MAX_RESTORE_AHEAD_HOURS):
         raise Misconfigured(
-            f"--until is more than {MAX_RESTORE_AHEAD_HOURS} hours ahead: choose an earlier time, "
-            "or check this machine's clock"
+            f"--until is more than {MAX_RESTORE_AHEAD_HOURS} hours in the future; choose an "
+            "earlier time, or check the system clock"
         )
     return "" if remaining > timedelta(0) else describe_missed_deadline(name, until)
 
@@ -141,8 +140,9 @@ def find_skip_reason(
 def describe_missed_deadline(name: str, until: datetime) -> str:
     """Return the message for a member whose restore deadline has passed."""
     return (
-        f"--until {until.isoformat()} has passed. If the cluster still serves, type `dkvctl member "
-        f"replace {name}`. To restore all members, empty their directories and give a new time"
+        f"the restore deadline (--until {until.isoformat()}) has passed. If the cluster still has "
+        f"quorum, run `dkvctl member replace {name}`. To restore the whole cluster, empty all "
+        "data directories and set a new deadline"
     )
 
 

@@ -27,6 +27,7 @@ from typing import NamedTuple
 from dkv.errors import ExitCode, FatalError
 from dkv.host.files import sync_directory
 from dkv_actors.storage.file_guard import FileGuard
+from dkv_actors.storage.interfaces import REPLACE_MEMBER_ADVICE
 
 PAGE_BYTES = 4096
 VACUUM_PAGES = 256  # Free pages that one vacuum step returns to the file system.
@@ -94,7 +95,7 @@ class Database:
             except (sqlite3.Error, OSError) as error:
                 raise storage_error(path, error) from error
             except UnicodeDecodeError as error:  # sqlite3 cannot decode a corrupt schema.
-                message = f"{path}: its schema is damaged. Keep this data directory for inspection"
+                message = f"{path}: the database schema is corrupt. {REPLACE_MEMBER_ADVICE}"
                 raise FatalError(ExitCode.STORAGE_FAULT, message) from error
             self._exit_stack = exit_stack.pop_all()
 
@@ -150,9 +151,9 @@ class Database:
         if self._has_wal and not self.path.exists():
             raise FatalError(
                 ExitCode.STORAGE_FAULT,
-                f"{self.path} is missing, but {self._wal_path.name} is there: put the missing file "
-                "back. If it is gone for good, this disk has lost data that it acknowledged: keep "
-                "the directory for inspection",
+                f"{self.path} is missing, but {self._wal_path.name} exists. If the file was "
+                "moved, put it back. Otherwise the node has lost data; keep the directory for "
+                "inspection and replace the member with `dkvctl member replace`",
             )
 
     def _read_format(self) -> bytes:
@@ -168,7 +169,7 @@ class Database:
         if self._read_format() not in valid_formats:
             raise FatalError(
                 ExitCode.STORAGE_FAULT,
-                f"{self.path}: its header is damaged. Keep this data directory for inspection",
+                f"{self.path}: the database header is corrupt. {REPLACE_MEMBER_ADVICE}",
             )
 
     def _configure(self, cache_kib: int) -> None:
@@ -181,12 +182,15 @@ class Database:
             if actual != pragma.expected:
                 raise FatalError(
                     ExitCode.STORAGE_FAULT,
-                    f"{self.path}: SQLite did not accept PRAGMA {pragma.name}: it is {actual!r}",
+                    f"cannot set SQLite PRAGMA {pragma.name} on {self.path}: the value is still "
+                    f"{actual!r}",
                 )
         # SQLite does not report a failed sync while it switches to WAL mode.
         if self._read_format() != _WAL_FORMAT:
             raise FatalError(
-                ExitCode.DISK_UNWRITABLE, f"{self.path}: it could not be put into WAL mode"
+                ExitCode.DISK_UNWRITABLE,
+                f"cannot enable SQLite WAL mode on {self.path}; check that the file system "
+                "is writable and has free space",
             )
         self.execute(f"PRAGMA cache_size=-{cache_kib}")
 
@@ -203,9 +207,8 @@ class Database:
             changed_path = self.path if file_bytes != self._file_bytes else self._wal_path
             raise FatalError(
                 ExitCode.FILES_CHANGED,
-                f"{changed_path} was shortened or overwritten while the node ran, so the node "
-                "stopped before it acknowledged more. Start it again: it then says whether data "
-                "is lost",
+                f"{changed_path} was truncated or overwritten while the node was running. Restart "
+                "the node, which checks for data loss at startup",
             )
 
     def check_paths(self) -> None:
@@ -234,7 +237,7 @@ class Database:
         Returns:
             The number of pages that could not be copied because a reader needs their old content.
         """
-        assert not self.connection.in_transaction, "a checkpoint would do nothing"
+        assert not self.connection.in_transaction, "cannot checkpoint inside a transaction"
         busy, pages, copied_pages = self.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         assert not busy, "another connection has this file open"
         self._record_lengths()
@@ -246,7 +249,7 @@ class Database:
         A transaction that is larger than the page cache spills into the WAL. This method runs such
         a transaction and rolls it back. Later commits overwrite the spilled pages.
         """
-        assert not self.connection.in_transaction, "it would be rolled back"
+        assert not self.connection.in_transaction, "the open transaction would be rolled back"
         if os.lseek(self._wal, 0, os.SEEK_END) >= size:
             return
         (cache,) = self.execute("PRAGMA cache_size").fetchone()
@@ -267,7 +270,7 @@ class Database:
             pages: The maximum number of pages.
             max_wal_bytes: Right after a checkpoint, also truncate the WAL to this size, unless -1.
         """
-        assert not self.connection.in_transaction, "executescript would commit what is open"
+        assert not self.connection.in_transaction, "the open transaction would be committed"
         self.connection.executescript(
             f"PRAGMA journal_size_limit={max_wal_bytes}; PRAGMA incremental_vacuum({pages});"
             "PRAGMA journal_size_limit=-1"
@@ -325,16 +328,19 @@ def storage_error(path: Path, error: BaseException) -> FatalError:
     text = str(error)
     if "locked" in text:
         message = (
-            f"{path} is open in another process: nothing else may open a node's files, not even "
-            "through a hard link"
+            f"{path} is locked by another process; stop any program that has this file, or a hard "
+            "link to it, open"
         )
         return FatalError(ExitCode.LOCKED, message)
     if "full" in text:
-        message = f"{path}: the disk is full ({text}). Free space, then start the node again"
+        message = f"cannot write to {path}: {text}; free up disk space, then restart the node"
         return FatalError(ExitCode.DISK_UNWRITABLE, message)
     if "readonly" in text or "I/O error" in text or "unable to open" in text:
-        message = f"{path}: the disk cannot be written ({text}). Check its file system and logs"
+        message = (
+            f"cannot write to {path}: {text}; check the file's permissions, the file system and "
+            "the kernel log"
+        )
         return FatalError(ExitCode.DISK_UNWRITABLE, message)
     return FatalError(
-        ExitCode.STORAGE_FAULT, f"{path}: {text}. Keep this data directory for inspection"
+        ExitCode.STORAGE_FAULT, f"database error in {path}: {text}. {REPLACE_MEMBER_ADVICE}"
     )

@@ -35,6 +35,7 @@ from dkv.raft.core import RecoveredState
 from dkv.raft.log_size import LogSize
 from dkv.release import BOOTSTRAP_LEVEL, MIN_SUPPORTED_LEVEL
 from dkv_actors.storage.interfaces import (
+    REPLACE_MEMBER_ADVICE,
     HardState,
     LogStore,
     Watermark,
@@ -83,7 +84,8 @@ def create(
     watermark = watermark_store.read()
     if watermark not in (None, EMPTY_WATERMARK):
         raise _data_loss_error(
-            "the log is gone, but the file 'watermark' shows that it had entries"
+            "the Raft log (log.db) is missing or empty, but the watermark file shows that it had "
+            "entries"
         )
     watermark_store.write(EMPTY_WATERMARK)
     log_store.create(hard_state, (first_entry,))
@@ -101,12 +103,11 @@ def verify(log_store: LogStore, watermark_store: WatermarkStore, meta: Meta) -> 
         FatalError: The files are corrupt, inconsistent, or too old for this release.
     """
     hard_state = log_store.hard_state()
-    assert hard_state is not None, "a directory is created before it is examined"
+    assert hard_state is not None, "the data directory is not initialised"
     watermark = watermark_store.read()
     if watermark is None:
         raise _data_loss_error(
-            "the file 'watermark' is missing or damaged, so the node cannot tell whether its log "
-            "is complete"
+            "cannot verify that the Raft log is complete: the watermark file is missing or corrupt"
         )
     _check_term_and_vote(hard_state, watermark)
     reader = _read_log(log_store, hard_state, watermark, meta)
@@ -156,8 +157,8 @@ def _read_log(
         reader.read(entry)
     if reader.last.index < watermark.index:
         raise _data_loss_error(
-            f"the log ends at entry {reader.last.index}, but the file 'watermark' shows that it "
-            f"had entry {watermark.index}: acknowledged entries are lost"
+            f"the Raft log is truncated: its last entry is {reader.last.index}, expected at least "
+            f"{watermark.index} according to the watermark file"
         )
     return reader
 
@@ -217,8 +218,8 @@ def _check_term_and_vote(hard_state: HardState, watermark: Watermark) -> None:
     if hard_state.term == watermark.current_term and is_vote_preserved:
         return
     raise _data_loss_error(
-        f"the log's term and vote (term {hard_state.term}) are older than those in the file "
-        f"'watermark' (term {watermark.current_term}): log.db was replaced by an older copy"
+        f"log.db appears to be an old copy: its term and vote (term {hard_state.term}) are older "
+        f"than those in the watermark file (term {watermark.current_term})"
     )
 
 
@@ -242,12 +243,12 @@ class _LogReader:
 
     def read(self, entry: Entry) -> None:
         if entry.index != self.last.index + 1 or not is_intact(entry, self.last.checksum):
-            raise _data_loss_error(f"entry {self.last.index + 1} of the log is missing or damaged")
+            raise _data_loss_error(f"Raft log entry {self.last.index + 1} is missing or corrupt")
         if not self.term_runs or self.last.term != entry.term:
             self.term_runs.append((entry.index, entry.term))
         if entry.index == self.watermark.index and entry_position(entry) != self.watermark.position:
             raise _data_loss_error(
-                f"entry {entry.index} of the log is not the one that the file 'watermark' names"
+                f"Raft log entry {entry.index} does not match the checksum in the watermark file"
             )
         if entry.index >= self.watermark.index:
             self.entries.append(entry)
@@ -292,24 +293,24 @@ def _check_state(hard_state: HardState, meta: Meta, log_position: LogPosition | 
     if meta.diverged:
         raise FatalError(
             ExitCode.DIVERGED,
-            "this node's state differs from that of the majority, so it must not be used any more. "
-            "Keep its data directory for inspection",
+            "this node's data has diverged from the majority of the cluster. "
+            f"{REPLACE_MEMBER_ADVICE}",
         )
     if meta.applied_index < hard_state.base.index:
         raise _data_loss_error(
-            f"state.db ends at entry {meta.applied_index}, but the log begins after entry "
-            f"{hard_state.base.index}: the entries in between are missing"
+            "Raft log entries are missing: state.db has applied entries up to "
+            f"{meta.applied_index}, but the log starts at entry {hard_state.base.index + 1}"
         )
     if meta.applied_index and log_position != _applied_position(meta):
         raise _data_loss_error(
-            f"state.db has applied entry {meta.applied_index} of term {meta.term}, but the log "
-            "does not have it: one of the two files was replaced by a copy from another time"
+            f"state.db has applied entry {meta.applied_index} (term {meta.term}), which is not in "
+            "log.db; one of the two files may be an old copy"
         )
 
 
 def _data_loss_error(reason: str) -> FatalError:
     return FatalError(
         ExitCode.STORAGE_FAULT,
-        f"{reason}. This disk may have lost data that it acknowledged, so the node does not start. "
-        "The other nodes continue. Keep the data directory for inspection",
+        f"{reason}. The node cannot start because it may have lost acknowledged writes. "
+        f"{REPLACE_MEMBER_ADVICE}",
     )

@@ -44,6 +44,7 @@ from dkv_actors.storage.chunks import (
     rebalance_chunks,
 )
 from dkv_actors.storage.file_guard import FileGuard
+from dkv_actors.storage.interfaces import REPLACE_MEMBER_ADVICE
 from dkv_actors.storage.sqlite import PAGE_BYTES, Database, storage_error
 from dkv_actors.storage.state_writer import Changes, StateWriter, Transaction, WrittenChunk
 
@@ -130,13 +131,13 @@ class SqliteStateStore:
     def _read_meta(self) -> Meta:
         packed, checksum = self._read("SELECT state, chk FROM meta").fetchone() or (None, None)
         if not isinstance(packed, bytes) or crc32(packed) != checksum:
-            raise self._corruption_error("its meta row")
+            raise self._corruption_error("the metadata row")
         state_format, *fields = unpack(packed, use_list=False)
         if state_format != FORMAT:
             raise FatalError(
                 ExitCode.NEWER_NEEDED,
-                f"{self._db.path} has format {state_format}, but this version of dkv reads only "
-                f"format {FORMAT}: use the version that made it",
+                f"{self._db.path} has format {state_format}, but this version of dkv only "
+                f"supports format {FORMAT}; install the version that wrote it",
             )
         return Meta(*fields)
 
@@ -193,7 +194,7 @@ class SqliteStateStore:
         index = bisect_left(versions, version_id, key=attrgetter("id"))
         if index < len(versions) and versions[index].id == version_id:
             return versions[index]
-        raise self._corruption_error(f"version {version_id} is missing, so its chunk")
+        raise self._corruption_error(f"the chunk that should contain version {version_id}")
 
     def _find_chunk(self, version_id: int) -> _ChunkRef:
         """Return the only chunk that can contain this version, or 0."""
@@ -390,8 +391,8 @@ class SqliteStateStore:
     def _corruption_error(self, subject: str) -> FatalError:
         return FatalError(
             ExitCode.STORAGE_FAULT,
-            f"{self._db.path}: {subject} is damaged; this disk must not be trusted any more. "
-            "Keep its data directory for inspection",
+            f"{self._db.path}: {subject} is corrupt, and the disk may be failing. "
+            f"{REPLACE_MEMBER_ADVICE}",
         )
 
     @property

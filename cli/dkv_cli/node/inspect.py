@@ -19,14 +19,14 @@ from dkv_cli.parameter_types import DIRECTORY
     type=click.Choice(("text", "json")),
     default="text",
     show_default=True,
-    help="The output format.",
+    help="Output format.",
 )
 @click.pass_context
 def inspect(ctx: click.Context, directory: Path, output_format: str) -> None:
-    """Inspect the data directory DIR of a stopped node, without modifying it.
+    """Check the data directory of a stopped node.
 
-    Exits with code 0 if a node could start from DIR, and otherwise with the code that the node
-    would exit with.
+    Prints a summary of DIR and verifies it without modifying it. Exits with code 0 if a node could
+    start from DIR, and otherwise with the code that the node would exit with.
     """
     with copy_data_directory(directory) as copy:
         report, problem = inspect_directory(copy)
@@ -36,7 +36,7 @@ def inspect(ctx: click.Context, directory: Path, output_format: str) -> None:
         width = max(map(len, report))
         for name, value in report.items():
             click.echo(f"{name.replace('_', ' '):<{width}}  {_format_value(value)}")
-        click.echo(f"\n{problem or 'Sound: a node would start on it.'}")
+        click.echo(f"\n{problem or 'Data directory OK: a node can start from it.'}")
     ctx.exit(int(problem.exit_code) if problem else 0)
 
 

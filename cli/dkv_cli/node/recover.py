@@ -31,16 +31,16 @@ from dkv_cli.parameter_types import DIRECTORY, FILE
     "--from",
     "source",
     type=DIRECTORY,
-    help="The DIR whose data to use.  [default: the one with the newest data]",
+    help="Data directory to recover from.  [default: the most up-to-date DIR]",
 )
-@click.option("--save", "file", type=FILE, help="Write the data to this file, as a backup.")
+@click.option("--save", "file", type=FILE, help="Save the recovered data to this backup file.")
 @click.option(
     "--make",
     "new_directory",
     envvar="DKV_RECOVER_MADE",  # A compatibility alias for DKV_RECOVER_NEW_DIRECTORY.
     type=DIRECTORY,
-    help="Make the data directory of a new cluster's first node here. Needs --name and "
-    "--initial-cluster.",
+    help="Create a data directory at this path for the first node of the new cluster. Requires "
+    "--name and --initial-cluster.",
 )
 @cluster_options(required=False)
 def recover(
@@ -50,7 +50,7 @@ def recover(
     new_directory: Path | None,
     **params: Any,
 ) -> None:
-    """Recover the data of a cluster that has permanently lost quorum.
+    """Recover data after a permanent loss of quorum.
 
     DIR… are the surviving data directories, which are not modified. Their nodes must be stopped.
     The command summarizes each directory, identifies the most up-to-date one, and shows what would
@@ -61,17 +61,19 @@ def recover(
     --make NEWDIR creates the data directory of that cluster's first node directly.
     """
     if new_directory and not (params["name"] and params["initial_cluster"]):
-        raise Misconfigured("--make needs --name and --initial-cluster, for the new node")
+        raise Misconfigured("--make requires --name and --initial-cluster")
     # The seed holds the values from which the new cluster's id is derived. Its random salt
     # distinguishes the new cluster from the lost one.
     seed = parse_restore_options(params).seed(generate_salt()) if new_directory else None
     if seed and len(seed.names) > 1 and file is None:
         raise Misconfigured(
-            "the other members will be made from the same backup: add --save FILE, or name only "
-            "one member in --initial-cluster"
+            "--make requires --save FILE when --initial-cluster lists several members, because "
+            "the other members must be restored from that backup"
         )
     if new_directory and file and is_stdout(file):
-        raise Misconfigured("--make reads the backup again: --save it in a file, not in a pipe")
+        raise Misconfigured(
+            "--make cannot be used when saving to standard output; pass a file name to --save"
+        )
     click.get_current_context().with_resource(reserve_stdout_for(file))
     _check_outputs(file, new_directory)
     source_directory = _choose_directory(directories, source, strict=bool(new_directory or file))
@@ -85,7 +87,7 @@ def recover(
             others = ", ".join(name for name in seed.names if name != params["name"])
             if others:
                 salt = seed.salt.hex()
-                click.echo(f"\nFor {others}: dkv restore {file} with --salt {salt}")
+                click.echo(f"\nNext, on {others}, run `dkv restore {file}` with --salt {salt}")
 
 
 def _check_outputs(file: Path | None, new_directory: Path | None) -> None:
@@ -93,8 +95,8 @@ def _check_outputs(file: Path | None, new_directory: Path | None) -> None:
     for path in (file, new_directory):
         if path is not None and path.is_file():
             raise Misconfigured(
-                f"{path} exists: give another name, or move it away. If this command has written "
-                f"it before it was interrupted, continue with `dkv restore {path}`"
+                f"{path} already exists; choose another path or move the file. If it is a backup "
+                f"from an interrupted `dkv recover`, continue with `dkv restore {path}`"
             )
     if new_directory is not None:
         check_no_node_files(new_directory)
@@ -103,11 +105,11 @@ def _check_outputs(file: Path | None, new_directory: Path | None) -> None:
 def _save(directory: Path, file: Path) -> None:
     survivor = back_up_directory(directory, file)
     keys = format_count(survivor.keys, "key")
-    click.echo(f"\nTaken: {directory}, {keys}, revision {survivor.revision}.")
+    click.echo(f"\nRecovered {keys} at revision {survivor.revision} from {directory}.")
     if survivor.unconfirmed_entries:
         click.echo(
-            f"This includes {_format_entries(survivor.unconfirmed_entries)} "
-            "at the end of its log, which may or may not have been committed."
+            f"The recovered data includes {_format_entries(survivor.unconfirmed_entries)} from "
+            "the end of the Raft log that may not have been committed."
         )
 
 
@@ -118,7 +120,7 @@ def _choose_directory(directories: tuple[Path, ...], source: Path | None, *, str
     therefore an error unless the user has chosen `source` explicitly.
     """
     if source is not None and source not in directories:
-        raise Misconfigured(f"--from {source}: it must be one of the DIR that are compared")
+        raise Misconfigured(f"--from {source} must also be listed as a DIR argument")
     intact, unusable, best = compare_directories(directories)
     for directory in directories:
         click.echo(f"{directory}")
@@ -129,7 +131,7 @@ def _choose_directory(directories: tuple[Path, ...], source: Path | None, *, str
     source_directory = source or best
     if source_directory is None or source_directory in unusable:
         raise _unusable_error(unusable, source_directory or directories[0])
-    click.echo(f"\nThe newest data: {best}")
+    click.echo(f"\nMost up-to-date directory: {best}")
     if strict and unusable and source is None:
         raise _unusable_error(unusable, next(iter(unusable)))
     return source_directory
@@ -138,8 +140,8 @@ def _choose_directory(directories: tuple[Path, ...], source: Path | None, *, str
 def _unusable_error(unusable: dict[Path, FatalError], directory: Path) -> FatalError:
     return FatalError(
         unusable[directory].exit_code,
-        f"{directory} cannot be used: {unusable[directory]}. It may have held the newest data. To "
-        "continue without it, choose another directory with --from DIR",
+        f"cannot recover from {directory}: {unusable[directory]}. This directory may have held "
+        "the most recent data; to continue without it, select another one with --from DIR",
     )
 
 
@@ -155,10 +157,10 @@ def _print_survivor(survivor: Survivor, loss: Loss) -> None:
         # The watermark is a commit index that is stored outside the log.
         "watermark": f"entry {survivor.watermark} was committed",
         "applied": survivor.applied,
-        "not known committed": f"{_format_entries(survivor.unconfirmed_entries)} at the end",
+        "possibly uncommitted": _format_entries(survivor.unconfirmed_entries),
         "revision": survivor.revision,
         "keys": survivor.keys,
-        "would lose": describe_loss(loss),
+        "lost if chosen": describe_loss(loss),
     }
     width = max(map(len, fields))
     for name, value in fields.items():
@@ -168,7 +170,7 @@ def _print_survivor(survivor: Survivor, loss: Loss) -> None:
 def describe_loss(loss: Loss) -> str:
     """Describe what is lost by using a directory other than the most up-to-date one."""
     if not loss.entries:
-        return "nothing that another directory here holds"
+        return "nothing (no listed directory is more recent)"
     message = (
         f"{_format_entries(loss.entries)} after entry {loss.common_index}, "
         f"{format_count(loss.revisions, 'revision')}"
@@ -176,7 +178,7 @@ def describe_loss(loss: Loss) -> str:
     if loss.divergent_entries:
         verb = "is" if loss.divergent_entries == 1 else "are"
         message += (
-            f"; {loss.divergent_entries} of its own entries {verb} missing in the newest data"
+            f"; {loss.divergent_entries} of its entries {verb} not in the most up-to-date directory"
         )
     return message
 

@@ -45,21 +45,21 @@ def cluster_options(*, required: bool) -> Callable[[Command], Command]:
             type=IDENTIFIER,
             required=required,
             envvar="DKV_NAME",
-            help="The name of the new node.",
+            help="Name of the node in the new cluster.",
         ),
         click.option(
             "--initial-cluster",
             required=required,
             envvar="DKV_INITIAL_CLUSTER",
             metavar="NAME[=HOST],…",
-            help="The founders of the new cluster, the same as for `dkv`.",
+            help="Initial members of the new cluster. Use the same value when you start the nodes.",
         ),
         click.option(
             "--host",
             default="",
             envvar="DKV_HOST",
             metavar="PATTERN",
-            help="The host of each founder that has none, the same as for `dkv`.",
+            help="Host name pattern for members listed without a host in --initial-cluster.",
         ),
         click.option(
             "--initial-cluster-token",
@@ -67,25 +67,27 @@ def cluster_options(*, required: bool) -> Callable[[Command], Command]:
             default="dkv",
             show_default=True,
             envvar="DKV_INITIAL_CLUSTER_TOKEN",
-            help="The token of the new cluster, the same as for `dkv`.",
+            help="Token that identifies the new cluster. Use the same value when you start the "
+            "nodes.",
         ),
         click.option(
             "--certs",
             type=DIRECTORY,
             envvar="DKV_CERTS",
-            help="The folder with the new cluster's certificates. Only its file `trust` is read.",
+            help="Certificate directory of the new cluster. Only the `trust` file is read.",
         ),
         click.option(
             "--peer-trusted-ca-file",
             type=FILE,
             envvar="DKV_PEER_TRUSTED_CA_FILE",
-            help="The trust file, if it is not in --certs.",
+            help="Trust file containing the CA's public key.  [default: `trust` in the --certs "
+            "directory]",
         ),
         click.option(
             "--insecure",
             is_flag=True,
             envvar="DKV_INSECURE",
-            help="The new cluster will run without certificates.",
+            help="Restore for a cluster that runs without authentication or encryption.",
         ),
     )
 
@@ -121,13 +123,14 @@ class RestoreOptions(NamedTuple):
         # The trust file contains the public key of the certificate authority.
         trust = self.peer_trusted_ca_file or (self.certs and self.certs / "trust")
         if trust is None and not self.insecure:
-            raise Misconfigured("give --certs; or --insecure, without certificates")
+            raise Misconfigured(
+                "no certificates specified; pass --certs DIR, or --insecure if the new cluster "
+                "will run without certificates"
+            )
         initial_members = self.initial_members()
         if check_name(self.name, "--name") not in initial_members:
             names = ", ".join(initial_members)
-            raise Misconfigured(
-                f"--initial-cluster must name every member: it names {names}, but not {self.name}"
-            )
+            raise Misconfigured(f"--name {self.name} is not listed in --initial-cluster ({names})")
         authority = load_trust(trust).authority if trust else b""
         return ClusterSeed(authority, self.initial_cluster_token, initial_members, salt)
 
@@ -145,40 +148,43 @@ def parse_restore_options(params: dict[str, Any]) -> RestoreOptions:
     "--data-dir",
     type=DIRECTORY,
     envvar="DKV_DATA_DIR",
-    help="The directory to make; no node may have used it before.  [default: NAME.dkv]",
+    help="Data directory to create. Must not contain existing node data.  [default: NAME.dkv]",
 )
 @cluster_options(required=True)
 @click.option(
     "--salt",
     metavar="HEX",
-    help="For the second and further members: the salt that `dkv restore` printed for the first.",
+    help="Salt printed when you restored the first member. Required for the remaining members, "
+    "so that they all form the same cluster.",
 )
 @click.option(
     "--if-empty",
     is_flag=True,
-    help="For a command that runs before every start: restore only a founder that has no data, and "
-    "only before --until. Otherwise do nothing, and do not read FILE.",
+    help="Restore only if this node is an initial member, has no data, and the --until deadline "
+    "has not passed. Otherwise exit successfully without reading FILE. Intended for init "
+    "containers and startup scripts.",
 )
 @click.option(
     "--until",
     type=click.DateTime(["%Y-%m-%dT%H:%M:%S%z"]),
     metavar="TIME",
-    help=f"When --if-empty stops restoring, such as 2027-01-31T12:00:00Z: at most "
-    f"{MAX_RESTORE_AHEAD_HOURS} hours ahead, and the same for all founders. It replaces --salt.",
+    help="Deadline for --if-empty, such as 2027-01-31T12:00:00Z. Must be at most "
+    f"{MAX_RESTORE_AHEAD_HOURS} hours in the future and the same on all initial members. "
+    "Used instead of --salt.",
 )
 @click.option(
     "--value-bytes-max",
     type=SIZE,
     envvar="DKV_VALUE_BYTES_MAX",
-    help="Raise the new cluster's limit of a value; the same for all members.  [default: that of "
-    "the backup]",
+    help="Raise the maximum value size of the new cluster. Must be the same on all members.  "
+    "[default: the limit in the backup]",
 )
 @click.option(
     "--request-bytes-max",
     type=SIZE,
     envvar="DKV_REQUEST_BYTES_MAX",
-    help="Raise the new cluster's limit of a request; the same for all members.  [default: that "
-    "of the backup]",
+    help="Raise the maximum request size of the new cluster. Must be the same on all members.  "
+    "[default: the limit in the backup]",
 )
 def restore(
     file: Path,
@@ -188,14 +194,14 @@ def restore(
     until: datetime | None,
     **params: Any,
 ) -> None:
-    """Restore the backup FILE into the data directory of a new cluster's member.
+    """Restore a backup into a new data directory.
 
-    If FILE is -, reads from standard input. Run the command once per member. The first run prints a
-    salt, which you must pass to the other runs with --salt. Then start all members: the cluster
-    serves clients once every member has voted.
+    Run this command once for each member of the new cluster. The first run prints a salt, which you
+    must pass to the other runs with --salt. Then start the nodes; the cluster becomes available
+    once all of them are running. If FILE is -, the backup is read from standard input.
 
-    Keys, values, revisions, grants and revocations are restored. New revisions are derived from the
-    cluster's start time so that fencing tokens keep increasing, so check the members' clocks first.
+    Keys, values, revisions, grants and revocations are restored. Check the members' clocks first:
+    new revisions are derived from the cluster's start time, so that fencing tokens keep increasing.
     Leases restart with their full TTL, and sessions are discarded. The new cluster never
     communicates with members of the old one. If the command is interrupted, rerun it.
     """
@@ -206,28 +212,30 @@ def restore(
     directory = data_dir or Path(f"{options.name}.dkv")
     if if_empty != (until is not None):
         raise Misconfigured(
-            "--if-empty and --until TIME need each other: without an end, a founder that loses its "
-            "disk would come back with this backup at any later time"
+            "--if-empty and --until must be used together; the deadline prevents a member that "
+            "loses its disk later from restoring an outdated backup"
         )
     if until is not None:
         if salt is not None:
-            raise Misconfigured("--until excludes --salt: give one or the other")
+            raise Misconfigured("--until and --salt cannot be used together")
         if reason := find_skip_reason(name, options.initial_members(), directory, until):
-            click.echo(f"nothing is restored: {reason}")
+            click.echo(f"Skipping restore: {reason}")
             return
         # No salt is given, because --until, which all members share, takes its place.
         seed = options.seed(b"")
-        click.echo(f"{name} has no data: waiting for the backup from {input_name(file)}")
+        click.echo(f"{name} has no data; waiting for the backup from {input_name(file)}")
         if wait_for_input(file, until):
             restore_member(file, directory, name, seed, until, limit_overrides)
         else:
-            click.echo(f"nothing is restored: {describe_missed_deadline(name, until)}")
+            click.echo(f"Skipping restore: {describe_missed_deadline(name, until)}")
         return
     seed = options.seed(generate_salt() if salt is None else _parse_salt(salt))
     restore_member(file, directory, name, seed, limit_overrides=limit_overrides)
     others = [other for other in seed.names if other != name]
     if others and salt is None:
-        click.echo(f"\nFor {', '.join(others)}: the same with --salt {seed.salt.hex()}")
+        click.echo(
+            f"\nNext, restore the same backup on {', '.join(others)} with --salt {seed.salt.hex()}"
+        )
 
 
 def restore_member(
@@ -244,28 +252,35 @@ def restore_member(
     """
     summary, seed, is_new = restore_from_file(file, directory, name, seed, until, limit_overrides)
     limits = summary.header.limits
-    message = "" if is_new else " (made before; nothing was changed)"
+    message = "" if is_new else " (already restored; no changes made)"
     keys = format_count(summary.keys, "key")
-    click.echo(f"{directory}: {name}, {keys}, revision {summary.header.revision}{message}")
+    click.echo(
+        f"Restored {name} in {directory}: {keys}, revision {summary.header.revision}{message}"
+    )
     if summary.orphans:  # Orphans are keys whose lease no longer exists.
         keys = format_count(len(summary.orphans), "key")
-        click.echo(f"orphans     {keys} outlived a lease under dkv 0.3.0, and will be deleted")
+        click.echo(
+            f"orphans     {keys} will be deleted (left behind by a lease expiry bug in dkv 0.3.0)"
+        )
     access = access_summary(summary.header.access)
     grants = format_count(access["grants"], "grant")
     revocations = format_count(access["revocations"], "revocation")
-    click.echo(f"access      {grants}, {revocations}; repeat what was revoked after the backup")
+    click.echo(
+        f"access      {grants}, {revocations}; reapply any revocations made since the backup"
+    )
     click.echo(
         f"limits      --value-bytes-max {limits.value_bytes_max} "
         f"--request-bytes-max {limits.request_bytes_max}"
     )
-    click.echo("revisions   jump ahead at the first start, by the leader's clock")
+    click.echo("revisions   will jump forward on first start, based on the leader's clock")
     # The old cluster may have issued revisions after the backup. To avoid reusing them, the new
     # cluster jumps to a revision computed from the time. Warn if this clock is unusable for that.
     if clock_revision(summary.header.revision, now_ms()) is None:
         print_note(
-            "warning: this machine's clock is wrong, or an earlier restore jumped ahead of it. New "
-            "fencing tokens will exceed the backup's, but maybe not those of other restores. Check "
-            "the clocks of all members before you start them"
+            "warning: cannot derive new revisions from the system clock: either the clock is "
+            "wrong, or an earlier restore moved the revision past it. New fencing tokens will be "
+            "higher than those in the backup, but may be lower than those issued after other "
+            "restores. Check the clocks on all members before starting them"
         )
     click.echo(f"salt        {seed.salt.hex()}")
 
@@ -276,5 +291,7 @@ def _parse_salt(text: str) -> bytes:
     except ValueError:
         salt = b""
     if len(salt) != SALT_BYTES:
-        raise Misconfigured("--salt must be the 32 hexadecimal digits that the first run printed")
+        raise Misconfigured(
+            "--salt must be the 32 hexadecimal digits printed when the first member was restored"
+        )
     return salt

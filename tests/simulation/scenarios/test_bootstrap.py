@@ -64,9 +64,9 @@ def test_wiped_node_cannot_form_majority_that_loses_acknowledged_write(seed: int
     error = get_fatal_error(world.nodes[wiped])
     assert error.exit_code is ExitCode.DISK_REPLACED
     message = str(error)
-    assert "DiskReplaced" in message
+    assert "is already a member of this cluster, but its data directory" in message
     assert f"/data/{wiped}" in message
-    assert "Put the old data directory back" in message
+    assert "Put the correct data directory back" in message
     # Emptying all directories would be safe only before the bootstrap has completed.
     assert "empty all data directories" not in message
     world.run(10 * SECOND)
@@ -153,10 +153,10 @@ def test_node_reports_lost_quorum_if_two_others_were_wiped() -> None:
         ExitCode.DISK_REPLACED
     }
     log = read_log(world.nodes["n3"])
-    assert "QUORUM LOST: the disks of n1, n2" in log
+    assert "QUORUM LOST: too many members have lost their data (n1, n2" in log
     errors = [line.message for line in world.nodes["n3"].log_lines if line.severity == "error"]
     assert any("QUORUM LOST" in message for message in errors)  # Errors are never suppressed.
-    assert "Put the old data directories back" in log
+    assert "Put their original data directories back" in log
     assert "empty all" not in log
     world.run(10 * SECOND)
     assert world.invariants.leaders == terms
@@ -208,7 +208,7 @@ def test_disk_lost_during_bootstrap_is_fixed_by_wiping_all_nodes() -> None:
     world.start(third)
     world.run_until(lambda: world.nodes[third].exit_error is not None)
     message = str(get_fatal_error(world.nodes[third]))
-    assert "nothing was acknowledged: stop all nodes and empty all" in message
+    assert "no writes were accepted; in that case, stop all nodes, empty their" in message
     for name in world.names:
         world.wipe(name)
     world.reset_history()  # Make the simulator's checks forget the old cluster.

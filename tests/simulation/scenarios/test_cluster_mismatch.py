@@ -34,7 +34,7 @@ def test_disk_of_earlier_cluster_is_rejected_by_its_disk_id() -> None:
     error = world.nodes["n2"].exit_error
     assert isinstance(error, FatalError)
     assert error.exit_code is ExitCode.DISK_REPLACED
-    assert "/data/n2 holds an earlier or another formation of this cluster" in str(error)
+    assert "/data/n2 is from a different bootstrap of this cluster" in str(error)
     world.run_until(lambda: world.is_serving("n1", "n3"))
     for name in ("n1", "n3"):
         assert any(line.reason == "disk_replaced" for line in world.nodes[name].log_lines)
@@ -67,13 +67,13 @@ def test_disk_of_earlier_cluster_raises_no_term() -> None:
 RESTART_MISMATCHES: dict[str, tuple[dict[str, Any], str]] = {
     "token": (
         {"seed": ClusterSeed(b"", "other", ("n1", "n2", "n3"))},
-        "/data/n2 belongs to a cluster with another --initial-cluster-token",
+        "but data directory /data/n2 was created with '",
     ),
     "limits": (
         {"limits": ClusterLimits(value_bytes_max=1000)},
         "--value-bytes-max is 1000, but the cluster was created with 1572864",
     ),
-    "name": ({"name": "n3"}, "/data/n2 is the data directory of n2, not of n3"),
+    "name": ({"name": "n3"}, "/data/n2 belongs to node n2, not n3"),
 }
 
 
@@ -104,7 +104,7 @@ def test_initial_members_are_checked_only_until_bootstrap() -> None:
     changes = {"seed": ClusterSeed(b"", "", ("n1", "n2", "n4"))}
     plan = world.nodes["n2"].plan
     world.start_node("n2", update_plan(plan, **changes))
-    expected_message = "names n1, n2, n4, but the cluster in /data/n2 has the members n1, n2, n3"
+    expected_message = "lists n1, n2, n4, but the members recorded in /data/n2 are n1, n2, n3"
     assert expected_message in str(world.nodes["n2"].exit_error)
     world.nodes["n2"].plan = plan
     world.serve()
@@ -118,19 +118,19 @@ def test_initial_members_are_checked_only_until_bootstrap() -> None:
 BOOTSTRAP_MISMATCHES: dict[str, tuple[dict[str, Any], str]] = {
     "names": (
         {"seed": ClusterSeed(b"", "", ("n1", "n2"))},
-        "its --initial-cluster names n1, n2",
+        "--initial-cluster differs (peer: n1, n2",
     ),
     "token": (
         {"seed": ClusterSeed(b"", "other", ("n1", "n2", "n3"))},
-        "its --initial-cluster-token differs",
+        "--initial-cluster-token differs",
     ),
     "authority": (
         {"seed": ClusterSeed(b"another", "", ("n1", "n2", "n3"))},
-        "its certificates are of another authority",
+        "certificates were issued by a different CA",
     ),
     "limits": (
         {"limits": ClusterLimits(key_bytes_max=100)},
-        "its --key-bytes-max is 100, ours 4096",
+        "--key-bytes-max differs (peer: 100; local: 4096)",
     ),
 }
 
@@ -153,7 +153,7 @@ def test_bootstrap_logs_which_settings_differ(setting: str) -> None:
         if line.reason == "misfit"
     ]
     assert any(
-        "n2 belongs to another cluster" in message and expected_message in message
+        "n2 belongs to a different cluster" in message and expected_message in message
         for message in messages
     ), messages
     assert any(line.reason == "misfit" for line in world.nodes["n2"].log_lines)

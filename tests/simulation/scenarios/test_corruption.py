@@ -112,7 +112,7 @@ def test_node_exits_on_full_disk_and_can_restart_with_space() -> None:
     world.nodes[victim].disk.full = True
     assert world.put(other, b"more", b"").ok
     world.run_until(lambda: world.nodes[victim].exit_error is not None)
-    assert "the disk is full" in str(world.nodes[victim].exit_error)
+    assert "free up disk space" in str(world.nodes[victim].exit_error)
     world.nodes[victim].disk.full = False
     world.start(victim)
     world.run_until(lambda: world.is_serving(victim))
@@ -129,7 +129,7 @@ def test_full_rollback_is_detected_from_leaders_first_message() -> None:
     world.invariants.tampered_nodes.add(victim)
     world.start(victim)
     world.run_until(lambda: world.nodes[victim].exit_error is not None)
-    assert "lost entries it had acknowledged" in str(world.nodes[victim].exit_error)
+    assert "lost acknowledged log entries" in str(world.nodes[victim].exit_error)
     world.start(victim)
     # The node has recorded the loss on disk, so it refuses to start.
     # A node's `actors` are None while the node is down.

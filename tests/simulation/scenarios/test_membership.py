@@ -218,7 +218,7 @@ def test_new_disk_cannot_replace_working_disk() -> None:
         world.submit_admin(leader, "join", name=name, **join_fields(name, disk=99))
     )
     assert response.code == Code.CHANGE_PENDING
-    assert b"is still at work" in response.result
+    assert b"is still running" in response.result
 
 
 def test_replace_of_unknown_member_is_rejected() -> None:

@@ -600,7 +600,7 @@ def test_node_exits_only_when_majority_reports_its_removal(seed: int) -> None:
     world.start(removed_node)
     world.run(10 * SECOND)
     assert world.nodes[removed_node].exit_error is None
-    assert f"{leader} says that {removed_node} was removed" in str(
+    assert f"{leader} reports that {removed_node} was removed" in str(
         world.nodes[removed_node].log_lines
     )
     world.start(other)

@@ -172,7 +172,7 @@ def test_node_that_was_not_restored_from_same_backup_is_ignored(mismatch: str) -
     # "misfit" is the log reason for a peer that belongs to a different cluster.
     messages = [line.message for line in world.nodes["n1"].log_lines if line.reason == "misfit"]
     assert any(
-        "n3 belongs to another cluster" in message and "restored from a backup" in message
+        "n3 belongs to a different cluster" in message and "the same backup" in message
         for message in messages
     )
     assert all(node.exit_error is None for node in world.nodes.values())

@@ -93,7 +93,7 @@ def test_log_rolled_back_is_detected_by_its_watermark() -> None:
     disk.entries = scenario.old_disk.entries
     # `meta` is the metadata of state.db, which includes the applied index.
     disk.meta = scenario.old_disk.meta
-    assert "shows that it had entry" in expect_storage_fault(scenario, disk)
+    assert "expected at least" in expect_storage_fault(scenario, disk)
 
 
 def test_log_without_its_last_acknowledged_entry_is_detected_by_its_watermark() -> None:
@@ -101,14 +101,14 @@ def test_log_without_its_last_acknowledged_entry_is_detected_by_its_watermark() 
     disk = scenario.current_disk
     disk.meta = scenario.old_disk.meta
     disk.entries.pop(max(disk.entries))
-    assert "acknowledged entries are lost" in expect_storage_fault(scenario, disk)
+    assert "the Raft log is truncated" in expect_storage_fault(scenario, disk)
 
 
 def test_log_with_missing_entry_is_corrupt() -> None:
     scenario = create_scenario(4)
     scenario.current_disk.entries.pop(4)
     message = expect_storage_fault(scenario, scenario.current_disk)
-    assert "entry 4 of the log is missing or damaged" in message
+    assert "entry 4 is missing or corrupt" in message
 
 
 def test_flipped_bit_in_last_entry_is_corruption_not_torn_write() -> None:
@@ -117,7 +117,7 @@ def test_flipped_bit_in_last_entry_is_corruption_not_torn_write() -> None:
     entry = scenario.current_disk.entries[last]
     scenario.current_disk.entries[last] = replace(entry, payload=entry.payload[:-1] + b"\x01")
     message = expect_storage_fault(scenario, scenario.current_disk)
-    assert f"entry {last} of the log is missing or damaged" in message
+    assert f"entry {last} is missing or corrupt" in message
 
 
 def test_forgotten_term_and_vote_are_detected_by_watermark() -> None:
@@ -125,33 +125,35 @@ def test_forgotten_term_and_vote_are_detected_by_watermark() -> None:
     disk = scenario.current_disk
     assert disk.hard_state is not None
     disk.hard_state = disk.hard_state._replace(term=disk.hard_state.term - 1, voted_for=0)
-    assert "older than those in the file 'watermark'" in expect_storage_fault(scenario, disk)
+    assert "older than those in the watermark file" in expect_storage_fault(scenario, disk)
 
 
 def test_log_without_its_watermark_is_rejected() -> None:
     scenario = create_scenario(7)
     # The watermark file stores its record in two slots.
     scenario.current_disk.slots = [None, None]
-    assert "cannot tell whether its log" in expect_storage_fault(scenario, scenario.current_disk)
+    assert "cannot verify that the Raft log" in expect_storage_fault(
+        scenario, scenario.current_disk
+    )
 
 
 def test_watermark_without_its_log_is_rejected() -> None:
     scenario = create_scenario(8)
     disk = SimDisk()
     disk.slots = scenario.current_disk.slots
-    assert "the log is gone, but the file 'watermark' shows" in expect_storage_fault(scenario, disk)
+    assert "is missing or empty, but the watermark file" in expect_storage_fault(scenario, disk)
 
 
 def test_full_rollback_is_detected_by_leaders_match_index() -> None:
     """The log, watermark and state.db are consistent, so the node cannot detect this alone."""
     scenario = create_scenario(9)
     message = expect_storage_fault(scenario, scenario.old_disk)
-    assert "this disk lost entries it had acknowledged" in message
+    assert "this node has lost acknowledged log entries" in message
     for name in scenario.world.running():
         scenario.world.crash(name)
     # No other member is running, but the watermark has recorded the loss.
     scenario.world.start(scenario.victim)
-    assert "shows that it had entry" in str(scenario.world.nodes[scenario.victim].exit_error)
+    assert "expected at least" in str(scenario.world.nodes[scenario.victim].exit_error)
 
 
 # -- With another leader ---------------------------------------------------------------------------
@@ -176,7 +178,7 @@ def test_completely_rolled_back_disk_is_detected_by_later_leader(
     scenario = create_scenario(seed)
     change_leader(scenario.world)
     message = expect_storage_fault(scenario, scenario.old_disk)
-    assert "this disk lost entries it had acknowledged" in message
+    assert "this node has lost acknowledged log entries" in message
 
 
 @pytest.mark.parametrize("seed", seeds(4))
@@ -196,7 +198,7 @@ def test_rolled_back_disk_of_leader_is_detected(seed: int) -> None:
     world.crash(first)
     world.run_until(world.is_serving)
     message = expect_storage_fault(Scenario(world, first, old_disk, old_disk), old_disk)
-    assert "this disk lost" in message
+    assert "this node has lost" in message
 
 
 def write_with_two_nodes_down(seed: int) -> tuple[World, str, str, list[str], SimDisk]:
@@ -336,7 +338,7 @@ def test_snapshot_does_not_mask_rollback(seed: int) -> None:
     assert InstallSnapshot in message_types
     world.peer_filter = accept_all
     world.run(SECOND)
-    assert "lost entries it had acknowledged" in str(world.nodes[victim].exit_error)
+    assert "lost acknowledged log entries" in str(world.nodes[victim].exit_error)
 
 
 def test_state_newer_than_its_log_is_rejected() -> None:
@@ -345,7 +347,7 @@ def test_state_newer_than_its_log_is_rejected() -> None:
     disk.meta = scenario.current_disk.meta
     disk.sessions = scenario.current_disk.sessions
     disk.versions = scenario.current_disk.versions
-    assert "was replaced by a copy from another time" in expect_storage_fault(scenario, disk)
+    assert "one of the two files may be an old copy" in expect_storage_fault(scenario, disk)
 
 
 def test_state_of_another_directory_is_rejected() -> None:
@@ -378,4 +380,4 @@ def test_state_older_than_base_of_its_log_is_rejected() -> None:
     disk.versions = old_disk.versions
     world.put(leader, b"late/4", b"")
     message = expect_storage_fault(Scenario(world, victim, old_disk, current_disk), disk)
-    assert f"the log begins after entry {disk.hard_state.base.index}" in message
+    assert f"the log starts at entry {disk.hard_state.base.index + 1}" in message

@@ -196,11 +196,11 @@ def test_every_write_to_a_full_disk_fails_with_that_reason() -> None:
         with pytest.raises(DiskError) as caught:
             write()
         error = log_store.to_fatal_error(caught.value)
-        assert (error.exit_code, "the disk is full" in str(error)) == (
+        assert (error.exit_code, "free up disk space" in str(error)) == (
             ExitCode.DISK_UNWRITABLE,
             True,
         )
-    with pytest.raises(FatalError, match="the disk is full"):
+    with pytest.raises(FatalError, match="free up disk space"):
         MemoryWatermarkStore(disk).write(INITIAL_WATERMARK)
     disk.full = False
     persist_entry(disk)

@@ -36,5 +36,5 @@ def restore_all(cluster: Cluster, file: Path) -> None:
     for name in cluster.names:
         result = restore(cluster, file, name, *salt_args)
         assert result.returncode == 0, result.stderr
-        assert "revisions   jump ahead" in result.stdout
+        assert "revisions   will jump forward" in result.stdout
         salt_args = ["--salt", result.stdout.split("salt ")[1].split()[0]]

@@ -24,7 +24,7 @@ class MemoryLogStore(MemoryStoreBase):
         # This raises an error if a test has corrupted a page of the file.
         self.read_pages()
         if _HARD_STATE in self.disk.corrupt_items:
-            raise FatalError(ExitCode.STORAGE_FAULT, "the hard state (term and vote) is damaged")
+            raise FatalError(ExitCode.STORAGE_FAULT, "the hard state (term and vote) is corrupt")
         return self.disk.hard_state
 
     def create(self, hard_state: HardState, entries: Iterable[Entry]) -> None:

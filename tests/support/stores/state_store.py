@@ -66,7 +66,7 @@ class MemoryStateStore(MemoryStoreBase):
         if self.file.meta is None:
             self.file.meta = Meta(disk_id)
         if _META in disk.corrupt_items:
-            raise self._corruption_error("its meta row")
+            raise self._corruption_error("the metadata row")
 
     # -- meta and sessions -----------------------------------------------------------------------
     def meta(self) -> Meta:
@@ -200,7 +200,7 @@ class MemoryStateStore(MemoryStoreBase):
         self.file.forget()
 
     def _corruption_error(self, description: str) -> FatalError:
-        message = f"{description} is damaged; this disk must not be trusted any more"
+        message = f"{description} is corrupt, and the disk may be failing"
         return FatalError(ExitCode.STORAGE_FAULT, message)
 
 

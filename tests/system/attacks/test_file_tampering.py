@@ -90,7 +90,7 @@ def test_node_exits_without_data_loss_when_its_files_disappear(
             with pytest.raises(RequestError):
                 kv.put(b"99", b"must not be acknowledged")
     assert node.wait("n1") == ExitCode.FILES_CHANGED
-    assert "while the node ran" in node.read_log("n1").splitlines()[-1]
+    assert "while the node was running" in node.read_log("n1").splitlines()[-1]
     repair(directory)
     node.start()
     assert [key for key in list_keys(node) if key != b"99"] == acknowledged_keys

@@ -63,7 +63,7 @@ def test_lost_disk_never_rolls_the_cluster_back_to_the_backup(tmp_path: Path) ->
             pods.wipe(name)
         pods.boot(past_deadline, *INITIAL_MEMBERS)
         for name in INITIAL_MEMBERS:
-            pods.wait_unready(name, "waits to join")
+            pods.wait_unready(name, "waiting to join")
         pods.stop(*INITIAL_MEMBERS)
         pods.boot(future_deadline, *INITIAL_MEMBERS)
         with pods.client(*INITIAL_MEMBERS) as kv:

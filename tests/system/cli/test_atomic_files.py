@@ -93,7 +93,7 @@ def test_full_disk_keeps_the_previous_file(shell: Shell) -> None:
     for command in (("export", "--force", "all"), ("snapshot", "save", "--force", "all")):
         result = shell.ctl(*command, preexec_fn=_limit_file_size)
         assert result.returncode == Exit.USAGE
-        assert b"all cannot be written: File too large" in result.stderr
+        assert b"all: File too large" in result.stderr
         assert (shell.directory / "all").read_bytes() == b"good"
         assert _list_files(shell) == ["all"]
     with Path("/dev/full").open("wb") as full:
@@ -161,7 +161,7 @@ def test_dash_means_a_standard_stream_wherever_a_file_is_expected(
     assert shell.run("dkv", "inspect", "n1.dkv").returncode == 0
     recovery = shell.run("dkv", "recover", "n1.dkv", "--save", "-")
     assert recovery.stdout.startswith(b"dkv-backup 2\n")
-    assert b"The newest data: n1.dkv" in recovery.stderr
+    assert b"Most up-to-date directory: n1.dkv" in recovery.stderr
     assert shell.ctl("put", "k", "--file", "-", input_data=b"value").returncode == Exit.DONE
     assert shell.ctl("get", "k").stdout == b"value"
     history = shell.ctl("check", "linearizable", "--seconds=0.2", "--history=-")

@@ -33,7 +33,7 @@ def test_windows_line_endings_never_create_a_second_data_directory(standalone_sh
     result = standalone_shell.run("dkv", *addresses)
     assert result.returncode == ExitCode.MISCONFIGURED
     # The port conflict is checked last, so this error shows that the file was parsed.
-    assert "is also a listening address" in _last_error_line(result)
+    assert "conflicts with this node's client or peer address" in _last_error_line(result)
 
 
 def test_error_messages_escape_terminal_control_sequences(standalone_shell: Shell) -> None:
@@ -60,7 +60,7 @@ def test_options_override_variables(standalone_shell: Shell) -> None:
     )
     result = standalone_shell.run("dkv", "--insecure", *conflicting_ports, env=certificates)
     # Reaching the port conflict shows that the certificate variables were ignored.
-    assert "is also a listening address" in _last_error_line(result)
+    assert "conflicts with this node's client or peer address" in _last_error_line(result)
     result = standalone_shell.run(
         "dkv", "--peer-cert-file=none", *conflicting_ports, env={"DKV_INSECURE": "1"}
     )

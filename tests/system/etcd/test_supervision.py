@@ -45,7 +45,9 @@ def test_killed_child_is_restarted_logged_and_counted(tmp_path: Path) -> None:
         maps = Path(f"/proc/{cluster.processes['n1'].pid}/maps").read_text()
         assert [name for name in ("aiohttp", "_upb", "cryptography") if name in maps] == []
         os.kill(cluster.etcd_pid(), signal.SIGKILL)
-        wait_until(lambda: "died of signal 9" in cluster.read_log("n1"), "the node logs the crash")
+        wait_until(
+            lambda: "was killed by signal 9" in cluster.read_log("n1"), "the node logs the crash"
+        )
         cluster.wait_ports()
         with cluster.grpc() as etcd:
             assert etcd("KV.Put", key=b"k")["header"]["revision"] == 2
@@ -79,8 +81,8 @@ def test_hung_child_does_not_outlive_its_node(
         kv.put("k", "v")
     assert fresh_node.stop() == {"n1": 0}
     assert not is_running(second_pid)
-    assert "is killed" in fresh_node.read_log("n1")
     assert "this cluster limits" not in fresh_node.read_log("n1")
+    assert "did not exit within" in fresh_node.read_log("n1")
 
 
 def test_ctrl_c_stops_child_while_node_still_serves(tmp_path: Path) -> None:
@@ -128,7 +130,7 @@ def test_reload_restarts_child_only_for_new_server_key(tmp_path: Path) -> None:
         cluster.wait_ports()
         with cluster.grpc() as etcd:
             assert etcd("KV.Range", key=b"k")["count"] == 1
-        assert "starts again" not in cluster.read_log("n1")
+        assert "restarting" not in cluster.read_log("n1")
 
 
 def test_re_executed_node_leaves_no_child_behind(tmp_path: Path) -> None:
@@ -139,7 +141,7 @@ def test_re_executed_node_leaves_no_child_behind(tmp_path: Path) -> None:
         # After losing its disk, the node re-executes itself to switch from bootstrapping to
         # joining.
         cluster.start("n2")
-        wait_until(lambda: "waits to join" in cluster.read_log("n2"), "n2 has re-executed itself")
+        wait_until(lambda: "waiting to join" in cluster.read_log("n2"), "n2 has re-executed itself")
         tasks = Path(f"/proc/{cluster.processes['n2'].pid}/task")
         assert not any(path.read_text() for path in tasks.glob("*/children"))
-        assert "starts again in" not in cluster.read_log("n2")
+        assert "restarting it in" not in cluster.read_log("n2")

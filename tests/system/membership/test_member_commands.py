@@ -64,7 +64,7 @@ def test_node_killed_while_joining_resumes_with_same_options(
     directory = cluster.data_dir("n4")
     for has_reached_stage in (
         lambda: (directory / "log.db").exists(),
-        lambda: "is a member now" in cluster.read_log("n4"),
+        lambda: "joined the cluster" in cluster.read_log("n4"),
         lambda: "serves clients" in cluster.read_log("n4"),
     ):
         cluster.start("n4")

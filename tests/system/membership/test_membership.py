@@ -69,7 +69,7 @@ def test_learner_removed_while_offline_exits_after_restart(cluster: Cluster) -> 
     # Without --join, the node cannot wait to be added again.
     cluster.start("n4", join="")
     assert cluster.wait("n4") == ExitCode.REMOVED
-    assert "n4 was removed from its cluster" in cluster.read_log("n4")
+    assert "n4 was removed from the cluster (log entry" in cluster.read_log("n4")
 
 
 @pytest.mark.smoke
@@ -173,7 +173,7 @@ def test_member_killed_right_after_joining_finds_its_peers(
         "advertise_nodes": f"n4={cluster.hosts['n4']}:{cluster.client_ports['n4']}",
     }
     cluster.start("n4", **own_addresses)
-    wait_until(lambda: "is a member now" in cluster.read_log("n4"), "n4 joins", interval_s=0)
+    wait_until(lambda: "joined the cluster" in cluster.read_log("n4"), "n4 joins", interval_s=0)
     cluster.kill("n4")
     cluster.start("n4", **own_addresses)
     cluster.wait_serving("n4")
@@ -198,7 +198,7 @@ def test_member_killed_right_after_joining_remembers_peer_keys(
     }
     members = list(cluster.processes)
     cluster.start("n4", **own_cert_files)
-    wait_until(lambda: "is a member now" in cluster.read_log("n4"), "n4 joins", interval_s=0)
+    wait_until(lambda: "joined the cluster" in cluster.read_log("n4"), "n4 joins", interval_s=0)
     # Pause the peers before n4 opens its port, so that it receives no entries.
     for name in members:
         cluster.pause(name)

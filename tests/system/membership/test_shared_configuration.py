@@ -69,7 +69,7 @@ def test_node_is_live_but_unready_while_loading_state(cluster: UniformCluster) -
         )
         assert cluster.probe("3", "/livez") == (200, "ok\n")
         status, reason = cluster.probe("3", "/readyz")
-        assert (status, "it reads its files" in reason) == (503, True)
+        assert (status, "still loading its data" in reason) == (503, True)
     wait_until(lambda: cluster.probe("3", "/readyz").status == 200, "3 is ready")
 
 
@@ -111,7 +111,7 @@ def test_self_restart_keeps_options_read_from_pipe(cluster: UniformCluster) -> N
     with node.stdin:
         node.stdin.write(b"DKV_INITIAL_CLUSTER=1,2,3\n")
     wait_until(
-        lambda: "waits to join" in cluster.read_log("3") or node.poll() is not None,
+        lambda: "waiting to join" in cluster.read_log("3") or node.poll() is not None,
         "node 3 waits to join or exits",
     )
     assert node.poll() is None
@@ -173,7 +173,7 @@ def test_removed_initial_members_do_not_bootstrap_again(cluster: UniformCluster)
         assert cluster.wait(name) == ExitCode.REMOVED
     cluster.start(*INITIAL_MEMBERS)
     for name in INITIAL_MEMBERS:
-        cluster.wait_unready(name, "waits to join")
+        cluster.wait_unready(name, "waiting to join")
 
 
 @pytest.mark.parametrize("is_evicted", [False, True])
@@ -222,7 +222,7 @@ def test_wiped_initial_member_rejoins_restored_cluster(tmp_path: Path) -> None:
         # The wiped node must find its cluster even without a quorum.
         new_cluster.stop("n2")
         new_cluster.start("n3")
-        new_cluster.wait_for_log("n3", "waits to join")
+        new_cluster.wait_for_log("n3", "waiting to join")
         new_cluster.start("n2")
         new_cluster.wait_serving("n1", "n2")
         Operator(new_cluster).execute("member_replace", name="n3")

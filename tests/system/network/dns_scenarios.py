@@ -135,7 +135,7 @@ def hung_lookups(directory: Path, dns: NameServer) -> None:
                 time.sleep(0.1)
             assert kv.members()["term"] == term, "a hung lookup caused an election"
         leader = cluster.leader()
-        cluster.wait_for_log(leader, "n3.test cannot be looked up")
+        cluster.wait_for_log(leader, "cannot resolve host n3.test")
         with cluster.client(leader) as kv:
             assert "n3.test" in kv.status()["node"]["unreachable"]["n3"]
         endpoint = f"--endpoint=gone.test:3000,{cluster.endpoints('n1')[0]}"

@@ -75,7 +75,7 @@ def test_a_data_directory_of_another_node_is_refused(initialized_node: Cluster) 
     issue(initialized_node.authority, initialized_node.directory / "certs", "n9", "node")
     code, line = _run_as_n9(initialized_node, initialized_node.directory / "certs")
     assert code == ExitCode.WRONG_DIRECTORY
-    assert "of n1, not of n9" in line
+    assert "node n1, not n9" in line
 
 
 def _run_as_n9(initialized_node: Cluster, certs: Path) -> tuple[int, str]:
@@ -159,7 +159,7 @@ def test_uncreatable_data_directory_fails_startup(single_node: Cluster) -> None:
         single_node, data_dir=str(single_node.directory / "file" / "data")
     )
     assert code == ExitCode.DISK_UNWRITABLE
-    assert "cannot be written" in line
+    assert "cannot write" in line
 
 
 def test_limits_that_contradict_each_other_are_refused(single_node: Cluster) -> None:

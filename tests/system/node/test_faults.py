@@ -129,4 +129,4 @@ def test_inspect_detects_corruption_and_modifies_nothing(node: Cluster) -> None:
     (directory / "log.db").write_bytes(log)
     corrupt_result = inspect(directory)
     assert corrupt_result.returncode == ExitCode.STORAGE_FAULT
-    assert "damaged" in corrupt_result.stdout
+    assert "corrupt" in corrupt_result.stdout

@@ -29,7 +29,7 @@ def test_nodes_with_default_options_keep_limits_from_bootstrap(
         cluster.kill("n3")
         shutil.rmtree(cluster.data_dir("n3"))
         cluster.start("n3")
-        cluster.wait_for_log("n3", "waits to join")
+        cluster.wait_for_log("n3", "waiting to join")
         Operator(cluster).execute("member_replace", name="n3")
         for name in cluster.names:
             with cluster.client(name) as kv:

@@ -65,7 +65,7 @@ def test_every_command_treats_a_new_volume_as_an_empty_directory(tmp_path: Path)
             # The second attempt must fail, because the directory now holds data.
             code, output = run_module(*args)
             assert code == ExitCode.MISCONFIGURED
-            assert "is a node's data directory already (it holds log.db" in output
+            assert "already contains node data (log.db" in output
         for directory in (restore_dir, recover_dir):
             cluster.start(**{"data-dir": str(directory)})
             with cluster.client() as kv:

@@ -422,7 +422,7 @@ def test_failed_reload_keeps_previous_certificates(cluster: Cluster) -> None:
     try:
         cluster.signal("n1", signal.SIGHUP)
         # "reload:" distinguishes the response to SIGHUP from the node's periodic check.
-        pattern = " reload: .*the previous certificates stay in use"
+        pattern = " reload: .*still using the previous ones"
         wait_until(lambda: re.search(pattern, cluster.read_log("n1")), pattern)
     finally:
         path.write_bytes(original)

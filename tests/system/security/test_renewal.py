@@ -43,5 +43,5 @@ def test_node_reloads_updated_kubernetes_secret(tmp_path: Path) -> None:
 
             wait_until(is_in_use, "the renewed certificate is in use")
         assert cluster.stop() == {"n1": 0}
-        # A failed reload would log that the previous certificates "stay in use".
-        assert "stay in use" not in cluster.read_log("n1")
+        # A failed reload would log that the previous certificates "not reloaded".
+        assert "not reloaded" not in cluster.read_log("n1")

@@ -29,7 +29,7 @@ def _get_error(kind: click.ParamType[Any], text: str) -> str:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("n1\r", "character 3 is a carriage return (from a file with Windows line ends?)"),
+        ("n1\r", "character 3 is a carriage return (check for Windows line endings)"),
         ("n\n1", "character 2 is a line feed"),
         ("\x1b[2J", "character 1 is an escape character"),
         ("n\x851", "character 2 is the control character '\\x85'"),

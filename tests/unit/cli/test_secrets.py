@@ -260,7 +260,7 @@ def test_no_repr_in_a_server_reveals_a_secret(holder: object) -> None:
 def test_secret_that_is_not_utf8_is_a_usage_error(variable: str, line: str) -> None:
     args = ["--insecure", "--endpoint=127.0.0.1:1", "--timeout=1ms", *line.split()]
     result = CliRunner().invoke(dkvctl, args, env={variable: f"{PASSWORD * 2}\udcff"})
-    assert f"{variable} cannot be used: it must be UTF-8" in result.output
+    assert f"{variable} is not valid UTF-8" in result.output
     assert result.exit_code == Exit.USAGE
     assert PASSWORD not in result.output
 

@@ -105,7 +105,7 @@ def test_json_log_line_has_fixed_fields(
         "message": 'n2 "serves"\\x1b',
     }
     assert second["request_id"] == "00ff"
-    assert third["message"] == "n1 serves (and 1 more like this)"
+    assert third["message"] == "n1 serves (similar messages suppressed: 1)"
 
 
 def test_text_log_line_includes_request_id(capsys: pytest.CaptureFixture[str]) -> None:

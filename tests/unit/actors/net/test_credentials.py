@@ -110,7 +110,7 @@ def test_new_keys_require_sighup(certs: NodeCertificates, name: str) -> None:
     before = certs.credentials.keys
     with certs.open() as directory:
         directory.rekey(name)
-    with pytest.raises(CertificateError, match="send SIGHUP to use them"):
+    with pytest.raises(CertificateError, match="send SIGHUP to load the new keys"):
         certs.credentials.use_renewed()
     assert certs.credentials.keys is before
     certs.credentials.reload()
@@ -129,10 +129,10 @@ def test_warnings_cover_expiry_clock_skew_and_ignored_files(certs: NodeCertifica
     assert "n1.cert ends on" in warnings_at(NOW_S + 340 * DAY_S)
     assert "n1.cert expired on" in warnings_at(NOW_S + 366 * DAY_S)
     assert f"type `dkvctl certs renew --dir {certs.path}`" in warnings_at(NOW_S + 366 * DAY_S)
-    assert "set the clock" in warnings_at(NOW_S - DAY_S)
+    assert "correct the clock" in warnings_at(NOW_S - DAY_S)
     (certs.path / "junk.cert").write_bytes(b"junk")
     certs.credentials.reload()
-    assert "file ignored: " in warnings_at(NOW_S)
+    assert "ignoring certificate file: " in warnings_at(NOW_S)
     assert "junk.cert" in warnings_at(NOW_S)
 
 

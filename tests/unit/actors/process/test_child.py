@@ -65,7 +65,7 @@ def test_exited_child_restarts_with_exponential_backoff(parent: Parent) -> None:
     for pause in ("0.1", "0.2", "0.4"):
         assert (
             parent.next_log_message()
-            == f"{CHILD_NAME} ended with exit code 7; it starts again in {pause} s"
+            == f"the etcd API process exited with code 7; restarting it in {pause}s"
         )
     assert parent.child.restarts >= 3
     parent.stop()
@@ -106,8 +106,8 @@ def test_unresponsive_noisy_child_is_rate_limited_and_killed(parent: Parent) -> 
     pid = int(parent.next_log_message())
     *lines, rate_limit_warning, killed = parent.stop()
     assert len(lines) == MAX_LINES_PER_PERIOD - 1
-    assert "writes too much" in rate_limit_warning
-    assert "is killed" in killed
+    assert "log rate limit" in rate_limit_warning
+    assert "did not exit within" in killed
     assert not Path(f"/proc/{pid}").exists()
 
 
@@ -133,4 +133,4 @@ def test_rate_limit_warns_once_and_resets_after_period() -> None:
     for now_s, data in ((1, b"b\nb\n"), (9, b"c\n"), (10, b"d\n")):
         output.feed(data, now_s)
     rate_limit_warning, next_line = lines[MAX_LINES_PER_PERIOD:]
-    assert ("writes too much" in rate_limit_warning.message, next_line.message) == (True, "d")
+    assert ("log rate limit" in rate_limit_warning.message, next_line.message) == (True, "d")

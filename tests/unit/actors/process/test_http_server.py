@@ -114,7 +114,7 @@ def test_stalled_event_loop_fails_probes_but_not_metrics() -> None:
         for path in (b"/livez", b"/readyz"):
             response = send_request(port, b"GET %s HTTP/1.1\r\n\r\n" % path)
             assert b" 503 " in response
-            assert b"[-] loop: no answer within 0.01 s\n" in response
+            assert b"[-] loop: health check timed out after 0.01s\n" in response
         assert b" 200 " in send_request(port, b"GET /metrics HTTP/1.1\r\n\r\n")
 
 

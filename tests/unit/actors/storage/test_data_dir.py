@@ -98,7 +98,8 @@ def test_hard_linked_copy_cannot_be_opened_concurrently(
     code += "DataDirectory(Path(sys.argv[1])).log_store()"
     command = [sys.executable, "-c", code, str(copy)]
     assert (
-        "open in another process" in subprocess.run(command, capture_output=True, text=True).stderr
+        "locked by another process"
+        in subprocess.run(command, capture_output=True, text=True).stderr
     )
     assert open_in_subprocess(directory / "log.db") == {"database is locked"}
 
@@ -112,7 +113,7 @@ def test_corrupt_snapshot_is_quarantined_if_state_is_intact(
     assert stores.state.meta().applied_index == 3
     stores.close()
     quarantine_path = directory / "state.9.db.damaged"
-    assert ["is not needed" in warning for warning in stores.warnings] == [True] * bool(content)
+    assert ["run without it" in warning for warning in stores.warnings] == [True] * bool(content)
     assert quarantine_path.exists() == bool(content)
 
 
@@ -122,7 +123,7 @@ def test_only_state_file_is_never_quarantined(directory: Path) -> None:
     # Corrupt the file format versions in SQLite's header.
     content[18:20] = b"\7\7"
     (directory / "state.9.db").write_bytes(content)
-    with pytest.raises(FatalError, match="header is damaged") as caught:
+    with pytest.raises(FatalError, match="header is corrupt") as caught:
         OpenStores(directory)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     assert (directory / "state.9.db").read_bytes() == content

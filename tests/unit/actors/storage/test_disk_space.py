@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from dkv.limits import LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES
-from dkv.messages.messages import DiskPressure
+from dkv.messages.messages import DiskPressure, LogLine
 from dkv_actors.storage.disk_space import FileDiskSpace, low_water_mark
 from dkv_actors.storage.interfaces import DiskSpace
 from tests.support.stores import MemoryDiskSpace, SimDisk
@@ -40,13 +40,37 @@ def test_simulated_disk_reports_configured_pressure() -> None:
 
 def test_failed_reserve_creation_warns_and_retries(tmp_path: Path) -> None:
     reserve = tmp_path / "reserve"
-    warnings = list[str]()
+    warnings = list[LogLine]()
     reserve.symlink_to(tmp_path / "missing" / "reserve")
-    space = FileDiskSpace(tmp_path, warn=warnings.append)
+    space = FileDiskSpace(tmp_path, log=warnings.append)
     assert space.measure() == DiskPressure.NONE
     assert reserve.is_file()
     (warning,) = warnings
-    assert "reserve cannot be made (No such file or directory)" in warning
+    assert f"disk space in {reserve}: No such file or directory" in warning.message
+
+
+def test_pressure_changes_are_logged_once_and_rate_limited(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lines = list[LogLine]()
+    space = FileDiskSpace(tmp_path, log=lines.append)
+    free = _free_bytes(tmp_path)
+
+    def logged_reasons(now_s: float, mark: int) -> list[str]:
+        monkeypatch.setattr("time.monotonic", lambda: now_s)
+        lines.clear()
+        space.mark = mark
+        space.measure()
+        return [line.reason for line in lines]
+
+    assert logged_reasons(0, free * 2) == ["disk_low"]
+    assert "disk is nearly full" in lines[0].message
+    assert str(tmp_path) in lines[0].message
+    assert logged_reasons(1, free * 8) == []
+    assert logged_reasons(10, free * 8) == ["disk_low"]
+    assert "disk is full" in lines[0].message
+    assert logged_reasons(20, free * 8) == []
+    assert logged_reasons(20, 4_096) == ["disk_ok"]
 
 
 def test_reserve_file_is_reused(tmp_path: Path) -> None:

@@ -70,7 +70,7 @@ def test_a_moved_deleted_or_replaced_file_is_noticed(
     directory: Path, guard: FileGuard, tamper: Callable[[Path], object]
 ) -> None:
     tamper(directory)
-    with pytest.raises(FatalError, match="while the node ran") as caught:
+    with pytest.raises(FatalError, match="while the node was running") as caught:
         guard.check()
     assert caught.value.exit_code is ExitCode.FILES_CHANGED
 

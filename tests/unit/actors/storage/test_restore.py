@@ -78,7 +78,7 @@ def test_backup_near_maximum_revision_is_rejected(tmp_path: Path) -> None:
     summary = summarize_sample()._replace(
         header=summarize_sample().header._replace(revision=MAX_REVISION - 9)
     )
-    with pytest.raises(Misconfigured, match="no room for new revisions"):
+    with pytest.raises(Misconfigured, match="outside the supported range"):
         restore(tmp_path / "d", "n1", SEED, summary, open_backup().versions(), Random(1))
     assert not (tmp_path / "d").exists()
 
@@ -105,7 +105,7 @@ def test_restored_members_differ_only_in_disk_id_and_name(tmp_path: Path) -> Non
 def test_existing_node_files_are_not_overwritten(tmp_path: Path, name: str) -> None:
     (tmp_path / "d").mkdir()
     (tmp_path / "d" / name).write_text("precious")
-    with pytest.raises(Misconfigured, match=f"it holds {name}"):
+    with pytest.raises(Misconfigured, match=rf"node data \({name}"):
         restore_sample(tmp_path / "d")
     assert (tmp_path / "d" / name).read_text() == "precious"
 
@@ -140,7 +140,7 @@ def test_restore_is_idempotent_and_recovers_from_crash(
     )
     assert read_disk_id(directory) == disk_id
     for name, seed in (("n2", SEED), ("n1", SEED._replace(salt=b"t" * 16))):
-        with pytest.raises(Misconfigured, match="is a node's data directory already"):
+        with pytest.raises(Misconfigured, match="already contains node data"):
             restore(directory, name, seed, summarize_sample(), open_backup().versions(), Random(4))
     assert read_disk_id(directory) == disk_id
 

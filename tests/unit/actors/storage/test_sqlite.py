@@ -114,7 +114,7 @@ def test_file_open_in_another_process_is_refused(tmp_path: Path, shared: bool) -
     code += f"Database(Path(sys.argv[1]), 1_024, shared={shared})"
     command = [sys.executable, "-c", code, tmp_path / "copy" / "log.db"]
     stderr = subprocess.run(command, capture_output=True, text=True).stderr
-    assert "open in another process" in stderr
+    assert "locked by another process" in stderr
     assert _open_in_subprocess(path) == "database is locked"
     database.close()
 
@@ -162,7 +162,7 @@ def test_truncated_file_is_detected_before_commit(tmp_path: Path, name: str, len
     log_store._db.checkpoint()
     os.truncate(tmp_path / name, length)
     log_store.set_hard_state(HardState(DIRECTORY_FORMAT, "n1", 7, False, b"", b"", term=2))
-    with pytest.raises(FatalError, match=f"{name} was shortened") as caught:
+    with pytest.raises(FatalError, match=f"{name} was truncated") as caught:
         log_store.commit()
     assert caught.value.exit_code is ExitCode.FILES_CHANGED
     log_store._db.close(orderly=False)
@@ -204,7 +204,7 @@ def test_wal_without_database_is_preserved(tmp_path: Path) -> None:
     database.close(orderly=False)
     (tmp_path / "log.db").unlink()
     (tmp_path / "log.db-wal").write_bytes(content)
-    with pytest.raises(FatalError, match="put the missing file back") as caught:
+    with pytest.raises(FatalError, match="If the file was moved, put it back") as caught:
         Database(tmp_path / "log.db", 1_024)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     assert [p.name for p in tmp_path.iterdir()] == ["log.db-wal"]
@@ -273,7 +273,7 @@ def test_schema_with_invalid_utf8_is_a_storage_fault(tmp_path: Path) -> None:
     database.close()
     raw = path.read_bytes().replace(b"tableentries", b"tableentri\xc1s")
     path.write_bytes(raw.replace(b"(x)", b"((("))
-    with pytest.raises(FatalError, match="schema is damaged") as caught:
+    with pytest.raises(FatalError, match="schema is corrupt") as caught:
         Database(path, 1_024)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
 

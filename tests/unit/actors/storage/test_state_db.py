@@ -310,7 +310,7 @@ def _alter(path: Path, statement: str) -> None:
 def test_corrupt_chunk_is_detected_at_startup(tmp_path: Path, change: str) -> None:
     update = f"UPDATE chunks SET {change} WHERE id = {id_at(3, 0)}"
     store = open_corrupt_store(tmp_path, _DROP_NOT_NULL, update, versions=LARGE_VERSIONS)
-    with pytest.raises(FatalError, match="is damaged") as caught:
+    with pytest.raises(FatalError, match="is corrupt") as caught:
         run_startup_check(store)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     store.close()
@@ -332,7 +332,7 @@ def test_chunk_corrupted_after_startup_is_detected_on_read(tmp_path: Path, state
     assert scan_all(store) == list(LARGE_VERSIONS)
     store._db.execute(statement)
     for read in (lambda: store.version(id_at(3, 0)), lambda: scan_all(store)):
-        with pytest.raises(FatalError, match="is damaged") as caught:
+        with pytest.raises(FatalError, match="is corrupt") as caught:
             read()
         assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     assert store.version(id_at(4, 0)) == LARGE_VERSIONS[3]
@@ -348,7 +348,7 @@ def test_stale_chunk_is_detected_on_read(tmp_path: Path) -> None:
     store.drop([id_at(1, 0)])
     commit(store, META, [], [])
     store._db.execute("REPLACE INTO chunks VALUES (?, ?, ?)", old_row)
-    with pytest.raises(FatalError, match="is damaged"):
+    with pytest.raises(FatalError, match="is corrupt"):
         scan_all(store)
     store.close()
 
@@ -356,10 +356,10 @@ def test_stale_chunk_is_detected_on_read(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("statement", "message"),
     [
-        ("DELETE FROM chunks WHERE id = 12288", "some are missing"),
-        ("DELETE FROM chunks WHERE id = 24576", "some are missing"),
+        ("DELETE FROM chunks WHERE id = 12288", "versions are missing"),
+        ("DELETE FROM chunks WHERE id = 24576", "versions are missing"),
         ("DELETE FROM chunks WHERE id = 4096", "does not follow"),
-        ("UPDATE chunks SET id = 1 WHERE id = 24576", "is damaged"),
+        ("UPDATE chunks SET id = 1 WHERE id = 24576", "is corrupt"),
     ],
 )
 def test_missing_or_moved_chunk_is_detected_at_startup(
@@ -381,7 +381,7 @@ def test_stale_chunk_is_detected_at_startup(tmp_path: Path) -> None:
     store._db.execute(
         "UPDATE chunks SET body = ?, chk = ?", (old_body, chunk_checksum(first, old_body))
     )
-    with pytest.raises(FatalError, match="some are missing"):
+    with pytest.raises(FatalError, match="versions are missing"):
         run_startup_check(store)
     store.close()
 

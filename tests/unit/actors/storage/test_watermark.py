@@ -213,11 +213,11 @@ def test_log_consistent_with_watermark_is_accepted(harness: WatermarkHarness) ->
 @pytest.mark.parametrize(
     ("watermark", "message"),
     [
-        (WATERMARK._replace(current_term=6, voted_for=0), "replaced by an older copy"),
-        (WATERMARK._replace(voted_for=8), "replaced by an older copy"),
-        (WATERMARK._replace(index=2), "shows that it had entry 2"),
-        (WATERMARK._replace(checksum=bytes(8)), "not the one that the file 'watermark' names"),
-        (WATERMARK._replace(term=1), "not the one that the file 'watermark' names"),
+        (WATERMARK._replace(current_term=6, voted_for=0), "appears to be an old copy"),
+        (WATERMARK._replace(voted_for=8), "appears to be an old copy"),
+        (WATERMARK._replace(index=2), "expected at least 2"),
+        (WATERMARK._replace(checksum=bytes(8)), "does not match the checksum in the watermark"),
+        (WATERMARK._replace(term=1), "does not match the checksum in the watermark"),
     ],
 )
 def test_a_log_that_contradicts_its_watermark_is_a_fault(
@@ -229,14 +229,14 @@ def test_a_log_that_contradicts_its_watermark_is_a_fault(
 
 
 def test_a_log_without_a_readable_watermark_is_a_fault(harness: WatermarkHarness) -> None:
-    with pytest.raises(FatalError, match="cannot tell whether its log"):
+    with pytest.raises(FatalError, match="cannot verify that the Raft log"):
         run_startup_checks(harness, HARD_STATE)
 
 
 def test_missing_log_is_not_recreated_if_watermark_has_entries(
     harness: WatermarkHarness,
 ) -> None:
-    with pytest.raises(FatalError, match="the log is gone"):
+    with pytest.raises(FatalError, match="is missing or empty"):
         start_checks.create(
             MemoryLogStore(SimDisk()), write_and_reopen(harness, WATERMARK), HARD_STATE, GENESIS
         )

@@ -214,13 +214,13 @@ def test_logs_without_overlap_are_compared_by_commit_index(
 def test_describe_loss() -> None:
     assert (
         describe_loss(Loss(common_index=4, entries=0, revisions=0, divergent_entries=0))
-        == "nothing that another directory here holds"
+        == "nothing (no listed directory is more recent)"
     )
     assert (
         describe_loss(Loss(common_index=4, entries=2, revisions=1, divergent_entries=0))
         == "2 entries after entry 4, 1 revision"
     )
-    assert "3 of its own entries" in describe_loss(
+    assert "3 of its entries" in describe_loss(
         Loss(common_index=4, entries=2, revisions=1, divergent_entries=3)
     )
 
@@ -232,12 +232,12 @@ def test_comparison_does_not_modify_directories(tmp_path: Path) -> None:
     result = run_recover(dir_a, dir_b)
     assert result.exit_code == 0, result.output
     lines = [" ".join(line.split()) for line in result.output.splitlines()]
-    assert f"The newest data: {dir_b}" in lines
+    assert f"Most up-to-date directory: {dir_b}" in lines
     assert "last entry index 6, term 2" in lines
     assert "watermark entry 3 was committed" in lines
-    assert "not known committed 3 entries at the end" in lines
-    assert "would lose 2 entries after entry 4, 2 revisions" in lines
-    assert "would lose nothing that another directory here holds" in lines
+    assert "possibly uncommitted 3 entries" in lines
+    assert "lost if chosen 2 entries after entry 4, 2 revisions" in lines
+    assert "lost if chosen nothing (no listed directory is more recent)" in lines
     assert (hash_files(dir_a), hash_files(dir_b)) == before
 
 
@@ -247,7 +247,7 @@ def test_backup_includes_uncommitted_entries(tmp_path: Path) -> None:
     file = tmp_path / "f"
     result = run_recover(dir_a, dir_b, "--save", file)
     assert result.exit_code == 0, result.output
-    assert "This includes 3 entries at the end of its log" in result.output
+    assert "includes 3 entries from the end of the Raft log" in result.output
     summary = verify_backup(open_backup(file.read_bytes()))
     assert (summary.header.index, summary.header.term) == (6, 2)
     assert (summary.header.revision, summary.keys) == (5, 3)
@@ -274,7 +274,7 @@ def test_restored_members_form_one_new_cluster(tmp_path: Path) -> None:
     )
     assert result.exit_code == 0, result.output
     salt = result.output.split("--salt ")[1].split()[0]
-    assert f"For n2: dkv restore {file} with --salt {salt}" in result.output
+    assert f"on n2, run `dkv restore {file}` with --salt {salt}" in result.output
     args = [file, "--name", "n2", "--data-dir", tmp_path / "n2", "--salt", salt, *cluster_options]
     second = CliRunner().invoke(restore, [str(arg) for arg in args])
     assert second.exit_code == 0, second.output
@@ -295,13 +295,13 @@ def test_restored_members_form_one_new_cluster(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("extra_args", "message"),
     [
-        (["--make", "x"], "--make needs --name and --initial-cluster"),
+        (["--make", "x"], "--make requires --name and --initial-cluster"),
         (["--make", "x", "--name", "n1", "--initial-cluster", "n1=h:1"], "without certificates"),
         (
             ["--make", "x", "--name", "n1", "--initial-cluster", "n1=h:1,n2=h:2", "--insecure"],
-            "add --save FILE",
+            "requires --save FILE",
         ),
-        (["--from", "elsewhere"], "it must be one of the DIR"),
+        (["--from", "elsewhere"], "must also be listed as a DIR"),
     ],
 )
 def test_contradictory_options_are_rejected(
@@ -364,11 +364,11 @@ def test_corrupt_directory_is_reported_and_never_chosen(tmp_path: Path, name: st
     data = bytearray((dir_b / name).read_bytes())
     data[:] = bytes(len(data)) if name == "watermark" else data.replace(b"k2", b"k0")
     (dir_b / name).write_bytes(data)
-    assert f"The newest data: {dir_a}" in run_recover(dir_a, dir_b).output
+    assert f"Most up-to-date directory: {dir_a}" in run_recover(dir_a, dir_b).output
     for extra_args in ([], ["--from", dir_b]):
         result = run_recover(dir_a, dir_b, *extra_args, "--save", file)
         assert isinstance(result.exception, FatalError), result.output
-        assert f"{dir_b} cannot be used" in str(result.exception)
+        assert f"cannot recover from {dir_b}" in str(result.exception)
         assert not file.exists()
     assert isinstance(run_recover(dir_b).exception, FatalError)
     result = run_recover(dir_a, dir_b, "--from", dir_a, "--save", file)
@@ -390,9 +390,9 @@ def test_joining_node_without_data_cannot_be_recovered(tmp_path: Path) -> None:
     for resource in (log_store, watermark_store, state_store, data_directory):
         resource.close()
     dir_b = create_directory(tmp_path / "b", SHORT_LOG)
-    assert f"The newest data: {dir_b}" in run_recover(tmp_path / "a", dir_b).output
+    assert f"Most up-to-date directory: {dir_b}" in run_recover(tmp_path / "a", dir_b).output
     result = run_recover(tmp_path / "a", "--save", tmp_path / "f")
-    assert "not received any data yet" in str(result.exception)
+    assert "never received any data" in str(result.exception)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["a", "b"]
 
 

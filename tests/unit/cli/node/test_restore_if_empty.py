@@ -92,7 +92,7 @@ def test_restore_skips_existing_data_and_non_initial_members(tmp_path: Path) -> 
     run_restore(directory, UNTIL_SOON)
     disk_id = read_disk_id(directory)
     for until in (UNTIL_SOON, UNTIL_PAST, until_option(1_000)):
-        assert "has a node's data" in run_restore(directory, until, data=INVALID_BACKUP)
+        assert "already contains node data" in run_restore(directory, until, data=INVALID_BACKUP)
     assert read_disk_id(directory) == disk_id
     output = run_restore(tmp_path / "dkv-3", UNTIL_SOON, data=INVALID_BACKUP)
     assert "not an initial member" in output
@@ -106,7 +106,7 @@ def test_partial_node_data_is_never_replaced(tmp_path: Path, remaining_file: str
     for path in list_node_files(directory):
         if path.name != remaining_file:
             path.unlink()
-    assert "has a node's data" in run_restore(directory, UNTIL_SOON)
+    assert "already contains node data" in run_restore(directory, UNTIL_SOON)
     assert (directory / remaining_file).exists()
 
 
@@ -140,10 +140,10 @@ def test_truncated_or_interrupted_restore_counts_as_empty(
 @pytest.mark.parametrize(
     ("args", "message"),
     [
-        ((), "need each other"),
-        ((until_option(MAX_RESTORE_AHEAD_HOURS + 12),), "hours ahead"),
+        ((), "must be used together"),
+        ((until_option(MAX_RESTORE_AHEAD_HOURS + 12),), "hours in the future"),
         # A salt makes the restored cluster's id unique. With --if-empty, the deadline does that.
-        ((UNTIL_SOON, "--salt=" + "0" * 32), "excludes --salt"),
+        ((UNTIL_SOON, "--salt=" + "0" * 32), "--salt cannot be used together"),
     ],
     ids=["no time", "a distant time", "a salt"],
 )
@@ -165,8 +165,8 @@ def test_stale_unfinished_marker_does_not_delete_node_data(
     (directory / "unfinished").touch()
     (directory / missing_file).unlink(missing_ok=True)
     state = (directory / "state.db").read_bytes()
-    assert "has a node's data" in run_restore(directory, UNTIL_SOON)
-    with pytest.raises(Misconfigured, match="is a node's data directory already"):
+    assert "already contains node data" in run_restore(directory, UNTIL_SOON)
+    with pytest.raises(Misconfigured, match="already contains node data"):
         restore_sample(directory)
     assert (directory / "state.db").read_bytes() == state
 

@@ -43,8 +43,8 @@ def test_options_and_variables_increase_limits(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("option", "message"),
     [
-        ("--value-bytes-max=1999999", "the backup has 2000000: a restore only raises"),
-        ("--request-bytes-max=2099999", "the backup has 2100000: a restore only raises"),
+        ("--value-bytes-max=1999999", "must be at least 2000000 .the limit in the backup"),
+        ("--request-bytes-max=2099999", "must be at least 2100000 .the limit in the backup"),
         ("--value-bytes-max=3MiB", "request-bytes-max must exceed key and value"),
         ("--request-bytes-max=25MiB", "at most 24 MiB"),
     ],

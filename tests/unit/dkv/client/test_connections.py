@@ -110,7 +110,7 @@ def test_lookup_failure_reports_host_name(nodes: FakeNodes) -> None:
     )
     ((is_connected, reason),) = poll_until(connection, bool)
     assert not is_connected
-    assert reason == "the host name gone.test cannot be looked up (Name or service not known)"
+    assert reason == "cannot resolve host gone.test (Name or service not known)"
     connection.close()
 
 

@@ -54,7 +54,7 @@ def test_existing_file_is_replaced_only_on_request(tmp_path: Path) -> None:
     path = tmp_path / "a"
     path.write_bytes(b"old")
     path.chmod(0o640)
-    with pytest.raises(FileError, match=r"a exists already: .* or move it away"), open_output(path):
+    with pytest.raises(FileError, match=r"a already exists; .* or move the"), open_output(path):
         pytest.fail("opening must fail before anything is written")
     _write(path, b"new", replace=True)
     assert path.read_bytes() == b"new"
@@ -97,7 +97,7 @@ def test_concurrent_writers_do_not_interfere(tmp_path: Path) -> None:
 
 def test_first_writer_to_finish_wins_without_replace(tmp_path: Path) -> None:
     path = tmp_path / "a"
-    with pytest.raises(FileError, match="exists already"), open_output(path) as slow_writer:  # noqa: PT012
+    with pytest.raises(FileError, match="already exists"), open_output(path) as slow_writer:  # noqa: PT012
         slow_writer.write(b"slow")
         _write(path, b"quick")
     assert path.read_bytes() == b"quick"
@@ -163,13 +163,13 @@ def test_standard_streams_have_several_names() -> None:
 def test_io_errors_have_descriptive_messages(tmp_path: Path) -> None:
     for path, message in (
         (tmp_path / "none", "none does not exist"),
-        (tmp_path, "cannot be read: Is a directory"),
+        (tmp_path, "cannot read .*: Is a directory"),
     ):
         with pytest.raises(Misconfigured, match=message), open_input(path):
             pytest.fail("opening must fail")
     for path in (tmp_path, tmp_path / "none" / "a"):
         with (
-            pytest.raises(Misconfigured, match="cannot be written"),
+            pytest.raises(Misconfigured, match="cannot write"),
             open_output(path, replace=True),
         ):
             pytest.fail("opening must fail")
@@ -191,7 +191,7 @@ def test_error_for_irreplaceable_file_suggests_redirection() -> None:
         try:
             if os.access(directory, os.W_OK, effective_ids=True):
                 pytest.skip("root can write to a read-only directory")
-            with pytest.raises(FileError, match="use - and redirect the output there"):
+            with pytest.raises(FileError, match="redirect standard output instead"):
                 _write(path, b"new", replace=True)
         finally:
             os.chmod(directory, 0o755)

@@ -98,7 +98,7 @@ def test_failed_lookup_keeps_last_ip() -> None:
     route.refresh(probe=True)
     wait_for_lookup(route)
     assert route.ip == f"127.0.0.1:{port}"
-    assert "c.test cannot be looked up (Name or service not known)" in route.error
+    assert "cannot resolve host c.test (Name or service not known)" in route.error
     assert "refused" in route.error
 
 
@@ -125,7 +125,7 @@ def test_unresponsive_dns_blocks_no_caller_and_is_queried_once() -> None:
     for route in (*routes, *routes):
         route.refresh()
         assert route.poll()
-        assert (route.ip, "no name server answers" in route.error) == ("", True)
+        assert (route.ip, "DNS lookup timed out" in route.error) == ("", True)
     wait_until(lambda: dns.lookup_count, "the background thread starts the lookup")
     assert dns.lookup_count == 1
     dns.responsive.set()

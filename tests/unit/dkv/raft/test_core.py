@@ -247,7 +247,7 @@ def test_truncation_lowers_persisted_index() -> None:
 
 def test_committed_entry_is_never_replaced() -> None:
     harness = RaftHarness(1, 1, commit=3)
-    with pytest.raises(FatalError, match="committed here") as raised:
+    with pytest.raises(FatalError, match="overwrite committed entry") as raised:
         harness.receive(N2, harness.append(2, prev=2, term=2))
     assert raised.value.exit_code is ExitCode.DIVERGED
     assert harness.raft.tail.last.index == 3
@@ -256,9 +256,9 @@ def test_committed_entry_is_never_replaced() -> None:
 def test_different_entry_with_same_index_and_term_is_fatal() -> None:
     harness = RaftHarness(1, 1)
     bad_append = replace(harness.append(prev=2, term=1), prev_checksum=b"another!")
-    with pytest.raises(FatalError, match="another check"):
+    with pytest.raises(FatalError, match="different checksum"):
         harness.receive(N2, bad_append)
-    with pytest.raises(FatalError, match="other content"):
+    with pytest.raises(FatalError, match="different content"):
         harness.receive(
             N2, replace(harness.append(prev=2, term=1), entries=(build_entry(1, b"other"),))
         )

@@ -64,7 +64,7 @@ def test_node_that_learns_of_its_own_rollback_does_not_vote() -> None:
         ),
     )
     assert sent_after_sync(outbox) == []
-    assert "other members know that it held entry 3" in str(outbox)
+    assert "previously acknowledged entry 3" in str(outbox)
 
 
 def test_new_acknowledged_indexes_are_written_to_the_log_once() -> None:
