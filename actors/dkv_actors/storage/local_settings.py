@@ -24,6 +24,7 @@ from sqlitedict import SqliteDict
 
 from dkv.errors import ExitCode, FatalError
 from dkv.packing import pack, unpack
+from dkv_actors.storage.interfaces import REPLACE_MEMBER_ADVICE
 from dkv_actors.storage.sqlite import find_corruption, storage_error
 
 T = TypeVar("T")
@@ -164,7 +165,10 @@ def _run_with_timeout(path: Path, operation: Callable[[], T]) -> T:
         )
         raise FatalError(ExitCode.DISK_UNWRITABLE, message)
     if errors:
-        raise storage_error(path, errors[0]) from errors[0]
+        failure = storage_error(path, errors[0])
+        # The node can recreate this file, so its loss is no reason to replace the member.
+        message = str(failure).removesuffix(f". {REPLACE_MEMBER_ADVICE}")
+        raise FatalError(failure.exit_code, message) from errors[0]
     return results[0]
 
 

@@ -105,6 +105,6 @@ def test_corrupt_local_settings_file_is_renamed_at_startup(node: Cluster) -> Non
     path.write_bytes(content)
     node.start()
     node.wait_serving()
-    node.wait_for_log("n1", "is called local_settings.db.damaged now")
+    node.wait_for_log("n1", "to local_settings.db.damaged")
     node.signal("n1", signal.SIGTERM)
     assert node.wait("n1") == 0

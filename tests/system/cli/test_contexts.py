@@ -20,7 +20,7 @@ from tests.support.processes.shell import Shell
 UNKNOWN_UID = 54_321  # This user is not in /etc/passwd, and so has no home directory.
 CONFIG_ERRORS = {
     "corrupt": "production.json is damaged",
-    "a file": "cannot be read: Not a directory",
+    "a file": ": Not a directory",
     "no home": "there is no home directory",
 }
 

@@ -108,7 +108,10 @@ def test_startup_fails_if_address_is_in_use(tmp_path: Path) -> None:
         with socket.create_server(("127.0.0.1", cluster.etcd_ports["n1"])):
             cluster.start()
             assert cluster.wait("n1") == ExitCode.PORT_TAKEN
-        assert "Address already in use. Give --listen-etcd another" in cluster.read_log("n1")
+        assert (
+            "Address already in use; choose another address with --listen-etcd"
+            in cluster.read_log("n1")
+        )
 
 
 def test_reload_restarts_child_only_for_new_server_key(tmp_path: Path) -> None:

@@ -72,7 +72,7 @@ def test_corrupt_file_is_treated_as_empty_and_quarantined(path: Path) -> None:
         settings, warnings = open_local_settings(path)
         if warnings:
             detections += 1
-            assert "is called local_settings.db.damaged now" in warnings[0]
+            assert "to local_settings.db.damaged" in warnings[0]
             assert path.with_name("local_settings.db.damaged").read_bytes() == content
         assert [settings.get(name) for name in SETTINGS] in ([*SETTINGS.values()], [None, None]), (
             seed

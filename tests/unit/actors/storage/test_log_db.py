@@ -297,7 +297,7 @@ def test_intact_log_is_accepted(file: Path) -> None:
 )
 def test_corrupt_hard_state_is_a_storage_fault(file: Path, statement: str) -> None:
     log_store = corrupt(file, statement)
-    with pytest.raises(FatalError, match="hard state .* is corrupt or missing"):
+    with pytest.raises(FatalError, match=r"hard state .* is corrupt or missing"):
         log_store.hard_state()
     log_store.close()
 
