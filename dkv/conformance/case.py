@@ -81,11 +81,9 @@ def expect_ok(harness: Harness, call_id: int, description: str = "the call") -> 
     outcome = harness.wait_for_outcome(call_id)
     result = outcome.get("ok")
     if type(result) is not dict:
-        raise ConformanceError(
-            f"{description} should have succeeded and ended as {_describe_error(outcome)}"
-        )
+        raise ConformanceError(f"expected {description} to succeed, got {_describe_error(outcome)}")
     names = _OPERATIONS.get(harness.ops[call_id], (harness.ops[call_id],))
-    message = f"{description} is said to have succeeded: no operation `{names[0]}` arrived"
+    message = f"the client reported success for {description}, but never sent `{names[0]}`"
     expect(harness.received(*names), message)
     return result
 
@@ -108,15 +106,18 @@ def _expect_error(harness: Harness, call_id: int, kind: str, description: str) -
     outcome = harness.wait_for_outcome(call_id)
     error = outcome.get("error")
     if type(error) is not dict:
-        raise ConformanceError(f"{description} should be {kind} and ended as {str(outcome)[:200]}")
+        raise ConformanceError(
+            f"expected {description} to be reported as {kind}, got {str(outcome)[:200]}"
+        )
     expect(
         error.get("class") == kind,
-        f"{description} should be {kind} and ended as {_describe_error(outcome)}",
+        f"expected {description} to be reported as {kind}, got {_describe_error(outcome)}",
     )
     is_definite = error.get("applied") == "no"
     expect(
         is_definite == (kind == "rejected"),
-        f"class and `applied` differ: {_describe_error(outcome)}",
+        "the error's `class` and `applied` fields contradict each "
+        f"other: {_describe_error(outcome)}",
     )
     return error
 
@@ -137,8 +138,8 @@ def _describe_error(outcome: Fields) -> str:
         return str(outcome)[:200]
     if error.get("class") not in _ERROR_CLASSES:
         classes = ", ".join(_ERROR_CLASSES)
-        return f"an error whose class is {error.get('class')!r}, not one of {classes}"
-    details = f"{error['class']}, {error.get('code')}, applied {error.get('applied')}"
+        return f"an error with invalid class {error.get('class')!r} (valid classes: {classes})"
+    details = f"class={error['class']} code={error.get('code')} applied={error.get('applied')}"
     message = str(error.get("words"))  # The protocol calls the error message "words".
     return f"{details} ({message.strip()[:_MAX_ERROR_CHARS]})"
 

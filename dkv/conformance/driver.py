@@ -37,7 +37,7 @@ class DriverProcess:
                 env={**inherited, **env},
             )
         except OSError as error:
-            raise ConformanceError(f"{command[0]} cannot be started: {error.strerror}") from error
+            raise ConformanceError(f"cannot start driver {command[0]}: {error.strerror}") from error
         process = self._process
         assert process.stdin is not None
         assert process.stdout is not None
@@ -63,7 +63,9 @@ class DriverProcess:
             self._stdin.write(json.dumps(line).encode() + b"\n")
             self._stdin.flush()
         except OSError as error:
-            raise ConformanceError("the driver accepts no more lines: it has ended") from error
+            raise ConformanceError(
+                "cannot send a command to the driver: it has exited or closed its stdin"
+            ) from error
 
     def read_lines(self) -> list[dict[str, Any]]:
         """Return the JSON objects that have arrived since the last call, without blocking.
@@ -79,7 +81,9 @@ class DriverProcess:
             return []
         self._buffer += data
         if len(self._buffer) > _MAX_LINE_BYTES:
-            raise ConformanceError("the driver wrote a line without an end")
+            raise ConformanceError(
+                f"the driver printed more than {_MAX_LINE_BYTES:,} bytes without a newline"
+            )
         *lines, self._buffer = self._buffer.split(b"\n")
         messages = []
         for line in lines:
@@ -129,8 +133,10 @@ def _parse_line(line: bytes) -> dict[str, Any]:
         message = json.loads(line)
     except ValueError as error:
         raise ConformanceError(
-            f"the driver wrote a line that is not JSON: {line[:80]!r}"
+            f"the driver printed a line that is not valid JSON: {line[:80]!r}"
         ) from error
     if type(message) is not dict:
-        raise ConformanceError(f"the driver wrote a line that is not an object: {line[:80]!r}")
+        raise ConformanceError(
+            f"the driver printed a line that is not a JSON object: {line[:80]!r}"
+        )
     return message

@@ -134,7 +134,11 @@ def build_error(code: str, applied: str = "no", leader: str = "", **extra: Any) 
     """
     known_code = CODE_BY_NAME.get(code)
     retry = RULES[known_code].retry if known_code is not None else "never"
-    message = RULES[known_code].message if known_code is not None else "A newer node says so."
+    message = (
+        RULES[known_code].message
+        if known_code is not None
+        else "simulated error from a newer version of dkv"
+    )
     error = {"code": code, "applied": applied, "retry": retry, "leader": leader, "words": message}
     return {**error, **extra}
 
@@ -247,8 +251,8 @@ class FakeNode:
             message_id, message = read_message(frames[0])
         except UnreadableFrameError:
             reason = transcript.describe_malformed(frames)
-            self._report_violation("C1", reason)
-            self.log(now_s, f"got {reason}")
+            self._report_violation("C1", f"the client sent {reason}")
+            self.log(now_s, f"received {reason}")
             return []
         try:
             if isinstance(message, InvalidRequestError):
@@ -271,16 +275,22 @@ class FakeNode:
         for op in message.ops:
             op_kind = _VALIDATOR.check(op)
             if message.session and not op_kind.is_sequenced:
-                reason = f"{op[0]} has no sequence number: it is sent with `session` 0"
+                reason = f"operation {op[0]} cannot be sent in a session; set `session` to 0"
                 raise InvalidRequestError(CODE_BY_NAME["bad_request"], reason)
             # "read" is a read-only transaction.
             if op[0] in ("txn", "read"):
                 is_alone = classify_txn(decode_txn(op[1], _VALIDATOR)).must_be_alone
                 if is_alone and message.session and len(message.ops) > 1:
-                    reason = "a transaction with a read or a range must be alone in its message"
+                    reason = (
+                        "a transaction that contains a read or a key range "
+                        "must be sent in its own message"
+                    )
                     raise InvalidRequestError(CODE_BY_NAME["bad_request"], reason)
         if len(message.ops) > 1 and size > MAX_MESSAGE_BYTES:
-            reason = f"{len(message.ops)} operations with {size} bytes in one message"
+            reason = (
+                f"batch of {len(message.ops)} operations is too large ({size:,} "
+                f"bytes, limit {MAX_MESSAGE_BYTES:,})"
+            )
             raise InvalidRequestError(CODE_BY_NAME["too_large"], reason)
         # These sequence numbers are those of the message's first write, and of the oldest write
         # that the client may still retry.
@@ -290,7 +300,9 @@ class FakeNode:
             1 <= lowest <= first and first + len(message.ops) - lowest <= SEQUENCE_WINDOW
         ):
             self._report_violation(
-                "C6", f"{len(message.ops)} writes from {first} on, with lowest {lowest}"
+                "C6",
+                f"a message with {len(message.ops)} writes is outside the session's sequence "
+                f"window (first={first}, lowest={lowest})",
             )
 
     def _group_operations(self, message: RequestMessage) -> list[tuple[int, int]]:
@@ -318,7 +330,7 @@ class FakeNode:
     ) -> OutgoingReply:
         """Record an invalid message, and reply with the explanation that a real node would give."""
         self._report_violation("C3", error.message)
-        self.log(now_s, f"got id {message_id}, invalid: {error.message}")
+        self.log(now_s, f"received invalid message {message_id}: {error.message}")
         rejection = build_error(error.code.name.lower(), words=error.message)
         self.log(now_s, transcript.describe_reply((message_id, 0, (rejection,), 0, ())))
         return OutgoingReply(now_s, client, (message_id, 0, (rejection,), 0, ()))
@@ -363,7 +375,8 @@ class FakeNode:
                     continue
             if not replies:
                 self.log(
-                    request.at_s, f"says nothing to id {request.message.id}[{request.op_index}]"
+                    request.at_s,
+                    f"withheld the reply to message {request.message.id}[{request.op_index}]",
                 )
             responses += [(request, reply) for reply in replies]
         return responses
@@ -373,10 +386,15 @@ class FakeNode:
     ) -> None:
         if client not in self._connections and not is_authentication and not self._has_disconnected:
             self._report_violation(
-                "C4", "the first message of a connection presents no certificate"
+                "C4",
+                "the client did not present its certificate in the first message of a connection",
             )
         if is_authentication and size > MAX_UNAUTHENTICATED_MESSAGE_BYTES:
-            self._report_violation("C4", f"a `present` of {size} bytes")
+            self._report_violation(
+                "C4",
+                f"the `present` message is too large ({size:,} bytes, limit "
+                f"{MAX_UNAUTHENTICATED_MESSAGE_BYTES:,})",
+            )
         self._connections.add(client)
 
     def _authenticate(self, request: ReceivedOp) -> FakeReply:

@@ -9,93 +9,131 @@ the client may still retry. `place` is an operation's index in its message.
 
 RULES: dict[str, str] = {
     # messages: checked in every test case
-    "C1": "A message is one frame: `[2, id, session, first, lowest, ttl_ms, operations]`.",
-    "C2": "An id is used only once per connection, except for `present`.",
-    "C3": "Every field and every argument has its type and keeps its limit.",
-    "C4": "The first message of each connection is `present`, alone and below 16 KiB.",
-    "C5": "A sequence number belongs to one operation for ever.",
-    "C6": "`lowest` is 1 to `first`, and `first` + count - `lowest` at most 1,024.",
-    "C7": "A message of a session is repeated whole: not split, joined or overlapped.",
+    "C1": "Each request must be one frame: `[2, id, session, first, lowest, ttl_ms, operations]`.",
+    "C2": "Message ids must not be reused on a connection, except for `present`.",
+    "C3": "Every field and argument must have the specified type and stay within its limit.",
+    "C4": "Each connection must start with a message below 16 KiB that contains only `present`.",
+    "C5": "A sequence number must never be reused for a different operation.",
+    "C6": (
+        "`lowest` must be between 1 and `first`, and each write's sequence "
+        "number must be below `lowest` + 1,024."
+    ),
+    "C7": "A batch of writes in a session must be retried unchanged, never split or merged.",
     # replies
-    "C10": "Bytes go and come unchanged, and ints up to 2^63-1 exactly.",
-    "C11": "Tokens of a list go back as they came, until one is empty.",
-    "C12": "A reply of several megabytes is taken.",
-    "C13": "Elements at the end of replies and results, and keys of maps, may be unknown.",
-    "C14": "A code that is not known is treated by its `applied` and `retry`.",
-    "C15": "What is no reply to an open message is dropped: garbage, strange ids, other versions.",
-    "C17": "A reply that comes twice is taken once, a late one never for another message.",
-    "C18": "A message may be answered in pieces, in any order: `id` and `place` tell which.",
-    "C20": "An error without `place` is that of every operation of the message.",
-    "C21": "A reply may take a second: it is waited for, and nothing is sent again meanwhile.",
-    "C22": "A frame may have several replies, to any messages.",
-    "C23": "An error with a `place` is that of one operation; the others have their results.",
-    "C24": "`denied` ends only the call that it names; the client goes on with the others.",
+    "C10": "The client must preserve binary data and integers up to 2^63-1 exactly.",
+    "C11": "The client must send each page token back unchanged until it receives an empty one.",
+    "C12": "The client must accept replies of several megabytes.",
+    "C13": "The client must ignore unknown map keys and extra trailing elements in replies.",
+    "C14": "Unknown error codes must be handled according to the `applied` and `retry` fields.",
+    "C15": "The client must discard malformed replies and those with an unknown id or version.",
+    "C17": "A duplicate or late reply must never be matched to a different request.",
+    "C18": (
+        "The client must accept partial replies in any order, matching them by `id` and `place`."
+    ),
+    "C20": "An error without a `place` field applies to every operation in the message.",
+    "C21": "The client must wait at least one second for a reply before retrying.",
+    "C22": "The client must accept frames that contain replies to several messages.",
+    "C23": "An error with a `place` field must fail only the operation at that index.",
+    "C24": "A `denied` error for one operation must not affect other operations.",
     # security
-    "C30": "After `certificate_needed`: present again, then send the same again.",
-    "C31": "A refusal of `present`, with any code, is definite; a pause follows before the next.",
-    "C32": "A server key counts only if the authority of the trust file signed it, as a server's.",
-    "C33": "A certificate or an authority whose time is over does not count.",
-    "C34": "After a failed handshake: a new socket, with the trust file's other key.",
-    "C35": "After something that was no node of dkv: a new socket to the same address.",
-    "C36": "Error texts distinguish a dead server from one that proves another key.",
-    "C37": "A key file or a bundle that others can read is refused.",
-    "C38": "Of a bundle only the client's certificate is presented, never its key.",
-    "C39": "The endpoints of a bundle are used, unless the caller names others.",
+    "C30": "After `certificate_needed`, the client must present its certificate again and retry.",
+    "C31": (
+        "If its certificate is rejected, the client must fail pending calls "
+        "and wait before presenting it again."
+    ),
+    "C32": "The client must trust only server certificates signed by the CA in its trust file.",
+    "C33": "The client must not trust an expired certificate or CA.",
+    "C34": "After a failed handshake, the client must reconnect with the next trusted server key.",
+    "C35": "If an endpoint responds with another protocol, the client must retry on a new socket.",
+    "C36": "Error messages must distinguish an unreachable server from an untrusted server key.",
+    "C37": "The client must reject a key file or bundle that other users can read.",
+    "C38": "The client must send only the certificate from its bundle, never the secret key.",
+    "C39": "The client must use the endpoints in its bundle unless the caller overrides them.",
     # nodes
-    "C40": "A dead endpoint beside a living one does no harm.",
-    "C41": "If a node is silent for about 1.5 s, another is asked, within the deadline.",
-    "C42": "If a connection is lost, the request continues at another node.",
-    "C43": "Writes go to the leader that `members` or an error names (advice).",
-    "C44": "Nodes that `members` names are found (advice).",
+    "C40": "Requests must succeed even if some of the configured endpoints are unreachable.",
+    "C41": "If a node does not respond within about 1.5s, the client must try another node.",
+    "C42": "If a connection is lost, the client must retry the request on another node.",
+    "C43": "The client should send writes directly to the leader (recommended).",
+    "C44": "The client should discover other nodes from the member list (recommended).",
     # errors and retries
-    "C50": "`retry: never` ends a call; nothing of it is sent again.",
-    "C51": "`retry: later` is followed by pauses that grow, up to about 500 ms.",
-    "C52": "Pauses are random: two calls do not wait equally long.",
-    "C53": "`retry: same` is followed soon by the same request.",
-    "C54": "`retry: other` is followed by the same request at another node.",
-    "C55": "A read without an answer is sent again.",
-    "C56": "A call ends at its deadline. `ttl_ms` is what is left of the message's longest.",
-    "C57": "A call is definitely refused if every attempt was, with `applied: no`.",
+    "C50": "The client must not retry after an error with `retry: never`.",
+    "C51": "After `retry: later`, the client must back off exponentially, up to about 500ms.",
+    "C52": "Retry delays must include random jitter.",
+    "C53": "After `retry: same`, the client must retry the request promptly.",
+    "C54": "After `retry: other`, the client must retry the request on another node.",
+    "C55": "The client must retry a read that receives no reply.",
+    "C56": (
+        "A call must return by its deadline, and `ttl_ms` must be the "
+        "longest remaining timeout in the batch."
+    ),
+    "C57": "A call must be reported as rejected if every attempt failed with `applied: no`.",
     # writes
-    "C60": "A write in a session is sent again after silence, and done once.",
-    "C61": "A write without a session is not sent again after silence; its outcome is unknown.",
-    "C62": "A write without a session is sent again after `applied: no` that allows it.",
-    "C63": "One attempt without an answer makes the outcome unknown, whatever later ones say.",
-    "C64": "An answer `applied: unknown` is an attempt without an answer.",
-    "C65": "An error with a `place` settles all attempts of a numbered write; it is definite.",
-    "C66": "`session_lost` or `stale` on a retry is an unknown outcome.",
-    "C67": "No write is sent under a second session after it may have arrived in the first.",
-    "C68": "After `session_lost` the next write has a new session.",
-    "C70": "`lowest` never passes a sequence without an answer.",
-    "C71": "`lowest` follows the answers: with none missing it is `first` itself (advice).",
-    "C72": "A session that has idled is kept alive, or replaced before it is used again.",
-    "C73": "An error with `applied: yes` is no refusal: it was done.",
-    "C74": "What has ended as rejected is never sent again, also not for others of its message.",
+    "C60": "A write in a session must be retried if its reply is lost, and be applied only once.",
+    "C61": "A sessionless write that receives no reply must be reported as uncertain, not retried.",
+    "C62": "A sessionless write must be retried after a retryable error with `applied: no`.",
+    "C63": (
+        "If an attempt receives no reply, the write remains uncertain "
+        "even if later attempts are rejected."
+    ),
+    "C64": "An error with `applied: unknown` must be treated like a lost reply.",
+    "C65": (
+        "In a session, a per-operation error is the final result of a write, even "
+        "if earlier attempts received no reply."
+    ),
+    "C66": (
+        "A write must be reported as uncertain if its reply is lost and its retry "
+        "fails with `session_lost` or `stale`."
+    ),
+    "C67": "A write that may have been applied must never be retried in a different session.",
+    "C68": "After `session_lost`, the client must open a new session for the next write.",
+    "C70": "`lowest` must never advance past a write that is still waiting for a reply.",
+    "C71": "The client should advance `lowest` as writes complete (recommended).",
+    "C72": "An idle session must be kept alive, or replaced before its next use.",
+    "C73": "An error with `applied: yes` must not be reported as a rejection.",
+    "C74": "A write reported as rejected must never be resent, even if its batch is retried.",
     # shutdown
-    "C80": "A program ends within 2 s, also if nobody takes what it sent.",
-    "C81": "A session is closed when its owner ends (advice).",
+    "C80": "The client must shut down within 2s, even if the cluster is unreachable.",
+    "C81": "The client should close its session when it shuts down (recommended).",
     # transactions
-    "C90": "A transaction is done once, also if it is sent again; its outcome is its branch's.",
+    "C90": (
+        "A transaction must be applied only once, and return the results of the branch that ran."
+    ),
     # leases
-    "C100": "A lease is renewed in time, through another node if one is silent.",
-    "C101": "A lease is lost 90% of its TTL after its last confirmed grant or renewal was sent.",
-    "C102": "A lease is lost when `renew` returns 0, and is not renewed again.",
-    "C103": "A lease that is given up is revoked before the program ends.",
+    "C100": "The client must renew leases in time, switching nodes if one does not respond.",
+    "C101": (
+        "A lease must be treated as lost once 90% of its TTL has passed since the "
+        "last successful grant or renewal was sent."
+    ),
+    "C102": (
+        "When `renew` returns 0, the client must report the lease as lost and stop renewing it."
+    ),
+    "C103": "A released lease must be revoked before the client exits.",
     # watches
-    "C110": "A watch goes on from its cursor, also at another node: no gap, no event twice.",
-    "C111": "A watch whose next changes are compacted says so; it does not skip them.",
+    "C110": "After a failover, a watch must resume without missing or repeating events.",
+    "C111": "A watch must report an error if its next events have been compacted.",
     # locks
-    "C120": "A lock is held only if no older contender exists; its token is its key's `created`.",
-    "C121": "When the contender before it has gone, a waiter lists the queue again.",
-    "C122": "A waiter whose key has left the queue begins again with a new lease.",
-    "C123": "A lock guards a transaction with the whole fence: `created`, `lease` and `version`.",
-    "C124": "No key stays in the queue after a release, a timeout or an unknown outcome.",
-    "C125": "A lock is not held after its lease is lost, or its key is no longer the first.",
+    "C120": (
+        "Only the oldest contender may hold a lock, and its fencing token "
+        "must be its key's create revision."
+    ),
+    "C121": "A client waiting for a lock must recheck the queue when the contender ahead leaves.",
+    "C122": "A client that loses its place in a lock queue must rejoin with a new lease.",
+    "C123": (
+        "A transaction guarded by a lock must compare the lock key's "
+        "`created`, `lease` and `version` fields."
+    ),
+    "C124": "The client must delete its lock key after a release, a timeout or an unknown outcome.",
+    "C125": (
+        "A lock must be reported as lost when its lease is lost or its "
+        "key is no longer first in the queue."
+    ),
     # credentials
-    "C130": "After a refusal or a failed handshake, changed credentials are loaded and used.",
-    "C131": "While a credential file is missing or invalid, the last valid credentials are used.",
-    "C132": "A bundle can be given as text instead of a path.",
-    "C133": "No error message contains a secret key or a password.",
+    "C130": (
+        "The client must reload changed credentials after an authentication or handshake error."
+    ),
+    "C131": "The client must keep its last valid credentials while a file is missing or invalid.",
+    "C132": "The client must accept the contents of a bundle in place of its path.",
+    "C133": "Error messages must never contain a secret key or a password.",
 }
 
 # A client that violates one of these recommendations is inefficient, but still correct.

@@ -116,7 +116,7 @@ def _wire_rule_verdicts(
         reasons = [violation.message for violation in violations if violation.rule == rule]
         is_selected = not rules or rule in rules
         if is_selected and not messages:
-            reasons.append("no request came by which it could be judged")
+            reasons.append("cannot check this rule because the client sent no requests")
         if reasons:
             yield Verdict(rule, BROKEN, "the wire", reasons[0])
         elif is_selected:
@@ -149,7 +149,7 @@ def _describe_cause(harness: Harness, reason: str) -> str:
         return ""
     # The client's error may already quote the node's explanation.
     detail = "" if violation.message in reason else f": {violation.message}"
-    return f"; on the way {violation.rule} was broken{detail}"
+    return f"; the client also violated rule {violation.rule}{detail}"
 
 
 def _format_trace(harness: Harness) -> tuple[str, ...]:
@@ -162,7 +162,7 @@ def _format_trace(harness: Harness) -> tuple[str, ...]:
     omitted = len(lines) - _MAX_TRACE_LINES
     if omitted <= 0:
         return tuple(lines)
-    return (f"({omitted} lines before)", *lines[-_MAX_TRACE_LINES:])
+    return (f"({omitted} earlier lines omitted)", *lines[-_MAX_TRACE_LINES:])
 
 
 def _skip_reason(case: Case, harness: Harness) -> str:
@@ -175,12 +175,14 @@ def _skip_reason(case: Case, harness: Harness) -> str:
     if case.needs and case.needs not in (harness.capabilities.get("offers") or ()):
         return f"the driver does not offer `{case.needs}`"
     if harness.outstanding < case.outstanding:
-        comparison = f"{case.outstanding:,} lines at once, the driver on {harness.outstanding:,}"
-        return f"the test works on {comparison}"
+        return (
+            f"this test needs {case.outstanding:,} concurrent commands, but the driver "
+            f"supports only {harness.outstanding:,}"
+        )
     if case.sessionless and "sessionless" in harness.capabilities.get("lacks", ()):
-        return "the driver knows no writes without a session"
+        return "the driver does not support writes without a session"
     if case.bundle and harness.capabilities.get("bundle") is not True:
-        return "the driver does not say that it reads bundles"
+        return "the driver does not declare support for bundles"
     return ""
 
 
@@ -191,7 +193,9 @@ def _find_violations(harness: Harness) -> Iterator[Violation]:
         ids: set[tuple[bytes, int]] = set()
         for client, message_id in node.messages:
             if (client, message_id) in ids:
-                yield Violation("C2", f"{name} got the id {message_id} twice")
+                yield Violation(
+                    "C2", f"node {name} received message id {message_id} twice on one connection"
+                )
             ids.add((client, message_id))
     # Nodes deduplicate writes by session and sequence number, so a repeated pair marks a retry.
     first_attempts: dict[tuple[int, int], ReceivedOp] = {}
@@ -200,11 +204,11 @@ def _find_violations(harness: Harness) -> Iterator[Violation]:
         if not message.session:
             continue
         original = first_attempts.setdefault((message.session, request.sequence), request)
-        subject = f"sequence {request.sequence} of session {message.session}"
+        subject = f"sequence number {request.sequence} of session {message.session}"
         # A retry must cover the same range of sequence numbers as the original message.
         same_start = original.message.first_sequence == message.first_sequence
         same_length = len(original.message.ops) == len(message.ops)
         if original.op != request.op:
-            yield Violation("C5", f"{subject} came with two operations")
+            yield Violation("C5", f"{subject} was used for two different operations")
         elif not (same_start and same_length):
-            yield Violation("C7", f"{subject} came in two messages that are not the same")
+            yield Violation("C7", f"{subject} was retried in a different batch of writes")

@@ -30,20 +30,25 @@ def describe_request(message: RequestMessage, index: int) -> str:
         # number that the client may still retry.
         sequence = message.first_sequence + index
         session = f" session {message.session} sequence {sequence} lowest {message.lowest_sequence}"
-    return f"got id {message.id}[{index}] {name}{preview} ttl {message.ttl_ms} ms{session}"
+    return (
+        f"received message {message.id}[{index}] {name}{preview} ttl {message.ttl_ms} ms{session}"
+    )
 
 
 def describe_reply(reply: tuple[Any, ...]) -> str:
     """Describe a reply that a node sent."""
     message_id, index, errors, revision, results, *extra = reply
-    text = f"said to id {message_id}[{index}]: revision {revision}, {_abbreviate(list(results))}"
+    text = (
+        f"replied to message {message_id}[{index}]: revision "
+        f"{revision}, {_abbreviate(list(results))}"
+    )
     for error in errors or ():
         error_index = error.get("place")  # The index of the failed operation, if any.
         where = "" if error_index is None else f" at {error_index}"
         # "applied" says whether the operation took effect, and "retry" whether to send it again.
         details = f"{error['code']}{where}, applied {error['applied']}, retry {error['retry']}"
         text += f"; {details}"
-    return text + (f"; and also {extra}" if extra else "")
+    return text + (f"; extra fields: {extra}" if extra else "")
 
 
 def _abbreviate(value: Any) -> str:
@@ -55,13 +60,18 @@ def describe_malformed(frames: tuple[bytes, ...]) -> str:
     """Return what is wrong with an invalid message."""
     preview = " ".join(frame[:_PREVIEW_BYTES].hex() or "(empty)" for frame in frames[:5])
     if len(frames) != 1:
-        return f"a message of {len(frames)} frames, and not of one: {preview}"
+        return f"a message with {len(frames)} frames instead of 1: {preview}"
     try:
         value = msgpack.unpackb(frames[0], strict_map_key=False)
     except UnicodeDecodeError:
-        return f"a message with a str that is not UTF-8 (keys and values are bin): {preview}"
+        return (
+            f"a message with invalid UTF-8 in a str field (keys and values must be bin): {preview}"
+        )
     except Exception:
-        return f"a message that is not msgpack: {preview}"
+        return f"a message that is not valid msgpack: {preview}"
     if not isinstance(value, list) or value[:1] != [PROTOCOL_VERSION]:
-        return f"a message that is no array beginning with {PROTOCOL_VERSION}: {preview}"
-    return f"a message whose id is no int from 0 to 2^63-1: {preview}"
+        return (
+            "a message that is not an array starting with protocol "
+            f"version {PROTOCOL_VERSION}: {preview}"
+        )
+    return f"a message whose id is not an integer from 0 to 2^63-1: {preview}"

@@ -43,7 +43,7 @@ def _batched(harness: Harness) -> Iterator[None]:
 
 def _expect_all_ok(harness: Harness, call_ids: Iterable[int]) -> None:
     failed = [outcome for n in call_ids if "ok" not in (outcome := harness.wait_for_outcome(n))]
-    expect(not failed, f"{len(failed)} calls failed, such as {failed[:1]}"[:300])
+    expect(not failed, f"{len(failed)} calls failed; first failure: {failed[:1]}"[:300])
 
 
 @client_case("C3", outstanding=_OVERSIZED_BATCH_CALLS)
@@ -120,12 +120,12 @@ def one_batched_call_is_denied(harness: Harness) -> None:
             harness.call("get", key=k, timeout_ms=_LONG_TIMEOUT_MS) for k in keys
         ]
     error = expect_rejected(harness, forbidden, "a get that was denied")
-    expect(error.get("code") == "denied", f"the code denied became {error.get('code')}")
+    expect(error.get("code") == "denied", f"expected error code denied, got {error.get('code')}")
     for call_id in (before, after):
-        expect_ok(harness, call_id, "a get beside one that was denied")
-    expect_ok(harness, harness.call("get", key=keys[0]), "a get after one that was denied")
+        expect_ok(harness, call_id, "a get batched with a denied request")
+    expect_ok(harness, harness.call("get", key=keys[0]), "a get sent after a denied request")
     count = sum(request.arguments["key"] == b"theirs" for request in harness.received("get"))
-    expect(count == 1, f"after denied it was sent {count - 1} times more")
+    expect(count == 1, f"the client sent a denied request {count} times, expected no retries")
 
 
 @client_case("C56", outstanding=2)
@@ -140,8 +140,8 @@ def batch_uses_longest_deadline(harness: Harness) -> None:
     ]
     ttl_ms = request.message.ttl_ms  # The timeout that the client has set for the whole message.
     message = (
-        f"a call with {_LONG_TIMEOUT_MS} ms was sent with a ttl_ms of {ttl_ms}, "
-        "that of another call"
+        f"a call with a {_LONG_TIMEOUT_MS}ms timeout was sent with ttl_ms={ttl_ms}; "
+        "a batch must use the longest timeout of its calls"
     )
     expect(ttl_ms > _SHORT_TIMEOUT_MS, message)
 
@@ -155,7 +155,9 @@ def one_batched_call_times_out(harness: Harness) -> None:
         long = harness.call("put", key=b"long", value=b"v", timeout_ms=_LONG_TIMEOUT_MS)
     error = harness.wait_for_outcome(short).get("error", {})
     harness.handler = lambda _request: None
-    expect_ok(harness, long, "a put whose message was refused as busy at first")
+    expect_ok(harness, long, "a put whose batch was initially rejected with `busy`")
     is_executed = any(named_arguments(op)["key"] == b"short" for op in harness.store.executed)
-    message = "a put that had ended as rejected was executed later, with another one of its message"
+    message = (
+        "the client reported a put as rejected, but later resent it with the rest of its batch"
+    )
     expect(not (is_executed and error.get("class") == "rejected"), message)

@@ -26,7 +26,7 @@ _SLOW_REPLY_S = 1.0  # Clients must wait at least this long for a reply.
 
 def _grant(harness: Harness, ttl_s: int) -> float:
     """Make the client hold a lease, and return the time at which its request reached a node."""
-    expect_ok(harness, harness.call("lease", ttl_ms=ttl_s * 1_000), "a lease")
+    expect_ok(harness, harness.call("lease", ttl_ms=ttl_s * 1_000), "a lease grant")
     expect(harness.store.leases, "no lease was granted")
     # A client may send the `grant` operation by itself or inside a transaction.
     return harness.received("grant", "txn")[0].at_s
@@ -42,9 +42,12 @@ def renewal_fails_over(harness: Harness) -> None:
     )
     harness.run_until(_grant(harness, ttl_s) + VALID_TTL_FRACTION * ttl_s)
     nodes = {request.node for request in harness.received("renew")}
-    expect(nodes, f"a lease of {ttl_s} s was not renewed in time")
-    expect(len(nodes) == 2, "no renewal went to the node that would have answered")
-    expect(is_held(harness), "the lease counts as lost although a node answered its renewals")
+    expect(nodes, f"the client did not renew its lease in time (TTL {ttl_s}s)")
+    expect(len(nodes) == 2, "the client did not try another node after a lease renewal timed out")
+    expect(
+        is_held(harness),
+        "the client reports the lease as lost, although it was renewed successfully",
+    )
 
 
 @client_case("C101", needs="lease")
@@ -95,7 +98,10 @@ def _expect_expiry_from_send_time(harness: Harness, *names: str, send_reply: boo
     # The client may have started over with a new lease id, so consider only its latest lease.
     attempts = [request for request in attempts if request.op == attempts[-1].op]
     harness.run_until(attempts[0].at_s + VALID_TTL_FRACTION * ttl_s + TIMER_SLACK_S)
-    message = f"the lease counts as held after 90% of its TTL since `{attempts[0].name}` was sent"
+    message = (
+        "the client still reports the lease as held, although 90% of its TTL has "
+        f"passed since `{attempts[0].name}` was sent"
+    )
     expect(not is_held(harness), message)
 
 
@@ -108,11 +114,14 @@ def revoked_lease_is_lost(harness: Harness) -> None:
     before = len(harness.received("renew"))
     is_renewed = harness.wait_for(lambda: len(harness.received("renew")) > before, ttl_s)
     expect(is_renewed, "the lease was not renewed")
-    expect(is_lost_within(harness, ttl_s / 3), "the lease counts as held after `renew` returned 0")
+    expect(
+        is_lost_within(harness, ttl_s / 3),
+        "the client still reports the lease as held after `renew` returned 0",
+    )
     harness.run_for(_SLOW_REPLY_S)  # Let any renewal that is still in flight arrive.
     before = len(harness.received("renew"))
     is_renewed = harness.wait_for(lambda: len(harness.received("renew")) > before, ttl_s / 3)
-    expect(not is_renewed, "a lost lease was renewed")
+    expect(not is_renewed, "the client kept renewing a lease that it had lost")
 
 
 @client_case("C103", needs="lease")
@@ -121,4 +130,4 @@ def lease_is_revoked_on_exit(harness: Harness) -> None:
     _grant(harness, 60)
     harness.handler = on_first("revoke", 1, lambda _request: reject("not_leader"))
     harness.stop_driver()
-    expect(not harness.store.leases, "the program has ended, and its lease was not revoked")
+    expect(not harness.store.leases, "the client exited without revoking its lease")

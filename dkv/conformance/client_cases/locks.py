@@ -66,17 +66,18 @@ def _find_client_key(harness: Harness) -> KeyVersion:
         and version.version == 1
         and version.lease not in (_HOLDER, _WAITER)
     ]
-    expect(versions, "the client has put no key NAME/ID with the lease ID")
+    expect(versions, "the client did not create a lock key (NAME/LEASE_ID) attached to its lease")
     return versions[-1]
 
 
 def _expect_acquired(harness: Harness, call_id: int) -> KeyVersion:
     """Check that the call acquired the lock with the right fencing token, and return its key."""
-    token = expect_ok(harness, call_id, "a lock that is free").get("token")
+    token = expect_ok(harness, call_id, "a request for a free lock").get("token")
     client_key = _find_client_key(harness)
     expect(
         token == client_key.created,
-        f"the token is {token}, its key was created at {client_key.created}",
+        f"the fencing token is {token}, expected {client_key.created} "
+        "(the lock key's create revision)",
     )
     return client_key
 
@@ -104,7 +105,7 @@ def _expect_key_deleted(harness: Harness, client_key: KeyVersion, after: str) ->
     is_gone = harness.wait_for(
         lambda: _key(client_key.lease) not in harness.store.keys, _REACTION_TIMEOUT_S
     )
-    expect(is_gone, f"its key stays in the queue after {after}")
+    expect(is_gone, f"the client did not delete its lock key after {after}")
 
 
 # -- Ways to remove a key from the queue ---------------------------------------------------------
@@ -138,7 +139,7 @@ def unrelated_keys_are_ignored(harness: Harness) -> None:
     harness.store.execute("put", _key(7), b"with another lease", None, _HOLDER)
     harness.store.execute("put", b"%b/inner/%x" % (_NAME, _HOLDER), b"", None, _HOLDER)
     _expect_acquired(harness, _start_lock(harness, wait_ms=int(_REACTION_TIMEOUT_S * 1_000)))
-    expect(is_held(harness), "a lock that was just taken does not count as held")
+    expect(is_held(harness), "the client does not report a newly acquired lock as held")
 
 
 @client_case("C120", needs="lock")
@@ -147,7 +148,7 @@ def holder_on_last_page(harness: Harness) -> None:
     harness.store.max_page_size = 1
     _enqueue(harness, _HOLDER)
     call_id = _start_lock(harness)
-    _expect_waiting(harness, call_id, "it did not wait for an older contender")
+    _expect_waiting(harness, call_id, "the client did not wait for the current lock holder")
     harness.store.execute("revoke", _HOLDER)
     _expect_acquired(harness, call_id)
 
@@ -157,9 +158,16 @@ def earlier_waiter_gives_up(harness: Harness) -> None:
     """Check that the client keeps waiting for the holder after its predecessor leaves."""
     _enqueue(harness, _HOLDER, _WAITER)
     call_id = _start_lock(harness)
-    _expect_waiting(harness, call_id, "it did not wait for two older contenders")
+    _expect_waiting(
+        harness, call_id, "the client did not wait for the lock holder and an earlier waiter"
+    )
     harness.store.execute("revoke", _WAITER)
-    _expect_waiting(harness, call_id, "only a waiter has gone, but it did not wait for the holder")
+    _expect_waiting(
+        harness,
+        call_id,
+        "the client stopped waiting when an earlier waiter gave up, "
+        "although the lock is still held",
+    )
     harness.store.execute("revoke", _HOLDER)
     _expect_acquired(harness, call_id)
 
@@ -179,11 +187,11 @@ def waiter_lease_reattached(harness: Harness) -> None:
 def _expect_requeue_with_new_lease(harness: Harness, dequeue: Dequeue) -> None:
     _enqueue(harness, _HOLDER)
     call_id = _start_lock(harness)
-    _expect_waiting(harness, call_id, "it did not wait for an older contender")
+    _expect_waiting(harness, call_id, "the client did not wait for the current lock holder")
     old = _find_client_key(harness)
     dequeue(harness, old)
     harness.store.execute("revoke", _HOLDER)
-    message = "it took the lock with the lease of a key that had left the queue"
+    message = "the client reused its old lease after losing its place in the lock queue"
     expect(_expect_acquired(harness, call_id).lease != old.lease, message)
 
 
@@ -210,7 +218,10 @@ def _expect_write_fenced(harness: Harness, dequeue: Dequeue) -> None:
     """Take the lock away while a guarded write is in flight, so only its compares can stop it."""
     client_key = _expect_acquired(harness, _start_lock(harness))
     call_id = harness.call("txn", key=b"k", value=b"in time", guard=True)
-    expect(expect_ok(harness, call_id).get("succeeded"), "the guard of a lock that is held failed")
+    expect(
+        expect_ok(harness, call_id).get("succeeded"),
+        "a transaction guarded by a lock failed, although the lock is still held",
+    )
 
     def handler(request: ReceivedOp) -> None:
         if request.name == "txn" and b"too late" in request.arguments["body"]:
@@ -219,7 +230,7 @@ def _expect_write_fenced(harness: Harness, dequeue: Dequeue) -> None:
 
     harness.handler = handler
     harness.wait_for_outcome(harness.call("txn", key=b"k", value=b"too late", guard=True))
-    message = "a guarded transaction wrote after the holder's key had left the queue"
+    message = "a transaction guarded by a lock was applied after the lock was lost"
     expect(harness.store.keys[b"k"].value == b"in time", message)
 
 
@@ -229,9 +240,11 @@ def acquire_times_out(harness: Harness) -> None:
     """Check that a waiter removes its key after a timeout."""
     _enqueue(harness, _HOLDER)
     token = expect_ok(
-        harness, _start_lock(harness, _SHORT_TIMEOUT_MS), "a wait with a timeout"
+        harness, _start_lock(harness, _SHORT_TIMEOUT_MS), "a lock request with a timeout"
     ).get("token")
-    expect(token == 0, f"another contender holds the lock, and the token is {token}")
+    expect(
+        token == 0, f"expected fencing token 0 because another client holds the lock, got {token}"
+    )
     _expect_key_deleted(harness, _find_client_key(harness), "a timeout")
 
 
@@ -241,7 +254,7 @@ def release_after_lease_detached(harness: Harness) -> None:
     client_key = _expect_acquired(harness, _start_lock(harness))
     _detach_lease(harness, client_key)
     harness.wait_for_outcome(harness.call("release"))
-    _expect_key_deleted(harness, client_key, "a release")
+    _expect_key_deleted(harness, client_key, "releasing the lock")
 
 
 @client_case("C124", needs="lock")
@@ -259,8 +272,8 @@ def enqueue_with_unknown_outcome(harness: Harness) -> None:
 
     harness.handler = on_every("txn", handler)
     harness.wait_for_outcome(_start_lock(harness, _SHORT_TIMEOUT_MS))
-    expect(queued, "no transaction arrived")
-    _expect_key_deleted(harness, queued[0], "an unknown outcome")
+    expect(queued, "the client never sent a transaction to join the lock queue")
+    _expect_key_deleted(harness, queued[0], "a request with an unknown outcome")
 
 
 @client_case("C125", needs="lock")
@@ -271,7 +284,10 @@ def holder_renewals_time_out(harness: Harness) -> None:
     harness.wait_for_outcome(_start_lock(harness, _SHORT_TIMEOUT_MS, ttl_s * 1_000))
     # Without a renewal, a client may rely on its lease for only this fraction of the TTL.
     harness.run_for(VALID_TTL_FRACTION * ttl_s + TIMER_SLACK_S)
-    expect(not is_held(harness), "the lock counts as held after 90% of its TTL without a renewal")
+    expect(
+        not is_held(harness),
+        "the client still reports the lock as held after 90% of its TTL without a renewal",
+    )
 
 
 @client_case("C125", needs="lock")
@@ -280,7 +296,7 @@ def holder_key_deleted(harness: Harness) -> None:
     _delete(harness, _expect_acquired(harness, _start_lock(harness)))
     expect(
         is_lost_within(harness, _REACTION_TIMEOUT_S),
-        "the lock counts as held after its key was deleted",
+        "the client still reports the lock as held after its key was deleted",
     )
 
 
@@ -288,7 +304,7 @@ def holder_key_deleted(harness: Harness) -> None:
 def holder_lease_detached(harness: Harness) -> None:
     """Check that the holder notices when its key is detached from its lease."""
     _detach_lease(harness, _expect_acquired(harness, _start_lock(harness)))
-    message = "the lock counts as held after its key was put without its lease"
+    message = "the client still reports the lock as held after its key was detached from its lease"
     expect(is_lost_within(harness, _REACTION_TIMEOUT_S), message)
 
 
@@ -299,7 +315,7 @@ def previous_holder_restored_from_backup(harness: Harness) -> None:
     store.max_page_size = 1  # This puts the previous holder on the last page.
     _enqueue(harness, _HOLDER)
     call_id = _start_lock(harness)
-    _expect_waiting(harness, call_id, "it did not wait for an older contender")
+    _expect_waiting(harness, call_id, "the client did not wait for the current lock holder")
     predecessor = store.keys[_key(_HOLDER)]
     store.execute("revoke", _HOLDER)
     _expect_acquired(harness, call_id)
@@ -309,5 +325,7 @@ def previous_holder_restored_from_backup(harness: Harness) -> None:
     store.keys[_key(_HOLDER)] = predecessor
     store.revision += 1_000
     store.compacted = store.revision
-    message = "the lock counts as held after `compacted`, although an older contender is back"
+    message = (
+        "the client still reports the lock as held after a restore brought back the previous holder"
+    )
     expect(is_lost_within(harness, _REACTION_TIMEOUT_S), message)

@@ -53,8 +53,12 @@ def failover_after_timeout(harness: Harness) -> None:
     """Check that a read is retried on another node if no reply arrives."""
     expect_ok(harness, harness.call("get", key=b"k"), "a get")
     hung_nodes = _hang_first_recipient(harness, "get")
-    expect_ok(harness, harness.call("get", key=b"k", timeout_ms=6_000), "a get of a silent node")
-    expect(hung_nodes, "no get arrived")
+    expect_ok(
+        harness,
+        harness.call("get", key=b"k", timeout_ms=6_000),
+        "a get sent to an unresponsive node",
+    )
+    expect(hung_nodes, "the client never sent the get request")
 
 
 @client_case("C42", node_count=2)
@@ -72,7 +76,7 @@ def failover_after_disconnect(harness: Harness) -> None:
 
     harness.handler = handler
     expect_ok(harness, harness.call("put", key=b"k", value=b"2", timeout_ms=6_000), "a put")
-    expect(stopped_nodes, "no put arrived")
+    expect(stopped_nodes, "the client never sent the put request")
 
 
 @client_case("C43", node_count=3)
@@ -95,7 +99,10 @@ def writes_go_to_the_leader(harness: Harness) -> None:
             expect_ok(harness, harness.call("put", key=b"k", value=b"%d" % index), "a put")
         destinations = [request.node for request in harness.received("put")[before:]]
         fraction = destinations.count(leader) / len(destinations)
-        expect(fraction > 0.6, f"{leader} leads, and writes went to {', '.join(destinations)}")
+        expect(
+            fraction > 0.6,
+            f"the leader is {leader}, but the client sent its writes to {', '.join(destinations)}",
+        )
 
 
 @client_case("C44", node_count=3)

@@ -59,26 +59,35 @@ def bytes_and_integers_round_trip(harness: Harness) -> None:
     harness.store.revision = _LARGE_INT - 1
     all_bytes = bytes(range(256))
     put = expect_ok(harness, harness.call("put", key=b"\x00\xff", value=all_bytes), "a put")
-    expect(put.get("key_revision") == _LARGE_INT, f"{_LARGE_INT} became {put}")
-    expect_ok(harness, harness.call("put", key=b"empty", value=b""), "a put of nothing")
+    expect(put.get("key_revision") == _LARGE_INT, f"expected key_revision {_LARGE_INT}, got {put}")
+    expect_ok(harness, harness.call("put", key=b"empty", value=b""), "a put with an empty value")
     for key, value in ((b"\x00\xff", all_bytes), (b"empty", b"")):
         item = expect_ok(harness, harness.call("get", key=key), "a get")
-        expect(item.get("found") is True, f"what was put is not found: {item}")
+        expect(
+            item.get("found") is True,
+            f"the client did not find a key that it had just written: {item}",
+        )
         expect(item.get("value") == value.hex(), _describe_mismatch(value, item.get("value")))
     revision = _LARGE_INT
     swap = harness.call("put", key=b"\x00\xff", value=b"new", expected=revision)
-    expect_ok(harness, swap, "a put at the right revision")
+    expect_ok(harness, swap, "a conditional put with a matching revision")
     conflict = expect_rejected(
         harness, harness.call("put", key=b"\x00\xff", value=b"x", expected=revision)
     )
-    expect(conflict.get("code") == "condition_failed", f"its code became {conflict.get('code')}")
-    expect(conflict.get("key_revision") == revision + 2, f"{revision + 2} became {conflict}")
+    expect(
+        conflict.get("code") == "condition_failed",
+        f"expected error code condition_failed, got {conflict.get('code')}",
+    )
+    expect(
+        conflict.get("key_revision") == revision + 2,
+        f"expected key_revision {revision + 2}, got {conflict}",
+    )
     deleted = expect_ok(harness, harness.call("delete", key=b"\x00\xff"), "a delete")
-    expect(deleted.get("deleted") == 1, f"a delete of a key says {deleted}")
+    expect(deleted.get("deleted") == 1, f"expected 1 deleted key, got {deleted}")
     absent = expect_ok(harness, harness.call("get", key=b"\x00\xff"), "a get")
-    expect(absent.get("found") is False, f"what was deleted is found: {absent}")
-    status = expect_ok(harness, harness.call("status"), "a status")
-    expect(status.get("node") == "n1", f"status names {status}")
+    expect(absent.get("found") is False, f"the client still finds a deleted key: {absent}")
+    status = expect_ok(harness, harness.call("status"), "a status request")
+    expect(status.get("node") == "n1", f"expected the status of node n1, got {status}")
 
 
 def _describe_mismatch(value: bytes, actual_hex: Any) -> str:
@@ -86,12 +95,15 @@ def _describe_mismatch(value: bytes, actual_hex: Any) -> str:
     try:
         actual = bytes.fromhex(actual_hex)
     except (TypeError, ValueError):
-        return f"a value of {len(value)} bytes came back as no hex: {str(actual_hex)[:80]}"
+        return f"the driver returned a value that is not valid hex: {str(actual_hex)[:80]}"
     pairs = zip(value, actual, strict=False)
     offset = next((n for n, (a, b) in enumerate(pairs) if a != b), min(len(value), len(actual)))
-    parts = f"{value[offset : offset + 8].hex()}… became {actual[offset : offset + 8].hex()}…"
+    parts = (
+        f"expected {value[offset : offset + 8].hex()}…, got {actual[offset : offset + 8].hex()}…"
+    )
     return (
-        f"a value of {len(value)} bytes came back with {len(actual)}: from byte {offset} on {parts}"
+        f"the value read ({len(actual)} bytes) differs from the value written "
+        f"({len(value)} bytes) at offset {offset}: {parts}"
     )
 
 
@@ -101,17 +113,21 @@ def paginated_list(harness: Harness) -> None:
     names = [b"p/%d\xff" % index for index in range(5)]
     for name in (*names, b"q"):
         expect_ok(harness, harness.call("put", key=name, value=name), "a put")
-    listing = expect_ok(harness, harness.call("list", prefix=b"p/", limit=2), "a list")
+    listing = expect_ok(harness, harness.call("list", prefix=b"p/", limit=2), "a list request")
     items = [item[:2] for item in listing.get("items", [])]
     expected = [[n.hex(), n.hex()] for n in names]
-    expect(items == expected, f"the pages together were {items}, and not {expected}")
+    expect(items == expected, f"the paginated list returned {items}, expected {expected}")
     pages = harness.received("list")
-    expect(len(pages) == 3, f"{len(pages)} pages were asked for, not 3")
+    expect(len(pages) == 3, f"the client requested {len(pages)} pages, expected 3")
     ranged = expect_ok(
-        harness, harness.call("list", start=names[1], end=names[3], limit=10), "a list"
+        harness, harness.call("list", start=names[1], end=names[3], limit=10), "a list request"
     )
     items = [item[0] for item in ranged.get("items", [])]
-    expect(items == [n.hex() for n in names[1:3]], f"a range has its start, not its end: {items}")
+    expect(
+        items == [n.hex() for n in names[1:3]],
+        "a range must include its start key and exclude its end "
+        f"key, but the list returned {items}",
+    )
 
 
 @client_case("C12")
@@ -131,10 +147,13 @@ def large_reply(harness: Harness) -> None:
     listing = expect_ok(
         harness,
         harness.call("list", prefix=b"large/", timeout_ms=_LARGE_VALUE_TIMEOUT_MS),
-        "a list of 2 MiB",
+        "a list request with a 2 MiB response",
     )
     lengths = [len(item[1]) // 2 for item in listing.get("items", [])]
-    expect(lengths == [len(value)] * 2, f"its values have {lengths} bytes")
+    expect(
+        lengths == [len(value)] * 2,
+        f"expected two values of {len(value)} bytes each, got lengths {lengths}",
+    )
 
 
 @client_case("C13")
@@ -159,10 +178,16 @@ def unknown_fields_are_ignored(harness: Harness) -> None:
     harness.handler = _transform_replies(harness, extend_reply)
     expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put")
     item = expect_ok(harness, harness.call("get", key=b"k"), "a get")
-    expect(item.get("value") == b"v".hex(), f"the value became {item.get('value')}")
+    expect(
+        item.get("value") == b"v".hex(),
+        f"expected value {b'v'.hex()} (hex), got {item.get('value')}",
+    )
     error = expect_rejected(harness, harness.call("put", key=b"k", value=b"w", expected=0), "a put")
-    expect(error.get("code") == "condition_failed", f"its code became {error.get('code')}")
-    expect_ok(harness, harness.call("status"), "a status")
+    expect(
+        error.get("code") == "condition_failed",
+        f"expected error code condition_failed, got {error.get('code')}",
+    )
+    expect_ok(harness, harness.call("status"), "a status request")
 
 
 @client_case("C14")
@@ -174,19 +199,24 @@ def unknown_error_codes(harness: Harness) -> None:
 
     harness.handler = on_first("put", 1, lambda _request: error_reply("novel_busy", "no", "later"))
     expect_ok(
-        harness, harness.call("put", key=b"k", value=b"1"), "a put that was to be repeated later"
+        harness, harness.call("put", key=b"k", value=b"1"), "a put that received `retry: later`"
     )
     harness.handler = on_first(
         "put", 1, lambda _request: error_reply("novel_denied", "no", "never")
     )
     error = expect_rejected(
-        harness, harness.call("put", key=b"k", value=b"2"), "a put refused for good"
+        harness, harness.call("put", key=b"k", value=b"2"), "a put that received `retry: never`"
     )
-    expect(error.get("code") == "novel_denied", f"the code became {error.get('code')}")
+    expect(
+        error.get("code") == "novel_denied",
+        f"expected error code novel_denied, got {error.get('code')}",
+    )
     harness.handler = on_first(
         "put", 1, lambda _request: error_reply("novel_doubt", "unknown", "never")
     )
-    expect_uncertain(harness, harness.call("put", key=b"k", value=b"3"), "a put of unknown outcome")
+    expect_uncertain(
+        harness, harness.call("put", key=b"k", value=b"3"), "a put that received `applied: unknown`"
+    )
 
 
 # A well-formed result of a `get` operation, with a value that the client must never return.
@@ -217,9 +247,9 @@ def malformed_replies_are_ignored(harness: Harness) -> None:
     expect_ok(harness, harness.call("put", key=b"k", value=b"right"), "a put")
     for _ in range(2):
         item = expect_ok(
-            harness, harness.call("get", key=b"k"), "a get after messages that are none"
+            harness, harness.call("get", key=b"k"), "a get whose reply follows malformed frames"
         )
-        expect(item.get("value") == b"right".hex(), f"an invalid reply was accepted: {item}")
+        expect(item.get("value") == b"right".hex(), f"the client accepted an invalid reply: {item}")
 
 
 @client_case("C17")
@@ -237,7 +267,10 @@ def duplicate_replies(harness: Harness) -> None:
         name = b"k%d" % index
         expect_ok(harness, harness.call("put", key=name, value=name), "a put")
         item = expect_ok(harness, harness.call("get", key=name), "a get")
-        expect(item.get("value") == name.hex(), f"a get was given another's reply: {item}")
+        expect(
+            item.get("value") == name.hex(),
+            f"the client matched a duplicate reply to the wrong request: {item}",
+        )
 
 
 @client_case("C17")
@@ -253,7 +286,7 @@ def late_reply(harness: Harness) -> None:
 
     harness.handler = on_every("get", withhold_reply)
     expect_rejected(
-        harness, harness.call("get", key=b"first", timeout_ms=600), "a get without an answer"
+        harness, harness.call("get", key=b"first", timeout_ms=600), "a get that received no reply"
     )
 
     def handler(request: ReceivedOp) -> list[FakeReply]:
@@ -263,7 +296,10 @@ def late_reply(harness: Harness) -> None:
 
     harness.handler = on_every("get", handler)
     item = expect_ok(harness, harness.call("get", key=b"second"), "a get")
-    expect(item.get("value") == b"second".hex(), f"a late reply was taken for another's: {item}")
+    expect(
+        item.get("value") == b"second".hex(),
+        f"the client matched a late reply to the wrong request: {item}",
+    )
 
 
 @client_case("C21", node_count=2)
@@ -274,10 +310,16 @@ def slow_reply(harness: Harness) -> None:
     harness.handler = on_every(
         "get", lambda request: [harness.process(request)._replace(delay_s=0.9)]
     )
-    item = expect_ok(harness, harness.call("get", key=b"k"), "a get answered after 0.9 s")
-    expect(item.get("value") == b"v".hex(), f"the value became {item.get('value')}")
+    item = expect_ok(harness, harness.call("get", key=b"k"), "a get whose reply takes 0.9s")
+    expect(
+        item.get("value") == b"v".hex(),
+        f"expected value {b'v'.hex()} (hex), got {item.get('value')}",
+    )
     count = len(harness.received("get")) - before
-    expect(count == 1, f"it was sent {count} times while its answer was on its way")
+    expect(
+        count == 1,
+        f"the client sent the request {count} times instead of waiting 0.9s for the reply",
+    )
 
 
 # -- Concurrent calls ----------------------------------------------------------------------------
@@ -293,17 +335,19 @@ def _expect_puts_applied(harness: Harness, call_ids: Iterable[int]) -> None:
     """Check that each put was applied exactly once, and returned its own revision."""
     call_ids = list(call_ids)
     for index, call_id in enumerate(call_ids):
-        revision = expect_ok(harness, call_id, "a put of many").get("key_revision")
+        revision = expect_ok(harness, call_id, "a concurrent put").get("key_revision")
         stored = harness.store.keys.get(b"m/%d" % index)
         if stored is None or stored.value != b"%d" % index:
-            raise ConformanceError(f"the put of m/{index} was not executed")
+            raise ConformanceError(
+                f"the client reported success for key m/{index}, but the key was not written"
+            )
         expected = stored.key_revision
         expect(
             revision == expected,
-            f"m/{index} is at revision {expected}, its call was told {revision}",
+            f"key m/{index} is at revision {expected}, but the client returned {revision}",
         )
     count = len(harness.store.executed)
-    expect(count == len(call_ids), f"{len(call_ids)} puts were executed {count} times")
+    expect(count == len(call_ids), f"the cluster executed {count} puts, expected {len(call_ids)}")
 
 
 def _get_many(harness: Harness, delay_s: Callable[[ReceivedOp], float]) -> None:
@@ -319,10 +363,11 @@ def _get_many(harness: Harness, delay_s: Callable[[ReceivedOp], float]) -> None:
         for n in range(min(_CONCURRENT_CALLS, harness.outstanding))
     ]
     for index, call_id in enumerate(call_ids):
-        item = expect_ok(harness, call_id, "a get of many")
+        item = expect_ok(harness, call_id, "a concurrent get")
         expected = (b"%d" % index).hex()
         expect(
-            item.get("value") == expected, f"m/{index} has the value {expected}, its call: {item}"
+            item.get("value") == expected,
+            f"key m/{index} has value {expected} (hex), but the client returned {item}",
         )
 
 
@@ -358,10 +403,11 @@ def single_operation_rejected(harness: Harness) -> None:
     call_ids = _put_many(harness, expected=0)
     for index, call_id in enumerate(call_ids):
         if index not in (1, 7):
-            expect_ok(harness, call_id, f"the put of m/{index}, beside one that is refused")
+            expect_ok(harness, call_id, f"the put of key m/{index} (batched with a rejected put)")
             continue
-        error = expect_rejected(harness, call_id, f"the put of m/{index}")
+        error = expect_rejected(harness, call_id, f"the put of key m/{index}")
         revision = harness.store.keys[b"m/%d" % index].key_revision
         expect(
-            error.get("key_revision") == revision, f"{revision} became {error.get('key_revision')}"
+            error.get("key_revision") == revision,
+            f"expected key_revision {revision}, got {error.get('key_revision')}",
         )

@@ -43,11 +43,14 @@ def permanent_error_is_not_retried(harness: Harness) -> None:
         value = b"%d" % index
         harness.handler = on_every("put", lambda _request, code=code: reject(code))  # type: ignore[misc]
         error = expect_rejected(
-            harness, harness.call("put", key=b"k", value=value), f"a put: {code}"
+            harness, harness.call("put", key=b"k", value=value), f"a put that received `{code}`"
         )
-        expect(error.get("code") == code, f"the code {code} became {error.get('code')}")
+        expect(error.get("code") == code, f"expected error code {code}, got {error.get('code')}")
         count = sum(request.arguments["value"] == value for request in harness.received("put"))
-        expect(count == 1, f"after {code} it was sent {count - 1} times more")
+        expect(
+            count == 1,
+            f"the client sent the request {count} times, but `{code}` must not be retried",
+        )
 
 
 def _measure_backoff(harness: Harness, calls: int) -> list[list[float]]:
@@ -57,7 +60,9 @@ def _measure_backoff(harness: Harness, calls: int) -> list[list[float]]:
         value = b"%d" % call
         harness.handler = on_first("put", _REJECTIONS_PER_CALL, lambda _request: reject("busy"))
         expect_ok(
-            harness, harness.call("put", key=b"k", value=value), "a put refused as busy at first"
+            harness,
+            harness.call("put", key=b"k", value=value),
+            "a put that was initially rejected with `busy`",
         )
         times = [
             request.at_s
@@ -67,7 +72,7 @@ def _measure_backoff(harness: Harness, calls: int) -> list[list[float]]:
         gaps = [b - a for a, b in pairwise(times)][:_REJECTIONS_PER_CALL]
         expect(
             len(gaps) == _REJECTIONS_PER_CALL,
-            f"{len(gaps)} attempts more after {_REJECTIONS_PER_CALL} refusals",
+            f"the client retried {len(gaps)} times, expected {_REJECTIONS_PER_CALL}",
         )
         delays.append(gaps)
     return delays
@@ -80,13 +85,17 @@ def backoff_grows(harness: Harness) -> None:
     for gaps in delays:
         soonest = min(gaps)
         expect(
-            soonest > 0.010 - _TIMER_SLACK_S, f"the next attempt came {soonest * 1e3:.1f} ms later"
+            soonest > 0.010 - _TIMER_SLACK_S,
+            f"the client retried after {soonest * 1e3:.1f}ms, expected a backoff of at least 10ms",
         )
-        expect(max(gaps) < 2.0, f"a pause of {max(gaps):.1f} s")
+        expect(
+            max(gaps) < 2.0,
+            f"the client waited {max(gaps):.1f}s before retrying, expected at most about 0.5s",
+        )
     # A busy machine lengthens some delays, so use the shortest sample of each retry.
     shortest = [min(gaps) * 1e3 for gaps in zip(*delays, strict=True)]
     summary = ", ".join(f"{gap:.0f}" for gap in shortest)
-    expect(shortest[-1] > 2 * shortest[0], f"pauses of {summary} ms do not grow")
+    expect(shortest[-1] > 2 * shortest[0], f"retry delays do not grow exponentially: {summary} ms")
 
 
 @client_case("C52")
@@ -107,7 +116,8 @@ def backoff_has_jitter(harness: Harness) -> None:
     )
     expect(
         not all(lacks_jitter),
-        f"the pauses of {_CALLS} calls are alike: the shortest four {summary}",
+        f"retry delays have too little jitter across {_CALLS} calls (range of the "
+        f"{_COMPARED_DELAYS} shortest delays per retry: {summary})",
     )
 
 
@@ -117,8 +127,11 @@ def transient_error_is_retried_promptly(harness: Harness) -> None:
     harness.handler = on_first("put", 1, lambda _request: reject("not_leader"))
     expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put after `not_leader`")
     times = [request.at_s for request in harness.received("put")]
-    expect(len(times) == 2, f"it was sent {len(times)} times, not twice")
-    expect(times[1] - times[0] < 0.5, f"it was sent again after {times[1] - times[0]:.2f} s")
+    expect(len(times) == 2, f"the client made {len(times)} attempts, expected 2")
+    expect(
+        times[1] - times[0] < 0.5,
+        f"the client retried after {times[1] - times[0]:.2f}s, expected less than 0.5s",
+    )
 
 
 @client_case("C54", node_count=2)
@@ -135,10 +148,15 @@ def failover_from_stopping_node(harness: Harness) -> None:
 
     harness.handler = handler
     expect_ok(
-        harness, harness.call("put", key=b"k", value=b"v", timeout_ms=3_000), "a put at two nodes"
+        harness,
+        harness.call("put", key=b"k", value=b"v", timeout_ms=3_000),
+        "a put sent to a node that is shutting down",
     )
     count = sum(request.node in stopping_nodes for request in harness.received("put"))
-    expect(count <= 3, f"the node that stops was asked {count} times")
+    expect(
+        count <= 3,
+        f"the client sent {count} attempts to a node that is shutting down, expected at most 3",
+    )
 
 
 @client_case("C55", node_count=2)
@@ -147,7 +165,10 @@ def read_is_retried_after_timeout(harness: Harness) -> None:
     expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put")
     harness.handler = on_first("get", 1, lambda _request: NO_REPLY)
     item = expect_ok(harness, harness.call("get", key=b"k", timeout_ms=6_000), "a get")
-    expect(item.get("value") == b"v".hex(), f"the value became {item.get('value')}")
+    expect(
+        item.get("value") == b"v".hex(),
+        f"expected value {b'v'.hex()} (hex), got {item.get('value')}",
+    )
 
 
 @client_case("C56")
@@ -159,12 +180,17 @@ def deadline_is_respected(harness: Harness) -> None:
     call_id = harness.call("put", key=b"k", value=b"v", timeout_ms=900)
     harness.wait_for_outcome(call_id)
     elapsed = time.monotonic() - start
-    expect(elapsed > 0.7, f"a call with 900 ms ended after {elapsed:.2f} s")
-    expect(elapsed < 0.9 + 2 * DEADLINE_GRACE_S, f"a call with 900 ms ended after {elapsed:.2f} s")
+    expect(elapsed > 0.7, f"a call with a 0.9s timeout gave up after only {elapsed:.2f}s")
+    expect(
+        elapsed < 0.9 + 2 * DEADLINE_GRACE_S,
+        f"a call with a 0.9s timeout took {elapsed:.2f}s to return",
+    )
     puts = [request for request in harness.received("put", "open_session") if request.at_s > start]
     longest = max((request.message.ttl_ms for request in puts), default=0)
-    expect(puts, "nothing of it was sent")
-    expect(longest <= 900, f"a call with 900 ms was sent with a ttl_ms of {longest}")
+    expect(puts, "the client never sent the put request")
+    expect(
+        longest <= 900, f"the client sent ttl_ms={longest}, which exceeds the call's 900ms timeout"
+    )
 
 
 @client_case("C57")
@@ -173,7 +199,7 @@ def every_attempt_rejected(harness: Harness) -> None:
     expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put")
     harness.handler = on_every("put", lambda _request: reject("busy"))
     call_id = harness.call("put", key=b"k", value=b"2", timeout_ms=900)
-    expect_rejected(harness, call_id, "a put refused as busy in each attempt")
+    expect_rejected(harness, call_id, "a put that received `busy` on every attempt")
 
 
 @client_case("C63")
@@ -184,4 +210,4 @@ def timeout_then_rejection(harness: Harness) -> None:
     reject_rest = on_every("put", lambda _request: reject("busy"))
     harness.handler = chain(ignore_first, reject_rest)
     call_id = harness.call("put", key=b"k", value=b"2", timeout_ms=3_500)
-    expect_uncertain(harness, call_id, "a put of which one attempt is without an answer")
+    expect_uncertain(harness, call_id, "a put whose first attempt received no reply")

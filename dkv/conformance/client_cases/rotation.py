@@ -114,9 +114,12 @@ def key_rotation_during_watch(harness: Harness) -> None:
 
     harness.handler = on_first("watch", 1, revoke)
     call_id = harness.call("watch", prefix=b"w/", after=1, count=1)
-    events = expect_ok(harness, call_id, "a watch during a key change").get("events")
+    events = expect_ok(harness, call_id, "a watch during key rotation").get("events")
     # The driver reports each event as [key in hex, value in hex, revision].
-    expect(events == [[b"w/a".hex(), "", 2]], f"the watch reported {events}")
+    expect(
+        events == [[b"w/a".hex(), "", 2]],
+        f"expected one watch event for key w/a at revision 2, got {events}",
+    )
 
 
 @client_case("C130", needs="lock")
@@ -124,7 +127,9 @@ def key_rotation_while_holding_lock(harness: Harness) -> None:
     """Check that a lock's lease is renewed with the new credentials."""
     rotation = _Rotation(harness)
     expect_ok(
-        harness, harness.call("lock", key=b"lock", ttl_ms=_TTL_MS, wait_ms=_TIMEOUT_MS), "a lock"
+        harness,
+        harness.call("lock", key=b"lock", ttl_ms=_TTL_MS, wait_ms=_TIMEOUT_MS),
+        "a lock request",
     )
     accepted: list[str] = []
     harness.handler = lambda request: accepted.append(request.name)
@@ -214,5 +219,8 @@ def _key_line(harness: Harness) -> str:
 def _expect_error_without(harness: Harness, secret: str) -> None:
     error = expect_rejected(harness, harness.call("get", key=b"k", timeout_ms=500), "a get")
     assert harness.driver is not None
-    expect(secret not in f"{error}{harness.driver.stderr}", "an error message contains the secret")
+    expect(
+        secret not in f"{error}{harness.driver.stderr}",
+        "the client leaked a secret key or password in an error message or on stderr",
+    )
     harness.kill_driver()

@@ -35,7 +35,10 @@ def reauthenticates_on_demand(harness: Harness) -> None:
     expect_ok(
         harness, harness.call("put", key=b"k", value=b"2"), "a put after `certificate_needed`"
     )
-    expect(len(harness.received("present")) >= 2, "the certificate was not presented again")
+    expect(
+        len(harness.received("present")) >= 2,
+        "the client did not present its certificate again after `certificate_needed`",
+    )
 
 
 @client_case("C30")
@@ -67,11 +70,21 @@ def _expect_authentication_failure(harness: Harness, code: str) -> None:
     harness.wait_for(lambda: bool(harness.received("present")), _LONG_TIMEOUT_MS / 1_000)
     harness.wait_for(lambda: call_id in harness.outcomes, _FAIL_FAST_S)
     count = len(harness.received("present"))
-    expect(count <= 20, f"the certificate was presented {count} times in {_FAIL_FAST_S} s")
-    expect(call_id in harness.outcomes, f"a put went on for {_FAIL_FAST_S} s after it was refused")
+    expect(
+        count <= 20,
+        f"the client presented a rejected certificate {count} times in "
+        f"{_FAIL_FAST_S}s; it must wait between attempts",
+    )
+    expect(
+        call_id in harness.outcomes,
+        f"a put was still pending {_FAIL_FAST_S}s after the node rejected the client's certificate",
+    )
     error = expect_rejected(harness, call_id, "a put")
     codes = (code, "certificate_needed")
-    expect(error.get("code") in codes, f"its code is {error.get('code')}")
+    expect(
+        error.get("code") in codes,
+        f"expected error code {code} or certificate_needed, got {error.get('code')}",
+    )
 
 
 def _expect_credentials_rejected(
@@ -79,7 +92,7 @@ def _expect_credentials_rejected(
 ) -> None:
     harness.files = files
     expect_rejected(harness, harness.call("get", key=b"k", timeout_ms=1_500), "a get")
-    expect(not harness.requests, f"requests went to a server by {description}")
+    expect(not harness.requests, f"the client sent requests despite {description}")
 
 
 @client_case("C32")
@@ -92,16 +105,14 @@ def server_signed_by_other_authority(harness: Harness) -> None:
 def authority_with_bad_signature(harness: Harness) -> None:
     """Check that the client verifies the CA's self-signature."""
     files = harness.credentials.bad_signature
-    _expect_credentials_rejected(
-        harness, files, "a trust file whose authority has a wrong signature"
-    )
+    _expect_credentials_rejected(harness, files, "an invalid CA signature in the trust file")
 
 
 @client_case("C32")
 def server_certificate_with_wrong_role(harness: Harness) -> None:
     """Check that a client certificate is not accepted as a server certificate."""
     _expect_credentials_rejected(
-        harness, harness.credentials.wrong_role, "a certificate with the role writer"
+        harness, harness.credentials.wrong_role, "a server certificate with the wrong role (writer)"
     )
 
 
@@ -109,7 +120,7 @@ def server_certificate_with_wrong_role(harness: Harness) -> None:
 def expired_authority(harness: Harness) -> None:
     """Check that the client rejects an expired CA."""
     _expect_credentials_rejected(
-        harness, harness.credentials.expired_authority, "a trust file whose authority has expired"
+        harness, harness.credentials.expired_authority, "an expired CA in the trust file"
     )
 
 
@@ -126,7 +137,7 @@ def server_uses_expired_certificate(harness: Harness) -> None:
     harness.stop_node("n1")
     harness.start_node("n1", harness.credentials.expired_server_key)
     _expect_credentials_rejected(
-        harness, harness.credentials.expired_server, "a certificate that has expired"
+        harness, harness.credentials.expired_server, "an expired server certificate"
     )
 
 
@@ -186,15 +197,19 @@ def dead_server_and_wrong_key_are_distinguished(harness: Harness) -> None:
     wrong_key_message = _get_error_message(harness, f"{HOST}:{alive}")
     harness.kill_driver()
     message = _get_error_message(harness, f"{HOST}:{dead}")
-    expect(message != wrong_key_message, f"of both it says {message!r}")
-    expect(not harness.requests, "requests went to a server that proves another key")
+    expect(
+        message != wrong_key_message,
+        "the client reports the same error for an unreachable server and "
+        f"an untrusted server key: {message!r}",
+    )
+    expect(not harness.requests, "the client sent requests to a server with an untrusted key")
 
 
 def _get_error_message(harness: Harness, address: str) -> str:
     """Return the error message of a `get` call, without digits such as ports and times."""
     harness.endpoints = [address]
     error = expect_rejected(
-        harness, harness.call("get", key=b"k", timeout_ms=2_000), f"a get of {address}"
+        harness, harness.call("get", key=b"k", timeout_ms=2_000), f"a get sent to {address}"
     )
     message = str(error.get("words"))  # The protocol calls the error message "words".
     return re.sub(r"\d+", "", message)
@@ -204,7 +219,7 @@ def _get_error_message(harness: Harness, address: str) -> str:
 def world_readable_key(harness: Harness) -> None:
     """Check that the client rejects a key file that other users can read."""
     _expect_credentials_rejected(
-        harness, harness.credentials.readable_key, "a key file that others can read"
+        harness, harness.credentials.readable_key, "a world-readable key file"
     )
 
 
@@ -214,7 +229,7 @@ def world_readable_bundle(harness: Harness) -> None:
     """Check that the client rejects a bundle that other users can read."""
     harness.kill_driver()
     bundle = harness.credentials.bundle(harness.address("n1"), 0o644)
-    _expect_credentials_rejected(harness, bundle, "a bundle that others can read")
+    _expect_credentials_rejected(harness, bundle, "a world-readable bundle")
 
 
 @client_case("C38", bundle=True)
@@ -227,7 +242,10 @@ def secret_key_is_never_sent(harness: Harness) -> None:
     presented = b"".join(
         request.arguments["certificate"] for request in harness.received("present")
     )
-    expect(b"SECRET KEY-----" not in presented, "the secret key was sent with `present`")
+    expect(
+        b"SECRET KEY-----" not in presented,
+        "the client sent its secret key in the `present` request",
+    )
     expect_ok(harness, call_id, "a get")
 
 
@@ -239,11 +257,11 @@ def bundle_endpoints_are_the_default(harness: Harness) -> None:
     alive = harness.address("n1")
     harness.files = harness.credentials.bundle(f"{dead},{alive}")
     harness.endpoints = []
-    expect_ok(harness, harness.call("get", key=b"k"), "a get at the bundle's endpoints")
+    expect_ok(harness, harness.call("get", key=b"k"), "a get using the bundle's endpoints")
     harness.kill_driver()
     harness.files = harness.credentials.bundle(dead)
     harness.endpoints = [alive]
-    expect_ok(harness, harness.call("get", key=b"k"), "a get at the caller's endpoint")
+    expect_ok(harness, harness.call("get", key=b"k"), "a get using the caller's endpoint")
 
 
 # -- shutdown ------------------------------------------------------------------------------------
@@ -256,7 +274,7 @@ def exits_while_cluster_is_down(harness: Harness) -> None:
     call_id = harness.call("get", key=b"k", timeout_ms=600)
     harness.wait_for(lambda: bool(harness.received("get")), 2.0)
     harness.stop_node("n1")
-    expect_rejected(harness, call_id, "a get without an answer")
+    expect_rejected(harness, call_id, "a get that received no reply")
     _expect_clean_exit(harness)
 
 
@@ -265,11 +283,11 @@ def session_is_closed_on_exit(harness: Harness) -> None:
     """Check that the client closes its session instead of letting it expire."""
     expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put")
     _expect_clean_exit(harness)
-    expect(harness.received("close_session"), "its session was left to expire")
+    expect(harness.received("close_session"), "the client exited without closing its session")
 
 
 def _expect_clean_exit(harness: Harness) -> None:
     code = harness.stop_driver()
     if code is None:
-        raise ConformanceError("it did not end within 2 s of the end of its lines")
-    expect(code == 0, f"it ended with {code}")
+        raise ConformanceError("the driver did not exit within 2s after its stdin was closed")
+    expect(code == 0, f"the driver exited with code {code}, expected 0")

@@ -15,13 +15,16 @@ def transaction_reply_is_lost(harness: Harness) -> None:
     # The fake node executes the first transaction that arrives, but does not reply.
     harness.handler = on_first("txn", 1, lambda request: drop_reply(harness, request))
     call_id = harness.call("txn", key=b"k", value=b"once", expected=before)
-    outcome = expect_ok(harness, call_id, "a transaction whose first answer was lost")
+    outcome = expect_ok(harness, call_id, "a transaction whose first reply was lost")
     dedup_keys = {
         (request.message.session, request.sequence) for request in harness.received("txn")
     }
-    expect(len(dedup_keys) == 1, "session or sequence changed with the retry")
+    expect(len(dedup_keys) == 1, "the client retried with a different session or sequence number")
     actual = outcome.get("succeeded"), outcome.get("revision")
-    expect(actual == (True, before + 1), f"it succeeded at revision {before + 1}, not as {outcome}")
+    expect(
+        actual == (True, before + 1),
+        f"the transaction succeeded at revision {before + 1}, but the client reported {outcome}",
+    )
 
 
 @client_case("C90", needs="txn")
@@ -29,7 +32,13 @@ def failed_compare_runs_else_branch(harness: Harness) -> None:
     """Check that the client reports a failed compare, with the results of the else branch."""
     before = harness.store.execute("put", b"k", b"before")
     call_id = harness.call("txn", key=b"k", value=b"never", expected=before + 1)
-    outcome = expect_ok(harness, call_id, "a transaction whose compare fails")
-    expect(harness.store.revision == before, "it wrote although the key has another revision")
+    outcome = expect_ok(harness, call_id, "a transaction whose comparison fails")
+    expect(
+        harness.store.revision == before,
+        "the transaction wrote the key, although its revision comparison should have failed",
+    )
     actual = outcome.get("succeeded"), outcome.get("value")
-    expect(actual == (False, b"before".hex()), f"the outcome of its `else` became {outcome}")
+    expect(
+        actual == (False, b"before".hex()),
+        f"expected the result of the transaction's `else` branch, got {outcome}",
+    )

@@ -31,7 +31,7 @@ def _expect_events(harness: Harness, call_id: int, after: int, count: int) -> No
         for key, version, _sub_revision in harness.store.history
         if key.startswith(_PREFIX) and version.key_revision > after
     ]
-    expect(actual == events[:count], f"the events {events[:count]} became {actual}")
+    expect(actual == events[:count], f"expected watch events {events[:count]}, got {actual}")
 
 
 @client_case("C110", node_count=2, needs="watch")
@@ -95,4 +95,6 @@ def compaction_is_reported(harness: Harness) -> None:
         _put(harness, name)
     call_id = harness.call("watch", prefix=_PREFIX, after=1, count=2)
     error = expect_rejected(harness, call_id, "a watch whose next change was compacted")
-    expect(error.get("code") == "compacted", f"the code compacted became {error.get('code')}")
+    expect(
+        error.get("code") == "compacted", f"expected error code compacted, got {error.get('code')}"
+    )

@@ -52,14 +52,14 @@ def _attempts(harness: Harness, value: bytes) -> list[ReceivedOp]:
 @client_case("C60", node_count=2)
 def write_reply_is_lost(harness: Harness) -> None:
     """Check that a retry reuses the session and sequence number."""
-    expect_ok(harness, _put_with_lost_reply(harness, b"once"), "a put whose first answer was lost")
+    expect_ok(harness, _put_with_lost_reply(harness, b"once"), "a put whose first reply was lost")
     attempts = _attempts(harness, b"once")
-    expect(len(attempts) >= 2, "it was not sent again")
+    expect(len(attempts) >= 2, "the client did not retry the write after its reply was lost")
     dedup_keys = {(request.message.session, request.sequence) for request in attempts}
-    expect(len(dedup_keys) == 1, "session or sequence changed with the retry")
-    expect(attempts[0].message.session, "it was sent without a session")
+    expect(len(dedup_keys) == 1, "the client retried with a different session or sequence number")
+    expect(attempts[0].message.session, "the client sent the write without a session")
     times = harness.store.executed.count(attempts[0].op)
-    expect(times == 1, f"it was executed {times} times")
+    expect(times == 1, f"the write was executed {times} times, expected once")
 
 
 @client_case("C64", node_count=2)
@@ -68,10 +68,15 @@ def unknown_outcome_is_retried(harness: Harness) -> None:
     expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put")
     harness.handler = on_first("put", 1, lambda _request: reject("timeout", "unknown"))
     expect_ok(
-        harness, harness.call("put", key=b"k", value=b"once"), "a put after `unknown`, in a session"
+        harness,
+        harness.call("put", key=b"k", value=b"once"),
+        "a put retried in its session after `applied: unknown`",
     )
     attempts = _attempts(harness, b"once")
-    expect(len({request.sequence for request in attempts}) == 1, "the retry has another sequence")
+    expect(
+        len({request.sequence for request in attempts}) == 1,
+        "the client retried with a different sequence number",
+    )
 
 
 @client_case("C64")
@@ -81,16 +86,21 @@ def unknown_outcome_then_rejection(harness: Harness) -> None:
     unknown_first = on_first("put", 1, lambda _request: reject("timeout", "unknown"))
     harness.handler = chain(unknown_first, on_every("put", lambda _request: reject("busy")))
     call_id = harness.call("put", key=b"k", value=b"2", timeout_ms=900)
-    expect_uncertain(harness, call_id, "a put told `unknown`, and then refused")
+    expect_uncertain(harness, call_id, "a put that received `applied: unknown` and then `busy`")
 
 
 @client_case("C65", node_count=2)
 def failed_condition_on_retry_is_definite(harness: Harness) -> None:
     """Check that a cached `condition_failed` resolves the outcome of an earlier attempt."""
     call_id = _put_with_lost_reply(harness, b"never", expected=99)
-    error = expect_rejected(harness, call_id, "a put whose condition failed, told on its retry")
-    expect(error.get("code") == "condition_failed", f"its code became {error.get('code')}")
-    expect(error.get("key_revision") == 1, f"key_revision became {error.get('key_revision')}")
+    error = expect_rejected(harness, call_id, "a put whose retry received `condition_failed`")
+    expect(
+        error.get("code") == "condition_failed",
+        f"expected error code condition_failed, got {error.get('code')}",
+    )
+    expect(
+        error.get("key_revision") == 1, f"expected key_revision 1, got {error.get('key_revision')}"
+    )
 
 
 @client_case("C66", node_count=2)
@@ -116,7 +126,7 @@ def _expect_uncertain_after_rejected_retry(harness: Harness, code: str) -> None:
     reject_rest = on_first("put", 9, lambda _request: reject(code))
     harness.handler = chain(ignore_first, reject_rest)
     call_id = harness.call("put", key=b"k", value=b"2", timeout_ms=_LONG_TIMEOUT_MS)
-    expect_uncertain(harness, call_id, f"a put whose retry was told {code}")
+    expect_uncertain(harness, call_id, f"a put whose retry received `{code}`")
 
 
 @client_case("C67", node_count=2)
@@ -127,9 +137,12 @@ def write_is_not_retried_in_new_session(harness: Harness) -> None:
     harness.store.sessions.clear()
     harness.wait_for_outcome(call_id)
     sessions = {request.message.session for request in _attempts(harness, b"once")}
-    expect(len(sessions) == 1, f"the same write was sent under the sessions {sorted(sessions)}")
+    expect(
+        len(sessions) == 1,
+        f"a write must stay in one session, but the client sent it in sessions {sorted(sessions)}",
+    )
     op = _attempts(harness, b"once")[0].op
-    expect(harness.store.executed.count(op) == 1, "it was executed twice")
+    expect(harness.store.executed.count(op) == 1, "the write was not executed exactly once")
 
 
 @client_case("C68")
@@ -141,7 +154,10 @@ def lost_session_is_replaced(harness: Harness) -> None:
     harness.wait_for_outcome(harness.call("put", key=b"k", value=b"2"))
     expect_ok(harness, harness.call("put", key=b"k", value=b"3"), "the put after `session_lost`")
     session = _attempts(harness, b"3")[-1].message.session
-    expect(session in harness.store.sessions, f"it names the session {session}")
+    expect(
+        session in harness.store.sessions,
+        f"the client used session {session}, which is no longer open",
+    )
 
 
 @client_case("C73")
@@ -150,8 +166,13 @@ def error_for_applied_write(harness: Harness) -> None:
     harness.handler = on_first("put", 1, lambda _request: reject("novel_answer", "yes"))
     call_id = harness.call("put", key=b"k", value=b"2")
     if "ok" not in harness.wait_for_outcome(call_id):
-        error = expect_uncertain(harness, call_id, "a put that was done, and has an error")
-        expect(error.get("applied") == "yes", f"`applied` became {error.get('applied')}")
+        error = expect_uncertain(
+            harness, call_id, "a put that received an error with `applied: yes`"
+        )
+        expect(
+            error.get("applied") == "yes",
+            f"expected `applied` to be yes, got {error.get('applied')}",
+        )
 
 
 # `outstanding` is the number of concurrent calls that the client must support.
@@ -169,13 +190,21 @@ def lowest_sequence_waits_for_replies(harness: Harness) -> None:
     slow = harness.call("put", key=b"a", value=b"slow")
     harness.wait_for(lambda: bool(_attempts(harness, b"slow")), 3.0)
     for value in (b"x", b"y"):
-        expect_ok(harness, harness.call("put", key=b"b", value=value), "a put beside a slow one")
+        expect_ok(
+            harness,
+            harness.call("put", key=b"b", value=value),
+            "a put sent while a slow put is in flight",
+        )
     pending_sequence = _attempts(harness, b"slow")[0].sequence
     later_puts = _attempts(harness, b"x") + _attempts(harness, b"y")
     premature = [
         request for request in later_puts if request.message.lowest_sequence > pending_sequence
     ]
-    expect(not premature, f"`lowest` passed {pending_sequence}, which had no answer")
+    expect(
+        not premature,
+        "the client advanced `lowest` past sequence number "
+        f"{pending_sequence}, which is still in flight",
+    )
     expect_ok(harness, slow, "a slow put")
 
 
@@ -186,8 +215,8 @@ def lowest_sequence_advances(harness: Harness) -> None:
         expect_ok(harness, harness.call("put", key=b"k", value=b"%d" % index), "a put")
     last = harness.received("put")[-1].message
     message = (
-        f"sequence {last.first_sequence} came with `lowest` {last.lowest_sequence}: "
-        "all were answered"
+        f"the client sent lowest={last.lowest_sequence}, expected {last.first_sequence} "
+        "because all earlier writes have completed"
     )
     expect(last.lowest_sequence == last.first_sequence, message)
 
@@ -198,9 +227,13 @@ def idle_session_expires(harness: Harness) -> None:
     harness.store.session_ttl_ms = _SESSION_TTL_MS
     expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put")
     harness.run_for(_SESSION_TTL_MS * 1.3 / 1_000)
-    expect_ok(harness, harness.call("put", key=b"k", value=b"2"), "a put after the session's time")
+    expect_ok(
+        harness,
+        harness.call("put", key=b"k", value=b"2"),
+        "a put sent after the session's TTL has passed",
+    )
     old, new = (_attempts(harness, value)[0].message.session for value in (b"1", b"2"))
-    message = "it was sent in the session whose time was over"
+    message = "the client sent a write in an expired session"
     expect(new != old or harness.received("keep_alive"), message)
 
 
@@ -217,11 +250,17 @@ def lost_reply_without_session(harness: Harness) -> None:
     expect_uncertain(
         harness,
         _put_without_session(harness, b"once"),
-        "a put without a session and without an answer",
+        "a sessionless put that received no reply",
     )
     attempts = _attempts(harness, b"once")
-    expect(len(attempts) == 1, f"it was sent {len(attempts)} times")
-    expect(not attempts[0].message.session, "it was sent in a session")
+    expect(
+        len(attempts) == 1,
+        f"the client sent a sessionless write {len(attempts)} times, expected no retries",
+    )
+    expect(
+        not attempts[0].message.session,
+        "the client used a session, although the command specified `session: false`",
+    )
 
 
 @client_case("C61", node_count=2, sessionless=True)
@@ -232,10 +271,10 @@ def unknown_outcome_without_session(harness: Harness) -> None:
     expect_uncertain(
         harness,
         _put_without_session(harness, b"once"),
-        "a put without a session whose outcome is unknown",
+        "a sessionless put that received `applied: unknown`",
     )
     count = len(_attempts(harness, b"once"))
-    expect(count == 1, f"it was sent {count} times")
+    expect(count == 1, f"the client sent a sessionless write {count} times, expected no retries")
 
 
 @client_case("C62", sessionless=True)
@@ -245,9 +284,11 @@ def busy_without_session(harness: Harness) -> None:
     expect_ok(
         harness,
         _put_without_session(harness, b"v"),
-        "a put without a session, refused as busy at first",
+        "a sessionless put that was initially rejected with `busy`",
     )
     if harness.received("open_session") and any(
         request.message.session for request in harness.received("put")
     ):
-        raise ConformanceError("it was sent in a session")
+        raise ConformanceError(
+            "the client used a session, although the command specified `session: false`"
+        )

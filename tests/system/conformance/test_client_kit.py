@@ -222,7 +222,7 @@ def test_every_rule_has_a_fault() -> None:
 def test_driver_that_fakes_success_fails() -> None:
     """An unfinished driver might report success without contacting a node."""
     (dead, hung) = check_client((sys.executable, "-c", _STUB_DRIVER), ("C40",))
-    message = "a put is said to have succeeded: no operation `put` arrived"
+    message = "the client reported success for a put, but never sent `put`"
     assert {(verdict.outcome, verdict.message) for verdict in (dead, hung)} == {(BROKEN, message)}
 
 
@@ -246,4 +246,4 @@ for line in sys.stdin:
 def test_client_that_sends_nothing_fails_wire_rules(rule: str) -> None:
     (verdict,) = check_client([sys.executable, "-c", ""], [rule], jobs=8)
     assert (verdict.rule, verdict.outcome) == (rule, BROKEN)
-    assert verdict.message == "no request came by which it could be judged"
+    assert verdict.message == "cannot check this rule because the client sent no requests"

@@ -35,7 +35,7 @@ def test_example_client_works(secure: bool, tmp_path: Path) -> None:
         run = subprocess.run(command, capture_output=True, check=True, env=env)
     author = "admin" if secure else "insecure"
     first, second = run.stdout.decode().splitlines()
-    assert first == "written at the revisions 1 2"
+    assert first == "written at revisions 1 2"
     assert re.fullmatch(
         rf"read: \[b'1', 1, 1, 1, '{author}', \d+, 0\] \[b'2', 2, .*\] None", second
     )
@@ -49,7 +49,7 @@ def test_conformance_kit_traces_example_client() -> None:
     (verdict,) = check_client(command, ["C11"])
     assert (verdict.outcome, verdict.message) == (
         BROKEN,
-        "the driver ended before it said that it is ready",
+        "the driver exited before printing its `ready` line",
     )
     assert [line for line in verdict.trace if "put b'a' b'1'" in line]
-    assert re.fullmatch(r"written at the revisions 1 2\nread: \[b'1', 1, .* None", verdict.stderr)
+    assert re.fullmatch(r"written at revisions 1 2\nread: \[b'1', 1, .* None", verdict.stderr)

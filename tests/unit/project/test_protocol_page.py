@@ -95,10 +95,10 @@ def test_documented_cluster_limits_match_defaults() -> None:
 
 def test_documented_fixed_limits_match_constants() -> None:
     phrases = (
-        f"beyond {limits.MAX_TXN_LIST_LENGTH} compares",
-        # The limit on comparisons, and on operations, including nested transactions.
-        f"{limits.MAX_TXN_PARTS} of each with nested ones, {limits.MAX_TXN_DEPTH} levels",
-        f"{limits.MAX_SUB_REVISIONS:,} changes (a moved key is two), "
+        f"{limits.MAX_TXN_LIST_LENGTH} comparisons or operations in one array",
+        f"{limits.MAX_TXN_PARTS} comparisons and {limits.MAX_TXN_PARTS} operations in total",
+        f"{limits.MAX_TXN_DEPTH} levels",
+        f"{limits.MAX_SUB_REVISIONS:,} changes (a moved key counts as two)",
         f"{limits.MAX_TXN_KEYS:,} existing keys",
         f"in ms, which is at least {limits.MIN_LEASE_TTL_MS:,}",
         f"{limits.MAX_LEASES:,} leases, each with up to {limits.MAX_KEYS_PER_LEASE:,} keys",

@@ -24,7 +24,7 @@ _COLORS = {BROKEN: "red", PASSED: "green"}
 
 @click.group(cls=CtlGroup)
 def conformance() -> None:
-    """Test a client against each rule of docs/protocol.md."""
+    """Run the protocol conformance tests."""
 
 
 @conformance.command(cls=CtlCommand)
@@ -33,20 +33,20 @@ def conformance() -> None:
     "--rule",
     "rules",
     multiple=True,
-    metavar="C7",
-    help="Test only this rule. Can be given several times.",
+    metavar="RULE",
+    help="Test only this rule, such as C7. Can be repeated.",
 )
 @click.option(
     "--jobs",
     type=click.IntRange(1, 64),
     default=os.cpu_count() or 1,
-    help="How many tests run at the same time.  [default: one per processor]",
+    help="Number of tests to run in parallel.  [default: one per CPU]",
 )
-@click.option("--list", "only_list", is_flag=True, help="List the rules, without testing.")
+@click.option("--list", "only_list", is_flag=True, help="List the rules and exit.")
 @click.option(
     "--verbose",
     is_flag=True,
-    help="For each broken rule, show the messages and what the client wrote to stderr.",
+    help="Show the protocol trace and the driver's stderr for each failed test.",
 )
 @click.pass_obj
 def client(
@@ -57,25 +57,27 @@ def client(
     only_list: bool,
     verbose: bool,
 ) -> None:
-    """Test a client library against a simulated cluster that injects faults.
+    """Test a client library for protocol conformance.
 
-    No real cluster is needed. CMD starts the client's test driver, a program that executes commands
-    from its standard input. docs/protocol.md specifies the driver and the rules. Rules C1 to C7 are
-    checked in every test. Exits with code 8 if a rule is violated.
+    The tests run against a simulated cluster that injects faults, so no real cluster is needed. CMD
+    starts the library's test driver, a program that executes commands from its standard input.
+    docs/protocol.md specifies the driver and the rules. Rules C1 to C7 are checked in every test.
+    Exits with code 8 if a rule is violated.
     """
     if unknown := [rule for rule in rules if rule not in RULES]:
-        raise click.UsageError(f"there is no rule {unknown[0]}: --list shows all rules")
+        raise click.UsageError(f"unknown rule {unknown[0]}; use --list to see all rules")
     if only_list:
         print_rows(
             global_options.output_format,
             ({"rule": rule, "words": text} for rule, text in RULES.items()),
-            ("rule", "words"),
+            ("rule", "description"),
+            lambda row: {"rule": row["rule"], "description": row["words"]},
         )
         return
     if not command:
-        raise click.UsageError("the driver is missing: type dkvctl conformance client -- CMD")
+        raise click.UsageError("missing driver command; run `dkvctl conformance client -- CMD`")
     if shutil.which(command[0]) is None:
-        raise click.UsageError(f"{command[0]} is not a program that can be started")
+        raise click.UsageError(f"cannot run {command[0]}: not found or not executable")
     _print_report(global_options.output_format, check_client(command, rules, jobs), verbose)
 
 
@@ -97,10 +99,12 @@ def _print_report(output_format: str, verdicts: Iterable[Verdict], verbose: bool
     )
     tested = {verdict.rule for verdict in results if verdict.outcome != SKIPPED}
     if not tested:
-        raise CommandError("no rule could be tested", Exit.UNHEALTHY)
+        raise CommandError(
+            "all tests were skipped because the driver lacks the features they need", Exit.UNHEALTHY
+        )
     if broken:
         raise CommandError(
-            f"{len(broken)} of {len(tested)} rules broken: {', '.join(broken)}", Exit.UNHEALTHY
+            f"{len(broken)} of {len(tested)} rules failed: {', '.join(broken)}", Exit.UNHEALTHY
         )
     if output_format == "table":
         click.echo(
@@ -116,9 +120,9 @@ def _parse_rule_number(rule: str) -> int:
 
 def _format_summary(tested: set[str], advisory: set[str]) -> str:
     passed = len(tested - advisory)
-    message = "1 rule is kept" if passed == 1 else f"{passed} rules are kept"
+    message = "1 rule passed" if passed == 1 else f"{passed} rules passed"
     ignored = ", ".join(sorted(advisory, key=_parse_rule_number))
-    return f"{message}; these recommendations (SHOULD) are not: {ignored}" if ignored else message
+    return f"{message}; recommendations not followed: {ignored}" if ignored else message
 
 
 def _print_verdict(verdict: Verdict, verbose: bool) -> None:

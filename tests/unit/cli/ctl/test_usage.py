@@ -64,7 +64,7 @@ def _save_context(run: Run, name: str, *extra_args: str) -> Result:
         ("certs kubernetes --namespace=", "not usable in Kubernetes"),
         ("certs kubernetes --client app --dir /nonexistent", "there is no authority"),
         ("get k --endpoint nonsense --insecure", "it must be host:port"),
-        ("conformance client -- ./nothing", "is not a program that can"),
+        ("conformance client -- ./nothing", "cannot run ./nothing: not found"),
         ("get k --endpoint , --insecure", "it must be host:port"),
         ("get k --context none", "there is no context 'none'"),
         ("put k", "specify exactly one value"),
