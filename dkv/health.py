@@ -39,28 +39,28 @@ VITAL_PARTS = (LOG, STATE, SNAPSHOT, LOG_OUTPUT, MAIN_THREAD, EVENT_LOOP)
 PARTS = (*VITAL_PARTS, ETCD_PORT)
 
 _STALL_MESSAGES = {
-    LOG: "has waited for its disk for seconds (log.db, watermark or free space): check the disk",
-    STATE: "has waited for its disk for seconds (state.db): check the disk",
-    SNAPSHOT: "has waited for its disk for seconds (a snapshot file): check the disk",
-    LOG_OUTPUT: "is blocked on its log output: check the program or disk that receives it",
-    MAIN_THREAD: "has waited for its settings or certificate files for seconds: check the disk",
-    EVENT_LOOP: "has an event loop that does not respond: check the disk and the CPU",
-    ETCD_PORT: "has an etcd port that does not respond: see its log if this lasts over 15 s",
-    REPLICATION: "has stored no new entries for seconds: check its disk and its network",
+    LOG: "is stalled on disk I/O (log.db, watermark file or free space check); check the disk",
+    STATE: "is stalled on disk I/O for the database (state.db); check the disk",
+    SNAPSHOT: "is stalled on disk I/O for a snapshot file; check the disk",
+    LOG_OUTPUT: "is blocked writing its log output; check the program or disk that receives it",
+    MAIN_THREAD: "is stalled on disk I/O for its settings or certificate files; check the disk",
+    EVENT_LOOP: "has an unresponsive event loop; check CPU load and disk latency",
+    ETCD_PORT: "is not responding on its etcd port; check its log if this lasts more than 15s",
+    REPLICATION: "has stopped acknowledging new log entries; check its disk and network",
 }
 _SPACE_LOW = 1
 
 
 def stall_problem(part: str) -> str:
     """Describe a stalled part. A newer node may name one that this version does not know."""
-    return _STALL_MESSAGES.get(part, "is stalled: see its log") if part else ""
+    return _STALL_MESSAGES.get(part, "is stalled; check its log") if part else ""
 
 
 def space_problem(space_level: int) -> str:
     """Describe a disk's space level: 0 is enough, 1 is low and 2 is critical."""
     if space_level > _SPACE_LOW:
-        return "has a full disk: free some space"
-    return "has a disk that is nearly full: free some space" if space_level else ""
+        return "has a full disk; free up space or enlarge the volume"
+    return "is low on disk space; free up space or enlarge the volume" if space_level else ""
 
 
 def lag_problem(lag_entries: int) -> str:
@@ -131,7 +131,7 @@ class MemberHealth(NamedTuple):
     def write_problem(self) -> str:
         """Why the member cannot persist a write now, or ""."""
         if not self.alive:
-            return "is silent"
+            return "is unreachable"
         return (
             space_problem(self.space_level)
             or stall_problem(self.stalled)
@@ -181,6 +181,6 @@ def quorum_problem(before: Mapping[str, MemberHealth], after: Mapping[str, Membe
     if can_commit and not adds_unhealthy and not removes_healthy:
         return ""
     return (
-        f"{quorum} of {len(after)} voters are needed, and only {healthy} could store writes. "
+        f"only {healthy} of {len(after)} voters would be healthy, but quorum requires {quorum}: "
         + "; ".join(write_problems(after))
     )

@@ -25,7 +25,7 @@ Row = tuple[str, ...]
 
 def log_reason_rows() -> Iterator[Row]:
     """Yield a header and a row for each log reason, described by its comment in the source."""
-    yield "reason", "meaning"
+    yield "Reason", "Meaning"
     source = Path(inspect.getfile(LogLine)).read_text()
     meanings = dict(re.findall(r'^    "(\w+)",  # (.*)$', source, re.MULTILINE))
     for reason in get_args(Reason):
@@ -34,7 +34,7 @@ def log_reason_rows() -> Iterator[Row]:
 
 def metric_rows() -> Iterator[Row]:
     """Yield a header and a row for each Prometheus metric."""
-    yield "name", "type", "meaning"
+    yield "Name", "Type", "Description"
     for name, kind, meaning, labels in metrics.METRICS:
         yield f"`{name}{{{','.join(labels)}}}`" if labels else f"`{name}`", kind, meaning
 

@@ -683,22 +683,22 @@ Reason = Literal[
     "bootstrap",  # this node would bootstrap a second cluster if it lost its data directory
     "certificate",  # a certificate is renewed, expiring or unusable, or the clock is behind
     "connections_full",  # the connection limit is reached, so new clients are rejected
-    "denied",  # a client's role, grants or revoked certificate did not allow an operation
+    "denied",  # a request was denied because of missing permissions or a revoked certificate
     "disk_low",  # the data directory's file system is nearly full, or full
     "disk_ok",  # there is enough free disk space again
-    "disk_replaced",  # a member returned with a new disk; `QUORUM LOST` if no majority remains
-    "disk_stalled",  # this node gave up leadership, because its disk or another part is stalled
-    "disowned",  # the cluster does not recognize this node's disk id, so it restarts to rejoin
-    "ended",  # why the process exited; in the text format, this is the last line, `dkv: …`
+    "disk_replaced",  # a member restarted with an empty or different data directory
+    "disk_stalled",  # this node gave up leadership, because one of its components is stalled
+    "disowned",  # the cluster no longer accepts this node's data, so the node restarts to rejoin
+    "ended",  # the process exited; in text logs, this line starts with `dkv:` instead
     "etcd",  # an event at the etcd port, such as its start, its exit or a security warning
     "file_damaged",  # a nonessential file was corrupt and has been renamed
     "forming",  # bootstrap is waiting for the listed members
     "insecure",  # the node runs without certificates
-    "joining",  # this node has joined, or is waiting to be added by the command shown
-    "leader",  # the current leader, or that no leader is known
+    "joining",  # this node has joined the cluster, or is waiting to be added to it
+    "leader",  # a new leader was elected, or this node lost contact with the leader
     "level",  # the feature level rose: new features are enabled, and older versions are rejected
     "level_held",  # --feature-level-max caps the feature level, or was set after the level rose
-    "listening",  # the ports are open
+    "listening",  # the node is listening on its client and peer ports
     "local_settings",  # peer addresses cannot be saved, or local_settings.db was corrupt
     "misfit",  # cluster mismatch: a peer's initial members, token, CA, limits or salt differ
     "open",  # the node is serving clients
@@ -706,16 +706,16 @@ Reason = Literal[
     "reached",  # a member is reachable again
     "reload",  # certificates were reloaded, or the reload failed
     "removed",  # a member reports that this node was removed; a majority must confirm that
-    "replicas_agree",  # the states of the voters no longer differ
-    "replicas_differ",  # the states of voters differ, and no majority agrees
+    "replicas_agree",  # all voters have the same data again
+    "replicas_differ",  # the voters' data has diverged, and no copy has a majority
     "set_aside",  # data from an earlier membership was moved to the directory `former`
     "slow_request",  # a request took longer than --slow-request-ms
     "snapshot_damaged",  # an incoming snapshot was corrupt, so the transfer restarts
     "snapshot_waits",  # there is not enough disk space for an incoming snapshot
-    "stalled",  # a part of this node has made no progress for 3 s, or has recovered
+    "stalled",  # a component of this node has made no progress for 3 seconds, or has recovered
     "stopped",  # the node has stopped
     "stopping",  # the node is shutting down
-    "unprotected",  # a protection is unavailable on this system; the message gives the remedy
+    "unprotected",  # the operating system lacks a feature that dkv uses to protect the node
     "unreachable",  # a member is unreachable; the message gives the address and the cause
     "unread",  # a connection was closed because its backlog of unread input was too large
     "waiting",  # the node has been unavailable for some time; the message gives the cause

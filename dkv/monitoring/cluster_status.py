@@ -172,7 +172,11 @@ async def _query_node(client: AsyncClient) -> NodeReport:
 def _report_from_error(error: RequestError) -> NodeReport:
     # If a node considers the certificate expired while other nodes accept it, its clock is wrong.
     has_wrong_clock = error.code is Code.CERTIFICATE_EXPIRED
-    message = f"is its clock right? It says: {error}" if has_wrong_clock else str(error)
+    message = (
+        f"{error} (if other nodes accept the certificate, check this node's clock)"
+        if has_wrong_clock
+        else str(error)
+    )
     return NodeReport(name="", address="", error=message, has_wrong_clock=has_wrong_clock)
 
 
@@ -219,8 +223,7 @@ async def _include_other_members(
         if address and address not in client_options["endpoints"]
     }
     reports_by_node = {
-        name: NodeReport(name, "", error="no client address of it is known")
-        for name in member_addresses
+        name: NodeReport(name, "", error="client address unknown") for name in member_addresses
     }
 
     # For a live member that this machine cannot connect to, use the leader's report.

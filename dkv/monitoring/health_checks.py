@@ -92,7 +92,7 @@ def check_may_stop(member_list: MemberList, names: Set[str]) -> ClusterHealth:
     quorum = Quorum.from_voters(dict.fromkeys(voters, MemberHealth(alive=False)) | running_voters)
     if quorum.margin >= 0:  # The healthy voters are still a majority.
         return ClusterHealth(quorum, problems=[])
-    summary = f"{', '.join(sorted(names))} may not stop: writes would stand still"
+    summary = f"it is not safe to stop {', '.join(sorted(names))}: the cluster would lose quorum"
     return ClusterHealth(quorum, [summary, *write_problems(running_voters)])
 
 

@@ -4,7 +4,7 @@ The rules extend `dkv.health` with conditions that matter only to operators. The
 the leader's report shows whether a member takes part in replication, and the member's own status
 shows whether it can serve clients.
 
-Each function returns a phrase to follow the member's name, such as "is silent for 5 s", or "" if
+Each function returns a phrase to follow the member's name, such as "has a full disk", or "" if
 there is no problem.
 """
 
@@ -16,7 +16,7 @@ from dkv.health import MemberHealth, read_problem, space_problem, stalled_parts
 from dkv.monitoring.member_list import MemberReport
 
 _DIVERGED_MESSAGE = (
-    "differs in its data from another member, and no majority agrees: "
+    "has data that differs from another member's, and neither copy has a majority; "
     'see "Replicas differ" in docs/operations/disaster-recovery.md'
 )
 
@@ -25,13 +25,13 @@ def problem_seen_by_leader(member: MemberReport) -> str:
     """Return the most important problem in the leader's report about a member."""
     lag = member["lag_entries"] or 0
     if member["role"] == "invited":  # The member was added, but its node has not joined.
-        return "was invited and has not joined"
+        return "was added but has not joined yet"
     if not member["alive"]:
         # On a voter, "promote" means that the member may rejoin with an empty data directory.
         is_replaceable = member["role"] == "voter" and member["promote"]
-        message = "; a new disk may take its place" if is_replaceable else ""
+        message = " and is marked for replacement" if is_replaceable else ""
         # "heard_ms" is the time since the leader last heard from the member.
-        return f"is silent for {(member['heard_ms'] or 0) / 1000:.0f} s{message}"
+        return f"has been unreachable for {(member['heard_ms'] or 0) / 1000:.0f}s{message}"
     if member.get("differs"):  # The state hashes differ.
         return _DIVERGED_MESSAGE
     health = MemberHealth.from_response(member)
@@ -40,10 +40,8 @@ def problem_seen_by_leader(member: MemberReport) -> str:
     has_fault = health.stalled or health.space_level
     # On a learner, "promote" means that it becomes a voter once it has caught up.
     if member["role"] == "learner" and member["promote"] and not has_fault:
-        lag_detail = (
-            f": it still lacks {format_count(lag, 'log entry', 'log entries')}" if lag else ""
-        )
-        return f"does not vote yet{lag_detail}"
+        lag_detail = f" ({format_count(lag, 'log entry', 'log entries')} behind)" if lag else ""
+        return f"is a learner waiting for promotion{lag_detail}"
     return health.write_problem  # Why the member cannot persist a write, if it cannot.
 
 
@@ -57,18 +55,18 @@ def self_reported_problem(status: Mapping[str, Any]) -> str:
     # The gateway is the component that serves clients. "waits" is why it cannot do so yet.
     wait_reason = status["gateway"].get("waits", "")
     if wait_reason or not consensus["leader"]:
-        message = str(wait_reason).removeprefix("it ") or "knows no leader"
+        message = str(wait_reason).removeprefix("it ") or "has no leader"
         unreachable_peers = status.get("node", {}).get("unreachable", {})
         reasons = "; ".join(f"{name} at {reason}" for name, reason in unreachable_peers.items())
-        return f"{message}, and cannot reach {reasons}" if unreachable_peers else message
+        return f"{message}; it cannot reach {reasons}" if unreachable_peers else message
     if state_machine.get("checking"):
-        return "is still checking its data after a restart"
+        return "is still verifying its data after a restart"
     if state_machine.get("waiting_for_space"):
-        return "has no room on its disk for the state that it must receive: free some space"
+        return "does not have enough disk space to receive a snapshot; free up space"
     if status["log"].get("space_level"):
         return space_problem(status["log"]["space_level"])
     if status.get("node", {}).get("connections", {}).get("full"):
-        return "refuses new clients, because too many are connected: its log says what to do"
+        return "has reached its connection limit and is rejecting new clients; check its log"
     if state_machine.get("quota_reached"):
-        return "has reached its quota: delete keys, or raise --quota"
+        return "has exceeded its storage quota; delete keys or raise --quota"
     return ""

@@ -158,20 +158,20 @@ class LogMerger:
             self.available_ranges = {}
             self.last_index = max(page["first"] - 1, _GENESIS_INDEX)
             self._listener.on_event(
-                "reset", f"{name} is in a new cluster, whose log follows", node=name
+                "reset", f"{name} now belongs to a new cluster; switching to its log", node=name
             )
         else:
-            raise Unavailable(Code.NOT_READY, "it belongs to another cluster")
+            raise Unavailable(Code.NOT_READY, "the node belongs to a different cluster")
 
     def add_page(self, name: str, page: TailPage) -> None:
         """Report whatever is new in a page from the named node."""
         if name in self._unreachable_nodes:
             self._unreachable_nodes.discard(name)
-            self._listener.on_event("back", f"{name} is back", node=name)
+            self._listener.on_event("back", f"{name} is reachable again", node=name)
         if page["leader"] and (page["term"], page["leader"]) > (self._term, self._leader):
             self._term = page["term"]
             self._leader = page["leader"]
-            message = f"{self._leader} leads, term {self._term}"
+            message = f"{self._leader} is the leader (term {self._term})"
             self._listener.on_event("leader", message, leader=self._leader, term=self._term)
         self.available_ranges[name] = IndexRange(page["first"], page["applied"])
         if page["first"] - 1 > self.last_index:
@@ -181,7 +181,7 @@ class LogMerger:
             ):
                 return  # Another node can fill part of the gap, so wait for its page.
             gap = f"entries {self.last_index + 1} to {page['first'] - 1}"
-            message = f"{gap} are left out: no node that was asked has them in memory"
+            message = f"skipped {gap}: they are no longer in memory on any queried node"
             self._listener.on_event("compacted", message, node=name)
         commands = [
             AppliedCommand(name, entry, command)
@@ -197,16 +197,12 @@ class LogMerger:
         self.available_ranges.pop(name, None)
         if name not in self._unreachable_nodes:
             self._unreachable_nodes.add(name)
-            self._listener.on_event(
-                "away", f"{name} does not answer, and is asked again: {reason}", node=name
-            )
+            self._listener.on_event("away", f"{name} is unreachable, retrying: {reason}", node=name)
 
     def set_members(self, names: set[str]) -> None:
         """Report the members that have joined or left."""
         for name in sorted(names - self.members):
-            self._listener.on_event(
-                "joined", f"{name} has become a member, and is asked too", node=name
-            )
+            self._listener.on_event("joined", f"{name} joined the cluster", node=name)
         for name in sorted(self.members - names):
             self._unreachable_nodes.discard(name)
             self.available_ranges.pop(name, None)

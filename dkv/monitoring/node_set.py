@@ -105,7 +105,7 @@ async def find_unreachable(
     for address, lookup in lookups.items():
         result = lookup.result
         if not result:
-            reasons[address] = "no answer"
+            reasons[address] = "timed out"
         elif result.error:
             reasons[address] = result.error
     return reasons
@@ -135,8 +135,8 @@ async def select_nodes(client_options: dict[str, Any], only: tuple[str, ...]) ->
     nodes = await discover_nodes({**client_options, "pin": False})
     if unknown_names := sorted(set(only) - set(nodes.values())):
         names = ", ".join(sorted(nodes.values()))
-        message = f"there is no node named {', '.join(unknown_names)} with a known client address"
-        raise NotFoundError(f"{message}; there are: {names}")
+        message = f"cannot find a client address for node {', '.join(unknown_names)}"
+        raise NotFoundError(f"{message}; available nodes: {names}")
     return {address: name for address, name in nodes.items() if name in only}
 
 
@@ -160,7 +160,9 @@ def _normalize_address(name: str, text: str) -> str:
         return str(parse_address(text, f"client address of {name}"))
     except Misconfigured as error:
         logger.warning(
-            "warning: %s. Correct it with `dkvctl member update %s --client-address …`", error, name
+            "warning: %s; fix it with `dkvctl member update %s --client-address HOST:PORT`",
+            error,
+            name,
         )
         return ""
 

@@ -102,13 +102,15 @@ def require_agreement(nodes: Sequence[NodeHash]) -> None:
     missing = sum(node.state_hash is None for node in nodes)
     if diverged:
         names = ", ".join(diverged)
-        message = f"the state of {names} differs from that of the others"
+        message = f"hash mismatch: the data on {names} differs from the majority"
         if len(diverged) == len(nodes) - missing:
-            message = f"the states of {names} differ, and no majority of them agrees"
+            message = (
+                f"hash mismatch: {names} have different data, and no majority agrees on a hash"
+            )
         raise UnhealthyError(
-            f'{message}. See "Replicas differ" in docs/operations/disaster-recovery.md'
+            f'{message}; see "Replicas differ" in docs/operations/disaster-recovery.md'
         )
     if missing:
         raise UnreachableError(
-            f"{missing} of {len(nodes)} nodes could not be asked; the others were compared"
+            f"{missing} of {len(nodes)} nodes did not return a hash, so the check is incomplete"
         )

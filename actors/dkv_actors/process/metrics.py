@@ -5,7 +5,7 @@ them messages, so values may be slightly stale, but a scrape adds no work for th
 succeeds while an actor hangs. File sizes and free space are omitted while the disk does not
 respond. Metrics never contain keys or values.
 
-The node's actors handle their messages in batches. The exported names and help texts call such a
+The node's actors handle their messages in batches. The exported metric names call such a
 message a "letter", and the handling of one batch a "turn". They call a client's write operation a
 "command". These terms are part of the public interface.
 """
@@ -61,161 +61,267 @@ class MetricDescription(NamedTuple):
 
 METRICS = (
     MetricDescription(
-        "dkv_build_info", "gauge", "Always 1: version and name of the node.", ("version", "node")
+        "dkv_build_info",
+        "gauge",
+        "Always 1. The labels give the dkv version and the node name.",
+        ("version", "node"),
     ),
     # A part is a component that can hang, such as the event loop.
     MetricDescription(
         "dkv_stalled",
         "gauge",
-        "1 while a part of the node has made no progress for 3 s.",
+        "Whether a component of the node has made no progress for 3 seconds (1 or 0).",
         ("part",),
     ),
     # raft
-    MetricDescription("dkv_raft_term", "gauge", "Current term."),
-    MetricDescription("dkv_raft_is_leader", "gauge", "1 if this node leads."),
-    MetricDescription("dkv_raft_has_leader", "gauge", "1 if this node knows a leader."),
-    MetricDescription("dkv_raft_members", "gauge", "Members in the configuration in force here."),
+    MetricDescription("dkv_raft_term", "gauge", "Current Raft term."),
+    MetricDescription("dkv_raft_is_leader", "gauge", "Whether this node is the leader (1 or 0)."),
+    MetricDescription("dkv_raft_has_leader", "gauge", "Whether this node has a leader (1 or 0)."),
+    MetricDescription(
+        "dkv_raft_members", "gauge", "Number of cluster members, as seen by this node."
+    ),
     MetricDescription(
         "dkv_raft_differing_members",
         "gauge",
-        "As leader: voters whose states differ while no majority agrees.",
-    ),
-    MetricDescription("dkv_raft_last_index", "gauge", "Last entry of this node's log."),
-    MetricDescription("dkv_raft_saved_index", "gauge", "Last entry that is on this node's disk."),
-    MetricDescription("dkv_raft_commit_index", "gauge", "Last entry known here to be committed."),
-    MetricDescription(
-        "dkv_raft_pre_elections_total", "counter", "Pre-votes that this node started."
+        "Number of voters with diverged data when no copy has a majority. Reported by the leader.",
     ),
     MetricDescription(
-        "dkv_raft_elections_total", "counter", "Elections in which this node was a candidate."
-    ),
-    MetricDescription("dkv_raft_elections_won_total", "counter", "Elections that this node won."),
-    MetricDescription(
-        "dkv_raft_step_downs_total", "counter", "Times this node stopped being the leader."
+        "dkv_raft_last_index", "gauge", "Index of the last entry in this node's Raft log."
     ),
     MetricDescription(
-        "dkv_raft_proposals_total", "counter", "Batches of commands its gateway proposed."
+        "dkv_raft_saved_index",
+        "gauge",
+        "Index of the last Raft log entry that this node has persisted.",
     ),
-    MetricDescription("dkv_raft_proposed_commands_total", "counter", "Commands in these batches."),
+    MetricDescription(
+        "dkv_raft_commit_index",
+        "gauge",
+        "Highest Raft log index that this node knows to be committed.",
+    ),
+    MetricDescription(
+        "dkv_raft_pre_elections_total", "counter", "Number of pre-vote rounds started by this node."
+    ),
+    MetricDescription(
+        "dkv_raft_elections_total",
+        "counter",
+        "Number of elections in which this node was a candidate.",
+    ),
+    MetricDescription(
+        "dkv_raft_elections_won_total", "counter", "Number of elections won by this node."
+    ),
+    MetricDescription(
+        "dkv_raft_step_downs_total",
+        "counter",
+        "Number of times this node has stepped down as leader.",
+    ),
+    MetricDescription(
+        "dkv_raft_proposals_total",
+        "counter",
+        "Number of write batches that this node has proposed to Raft.",
+    ),
+    MetricDescription(
+        "dkv_raft_proposed_commands_total",
+        "counter",
+        "Number of write operations that this node has proposed to Raft.",
+    ),
     MetricDescription(
         "dkv_raft_append_seconds",
         "histogram",
-        "As leader: from sending entries to a member until it has them on its disk.",
+        "Time for a follower to receive, persist and acknowledge log entries. Reported by the "
+        "leader.",
     ),
     MetricDescription(
         "dkv_raft_commit_seconds",
         "histogram",
-        "As leader: from an entry's creation until a majority has it.",
+        "Time to commit a new log entry on a quorum. Reported by the leader.",
     ),
     # actors
     MetricDescription(
-        "dkv_actor_letters_total", "counter", "Messages that an actor has handled.", ("actor",)
+        "dkv_actor_letters_total",
+        "counter",
+        "Number of messages processed by each internal component (actor).",
+        ("actor",),
     ),
-    MetricDescription("dkv_actor_turns_total", "counter", "Turns it had.", ("actor",)),
-    MetricDescription("dkv_actor_busy_seconds_total", "counter", "Time in its turns.", ("actor",)),
     MetricDescription(
-        "dkv_actor_turn_max_seconds", "gauge", "Its longest turn since the start.", ("actor",)
+        "dkv_actor_turns_total",
+        "counter",
+        "Number of message batches processed by each internal component (actor).",
+        ("actor",),
+    ),
+    MetricDescription(
+        "dkv_actor_busy_seconds_total",
+        "counter",
+        "Time that each internal component (actor) has spent processing messages.",
+        ("actor",),
+    ),
+    MetricDescription(
+        "dkv_actor_turn_max_seconds",
+        "gauge",
+        "Longest time that each internal component (actor) has spent on one message batch since "
+        "startup.",
+        ("actor",),
     ),
     MetricDescription(
         "dkv_actor_events_total",
         "counter",
-        "Whatever else an actor counts, by name: mostly what was dropped, and why.",
+        "Number of internal events, such as dropped messages, by component (actor) and event type.",
         ("actor", "event"),
     ),
     # storage
     MetricDescription(
-        "dkv_log_sync_seconds", "histogram", "Transactions of log.db, each with a sync."
-    ),
-    MetricDescription("dkv_log_base_index", "gauge", "The log begins after this entry."),
-    MetricDescription("dkv_log_last_index", "gauge", "Last entry in log.db."),
-    MetricDescription(
-        "dkv_log_space_level", "gauge", "Room on its disk: 0 enough, 1 low, 2 critical."
+        "dkv_log_sync_seconds",
+        "histogram",
+        "Latency of writes to the Raft log (log.db), including fsync.",
     ),
     MetricDescription(
-        "dkv_state_commit_seconds", "histogram", "Transactions of state.db, each with a sync."
+        "dkv_log_base_index",
+        "gauge",
+        "Index of the last entry removed from the Raft log by log compaction.",
     ),
     MetricDescription(
-        "dkv_storage_file_bytes", "gauge", "Size of a file of the data directory.", ("file",)
+        "dkv_log_last_index",
+        "gauge",
+        "Index of the last entry stored in the Raft log file (log.db).",
     ),
     MetricDescription(
-        "dkv_storage_free_bytes", "gauge", "Free on the data directory's file system."
+        "dkv_log_space_level",
+        "gauge",
+        "Disk space status of the data directory: 0 = OK, 1 = low, 2 = critical.",
+    ),
+    MetricDescription(
+        "dkv_state_commit_seconds",
+        "histogram",
+        "Latency of commits to the database (state.db), including fsync.",
+    ),
+    MetricDescription(
+        "dkv_storage_file_bytes",
+        "gauge",
+        "Size of each database file in the data directory.",
+        ("file",),
+    ),
+    MetricDescription(
+        "dkv_storage_free_bytes",
+        "gauge",
+        "Free space on the file system that holds the data directory.",
     ),
     # state
-    MetricDescription("dkv_state_applied_index", "gauge", "Last entry in this node's state."),
-    MetricDescription("dkv_state_revision", "gauge", "Revision of this node's state."),
     MetricDescription(
-        "dkv_state_compacted_revision", "gauge", "The oldest revision that can still be read."
+        "dkv_state_applied_index", "gauge", "Index of the last Raft log entry applied by this node."
     ),
     MetricDescription(
-        "dkv_state_keys", "gauge", "Keys in memory, deleted ones too until compaction."
-    ),
-    MetricDescription("dkv_state_sessions", "gauge", "Open sessions."),
-    MetricDescription("dkv_state_leases", "gauge", "Leases that exist."),
-    MetricDescription("dkv_state_watches", "gauge", "Polls of watches that wait at this node."),
-    MetricDescription(
-        "dkv_state_checking", "gauge", "1 while state.db is checked after a restart."
+        "dkv_state_revision", "gauge", "Current revision of the key-value store on this node."
     ),
     MetricDescription(
-        "dkv_state_quota_reached", "gauge", "1 while puts are refused for the quota."
+        "dkv_state_compacted_revision",
+        "gauge",
+        "Oldest revision that can still be read after compaction.",
+    ),
+    MetricDescription(
+        "dkv_state_keys",
+        "gauge",
+        "Number of keys, including deleted keys that have not been compacted yet.",
+    ),
+    MetricDescription("dkv_state_sessions", "gauge", "Number of open client sessions."),
+    MetricDescription("dkv_state_leases", "gauge", "Number of active leases."),
+    MetricDescription(
+        "dkv_state_watches", "gauge", "Number of watch requests waiting for events on this node."
+    ),
+    MetricDescription(
+        "dkv_state_checking",
+        "gauge",
+        "Whether the node is verifying its database after a restart (1 or 0).",
+    ),
+    MetricDescription(
+        "dkv_state_quota_reached",
+        "gauge",
+        "Whether the storage quota is exceeded on this node (1 or 0).",
     ),
     # clients
     MetricDescription(
-        "dkv_gateway_requests_total", "counter", "Requests answered.", ("op", "outcome")
+        "dkv_gateway_requests_total",
+        "counter",
+        "Number of completed client operations, by type and outcome (ok or an error code).",
+        ("op", "outcome"),
     ),
     MetricDescription(
         "dkv_gateway_request_seconds",
         "histogram",
-        "From a request's arrival until its answer, by the way it takes.",
+        "Latency of client requests, excluding long polls such as watches.",
         ("kind",),
     ),
     MetricDescription(
         "dkv_gateway_slow_requests_total",
         "counter",
-        "Requests that took longer than --slow-request-ms.",
+        "Number of requests that took longer than --slow-request-ms.",
     ),
     MetricDescription(
-        "dkv_gateway_in_flight_requests", "gauge", "Requests under way at this node."
+        "dkv_gateway_in_flight_requests",
+        "gauge",
+        "Number of client operations in flight on this node.",
     ),
-    MetricDescription("dkv_gateway_in_flight_bytes", "gauge", "Bytes that these requests take."),
-    MetricDescription("dkv_connections_clients", "gauge", "Connections at the client port."),
+    MetricDescription(
+        "dkv_gateway_in_flight_bytes",
+        "gauge",
+        "Total size of the client requests in flight on this node.",
+    ),
+    MetricDescription(
+        "dkv_connections_clients", "gauge", "Number of open connections on the client port."
+    ),
     MetricDescription(
         "dkv_connections_clients_max",
         "gauge",
-        "The most connections that the client port accepts.",
+        "Maximum number of connections on the client port.",
     ),
     MetricDescription(
         "dkv_connections_full",
         "gauge",
-        "1 while clients are refused because there are too many.",
+        "Whether the node is rejecting new clients because of the connection limit (1 or 0).",
     ),
-    MetricDescription("dkv_connections_peers", "gauge", "Connections at the peer port."),
+    MetricDescription(
+        "dkv_connections_peers", "gauge", "Number of open connections on the peer port."
+    ),
     MetricDescription(
         "dkv_etcd_restarts_total",
         "counter",
-        "Times the process of the etcd port has ended by itself or was killed.",
+        "Number of times the process that serves the etcd API was restarted after it exited or "
+        "hung.",
     ),
     # security
     MetricDescription(
-        "dkv_refusals_total", "counter", "Requests refused before they began.", ("reason",)
+        "dkv_refusals_total",
+        "counter",
+        "Number of requests rejected before execution, by error code.",
+        ("reason",),
     ),
-    MetricDescription("dkv_access_denied_total", "counter", "Refusals with the code denied."),
-    MetricDescription("dkv_access_grants", "gauge", "Grants of all names."),
-    MetricDescription("dkv_access_revocations", "gauge", "Records of revoked certificates."),
+    MetricDescription(
+        "dkv_access_denied_total", "counter", "Number of requests denied by access control."
+    ),
+    MetricDescription(
+        "dkv_access_grants",
+        "gauge",
+        "Number of access control grants across all clients and users.",
+    ),
+    MetricDescription(
+        "dkv_access_revocations", "gauge", "Number of certificate revocation records."
+    ),
     MetricDescription(
         "dkv_admin_actions_total",
         "counter",
-        "Changes of access or members, compactions and snapshots that admins have asked for.",
+        "Number of admin requests: permission changes, membership changes, compactions and "
+        "snapshots.",
     ),
     MetricDescription(
         "dkv_handshakes_total",
         "counter",
-        "Connections judged: port and ZAP status; those ended for unread data.",
+        "Number of connection handshakes, by port and status code. Also counts connections closed "
+        "for sending data faster than the node could read it.",
         ("event",),
     ),
     MetricDescription(
         "dkv_certificate_end_timestamp_seconds",
         "gauge",
-        "When a certificate ends (Unix time).",
+        "Expiry time of each node, server and CA certificate and of the trust file, as a Unix "
+        "timestamp.",
         ("certificate",),
     ),
 )

@@ -92,14 +92,14 @@ def test_health_of_unreachable_members_comes_from_the_leader(
     assert sorted(row["role"] for row in rows) == ["follower", "follower", "leader"]
     # dkvctl reaches only the one node to which the load balancer has connected it.
     assert sum(bool(row["out_of_reach"]) for row in rows) == 2
-    assert "this is what the leader reports" in stderr
+    assert "showing the status reported by the leader" in stderr
     assert dkvctl(cluster, load_balancer, "health")[0] == Exit.DONE
 
     follower = next(name for name in cluster.names if name != leader)
     cluster.kill(follower)
     code, rows, stderr = dkvctl(cluster, load_balancer, "status")
     assert (code, [r["node"] for r in rows if r["health"] != "ok"]) == (Exit.UNHEALTHY, [follower])
-    assert f"{follower} is silent" in stderr
+    assert f"{follower} has been unreachable" in stderr
     code, health, stderr = dkvctl(cluster, load_balancer, "health")
     assert (code, health["alive"]) == (Exit.UNHEALTHY, 2), stderr
 

@@ -67,7 +67,7 @@ def test_top_shows_node_progress_and_actor_load(cluster: Cluster, tmp_path: Path
     ctl = Ctl(cluster, tmp_path)
     code, output = ctl.run("tail", "--node=n9")
     assert code == Exit.NOT_FOUND
-    assert "there is no node named n9" in output
+    assert "cannot find a client address for node n9" in output
     cluster.kill(next(name for name in cluster.names if name != cluster.leader()))
 
     def sample_if_writing() -> list[Any] | None:
@@ -92,8 +92,8 @@ def test_top_shows_node_progress_and_actor_load(cluster: Cluster, tmp_path: Path
         assert set(node["actors"]) == {"gateway", "consensus", "log", "machine"}
         assert all(0 <= actor["busy"] < 1.5 for actor in node["actors"].values())
     assert max(node["commands_per_s"] for node in live_nodes) > 0
-    assert " leads, term " in table
-    assert " does not answer: " in table
+    assert "Leader: n" in table
+    assert " is unreachable: " in table
     for header in ("role", "cmd/s", "p99", "sync", "busy", "messages"):
         assert header in table
 
@@ -103,7 +103,7 @@ def test_top_prints_a_table_per_interval_into_a_pipe(node: Cluster, tmp_path: Pa
         assert top.stdout is not None
         watchdog = threading.Timer(WAIT_TIMEOUT_S, top.kill)
         watchdog.start()
-        headers = list(islice((line for line in top.stdout if " leads, term " in line), 2))
+        headers = list(islice((line for line in top.stdout if "Leader: n" in line), 2))
         watchdog.cancel()
         top.kill()
     assert len(headers) == 2

@@ -134,7 +134,7 @@ def test_every_probe_reports_stalled_component(
                 )
             assert "0 of 1 voters" in node.ctl("health", code=Exit.UNHEALTHY)
             wait_until(
-                lambda: "stalled: this node has waited" in node.read_log("n1"),
+                lambda: "stalled: this node is stalled on disk I/O" in node.read_log("n1"),
                 "the stall is logged",
             )
 

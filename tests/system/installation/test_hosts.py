@@ -31,8 +31,8 @@ def test_installation_guide_works_on_four_hosts(tmp_path: Path) -> None:
     )
     assert result.returncode == 0, result.stdout + result.stderr
     assert "n4 is a voter" in result.stderr
-    assert "4 of 4 voters are up" in result.stdout
     assert "Data directory OK" in result.stdout
+    assert "4 of 4 voters healthy" in result.stdout
 
 
 def test_unit_restarts_node_only_after_transient_errors() -> None:

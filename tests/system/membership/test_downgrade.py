@@ -252,16 +252,16 @@ def test_status_reports_whether_feature_level_cap_is_effective(single_node: Clus
         f"--endpoint={single_node.endpoints()[0]}",
     ]
     for max_level, level, effect in (
-        (3, 3, "keeps it"),
-        (4, 4, "keeps it"),
-        (3, 4, "came too late"),
+        (3, 3, "caps it"),
+        (4, 4, "caps it"),
+        (3, 4, "has no effect"),
     ):
         single_node.start(feature_level_max=str(max_level))
         with single_node.client() as kv:
             wait_until(
                 lambda level=level, kv=kv: kv.execute("member_list")["level"] == level,
-                f"the feature level is {level}",
+                f"feature level is {level}",
             )
         stderr = subprocess.run(command, capture_output=True, text=True, check=False).stderr
-        assert f"the feature level is {level}; --feature-level-max on n1 {effect}" in stderr
+        assert f"feature level is {level}; --feature-level-max on n1 {effect}" in stderr
         single_node.stop()

@@ -138,7 +138,7 @@ def test_dead_member_fails_health_and_blocks_removal_of_another(cluster: Cluster
     assert admin.run("health", "--may-stop", live_follower).code == Exit.UNHEALTHY
     code, report, stderr = admin.run("health")
     assert (code, report["alive"], report["survives"]) == (Exit.UNHEALTHY, 2, 0)
-    assert f"{dead_node} is silent" in stderr
+    assert f"{dead_node} has been unreachable" in stderr
     for args in (("--dry-run",), ()):
         code, _, stderr = admin.run("member", "remove", live_follower, *args)
         assert code == Exit.FAILED, stderr
@@ -156,10 +156,11 @@ def test_health_detects_member_that_just_died(cluster: Cluster, pin: tuple[str, 
     leader = cluster.leader()
     cert_options = [f"--{name}={path}" for name, path in cluster.client_options().items()]
     args = [f"--endpoint={cluster.endpoints(leader)[0]}", *cert_options, *pin, "health"]
-    assert "3 of 3 voters are up" in CliRunner().invoke(cli, args).output
+    assert "3 of 3 voters healthy" in CliRunner().invoke(cli, args).output
     cluster.kill(next(n for n in cluster.names if n != leader))
     result = CliRunner().invoke(cli, args)
-    assert "2 of 3 voters are up; 0 more may fail" in result.output
+    assert "2 of 3 voters healthy" in result.output
+    assert "failure tolerance: 0" in result.output
     assert result.exit_code != Exit.DONE
 
 

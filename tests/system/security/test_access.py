@@ -166,7 +166,7 @@ def test_one_grant_suffices_for_commands_within_its_prefix(ctl: InProcessCtl, na
         (f"lease keep-alive {lease} --once", "60 s"),
         (f"lease revoke {lease}", "1 key deleted"),
         ("delete NAME/c/ --prefix --yes", ""),
-        ("health", "n1 leads"),
+        ("health", "leader: n1"),
         ("health --live", "alive"),
         ("health --ready", "serves"),
         ("status", "n1"),

@@ -14,33 +14,37 @@ from dkv_cli.output import print_note, print_result
 
 
 @click.command(cls=CtlCommand)
-@click.option("--live", is_flag=True, help="Check only whether the node at --endpoint answers.")
+@click.option(
+    "--live",
+    is_flag=True,
+    help="Liveness check: test only that the node at --endpoint responds and is not stalled.",
+)
 @click.option(
     "--ready",
     is_flag=True,
-    help="Check only whether the node at --endpoint serves linearizable reads.",
+    help="Readiness check: test only that the node at --endpoint can serve linearizable reads.",
 )
 @click.option(
     "--may-stop",
     multiple=True,
     metavar="NAME",
-    help="Check only whether the cluster can go on writing without this member, for example before "
-    "a drain. Can be given several times.",
+    help="Check whether this member can be stopped without losing quorum, for example before "
+    "maintenance. Can be repeated.",
 )
 @click.pass_obj
 def health(
     global_options: GlobalOptions, live: bool, ready: bool, may_stop: tuple[str, ...]
 ) -> None:
-    """Check cluster health, and report how many node failures can be tolerated.
+    """Check cluster health and failure tolerance.
 
     Exits with code 0 if the cluster is healthy. Otherwise, lists the problems and exits with code
     8.
     """
     checks_one_node = live or ready
     if live and ready:
-        raise click.UsageError("--live excludes --ready: give one of them")
+        raise click.UsageError("--live cannot be used with --ready")
     if may_stop and checks_one_node:
-        raise click.UsageError("--may-stop excludes --live and --ready: give one of them")
+        raise click.UsageError("--may-stop cannot be used with --live or --ready")
     if checks_one_node:
         global_options.pin = True  # Pin the client to --endpoint, so that it never fails over.
     output_format = global_options.output_format
@@ -53,7 +57,7 @@ def health(
                 print_result(output_format, {"node": name, "live": True}, f"{name} is alive")
             elif ready:
                 health_checks.check_readiness(client)
-                print_result(output_format, {"ready": True}, "it serves")
+                print_result(output_format, {"ready": True}, "Node is ready")
             elif may_stop:
                 member_list = probe_members(client, client_options)
                 problems = _report_may_stop(output_format, member_list, set(may_stop))
@@ -80,8 +84,8 @@ def _report_may_stop(output_format: str, member_list: MemberList, names: set[str
         "majority": quorum.majority,
     }
     message = (
-        f"without {', '.join(sorted(names))}, {quorum.healthy_count} of {quorum.voter_count} "
-        f"voters can store new writes; {quorum.majority} are needed"
+        f"Without {', '.join(sorted(names))}, {quorum.healthy_count} of {quorum.voter_count} "
+        f"voters would be healthy; quorum requires {quorum.majority}"
     )
     print_result(output_format, record, message)
     return problems
@@ -107,8 +111,8 @@ def _report_cluster(
         "warnings": warnings,
     }
     message = (
-        f"{member_list['leader']} leads; {quorum.healthy_count} of {quorum.voter_count} voters "
-        f"are up; {tolerated_failures} more may fail"
+        f"{quorum.healthy_count} of {quorum.voter_count} voters healthy; "
+        f"leader: {member_list['leader']}; failure tolerance: {tolerated_failures}"
     )
     print_result(output_format, record, message)
     for warning in warnings:

@@ -31,7 +31,7 @@ _ACTOR_COLUMNS = ("node", "actor", "busy", "longest_turn", "last_sync")
 
 @click.command(cls=CtlCommand)
 @click.option(
-    "--actors", is_flag=True, help="Show instead how busy the four actors of each node are."
+    "--actors", is_flag=True, help="Show the load on each node's internal components (actors)."
 )
 @click.pass_obj
 def status(global_options: GlobalOptions, actors: bool) -> None:
@@ -64,7 +64,8 @@ def status(global_options: GlobalOptions, actors: bool) -> None:
         names = ", ".join(report.name for report in unreachable)
         reason = f"{unreachable[0].address}: {unreachable[0].unreachable_reason}"
         print_note(
-            f"For {names}, this is what the leader reports: this machine cannot connect ({reason})"
+            f"Cannot connect to {names} from this machine ({reason}); "
+            "showing the status reported by the leader"
         )
     _warn_about_expiring_certificates(rows)
     _print_feature_level_caps(rows)
@@ -72,7 +73,7 @@ def status(global_options: GlobalOptions, actors: bool) -> None:
     for problem in problems:
         print_note(problem)
     if problems:
-        raise CommandError(f"{len(problems)} of {len(rows)} nodes have a problem", Exit.UNHEALTHY)
+        raise CommandError(f"{len(problems)} of {len(rows)} nodes unhealthy", Exit.UNHEALTHY)
 
 
 def _warn_about_expiring_certificates(rows: list[JsonObject]) -> None:
@@ -87,7 +88,8 @@ def _warn_about_expiring_certificates(rows: list[JsonObject]) -> None:
             print_note(f"warning: the certificate {name} {message}")
     if any(message for _name, message in warnings):
         print_note(
-            "To renew them, type `dkvctl certs renew` where authority.key is: docs/security.md"
+            "To renew certificates, run `dkvctl certs renew` on the machine that has the CA key "
+            "(authority.key). See docs/certificates.md."
         )
 
 
@@ -96,8 +98,14 @@ def _print_feature_level_caps(rows: list[JsonObject]) -> None:
     level = max((row["level"] or 0 for row in rows), default=0)
     for max_level in sorted({row["level_max"] for row in rows} - {None}):
         names = ", ".join(row["node"] for row in rows if row["level_max"] == max_level)
-        effect = "came too late" if level > max_level else f"keeps it from rising above {max_level}"
-        print_note(f"the feature level is {level}; --feature-level-max on {names} {effect}")
+        effect = (
+            "has no effect because the level cannot be lowered"
+            if level > max_level
+            else f"caps it at {max_level}"
+        )
+        print_note(
+            f"The cluster's feature level is {level}; --feature-level-max on {names} {effect}"
+        )
 
 
 def _report_to_json(report: NodeReport) -> JsonObject:

@@ -31,7 +31,7 @@ _COLUMNS = ("time", "index", "term", "op", "author", "revision", "size", "took",
     type=IDENTIFIER,
     multiple=True,
     metavar="NAME",
-    help="Ask only this node. Can be given several times.",
+    help="Read the log from this node only. Can be repeated.",
 )
 @click.option("--prefix", type=BYTES, help="Print only writes to keys with this prefix.")
 @click.option(
@@ -45,8 +45,8 @@ _COLUMNS = ("time", "index", "term", "op", "author", "revision", "size", "took",
     "first",
     type=click.IntRange(1),
     metavar="INDEX",
-    help="Begin with this log entry, if a node still has it in memory.  "
-    "[default: the first new one]",
+    help="Start at this Raft log index, if a node still has the entry in memory.  "
+    "[default: new entries only]",
 )
 @click.pass_obj
 def tail(
@@ -56,7 +56,7 @@ def tail(
     author: str | None,
     first: int | None,
 ) -> None:
-    """Stream the key, client and latency of every write until interrupted.
+    """Stream the key, client and latency of every write.
 
     Requires the admin role. TOOK is the time from the leader's proposal until the first node
     applied the write. Values are not shown.
@@ -65,7 +65,9 @@ def tail(
     use -o jsonl to include them. To follow keys and values, use `dkvctl watch`.
     """
     if global_options.output_format == "raw":
-        raise click.UsageError("`tail` has no output format raw: use table, json or jsonl")
+        raise click.UsageError(
+            "`dkvctl tail` does not support raw output; use table, json or jsonl"
+        )
     client_options = global_options.client_options()
     printer = TailPrinter(global_options.output_format)
     try:
@@ -82,7 +84,9 @@ def tail(
     except Denied:
         raise
     except RequestError as error:
-        raise CommandError(f"no node could be asked: {error}", Exit.UNAVAILABLE) from error
+        raise CommandError(
+            f"cannot read the log from any node: {error}", Exit.UNAVAILABLE
+        ) from error
 
 
 class TailPrinter:

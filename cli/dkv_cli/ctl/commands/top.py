@@ -33,7 +33,7 @@ _PIPE_WIDTH = 120  # Wide enough that output to a pipe is never truncated.
     type=IDENTIFIER,
     multiple=True,
     metavar="NAME",
-    help="Show only this node. Can be given several times.",
+    help="Show only this node. Can be repeated.",
 )
 @click.option(
     "--interval",
@@ -41,12 +41,12 @@ _PIPE_WIDTH = 120  # Wide enough that output to a pipe is never truncated.
     default="1s",
     show_default=True,
     metavar="TIME",
-    help="How often the figures are updated.",
+    help="Refresh interval.",
 )
-@click.option("--once", is_flag=True, help="Print the figures of one interval, then end.")
+@click.option("--once", is_flag=True, help="Print statistics for one interval and exit.")
 @click.pass_obj
 def top(global_options: GlobalOptions, nodes: tuple[str, ...], interval: float, once: bool) -> None:
-    """Show live load statistics for every node until interrupted.
+    """Show live load statistics for every node.
 
     The first table shows each node's role, lag in log entries, and write rate. The second shows
     each node's four components (actors), which process messages in batches called turns:
@@ -57,7 +57,7 @@ def top(global_options: GlobalOptions, nodes: tuple[str, ...], interval: float, 
     each line is one sample of all nodes.
     """
     if global_options.output_format == "raw":
-        raise click.UsageError("`top` has no output format raw: use table, json or jsonl")
+        raise click.UsageError("`dkvctl top` does not support raw output; use table, json or jsonl")
     asyncio.run(_top(global_options, nodes, interval, once))
 
 
@@ -95,7 +95,7 @@ def render_screen(results: list[NodeLoad | NodeFailure]) -> Group:
     warnings = []
     for result in results:
         if "error" in result:
-            warnings.append(f"{result['node']} does not answer: {result['error']}")
+            warnings.append(f"{result['node']} is unreachable: {result['error']}")
         else:
             loads.append(result)
     warnings += [load["health"] for load in loads if load["health"] != "ok"]
@@ -108,11 +108,11 @@ def render_screen(results: list[NodeLoad | NodeFailure]) -> Group:
 def _render_summary(loads: list[NodeLoad]) -> Text:
     leader = max(loads, key=lambda load: (load["role"] == "leader", load["term"]), default=None)
     if leader is None:
-        return Text("no node answers", style="bold red")
-    text = Text(f"{leader['leader']} leads" if leader["leader"] else "no leader", style="bold")
+        return Text("All nodes are unreachable", style="bold red")
+    text = Text(f"Leader: {leader['leader']}" if leader["leader"] else "No leader", style="bold")
     text.append(f", term {leader['term']}", style="default")
     if leader["commands_per_s"] is not None:
-        text.append(f"    {leader['commands_per_s']:,.0f} commands per second", style="default")
+        text.append(f"    {leader['commands_per_s']:,.0f} writes/s", style="default")
     text.append(f"    {time.strftime('%H:%M:%S')}", style="dim")
     return text
 

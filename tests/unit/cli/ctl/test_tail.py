@@ -68,7 +68,7 @@ def test_log_of_a_new_cluster_is_printed_from_its_beginning(
         merger.check_cluster_id(name, old)
     merger.add_page("n1", old)
     merger.check_cluster_id("n1", new)
-    with pytest.raises(Unavailable, match="another cluster"):
+    with pytest.raises(Unavailable, match="different cluster"):
         merger.check_cluster_id("n2", old)  # n2 still belongs to the old cluster.
     merger.check_cluster_id("n2", new)
     merger.add_page("n2", make_page(make_entry(4, b"k"), after=4, term=1))
@@ -94,8 +94,8 @@ def test_new_leader_is_announced_once_and_stale_leaders_are_ignored(
     for leader, term in (("n1", 2), ("", 3), ("n2", 3), ("n1", 2), ("n2", 3)):
         merger.add_page("n1", make_page(after=1, leader=leader, term=term))
     assert [line["words"] for line in read_records(capsys)] == [
-        "n1 leads, term 2",
-        "n2 leads, term 3",
+        "n1 is the leader (term 2)",
+        "n2 is the leader (term 3)",
     ]
 
 
@@ -105,7 +105,9 @@ def test_entries_that_are_no_longer_in_the_log_are_mentioned(
     merger = LogMerger(TailPrinter("jsonl"), include_internal=False)
     merger.add_page("n1", make_page(make_entry(9, b"k"), after=9, first=9))
     _leader, gap, row = read_records(capsys)
-    assert gap["words"] == "entries 1 to 8 are left out: no node that was asked has them in memory"
+    assert (
+        gap["words"] == "skipped entries 1 to 8: they are no longer in memory on any queried node"
+    )
     assert row["index"] == 9
 
 
@@ -132,9 +134,9 @@ def test_unreachable_node_is_reported_once_and_again_on_recovery(
     output = capsys.readouterr()
     assert output.out == ""
     assert output.err.splitlines() == [
-        "-- n1 does not answer, and is asked again: nobody answers",
-        "-- n1 is back",
-        "-- n1 leads, term 2",
+        "-- n1 is unreachable, retrying: nobody answers",
+        "-- n1 is reachable again",
+        "-- n1 is the leader (term 2)",
     ]
 
 

@@ -50,7 +50,7 @@ def _save_context(run: Run, name: str, *extra_args: str) -> Result:
         ("snapshot save - --keep 2", "requires an existing directory"),
         ("snapshot save . --keep 0", "not in the range"),
         ("snapshot save .", "or add --keep N"),
-        ("health --may-stop n1 --live", "--may-stop excludes"),
+        ("health --may-stop n1 --live", "--may-stop cannot be used with"),
         ("access grant web", "give --read PREFIX or --write PREFIX"),
         ("access grant a,b --read k", "is not usable"),
         ("access remove web --forget --read k", "--forget excludes"),

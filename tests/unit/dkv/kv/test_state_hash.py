@@ -100,9 +100,9 @@ def test_majority_decides_which_replica_differs(
 @pytest.mark.parametrize(
     ("hashes", "code", "message"),
     [
-        (("a", "b", "a"), Exit.UNHEALTHY, "the state of n2 differs"),
-        (("a", None, "b"), Exit.UNHEALTHY, "the states of n1, n3 differ"),
-        (("a", None, "a"), Exit.UNAVAILABLE, "1 of 3 nodes could not be asked"),
+        (("a", "b", "a"), Exit.UNHEALTHY, "the data on n2 differs"),
+        (("a", None, "b"), Exit.UNHEALTHY, "n1, n3 have different data"),
+        (("a", None, "a"), Exit.UNAVAILABLE, "1 of 3 nodes did not return a hash"),
     ],
 )
 def test_exit_code_distinguishes_divergence_from_unreachable_nodes(

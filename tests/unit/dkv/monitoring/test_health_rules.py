@@ -39,18 +39,18 @@ def test_healthy_member_has_no_problem(report: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     ("report", "message"),
     [
-        (make_member("invited", alive=False), "was invited and has not joined"),
-        (make_member(alive=False, heard_ms=5_400), "is silent for 5 s"),
+        (make_member("invited", alive=False), "was added but has not joined yet"),
+        (make_member(alive=False, heard_ms=5_400), "has been unreachable for 5s"),
         (
             make_member("learner", promote=True, lag_entries=551),
-            "does not vote yet: it still lacks 551 log entries",
+            "is a learner waiting for promotion (551 log entries behind)",
         ),
-        (make_member("learner", promote=True), "does not vote yet"),
+        (make_member("learner", promote=True), "is a learner waiting for promotion"),
         (make_member(lag_entries=MAX_LAG_ENTRIES + 1), "is 1,001 entries behind"),
-        (make_member(stalled="state"), "has waited for its disk for seconds (state.db)"),
-        (make_member(stalled="a part of a later version"), "is stalled"),
-        (make_member(lag_ms=4_000), "has stored no new entries"),  # As reported by a 0.4 leader.
-        (make_member(space_level=1), "has a disk that is nearly full"),
+        (make_member(stalled="state"), "is stalled on disk I/O for the database (state.db)"),
+        (make_member(stalled="a part of a later version"), "is stalled; check its log"),
+        (make_member(lag_ms=4_000), "has stopped acknowledging"),  # As reported by a 0.4 leader.
+        (make_member(space_level=1), "is low on disk space"),
     ],
 )
 def test_unhealthy_member_is_reported_with_a_reason(report: dict[str, Any], message: str) -> None:
@@ -73,16 +73,16 @@ def test_problems_in_the_nodes_own_status_are_reported() -> None:
     assert self_reported_problem(make_status()) == ""
     for change, message in (
         ({"leader": "", "waits": "it knows no leader and hears nothing of n2"}, "knows no leader"),
-        ({"leader": ""}, "knows no leader"),
+        ({"leader": ""}, "has no leader"),
         ({"waits": "it waits for n3"}, "waits for n3"),
-        ({"checking": True}, "is still checking its data"),
-        ({"waiting_for_space": True}, "has no room on its disk"),
+        ({"checking": True}, "is still verifying its data"),
+        ({"waiting_for_space": True}, "does not have enough disk space"),
         ({"space_level": 2}, "has a full disk"),
-        ({"quota_reached": True}, "has reached its quota"),
+        ({"quota_reached": True}, "has exceeded its storage quota"),
     ):
         assert self_reported_problem(make_status(**change)).startswith(message)
     at_connection_limit = {**make_status(), "node": {"connections": {"full": 1}}}
-    assert self_reported_problem(at_connection_limit).startswith("refuses new clients")
+    assert self_reported_problem(at_connection_limit).startswith("has reached its connection limit")
 
 
 def test_log_actor_blocked_for_seconds_is_reported() -> None:
