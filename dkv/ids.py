@@ -27,12 +27,12 @@ _DIGITS_AND_DOTS = re.compile(r"[0-9.]+\Z")
 _INVALID_CHARACTER = re.compile(r"[^A-Za-z0-9._:%\[\]-]")
 _DNS_LABEL = re.compile(r"[A-Za-z0-9_-]{1,63}\Z")
 _HINTS = {
-    **dict.fromkeys("${}%", "a variable that was not expanded?"),
-    **dict.fromkeys("\"'`", "a quotation mark that the shell did not remove?"),
-    **dict.fromkeys("/@?#", "write host:port alone, without a path or a user"),
-    **dict.fromkeys(",;", "only one address can be here"),
-    "=": "a name is not needed here, only host:port",
-    "\r": "a line end of Windows?",
+    **dict.fromkeys("${}%", "check for a variable that was not expanded"),
+    **dict.fromkeys("\"'`", "remove the quotation marks"),
+    **dict.fromkeys("/@?#", "use host:port without a path or user name"),
+    **dict.fromkeys(",;", "specify only one address"),
+    "=": "use host:port without a node name",
+    "\r": "check for Windows line endings",
 }
 
 
@@ -57,8 +57,8 @@ def check_name(text: str, label: str = "name") -> str:
         if ":" in text:  # The text may contain a password: etcdctl accepts NAME:PASSWORD.
             text = f"{text.partition(':')[0]}:{REDACTED}"
         raise Misconfigured(
-            f"{label} {text!r} is not usable: letters, digits, '.', '_', '-', "
-            f"beginning with a letter or digit, at most {MAX_NAME_BYTES} of them"
+            f"{label} {text!r} is invalid: a name must start with a letter or digit, contain only "
+            f"letters, digits, '.', '_' and '-', and be at most {MAX_NAME_BYTES} characters long"
         )
     return text
 
@@ -102,14 +102,14 @@ def split_addresses(text: str, label: str) -> list[str]:
 
 def _reject_secret(text: str, label: str) -> None:
     if contains_secret_key(text):
-        raise Misconfigured(f"{label} contains a secret key: it must be host:port")
+        raise Misconfigured(f"{label} contains a secret key, expected host:port")
     if "@" in text:
         redacted = f"{REDACTED}@{text.rpartition('@')[2]}"
-        raise Misconfigured(f"{label} {redacted!r}: '@' cannot be in an address: {_HINTS['@']}")
+        raise Misconfigured(f"{label} {redacted!r}: invalid character '@'; {_HINTS['@']}")
     login = re.fullmatch(r"([\w.-]+):[A-Za-z][^:]*", text)  # This may be USER:PASSWORD.
     if login and not Address(login[1], 0).is_ip:
         redacted = f"{login[1]}:{REDACTED}"
-        raise Misconfigured(f"{label} {redacted!r}: it must be host:port, as in 10.0.0.1:2380")
+        raise Misconfigured(f"{label} {redacted!r}: expected host:port, for example 10.0.0.1:2380")
 
 
 def parse_address(text: str, label: str = "address", *, needs_host: bool = True) -> Address:
@@ -141,7 +141,7 @@ def _parse_host_and_port(address: str, *, needs_host: bool) -> Address:
         raise _invalid_character_error(match)
     host, colon, port = address.rpartition(":")
     if not colon or not port.isdigit():
-        raise ValueError("it must be host:port, as in 10.0.0.1:2380")
+        raise ValueError("expected host:port, for example 10.0.0.1:2380")
     if len(port) > 5 or not 0 < int(port) < 65536:
         raise ValueError("the port must be between 1 and 65535")
     if host or needs_host:
@@ -153,9 +153,9 @@ def _invalid_character_error(match: re.Match[str]) -> ValueError:
     character = match.group()
     hint = _HINTS.get(character, "")
     if not hint and character.isalpha():
-        hint = "write the name in its ASCII form, which begins with xn--"
-    message = f"{character!r} (character {match.start() + 1}) cannot be in an address"
-    return ValueError(f"{message}: {hint}" if hint else message)
+        hint = "use the ASCII (Punycode) form of the host name, which starts with xn--"
+    message = f"invalid character {character!r} at position {match.start() + 1}"
+    return ValueError(f"{message}; {hint}" if hint else message)
 
 
 def _parse_host(host: str) -> str:
@@ -163,22 +163,22 @@ def _parse_host(host: str) -> str:
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
-        raise ValueError("write an IPv6 address as [address]:port")
+        raise ValueError("an IPv6 address must be written as [address]:port")
     if not host:
         raise ValueError("the host is missing")
     if ":" in host or _DIGITS_AND_DOTS.match(host):
         try:
             ip_address(host)
         except ValueError:
-            raise ValueError(f"{host} is not an IP address") from None
+            raise ValueError(f"{host} is not a valid IP address") from None
         return host
     if match := re.search(r"[%\[\]]", host):
         raise _invalid_character_error(match)
     labels = host.removesuffix(".").split(".")
     if not host[0].isalnum() or len(host) > 253 or not all(map(_DNS_LABEL.match, labels)):
         raise ValueError(
-            f"{host!r} is not a host name: parts of 1 to 63 letters, digits, '-' and '_', with "
-            "dots between them, beginning with a letter or digit"
+            f"{host!r} is not a valid host name: it must start with a letter or digit, and each "
+            "dot-separated label must have 1 to 63 letters, digits, '-' or '_'"
         )
     return host
 
@@ -210,15 +210,15 @@ def parse_members(text: str, option: str) -> dict[str, Address]:
         name, equals, address = part.strip().partition("=")
         if not equals:
             raise Misconfigured(
-                f"{option}: {part.strip()!r} is not name=host:port; "
-                f"write {option} n1=10.0.0.1:2380,n2=10.0.0.2:2380,n3=10.0.0.3:2380"
+                f"{option}: expected name=host:port, got {part.strip()!r}; for example, use "
+                f"{option} n1=10.0.0.1:2380,n2=10.0.0.2:2380,n3=10.0.0.3:2380"
             )
         check_name(name, f"{option}: node name")
         if name in members:
             raise Misconfigured(f"{option}: {name} is listed twice")
         members[name] = parse_address(address, f"{option}: address of {name}")
     if len(members) > MAX_MEMBERS:
-        raise Misconfigured(f"{option}: at most {MAX_MEMBERS} members, {len(members)} given")
+        raise Misconfigured(f"{option}: too many members ({len(members)}, limit {MAX_MEMBERS})")
     if len(set(members.values())) != len(members):
         raise Misconfigured(f"{option}: two members have the same address")
     return members

@@ -42,6 +42,7 @@ from dkv.client.results import (
 )
 from dkv.client.txn import Compare, Do, Outcome
 from dkv.errors import Code, ConditionFailed, Invalid
+from dkv.host.text import quote_key
 from dkv.limits import MAX_TXN_KEYS
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
@@ -318,7 +319,7 @@ class AsyncMethods(ABC):
             page = await self._call(calls.keys_after(page, min(leases), end))
             for item in page.items:
                 if item.lease and item.lease != leases.get(item.key, item.lease):
-                    alternative = "use the transaction's `copy`, which overwrites it"
+                    alternative = "overwrite it with `copy` in a transaction"
                     raise calls.lease_error(item, alternative)
         return await self._call(request)
 
@@ -345,8 +346,11 @@ class AsyncMethods(ABC):
             lease = item.lease if item else 0
             if result := await self._call(txn.compare_and_swap(key, item, value, lease)):
                 return result
-        message = f"other clients changed the key during each of {tries} tries"
-        raise ConditionFailed(Code.CONDITION_FAILED, f"{message}: allow more, or use a lock")
+        message = (
+            f"cannot update key {quote_key(key)}: another client modified it during each of "
+            f"{tries} attempts"
+        )
+        raise ConditionFailed(Code.CONDITION_FAILED, f"{message}; increase `tries` or use a lock")
 
     # -- history ----------------------------------------------------------------------------------
     @deprecated_keyword("level", "consistency")
@@ -431,10 +435,14 @@ class AsyncMethods(ABC):
         value = old.value if old else None
         lease = old.lease if old else 0
         if old and item and item.lease not in (0, lease):
-            raise calls.lease_error(item, f"put the value that it had at revision {revision}")
+            raise calls.lease_error(item, f"put its value from revision {revision} yourself")
         if result := await self._call(txn.compare_and_swap(key, item, value, lease)):
             return result
-        raise ConditionFailed(Code.CONDITION_FAILED, "the key has just changed: look at it again")
+        raise ConditionFailed(
+            Code.CONDITION_FAILED,
+            f"cannot revert key {quote_key(key)}: another client modified it at the same time; "
+            "check its value and retry",
+        )
 
     async def revert_prefix(self, prefix: Key, revision: int) -> int:
         """Restore the keys under a prefix to their state at an earlier revision.
@@ -463,7 +471,9 @@ class AsyncMethods(ABC):
             outcome = await self._call(txn.revert(changes, start=count))
             if not outcome:
                 message = (
-                    f"a key has just changed; {count} of {len(changes)} were reverted. Try again"
+                    f"reverted only {count} of {len(changes)} keys under {quote_key(prefix)} "
+                    "because another client modified a key at the same time; retry to revert the "
+                    "rest"
                 )
                 raise ConditionFailed(Code.CONDITION_FAILED, message)
             count += len(outcome.results)
@@ -618,7 +628,9 @@ class AsyncMethods(ABC):
         """
         changes = calls.change_grants(ops.AccessGrant, name, read, write)
         if not changes:
-            raise Invalid(Code.BAD_REQUEST, "a grant needs a prefix in `read` or `write`")
+            raise Invalid(
+                Code.BAD_REQUEST, "specify at least one prefix to grant in `read` or `write`"
+            )
         return any(await self._call_batch(changes))
 
     async def access_remove(

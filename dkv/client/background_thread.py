@@ -34,7 +34,9 @@ T = TypeVar("T")
 # After Ctrl-C, the caller still waits this long for a cleanup, such as releasing a lock. Otherwise
 # the program could exit before the background thread has sent the request.
 _CLEANUP_GRACE_S = 0.25
-_IN_FINALISER = "a finaliser cannot wait for a lease, lock or watch: use it outside of `__del__`"
+_IN_FINALISER = (
+    "cannot wait for a lease, lock or watch inside a finaliser; move the call out of `__del__`"
+)
 
 
 class BackgroundRunner:

@@ -101,7 +101,7 @@ class Bundle(NamedTuple):
             decode_secret(self.text, str(self.path), CURVE_KEY_KIND, passphrase)
         )
         if pair.public != self.certificate.curve_key:
-            raise CertificateError(f"{self.path}: its key is not the key of its certificate")
+            raise CertificateError(f"{self.path}: the private key does not match the certificate")
         return Identity(self.certificate, pair, self.trust)
 
     def check(self, now_s: int, roles: tuple[str, ...] = CLIENT_ROLES) -> None:
@@ -116,7 +116,8 @@ class Bundle(NamedTuple):
             file = self.path.name if isinstance(self.path, Path) else f"{name}.dkvkey"
             command = f"dkvctl certs client {name} --role {role} --bundle {file}"
             message = (
-                f"{error}: where {AUTHORITY_KEY_FILE} is, type `{command}`, then copy that file"
+                f"{error}; to renew it, run `{command}` on the machine that has the CA key "
+                f"({AUTHORITY_KEY_FILE}), and replace this bundle with the new file"
             )
             raise CertificateError(message, error.code) from error
 
@@ -147,14 +148,17 @@ def load_bundle(source: str | Path | BundleText) -> Bundle:
         text = read_file(path, private=True, max_bytes=MAX_BUNDLE_BYTES)
     if not is_bundle(text):
         raise CorruptFileError(
-            f"{path} is not a bundle, which has a certificate, its key and the trust file: "
-            "`dkvctl certs client NAME --bundle FILE` makes one"
+            f"{path} is not a bundle (a file containing a certificate, its private key and the "
+            "trust file); create one with `dkvctl certs client NAME --bundle FILE`"
         )
     lines = [
         line for line in text.decode(errors="replace").splitlines() if line.startswith(_ENDPOINTS)
     ]
     if len(lines) > 1:
-        raise CorruptFileError(f"{path} has {len(lines)} lines of endpoints: join them with commas")
+        raise CorruptFileError(
+            f"{path} has {len(lines)} endpoint lines, expected one; list all endpoints on one "
+            "line, separated by commas"
+        )
     addresses = split_addresses("".join(lines).removeprefix(_ENDPOINTS), f"{path}: endpoint")
     endpoints = [
         str(parse_address(address.strip(), f"{path}: endpoint"))

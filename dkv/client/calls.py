@@ -34,6 +34,7 @@ from dkv.client.results import (
     parse_record,
 )
 from dkv.errors import Code, ConditionFailed, Invalid
+from dkv.host.text import quote_key
 from dkv.limits import MAX_LEASE_TTL_MS, MAX_TXN_KEYS, MS
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
@@ -143,15 +144,15 @@ def as_seconds(name: str, value: Any) -> float:
 def check_on_lost(on_lost: object) -> None:
     """Raise `TypeError` for an invalid callback now, rather than when a lease is lost."""
     if on_lost is not None and not callable(on_lost):
-        raise TypeError(f"`on_lost` must be a function, not {on_lost!r}")
+        raise TypeError(f"`on_lost` must be callable, not {on_lost!r}")
 
 
 def check_revision(revision: int) -> None:
     """Require a positive integer, because a node would interpret 0 as the latest revision."""
     if not isinstance(revision, int):
-        raise TypeError(f"a revision is an int, not {revision!r}")
+        raise TypeError(f"`revision` must be an int, not {revision!r}")
     if revision < 1:
-        raise Invalid(Code.BAD_REQUEST, f"revisions begin at 1, so there is no revision {revision}")
+        raise Invalid(Code.BAD_REQUEST, f"`revision` must be at least 1, not {revision}")
 
 
 def lease_id(lease: HasId | int) -> int:
@@ -159,14 +160,17 @@ def lease_id(lease: HasId | int) -> int:
     value = getattr(lease, "id", lease)
     if isinstance(value, int):
         return value
-    raise TypeError(f"`lease` must be a lease or its id, not {lease!r}; for hex use int(text, 16)")
+    raise TypeError(
+        f"`lease` must be a Lease or an integer lease ID, not {lease!r}; convert a hexadecimal ID "
+        "with int(text, 16)"
+    )
 
 
 def ttl_ms(ttl: float) -> int:
     """Convert a TTL from seconds to milliseconds. Raise `Invalid` if it is out of range."""
     if not 0 < as_seconds("ttl", ttl) <= MAX_LEASE_TTL_MS / 1_000:
         raise Invalid(
-            Code.BAD_REQUEST, f"a TTL is a number of seconds above 0 and up to 9e9, not {ttl!r}"
+            Code.BAD_REQUEST, f"TTL must be greater than 0 and at most 9e9 seconds, not {ttl!r}"
         )
     return round(ttl * 1_000)
 
@@ -175,17 +179,19 @@ def serializable_flag(consistency: str) -> bool:
     """Return a read's `serializable` argument, which is left nil for a linearizable read."""
     if consistency not in CONSISTENCY_LEVELS:
         choices = " or ".join(CONSISTENCY_LEVELS)
-        message = f"the read level must be {choices}, not {redact(repr(consistency))}"
+        message = f"`consistency` must be {choices}, not {redact(repr(consistency))}"
         raise Invalid(Code.BAD_REQUEST, message)
     return nullable(True if consistency == SERIALIZABLE else None)
 
 
 def lease_error(item: Item, alternative: str) -> ConditionFailed:
     """Return the error for a write that would detach a key from its lease."""
-    key = item.key.decode(errors="backslashreplace")
-    message = f"this would take {key!r} from its lease {item.lease:x}, so nothing was changed"
+    message = (
+        f"cannot overwrite key {quote_key(item.key)} because that would detach it from lease "
+        f"{item.lease:x}"
+    )
     error = ConditionFailed(
-        Code.CONDITION_FAILED, f"{message}: delete that key first, or {alternative}"
+        Code.CONDITION_FAILED, f"{message}; delete the key first, or {alternative}"
     )
     error.key_revision = item.key_revision
     return error
@@ -319,7 +325,7 @@ def page(prefix: Key | None, consistency: str, options: PageOptions) -> CallSpec
     }
     if prefix is not None:
         if "start" in arguments or "end" in arguments:
-            raise Invalid(Code.BAD_REQUEST, "a prefix excludes `start` and `end`")
+            raise Invalid(Code.BAD_REQUEST, "`prefix` cannot be combined with `start` or `end`")
         arguments["start"] = as_bytes(prefix)
         arguments["end"] = end_of_prefix(as_bytes(prefix))
     op = ops.operation("list", serializable=serializable_flag(consistency), **arguments)
@@ -449,10 +455,10 @@ def tail(fields: dict[str, Any]) -> CallSpec[TailPage]:
 def execute(op: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallSpec[Any]:
     """Build any operation from its name and arguments."""
     if op not in ops.OPERATIONS:
-        raise TypeError(f"there is no operation {op!r}")
+        raise TypeError(f"unknown operation {op!r}")
     names = [argument.name for argument in ops.OPERATIONS[op].arguments[: len(args)]]
     if len(names) < len(args):
-        raise TypeError(f"{op} has only {len(names)} arguments")
+        raise TypeError(f"operation {op} takes at most {len(names)} arguments ({len(args)} given)")
     positional = dict(zip(names, args, strict=True))
     # Unlike `|`, this raises `TypeError` if an argument is given twice.
     arguments = dict(**positional, **kwargs)

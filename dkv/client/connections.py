@@ -106,8 +106,8 @@ class NodeSockets(dict[int, NodeSocket]):
 def describe_socket_error(error: zmq.ZMQError) -> str:
     """Return the error message for a failure to open sockets."""
     return (
-        f"no sockets can be opened ({error}). If too many files are open: close some, or "
-        "raise the limit (ulimit -n)"
+        f"cannot open a socket ({error}); if the process has too many open files, raise the limit "
+        "with `ulimit -n`"
     )
 
 
@@ -156,4 +156,4 @@ def _close_leaked(context: Context, connections: NodeSockets) -> None:
     collected together, the context would wait for its sockets forever and hang the program.
     """
     _close(context, connections, linger_ms=0)
-    warnings.warn("a client of dkv was not closed: use `with`, or close()", ResourceWarning, 3)
+    warnings.warn("unclosed dkv client; use a `with` block or call close()", ResourceWarning, 3)

@@ -17,7 +17,10 @@ from dkv.errors import Misconfigured
 from dkv.host.variables import read_variable
 from dkv.ids import check_name
 
-_REMEDY = "give --endpoint and certificates instead, or set XDG_CONFIG_HOME to another folder"
+_REMEDY = (
+    "set XDG_CONFIG_HOME to an accessible directory, or pass --endpoint and credentials instead "
+    "of using a context"
+)
 
 
 class Context(NamedTuple):
@@ -62,7 +65,7 @@ def config_directory() -> Path:
     try:
         return Path.home() / ".config" / "dkv"
     except RuntimeError:
-        message = "there is no home directory to keep contexts in"
+        message = "cannot locate saved contexts because this user has no home directory"
         raise Misconfigured(f"{message}: {_REMEDY}") from None
 
 
@@ -75,8 +78,8 @@ def find_context(name: str) -> Context:
     path = context_path(name)
     context = parse_context(name, read_context_file(name))
     if context is None:
-        message = f"save the context {name} again (`dkvctl context save`), or delete it"
-        raise Misconfigured(f"{path} is damaged: {message}")
+        message = f"delete it, or recreate it with `dkvctl context save {name}`"
+        raise Misconfigured(f"context file {path} is corrupt; {message}")
     return context
 
 
@@ -124,7 +127,7 @@ def read_context_file(name: str) -> bytes:
     text = read_if_exists(context_path(name))
     if text is None:
         names = ", ".join(_list_names()) or "none"
-        raise Misconfigured(f"there is no context {name!r}; saved contexts: {names}")
+        raise Misconfigured(f"context {name!r} not found (saved contexts: {names})")
     return text
 
 
@@ -143,7 +146,7 @@ def read_if_exists(path: Path) -> bytes | None:
 
 
 def _read_error(error: OSError) -> Misconfigured:
-    return Misconfigured(f"{error.filename} cannot be read: {error.strerror}; {_REMEDY}")
+    return Misconfigured(f"cannot read {error.filename}: {error.strerror}; {_REMEDY}")
 
 
 def parse_context(name: str, text: bytes) -> Context | None:

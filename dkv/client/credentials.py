@@ -72,12 +72,12 @@ class CredentialFiles:
     ) -> None:
         if bundle is not None and (insecure or cert or key or cacert):
             raise Misconfigured(
-                "bundle excludes cert, key, cacert and insecure: give one or the other"
+                "`bundle` cannot be combined with `cert`, `key`, `cacert` or `insecure`"
             )
         if bundle is None and not insecure and (cert is None or key is None or cacert is None):
             raise Misconfigured(
-                "a certificate, its key and the trust file are needed (cert, key, cacert); "
-                "or a bundle; or insecure, for a cluster that runs without security"
+                "missing credentials; pass either `bundle`, or all of `cert`, `key` and `cacert`. "
+                "For a cluster that runs with --insecure, pass `insecure=True`"
             )
         source = None if bundle is None else text_or_path(bundle)
         self._bundle_text = source if isinstance(source, BundleText) else None
@@ -119,9 +119,9 @@ class CredentialFiles:
         servers = tuple(z85.encode(server.curve_key) for server in identity.trust.servers(now_s))
         if not servers:
             raise Misconfigured(
-                f"{trust_source}: it names no server certificate that is valid now: where "
-                "authority.key is, type `dkvctl certs renew server`, then hand out the new trust "
-                "file or bundle"
+                f"{trust_source}: the server certificate is missing, expired or not valid yet; "
+                "run `dkvctl certs renew server` on the machine that has the CA key "
+                "(authority.key), then distribute the new trust file or bundle"
             )
         keys = CurveKeys(
             z85.encode(identity.pair.public), z85.encode(identity.pair.secret), servers

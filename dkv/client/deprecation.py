@@ -21,7 +21,7 @@ def warn_renamed(old: str, new: str, stacklevel: int = 3) -> None:
         new: Its replacement.
         stacklevel: As in `warnings.warn`. The default points at the caller's caller.
     """
-    warnings.warn(f"`{old}` is deprecated: use `{new}`", DeprecationWarning, stacklevel)
+    warnings.warn(f"`{old}` is deprecated; use `{new}` instead", DeprecationWarning, stacklevel)
 
 
 class DeprecatedAlias:
@@ -62,7 +62,7 @@ def deprecated_keyword(old: str, new: str) -> Callable[[FunctionT], FunctionT]:
 
     def rename(kwargs: dict[str, Any]) -> None:
         if new in kwargs:
-            raise TypeError(f"`{old}` is the deprecated name of `{new}`: pass only `{new}`")
+            raise TypeError(f"`{old}` is a deprecated alias of `{new}`; pass only `{new}`")
         warn_renamed(old, new, stacklevel=4)
         kwargs[new] = kwargs.pop(old)
 

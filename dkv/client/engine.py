@@ -42,7 +42,7 @@ _MAX_REPLY_BYTES = 32 * MIB
 _MAX_DISCOVERED_ENDPOINTS = 2 * MAX_MEMBERS
 # How long closing the session may take.
 _CLOSE_TIMEOUT_US = 500 * MS
-_CLOSED = "the client is closed: make a new one"
+_CLOSED = "the client is closed; create a new one"
 
 
 def _now_us() -> int:
@@ -113,7 +113,9 @@ class Engine:
         ]
         bundle = None if bundle is None else text_or_path(bundle)
         if not addresses and bundle is None:
-            raise Misconfigured("no endpoint: name at least one node as host:port")
+            raise Misconfigured(
+                "no endpoints specified; pass the address of at least one node as host:port"
+            )
         self._files = CredentialFiles(cert, key, cacert, insecure, passphrase, roles, bundle)
         # A certificate with the role "node" only permits the request to join the cluster. Members
         # log a warning for any other request.
@@ -121,7 +123,10 @@ class Engine:
         self._files.load(int(time.time()))
         addresses = addresses or list(self._files.endpoints)
         if not addresses:
-            raise Misconfigured(f"{bundle} names no node: give endpoints too, as host:port")
+            raise Misconfigured(
+                f"{bundle} contains no endpoints; pass the address of at least one node as "
+                "host:port"
+            )
         self._addresses = addresses
         self._pin = pin  # Whether to use only the configured endpoints.
         self._pipeline = pipeline  # Whether calls may share a message.
@@ -159,8 +164,8 @@ class Engine:
 
     def __reduce__(self) -> str:
         raise TypeError(
-            "a client of dkv can be neither pickled nor copied deeply: make one in each process "
-            "(a forked process may use the one that it inherits)"
+            "a dkv client cannot be pickled or deep-copied; create one in each process (a forked "
+            "child can use the client that it inherits)"
         )
 
     # -- lifecycle -------------------------------------------------------------------------------
@@ -221,8 +226,16 @@ class Engine:
         """Create a call to pass to `begin`. Unlike the other methods, this one is thread-safe."""
         now_us = _now_us()
         self._last_call_us = now_us
-        deadline_us = now_us + int((request.timeout or timeout_s) * 1_000_000)
-        return Call(request.op, done, deadline_us, request.endpoint, request.kind, request.wait_us)
+        timeout_us = int((request.timeout or timeout_s) * 1_000_000)
+        return Call(
+            request.op,
+            done,
+            now_us + timeout_us,
+            request.endpoint,
+            request.kind,
+            request.wait_us,
+            timeout_us,
+        )
 
     def begin(self, call: Call) -> None:
         """Queue a call for the next `flush`, and open the sockets if necessary."""

@@ -67,7 +67,7 @@ class AsyncLease:
         self._renewed_at = 0.0
         # The background tasks. The list is empty unless the lease is held.
         self._tasks: list[asyncio.Task[None]] = []
-        self._not_held_reason = "it was not granted yet: await it"
+        self._not_held_reason = "it has not been granted yet; use `await` or `async with`"
         # The key of the lock that this lease backs, if any. Revoking the lease normally deletes the
         # key, but someone may have overwritten it with a `put` that has no lease. The lock would
         # then never be released, so the key is also deleted explicitly.
@@ -92,7 +92,9 @@ class AsyncLease:
         """
         if not self.remaining:
             reason = (
-                self._not_held_reason if self._pid == os.getpid() else "it is the parent process's"
+                self._not_held_reason
+                if self._pid == os.getpid()
+                else "it belongs to the parent process"
             )
             raise LeaseLost(f"lease {self.id:x} is not held: {reason}")
 
@@ -130,7 +132,7 @@ class AsyncLease:
         if self._is_owner:
             await self.revoke()
         else:
-            self._stop("it was given up")
+            self._stop("the client stopped renewing it")
 
     def _start_revoke(self) -> None:
         """Stop renewing and start to revoke the lease, unless a revocation is in flight."""
@@ -176,7 +178,7 @@ class AsyncLease:
             sent_at = clock()
             ttl = await self._kv.renew(self.id)
             if not ttl:
-                raise LeaseLost(f"lease {self.id:x} has ended, or never existed")
+                raise LeaseLost(f"lease {self.id:x} not found; it may have expired or been revoked")
             self.ttl = ttl
         self._renewed_at = sent_at
         self._not_held_reason = "it was not renewed in time"
@@ -205,7 +207,7 @@ class AsyncLease:
                 continue
             try:
                 if not await self._kv.renew(self.id):
-                    self._mark_lost("it was revoked, or has expired")
+                    self._mark_lost("it has expired or been revoked")
                 elif self.remaining:
                     # A late acknowledgement must not revive a lease that already counted as lost.
                     self._renewed_at = sent_at

@@ -35,6 +35,7 @@ from dkv.errors import (
     Unavailable,
     Uncertain,
 )
+from dkv.host.text import quote_key
 
 # How long a failed attempt waits for its lease to be revoked.
 _REVOKE_TIMEOUT_S = 1.0
@@ -43,8 +44,11 @@ _QUEUE_REFRESH_S = 600.0
 # A holder starts to watch its own key after this delay, so briefly held locks need no watch.
 _OWN_KEY_WATCH_DELAY_S = 0.25
 _OUTAGE_ERRORS: tuple[type[Exception], ...] = LeaseLost, Uncertain, Unavailable
-_OUT_OF_QUEUE = "its key was deleted, or taken from its lease"
-_NOT_FIRST = "an older contender is back in the queue, as after a restore"
+_OUT_OF_QUEUE = "the lock's key was deleted or detached from the lease"
+_NOT_FIRST = (
+    "an earlier holder or waiter has regained the lock, probably because the cluster was restored "
+    "from a backup"
+)
 
 
 class _Queue(NamedTuple):
@@ -69,7 +73,7 @@ class _Contender:
         calls.ttl_ms(ttl)  # Raises if the TTL is invalid.
         calls.check_on_lost(on_lost)
         if not name:
-            raise Invalid(Code.BAD_REQUEST, "a lock or an election needs a name")
+            raise Invalid(Code.BAD_REQUEST, "the name of a lock or election must not be empty")
         self.lost = asyncio.Event()
         self._kv = kv
         self._name = as_bytes(name)
@@ -128,7 +132,10 @@ class _Contender:
 
     def _require_lease(self) -> AsyncLease:
         if (lease := self._lease) is None:
-            raise LeaseLost("it is not held: it was not acquired, or was released")
+            raise LeaseLost(
+                f"lock or election {quote_key(self._name)} is not held: it was never acquired or "
+                "has been released"
+            )
         return lease
 
     async def _read_queue(
@@ -179,11 +186,15 @@ class _Contender:
         seconds = float("inf") if timeout is None else as_seconds("timeout", timeout)
         # Reject True and -1, which would mean "wait forever" to `threading.Lock.acquire`.
         if isinstance(timeout, bool) or not seconds >= 0:
-            message = f"`timeout` is 0 or more seconds, or None to wait for ever; not {timeout!r}"
+            message = (
+                "`timeout` must be a non-negative number of seconds or None (no timeout), not "
+                f"{timeout!r}"
+            )
             raise Invalid(Code.BAD_REQUEST, message)
         if self.remaining or self._waiting_pid == os.getpid():
             message = (
-                "this object is in use: release it first, and make one for each thread or task"
+                f"this object already holds or is waiting for {quote_key(self._name)}; locks and "
+                "elections are not reentrant, so use a separate object in each thread or task"
             )
             raise Invalid(Code.BAD_REQUEST, message)
         clock = self._kv._clock

@@ -123,11 +123,11 @@ class LoopClient(AsyncMethods):
     def _unbind_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Detach from the previous event loop, and fail the calls that were started in it."""
         if loop.is_running():
-            message = "another event loop uses this AsyncClient, and is still running"
+            message = "this AsyncClient is in use by another event loop"
             # LOST is the code for failures that the client detects itself.
-            raise Rejected(Code.LOST, f"{message}: make one for each loop")
+            raise Rejected(Code.LOST, f"{message}; create one client per loop")
         engine = self._engine
-        engine.retries.fail_all("the event loop in which it was begun has ended")
+        engine.retries.fail_all("the event loop that started this request has stopped")
         for connection in engine.connections.values():
             connection.stop_listening()
         engine.sockets_changed = True

@@ -12,7 +12,10 @@ from dkv.limits import NEVER_US, SECOND
 # How long an endpoint is avoided after a timeout. A leader that has stopped making progress, for
 # example because its disk hangs, has this long to notice that and transfer its leadership.
 _AVOID_US = 5 * SECOND
-_NO_RESPONSE = "connected, but no answer (is it overloaded, or without a leader?)"
+_NO_RESPONSE = (
+    "connected, but no response (the node may be overloaded, or the cluster may have lost quorum: "
+    "check `dkvctl status`)"
+)
 
 
 class Endpoint:
@@ -36,7 +39,7 @@ class Endpoint:
         self.present_message_id = 0
         self.next_present_us = 0
         self.avoid_until_us = 0
-        self.failure_reason = "no connection was made in time"
+        self.failure_reason = "connection timed out"
         self.denial: ErrorFields | None = None
 
     def last_denial(self) -> ErrorFields | None:

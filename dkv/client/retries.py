@@ -56,7 +56,7 @@ from dkv.errors import (
     parse_error,
     request_error,
 )
-from dkv.limits import MIB, MS, NEVER_US
+from dkv.limits import MIB, MS, NEVER_US, SECOND
 from dkv.protocol import ops
 from dkv.protocol.frames import Reply, pack_message, read_replies
 from dkv.protocol.schema import RawOp
@@ -189,7 +189,7 @@ class RetryEngine:
 
         `done` receives the outcome. If `pinned_endpoint` is set, no other endpoint is used.
         """
-        call = Call(op, done, self.now_us + timeout_us, pinned_endpoint)
+        call = Call(op, done, self.now_us + timeout_us, pinned_endpoint, timeout_us=timeout_us)
         self.begin(call)
         return call
 
@@ -246,7 +246,7 @@ class RetryEngine:
         for group in list(self._groups):
             for call in group.pending_calls():
                 if group.is_write and (group.maybe_applied or group.is_in_flight):
-                    message = f"{reason}; it may or may not have been applied"
+                    message = f"{reason} (the write may or may not have been applied)"
                     error: RequestError = Uncertain(Code.LOST, message, "unknown")
                 else:
                     error = (Rejected if permanent else Unavailable)(Code.LOST, reason)
@@ -302,13 +302,19 @@ class RetryEngine:
 
     def _time_out(self, group: CallGroup, call: Call) -> None:
         """Fail a call at its deadline, with the most specific error that its attempts allow."""
+        timed_out = (
+            f"request timed out after {round((call.timeout_us + call.wait_us) / SECOND, 3):g}s"
+        )
+        cause = parse_error(group.rejection) if group.rejection else self.nodes.failure_reason()
+        message = f"{timed_out}: {cause}"
         if group.is_write and (group.maybe_applied or group.is_in_flight):
-            message = "no answer within the deadline: it may or may not have been applied"
+            # A failure to open a session is reported to writes that were never sent.
+            if call.name != "open_session":
+                message = f"{timed_out} and may or may not have been applied: {cause}"
             error = request_error(Code.TIMEOUT, message, "unknown", self.nodes.leader)
         elif group.rejection is not None:
-            error = self._build_error(group, group.rejection)
+            error = self._build_error(group, {**group.rejection, "words": message})
         else:
-            message = f"no node could do it within the deadline. {self.nodes.failure_reason()}"
             error = request_error(Code.LOST, message, "no", self.nodes.leader)
         self._complete_call(group, call, None, error)
 
@@ -328,7 +334,7 @@ class RetryEngine:
         if self._session_queue:
             return False
         if not self._session.is_usable(self.now_us):
-            self._open_session(group.last_deadline_us)
+            self._open_session(group)
             return False
         group.drop_completed()
         group.first_sequence = self._session.allocate(len(group.calls), self.now_us, group.size)
@@ -350,13 +356,15 @@ class RetryEngine:
             self.ready.extend(self._session_queue)
             self._session_queue.clear()
 
-    def _open_session(self, deadline_us: int) -> None:
+    def _open_session(self, group: CallGroup) -> None:
         if self._is_opening_session:
             return
         self._is_opening_session = True
-        remaining_us = deadline_us - self.now_us
+        remaining_us = group.last_deadline_us - self.now_us
         timeout_us = max(remaining_us - _SESSION_MARGIN_US, 1)
-        self.start(ops.OpenSession().to_wire(), self._on_session_opened, timeout_us)
+        call = self.start(ops.OpenSession().to_wire(), self._on_session_opened, timeout_us)
+        # An error should quote the timeout that the application has set.
+        call.timeout_us = group.calls[-1].timeout_us
 
     def _on_session_opened(self, response: CallResult | None, error: RequestError | None) -> None:
         self._is_opening_session = False
@@ -368,8 +376,7 @@ class RetryEngine:
         assert error is not None
         code = error.code
         leader = error.leader
-        reason = str(error) if error.applied == "no" else self.nodes.failure_reason()
-        message = f"a write needs a session, and none could be opened: {reason}"
+        message = str(error)
         groups = self._session_queue
         self._session_queue = []
         # The queued writes were never sent, so they certainly had no effect.
@@ -552,7 +559,7 @@ class RetryEngine:
                 self._time_out(group, call)
             self._remove_group(group)
         else:
-            message = "no answer came: it may or may not have been applied"
+            message = "no response from the node; the request may or may not have been applied"
             leader = self.nodes.leader
             self._fail_group(group, lambda: request_error(Code.LOST, message, "unknown", leader))
 

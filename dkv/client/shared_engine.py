@@ -34,11 +34,13 @@ from dkv.errors import Code, RequestError, Uncertain
 # These are raised as `Uncertain` with the code LOST: the result cannot be delivered, so it is
 # unknown whether the call was applied.
 _NESTED_CALL_MESSAGE = (
-    "a signal handler or a finaliser cannot wait for a pipeline while it interrupts another call "
-    "of this client"
+    "cannot wait for a pipeline in a signal handler or finaliser that has interrupted another "
+    "request on the same client"
 )
-_FORKED_MESSAGE = "the parent process began this call, and only it gets the result"
-_RESULT_LOST_MESSAGE = "the client was interrupted, and has lost the result of this call"
+_FORKED_MESSAGE = (
+    "this request was started before the fork, so only the parent process receives its result"
+)
+_RESULT_LOST_MESSAGE = "the result of this request was lost because the client was interrupted"
 
 
 class SharedEngine:
@@ -205,7 +207,7 @@ class SharedEngine:
         except zmq.ZMQError as error:
             engine.fail(describe_socket_error(error))
         except BaseException:
-            engine.fail("the client was interrupted, and must connect again")
+            engine.fail("request aborted because the client was interrupted and has to reconnect")
             raise
         for waiter in self._queue[1:]:
             if waiter.is_done():

@@ -115,18 +115,20 @@ def find_for_client() -> Context:
     """
     target = find_target()
     if target.bundle and not target.endpoints:
-        raise Misconfigured(f"{target.bundle} names no node: set DKVCTL_ENDPOINT to HOST:PORT")
+        raise Misconfigured(
+            f"{target.bundle} contains no endpoints; set DKVCTL_ENDPOINT to HOST:PORT"
+        )
     if not target.endpoints:
         raise Misconfigured(
-            'no cluster is named: give bundle="FILE", or endpoints and certificates; or set '
-            "DKVCTL_BUNDLE or DKVCTL_ENDPOINT; or save a context with `dkvctl context save` "
-            "(`dkv local` starts a trial cluster and saves its context)"
+            'no cluster configured; pass bundle="FILE" or endpoints and certificates, set '
+            "DKVCTL_BUNDLE or DKVCTL_ENDPOINT, or save a context with `dkvctl context save`. To "
+            "start a local test cluster, run `dkv local`"
         )
     if not target.has_credentials:
         raise Misconfigured(
-            f"no complete credentials are named for {','.join(target.endpoints)}: set "
-            "DKVCTL_BUNDLE; or DKVCTL_CERT, DKVCTL_KEY and DKVCTL_CACERT; or DKVCTL_INSECURE=1 for "
-            "a cluster that runs without certificates"
+            f"missing credentials for {','.join(target.endpoints)}; set either DKVCTL_BUNDLE, or "
+            "all of DKVCTL_CERT, DKVCTL_KEY and DKVCTL_CACERT. For a cluster that runs with "
+            "--insecure, set DKVCTL_INSECURE=1"
         )
     return target
 
@@ -171,7 +173,7 @@ def _iter_sources(options: TargetOptions) -> Iterator[tuple[str, Context]]:
     yield "the options", _build_context(options, _OPTIONS)
     if context is None:
         variables = _read_variables()
-        yield "the variables", _build_context(variables, VARIABLES)
+        yield "the environment variables", _build_context(variables, VARIABLES)
         context = find_context(variables.context) if variables.context else current_context()
     if context is not None:
         yield f"the context {context.name}", context
@@ -188,7 +190,7 @@ def _read_variables() -> TargetOptions:
     endpoints = texts.pop("endpoint").split()
     insecure = texts.pop("insecure").strip().lower()
     if insecure not in _TRUE_VALUES + _FALSE_VALUES:
-        raise Misconfigured(f"{VARIABLES['insecure']} is {insecure!r}: set it to 1 or 0")
+        raise Misconfigured(f"{VARIABLES['insecure']} must be 1 or 0, not {insecure!r}")
     return TargetOptions(tuple(endpoints), bundle, insecure=insecure in _TRUE_VALUES, **texts)
 
 
@@ -201,7 +203,7 @@ def _build_context(options: TargetOptions, names: dict[str, str]) -> Context:
         if labels:
             used_groups.append(", ".join(labels))
     if len(used_groups) > 1:
-        raise Misconfigured(f"{used_groups[0]} excludes {used_groups[1]}: give one or the other")
+        raise Misconfigured(f"{used_groups[0]} cannot be combined with {used_groups[1]}")
 
     def resolve_path(field: str) -> str:
         path = getattr(options, field)
@@ -245,8 +247,9 @@ def _check_cluster(target: Context, source: Context, origin: str) -> None:
         and len({read_authority(target), read_authority(source)} - {None}) > 1
     ):
         raise Misconfigured(
-            f"{target_trust} belongs to another cluster than the endpoints of {origin}: "
-            f"name its nodes with --endpoint or {VARIABLES['endpoint']}"
+            f"{target_trust} is from a different CA than the cluster in {origin}; use that "
+            "cluster's credentials, or select another cluster with --endpoint or "
+            f"{VARIABLES['endpoint']}"
         )
 
 

@@ -65,7 +65,8 @@ class Compare:
 
     def __bool__(self) -> NoReturn:
         raise TypeError(
-            "a compare has no truth value: give `txn` a list instead of `and` or `a < x < b`"
+            "a transaction condition cannot be used as a boolean; pass `txn` a list of conditions "
+            "instead of using `and` or `a < x < b`"
         )
 
 
@@ -95,7 +96,10 @@ class _Target:
         return self._compare(">", operand)
 
     def __le__(self, _operand: object) -> NoReturn:
-        raise TypeError("a compare has ==, !=, < or >: write `< 4` instead of `<= 3`")
+        raise TypeError(
+            "transaction conditions support only ==, !=, < and >; for example, write `< 4` "
+            "instead of `<= 3`"
+        )
 
     __ge__ = __le__
 
@@ -509,7 +513,7 @@ def put(
     key = as_bytes(key)
     value = as_bytes(value)
     if bool(lease) + (ttl is not None) + bool(keep_lease) > 1:
-        raise Invalid(Code.BAD_REQUEST, "give only one of `lease`, `ttl` and `keep_lease`")
+        raise Invalid(Code.BAD_REQUEST, "specify only one of `lease`, `ttl` and `keep_lease`")
     if ttl is None:
         op = ops.Put(key, value, expected, lease_id(lease or 0), keep_lease)
         # The arguments after `last_field` are not sent.

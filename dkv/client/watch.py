@@ -180,11 +180,13 @@ class AsyncWatch:
         progress: bool = False,
     ) -> None:
         if (key is None) == (prefix is None):
-            raise Invalid(Code.BAD_REQUEST, "watch either a `key` or a `prefix`")
+            raise Invalid(Code.BAD_REQUEST, "specify exactly one of `key` and `prefix` to watch")
         if revision and (cursor or initial):
-            raise Invalid(Code.BAD_REQUEST, "`revision` excludes `cursor` and `initial`")
+            raise Invalid(
+                Code.BAD_REQUEST, "`revision` cannot be combined with `cursor` or `initial`"
+            )
         if cursor and not isinstance(cursor, bytes | bytearray | memoryview):
-            raise TypeError(f"`cursor` must be the bytes of a `watch.cursor`, not {cursor!r}")
+            raise TypeError(f"`cursor` must be a bytes value from `watch.cursor`, not {cursor!r}")
         start = next(as_bytes(argument) for argument in (key, prefix) if argument is not None)
         end = end_of_prefix(start) if key is None else start + b"\0"
         self._spec = WatchSpec(

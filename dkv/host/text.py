@@ -1,5 +1,6 @@
 """Detects and escapes control characters in untrusted text."""
 
+MAX_SHOWN_KEY_BYTES = 80
 _NAMES = {
     "\0": "a null character",
     "\t": "a tab",
@@ -14,6 +15,13 @@ def printable(text: str) -> str:
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
+
+
+def quote_key(key: bytes | str) -> str:
+    """Quote, escape and truncate a key for use in an error message."""
+    data = key.encode(errors="backslashreplace") if isinstance(key, str) else bytes(key)
+    text = printable(data[:MAX_SHOWN_KEY_BYTES].decode(errors="backslashreplace"))
+    return f'"{text}…"' if len(data) > MAX_SHOWN_KEY_BYTES else f'"{text}"'
 
 
 def describe_control_character(text: str) -> str:

@@ -11,6 +11,7 @@ The sender of an operation is described by a `Caller`. For a client with a dkv c
 is the `User.password_id` of the password that it logged in with, if any.
 """
 
+import re
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping
 from hashlib import sha256
@@ -19,7 +20,7 @@ from typing import Any, NamedTuple
 from zlib import crc32
 
 from dkv.errors import Code
-from dkv.host.text import printable
+from dkv.host.text import MAX_SHOWN_KEY_BYTES, quote_key
 from dkv.ids import is_valid_name
 from dkv.kv.leases import LeaseRecord
 from dkv.kv.response import OperationRejectedError
@@ -37,7 +38,7 @@ from dkv.security.certificate import CLIENT_ROLES
 _ROW_OVERHEAD_BYTES = 20
 # Error messages are abbreviated to these limits.
 _MAX_SHOWN_GRANTS = 8
-_MAX_SHOWN_KEY_BYTES = 80
+_SHELL_SAFE = re.compile(rb"[\w./:-]+")
 _NO_LEASES: Mapping[int, LeaseRecord] = MappingProxyType({})
 _NO_TOKEN_KEYS: Mapping[str, bytes] = MappingProxyType({})
 
@@ -144,11 +145,11 @@ class Permissions:
         """Describe the first few grants. The text is cached, because every denial includes it."""
         if not self._summary:
             descriptions = [
-                f"{'write' if grant.write else 'read'} {_format_key(grant.prefix)}"
+                f"{'write' if grant.write else 'read'} {quote_key(grant.prefix)}"
                 for grant in self.grants[:_MAX_SHOWN_GRANTS]
             ]
             ellipsis = ", …" if len(self.grants) > _MAX_SHOWN_GRANTS else ""
-            self._summary = (", ".join(descriptions) or "do nothing") + ellipsis
+            self._summary = (", ".join(descriptions) or "none") + ellipsis
         return self._summary
 
     def covers(self, start: bytes, end: bytes, write: bool) -> bool:
@@ -188,8 +189,11 @@ class Revoked(NamedTuple):
         """Explain the denial to the client."""
         if self.caller.user_role:
             name = self.caller.name
-            return f"the user {name} was removed, revoked or given another role or password"
-        return f"this certificate of {self.caller.name} is revoked"
+            return (
+                f"credentials of user {name} are no longer valid: the user was removed or "
+                "revoked, or their role or password was changed"
+            )
+        return f"certificate for {self.caller.name} has been revoked; ask an admin for a new one"
 
 
 class ForeignLease(NamedTuple):
@@ -200,7 +204,10 @@ class ForeignLease(NamedTuple):
 
     def message(self) -> str:
         """Explain the denial to the client."""
-        return f"{self.name} may not use lease {self.lease:x}, which another name has granted"
+        return (
+            f"permission denied: {self.name} cannot use lease {self.lease:x}, which belongs to "
+            "another user"
+        )
 
 
 class MissingGrant(NamedTuple):
@@ -223,10 +230,13 @@ class MissingGrant(NamedTuple):
     def message(self) -> str:
         """Explain the denial to the client."""
         keys = "any key" if self.keys is None else _format_range(*self.keys)
+        prefix = "PREFIX" if self.keys is None else _suggest_prefix(*self.keys)
+        access = "write" if self.write else "read"
+        operation = "a transaction condition" if self.operation in TARGETS else self.operation
         return (
-            f"{self.name} has no grant to {'write' if self.write else 'read'} {keys}, which "
-            f"{'a compare' if self.operation in TARGETS else self.operation} needs; "
-            f"it may {self.grant_summary}"
+            f"permission denied: {self.name} has no {access} access to {keys} (required for "
+            f"{operation}; current grants: {self.grant_summary}). An admin can allow it with "
+            f"`dkvctl access grant {self.name} --{access} {prefix}`"
         )
 
 
@@ -648,12 +658,18 @@ def _key_range(op: Any, argument: str, scope: Scope) -> tuple[bytes, bytes]:
 # -- formatting for error messages ---------------------------------------------------------------
 def _format_range(start: bytes, end: bytes) -> str:
     if end == end_of_prefix(start):
-        return f"the prefix {_format_key(start)}" if start else "all keys"
+        return f"the prefix {quote_key(start)}" if start else "all keys"
     if end == start + b"\0":
-        return _format_key(start)
-    return f"the keys from {_format_key(start)} " + (f"to {_format_key(end)}" if end else "on")
+        return quote_key(start)
+    return f"the keys from {quote_key(start)} " + (f"to {quote_key(end)}" if end else "onwards")
 
 
-def _format_key(key: bytes) -> str:
-    text = printable(key[:_MAX_SHOWN_KEY_BYTES].decode(errors="backslashreplace"))
-    return f'"{text}…"' if len(key) > _MAX_SHOWN_KEY_BYTES else f'"{text}"'
+def _suggest_prefix(start: bytes, end: bytes) -> str:
+    """Return a prefix that covers the range, or a placeholder.
+
+    An admin may paste the result into a shell, so it must not contain any special character.
+    """
+    is_key_or_prefix = end in (start + b"\0", end_of_prefix(start))
+    if is_key_or_prefix and len(start) <= MAX_SHOWN_KEY_BYTES and _SHELL_SAFE.fullmatch(start):
+        return start.decode()
+    return "PREFIX"

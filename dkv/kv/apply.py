@@ -196,8 +196,8 @@ class Applier:
         elif entry.kind > max(EntryKind):
             raise FatalError(
                 ExitCode.NEWER_NEEDED,
-                f"entry {entry.index} is of kind {entry.kind}, which this version does not know: "
-                "a newer version of dkv is needed here",
+                f"log entry {entry.index} has unknown type {entry.kind}; upgrade this node to a "
+                "newer version of dkv",
             )
 
     def _expire(self, cluster_time_ms: int) -> None:

@@ -101,10 +101,11 @@ class Keys:
         for version in versions:
             key = version.key
             if version.id <= self.last_loaded_id:
-                raise VersionChainError(f"version {version.id} is out of order")
+                raise VersionChainError(f"stored key version {version.id} is out of order")
             if not _is_valid_link(version.previous_id, self.index.get(key), compacted_id):
                 raise VersionChainError(
-                    f"version {version.id} does not follow the previous version of its key"
+                    f"stored key version {version.id} does not link to the previous version of "
+                    "its key"
                 )
             self.index[key] = pack_latest(version.id, version.created, version.version)
             if version.lease or key in self.leased.lease_by_key:

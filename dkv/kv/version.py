@@ -140,7 +140,10 @@ def unpack_versions(packed: bytes) -> list[Version]:
     """
     columns = unpack_fast(packed, use_list=False)
     if len(columns) != len(Version.__struct_fields__):
-        raise ValueError("wrong number of columns")
+        raise ValueError(
+            f"stored key versions have {len(columns)} columns, expected "
+            f"{len(Version.__struct_fields__)}"
+        )
     ids = columns[0]
     if type(ids) is int:
         # Ids are unique, so their column collapses only if there is a single version.

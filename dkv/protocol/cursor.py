@@ -44,5 +44,5 @@ def read_cursor(packed: bytes) -> Cursor:
     """
     version_id = int.from_bytes(packed[-VERSION_ID_BYTES:])
     if len(packed) < VERSION_ID_BYTES or not MAX_SUB_REVISIONS - 1 <= version_id <= INT_MAX:
-        raise InvalidRequestError(Code.BAD_REQUEST, "`cursor` is not the cursor of a watch")
+        raise InvalidRequestError(Code.BAD_REQUEST, "invalid watch cursor")
     return Cursor(packed[:-VERSION_ID_BYTES], version_id)

@@ -26,7 +26,7 @@ class FeatureLevelError(InvalidRequestError):
 
     def __init__(self, feature: str) -> None:
         message = (
-            f"{feature} is refused until every member's software knows it, and no member holds the "
-            "feature level (--feature-level-max)"
+            f"{feature} is not available at the cluster's current feature level; upgrade all "
+            "members and remove --feature-level-max wherever it is set"
         )
         super().__init__(Code.UNSUPPORTED, message)

@@ -95,13 +95,13 @@ class ArrayLimit:
         """Serve as msgpack's `list_hook`, and raise ValueError when the limit is exceeded."""
         self._remaining -= 1
         if self._remaining < 0:
-            raise ValueError("too many arrays")
+            raise ValueError("request contains too many arrays")
         return items
 
 
 def reject_type(*_value: Any) -> None:
     """Serve as msgpack's hook for a type that the protocol forbids, and raise ValueError."""
-    raise ValueError("this type is not used")
+    raise ValueError("request contains an unsupported MessagePack type")
 
 
 def pack_message(
@@ -224,10 +224,11 @@ def _is_well_formed(message: RequestMessage) -> bool:
 
 def _describe_decode_failure(frame_size: int) -> InvalidRequestError:
     if frame_size > MAX_MESSAGE_BYTES:
-        message = f"a message of more than {MAX_MESSAGE_BYTES} bytes has one operation"
+        message = f"a request larger than {MAX_MESSAGE_BYTES} bytes must contain only one operation"
         return InvalidRequestError(Code.TOO_LARGE, message)
     message = (
-        f"a message is msgpack without maps, of at most {MAX_OPERATIONS_PER_MESSAGE} operations"
+        "malformed request: expected MessagePack with no maps and at most "
+        f"{MAX_OPERATIONS_PER_MESSAGE} operations"
     )
     return InvalidRequestError(Code.BAD_REQUEST, message)
 
@@ -238,7 +239,7 @@ def _describe_invalid_fields(fields: list[Any]) -> InvalidRequestError:
             return InvalidRequestError(
                 Code.BAD_REQUEST, f"`{name}` must be between 0 and {maximum}"
             )
-    message = "a message is [2, id, session, first, lowest, ttl_ms, [operation, …]]"
+    message = "malformed request: expected [2, id, session, first, lowest, ttl_ms, [operation, …]]"
     return InvalidRequestError(Code.BAD_REQUEST, message)
 
 

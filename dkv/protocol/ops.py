@@ -728,7 +728,7 @@ def operation(name: str, /, **arguments: Any) -> RawOp:
     """
     values = [arguments.pop(argument.name, None) for argument in OPERATIONS[name].arguments]
     if arguments:
-        raise TypeError(f"{name} has no argument {', '.join(arguments)}")
+        raise TypeError(f"operation {name} has no argument named {', '.join(arguments)}")
     while values and values[-1] is None:
         values.pop()
     return name, *values

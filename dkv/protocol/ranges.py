@@ -15,4 +15,6 @@ def end_of_prefix(prefix: bytes) -> bytes:
 def check_range(start: bytes, end: bytes) -> None:
     """Raise `InvalidRequestError` if no key can be in the range."""
     if end and end <= start:
-        raise InvalidRequestError(Code.BAD_REQUEST, "`end` must be beyond `start`")
+        raise InvalidRequestError(
+            Code.BAD_REQUEST, "invalid key range: `end` must be greater than `start`"
+        )

@@ -51,11 +51,13 @@ _MAX_COMPARE_KEY_BYTES = 4 * KIB + 1
 # The encoded size of a small part. A "part" is a compare or an operation.
 _BYTES_PER_SMALL_PART = 12
 _WRONG_SHAPE_MESSAGE = (
-    f"a transaction is msgpack [compares, then, else], with at most {MAX_TXN_LIST_LENGTH} of each"
+    "malformed transaction: expected the MessagePack array [compares, then, else], with at most "
+    f"{MAX_TXN_LIST_LENGTH} items in each list"
 )
 _TOO_LARGE_MESSAGE = (
-    f"a transaction has at most {MAX_TXN_LIST_LENGTH} compares, {MAX_TXN_LIST_LENGTH} operations "
-    f"per branch, {MAX_TXN_PARTS} of each with nested ones, and {MAX_TXN_DEPTH} levels"
+    f"transaction is too large: the limits are {MAX_TXN_LIST_LENGTH} conditions, "
+    f"{MAX_TXN_LIST_LENGTH} operations per branch ({MAX_TXN_PARTS} of each including nested "
+    f"transactions) and {MAX_TXN_DEPTH} levels of nesting"
 )
 
 
@@ -215,13 +217,13 @@ class _Parser:
         if type(op) is ops.Txn:
             return self.parse(op.body, depth + 1)
         if op.kind.name not in _ALLOWED:
-            message = f"{op.kind.name} cannot be part of a transaction"
+            message = f"operation {op.kind.name} is not allowed in a transaction"
             raise InvalidRequestError(Code.BAD_REQUEST, message)
         if type(op) is ops.List or type(op) is ops.DeleteRange:
             check_range(op.start, op.end)
             paging_argument = "token" if type(op) is ops.List else "limit"
             if ops.explicit_arguments(raw).get(paging_argument):
-                message = "in a transaction, list has no `token` and delete_range has no `limit`"
+                message = f"{op.kind.name} does not support `{paging_argument}` in a transaction"
                 raise InvalidRequestError(Code.BAD_REQUEST, message)
         return op
 
@@ -271,19 +273,26 @@ def _has_oversized_array(body: bytes) -> bool:
 def _parse_compare(raw: Any) -> Compare:
     if type(raw) is not tuple or len(raw) not in (4, 5) or type(raw[0]) is not str:
         message = (
-            "a compare is [target, relation, operand, key], or has start and end instead of key"
+            "malformed transaction condition: expected [target, relation, operand, key] or "
+            "[target, relation, operand, start, end]"
         )
         raise InvalidRequestError(Code.BAD_REQUEST, message)
     target, relation, operand, *keys = raw
     if target not in TARGETS or relation not in RELATIONS:
-        message = f"a compare has one of {', '.join(TARGETS)}, and one of {' '.join(RELATIONS)}"
+        message = (
+            f"unsupported transaction condition; the target must be one of {', '.join(TARGETS)}, "
+            f"and the relation one of {' '.join(RELATIONS)}"
+        )
         raise InvalidRequestError(Code.UNSUPPORTED, message)
     if type(operand) is not TARGETS[target] or (target != "value" and not 0 <= operand <= INT_MAX):
-        expected = "a bin" if target == "value" else "an integer that is not negative"
+        expected = "a byte string" if target == "value" else "a non-negative integer"
         raise InvalidRequestError(Code.BAD_REQUEST, f"`{target}` must be compared with {expected}")
     for key in keys:
         if type(key) is not bytes or len(key) > _MAX_COMPARE_KEY_BYTES or keys == [b""]:
-            message = "a compare needs a key, or start and end, as bins"
+            message = (
+                "a transaction condition requires a non-empty key or a key range, as byte strings "
+                f"of at most {_MAX_COMPARE_KEY_BYTES} bytes"
+            )
             raise InvalidRequestError(Code.BAD_REQUEST, message)
     if len(keys) == 2:
         check_range(*keys)

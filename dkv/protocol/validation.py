@@ -21,7 +21,12 @@ from dkv.protocol.ops import CLASSES, OPERATIONS, Get, Put
 from dkv.protocol.schema import Argument, Operation, OperationKind
 from dkv.release import BOOTSTRAP_LEVEL
 
-_TYPE_DESCRIPTIONS = {bytes: "a bin", int: "an integer", str: "a str", bool: "true or false"}
+_TYPE_DESCRIPTIONS = {
+    bytes: "a byte string",
+    int: "an integer",
+    str: "a string",
+    bool: "true or false",
+}
 
 
 class Validator:
@@ -32,7 +37,7 @@ class Validator:
     """
 
     def __init__(self, limits: ClusterLimits, level: int) -> None:
-        self._limits = limits
+        self.limits = limits
         self._max_key_bytes = limits.key_bytes_max
         self._max_value_bytes = limits.value_bytes_max
         self.level = level
@@ -68,7 +73,7 @@ class Validator:
             is_valid = False
         if not is_valid:
             name = self.check(raw).name
-            self._schemas[name] = _build_schema(name, self._limits, self.level)
+            self._schemas[name] = _build_schema(name, self.limits, self.level)
         return CLASSES[name].from_wire(raw)
 
     def check(self, raw: Any) -> OperationKind:
@@ -78,23 +83,25 @@ class Validator:
             InvalidRequestError: The operation is invalid.
         """
         if type(raw) is not tuple or not raw or type(raw[0]) is not str:
-            message = "an operation is an array that begins with its name"
+            message = "malformed operation: expected an array that starts with the operation's name"
             raise InvalidRequestError(Code.BAD_REQUEST, message)
         name, *values = raw
         kind = OPERATIONS.get(name)
         if kind is None:
-            raise InvalidRequestError(Code.UNSUPPORTED, f"there is no operation {name[:40]!r} here")
+            raise InvalidRequestError(Code.UNSUPPORTED, f"unknown operation {name[:40]!r}")
         if kind.level > self.level:
             raise FeatureLevelError(name)
         arguments = _enabled_arguments(kind, self.level)
         if len(values) > len(kind.arguments):
-            message = f"{name} has at most {len(arguments)} arguments here, not {len(values)}"
+            message = (
+                f"operation {name} takes at most {len(arguments)} arguments ({len(values)} given)"
+            )
             raise InvalidRequestError(Code.UNSUPPORTED, message)
         if len(values) > len(arguments):
             last_argument = kind.arguments[len(values) - 1]
-            raise FeatureLevelError(f"`{last_argument.name}` of {name}")
+            raise FeatureLevelError(f"argument `{last_argument.name}` of {name}")
         for argument, value in zip_longest(arguments, values):
-            _check_value(argument, value, self._limits)
+            _check_value(argument, value, self.limits)
         return kind
 
 
@@ -112,7 +119,7 @@ def _check_value(argument: Argument, value: Any, limits: ClusterLimits) -> None:
     name = argument.name
     if value is None:
         if argument.required:
-            raise InvalidRequestError(Code.BAD_REQUEST, f"`{name}` is missing")
+            raise InvalidRequestError(Code.BAD_REQUEST, f"required argument `{name}` is missing")
         return
     if type(value) is not argument.type:
         message = f"`{name}` must be {_TYPE_DESCRIPTIONS[argument.type]}"
@@ -123,11 +130,13 @@ def _check_value(argument: Argument, value: Any, limits: ClusterLimits) -> None:
     size = value if argument.type is int else len(value)
     unit = "" if argument.type is int else " bytes"
     if size < argument.minimum:
-        message = f"`{name}` must be at least {argument.minimum}{unit}"
+        message = f"`{name}` must be at least {argument.minimum}{unit}, not {size}"
+        if unit and not size:
+            message = f"`{name}` must not be empty"
         raise InvalidRequestError(Code.BAD_REQUEST, message)
     if size > maximum:
         code = Code.BAD_REQUEST if argument.type is int else Code.TOO_LARGE
-        raise InvalidRequestError(code, f"`{name}` has {size}{unit}, the limit is {maximum}")
+        raise InvalidRequestError(code, f"`{name}` is too large ({size}{unit}, limit {maximum})")
 
 
 @lru_cache(maxsize=256)

@@ -24,8 +24,8 @@ from dkv.protocol.txn import (
 from dkv.protocol.validation import Validator
 
 _MUST_BE_ALONE_MESSAGE = (
-    "in a session, a write must be alone in its message if it copies or keeps values, or is a "
-    "transaction with reads or ranges"
+    "this write cannot be batched with others in a session, because it copies or keeps values, or "
+    "is a transaction with reads or key ranges; send it in a separate request"
 )
 
 

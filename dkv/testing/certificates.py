@@ -45,12 +45,16 @@ class Certificates:
         """
         if name is None:
             if role is not None:
-                raise Misconfigured('a client with a role needs a name: add name="…"')
+                raise Misconfigured(
+                    '`role` requires `name`, for example client(name="web", role="reader")'
+                )
             return INSECURE_PRINCIPAL
         if role not in (None, *CLIENT_ROLES):
-            raise Misconfigured(f"the role is one of {', '.join(CLIENT_ROLES)}, not {role!r}")
+            raise Misconfigured(f"`role` must be one of {', '.join(CLIENT_ROLES)}, not {role!r}")
         if check_name(name) == INSECURE_PRINCIPAL:
-            raise Misconfigured(f"clients without a name are called {name}: choose another name")
+            raise Misconfigured(
+                f"the name {name!r} is reserved for unnamed clients; choose another name"
+            )
         self._serial = max(self._wall_ms(), self._serial + 1)
         parsed_role = Role[(role or "writer").upper()]
         key = os.urandom(_KEY_BYTES)
@@ -68,7 +72,9 @@ class Certificates:
     def build_revocation(self, name: str) -> ops.AccessRevoke:
         """Return the operation that revokes all certificates issued to `name` so far."""
         if name == INSECURE_PRINCIPAL or all(owner.name != name for owner in self.owners.values()):
-            raise Misconfigured(f"no client has the name {name!r}: use `cluster.client(name=…)`")
+            raise Misconfigured(
+                f"no client is named {name!r}; create one with `cluster.client(name=…)`"
+            )
         return ops.AccessRevoke(name, self._serial, until=ANONYMOUS_ADMIN.not_after)
 
 
@@ -83,7 +89,10 @@ def build_grants(
     if read is None and write is None:
         return []
     if owner.role is Role.ADMIN:
-        raise Misconfigured("an admin is never restricted: give a name, and another role")
+        raise Misconfigured(
+            '`read` and `write` cannot restrict an admin; pass a `name` and the role "reader" or '
+            '"writer"'
+        )
     grants: list[ops.Operation] = []
     for prefixes, is_write in ((read, False), (write, True)):
         if prefixes or isinstance(prefixes, str | bytes):  # An empty prefix covers all keys.
@@ -100,6 +109,6 @@ def _validate_prefix(value: object) -> bytes:
     max_bytes = ClusterLimits().key_bytes_max
     if not isinstance(prefix, bytes) or len(prefix) > max_bytes:
         raise Misconfigured(
-            f"a prefix is a str or bytes of at most {max_bytes} bytes, not {value!r:.80}"
+            f"a prefix must be str or bytes, at most {max_bytes} bytes long, not {value!r:.80}"
         )
     return prefix

@@ -39,7 +39,14 @@ _POLL_MS = 5
 # A connection id has two parts: the index of the listening socket, followed by ZeroMQ's routing id.
 # This is the size of the first part.
 _LISTENER_INDEX_BYTES = 4
-_UNKNOWN_OUTCOME = (build_error(Code.TIMEOUT, "the test has dropped the answer", "unknown", ""),)
+_UNKNOWN_OUTCOME = (
+    build_error(
+        Code.TIMEOUT,
+        "MemoryCluster.lose_responses() dropped the response to this write",
+        "unknown",
+        "",
+    ),
+)
 
 
 class ClientOptions(TypedDict, total=False):
@@ -163,7 +170,7 @@ class MemoryCluster:
             Misconfigured: `seconds` is out of range.
         """
         if not 0 <= as_seconds("seconds", seconds) <= 10**9:
-            raise Misconfigured(f"time can advance by 0 to 1e9 seconds, not by {seconds}")
+            raise Misconfigured(f"`seconds` must be between 0 and 1e9, not {seconds}")
         with self._mutex:
             node = self._node
             leases_by_listener = {index: _list_leases(kv) for kv, index in self._clients.items()}
@@ -234,7 +241,7 @@ class MemoryCluster:
             Misconfigured: `count` is not a non-negative integer.
         """
         if not isinstance(count, int) or count < 0:
-            raise Misconfigured(f"the number of answers to lose is 0 or more, not {count!r}")
+            raise Misconfigured(f"`count` must be a non-negative integer, not {count!r}")
         with self._mutex:
             self._responses_to_lose = count
 
@@ -260,7 +267,7 @@ class MemoryCluster:
 
     def _connect(self, client_type: type[AnyClient], options: ClientOptions) -> AnyClient:
         if self._is_closed:
-            raise Misconfigured("this MemoryCluster is closed: make a new one")
+            raise Misconfigured("this MemoryCluster is closed; create a new one")
         client_options: dict[str, Any] = {**options}
         name = client_options.pop("name", None)
         role = client_options.pop("role", None)
@@ -277,7 +284,10 @@ class MemoryCluster:
 
     def _find_listener_index(self, client: Client | AsyncClient) -> int:
         if client not in self._clients:
-            raise Misconfigured("this cluster has not made that client: use `cluster.client()`")
+            raise Misconfigured(
+                "the client does not belong to this MemoryCluster; create it with "
+                "`cluster.client()`"
+            )
         return self._clients[client]
 
     def _listen(self, user: str) -> str:

@@ -54,7 +54,9 @@ from dkv_actors.state_machine.state_machine import StateMachine
 _NAME = "memory"
 # The connection id that `authenticate` uses. Real connection ids are longer, so none can collide.
 _INTERNAL_CONNECTION = b"own"
-_NO_RAFT = "a MemoryCluster has no members"
+_NO_RAFT = (
+    "MemoryCluster does not support membership operations; use a real cluster, such as `dkv local`"
+)
 # Tests advance the cluster's clock to expire leases. Clients track their sessions with the real
 # clock, and would not expect them to expire too. So sessions get a very long TTL.
 _LIMITS = ClusterLimits(session_ttl_ms=MAX_LEASE_TTL_MS)

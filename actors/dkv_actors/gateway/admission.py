@@ -54,12 +54,12 @@ Verifier = Callable[[bytes, str, int], Principal]
 
 # All unauthenticated clients share one set of limits under this name, which appears in error
 # messages. No certificate can have this name.
-UNAUTHENTICATED_PRINCIPAL = "the group of guests"
+UNAUTHENTICATED_PRINCIPAL = "the pool of unauthenticated clients"
 
 _DEFAULT_FLAGS = WriteFlags()
 # A client session numbers its writes, so that retries are deduplicated (Raft thesis, section 6.3).
 # Using a session needs the same role as opening one. The name appears in error messages.
-_SESSION_USE = replace(ops.OpenSession.kind, name="a session")
+_SESSION_USE = replace(ops.OpenSession.kind, name="writing")
 _RAW_OPEN_SESSION = ops.OpenSession().to_wire()
 # Each new session may evict another session of the same principal. Without this limit, a single
 # message could evict a large number of them.
@@ -186,7 +186,7 @@ class Admission:
                 principal = self._impersonate_user(principal, message)
             max_bytes = self._limits.request_bytes_max
             if len(msg.frame) > max_bytes:
-                reason = f"the message has {len(msg.frame)} bytes, the limit is {max_bytes}"
+                reason = f"request is too large ({len(msg.frame)} bytes, limit {max_bytes})"
                 raise InvalidRequestError(Code.TOO_LARGE, reason)
             if message.session:
                 return (self._admit_session_writes(reply_to, principal, message, now.us),)
@@ -244,7 +244,7 @@ class Admission:
             self.validator.check(message.ops[0])
         for kind in kinds.values():
             if not kind.is_sequenced:
-                reason = f"{kind.name} has no sequence: send it without a session"
+                reason = f"operation {kind.name} must be sent without a session"
                 raise InvalidRequestError(Code.BAD_REQUEST, reason)
             _check_role(principal, kind)
         # The flags summarize the writes, for example whether they need disk space.
@@ -310,7 +310,10 @@ class Admission:
         op = self.validator.parse(raw_op)
         _check_role(principal, op.kind)
         if principal.is_node and isinstance(op, ops.Join) and op.name != principal.name:
-            reason = f"the certificate is {principal.name}'s, so only that node may join"
+            reason = (
+                "permission denied: this certificate can only be used to join as node "
+                f"{principal.name}"
+            )
             raise InvalidRequestError(Code.DENIED, reason)
         return op
 
@@ -326,7 +329,7 @@ class Admission:
         error.__traceback__ = None
         if self._is_level_stale and isinstance(error, FeatureLevelError):
             # The cluster may already support the feature, so the error must be retryable.
-            reason = "the cluster's feature level is not known here yet"
+            reason = "this node has not received the cluster's current feature level yet"
             error = InvalidRequestError(Code.NOT_READY, reason)
         self._counters.add(f"refused_{error.code.name.lower()}")
         sender_name = sender.name if sender else ""
@@ -372,11 +375,14 @@ class Admission:
     def _impersonate_user(self, sender: Principal, message: RequestMessage) -> Principal:
         """Return the user on whose behalf the etcd port has sent a message."""
         if sender is not ETCD_PORT_PRINCIPAL:
-            reason = "only a secured node's own etcd port acts for users"
+            reason = (
+                "permission denied: only the etcd port of a node with security enabled can send "
+                "requests on behalf of a user"
+            )
             raise InvalidRequestError(Code.DENIED, reason)
         role = self.access.user_role(message.user)
         if not role:
-            reason = f"there is no user {message.user[:MAX_NAME_BYTES]!r}"
+            reason = f"permission denied: user {message.user[:MAX_NAME_BYTES]!r} does not exist"
             raise InvalidRequestError(Code.DENIED, reason)
         user = Principal(
             name=message.user,
@@ -394,7 +400,7 @@ class Admission:
         principal = self._principals.get(user_id)
         if principal and (reason := self.revocation_reason(principal)):
             return InvalidRequestError(Code.DENIED, reason)
-        reason = "this connection has not shown a certificate"
+        reason = "this connection is not authenticated"
         return InvalidRequestError(Code.CERTIFICATE_NEEDED, reason)
 
 
@@ -424,17 +430,22 @@ def _check_role(principal: Principal, kind: OperationKind) -> None:
     """Raise `InvalidRequestError` unless the principal may use this kind of operation."""
     if kind.allows_nodes:
         if not principal.is_node and principal.role < Role.ADMIN:
-            raise InvalidRequestError(Code.DENIED, f"{kind.name} needs a node's certificate")
+            raise InvalidRequestError(
+                Code.DENIED, f"permission denied: {kind.name} requires a node or admin certificate"
+            )
     elif principal.is_node and kind.name != "present":
         reason = (
-            f"{principal.name}'s certificate is a node's, so it may only join; "
-            f"{kind.name} needs a client's certificate"
+            f"permission denied: {kind.name} requires a client certificate, but {principal.name} "
+            "is a node certificate; create one with `dkvctl certs client NAME`"
         )
         raise InvalidRequestError(Code.DENIED, reason)
     if principal.role < kind.role:
+        # Client libraries open a session before their first write, unknown to the user.
+        action = _SESSION_USE.name if kind.name == "open_session" else kind.name
         reason = (
-            f"{principal.name} has the role {principal.role.label}; "
-            f"{kind.name} needs {kind.role.label}"
+            f"permission denied: {principal.name} has the {principal.role.label} role, but "
+            f"{action} requires the {kind.role.label} role; an admin can issue a new certificate "
+            f"with `dkvctl certs client {principal.name} --role {kind.role.label}`"
         )
         raise InvalidRequestError(Code.DENIED, reason)
 
@@ -443,18 +454,25 @@ def _check_new_session_count(message: RequestMessage) -> None:
     session_count = message.ops.count(_RAW_OPEN_SESSION)
     if session_count > _MAX_NEW_SESSIONS_PER_MESSAGE:
         reason = (
-            f"a message opens {_MAX_NEW_SESSIONS_PER_MESSAGE} sessions at most, "
-            f"this one {session_count}"
+            f"request opens too many sessions ({session_count}, limit "
+            f"{_MAX_NEW_SESSIONS_PER_MESSAGE})"
         )
         raise InvalidRequestError(Code.BAD_REQUEST, reason)
 
 
 def _check_sequence_numbers(message: RequestMessage) -> None:
     if message.first_sequence < 1 or message.lowest_sequence < 1:
-        raise InvalidRequestError(Code.BAD_REQUEST, "in a session `first` and `lowest` begin at 1")
+        raise InvalidRequestError(
+            Code.BAD_REQUEST,
+            "sequence numbers `first` and `lowest` must be at least 1 in a session",
+        )
     if message.lowest_sequence > message.first_sequence:
         # The client has already acknowledged this write's response, which is no longer cached.
-        raise InvalidRequestError(Code.STALE, "`first` is below `lowest`, so it was settled before")
+        raise InvalidRequestError(
+            Code.STALE,
+            f"sequence number {message.first_sequence} was already acknowledged (the lowest "
+            f"unacknowledged number is {message.lowest_sequence})",
+        )
     if message.first_sequence + len(message.ops) - message.lowest_sequence > SEQUENCE_WINDOW:
-        reason = f"the message ends more than {SEQUENCE_WINDOW} beyond `lowest`"
+        reason = f"session has more than {SEQUENCE_WINDOW} unacknowledged writes"
         raise InvalidRequestError(Code.SEQUENCE_WINDOW, reason)

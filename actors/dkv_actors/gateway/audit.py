@@ -96,7 +96,7 @@ class _RateLimitedLog:
         if explanation:
             message += f": {explanation}"
         if self._suppressed_count:
-            message += f" (and {self._suppressed_count} more like this)"
+            message += f" ({self._suppressed_count} similar messages suppressed)"
         self._senders_in_window.add(sender)
         self._lines_in_window += 1
         self._suppressed_count = 0

@@ -4,7 +4,7 @@ The log, the status and the readiness probe all report the same reason. A normal
 too short to be logged as a problem. A longer outage is logged repeatedly, at growing intervals.
 """
 
-from dkv.errors import Code
+from dkv.errors import RULES, Code
 from dkv.limits import SECOND
 from dkv.messages.messages import LeaderChanged
 from dkv_actors.backoff_timer import BackoffTimer
@@ -20,7 +20,8 @@ class Availability:
         is_starting: Whether the node has never been available since it started.
     """
 
-    def __init__(self, context: GatewayContext) -> None:
+    def __init__(self, context: GatewayContext, node: str) -> None:
+        self._node = node
         self.is_available = False
         self.is_starting = True
         self._context = context
@@ -33,18 +34,25 @@ class Availability:
         """Why the node cannot serve requests, or None if it can."""
         if self.is_available:
             return None
+        message = f"node {self._node} {self.problem}"
+        if not self._context.cluster.is_bootstrapped:
+            # "Forming" is the name for bootstrapping in error codes and log lines.
+            return Rejection(Code.FORMING, message)
+        if self._context.cluster.waiting_for:
+            # Waiting, which is the standard advice for NOT_READY, does not restore a quorum.
+            message = RULES[Code.NO_LEADER].describe(message)
+        return Rejection(Code.NOT_READY if self.is_starting else Code.NO_LEADER, message)
+
+    @property
+    def problem(self) -> str:
+        """What is wrong while the node is unavailable, as a phrase to follow its name."""
         # `cluster` is the latest `LeaderChanged` message from the consensus actor.
         missing_members = ", ".join(self._context.cluster.waiting_for)
         if not self._context.cluster.is_bootstrapped:
-            # "Forming" is the name for bootstrapping in error codes and log lines.
-            return Rejection(Code.FORMING, f"it waits for {missing_members or 'a leader'}")
+            return f"is waiting for {missing_members or 'a leader'} to bootstrap the cluster"
         if missing_members:
-            message = f"it knows no leader and hears nothing of {missing_members}"
-        elif self.is_starting:
-            message = "it knows no leader yet"
-        else:
-            message = "it knows no leader: one is being elected"
-        return Rejection(Code.NOT_READY if self.is_starting else Code.NO_LEADER, message)
+            return f"has no leader (no contact with {missing_members})"
+        return "has no leader yet" if self.is_starting else "has no leader (election in progress)"
 
     def update(self, previous: LeaderChanged) -> None:
         """Recompute the availability from `GatewayContext.cluster`, and log what has changed.
@@ -55,15 +63,21 @@ class Availability:
         self.is_available = cluster.is_bootstrapped and bool(cluster.leader)
         is_bootstrapping = not cluster.is_bootstrapped and not cluster.leader
         if is_bootstrapping and cluster.waiting_for and cluster.waiting_for != previous.waiting_for:
-            message = f"the cluster waits for {', '.join(cluster.waiting_for)}"
+            message = (
+                "waiting for initial members to bootstrap the cluster: "
+                f"{', '.join(cluster.waiting_for)}"
+            )
             self._context.log("info", "forming", message)
         if cluster.leader != previous.leader:
-            message = f"{cluster.leader} leads" if cluster.leader else "no leader is known"
-            self._context.log("info", "leader", f"{message}, term {cluster.term}")
+            message = f"leader is now {cluster.leader}" if cluster.leader else "lost the leader"
+            self._context.log("info", "leader", f"{message} (term {cluster.term})")
         # Like etcd's cluster version, the feature level rises once all members are upgraded.
         level = cluster.feature_level
         if previous.is_bootstrapped and level > previous.feature_level:
-            message = f"all members know feature level {level}: older versions are refused now"
+            message = (
+                f"cluster upgraded to feature level {level}; versions of dkv that do not support "
+                "this level can no longer join"
+            )
             self._context.log("info", "level", message)
         if self.is_available:
             self._outage_log_backoff = None
@@ -71,7 +85,7 @@ class Availability:
             if not self._is_logged_as_available:
                 self._is_logged_as_available = True
                 # The log line is tagged "open", as in "open to clients".
-                self._context.log("info", "open", "the cluster serves clients")
+                self._context.log("info", "open", "ready to serve client requests")
 
     def log_outage(self) -> int:
         """Warn about the current outage if a warning is due, and return when to call again."""
@@ -82,6 +96,6 @@ class Availability:
         if self._outage_log_backoff.is_due(now_us) and (rejection := self.rejection):
             self._is_logged_as_available = False
             seconds = (now_us - self._outage_start_us) // SECOND
-            message = f"clients have not been served for {seconds} s: {rejection.message}"
+            message = f"unable to serve client requests for {seconds}s: {rejection.message}"
             self._context.log("warning", "waiting", message)
         return self._outage_log_backoff.due_us

@@ -5,82 +5,162 @@ gateway, which serves clients, reconstructs the explanation from that code and t
 """
 
 from dkv.errors import Code
+from dkv.host.text import quote_key
 from dkv.kv.access import Access
+from dkv.kv.response import OperationFailure
 from dkv.messages.entries import Caller
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ops import OPERATIONS
-from dkv.protocol.schema import RawOp
-from dkv.protocol.txn import decode_txn
+from dkv.protocol.schema import Operation, RawOp
+from dkv.protocol.txn import TxnBody, decode_txn
 from dkv.protocol.validation import Validator
 
 # Explanations by error code and operation name. The `access_*` operations manage permissions,
-# users, and the keys for authentication tokens. A "name" in their messages identifies a client: it
-# is the name in a certificate, or a user of the etcd API.
+# users, and the keys for authentication tokens.
 _EXPLANATIONS = {
     Code.INVALID: {
-        "copy": "neither prefix may begin with the other",
+        "copy": "source and destination prefixes must not overlap",
         "txn": (
-            "a transaction must not change a key twice, write a key that it deletes or copies, put "
-            "under a lease that it revokes, or have arguments that contradict each other"
+            "transaction contains conflicting operations: it must not change a key twice, write a "
+            "key that it also deletes or copies, attach a key to a lease that it revokes, or use "
+            "conflicting put options"
         ),
-        **{name: "no certificate can have this name" for name in OPERATIONS if "access_" in name},
-        "access_user": "a user needs a valid name, and the role admin, writer or reader",
+        **{
+            name: "invalid name: use only letters, digits, '.', '_' and '-'"
+            for name in OPERATIONS
+            if "access_" in name
+        },
+        "access_user": "invalid user name or role; the role must be admin, writer or reader",
     },
     Code.CONDITION_FAILED: {
-        "add": "the value or the sum is no decimal integer of 64 bits",
         "txn": (
-            "either `add` has found no integer, or a put cannot keep the lease or value of an "
-            "absent key, or a key is not at `expected`"
+            "transaction aborted: a key is not at its expected revision, `add` found a "
+            "non-integer value, or `keep_lease` or `keep_value` was used on a missing key"
         ),
-        "access_token_key": "the user no longer has this password",
+        "access_token_key": "the user's password was changed during login",
     },
     Code.TOO_LARGE: {
-        "access_grant": "all grants together have at most 1 MiB: forget some names",
-        "access_remove": "all grants together have at most 1 MiB: forget some names",
-        "access_user": "a cluster has at most 1,000 users",
-        "access_revoke": "the list of revocations is full",
+        "access_grant": (
+            "total size of all grants would exceed the limit of 1 MiB; remove unused grants with "
+            "`dkvctl access remove NAME`"
+        ),
+        "access_remove": (
+            "total size of all grants would exceed the limit of 1 MiB; remove unused grants with "
+            "`dkvctl access remove NAME`"
+        ),
+        "access_user": "cluster has reached the limit of 1,000 users; remove unused users first",
+        "access_revoke": "the certificate revocation list is full",
     },
-    Code.TXN_TOO_LARGE: {"revoke": "its message has already deleted 32,768 keys: send it again"},
+    Code.TXN_TOO_LARGE: {
+        "revoke": (
+            "lease was not revoked because its batch already deleted the limit of 32,768 keys; "
+            "retry the request"
+        )
+    },
     Code.DENIED: {
-        "access_token_key": "only a node's own etcd port stores token keys",
-        "access_unrevoke": "only a certificate that was issued after a revocation can delete it",
+        "access_token_key": (
+            "permission denied: only a node's etcd port can store keys for authentication tokens"
+        ),
+        "access_unrevoke": (
+            "permission denied: undoing a revocation requires an admin certificate issued after "
+            "that revocation; renew your certificate and retry"
+        ),
     },
 }
 _DEFAULT_EXPLANATIONS = {
-    Code.INVALID: "its arguments contradict each other",
-    Code.TOO_LARGE: "a key or value that it would write is too long",
-    Code.TXN_TOO_LARGE: "it would touch over 4,096 keys, or read or copy over 1 MiB",
+    Code.INVALID: "request has conflicting arguments",
+    Code.TXN_TOO_LARGE: (
+        "transaction affects more than 4,096 keys, or reads or copies more than 1 MiB"
+    ),
 }
 
 
 def explain_write_error(
-    raw_op: RawOp, code: Code, caller: Caller, validator: Validator, access: Access
+    raw_op: RawOp, failure: OperationFailure, caller: Caller, validator: Validator, access: Access
 ) -> str:
     """Return the explanation for a rejected write, or "" if the error code needs none.
 
     Args:
         raw_op: The operation, which may be invalid.
-        code: The state machine's error code.
+        failure: The state machine's error.
         caller: The sender of the operation.
         validator: Validates the operation again, to obtain the text of a validation error.
         access: The access control rules, which tell why the caller was denied.
     """
+    code = Code(failure.code)
     if code is Code.SESSIONS_FULL:
-        return f"{caller.name}, or the cluster, has as many sessions as it may, and all are in use"
+        return f"session limit reached for {caller.name} or for the whole cluster"
     try:
         op = validator.parse(raw_op)
         txn = decode_txn(op.body, validator) if isinstance(op, ops.Txn) else None
     except InvalidRequestError as error:
         return error.message
+    if explanation := (_explain_txn(txn, failure) if txn else _explain_operation(op, failure)):
+        return explanation
     if explanation := _EXPLANATIONS.get(code, {}).get(op.kind.name):
         return explanation
     if code is Code.DENIED:
         if explanation := access.denial_reason(caller, txn or op):
             return explanation
         resource = "a session" if isinstance(op, ops.KeepAlive | ops.CloseSession) else "a lease"
-        return f"{op.kind.name} of {caller.name} would use {resource} that belongs to another name"
-    needs_existing_key = isinstance(op, ops.Put) and (op.keep_lease or op.keep_value)
-    if code is Code.CONDITION_FAILED and needs_existing_key:
-        return "the key is absent, so it has no lease or value to keep, or is not at `expected`"
+        return (
+            f"permission denied: {caller.name} cannot use {resource} that belongs to another user "
+            f"(in {op.kind.name})"
+        )
+    if code is Code.TOO_LARGE:
+        limits = validator.limits
+        return (
+            f"{op.kind.name} would write a key or value that is too large (limits: "
+            f"{limits.key_bytes_max} bytes per key, {limits.value_bytes_max} bytes per value)"
+        )
     return _DEFAULT_EXPLANATIONS.get(code, "")
+
+
+def _explain_txn(txn: TxnBody, failure: OperationFailure) -> str:
+    """Explain the operation that failed in a transaction, or return "" if it is ambiguous."""
+    index = failure.txn_index
+    if index is None:
+        return ""
+    # The failure tells neither which branch was executed nor the index in a nested transaction.
+    candidates = TxnBody(then=txn.then[index : index + 1] + txn.otherwise[index : index + 1])
+    explanations = {
+        _explain_operation(op, failure) for op in candidates.parts() if isinstance(op, Operation)
+    }
+    explanations.discard("")
+    return explanations.pop() if len(explanations) == 1 else ""
+
+
+def _explain_operation(op: Operation, failure: OperationFailure) -> str:
+    """Return an explanation that names the operation's key, lease or revision, or else ""."""
+    match failure.code, op:
+        case Code.CONDITION_FAILED, ops.Put() | ops.Delete() as write:
+            return _explain_condition(write, failure.key_revision)
+        case Code.CONDITION_FAILED, ops.Add(key=key):
+            return (
+                f"cannot add to key {quote_key(key)}: its value is not a decimal integer, or the "
+                "result would overflow 64 bits"
+            )
+        case Code.NO_SUCH_LEASE, ops.Put(lease=lease) | ops.Revoke(lease=lease) if lease:
+            return f"lease {lease:x} not found"
+        case Code.LEASE_EXISTS, ops.Grant(lease=lease):
+            return f"lease {lease:x} already exists"
+        case Code.FUTURE_REVISION, ops.Get() | ops.List() | ops.Compact() as read if read.revision:
+            return f"revision {read.revision} does not exist yet"
+        case Code.COMPACTED, ops.Get(revision=revision) | ops.List(revision=revision) if revision:
+            return f"revision {revision} has been compacted"
+    return ""
+
+
+def _explain_condition(op: ops.Put | ops.Delete, key_revision: int) -> str:
+    key = quote_key(op.key)
+    if op.expected is None or op.expected == key_revision:
+        if isinstance(op, ops.Put) and (op.keep_lease or op.keep_value) and not key_revision:
+            kept = "lease" if op.keep_lease else "value"
+            return f"key {key} does not exist, so it has no {kept} to keep"
+        return ""
+    if not op.expected:
+        return f"key {key} already exists (revision {key_revision})"
+    if not key_revision:
+        return f"key {key} does not exist, expected revision {op.expected}"
+    return f"key {key} is at revision {key_revision}, expected {op.expected}"

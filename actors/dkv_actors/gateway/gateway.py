@@ -82,7 +82,7 @@ from dkv_actors.unsent import UnsentResponses
 # authenticates a connection with a certificate, and `withdraw` cancels a watch.
 _SERVED_WHILE_CATCHING_UP = frozenset(("present", "members", "status", "withdraw"))
 _CATCHING_UP = Rejection(
-    Code.NOT_READY, "this node is catching up, and does not know the current permissions yet"
+    Code.NOT_READY, "this node is still catching up and cannot check permissions yet"
 )
 _UNSENT_REFRESH_INTERVAL_US = 20 * MS
 _STOP_GRACE_US = 2 * SECOND
@@ -145,7 +145,7 @@ class Gateway:
         self._context = context
         self._tracker = tracker
         self._replies = replies
-        self._availability = Availability(context)
+        self._availability = Availability(context, self._node)
         self._intake = Intake(context, admission, replies, unsent, self._accept)
         self._watches = ClientWatches(context, tracker, replies, unsent, self._dispatch)
         self._reads = ClientReads(
@@ -247,12 +247,13 @@ class Gateway:
     def status(self) -> dict[str, Any]:
         """Return the gateway's section of the node status."""
         access = self._admission.access
-        rejection = self._availability.rejection
+        availability = self._availability
         return {
             "now_us": self._context.now.us,
             "in_flight": self._tracker.op_count,
             "in_flight_bytes": self._tracker.size,
-            "waits": rejection.message if rejection else "",  # Why clients are not served.
+            # Why clients are not served. `dkvctl status` replaces "it" with the node's name.
+            "waits": "" if availability.is_available else f"it {availability.problem}",
             "grants": sum(len(permissions.grants) for permissions in access.principals.values()),
             "revocations": len(access.revoked),
             "took": self.stats.duration_buckets(),  # The latency histograms.
@@ -452,7 +453,7 @@ class Gateway:
     def _handle_stop(self, _msg: Stop) -> None:
         if self._shutdown_rejection:
             return
-        self._shutdown_rejection = Rejection(Code.STOPPING, f"{self._node} is stopping")
+        self._shutdown_rejection = Rejection(Code.STOPPING, f"node {self._node} is shutting down")
         self._stop_deadline_us = self._context.now.us + _STOP_GRACE_US
         self._local_requests.cancel_tails(self._shutdown_rejection)
         self._watches.cancel_all(self._shutdown_rejection)

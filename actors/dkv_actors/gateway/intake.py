@@ -73,7 +73,7 @@ class Intake:
         self._budget = TURN_BUDGET
         self._queue: FairQueue[_QueuedMessage] = FairQueue(self._process_queued)
         self._limiter = ClientLimiter(
-            "messages waiting",
+            "queued requests",
             connection=CLIENT_WINDOW_BYTES + MAX_REQUESTS_PER_CONNECTION * _MESSAGE_OVERHEAD_BYTES,
             principal=MAX_WAITING_BYTES // 2,
             node=MAX_WAITING_BYTES,
@@ -141,7 +141,7 @@ class Intake:
         # Even error replies are larger than requests, so they can fill the memory if the client
         # never reads them. Send such a client one error per message instead of one per operation.
         if self._unsent.is_congested and self._unsent.is_blocked(msg.client):
-            self._reject_as_busy(msg, "this connection does not read its replies")
+            self._reject_as_busy(msg, "client is not reading its responses fast enough")
             return 1
         cost = 0
         has_rejection = False

@@ -110,7 +110,11 @@ class LeaderRequests:
             self._replies.complete(request, response)
         elif msg.code == Code.OK:  # The leader may run a newer release with a different format.
             self._replies.fail(
-                request, Code.TIMEOUT, "the leader's answer cannot be read", "unknown"
+                request,
+                Code.TIMEOUT,
+                "cannot decode the leader's response to this request (the leader may run a "
+                "newer version of dkv)",
+                "unknown",
             )
         elif msg.applied != "no":  # The change may have taken effect despite the error.
             self._replies.fail(request, code, message, "unknown")

@@ -106,10 +106,13 @@ class LocalRequests:
             case ops.Introduce() if not self._context.cluster.is_bootstrapped:
                 # FORMING means "still bootstrapping", and makes the joining node try another
                 # member.
-                self._replies.reject(request, Code.FORMING, "the cluster has not opened yet")
+                self._replies.reject(request, Code.FORMING, "cluster is still bootstrapping")
             case ops.Introduce() if principal.name in self.peer_list.removed:
                 name = principal.name
-                message = f"{name} was removed; to invite it again: `dkvctl member add {name}`"
+                message = (
+                    f"node {name} was removed; to add it back to the cluster, run `dkvctl "
+                    f"member add {name}`"
+                )
                 self._replies.reject(request, Code.NOT_INVITED, message)
             case ops.Introduce():
                 self._reply_from_cache(request, self._build_introduce_result)
@@ -156,7 +159,9 @@ class LocalRequests:
         latest_reply_us = request.deadline_us - WATCH_MARGIN_MS * MS
         wait_until_us = min(self._context.now.us + op.wait_ms * MS, latest_reply_us)
         # This error is reported if the request's deadline passes.
-        request.rejection = Rejection(Code.TIMEOUT, "this node is too busy")
+        request.rejection = Rejection(
+            Code.TIMEOUT, "request timed out because the node is overloaded; retry shortly"
+        )
         self._tracker.open(request)
         self._tail_polls[request] = _TailPoll(query, wait_until_us)
 

@@ -63,7 +63,7 @@ class Rejection(NamedTuple):
 
 _NO_LEADER = Rejection(Code.NO_LEADER)
 _BARRIER_TIMED_OUT = Rejection(
-    Code.NOT_READY, "this node could not learn in time which grants and revocations hold now"
+    Code.NOT_READY, "this node timed out while fetching the current permissions from the leader"
 )
 
 
@@ -324,7 +324,7 @@ class RequestTracker:
         self.size = 0
         self.batches: dict[int, PendingBatch] = {}
         self.limiter = ClientLimiter(
-            "requests under way",
+            "requests in flight",
             connection=MAX_REQUESTS_PER_CONNECTION,
             principal=MAX_REQUESTS_PER_PRINCIPAL,
             node=MAX_REQUESTS_IN_FLIGHT,

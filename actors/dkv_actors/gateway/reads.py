@@ -47,7 +47,8 @@ from dkv_actors.gateway.watches import ClientWatches
 
 _CONNECTION_BUSY = Rejection(
     Code.BUSY,
-    "this connection waits for other large or long replies: read them, or ask for less at once",
+    "too many large or slow reads are in flight on this connection; wait for their responses, or "
+    "request less data at a time",
 )
 
 

@@ -31,8 +31,10 @@ from dkv_actors.gateway.request_stats import RequestStats
 
 MAX_REPLY_FRAME_BYTES = 256 * KIB  # A larger reply is sent in a frame of its own.
 _MAX_REPLIES_PER_FRAME = 1_000
-SLOW_CLIENT_MESSAGE = "this connection has not read its earlier replies"
-_FOREIGN_SESSION_MESSAGE = "this session belongs to another name: open a new one"
+SLOW_CLIENT_MESSAGE = "client has too many unread responses on this connection"
+_FOREIGN_SESSION_MESSAGE = (
+    "permission denied: this session belongs to another user; open a new session"
+)
 _pack = new_packer()
 
 
@@ -128,7 +130,7 @@ class ReplySender:
             if writes and len(errors) < MAX_DETAILED_ERRORS:
                 raw_op = writes[failure.op_index]
                 message = explain_write_error(
-                    raw_op, code, request.principal.caller, admission.validator, admission.access
+                    raw_op, failure, request.principal.caller, admission.validator, admission.access
                 )
             else:
                 raw_op = (request.op_names[failure.op_index],)
@@ -151,7 +153,10 @@ class ReplySender:
         message = failure.message
         # For COMPACTED, `key_revision` holds the oldest revision that is still available.
         if code is Code.COMPACTED and failure.key_revision:
-            message = f"a watch can begin at revision {failure.key_revision}"
+            message = (
+                "requested revision has been compacted; restart the watch from revision "
+                f"{failure.key_revision} or later"
+            )
         elif code is Code.DENIED and not message:
             message = (
                 self._admission.revocation_reason(request.principal) or _FOREIGN_SESSION_MESSAGE
@@ -200,9 +205,19 @@ class ReplySender:
             # The request spent all of its time queued behind other writes.
             self.fail(request, Code.BUSY, "")
         elif not request.kind.is_mutation or request.is_definitely_unapplied:
-            self.fail(request, request.rejection.code, request.rejection.message)
+            code = request.rejection.code
+            message = request.rejection.message
+            missing_members = self._context.cluster.waiting_for
+            if code is Code.NO_LEADER and missing_members:
+                message = f"no leader is available (no contact with {', '.join(missing_members)})"
+            self.fail(request, code, message)
         else:
-            self.fail(request, Code.TIMEOUT, "no answer within the deadline", "unknown")
+            self.fail(
+                request,
+                Code.TIMEOUT,
+                "request timed out waiting for a quorum to confirm it",
+                "unknown",
+            )
 
     def fail_expired(self, requests: list[PendingRequest]) -> list[PendingRequest]:
         """Fail the requests whose deadline has passed, and return those that are still open."""

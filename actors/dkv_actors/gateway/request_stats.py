@@ -92,12 +92,12 @@ class RequestStats:
             self._suppressed_count += 1
             return
         message = (
-            f"{request.kind.name} by {request.principal.name} took "
-            f"{_format_ms(now_us - request.received_us)} and ended with {code.name.lower()}: "
+            f"slow request: {request.kind.name} by {request.principal.name} took "
+            f"{_format_ms(now_us - request.received_us)} (result: {code.name.lower()}): "
             f"{_format_stages(request, now_us)}"
         )
         if self._suppressed_count:
-            message += f" (and {self._suppressed_count} more since the last such line)"
+            message += f" ({self._suppressed_count} similar messages suppressed)"
         self._last_logged_us = now_us
         self._suppressed_count = 0
         context.log("warning", "slow_request", message, b"%d" % request.reply_to.message_id)

@@ -34,7 +34,8 @@ from dkv_actors.unsent import UnsentResponses
 
 _MAX_CANCELLATIONS_PER_CALL = 256
 _NODE_IS_STALE = Rejection(
-    Code.NO_LEADER, "this node has not kept up with a leader for seconds: watch at another node"
+    Code.NO_LEADER,
+    "this node has lost contact with the leader or fallen behind; resume the watch on another node",
 )
 
 

@@ -80,9 +80,14 @@ def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
     # A request for a later part repeats `cluster`, `index`, `revision` and `compacted` from the
     # backup's metadata. `after` is the id of the last version received. Ids ascend in write order.
     if op.cluster not in (b"", state.incarnation.cluster_id):
-        raise InvalidRequestError(Code.BAD_REQUEST, "the backup began in another cluster")
+        raise InvalidRequestError(
+            Code.BAD_REQUEST, "cannot continue a backup that was started on a different cluster"
+        )
     if op.index > state.applied_index or revision > state.revision:
-        message = f"this node has applied {state.applied_index}, at revision {state.revision}"
+        message = (
+            "this node is too far behind to continue the backup (applied index "
+            f"{state.applied_index}, revision {state.revision})"
+        )
         raise InvalidRequestError(Code.FUTURE_REVISION, message)
     if not revision:
         revision = state.revision
@@ -93,7 +98,10 @@ def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
     elif state.purging_id > max(last_compacted_id(op.compacted), after_id):
         # Since the backup began, compaction has started deleting versions that are not sent yet:
         # `purging_id` is the highest version id that it may have deleted.
-        message = "versions that the backup still needs were compacted: start it again"
+        message = (
+            "revisions needed by the backup were compacted while it was running; start the backup "
+            "again"
+        )
         raise InvalidRequestError(Code.COMPACTED, message)
     versions = state.store.scan(after_id, CHUNK_BYTES, last_id_in(revision))
     # The budget counts estimated CPU time. Each version takes about a microsecond.

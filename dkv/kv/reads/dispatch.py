@@ -101,10 +101,15 @@ def _read_state_hash(state: State, op: ops.Hash) -> bytes:
     index = op.index or state.applied_index
     if index > state.applied_index:
         raise InvalidRequestError(
-            Code.FUTURE_REVISION, f"this node has applied {state.applied_index}"
+            Code.FUTURE_REVISION,
+            f"this node has not applied log entry {index} yet (its applied index is "
+            f"{state.applied_index})",
         )
     if state.applied_index - index >= len(state.recent_hashes):
-        message = f"this node no longer remembers the state hash at entry {index}"
+        message = (
+            f"the state hash for log entry {index} is no longer available on this node; use a "
+            "more recent index"
+        )
         raise InvalidRequestError(Code.COMPACTED, message)
     state_hash = state.recent_hashes[index - state.applied_index - 1]
     return pack_response(state.revision, [HashResult(index, f"{state_hash:016x}")])

@@ -61,16 +61,20 @@ def _resolve_token(state: State, key: bytes, token: bytes) -> Version:
         # Ids increase in write order, and `compacted_id` is where the compacted revision ends.
         if version_id <= state.compacted_id:
             raise InvalidRequestError(
-                Code.COMPACTED, f"history begins at revision {state.compacted_revision}"
+                Code.COMPACTED,
+                "the rest of this key's history has been compacted; the oldest available "
+                f"revision is {state.compacted_revision}",
             )
         if version_id > state.last_id:
             raise InvalidRequestError(
-                Code.FUTURE_REVISION, f"this node is at revision {state.revision}"
+                Code.FUTURE_REVISION,
+                "page token refers to a future revision (this node is at revision "
+                f"{state.revision})",
             )
         for version in state.store.scan(version_id - 1, through=version_id):
             if version.key == key:
                 return version
-    raise InvalidRequestError(Code.BAD_REQUEST, "`token` is not of this key's history")
+    raise InvalidRequestError(Code.BAD_REQUEST, "page token does not belong to this key's history")
 
 
 def _next_id(state: State, key: bytes, last_version: Version | None) -> int:

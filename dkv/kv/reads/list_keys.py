@@ -93,7 +93,8 @@ def read_page(state: State, op: ops.List, snapshot_id: int, remaining_bytes: int
     revision = snapshot_id // MAX_SUB_REVISIONS
     if revision > state.revision:
         raise InvalidRequestError(
-            Code.FUTURE_REVISION, f"this node is at revision {state.revision}"
+            Code.FUTURE_REVISION,
+            f"revision {revision} does not exist yet (the current revision is {state.revision})",
         )
 
     yield_at_us = _begin_step(state, snapshot_id)
@@ -165,9 +166,11 @@ def _lost_revision_error(state: State, revision: int) -> InvalidRequestError:
         # The end of the gap is not final until the restored cluster has bootstrapped, so the
         # revision may turn out to be valid.
         return InvalidRequestError(
-            Code.FUTURE_REVISION, "this node has not caught up with the restore yet"
+            Code.FUTURE_REVISION,
+            f"cannot read revision {revision} yet: this node is still starting after a "
+            "restore from backup",
         )
-    message = f"revision {revision} was lost when the cluster was restored"
+    message = f"revision {revision} was lost when the cluster was restored from a backup"
     return InvalidRequestError(Code.COMPACTED, message)
 
 
@@ -175,7 +178,9 @@ def _begin_step(state: State, snapshot_id: int) -> int:
     """Fail if the snapshot is compacted, and return the budget total at which to yield next."""
     if snapshot_id < state.compacted_id:
         raise InvalidRequestError(
-            Code.COMPACTED, f"history begins at revision {state.compacted_revision}"
+            Code.COMPACTED,
+            f"revision {snapshot_id // MAX_SUB_REVISIONS} has been compacted; the oldest "
+            f"available revision is {state.compacted_revision}",
         )
     return state.budget.spent_us + STEP_US
 
@@ -224,7 +229,7 @@ def _unpack_token(packed: bytes, start: bytes, end: bytes) -> _PageToken:
     try:
         token = _PageToken(*unpack(packed, max_array_len=4, max_map_len=0))
     except (ValueError, TypeError) as error:
-        raise InvalidRequestError(Code.BAD_REQUEST, "`token` is not a page token") from error
+        raise InvalidRequestError(Code.BAD_REQUEST, "invalid page token") from error
     is_valid = (
         type(token.revision) is int
         and type(token.sub_revision) is int
@@ -233,7 +238,7 @@ def _unpack_token(packed: bytes, start: bytes, end: bytes) -> _PageToken:
         and 0 <= token.sub_revision < MAX_SUB_REVISIONS
     )
     if not is_valid:
-        raise InvalidRequestError(Code.BAD_REQUEST, "`token` is not a page token")
+        raise InvalidRequestError(Code.BAD_REQUEST, "invalid page token")
     if token.next_key < start or (end and token.next_key >= end):
-        raise InvalidRequestError(Code.BAD_REQUEST, "`token` is of another range")
+        raise InvalidRequestError(Code.BAD_REQUEST, "page token belongs to a different key range")
     return token

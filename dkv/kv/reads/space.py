@@ -93,8 +93,8 @@ def _unpack_token(packed: bytes) -> _PageToken:
     try:
         token = _PageToken(*unpack(packed, max_array_len=3, max_map_len=0, max_ext_len=0))
     except (ValueError, TypeError) as error:
-        raise InvalidRequestError(Code.BAD_REQUEST, "`token` is not the token of a part") from error
+        raise InvalidRequestError(Code.BAD_REQUEST, "invalid page token") from error
     has_integers = type(token.after_id) is int and type(token.through_id) is int
     if not has_integers or not 0 <= token.after_id <= token.through_id <= INT_MAX:
-        raise InvalidRequestError(Code.BAD_REQUEST, "`token` is not the token of a part")
+        raise InvalidRequestError(Code.BAD_REQUEST, "invalid page token")
     return token

@@ -37,7 +37,7 @@ from dkv.protocol.txn import TxnBody, classify_txn, decode_txn
 # The gateway, the actor that serves clients, sends a `Fill` under this operation name. Clients
 # cannot use the name themselves.
 FILL = "fill"
-_SEQUENCE_REUSED_MESSAGE = "another write had this sequence number"
+_SEQUENCE_REUSED_MESSAGE = "sequence number was already used for a different write"
 
 
 class Fill(NamedTuple):
@@ -90,8 +90,10 @@ def fill_applied_txn(state: State, fill: Fill, caller: Caller) -> Steps[bytes]:
             raise InvalidRequestError(Code.DENIED, reason)
         return (yield from _execute_reads(state, reads, result))
     except InvalidRequestError as error:
-        outcome = "held" if result.succeeded else "did not hold"
-        message = f"the compares {outcome}, but the reads cannot be answered: {error.message}"
+        branch = "then" if result.succeeded else "else"
+        message = (
+            f"transaction was applied (`{branch}` branch), but its reads failed: {error.message}"
+        )
         # This code tells the client that the transaction was applied, but its results are lost.
         raise InvalidRequestError(Code.ANSWER_DROPPED, message) from error
 
@@ -104,7 +106,11 @@ def execute_read_only_txn(state: State, txn: TxnBody) -> Steps[bytes]:
         OperationRejectedError: The transaction exceeds a limit or names an unavailable revision.
     """
     if classify_txn(txn).writes:
-        raise InvalidRequestError(Code.BAD_REQUEST, "`read` cannot write: send it as `txn`")
+        raise InvalidRequestError(
+            Code.BAD_REQUEST,
+            "a read-only transaction cannot contain writes; use the `txn` operation instead of "
+            "`read`",
+        )
     # The caller only matters for writes, so the node's own identity (TRUSTED_CALLER) will do.
     # `value_prefix` reads the first bytes of a stored value, for value compares.
     branch = TxnEvaluator(state, state.value_prefix, TRUSTED_CALLER).evaluate(txn)
@@ -146,7 +152,7 @@ def _execute_reads(state: State, reads: list[_PendingRead], result: TxnResult) -
         is_get = isinstance(read.op, ops.Get)
         if is_get and remaining_bytes <= 0:
             raise InvalidRequestError(
-                Code.TXN_TOO_LARGE, "the gets of a transaction return 1 MiB at most"
+                Code.TXN_TOO_LARGE, "transaction reads more than the limit of 1 MiB"
             )
         if state.budget.spent_us >= yield_at_us:
             yield

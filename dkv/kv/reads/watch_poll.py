@@ -50,14 +50,16 @@ class WatchPoll:
         """
         check_range(op.start, op.end)
         if op.only not in _EVENT_FILTERS:
-            raise InvalidRequestError(Code.BAD_REQUEST, "`only` must be puts or deletes")
+            raise InvalidRequestError(Code.BAD_REQUEST, '`only` must be "puts" or "deletes"')
         self.op = op
         self.range: KeyRange = (op.start, op.end)
         self.position = state.last_id
         self._is_key_search_too_slow = False
         if op.cursor:
             if op.revision:
-                raise InvalidRequestError(Code.BAD_REQUEST, "`cursor` excludes `revision`")
+                raise InvalidRequestError(
+                    Code.BAD_REQUEST, "`cursor` cannot be combined with `revision`"
+                )
             cluster, self.position = read_cursor(op.cursor)
             # A cluster that is restored or recreated is a new incarnation, with a new cluster id.
             if cluster != state.incarnation.cluster_id:

@@ -127,4 +127,4 @@ class SecuredWorld(World):
 
 def is_revoked(outcome: Outcome) -> bool:
     """Return whether the request was denied because of a revoked certificate."""
-    return outcome.code == "denied" and "is revoked" in outcome.error_message
+    return outcome.code == "denied" and "has been revoked" in outcome.error_message

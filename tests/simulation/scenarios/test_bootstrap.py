@@ -37,7 +37,7 @@ def test_bootstrap_waits_for_all_initial_members() -> None:
     assert world.invariants.leaders == {}
     reply = world.put("n1", b"k", b"v")
     assert (reply.code, reply.applied) == ("forming", "no")
-    assert "it waits for n3" in reply.error_message
+    assert "is waiting for n3" in reply.error_message
     world.start("n3")
     world.run_until(world.is_serving)
     assert not world.get("n1", b"k").item
@@ -195,7 +195,7 @@ def test_bootstrap_completes_only_when_third_node_has_initial_config() -> None:
     assert raft.config.bootstrapped_index == 0
     reply = world.put(second, b"k", b"v")
     assert (reply.code, reply.applied) == ("forming", "no")
-    assert f"it waits for {third}" in reply.error_message
+    assert f"is waiting for {third}" in reply.error_message
     world.heal()
     world.run_until(world.is_serving)
     assert world.put(third, b"k", b"v").ok

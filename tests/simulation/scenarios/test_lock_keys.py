@@ -68,7 +68,7 @@ def test_put_without_lease_passes_lock_to_next_waiter(scenario: Scenario) -> Non
     scenario.execute(Do.put(scenario.annas_item.key, "corrected"))
     assert not scenario.is_fence_valid(scenario.annas_fence)
     scenario.world.run(100 * MS)
-    with pytest.raises(LeaseLost, match="taken from its lease"):
+    with pytest.raises(LeaseLost, match="detached from the lease"):
         scenario.annas_election.check()
     # A campaign returns the fencing token, which is the create revision of the candidate's key.
     assert scenario.bens_campaign.result() > scenario.annas_item.created
@@ -175,7 +175,7 @@ def test_holder_loses_lock_when_restore_brings_back_predecessor(scenario: Scenar
     world.run(5 * SECOND)
     assert scenario.is_fence_valid(scenario.annas_fence) is True
     assert scenario.is_fence_valid(bens_fence) is False
-    with pytest.raises(LeaseLost, match="older contender"):
+    with pytest.raises(LeaseLost, match="earlier holder or waiter"):
         scenario.bens_election.check()
 
 

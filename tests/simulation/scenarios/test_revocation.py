@@ -228,7 +228,7 @@ def test_denials_and_admin_actions_are_logged_without_values() -> None:
             "put key='a/2'",
         )
     ]
-    assert 'no grant to read "c"' in world.get_log_messages(node, "denied")[1]
+    assert 'no read access to "c"' in world.get_log_messages(node, "denied")[1]
     assert world.get_log_messages(node, "admin") == [
         "root at 10.0.0.7: access_grant name='web' prefix='a/' write=True",
         f"root at 10.0.0.7: access_revoke name='web' serial=1 until={INT_MAX}",
@@ -243,8 +243,8 @@ def test_write_in_another_principals_session_is_denied_and_logged() -> None:
     # The session header numbers the write, so that the cluster can deduplicate retries.
     frame = pack_message(999, (("put", b"k", b"v"),), **session_header(session))
     world.deliver(world.initial_leader, Local.GATEWAY, FromClient(WEB.encode(), WEB, frame))
-    assert "belongs to another name" in world.wait_for_outcome(999).error_message
-    assert "belongs to another name" in world.get_log_messages(world.initial_leader, "denied")[0]
+    assert "belongs to another user" in world.wait_for_outcome(999).error_message
+    assert "belongs to another user" in world.get_log_messages(world.initial_leader, "denied")[0]
 
 
 def test_pending_member_list_is_denied_after_revocation() -> None:

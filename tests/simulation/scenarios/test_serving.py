@@ -28,11 +28,11 @@ def test_node_without_quorum_logs_unreachable_members() -> None:
     assert get_log_messages(world, "n1", "open") == []
     warnings = get_log_messages(world, "n1", "waiting")
     assert 3 <= len(warnings) <= 5, "the warning must repeat with backoff"
-    assert all("it knows no leader and hears nothing of n2, n3" in message for message in warnings)
+    assert all("n1 has no leader (no contact with n2, n3)" in message for message in warnings)
     world.restart("n2")
     world.run_until(world.is_serving)
     world.run(SECOND)
-    assert get_log_messages(world, "n1", "open") == ["the cluster serves clients"]
+    assert get_log_messages(world, "n1", "open") == ["ready to serve client requests"]
     world.run(60 * SECOND)
     assert len(get_log_messages(world, "n1", "waiting")) <= len(warnings) + 1
 
@@ -44,7 +44,7 @@ def test_change_of_leader_is_not_logged_as_interruption() -> None:
     world.crash(leader)
     world.run(10 * SECOND)
     for name in world.running():
-        assert get_log_messages(world, name, "open") == ["the cluster serves clients"]
+        assert get_log_messages(world, name, "open") == ["ready to serve client requests"]
         assert get_log_messages(world, name, "waiting") == []
 
 

@@ -31,7 +31,7 @@ def test_new_operations_are_rejected_until_all_members_support_them() -> None:
     # Only NEXT, a made-up future release, has the operation "put_new".
     new_operation = ("put_new", b"new", b"v")
     new_argument = ("delete", b"k", None, 1)
-    assert "until every member" in execute_op(world, "n1", new_operation).error_message
+    assert "upgrade all members" in execute_op(world, "n1", new_operation).error_message
     # The session header numbers the write, so that the cluster can deduplicate retries.
     header = session_header(world.open_session("n1"))
     outcomes = world.call_many("n1", PUT, new_operation, new_argument, **header)
@@ -147,7 +147,7 @@ def test_potentially_large_write_must_be_alone_in_session_request(op: RawOp) -> 
     world = World(4, ["n1"])
     world.serve()
     header = session_header(world.open_session("n1"))
-    assert "must be alone" in world.call_many("n1", op, op, **header)[0].error_message
+    assert "cannot be batched" in world.call_many("n1", op, op, **header)[0].error_message
     assert [outcome.ok for outcome in world.call_many("n1", op, op)] == [True, True]
 
 

@@ -127,4 +127,4 @@ def test_errors_have_the_usual_exit_codes(cluster: Cluster, tmp_path: Path) -> N
         cluster.kill(name)
     code, output = ctl.run("bench", "mixed", "--timeout=1")
     assert code == Exit.UNAVAILABLE, output
-    assert "nothing answers there" in output
+    assert "cannot connect" in output

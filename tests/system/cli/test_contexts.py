@@ -19,9 +19,9 @@ from tests.support.processes.shell import Shell
 
 UNKNOWN_UID = 54_321  # This user is not in /etc/passwd, and so has no home directory.
 CONFIG_ERRORS = {
-    "corrupt": "production.json is damaged",
+    "corrupt": "production.json is corrupt",
     "a file": ": Not a directory",
-    "no home": "there is no home directory",
+    "no home": "has no home directory",
 }
 
 

@@ -8,7 +8,7 @@ call that blocks.
 
 from tests.support.processes.programs import Programs
 
-CLOSED = "the client is closed: make a new one"
+CLOSED = "the client is closed; create a new one"
 
 
 def test_close_is_idempotent(programs: Programs) -> None:
@@ -115,7 +115,7 @@ finally:
 for line in sorted(outcomes):
     print(line)
 """)
-    uncertain = f"Uncertain: {CLOSED}; it may or may not have been applied"
+    uncertain = f"Uncertain: {CLOSED} (the write may or may not have been applied)"
     assert output == [f"Rejected: {CLOSED}", uncertain] * 2
 
 

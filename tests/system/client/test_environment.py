@@ -34,9 +34,16 @@ async def main():
 
 asyncio.run(main())
 """)
-    loop_closed = "Unavailable: the event loop in which it was begun has ended"
-    loop_in_use = "Rejected: another event loop uses this AsyncClient, and is still running"
-    assert output == ["n1", "1", "n1", loop_closed, f"{loop_in_use}: make one for each loop", "2"]
+    loop_closed = "Unavailable: the event loop that started this request has stopped"
+    loop_in_use = "Rejected: this AsyncClient is in use by another event loop"
+    assert output == [
+        "n1",
+        "1",
+        "n1",
+        loop_closed,
+        f"{loop_in_use}; create one client per loop",
+        "2",
+    ]
 
 
 def test_client_cannot_be_pickled(programs: Programs) -> None:
@@ -88,7 +95,7 @@ before = resource_counts()
 print(outcome(client().put, "k", "v"), resource_counts() == before)
 old.close()
 """)
-    assert output == ["Unavailable: no sockets can be opened ", "v", "done True"]
+    assert output == ["Unavailable: cannot open a socket ", "v", "done True"]
 
 
 def test_bench_reports_descriptor_exhaustion(programs: Programs) -> None:
@@ -102,4 +109,4 @@ resource.setrlimit(resource.RLIMIT_NOFILE, (120, 120))
 result = subprocess.run(command, capture_output=True, text=True)
 print(result.returncode, result.stderr.splitlines()[-1])
 """)
-    assert output[0].startswith("2 Error: no sockets can be opened")
+    assert output[0].startswith("2 Error: cannot open a socket")

@@ -84,7 +84,10 @@ print(unsent_put.result().node)
 kv.close()
 """
     )
-    child_error = "Uncertain: the parent process began this call, and only it gets the result"
+    child_error = (
+        "Uncertain: this request was started before the fork, "
+        "so only the parent process receives its result"
+    )
     assert output == ["n1", child_error, "n1"]
 
 

@@ -89,7 +89,7 @@ print([str(warning.message) for warning in caught])
         "-W",
         "always::ResourceWarning",
     )
-    assert output == ["['a client of dkv was not closed: use `with`, or close()']"]
+    assert output == ["['unclosed dkv client; use a `with` block or call close()']"]
 
 
 def test_program_can_exit_while_its_clients_are_in_use(programs: Programs) -> None:

@@ -32,7 +32,7 @@ with client() as kv, kv.lease(60) as lease, kv.watch("forked") as watch:
         print(watch.next().value)
     print(kv.count("parent/"))
 """)
-    assert output[:4] == ["0 0.0 0.0 it is the parent process's", "0", "True", "b'v'"]
+    assert output[:4] == ["0 0.0 0.0 it belongs to the parent process", "0", "True", "b'v'"]
     assert output[4:] == ["0 True True 60.0", "b'v'", "0"]
 
 

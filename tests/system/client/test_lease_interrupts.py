@@ -15,7 +15,7 @@ from tests.support.processes.programs import Programs
 from tests.support.sizes import IS_LONG
 
 POSITION_STRIDE = 1 if IS_LONG else 5  # The short run tries only every fifth interruption point.
-CLOSED = "Rejected: the client is closed: make a new one"
+CLOSED = "Rejected: the client is closed; create a new one"
 SIGNAL_HELPERS = """
 def signal_when_queued(name, signum):
     '''Send this process a signal when a second client waits for the lock.'''

@@ -114,7 +114,7 @@ def test_lease_revoke(kv: Client) -> None:
     events = [(event.key, event.revision, event.lease) for event in (next(watch), next(watch))]
     assert events == [(b"a", last + 1, lease.id), (b"b", last + 1, lease.id)]
     assert (lease.remaining, lease.lost.is_set()) == (0, False)
-    with pytest.raises(Rejected, match="has ended"):
+    with pytest.raises(Rejected, match=r"lease .* not found"):
         kv.revoke(lease)
 
 

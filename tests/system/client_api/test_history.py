@@ -54,7 +54,7 @@ def test_update_retries_and_keeps_the_lease(kv: Client) -> None:
 
     assert kv.update("k", change).key_revision == kv.get("k").key_revision
     assert (kv.get("k").value, kv.get("k").lease > 0) == (b"b!", True)
-    with pytest.raises(ConditionFailed, match="1 tries"):
+    with pytest.raises(ConditionFailed, match="1 attempts"):
         kv.update("k", change, tries=1)
 
 
@@ -72,7 +72,7 @@ def test_rejected_transaction_does_not_affect_others_in_the_pipeline(kv: Client)
 
 
 def test_chained_and_incomplete_comparisons_are_rejected(kv: Client) -> None:
-    with pytest.raises(TypeError, match="truth value"):
+    with pytest.raises(TypeError, match="as a boolean"):
         kv.txn([1 < If.version("a") < 5])
     with pytest.raises(TypeError, match="must be a list"):
         kv.txn([If.value("a")])

@@ -33,14 +33,14 @@ INVALID_CALLS: list[tuple[str, Callable[[Any], object]]] = [
     ("`timeout` must be a number", lambda memory: memory.client().lock("l").acquire("5")),
     ("`timeout` must be a number", lambda memory: memory.client().watch("k").next("5")),
     ("`ttl` must be a number", lambda memory: memory.client().lease(ttl="10")),
-    ("`lease` must be a lease", lambda memory: memory.client().put("k", "v", lease="5f3a")),
-    ("`on_lost` must be a function", lambda memory: memory.client().lock("l", on_lost="f")),
-    ("`cursor` must be the bytes", lambda memory: memory.client().watch("k", cursor="abc")),
-    ("a revision is an int", lambda memory: memory.client().revert_prefix("k", "3")),
-    ("no lease or value to keep", lambda memory: memory.client().put("k", "v", keep_lease=True)),
+    ("`lease` must be a Lease", lambda memory: memory.client().put("k", "v", lease="5f3a")),
+    ("`on_lost` must be callable", lambda memory: memory.client().lock("l", on_lost="f")),
+    ("`cursor` must be a bytes", lambda memory: memory.client().watch("k", cursor="abc")),
+    ("`revision` must be an int", lambda memory: memory.client().revert_prefix("k", "3")),
+    ("no lease to keep", lambda memory: memory.client().put("k", "v", keep_lease=True)),
     ("`seconds` must be a number", lambda memory: memory.advance("5")),
-    ("answers to lose", lambda memory: memory.lose_responses("1")),
-    ("has not made that client", lambda memory: memory.disconnect(object())),
+    ("`count` must be", lambda memory: memory.lose_responses("1")),
+    ("does not belong to this", lambda memory: memory.disconnect(object())),
 ]
 
 

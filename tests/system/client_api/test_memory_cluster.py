@@ -61,7 +61,7 @@ def test_holder_notices_that_its_key_was_deleted(memory: MemoryCluster) -> None:
             assert [info async for info in kv.leases()] == []
             # These arguments are valid for `threading.Lock.acquire`, but not here.
             for argument in (True, -1):
-                with pytest.raises(Invalid, match="for ever"):
+                with pytest.raises(Invalid, match="no timeout"):
                     await lock.acquire(argument)
 
     asyncio.run(main())
@@ -91,13 +91,13 @@ def test_principal_has_its_role_until_grants_are_required(memory: MemoryCluster)
     web = memory.client(name="web")
     web.put("k", "v")
     assert memory.client(name="viewer", role="reader").get("k").author == "web"
-    with pytest.raises(Denied, match="viewer has the role reader"):
+    with pytest.raises(Denied, match="viewer has the reader role"):
         memory.client(name="viewer", role="reader").put("k", "w")
-    with pytest.raises(Denied, match="web has the role writer"):
+    with pytest.raises(Denied, match="web has the writer role"):
         web.compact()
     # From now on, a principal without grants may use no key.
     admin.access_require(True)
-    with pytest.raises(Denied, match="no grant to read"):
+    with pytest.raises(Denied, match="no read access"):
         web.get("k")
     memory.client(name="boss", role="admin").access_grant("web", read=["k"])
     assert web.get("k").value == b"v"
@@ -107,11 +107,11 @@ def test_principal_has_its_role_until_grants_are_required(memory: MemoryCluster)
 def test_read_and_write_options_restrict_a_principal_to_prefixes(memory: MemoryCluster) -> None:
     web = memory.client(name="web", read="config/", write=[b"a/", "b/"])
     assert (web.add("a/n"), web.add("b/n"), web.get("config/x")) == (1, 1, None)
-    with pytest.raises(Denied, match="no grant to write"):
+    with pytest.raises(Denied, match="no write access"):
         web.put("config/x", "v")
-    with pytest.raises(Denied, match="no grant to read"):
+    with pytest.raises(Denied, match="no read access"):
         web.get("c")  # A string is a single prefix, not a sequence of one-character prefixes.
-    with pytest.raises(Denied, match="do nothing"):
+    with pytest.raises(Denied, match="grants: none"):
         memory.client(name="none", read=[]).get("k")
 
 
@@ -156,14 +156,14 @@ def test_client_whose_certificate_is_revoked_in_advance_is_denied(memory: Memory
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"role": "reader"}, "needs a name"),
-        ({"read": ["a"]}, "never restricted"),
-        ({"name": "a", "role": "admin", "write": []}, "never restricted"),
+        ({"role": "reader"}, "requires `name`"),
+        ({"read": ["a"]}, "cannot restrict"),
+        ({"name": "a", "role": "admin", "write": []}, "cannot restrict"),
         ({"name": "a", "role": "node"}, "one of"),
-        ({"name": "a b"}, "not usable"),
+        ({"name": "a b"}, "is invalid"),
         ({"name": "insecure"}, "another name"),
-        ({"name": "a", "read": [1]}, "a prefix is"),
-        ({"name": "a", "read": ["k" * 5_000]}, "a prefix is"),
+        ({"name": "a", "read": [1]}, "a prefix must be"),
+        ({"name": "a", "read": ["k" * 5_000]}, "a prefix must be"),
     ],
 )
 def test_invalid_permission_options_are_rejected(
@@ -171,5 +171,5 @@ def test_invalid_permission_options_are_rejected(
 ) -> None:
     with pytest.raises(Misconfigured, match=message):
         memory.client(**options)
-    with pytest.raises(Misconfigured, match="no client has the name"):
+    with pytest.raises(Misconfigured, match="no client is named"):
         memory.revoke("unknown")

@@ -409,7 +409,7 @@ def test_leader_failover_is_shown(page: Page, cluster: Cluster) -> None:
     expect(health).not_to_contain_text(f"{leader} leads")
     expect(page.locator("#terms-status")).to_contain_text("1 election seen")
     expect(page.locator("#terms li").nth(1)).to_be_attached()
-    expect(page.locator(".node.down .problem")).to_contain_text(["nothing answers"])
+    expect(page.locator(".node.down .problem")).to_contain_text(["cannot connect"])
     put(cluster, "after/the/election")
     applied_marks = log_row(page, "after/the/election").locator(".mark.applied")
     expect(applied_marks).to_have_count(2)

@@ -194,7 +194,7 @@ def test_any_two_versions_are_compared(page: Page, kv: Client) -> None:
     )
     kv.compact()
     page.reload()
-    expect(page.locator("#key-error")).to_contain_text("History begins at revision")
+    expect(page.locator("#key-error")).to_contain_text("the oldest available revision is")
     expect(page.locator("#key-value")).to_contain_text("<b>20")
 
 
@@ -332,15 +332,15 @@ def test_restricted_certificate_is_limited_to_own_grants_and_leases(
         expect_tree(page, "shared/", "team/")
         expect(page.locator("#tree-status")).to_contain_text("Only keys within the grants")
         show_view(page, "#keys?key=hidden")
-        expect(page.locator("#key-error")).to_contain_text("has no grant to read")
+        expect(page.locator("#key-error")).to_contain_text("has no read access")
         show_view(page, "#keys?key=shared/team/k")
         open_form(page, "edit")
-        submit_form(page, "has no grant to write")
+        submit_form(page, "has no write access")
         show_view(page, f"#keys?key=team/k&revision={leased_revision}")
         expect(page.locator("#key-name")).to_contain_text("team/k")
         kv.delete("team/k")
         open_form(page, "revert")
-        submit_form(page, "a lease that belongs to another name")
+        submit_form(page, "a lease that belongs to another user")
 
 
 # Accessibility and scale

@@ -65,7 +65,7 @@ def test_node_killed_while_joining_resumes_with_same_options(
     for has_reached_stage in (
         lambda: (directory / "log.db").exists(),
         lambda: "joined the cluster" in cluster.read_log("n4"),
-        lambda: "serves clients" in cluster.read_log("n4"),
+        lambda: "ready to serve client requests" in cluster.read_log("n4"),
     ):
         cluster.start("n4")
         wait_until(

@@ -79,7 +79,7 @@ def test_wiped_initial_member_waits_for_member_replace(
     cluster.stop("1", "2")
     cluster.wipe("3")
     cluster.start("3")
-    cluster.wait_unready("3", "it waits for 1, 2")
+    cluster.wait_unready("3", "is waiting for 1, 2")
     cluster.start("1", "2")
     cluster.wait_unready("3", "dkvctl member replace 3")
     cluster.run_admin_op("member_replace", "3")

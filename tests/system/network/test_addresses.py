@@ -80,13 +80,13 @@ def add_member(log_store: SqliteLogStore, member: MemberRecord) -> None:
 def test_error_points_at_invalid_character(program: click.Command, args: list[str]) -> None:
     result = CliRunner().invoke(program, ["--insecure", *args])
     output = str(result.exception) + result.output
-    assert "'$' (character 1) cannot be in an address: a variable" in output
+    assert "'$' at position 1; check for a variable" in output
 
 
 def test_environment_variables_are_validated_like_options() -> None:
     variables = {"DKV_INSECURE": "1", "DKV_JOIN": "10.0.0.1:3000,$HOST:3000"}
     result = CliRunner().invoke(dkv, env=variables)
-    assert "--join '$HOST:3000': '$' (character 1)" in str(result.exception)
+    assert "--join '$HOST:3000': invalid character '$'" in str(result.exception)
 
 
 # -- stored addresses ------------------------------------------------------------------------------
@@ -117,7 +117,7 @@ def test_stored_malformed_address_breaks_neither_node_nor_client(
         cluster.wait_serving()
         endpoint = f"--endpoint={cluster.endpoints()[0]}"
         result = dkvctl(endpoint, "status")
-        assert "client address of n2 '$HOST:3000': '$' (character 1)" in result.stderr
+        assert "client address of n2 '$HOST:3000': invalid character '$'" in result.stderr
         assert "dkvctl member update n2" in result.stderr
         valid_addresses = ["--peer-address", "127.0.0.1:1", "--client-address", "127.0.0.1:2"]
         assert dkvctl(endpoint, "member", "update", "n2", *valid_addresses).returncode == 0

@@ -10,7 +10,7 @@ from dkv.client import Client
 from dkv.errors import DkvError
 from tests.support.processes.cluster import Cluster
 
-CONNECTION_LIMIT_MESSAGE = "it takes no more clients (its log says what to do)"
+CONNECTION_LIMIT_MESSAGE = "the node has reached its connection limit (see its log)"
 
 
 @pytest.fixture

@@ -97,7 +97,7 @@ def test_grants_of_one_async_call_are_applied_atomically(cluster: Cluster, name:
 
 
 def test_an_empty_list_of_prefixes_does_not_mean_all(admin: Client, name: str) -> None:
-    with pytest.raises(Invalid, match="needs a prefix"):
+    with pytest.raises(Invalid, match="at least one prefix"):
         admin.access_grant(name, read=[])
     admin.access_grant(name, read="")
     assert not admin.access_remove(name, read=[])
@@ -109,7 +109,7 @@ def test_denied_renewal_loses_lease(admin: Client, app: Client, name: str) -> No
     lease = app.lease(10)  # The denial must arrive before the lease expires, even under load.
     admin.access_remove(name)
     assert lease.lost.wait(WAIT_TIMEOUT_S)
-    with pytest.raises(LeaseLost, match=f"renewal was denied .{name} has no grant"):
+    with pytest.raises(LeaseLost, match=f"renewal was denied .*{name} has no write access"):
         lease.check()
 
 
@@ -144,7 +144,7 @@ def test_removing_grant_fails_election_leader_candidate_and_observer(
     with pytest.raises(Denied):
         next(leaders)
     assert holder.lost.wait(WAIT_TIMEOUT_S)
-    with pytest.raises(LeaseLost, match="has no grant to read"):
+    with pytest.raises(LeaseLost, match="has no read access"):
         holder.check()
     wait_until(lambda: not admin.count(f"{name}/lead/"), "both have left the queue")
 

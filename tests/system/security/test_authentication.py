@@ -159,7 +159,7 @@ def test_a_wrong_server_key_has_its_own_error(
         tmp_path / "me", foreign_ca, generate_curve_pair().public, certificate, pair
     )
     (endpoint,) = cluster.endpoints("n1")
-    message = "does not prove the server key of the trust file"
+    message = "server key is not in this client's trust file"
     assert isinstance(expect_client_error(endpoint, credentials, message), Unavailable)
     assert expect_dkvctl_error(endpoint, credentials, message, tmp_path) == Exit.UNAVAILABLE
 
@@ -209,7 +209,7 @@ def issue_expired_certificate(cluster: Cluster) -> tuple[CurvePair, Certificate]
 def test_a_node_that_is_down_has_its_own_error(cluster: Cluster, tmp_path: Path) -> None:
     endpoint = f"127.0.0.1:{free_ports(1)[0]}"
     credentials = cluster.client_options()
-    message = "nothing answers there"
+    message = "cannot connect"
     assert isinstance(expect_client_error(endpoint, credentials, message), Unavailable)
     assert expect_dkvctl_error(endpoint, credentials, message, tmp_path) == Exit.UNAVAILABLE
 
@@ -236,7 +236,7 @@ def test_role_allows_only_its_operations(cluster: Cluster, role: str) -> None:
 def test_denied_error_includes_role(cluster: Cluster) -> None:
     with cluster.client(principal="reader") as kv:
         assert kv.count() >= 0
-        with pytest.raises(Denied, match="reader has the role reader"):
+        with pytest.raises(Denied, match="reader has the reader role"):
             kv.put("k", "v")
 
 
@@ -351,7 +351,7 @@ def test_connections_without_curve_are_refused(
 def test_insecure_client_gets_certificate_required_error(
     cluster: Cluster,
 ) -> None:
-    expect_client_error(cluster.endpoints("n1")[0], {"insecure": True}, "it requires a certificate")
+    expect_client_error(cluster.endpoints("n1")[0], {"insecure": True}, "requires a certificate")
 
 
 # -- without a ZeroMQ authentication (ZAP) handler ------------------------------------------------
@@ -393,9 +393,7 @@ def test_server_key_is_rotated_without_downtime(cluster: Cluster, tmp_path: Path
             assert item is not None
             assert item.value == b"after"
     stale_credentials = {**cluster.client_options(), "cacert": old_trust}
-    expect_client_error(
-        cluster.endpoints("n1")[0], stale_credentials, "does not prove the server key"
-    )
+    expect_client_error(cluster.endpoints("n1")[0], stale_credentials, "server key is not in")
 
 
 def test_member_key_is_rotated_without_downtime(cluster: Cluster) -> None:

@@ -68,12 +68,15 @@ def test_clients_report_revocation_and_recover_with_new_key(node: Cluster, tmp_p
         idle_client.get("other")
         revoke(node, "writer")
         for call in (lambda: watches[0].next(30), lambda: kv.put("k", "2"), kv.status):
-            with pytest.raises(Denied, match="writer is revoked"):
+            with pytest.raises(Denied, match="writer has been revoked"):
                 call()
         result = run_dkvctl(node, "writer", "watch", "k")
-        assert (result.returncode, "writer is revoked" in result.stderr) == (Exit.DENIED, True)
+        assert (result.returncode, "writer has been revoked" in result.stderr) == (
+            Exit.DENIED,
+            True,
+        )
         # The client has reconnected by now, and must still report the reason.
-        with pytest.raises(Denied, match="writer is revoked"):
+        with pytest.raises(Denied, match="writer has been revoked"):
             kv.get("k")
 
         issue(node.authority, tmp_path, "writer", "writer")

@@ -257,7 +257,7 @@ def test_rejection_before_bootstrap_lists_missing_members() -> None:
     harness = GatewayHarness()
     harness.handle(LeaderChanged(1, "n1", False, ("n2", "n3")))
     harness.send(PUT)
-    assert "it waits for n2, n3" in harness.responses[0].outcome.error_message
+    assert "is waiting for n2, n3" in harness.responses[0].outcome.error_message
     # "forming" is the error code of a cluster that is still bootstrapping.
     assert harness.error() == ("forming", "no")
 

@@ -33,7 +33,7 @@ def test_only_first_errors_of_request_have_detailed_messages() -> None:
     harness.handle(Applied(harness.take_actor_message().batch, (packed_response,)))
     ((_client, frame),) = harness.frames
     assert len(read_replies(frame)) == 1
-    is_detailed = ["too long" in response.outcome.error_message for response in harness.responses]
+    is_detailed = ["too large" in response.outcome.error_message for response in harness.responses]
     assert is_detailed == [True] * 16 + [False]
 
 

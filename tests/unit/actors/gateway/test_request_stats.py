@@ -58,7 +58,7 @@ def test_slow_put_is_logged_with_stage_durations_but_without_key_or_value() -> N
     assert (line.severity, line.reason, line.request_id) == ("warning", "slow_request", b"1")
     # "insecure" is the user name of a client without a certificate.
     assert line.message == (
-        "put by insecure took 180 ms and ended with ok: 0 ms at the gateway, "
+        "slow request: put by insecure took 180 ms (result: ok): 0 ms at the gateway, "
         "150 ms waiting for the commit, 30 ms in the state machine"
     )
     assert harness.gateway.stats.slow_count == 1
@@ -83,7 +83,7 @@ def test_only_slow_requests_are_logged_at_most_once_per_second() -> None:
         harness.handle(Applied(batch, (OK_RESPONSE,), harness.now_us))
     first, last = harness.log_lines
     assert "took 101 ms" in first.message
-    assert last.message.endswith("(and 2 more since the last such line)")
+    assert last.message.endswith("(2 similar messages suppressed)")
 
 
 def test_json_log_line_has_fixed_fields(

@@ -212,7 +212,7 @@ def test_probe_reports_why_reads_are_unavailable() -> None:
     harness = GatewayHarness()
     harness.set_leader("", 2)
     harness.handle(Probe(4))
-    assert probe_failure(harness) == "it knows no leader: one is being elected"
+    assert probe_failure(harness) == "node n1 has no leader (election in progress)"
     harness.set_leader("n2", 3)
     harness.handle(Probe(4))
     (read,) = [msg for msg in harness.actor_messages if isinstance(msg, ReadIndex)]
@@ -220,9 +220,9 @@ def test_probe_reports_why_reads_are_unavailable() -> None:
     assert "leader" in (probe_failure(harness) or "")
     # The cluster has not completed its bootstrap, for which it still needs n3.
     harness.handle(LeaderChanged(3, "n2", False, ("n3",)), Probe(4))
-    assert probe_failure(harness) == "it waits for n3"
+    assert probe_failure(harness) == "node n1 is waiting for n3 to bootstrap the cluster"
     harness.handle(Stop(), Probe(4))
-    assert probe_failure(harness) == "n1 is stopping"
+    assert probe_failure(harness) == "node n1 is shutting down"
 
 
 def test_responses_to_older_probes_are_ignored() -> None:

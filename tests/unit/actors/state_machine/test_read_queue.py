@@ -180,7 +180,7 @@ def test_read_paused_by_backpressure_fails_at_its_deadline() -> None:
     assert len(harness.errors) >= 10
     # `applied` states whether the request took effect.
     assert {(error.code, error.applied) for error in harness.errors} == {("busy", "no")}
-    assert "other large or long replies" in harness.errors[0].error_message
+    assert "too many large or slow reads" in harness.errors[0].error_message
     assert harness.gateway.status()["in_flight"] == 0
 
 

@@ -212,9 +212,9 @@ def test_corrupt_bundle_is_rejected(certs: CertsCli) -> None:
     files = certs.read_files()
     for text, message in (
         (files["web.key"], "is not a bundle"),
-        (original.replace(files["web.key"], files["admin.key"]), "not the key of its certificate"),
+        (original.replace(files["web.key"], files["admin.key"]), "key does not match"),
         (original.replace(files["web.cert"], b""), "has the role server"),
-        (original + b"endpoints: b:2\n", "2 lines of endpoints"),
+        (original + b"endpoints: b:2\n", "2 endpoint lines"),
         (original.replace(b"a:1", b"a:x"), "web.dkvkey: endpoint"),
         (original.ljust(MAX_BUNDLE_BYTES + 1), "too long"),
         *((original[:size], "web.dkvkey") for size in range(0, len(original) - 1, 23)),

@@ -132,7 +132,7 @@ def test_issuing_requires_ca_passphrase(tmp_path: Path) -> None:
         ("etcd --node admin", "belongs to a user"),
         ("etcd web --host a", "give --node"),
         ("etcd --node n1 --host a:2379", "without a port"),
-        ("etcd ../web", "is not usable"),
+        ("etcd ../web", "is invalid"),
         ("cluster n1 --host a", "give --etcd"),
         ("kubernetes --etcd", "needs --namespace"),
     ],

@@ -52,7 +52,7 @@ def test_negative_numbers_are_arguments(ctl: Ctl) -> None:
     ctl.run("put n -5 --if-absent")
     assert ctl.lines("add n -15") + ctl.lines("add n") == ["-20", "-19"]
     ctl.run("put n -- -x")
-    assert "no decimal integer" in ctl.run("add n", Exit.FAILED).stderr
+    assert "not a decimal integer" in ctl.run("add n", Exit.FAILED).stderr
 
 
 def test_copy_and_move(ctl: Ctl) -> None:
@@ -187,7 +187,7 @@ def test_only_put_detaches_a_key_from_its_lease_and_warns(ctl: Ctl, tmp_path: Pa
     ctl.run("put from/b 2")
     for line in ("copy from/ to/", "move from/ to/", "revert to/b 1", "revert to/b 1 --dry-run"):
         assert f"lease {lease:x}" in ctl.run(line, Exit.FAILED).stderr
-    with pytest.raises(ConditionFailed, match="from its lease"):
+    with pytest.raises(ConditionFailed, match="detach it from lease"):
         ctl.kv.revert("to/b", 1)
     for name in "abd":
         (tmp_path / name).write_text("3")

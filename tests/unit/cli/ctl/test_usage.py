@@ -42,8 +42,8 @@ def _save_context(run: Run, name: str, *extra_args: str) -> Result:
         ("get k", "no cluster specified"),
         ("get k --endpoint a:1", "--cert, --key, --cacert missing"),
         ("get k --endpoint a:1 --cert x", "--key, --cacert missing"),
-        ("get k --endpoint a:1 --insecure --cert x", "--insecure excludes"),
-        ("get k --endpoint a:1 --insecure --certs x", "--insecure excludes --certs"),
+        ("get k --endpoint a:1 --insecure --cert x", "--insecure cannot be combined"),
+        ("get k --endpoint a:1 --insecure --certs x", "--insecure cannot be combined with --certs"),
         ("get k --endpoint a:1 --certs /nonexistent", "/nonexistent/admin."),
         ("member set a b c d e f g h i j", "at most 9 members"),
         ("snapshot save /nonexistent --keep 2", "requires an existing directory"),
@@ -52,21 +52,21 @@ def _save_context(run: Run, name: str, *extra_args: str) -> Result:
         ("snapshot save .", "or add --keep N"),
         ("health --may-stop n1 --live", "--may-stop cannot be used with"),
         ("access grant web", "give --read PREFIX or --write PREFIX"),
-        ("access grant a,b --read k", "is not usable"),
+        ("access grant a,b --read k", "is invalid"),
         ("access remove web --forget --read k", "--forget excludes"),
         ("access user web", "give --role ROLE"),
         ("access user web --remove --no-password", "--remove excludes"),
         ("access test web copy a/", "copy PREFIX TO"),
         ("access test web get a --prefix", "only for delete and watch"),
         ("certs revoke web --endpoint a:1 --insecure", "no certificates to revoke"),
-        ("member set a,b", "'a,b' is not usable"),
+        ("member set a,b", "'a,b' is invalid"),
         ("certs kubernetes My_Store", "not usable in Kubernetes"),
         ("certs kubernetes --namespace=", "not usable in Kubernetes"),
         ("certs kubernetes --client app --dir /nonexistent", "there is no authority"),
-        ("get k --endpoint nonsense --insecure", "it must be host:port"),
+        ("get k --endpoint nonsense --insecure", "expected host:port"),
         ("conformance client -- ./nothing", "cannot run ./nothing: not found"),
-        ("get k --endpoint , --insecure", "it must be host:port"),
-        ("get k --context none", "there is no context 'none'"),
+        ("get k --endpoint , --insecure", "expected host:port"),
+        ("get k --context none", "context 'none' not found"),
         ("put k", "specify exactly one value"),
         ("put k - --file x", "specify exactly one value"),
         ("put k --file /nonexistent", "/nonexistent does not exist"),
@@ -107,7 +107,7 @@ def _save_context(run: Run, name: str, *extra_args: str) -> Result:
         ("snapshot save a.dkv", "no cluster specified"),
         ("snapshot inspect /nonexistent", "/nonexistent does not exist"),
         ("snapshot inspect /dev/null", "/dev/null is not a dkv backup"),
-        ("context use none", "there is no context 'none'"),
+        ("context use none", "context 'none' not found"),
         ("context save x", "at least one --endpoint"),
         ("context save x --endpoint a:1", "or --insecure"),
         ("completion csh", "csh"),
@@ -132,7 +132,7 @@ def test_usage_error_has_an_exit_code_and_a_message(run: Run, args: str, message
 
 def test_empty_endpoint_does_not_fall_back_on_the_context(run: Run) -> None:
     _save_context(run, "one")
-    assert "it must be host:port" in run("get", "k", "--endpoint", ",").stderr
+    assert "expected host:port" in run("get", "k", "--endpoint", ",").stderr
 
 
 def test_empty_key_is_a_usage_error(run: Run) -> None:

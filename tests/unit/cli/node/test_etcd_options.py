@@ -112,7 +112,7 @@ def test_environment_variables_configure_port(
         ("--insecure --etcd-client-ca=ca.crt", "cannot be combined with --insecure"),
         (f"--insecure {MUTUAL_TLS}", "cannot be combined with --insecure"),
         (f"--certs=certs --etcd-open {MUTUAL_TLS}", "cannot be combined with --etcd-open"),
-        ("--insecure --listen-etcd=2379", "--listen-etcd '2379': it must be host:port"),
+        ("--insecure --listen-etcd=2379", "--listen-etcd '2379': expected host:port"),
         ("--insecure --listen-etcd=a:2380", "the port of --listen-peer-address"),
         ("--insecure --metrics-address=a:1", "the port of --metrics-address"),
         ("--insecure --advertise-etcd=n1=a:1", "as in n1=https://"),

@@ -45,7 +45,7 @@ def test_options_and_variables_increase_limits(tmp_path: Path) -> None:
     [
         ("--value-bytes-max=1999999", "must be at least 2000000 .the limit in the backup"),
         ("--request-bytes-max=2099999", "must be at least 2100000 .the limit in the backup"),
-        ("--value-bytes-max=3MiB", "request-bytes-max must exceed key and value"),
+        ("--value-bytes-max=3MiB", "must be at least 1 KiB more than"),
         ("--request-bytes-max=25MiB", "at most 24 MiB"),
     ],
 )

@@ -37,7 +37,7 @@ def test_corrupt_file_is_reported_and_can_be_deleted(config: Path, text: str) ->
     save_context(PRODUCTION)
     use_context("production")
     (config / "contexts" / "production.json").write_text(text)
-    with pytest.raises(Misconfigured, match=r"production\.json is damaged: save .* or delete it"):
+    with pytest.raises(Misconfigured, match=r"production\.json is corrupt; delete it, or recreate"):
         find_context("production")
     delete_context("production")
     assert all_contexts() == ([], "")

@@ -91,7 +91,7 @@ def test_reconnects_after_host_changes_ip_address(nodes: FakeNodes) -> None:
     ip_addresses[:] = [f"127.0.0.2:{port}"]
     old_node.close(0)
     events = poll_until(connection, has_connected)
-    assert events[0] == ConnectionEvent(is_connected=False, reason="the connection ended")
+    assert events[0] == ConnectionEvent(is_connected=False, reason="connection closed")
     connection.socket.send(b"still there?")
     assert new_node.poll(int(WAIT_TIMEOUT_S * 1_000))
     connection.close()

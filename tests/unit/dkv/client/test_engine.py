@@ -61,5 +61,5 @@ def test_failed_engine_fails_its_calls_and_is_reusable_until_shut_down(tmp_path:
     assert engine.connections
     engine.shut_down()
     engine.release()
-    assert start_call(engine) == ["the client is closed: make a new one"]
+    assert start_call(engine) == ["the client is closed; create a new one"]
     assert not engine.connections

@@ -84,15 +84,15 @@ def test_client_without_arguments_prefers_environment_over_context(
 @pytest.mark.parametrize(
     ("variables", "message"),
     [
-        ("", "no cluster is named: .*DKVCTL_BUNDLE.*dkvctl context save"),
-        ("BUNDLE=a/bare", "a/bare names no node: set DKVCTL_ENDPOINT"),
-        ("ENDPOINT=x:1 CERT=a/admin.cert", "no complete credentials are named for x:1"),
-        ("CONTEXT=c", "there is no context 'c'; saved contexts: a, b"),
-        ("CONTEXT=a BUNDLE=b/bare", "another cluster than the endpoints of the context a"),
-        ("CONTEXT=a CERTS=b", "b/trust belongs to another cluster"),
-        ("BUNDLE=a/full CERTS=a", "DKVCTL_BUNDLE excludes DKVCTL_CERTS"),
-        ("BUNDLE=a/full INSECURE=1", "DKVCTL_INSECURE excludes DKVCTL_BUNDLE"),
-        ("INSECURE=perhaps", "set it to 1 or 0"),
+        ("", "no cluster configured; .*DKVCTL_BUNDLE.*dkvctl context save"),
+        ("BUNDLE=a/bare", "a/bare contains no endpoints; set DKVCTL_ENDPOINT"),
+        ("ENDPOINT=x:1 CERT=a/admin.cert", "missing credentials for x:1"),
+        ("CONTEXT=c", r"context 'c' not found \(saved contexts: a, b"),
+        ("CONTEXT=a BUNDLE=b/bare", "different CA than the cluster in the context a"),
+        ("CONTEXT=a CERTS=b", "b/trust is from a different CA"),
+        ("BUNDLE=a/full CERTS=a", "DKVCTL_BUNDLE cannot be combined with DKVCTL_CERTS"),
+        ("BUNDLE=a/full INSECURE=1", "DKVCTL_INSECURE cannot be combined with DKVCTL_BUNDLE"),
+        ("INSECURE=perhaps", "must be 1 or 0"),
     ],
 )
 def test_client_without_arguments_reports_misconfiguration(
@@ -115,13 +115,13 @@ def test_explicit_arguments_ignore_environment_and_context(
     )
     assert describe_client(endpoints="x:1", bundle="b/full") == "x:1 writer"
     for arguments, message in (
-        ({"endpoints": "x:1"}, "are needed"),
+        ({"endpoints": "x:1"}, "missing credentials"),
         ({"endpoints": ""}, "no endpoint"),
         ({"insecure": True}, "no endpoint"),
         ({"cert": "a/reader.cert", "key": "a/reader.key"}, "no endpoint"),
-        ({"bundle": "a/bare"}, "a/bare names no node"),
+        ({"bundle": "a/bare"}, "a/bare contains no endpoints"),
         ({"bundle": ""}, "cannot be read"),
-        ({"bundle": "a/full", "insecure": True}, "bundle excludes"),
+        ({"bundle": "a/full", "insecure": True}, "`bundle` cannot be combined"),
     ):
         with pytest.raises(Misconfigured, match=message):
             Client(**arguments)

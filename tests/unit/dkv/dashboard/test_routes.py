@@ -227,7 +227,7 @@ def test_oldest_version_can_be_read_and_restored_after_compaction() -> None:
         compacted_version, retained_version = [
             await (await dashboard.get(f"/api/key?key=aw==&revision={n}")).json() for n in (1, 2)
         ]
-        assert "history begins at revision 3" in compacted_version["words"]
+        assert "the oldest available revision is 3" in compacted_version["words"]
         assert retained_version["value"] == to_base64(b"kept")
         body = {"key": to_base64(b"k"), "revision": 2, "expected": 4}
         assert (await dashboard.post("/api/revert", body, **token)).status == 200

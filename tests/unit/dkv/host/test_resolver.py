@@ -70,7 +70,7 @@ def test_invalid_address_reports_error() -> None:
     route.refresh(probe=True)
     assert route.poll()
     assert route.ip == ""
-    assert "'$' (character 1)" in route.error
+    assert "'$' at position 1" in route.error
 
 
 # -- Host names ------------------------------------------------------------------------------------

@@ -232,7 +232,7 @@ def test_intact_sessions_are_loaded() -> None:
 def test_missing_session_row_is_fatal() -> None:
     replica, _stale_rows = create_replica_with_sessions()
     del replica.disk.sessions[2]
-    with pytest.raises(FatalError, match="the checksum of its sessions"):
+    with pytest.raises(FatalError, match="checksum mismatch in the stored sessions"):
         replica.restart()
 
 
@@ -244,5 +244,5 @@ def test_stale_session_row_is_fatal() -> None:
     replica, stale_rows = create_replica_with_sessions()
     assert replica.disk.sessions != stale_rows
     replica.disk.sessions = stale_rows
-    with pytest.raises(FatalError, match="the checksum of its sessions"):
+    with pytest.raises(FatalError, match="checksum mismatch in the stored sessions"):
         replica.restart()

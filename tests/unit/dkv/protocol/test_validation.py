@@ -114,7 +114,7 @@ def test_features_above_current_level_are_unsupported() -> None:
             old_validator.parse(op)
         assert raised.value.code is Code.UNSUPPORTED
         assert new_validator.check(op).name == op[0]
-        assert "until every member's software knows it" in raised.value.message
+        assert "upgrade all members" in raised.value.message
 
 
 def test_arguments_of_a_later_level_come_last() -> None:
