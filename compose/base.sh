@@ -8,7 +8,7 @@ log() { echo "$*" >&2; }
 
 require_docker() {
     docker info >/dev/null 2>&1 && return
-    log "No Docker engine answers (docker info). Start one, or join the group docker."
+    log "Error: cannot connect to Docker; start the daemon, or add your user to the docker group"
     exit 1
 }
 
@@ -16,11 +16,11 @@ has_image() { docker image inspect "$1" >/dev/null 2>&1; }
 
 build_fallback_image() {
     if ! command -v debootstrap >/dev/null || [ "$(id -u)" -ne 0 ]; then
-        log "No registry gives $1. Name a base that you have (BASE_IMAGE=…), or let root make one of"
-        log "Debian's packages: apt-get install debootstrap, and the same command again."
+        log "Error: cannot pull $1. Set BASE_IMAGE to a local image, or install debootstrap"
+        log "and run this command as root to build a base image from Debian packages."
         exit 1
     fi
-    log "No registry gives $1: making $fallback_image of Debian's packages, a minute or two ..."
+    log "Cannot pull $1; building $fallback_image from Debian packages, which takes a few minutes..."
     rootfs=$(mktemp -d)
     trap 'rm -rf "$rootfs"' EXIT
     debootstrap --variant=minbase --include=python3,python3-venv,ca-certificates bookworm \

@@ -19,7 +19,7 @@ if [ "${1:-}" = renew ]; then
     dkvctl certs "$@" --dir .
     set -- $(cat nodes)
 fi
-[ $# -gt 0 ] || { echo "say which nodes: dkv-certs n1 n2 n3" >&2; exit 2; }
+[ $# -gt 0 ] || { echo "usage: dkv-certs NODE... (for example: dkv-certs n1 n2 n3)" >&2; exit 2; }
 etcd=${DKV_CERT_ETCD_HOSTS+--etcd}
 hosts=$(for host in ${DKV_CERT_ETCD_HOSTS:-}; do echo "--host=$host"; done)
 dkvctl certs cluster "$@" $etcd $hosts --dir . --days "${DKV_CERT_DAYS:-365}"

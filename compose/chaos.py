@@ -46,7 +46,7 @@ class DockerEngine:
         finally:
             connection.close()
         if response.status >= 400:
-            raise SystemExit(f"the engine says to {method} {path}: {payload.decode()}")
+            raise SystemExit(f"Docker API request {method} {path} failed: {payload.decode()}")
         return json.loads(payload) if payload else None
 
     def find_nodes(self, project: str) -> dict[str, str]:
@@ -117,7 +117,7 @@ FAULTS = {
     "paused": FaultInjector.pause,
     "killed": FaultInjector.kill,
     "stopped": FaultInjector.stop,
-    "cut off": FaultInjector.disconnect,
+    "disconnected": FaultInjector.disconnect,
 }
 
 
@@ -131,7 +131,9 @@ def wait_until_healthy() -> float:
     start = time.monotonic()
     while subprocess.run(["dkvctl", "health"], capture_output=True).returncode:
         if time.monotonic() - start > RECOVERY_TIMEOUT_S:
-            raise SystemExit(f"FAILED: not well {RECOVERY_TIMEOUT_S:.0f} s after all was mended")
+            raise SystemExit(
+                f"FAILED: the cluster did not become healthy within {RECOVERY_TIMEOUT_S:.0f}s"
+            )
         time.sleep(0.2)
     return time.monotonic() - start
 
@@ -167,7 +169,8 @@ def inject_faults(rng: Random, nodes: dict[str, str], deadline: float) -> int:
             injector.revert()
             recovery_s = wait_until_healthy()
             log(
-                f"{' and '.join(victims)} {kind} for {seconds:.1f} s; well after {recovery_s:.1f} s"
+                f"{' and '.join(victims)} {kind} for {seconds:.1f}s; "
+                f"the cluster recovered in {recovery_s:.1f}s"
             )
             time.sleep(rng.uniform(*PAUSE_RANGE_S))
     finally:
@@ -181,9 +184,9 @@ def main() -> int:
     seed = int(os.environ.get("DKV_CHAOS_SEED") or int.from_bytes(os.urandom(3)))
     nodes = DockerEngine().find_nodes(os.environ["COMPOSE_PROJECT_NAME"])
     if len(nodes) < 3:
-        raise SystemExit(f"no cluster: of its nodes there are {', '.join(nodes) or 'none'}")
+        raise SystemExit(f"expected at least 3 nodes, found {len(nodes)}; start the cluster first")
     wait_until_healthy()
-    log(f"seed {seed}: harming {', '.join(sorted(nodes))} for {seconds:.0f} s")
+    log(f"injecting faults into {', '.join(sorted(nodes))} for {seconds:.0f}s (seed {seed})")
     history = Path(f"/tmp/history-{seed}.jsonl")
     check = (
         "check",
@@ -196,11 +199,11 @@ def main() -> int:
     load = subprocess.Popen(("dkvctl", "--timeout", "3", *check, "--force"))
     try:
         count = inject_faults(Random(seed), nodes, time.monotonic() + seconds)
-        log(f"mended after {count} harms; waiting for the verdict")
+        log(f"injected {count} faults; waiting for the linearizability check to finish")
         code = load.wait()
     finally:
         load.kill()
-    log("PASSED" if code == 0 else f"FAILED: the check ended with {code}")
+    log("PASSED" if code == 0 else f"FAILED: the linearizability check exited with code {code}")
     return code
 
 

@@ -1,6 +1,6 @@
-# Harm the cluster while a checked load runs, and print whether every answer was right:
+# Inject faults into the cluster under load, and check that all responses are linearizable:
 #   docker compose -f compose.yaml -f chaos.yaml run --rm chaos
-# (with -f five.yaml before it, where there are five). Not for a cluster that others rely on.
+# For five nodes, add `-f five.yaml` before `-f chaos.yaml`. Do not run this against a cluster in use.
 
 services:
   chaos:
@@ -9,8 +9,8 @@ services:
     read_only: true
     tmpfs: [/tmp]
     cap_drop: [ALL]
-    cap_add: [DAC_OVERRIDE] # to read the admin's key
-    user: "0:0" # whoever may speak with the engine is root on this machine in any case
+    cap_add: [DAC_OVERRIDE] # Required to read the admin key.
+    user: "0:0" # Access to the Docker socket is already equivalent to root on the host.
     security_opt: ["no-new-privileges:true"]
     profiles: [chaos]
     depends_on:

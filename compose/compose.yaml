@@ -1,8 +1,9 @@
-# Three secured nodes: `docker compose up -d` in this folder (`docker-compose up -d`, with an older
-# Docker). Every knob is in .env. To speak with the cluster:
+# A secure three-node cluster. Start it with `make compose-up`, or with `docker compose up -d` in
+# this directory. All settings are in .env. Use the ctl service to run dkvctl:
 #   docker compose run --rm ctl put greeting hello
 #   docker compose run --rm ctl status
-# Overlays, each after `-f compose.yaml`: five.yaml, chaos.yaml, monitoring.yaml, etcd.yaml, patroni.yaml.
+# Optional overlays: five.yaml, chaos.yaml, monitoring.yaml, etcd.yaml and patroni.yaml.
+# See docs/operations/compose.md.
 
 x-endpoints: &endpoints n1:3000 n2:3000 n3:3000
 
@@ -10,7 +11,7 @@ x-certified: &certified
   certs: {condition: service_completed_successfully}
 
 services:
-  certs: # once: an authority, a server pair, a pair for each node, an admin and the dashboard
+  certs: # Creates the CA and all certificates, then exits.
     image: ${DKV_IMAGE}
     build:
       context: ..
@@ -23,7 +24,7 @@ services:
     environment:
       DKV_CERT_DAYS: ${DKV_CERT_DAYS}
       DKV_CERT_DASHBOARD_ROLE: ${DKV_DASHBOARD_ROLE}
-    user: "0:0" # to hand the files to their owner
+    user: "0:0" # Root is required to change the owner of the files.
     read_only: true
     cap_drop: [ALL]
     cap_add: [CHOWN, DAC_OVERRIDE]
@@ -59,7 +60,7 @@ services:
     ports: ["${DKV_BIND}:${DKV_PORT_N3}:3000"]
     volumes: ["n3:/data", "n3-certs:/certs:ro"]
 
-  dashboard: # http://127.0.0.1:8080; `docker compose exec dashboard cat /tmp/link` prints the link
+  dashboard: # To print the login link: docker compose exec dashboard cat /tmp/link
     image: ${DKV_IMAGE}
     init: true
     read_only: true
@@ -71,19 +72,20 @@ services:
     pids_limit: 64
     depends_on: *certified
     entrypoint: [dkvctl]
-    command: [dashboard, --listen, "0.0.0.0:8080", --link-file, /tmp/link]
+    # Use the same port in the container as on the host, so that the login link works on the host.
+    command: [dashboard, --listen, "0.0.0.0:${DKV_DASHBOARD_PORT}", --link-file, /tmp/link]
     healthcheck:
-      test: [CMD, python3, -c, "from socket import *; create_connection(('127.0.0.1', 8080), 3)"]
+      test: [CMD, python3, -c, "from socket import *; create_connection(('127.0.0.1', ${DKV_DASHBOARD_PORT}), 3)"]
     environment:
       DKVCTL_ENDPOINT: *endpoints
       DKVCTL_CACERT: /certs/trust
       DKVCTL_CERT: /certs/dashboard-${DKV_DASHBOARD_ROLE}.cert
       DKVCTL_KEY: /certs/dashboard-${DKV_DASHBOARD_ROLE}.key
       DKVCTL_DASHBOARD_SECRET: ${DKV_DASHBOARD_SECRET}
-    ports: ["127.0.0.1:${DKV_DASHBOARD_PORT}:8080"]
+    ports: ["127.0.0.1:${DKV_DASHBOARD_PORT}:${DKV_DASHBOARD_PORT}"]
     volumes: ["dashboard-certs:/certs:ro"]
 
-  ctl: # docker compose run --rm ctl COMMAND
+  ctl: # Runs dkvctl as the admin: docker compose run --rm ctl COMMAND
     image: ${DKV_IMAGE}
     profiles: [tools]
     init: true

@@ -1,7 +1,7 @@
-# The etcd port on the three nodes, with TLS and users:
+# Serve the etcd API on all three nodes, with TLS and authentication:
 #   docker compose -f compose.yaml -f etcd.yaml up -d
-# Containers reach it at https://n1:2379, n2 and n3. The first user is admin, with the certificate
-# admin.etcd.crt. docs/operations/compose.md says how to add others.
+# Other containers connect to https://NODE:2379. The admin user authenticates with the certificate
+# admin.etcd.crt. To add more users, see docs/operations/compose.md.
 
 x-port: &port
   DKV_LISTEN_ETCD: :2379
@@ -23,7 +23,7 @@ services:
     environment: *port
     ports: ["${DKV_BIND}:${DKV_ETCD_PORT_N3}:2379"]
 
-  etcd-admin: # once: a certificate only names a user, and this gives the user its role
+  etcd-admin: # Creates the admin user for the etcd API, then exits.
     extends: {file: node.yaml, service: setup}
     depends_on: [n1, n2, n3]
     command: [dkvctl, access, user, admin, --role, admin]

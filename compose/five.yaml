@@ -1,7 +1,7 @@
-# Five nodes: two more join the three of compose.yaml.
+# Grow the cluster to five nodes:
 #   docker compose -f compose.yaml -f five.yaml up -d
-# They are invited, are sent everything, and vote once they are close. Name this file from then on,
-# or give them back first: `docker compose run --rm ctl member remove n5`.
+# n4 and n5 join as learners and become voters once they have caught up. Include this file in all
+# later commands, until you remove both with `docker compose run --rm ctl member remove NAME`.
 
 services:
   certs:
@@ -10,7 +10,7 @@ services:
       - n4-certs:/certs/n4
       - n5-certs:/certs/n5
 
-  invite: # once; who is a member already is left as it is
+  invite: # Adds n4 and n5 to the cluster if they are not members yet, then exits.
     image: ${DKV_IMAGE}
     init: true
     read_only: true

@@ -1,6 +1,6 @@
-# Prometheus and Grafana, with the dashboard of compose/grafana:
+# Run Prometheus and Grafana, with the dkv dashboard from grafana/ preinstalled:
 #   docker compose -f compose.yaml -f monitoring.yaml up -d
-# Grafana is at http://127.0.0.1:3300 (admin, and GRAFANA_PASSWORD of .env).
+# Open http://127.0.0.1:3300 and log in as admin, with the GRAFANA_PASSWORD from .env.
 
 services:
   prometheus:

@@ -1,4 +1,4 @@
-# What every node has in common; compose.yaml and its overlays extend it.
+# Shared service definitions, which compose.yaml and its overlays extend.
 services:
   node:
     image: ${DKV_IMAGE}
@@ -12,17 +12,17 @@ services:
     mem_limit: ${DKV_NODE_MEMORY}
     cpus: ${DKV_NODE_CPUS}
     pids_limit: 64
-    # A name that nobody has now (a node that is stopped) may be asked of a server far away.
+    # Docker forwards lookups for a stopped node to an external DNS server, so keep the timeout short.
     dns_opt: ["timeout:1", "attempts:1"]
     environment:
       DKV_DATA_DIR: /data/node
       DKV_CERTS: /certs
-      DKV_INITIAL_CLUSTER: n1,n2,n3 # the initial members; other nodes wait to be added
+      DKV_INITIAL_CLUSTER: n1,n2,n3 # Any other node waits until it is added as a member.
       DKV_INITIAL_CLUSTER_TOKEN: ${DKV_INITIAL_CLUSTER_TOKEN}
       DKV_KEY_BYTES_MAX: ${DKV_KEY_BYTES_MAX}
       DKV_VALUE_BYTES_MAX: ${DKV_VALUE_BYTES_MAX}
       DKV_REQUEST_BYTES_MAX: ${DKV_REQUEST_BYTES_MAX}
-      DKV_METRICS_ADDRESS: :9464 # for the health check, and for who is in this network
+      DKV_METRICS_ADDRESS: :9464 # Used by the health check and Prometheus. Not published on the host.
       DKV_LOG_LEVEL: ${DKV_LOG_LEVEL}
       DKV_LOG_FORMAT: ${DKV_LOG_FORMAT}
       DKV_SLOW_REQUEST_MS: ${DKV_SLOW_REQUEST_MS}
@@ -34,7 +34,7 @@ services:
       DKV_COMPACT_KEEP_AGE: ${DKV_COMPACT_KEEP_AGE}
       DKV_QUOTA: ${DKV_QUOTA}
 
-  setup: # a command of the admin that runs at each `up`, as soon as the cluster serves
+  setup: # Base for one-off admin commands that run on every `docker compose up`.
     image: ${DKV_IMAGE}
     init: true
     read_only: true

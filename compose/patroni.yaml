@@ -1,6 +1,6 @@
-# Three PostgreSQL servers under Patroni, which elects their primary through dkv's etcd port:
+# Three PostgreSQL servers managed by Patroni, which uses dkv's etcd API for leader election:
 #   docker compose -f compose.yaml -f etcd.yaml -f patroni.yaml up -d --build
-# docs/patroni.md explains it.
+# See docs/patroni.md for details.
 
 x-server: &server
   image: ${DKV_IMAGE}-patroni
@@ -28,7 +28,7 @@ services:
       DKV_CERT_ETCD_USERS: patroni
     volumes: ["patroni-certs:/certs/patroni"]
 
-  patroni-user: # once: the user patroni may use the keys of its scope, and no others
+  patroni-user: # Creates the patroni user with access to /service/demo/ only, then exits.
     extends: {file: node.yaml, service: setup}
     depends_on: [n1, n2, n3]
     command:

@@ -1,5 +1,5 @@
-# What the three servers have in common. compose/patroni.yaml gives names, addresses and passwords.
-scope: demo # its keys begin with /service/demo/
+# Settings shared by all three servers. Names, addresses and passwords are set in compose/patroni.yaml.
+scope: demo # Patroni stores its keys under /service/demo/.
 
 etcd3:
   hosts: [n1:2379, n2:2379, n3:2379]
@@ -12,11 +12,11 @@ restapi:
   listen: 0.0.0.0:8008
 
 bootstrap:
-  dcs: # for the first start; `patronictl edit-config` changes it later
+  dcs: # Applied only at bootstrap. Use `patronictl edit-config` for later changes.
     ttl: 20
     loop_wait: 3
     retry_timeout: 5
-    synchronous_mode: true # a failover loses no committed row
+    synchronous_mode: true # Prevents the loss of committed transactions during a failover.
     postgresql: {use_pg_rewind: true}
   initdb: [data-checksums, {encoding: UTF8}]
 

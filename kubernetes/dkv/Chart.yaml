@@ -1,6 +1,6 @@
 apiVersion: v2
 name: dkv
-description: A small replicated key-value store for configuration, locks, leadership and service addresses
+description: A replicated key-value store for configuration, locks, leader election and service discovery
 type: application
 version: 0.5.0-dev0
 appVersion: "0.5.0.dev0"

@@ -1,83 +1,115 @@
-# docs/kubernetes.md explains the chart. The Secrets come from `dkvctl certs kubernetes`.
+# Default values for the dkv chart. See docs/kubernetes.md.
+# Before you install, create the Secrets: dkvctl certs kubernetes | kubectl apply -f -
 
-# The number of members, from 1 to 9. `helm upgrade` adds and removes members to match it.
+# Number of members, from 1 to 9. `helm upgrade` adds or removes members to match it.
 replicas: 3
-# How many of the first pods bootstrap the cluster. This never changes after the first install.
-# A cluster with one initial member cannot grow.
+# Number of pods that bootstrap the cluster. It cannot be changed after the first install.
+# A cluster with one initial member cannot be scaled up.
 initialMembers: 3
-# How long scaling waits for a leader, and then for the members. Keep Helm's --timeout above twice this.
+# Timeout for each of the two phases of scaling: finding a leader, and waiting for the members.
+# Set Helm's --timeout to more than twice this value.
 scaleWaitSeconds: 120
 
 image:
-  repository: dkv # build it from compose/Dockerfile, and push it where your cluster can pull it
-  tag: "" # the default is the chart's appVersion
+  # Build the image from compose/Dockerfile and push it to your own registry.
+  repository: dkv
+  # Defaults to the chart's appVersion.
+  tag: ""
   pullPolicy: IfNotPresent
-  pullSecrets: [] # names of Secrets
+  # Names of image pull Secrets.
+  pullSecrets: []
 
-# Hold the feature level at this number during an upgrade, so that `helm rollback` works. 0 lets it rise.
+# Highest feature level that the cluster may enable, or 0 for no limit.
+# Set it to the current level during an upgrade, so that `helm rollback` remains possible.
 featureLevelMax: 0
-# More options of the nodes, for example {DKV_QUOTA: 6GiB}. `dkv --help` lists them.
+# Additional node options as environment variables, for example {DKV_QUOTA: 3GiB}. See `dkv --help`.
 env: {}
 
-storage: # per node; Kubernetes refuses to change these after the first install
+# Data volume of each dkv node. These values cannot be changed after the first install.
+storage:
   size: 8Gi
-  className: "" # the default is the cluster's default class
+  # Leave empty to use the default StorageClass.
+  className: ""
 
-resources: # per node
+# Resource requests and limits of each dkv node.
+resources:
   requests: {cpu: 100m, memory: 256Mi}
   limits: {memory: 1Gi}
 
-# preferred: nodes share a host only if they must. required: a node rather waits for its own host.
+# Pod anti-affinity. With "preferred", members may share a host if no other host is available.
+# With "required", a pod stays pending until it gets its own host. Use "required" in production.
 spread: preferred
-# With OnDelete, a pod gets a new template only when you delete it.
+# RollingUpdate, or OnDelete to update each pod only when you delete it.
 updateStrategy: RollingUpdate
-podAnnotations: {} # of the nodes
-nodeSelector: {} # of all pods
-tolerations: [] # of all pods
+# Annotations for the StatefulSet's pods.
+podAnnotations: {}
+# Node selector and tolerations for all pods in the chart.
+nodeSelector: {}
+tolerations: []
 
-admin: # an idle pod with the admin's certificate: kubectl exec deploy/dkv-admin -- dkvctl status
+# A pod for running admin commands: kubectl exec deploy/dkv-admin -- dkvctl status
+admin:
   enabled: true
 
-toolResources: # of the admin's pod, the dashboard and the Jobs
+# Resource requests and limits of the admin pod, the dashboard and the Jobs.
+toolResources:
   requests: {cpu: 10m, memory: 64Mi}
   limits: {memory: 512Mi}
 
-outside: # clients outside Kubernetes; they need a certificate like all others
+# Expose dkv outside Kubernetes. Clients still need to authenticate.
+outside:
   enabled: false
-  type: NodePort # or LoadBalancer
-  nodePort: null # the default is a free port
+  # Service type: NodePort or LoadBalancer.
+  type: NodePort
+  # Leave unset to let Kubernetes choose a port.
+  nodePort: null
   annotations: {}
 
-etcd: # etcd's API on port 2379 of the Services, with TLS and users
+# Serve the etcd API on port 2379, with TLS and authentication.
+etcd:
   enabled: false
-  # A Secret with tls.crt and tls.key, such as cert-manager's. The default is RELEASE-etcd, which
-  # `dkvctl certs kubernetes --etcd` prints.
+  # Name of a Secret with tls.crt and tls.key, for example from cert-manager.
+  # Defaults to RELEASE-etcd, which `dkvctl certs kubernetes --etcd` generates.
   secretName: ""
-  # Whether a certificate that the Secret's ca.crt has signed names a user. Otherwise users need passwords.
+  # Accept client certificates signed by the Secret's ca.crt. If false, users need passwords.
   clientCertificates: true
 
-dashboard: # needs the Secret of `dkvctl certs kubernetes --client dashboard --role reader`
+# Web dashboard. Generate its Secret with `dkvctl certs kubernetes --client dashboard --role reader`.
+dashboard:
   enabled: false
-  hosts: [] # names under which an Ingress serves it
+  # Additional host names that the dashboard accepts, such as the name of your Ingress host.
+  hosts: []
 
-backup: # a CronJob saves to a volume, which the admin's pod shows in /backups
+# Scheduled backups. A CronJob saves them to a volume that the admin pod mounts at /backups.
+backup:
   enabled: false
   schedule: "17 * * * *"
+  # Number of backups to keep.
   keep: 24
   size: 16Gi
   className: ""
 
 restore:
-  # Until this time, such as 2030-01-31T12:00:00Z and at most a day ahead, each initial member with
-  # an empty volume waits for a backup on stdin. While this is set, no empty cluster is bootstrapped.
+  # Deadline for restoring a backup, for example 2030-01-31T12:00:00Z. It must be within 24 hours.
+  # Until then, each initial member with an empty volume waits for a backup on stdin.
+  # While this value is set, the pods never bootstrap an empty cluster.
   until: ""
 
-networkPolicy: # only members reach the peer port; each list is a NetworkPolicy's `from`
+# Restrict incoming traffic. Only members can connect to the peer port.
+# Each list below is used as the `from` field of a NetworkPolicy rule.
+networkPolicy:
   enabled: false
-  clients: [{podSelector: {}}] # this namespace; with outside.enabled, everybody. Also for the etcd port
-  monitors: [{namespaceSelector: {}}] # all namespaces
-  dashboard: [] # nobody, except through `kubectl port-forward`; name your Ingress controller here
+  # Sources allowed to connect to the client and etcd ports. Defaults to all pods in this namespace.
+  # If outside.enabled is true, all sources are allowed.
+  clients: [{podSelector: {}}]
+  # Sources allowed to scrape metrics. Defaults to all namespaces.
+  monitors: [{namespaceSelector: {}}]
+  # Sources allowed to connect to the dashboard, such as your Ingress controller.
+  # By default, the dashboard is reachable only through `kubectl port-forward`.
+  dashboard: []
 
-monitoring: # a ServiceMonitor and the alerts, for the Prometheus Operator
+# Create a ServiceMonitor and alerting rules for the Prometheus Operator.
+monitoring:
   enabled: false
-  labels: {} # those by which your Prometheus selects them
+  # Labels that your Prometheus uses to select these resources.
+  labels: {}

@@ -21,6 +21,8 @@ from dkv.client import Client
 from dkv.client.contexts import Context
 from dkv.client.target import TargetOptions
 from dkv.errors import DkvError, ExitCode, FatalError
+from dkv.host.tcp_port import listen
+from dkv.ids import Address
 from dkv.security.errors import CertificateError
 from dkv.security.identity import AUTHORITY_KEY_FILE
 from dkv.security.issuing.provisioning import provision_cluster
@@ -33,6 +35,11 @@ _RESTART_DELAY_S = 1.0
 _STOP_TIMEOUT_S = 15.0
 # A node that exits with one of these codes would fail again after a restart. 2 is a usage error.
 _FATAL_EXIT_CODES = frozenset((*ExitCode, 2))
+# A crash this soon after a node was started counts as a failed start.
+_STARTUP_PERIOD_S = 30.0
+_MAX_FAILED_STARTS = 3
+# Users stop nodes on purpose to try out failover, so these exit codes do not indicate a crash.
+_STOPPED_EXIT_CODES = frozenset((0, -signal.SIGTERM, -signal.SIGKILL))
 _PR_SET_PDEATHSIG = 1
 
 
@@ -47,9 +54,27 @@ def _lock_directory(directory: Path) -> None:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         message = (
-            f"another `dkv local` runs in {directory}: use that one, or give this one another --dir"
+            f"`dkv local` is already running in {directory}; to start a second cluster, "
+            "use a different --dir and different ports"
         )
         raise FatalError(ExitCode.LOCKED, message) from None
+
+
+def _check_ports(peer_port: int, client_port: int) -> None:
+    """Raise `FatalError` unless all peer and client ports are free.
+
+    The nodes would notice a conflict too, but they do not know the options of `dkv local`, and the
+    nodes that did start would bury the error in their own output.
+    """
+    if abs(peer_port - client_port) < len(_NODE_NAMES):
+        raise FatalError(
+            ExitCode.PORT_TAKEN,
+            f"--peer-port {peer_port} and --client-port {client_port} must be at least "
+            f"{len(_NODE_NAMES)} apart, because the nodes use consecutive ports",
+        )
+    for offset in range(len(_NODE_NAMES)):
+        listen(Address("127.0.0.1", client_port + offset), "clients", "--client-port").close()
+        listen(Address("127.0.0.1", peer_port + offset), "peers", "--peer-port").close()
 
 
 def _ensure_certificates(directory: Path, console: Console) -> None:
@@ -63,9 +88,9 @@ def _ensure_certificates(directory: Path, console: Console) -> None:
         and not (certs / AUTHORITY_KEY_FILE).exists()
     ):
         raise CertificateError(
-            f"{directory / nodes_with_data[0]} belongs to a cluster whose certificates are gone. "
-            f"Bring back {certs}, or start another cluster with --dir. To take the data over, see "
-            "'Certificates are gone' in docs/troubleshooting.md"
+            f"{directory / nodes_with_data[0]} contains data, but the cluster's certificates are "
+            f"missing. Restore {certs}, or start a new cluster with a different --dir. If the "
+            "certificates are lost, see docs/troubleshooting.md to recover the data"
         )
     provision_cluster(
         certs, _NODE_NAMES, get_passphrase=console.get_passphrase, report=console.info
@@ -91,7 +116,7 @@ class LocalCluster:
         console: Receives the output.
 
     Raises:
-        FatalError: Another local cluster uses the directory.
+        FatalError: Another local cluster uses the directory, or a port is unavailable.
         CertificateError: The certificates cannot be created.
     """
 
@@ -107,6 +132,7 @@ class LocalCluster:
         console: Console,
     ) -> None:
         _lock_directory(directory)
+        _check_ports(peer_port, client_port)
         _ensure_certificates(directory, console)
         reserved_ports = {
             first + i for first in (peer_port, client_port) for i in range(len(_NODE_NAMES))
@@ -116,6 +142,7 @@ class LocalCluster:
         self._node_command = node_command
         self._console = console
         self._exit_code = 0
+        self._error = ""
         self._directory = directory
         self._peer_addresses = {
             name: f"127.0.0.1:{peer_port + i}" for i, name in enumerate(_NODE_NAMES)
@@ -126,6 +153,9 @@ class LocalCluster:
         self._nodes: dict[str, subprocess.Popen[bytes]] = {}
         # When to start each node next, in monotonic seconds. Removed members have no entry.
         self._start_at: dict[str, float] = dict.fromkeys(_NODE_NAMES, 0.0)
+        self._started_at: dict[str, float] = {}
+        self._failed_starts = dict.fromkeys(_NODE_NAMES, 0)
+        self._is_ready = False
         self._is_stopping = False
         self._log_backoff = BackoffTimer(_now_us())
 
@@ -139,18 +169,22 @@ class LocalCluster:
         """Run until SIGINT, SIGTERM or a node's fatal error, and return the exit code."""
         for signum in (signal.SIGINT, signal.SIGTERM):
             signal.signal(signum, self._handle_signal)
-        is_ready = False
         is_etcd_ready = False
         try:
             while not self._is_stopping:
                 self._supervise()
-                if not is_ready:
-                    is_ready = self._announce_if_ready()
-                if is_ready and not is_etcd_ready:
+                if not self._is_ready:
+                    self._is_ready = self._announce_if_ready()
+                if self._is_ready and not is_etcd_ready:
                     is_etcd_ready = self._etcd.announce_if_ready(self._connect)
                 time.sleep(0.1)
         finally:
             self._stop_nodes()
+        # Report the error last, so that it is not lost among the nodes' shutdown messages.
+        if self._error:
+            self._console.warn(
+                f"dkv: stopped the cluster because {self._error}; see the output above for details"
+            )
         return self._exit_code
 
     def _handle_signal(self, _signum: int, _frame: object) -> None:
@@ -167,25 +201,42 @@ class LocalCluster:
                 continue
             del self._nodes[name]
             if code == ExitCode.REMOVED:
-                self._console.warn(f"{name} was removed from the cluster; the others go on")
+                self._console.warn(f"{name} was removed from the cluster and will not be restarted")
                 del self._start_at[name]
                 continue
             # If another program has taken the port for etcd's API, restart the node without it.
             if code == ExitCode.PORT_TAKEN and self._etcd.disable_if_taken(name):
                 continue
             if code in _FATAL_EXIT_CODES:
-                message = f"{name} ended with exit code {code}; its last lines say why"
-                self._console.warn(f"{message}. The others are stopped.")
-                self._exit_code = code
-                self._is_stopping = True
+                self._fail(f"{name} exited with code {code}", code)
                 return
-            self._console.warn(f"{name} died ({_describe_exit(code)}): starting it again")
+            if self._count_failed_starts(name, code) >= _MAX_FAILED_STARTS:
+                error = f"{name} failed to start {_MAX_FAILED_STARTS} times in a row"
+                self._fail(f"{error} ({_describe_exit(code)})", 1)
+                return
+            self._console.warn(f"{name} exited ({_describe_exit(code)}); restarting it")
             self._start_at[name] = time.monotonic() + _RESTART_DELAY_S
         for name, start_time in self._start_at.items():
             if name not in self._nodes and start_time <= time.monotonic():
                 self._nodes[name] = self._start_node(name)
+                self._started_at[name] = time.monotonic()
                 if start_time:
-                    self._console.warn(f"{name} runs again, pid {self._nodes[name].pid}")
+                    self._console.warn(f"{name} restarted (pid {self._nodes[name].pid})")
+
+    def _count_failed_starts(self, name: str, code: int) -> int:
+        """Record a node's exit, and return how many times in a row it has failed to start."""
+        uptime_s = time.monotonic() - self._started_at[name]
+        crashed_early = code not in _STOPPED_EXIT_CODES and uptime_s < _STARTUP_PERIOD_S
+        if crashed_early or not self._is_ready:
+            self._failed_starts[name] += 1
+        else:
+            self._failed_starts[name] = 0
+        return self._failed_starts[name]
+
+    def _fail(self, error: str, exit_code: int) -> None:
+        self._error = error
+        self._exit_code = exit_code
+        self._is_stopping = True
 
     def _start_node(self, name: str) -> "subprocess.Popen[bytes]":
         """Start a node in its own process group.
@@ -241,7 +292,7 @@ class LocalCluster:
             # A bundle is a single file with a client's credentials and the cluster's endpoints.
             write_bundle(certs / "admin.dkvkey", certs, "admin", TargetOptions(context.endpoints))
         except DkvError as error:
-            self._console.info(f"The admin's bundle was not written: {error}")
+            self._console.info(f"warning: cannot write the admin bundle: {error}")
         # Try to save the connection settings for dkvctl, and get the options that select them.
         options, note = offer_context(context)
         self._console.info(
@@ -254,7 +305,7 @@ class LocalCluster:
     def _report_not_ready(self, error: DkvError) -> None:
         """Report why the cluster is not ready yet, at increasing intervals."""
         if not self._is_stopping and self._log_backoff.is_due(_now_us()):
-            self._console.warn(f"The cluster is not up yet: {error}")
+            self._console.warn(f"Waiting for the cluster to become ready: {error}")
 
     def _stop_nodes(self) -> None:
         for node in self._nodes.values():
@@ -264,7 +315,7 @@ class LocalCluster:
             with suppress(subprocess.TimeoutExpired):
                 node.wait(max(deadline - time.monotonic(), 0.1))
             if node.poll() is None:
-                self._console.warn(f"{name} did not stop within {_STOP_TIMEOUT_S:.0f} s: killed")
+                self._console.warn(f"{name} did not stop within {_STOP_TIMEOUT_S:.0f}s; killing it")
                 node.kill()
                 node.wait()
 
@@ -294,15 +345,16 @@ def _format_instructions(
     dkvctl = Path(sys.executable).with_name("dkvctl")
     command = min(os.path.relpath(dkvctl), str(dkvctl), key=len) + options
     node_lines = "\n".join(
-        f"  {member}  clients at {clients[member]}  pid {process.pid}"
+        f"  {member}  listening on {clients[member]}  pid {process.pid}"
         for member, process in nodes.items()
     )
     return (
-        f"\nThe cluster is up, with certificates:\n{node_lines}\n\n"
-        f"In another terminal:\n"
+        f"\nThe cluster is up, with authentication and encryption enabled:\n{node_lines}\n\n"
+        f"Try these commands in another terminal:\n"
         f"  {command} put greeting hello\n"
         f"  {command} get greeting\n"
         f"  {command} status\n"
         f"  {command} dashboard\n\n"
-        f"Data and certificates: {directory}   Ctrl-C stops the nodes; the data stays.\n"
+        f"Data and certificates are stored in {directory}\n"
+        "Press Ctrl-C to stop the cluster. The data is kept for the next run.\n"
     )

@@ -66,7 +66,7 @@ class LocalEtcd:
             )
             self._addresses = addresses
         except DkvError as error:
-            self._console.warn(f"warning: the cluster runs without etcd ports: {error}")
+            self._console.warn(f"warning: starting the cluster without the etcd API: {error}")
 
     def options(self, name: str) -> dict[str, str]:
         """Return a node's etcd-related command-line options."""
@@ -81,7 +81,7 @@ class LocalEtcd:
             if name in self._addresses:
                 _check_free(self._addresses[name])
         except DkvError as error:
-            self._console.warn(f"warning: {name} runs without its etcd port: {error}")
+            self._console.warn(f"warning: starting {name} without the etcd API: {error}")
             del self._addresses[name]
             return True
         return False
@@ -112,14 +112,14 @@ class LocalEtcd:
                     kv.access_user(_USER, "admin")  # Create the user with the admin role.
         except ssl.SSLCertVerificationError as error:
             # Another local cluster started at the same time and took the port.
-            message = f"{address} is not this cluster's etcd port ({error.verify_message})"
-            self._console.warn(f"warning: {message}: give another --etcd-port")
+            message = f"{address} is in use by another server ({error.verify_message})"
+            self._console.warn(f"warning: {message}; choose another port with --etcd-port")
             return True
         except (OSError, HTTPException, DkvError) as error:
             now_us = time.monotonic_ns() // 1_000
             self._log_backoff = self._log_backoff or BackoffTimer(now_us)
             if self._log_backoff.is_due(now_us):
-                self._console.warn(f"The etcd port is not up yet: {error}")
+                self._console.warn(f"Waiting for the etcd port to become ready: {error}")
             return False
         url = f"https://{addresses[0]}"
         files = " ".join(
@@ -131,7 +131,7 @@ class LocalEtcd:
             )
         )
         self._console.info(
-            f"\nPrograms for etcd connect to {', '.join(map(str, addresses))}:\n"
+            f"\nThe etcd API is available at {', '.join(map(str, addresses))}:\n"
             f"  etcdctl {files} --endpoints {url} put greeting hello\n"
             f"""  curl {files} {url}/v3/kv/range -d '{{"key": "Z3JlZXRpbmc="}}'\n"""
         )

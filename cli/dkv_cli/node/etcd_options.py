@@ -65,7 +65,10 @@ def build_child_spec(params: dict[str, Any], settings: Settings) -> ChildSpec:
         token_key = blake2b(key=server.secret, person=b"etcd tokens", digest_size=32).hexdigest()
         return port_settings._replace(keys=keys, token_key=token_key).to_line()
 
-    warning = f"the etcd port is open: anybody who reaches {listen} can read and write every key"
+    warning = (
+        f"authentication is disabled on the etcd port: anyone who can connect to {listen} "
+        "can read and write every key"
+    )
     return ChildSpec("dkv.etcd.main", encode_config, listen, warning if is_open else "")
 
 
@@ -78,7 +81,9 @@ def _check_port_conflicts(listen: Address, settings: Settings) -> None:
         if other is not None and other.port == listen.port:
             hosts = {other.host, listen.host}
             if len(hosts) == 1 or not hosts.isdisjoint(WILDCARD_HOSTS):
-                raise Misconfigured(f"--listen-etcd has the port of {option}: choose another one")
+                raise Misconfigured(
+                    f"--listen-etcd and {option} both use port {listen.port}; change one of them"
+                )
 
 
 def _find_tls_files(params: dict[str, Any], *, is_open: bool) -> _TlsFiles:
@@ -89,7 +94,7 @@ def _find_tls_files(params: dict[str, Any], *, is_open: bool) -> _TlsFiles:
     directory: Path | None = params["certs"]
     name = params["name"]
     if (cert is None) != (key is None):
-        raise Misconfigured("--etcd-cert and --etcd-key need each other: give both")
+        raise Misconfigured("--etcd-cert and --etcd-key must be used together")
     if is_open and client_ca is not None:
         # The user probably expects client certificates to be required, as with etcd's
         # --client-cert-auth. But an open port would still accept clients without one.
@@ -98,18 +103,18 @@ def _find_tls_files(params: dict[str, Any], *, is_open: bool) -> _TlsFiles:
             f"--etcd-client-ca cannot be combined with {option}: clients without a certificate "
             f"could still read and write every key. To require authentication, remove {option} and "
             "add each certificate's common name with `dkvctl access user NAME --role ROLE`. "
-            "To keep the port open, remove --etcd-client-ca"
+            "To allow unauthenticated access, remove --etcd-client-ca"
         )
     if cert is None and is_open:
         return _TlsFiles()
     if cert is None:
         if directory is None or not (cert := directory / f"{name}.etcd.crt").exists():
-            missing = f", and {cert} does not exist" if cert else ""
+            missing = f", but {cert} does not exist" if cert else ""
             raise CertificateError(
-                f"the etcd port of a secured node needs TLS{missing}. Make the files with `dkvctl "
-                f"certs etcd --node {name} --host HOST` where the authority's key is, or name "
-                "yours with --etcd-cert and --etcd-key. "
-                "--etcd-open serves without TLS and users: anybody may then read and write"
+                f"the etcd port requires a TLS certificate{missing}. Create one with `dkvctl "
+                f"certs etcd --node {name} --host HOST` on the machine that has the CA key, or "
+                "pass your own with --etcd-cert and --etcd-key. "
+                "To let anyone read and write without TLS or authentication, use --etcd-open"
             )
         key = directory / f"{name}.etcd.key"
     if client_ca is None and directory is not None and (directory / "etcd-ca.crt").exists():
@@ -122,7 +127,9 @@ def _find_tls_files(params: dict[str, Any], *, is_open: bool) -> _TlsFiles:
 def _resolve_file(path: Path) -> str:
     with open_input(path):
         if not path.is_file():
-            raise Misconfigured(f"{path} is no plain file: the etcd port must read it many times")
+            raise Misconfigured(
+                f"{path} must be a regular file, so that the etcd port can reload it"
+            )
     return str(path.absolute())
 
 
@@ -133,8 +140,8 @@ def _parse_advertised_urls(text: str) -> dict[str, str]:
         scheme, _, address = url.partition("://")
         if not equals or name in urls or (url and scheme not in ("http", "https")):
             raise Misconfigured(
-                f"--advertise-etcd {entry.strip()!r}: name each member once, with its URL, as in "
-                "n1=https://10.0.0.1:2379"
+                f"invalid --advertise-etcd entry {entry.strip()!r}; list each member once as "
+                "NAME=URL, for example n1=https://10.0.0.1:2379"
             )
         if url:
             url = f"{scheme}://{parse_address(address.removesuffix('/'), '--advertise-etcd')}"

@@ -24,41 +24,43 @@ _NODE_COMMAND = (sys.executable, "-P", "-m", "dkv_cli.node.main", "--env-file=/d
     type=DIRECTORY,
     default=Path(".local"),
     show_default=True,
-    help="Where certificates and data are kept.",
+    help="Directory for the cluster's certificates and data.",
 )
 @click.option(
     "--peer-port",
     type=click.IntRange(1, 65533),
     default=2380,
     show_default=True,
-    help="The first node's port for other nodes; the others use the two ports after it.",
+    help="Peer port of the first node. The other nodes use the next two ports.",
 )
 @click.option(
     "--client-port",
     type=click.IntRange(1, 65533),
     default=3000,
     show_default=True,
-    help="The first node's port for clients; the others use the two ports after it.",
+    help="Client port of the first node. The other nodes use the next two ports.",
 )
 @click.option(
     "--etcd-port",
     type=click.IntRange(0, 65527),
     default=2379,
     show_default=True,
-    help="The first node's port for etcd's clients; n2 and n3 get higher ones that are no peer "
-    "or client ports. 0: none.",
+    help="Port on which the first node serves the etcd API, or 0 to disable the API. The other "
+    "nodes use the next two ports, skipping peer and client ports.",
 )
 @click.option(
     "--context",
     type=IDENTIFIER,
     default="local",
     show_default=True,
-    help="The name of the context that is saved for dkvctl, unless another cluster has it.",
+    help="Name of the dkvctl context to save for this cluster. A context that belongs to another "
+    "cluster is not overwritten.",
 )
 def local(directory: Path, peer_port: int, client_port: int, etcd_port: int, context: str) -> None:
     """Run a secure three-node cluster on this machine until interrupted.
 
-    Data persists between runs. A node that crashes is restarted after one second.
+    Data persists between runs. A node that crashes is restarted after one second. If a node
+    cannot start, the cluster stops and the command exits with an error.
     """
     check_name(context, "--context")
     console = Console(

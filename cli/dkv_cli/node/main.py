@@ -35,19 +35,19 @@ if TYPE_CHECKING:
     from dkv_actors.process.crash_dump import ActorCrashError
 
 _GETTING_STARTED = """\
-dkv starts a node. Three ways to begin:
+dkv runs a node of a replicated key-value store. To get started, choose one of these:
 
-  one node, to try it out (no security, on this machine only):
+  A single node on this machine, without authentication or encryption:
     dkv --insecure --listen-peer-address 127.0.0.1:2380 --listen-client-address 127.0.0.1:3000
 
-  three nodes on this machine, with certificates; a node that dies is started again:
+  A secure three-node cluster on this machine:
     dkv local
 
-  three containers:
-    cd compose && docker compose up        (docker-compose, with an older Docker)
+  A three-node cluster in Docker (run this in the source directory):
+    make compose-up
 
-Then:  dkvctl put greeting hello;  dkvctl get greeting
-All options:  dkv --help
+Use `dkvctl` to read and write keys, for example `dkvctl put greeting hello`.
+Run `dkv --help` to list all options.
 """
 _DEFAULT_LIMITS = ClusterLimits()
 _DEFAULT_TIMING = Timing()
@@ -58,13 +58,13 @@ _FROM_FILE = click.core.ParameterSource.DEFAULT_MAP
 
 
 _LIMIT_HELP = {
-    "key_bytes_max": "The longest key.",
-    "value_bytes_max": "The largest value.",
-    "request_bytes_max": "The largest request: at least key and value together, and 1 KiB more.",
-    "session_ttl_ms": "A client's session ends when it was not used for this long.",
-    "sessions_max": "How many clients may have a session at the same time.",
-    "sessions_per_name_max": "How many sessions one certificate name may have at the same time.",
-    "state_hash_entries": "The members compare their state after every N log entries.",
+    "key_bytes_max": "Maximum size of a key.",
+    "value_bytes_max": "Maximum size of a value.",
+    "request_bytes_max": "Maximum size of a request: at least the key and value limits plus 1 KiB.",
+    "session_ttl_ms": "Time in milliseconds after which an idle client session expires.",
+    "sessions_max": "Maximum number of client sessions.",
+    "sessions_per_name_max": "Maximum number of sessions per client certificate name.",
+    "state_hash_entries": "Number of log entries between state consistency checks.",
 }
 
 
@@ -86,7 +86,7 @@ def _legacy_options(command: Callable[..., None]) -> Callable[..., None]:
 def _limit_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add an option for each cluster-wide limit. All members need the same limits."""
     for name, default in reversed(list(_DEFAULT_LIMITS._asdict().items())):
-        message = f"{_LIMIT_HELP[name]} Cluster-wide, fixed when the cluster is created."
+        message = f"{_LIMIT_HELP[name]} Set at bootstrap; must be the same on all members."
         kind = SIZE if "_bytes_" in name else int
         option = click.option(
             f"--{name.replace('_', '-')}",
@@ -111,7 +111,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     with open_input(path) as file:
         text = file.read().decode("utf-8-sig", "surrogateescape")
     if "\0" in text:
-        raise Misconfigured(f"{path} is not UTF-8 text: save it again as UTF-8")
+        raise Misconfigured(f"{path} is not UTF-8 text; convert the file to UTF-8")
     values = dotenv_values(stream=StringIO(text))
     options = {param.name: values.get(f"DKV_{param.name}".upper()) for param in ctx.command.params}
     defaults = {name: value for name, value in options.items() if value}  # Empty means unset.
@@ -129,193 +129,200 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     is_eager=True,
     expose_value=False,
     callback=_read_env_file,
-    help="A file of DKV_… variables, for options that are neither typed nor in the environment.  "
-    "[default: .env]",
+    help="File to read DKV_* variables from. The command line and the environment take "
+    "precedence over it.  [default: .env]",
 )
-@click.option("--name", type=IDENTIFIER, default="n1", show_default=True, help="This node's name.")
 @click.option(
-    "--data-dir", type=DIRECTORY, help="Where this node keeps its data.  [default: NAME.dkv]"
+    "--name", type=IDENTIFIER, default="n1", show_default=True, help="Unique name of this node."
 )
+@click.option("--data-dir", type=DIRECTORY, help="Path to the data directory.  [default: NAME.dkv]")
 @click.option(
     "--listen-peer-address",
     default=":2380",
     show_default=True,
     metavar="HOST:PORT",
-    help="Where this node listens for other nodes. Without HOST: on every interface, IPv4 and "
-    "IPv6.",
+    help="Address to listen on for peer traffic. Omit HOST to listen on all interfaces (IPv4 and "
+    "IPv6).",
 )
 @click.option(
     "--listen-client-address",
     default=":3000",
     show_default=True,
     metavar="HOST:PORT",
-    help="Where this node listens for clients.",
+    help="Address to listen on for client traffic.",
 )
 @click.option(
     "--initial-cluster",
     default="",
     metavar="NAME[=HOST],…",
-    help="The founders of the cluster, the same on every node. Any other node asks them, and joins "
-    "once it is invited. Ports are those of this node, or follow the host: "
-    "n1=10.0.0.1:2380/3000.  [default: the members that this node remembers; a new node is alone]",
+    help="Members that bootstrap the cluster. Use the same list on every node. A node that is "
+    "not listed waits to be added with `dkvctl member add`. If a member uses different "
+    "ports than this node, write NAME=HOST:PEER_PORT/CLIENT_PORT.  [default: the members "
+    "stored in the data directory, or a new single-node cluster]",
 )
 @click.option(
     "--initial-cluster-state",
     type=click.Choice(["new", "existing"]),
     default="new",
     show_default=True,
-    help="existing: never bootstrap a new cluster, even with an empty data directory. A node that "
-    "started alone needs this before its cluster can grow.",
+    help='Set to "existing" to prevent this node from bootstrapping a new cluster, even if its '
+    "data directory is empty. Required before you add members to a single-node cluster.",
 )
 @click.option(
     "--host",
     default="",
     metavar="PATTERN",
-    help="The host of each node that has none in --initial-cluster, this node's too. {name} stands "
-    "for the node's name.  [default: {name}]",
+    help="Default host name for nodes that have none in --initial-cluster, including this node. "
+    "{name} is replaced with the node's name, as in {name}.example.org.  [default: {name}]",
 )
 @click.option(
     "--initial-cluster-token",
     type=IDENTIFIER,
     default="dkv",
     show_default=True,
-    help="A word that all members share, so that nodes of different clusters refuse each other.",
+    help="Token that identifies the cluster and keeps nodes of different clusters apart. Must be "
+    "the same on all members.",
 )
 @click.option(
     "--certs",
     type=DIRECTORY,
-    help="The folder with NAME.cert, NAME.key, server.cert, server.key, trust, and the other "
-    "founders' certificates, as `dkvctl certs` makes them.",
+    help="Directory with the files created by `dkvctl certs`: NAME.cert, NAME.key, server.cert, "
+    "server.key, trust, and the certificates of the other initial members.",
 )
 @_legacy_options
 @click.option(
     "--insecure",
     is_flag=True,
-    help="Run without certificates or encryption: every client has all rights.",
+    help="Disable authentication and encryption. Every client gets admin permissions.",
 )
 @click.option(
     "--heartbeat-interval-ms",
     type=int,
     default=_DEFAULT_TIMING.heartbeat_us // MS,
     show_default=True,
-    help="How often the leader sends a heartbeat to each member.",
+    help="Interval between the leader's heartbeats, in milliseconds.",
 )
 @click.option(
     "--election-timeout-ms",
     type=int,
     default=_DEFAULT_TIMING.election_us_min // MS,
     show_default=True,
-    help="How long a member waits for the leader before it starts an election: a random time "
-    "between this and twice this.",
+    help="Time in milliseconds that a follower waits for a heartbeat before it starts an "
+    "election. The actual timeout is randomised between one and two times this value.",
 )
 @click.option(
     "--step-down-timeout-ms",
     type=int,
     default=_DEFAULT_TIMING.step_down_us // MS,
     show_default=True,
-    help="A leader that hears no majority for this long gives up leadership.",
+    help="Time in milliseconds after which a leader steps down if it cannot reach a quorum.",
 )
 @click.option(
     "--log-keep-all",
     is_flag=True,
-    help="Never delete old log entries: log.db keeps every change from now on.",
+    help="Keep all Raft log entries instead of deleting old ones. The log grows without limit.",
 )
 @click.option(
     "--log-keep-entries",
     type=click.IntRange(min=16),
     default=RETENTION.entries,
     show_default=True,
-    help="How many log entries are kept for a member that lags. A member that needs older ones "
-    "receives the whole state instead.",
+    help="Maximum number of Raft log entries to keep for a lagging member. A member that falls "
+    "further behind receives a snapshot.",
 )
 @click.option(
     "--log-keep-mib",
     type=click.IntRange(min=1),
     default=RETENTION.bytes // MIB,
     show_default=True,
-    help="How many MiB of applied log entries are kept at most, also for a member that lags. The "
-    "limit that is reached first counts, this or --log-keep-entries.",
+    help="Maximum total size of the applied Raft log entries to keep, in MiB. The log is trimmed "
+    "when it reaches either this limit or --log-keep-entries.",
 )
 @click.option(
     "--compact-keep-revisions",
     type=click.IntRange(0),
     default=_DEFAULT_RETENTION_POLICY.keep_revisions,
     show_default=True,
-    help="Keep old versions for at least this many revisions, and for at least "
-    "--compact-keep-age. Both 0: only `dkvctl compact` deletes history.",
+    help="Minimum number of recent revisions that automatic compaction keeps. To disable "
+    "automatic compaction, set both this and --compact-keep-age to 0.",
 )
 @click.option(
     "--compact-keep-age",
     type=DURATION,
     default="10m",
     show_default=True,
-    help="Keep old versions for at least this long, and for at least --compact-keep-revisions. "
-    "For example 90s, 10m, 1h or 7d.",
+    help="Minimum time to keep old versions of a key, for example 90s, 1h or 7d. A version is "
+    "compacted only when it exceeds both this and --compact-keep-revisions.",
 )
 @click.option(
     "--quota",
     type=SIZE,
     default=_DEFAULT_RETENTION_POLICY.quota,
     metavar="SIZE",
-    help="Refuse puts while state.db holds more than this, for example 10GiB.  [default: no quota]",
+    help="Storage quota, for example 10GiB. Puts are rejected while the data in state.db exceeds "
+    "it.  [default: no quota]",
 )
 @click.option(
     "--feature-level-max",
     type=int,
     metavar="N",
-    help="Keep the cluster's feature level at N or lower, so that you can go back to the "
-    "version before an upgrade. 0.4 has level 3.  [default: no limit]",
+    help="Highest feature level that the cluster may enable. Set it to the current level before "
+    "an upgrade, so that you can still downgrade. dkv 0.4 uses level 3.  [default: no "
+    "limit]",
 )
 @click.option(
     "--metrics-address",
     default="",
     metavar="HOST:PORT",
-    help="Where to serve /metrics (Prometheus), /livez and /readyz, by HTTP without encryption.  "
-    "[default: nowhere]",
+    help="Address to serve Prometheus metrics (/metrics) and health checks (/livez, /readyz) on, "
+    "over plain HTTP.  [default: disabled]",
 )
 @click.option(
     "--listen-etcd",
     default="",
     metavar="HOST:PORT",
-    help="Where to serve etcd's v3 API, as gRPC and JSON. It needs dkv's `etcd` extra. On a "
-    "secured node, clients need TLS and a user.  [default: nowhere]",
+    help="Address to serve the etcd v3 API on (gRPC and JSON). Requires the `etcd` extra. "
+    "Clients must use TLS and authenticate, unless --etcd-open or --insecure is set.  "
+    "[default: disabled]",
 )
 @click.option(
     "--etcd-cert",
     type=FILE,
-    help="The etcd port's X.509 certificate (PEM).  [default: NAME.etcd.crt in --certs; none if "
-    "the port is open]",
+    help="TLS server certificate (PEM) for the etcd port.  [default: NAME.etcd.crt in --certs; "
+    "none with --etcd-open or --insecure]",
 )
 @click.option(
     "--etcd-key",
     type=FILE,
-    help="The key of --etcd-cert.  [default: NAME.etcd.key in --certs]",
+    help="Private key for --etcd-cert.  [default: NAME.etcd.key in --certs]",
 )
 @click.option(
     "--etcd-client-ca",
     type=FILE,
-    help="The authorities whose client certificates name a user at the etcd port.  [default: "
-    "etcd-ca.crt in --certs, if it exists]",
+    help="CA file for verifying client certificates on the etcd port. A certificate's common "
+    "name is used as the user name.  [default: etcd-ca.crt in --certs, if it exists]",
 )
 @click.option(
     "--etcd-open",
     is_flag=True,
-    help="Let anybody read and write every key through the etcd port, without a user. The port "
-    "then has TLS only with --etcd-cert. Cannot be combined with --etcd-client-ca.",
+    help="Disable authentication on the etcd port, so that any client can read and write every "
+    "key. Also disables TLS, unless --etcd-cert is set. Cannot be combined with "
+    "--etcd-client-ca.",
 )
 @click.option(
     "--advertise-etcd",
     default="",
     metavar="NAME=URL,…",
-    help="Where clients reach the members' etcd ports, for etcd's list of members; NAME= for a "
-    "member without one.  [default: each member's host, with the scheme and port of this node]",
+    help="Client URLs to advertise in the etcd member list. Leave the URL empty for a member "
+    "that does not serve the etcd API.  [default: each member's host, with this node's "
+    "scheme and port]",
 )
 @click.option(
     "--slow-request-ms",
     type=click.IntRange(0),
     default=1_000,
     show_default=True,
-    help="Log each request that takes longer than this; 0: log none.",
+    help="Log requests that take longer than this many milliseconds. Set to 0 to disable.",
 )
 @_limit_options
 @click.option(
@@ -323,14 +330,14 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     type=click.Choice(["text", "json"]),
     default="text",
     show_default=True,
-    help="How log lines are written; json: one object per line.",
+    help="Log output format. The json format writes one object per line.",
 )
 @click.option(
     "--log-level",
     type=click.Choice(["debug", "info", "warning", "error"]),
     default="info",
     show_default=True,
-    help="The least severe lines that are logged.",
+    help="Minimum severity of the messages to log.",
 )
 @click.version_option(__version__, prog_name="dkv")
 @click.pass_context
@@ -389,18 +396,20 @@ def dkv(ctx: click.Context, /, **params: Any) -> None:
 
 
 for subcommand in (
-    LazyCommand("inspect", "Show what is in a data directory.", "dkv_cli.node.inspect"),
     LazyCommand(
-        "local", "Run three secured nodes on this machine, to try dkv.", "dkv_cli.node.local"
+        "inspect", "Check a data directory and summarise its contents.", "dkv_cli.node.inspect"
+    ),
+    LazyCommand(
+        "local", "Run a three-node development cluster on this machine.", "dkv_cli.node.local"
     ),
     LazyCommand(
         "recover",
-        "Save the data when a majority is lost for good.",
+        "Recover data after a permanent loss of quorum.",
         "dkv_cli.node.recover",
     ),
     LazyCommand(
         "restore",
-        "Make the nodes of a new cluster from a backup.",
+        "Restore a backup into a new cluster.",
         "dkv_cli.node.restore",
     ),
 ):
@@ -414,8 +423,8 @@ def _reject_node_options(ctx: click.Context, params: dict[str, Any]) -> None:
             option = f"--{name.replace('_', '-')}"
             command = ctx.invoked_subcommand
             raise click.UsageError(
-                f"{option} stands before `{command}`, where it has no effect: type the options of "
-                f"`{command}` after its name"
+                f"{option} has no effect before `{command}`; put the subcommand first, "
+                f"as in `dkv {command} [OPTIONS]`"
             )
 
 

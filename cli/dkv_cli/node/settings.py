@@ -112,7 +112,7 @@ def build_etcd_spec(
         return build_child_spec(params, settings)
     for name in sorted(explicit):
         if "etcd" in name and "listen_etcd" not in explicit:
-            raise Misconfigured(f"--{name.replace('_', '-')} needs --listen-etcd HOST:PORT")
+            raise Misconfigured(f"--{name.replace('_', '-')} requires --listen-etcd HOST:PORT")
     return None
 
 
@@ -186,8 +186,8 @@ def _find_certificate_files(params: dict[str, Any]) -> CertificateFiles | None:
     if missing and directory is None:
         options = "--certs" if len(missing) == len(CERTIFICATE_OPTIONS) else ", ".join(missing)
         raise CertificateError(
-            f"{options} missing: a node needs certificates to start. Make them with "
-            "`dkvctl certs`, or give --insecure to run without any security"
+            f"a node requires certificates; create them with `dkvctl certs cluster` and pass "
+            f"{options}, or use --insecure to run without authentication or encryption"
         )
     name = params["name"]
     return CertificateFiles(

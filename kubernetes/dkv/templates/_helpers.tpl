@@ -22,7 +22,7 @@ may merely hold its default. After `helm upgrade --reuse-values` from 0.4, `init
 {{/* Settings of every pod. Together with "dkv.containerDefaults", they meet the `restricted` Pod Security profile. */}}
 {{- define "dkv.podDefaults" -}}
 automountServiceAccountToken: false
-enableServiceLinks: false # a Service's variables would begin with DKV_, like options
+enableServiceLinks: false # The injected DKV_* variables could be mistaken for node options.
 securityContext:
   runAsNonRoot: true
   runAsUser: 10001
@@ -89,10 +89,10 @@ volumeMounts:
   - {name: data, mountPath: /data}
   - {name: tmp, mountPath: /tmp}
   - {name: certs, mountPath: /certs, readOnly: true}
-  # A pod sees only its own key.
+  # Mount only this pod's own private key.
   - {name: keys, mountPath: /key/node.key, subPathExpr: $(DKV_NAME).key, readOnly: true}
   {{- if .Values.etcd.enabled }}
-  - {name: etcd, mountPath: /etcd, readOnly: true} # without subPath, so that renewals arrive
+  - {name: etcd, mountPath: /etcd, readOnly: true} # A subPath mount would not receive renewed certificates.
   {{- end }}
 {{- end }}
 
@@ -127,7 +127,7 @@ A pod for "dkv.dkvctlContainer" that has the credentials in the Secret RELEASE-N
 */}}
 {{- define "dkv.clientPod" -}}
 {{ include "dkv.podDefaults" (first .) }}
-terminationGracePeriodSeconds: 1 # process 1 ignores SIGTERM, and a Job that was ended must do no more
+terminationGracePeriodSeconds: 1 # PID 1 ignores SIGTERM, and a cancelled Job must stop promptly.
 volumes:
   - {name: tmp, emptyDir: {}}
   - {name: certs, secret: {secretName: {{ (first .).Release.Name }}-{{ last . }}, defaultMode: 288}} # 0440

@@ -1,13 +1,13 @@
 {{- if .Values.admin.enabled }}
 {{- $labels := include "dkv.labels" (list . "admin") -}}
-# An idle pod for people: kubectl exec deploy/{{ .Release.Name }}-admin -- dkvctl status
+# A pod for running admin commands: kubectl exec deploy/{{ .Release.Name }}-admin -- dkvctl status
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ .Release.Name }}-admin
   labels: {{- $labels | nindent 4 }}
 spec:
-  strategy: {type: Recreate} # the volume of backups serves one host at a time
+  strategy: {type: Recreate} # The backup volume can be attached to only one host at a time.
   selector:
     matchLabels: {{- $labels | nindent 6 }}
   template:

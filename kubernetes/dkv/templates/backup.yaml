@@ -6,7 +6,7 @@ metadata:
   name: {{ .Release.Name }}-backups
   labels: {{- $labels | nindent 4 }}
   annotations:
-    helm.sh/resource-policy: keep # backups outlive the release
+    helm.sh/resource-policy: keep # Keep the backups after `helm uninstall`.
 spec:
   accessModes: [ReadWriteOnce]
   resources: {requests: {storage: {{ .Values.backup.size }}}}
@@ -26,14 +26,14 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 2
-      activeDeadlineSeconds: 3000 # a Job that hangs would prevent all later ones
+      activeDeadlineSeconds: 3000 # A stuck Job would block all later backups.
       template:
         metadata:
           labels: {{- $labels | nindent 12 }}
         spec:
           restartPolicy: Never
           affinity:
-            podAffinity: # the volume is on the host of the admin's pod
+            podAffinity: # Run on the same host as the admin pod, which also mounts the volume.
               requiredDuringSchedulingIgnoredDuringExecution:
                 - topologyKey: kubernetes.io/hostname
                   labelSelector:

@@ -18,7 +18,7 @@ spec:
             - dkvctl
             - dashboard
             - --listen=:8080
-            - --link-file=/tmp/link # more people can read logs than can exec
+            - --link-file=/tmp/link # Keep the login secret out of the pod's log.
             - --cert=/certs/dashboard.cert
             - --key=/certs/dashboard.key
             {{- range .Values.dashboard.hosts }}

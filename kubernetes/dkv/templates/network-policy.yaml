@@ -17,7 +17,7 @@ spec:
     - ports: [{port: 3000}{{ if .Values.etcd.enabled }}, {port: 2379}{{ end }}]
       {{- if not .Values.outside.enabled }}
       from:
-        - podSelector: # the Jobs, the dashboard, and nodes that ask for their invitation
+        - podSelector: # Allow the chart's own pods: Jobs, the dashboard and joining nodes.
             matchLabels:
               app.kubernetes.io/name: dkv
               app.kubernetes.io/instance: {{ .Release.Name }}
@@ -37,7 +37,7 @@ spec:
   podSelector:
     matchLabels: {{- $dashboard | nindent 6 }}
   policyTypes: [Ingress]
-  {{- /* An empty `from` would admit everybody; no rule admits nobody. */}}
+  {{- /* An empty `from` would allow all traffic, so omit the rule to deny it. */}}
   {{- with .Values.networkPolicy.dashboard }}
   ingress:
     - ports: [{port: 8080}]

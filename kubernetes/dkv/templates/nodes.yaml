@@ -5,11 +5,11 @@ metadata:
   name: {{ .Release.Name }}
   labels: {{- $labels | nindent 4 }}
   annotations:
-    dkv/members: "{{ .Values.replicas }}" # `kubectl scale` changes the pods, but not the members
+    dkv/members: "{{ .Values.replicas }}" # The member count, which `kubectl scale` does not change.
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ .Release.Name }}-peers
-  podManagementPolicy: Parallel # no pod is ready alone
+  podManagementPolicy: Parallel # Pods must start together, because readiness requires a quorum.
   updateStrategy: {type: {{ .Values.updateStrategy }}}
   selector:
     matchLabels: {{- $labels | nindent 6 }}
@@ -55,7 +55,7 @@ spec:
             {{- if .Values.etcd.enabled }}
             - {name: etcd, containerPort: 2379}
             {{- end }}
-          # /livez needs no quorum, so Kubernetes never restarts a node for the others' fault.
+          # /livez does not require a quorum, so a node is not restarted when its peers are down.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 1
@@ -87,7 +87,7 @@ spec:
       metadata:
         name: data
         annotations:
-          dkv/founders: "{{ include "dkv.initialMembers" . }}" # initialMembers; the key and the value are immutable
+          dkv/founders: "{{ include "dkv.initialMembers" . }}" # Records initialMembers. The key and value are immutable.
       spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: {{ .Values.storage.size }}}}
@@ -101,7 +101,8 @@ metadata:
   name: {{ .Release.Name }}
   labels: {{- $labels | nindent 4 }}
 spec:
-  # All members but one; two members need both. maxUnavailable would follow `kubectl scale`.
+  # Allow one eviction at a time, or none in a two-member cluster. Unlike maxUnavailable,
+  # minAvailable stays correct if someone runs `kubectl scale`.
   minAvailable: {{ eq (int .Values.replicas) 2 | ternary 2 (sub .Values.replicas 1) }}
   selector:
     matchLabels: {{- $labels | nindent 6 }}

@@ -19,11 +19,11 @@ metadata:
   {{- end }}
 spec:
   {{- if .hooks }}
-  # A hook must not change the members after Helm has given up.
+  # A hook must not change the membership after Helm has timed out.
   backoffLimit: 0
   activeDeadlineSeconds: {{ mul $seconds 2 | add 40 }}
   {{- else }}
-  backoffLimit: 100 # the initial members may still wait for their volumes, or for a backup
+  backoffLimit: 100 # The initial members may still be waiting for their volumes or a backup.
   {{- end }}
   template:
     metadata:

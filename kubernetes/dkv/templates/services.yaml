@@ -27,12 +27,12 @@ metadata:
   labels: {{- include "dkv.labels" (list . "peers") | nindent 4 }}
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true # no pod is ready before it has found the others
+  publishNotReadyAddresses: true # Pods must find each other before they can become ready.
   selector: {{- $nodes | nindent 4 }}
   ports:
     - {name: peer, port: 2380}
     - {name: client, port: 3000}
     - {name: metrics, port: 9464}
     {{- if .Values.etcd.enabled }}
-    - {name: etcd, port: 2379} # etcd's list of members names the pods by this Service
+    - {name: etcd, port: 2379} # The etcd member list advertises this Service's DNS names.
     {{- end }}

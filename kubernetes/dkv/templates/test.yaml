@@ -1,5 +1,5 @@
 {{- $key := printf "helm-test/%s" .Release.Name -}}
-# `helm test` writes a key through the Service, and reads it. The key expires after a minute.
+# `helm test` writes a key through the Service and reads it back. The key expires after a minute.
 apiVersion: v1
 kind: Pod
 metadata:

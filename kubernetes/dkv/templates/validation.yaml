@@ -4,7 +4,7 @@
 {{- $initialMembers := int (include "dkv.initialMembers" .) }}
 
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,39}$" $name) }}
-{{- fail "The release's name becomes a host name. Begin it with a letter, and use at most 40 letters, digits and dashes." }}
+{{- fail (printf "Release name %q cannot be used as a host name. It must start with a letter and contain at most 40 lower-case letters, digits and hyphens." $name) }}
 {{- end }}
 
 {{- /* A template cannot distinguish an explicit initialMembers=3 from the default, so 3 never conflicts with the alias. */}}
@@ -20,11 +20,11 @@ An annotation on the volumes preserves `initialMembers`, even after `helm uninst
 {{- $claim := first $claims | default (lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" $name)) }}
 {{- $installedInitialMembers := dig "metadata" "annotations" "dkv/founders" "" $claim | int }}
 {{- if and $installedInitialMembers (ne $installedInitialMembers $initialMembers) }}
-{{- fail (printf "This cluster was installed with initialMembers=%d, and its initial members never change. Keep --set initialMembers=%d; `replicas` sets the number of members." $installedInitialMembers $installedInitialMembers) }}
+{{- fail (printf "This cluster was installed with initialMembers=%d, which cannot be changed. Keep --set initialMembers=%d, and use `replicas` to scale the cluster." $installedInitialMembers $installedInitialMembers) }}
 {{- end }}
 
 {{- if and .Release.IsInstall (not $installedInitialMembers) (lt $replicas $initialMembers) }}
-{{- fail (printf "The first start needs all %d initial members, but replicas is %d. Raise replicas, or add --set initialMembers=%d." $initialMembers $replicas $replicas) }}
+{{- fail (printf "Bootstrapping the cluster needs all %d initial members, but replicas is %d. Increase replicas, or add --set initialMembers=%d." $initialMembers $replicas $replicas) }}
 {{- end }}
 
 {{- if and (eq $initialMembers 1) (gt $replicas 1) }}
@@ -32,5 +32,5 @@ An annotation on the volumes preserves `initialMembers`, even after `helm uninst
 {{- end }}
 
 {{- if and .Values.backup.enabled (not .Values.admin.enabled) }}
-{{- fail "Backups need admin.enabled=true, because the admin's pod holds their volume." }}
+{{- fail "Backups need admin.enabled=true, because the admin pod mounts the backup volume." }}
 {{- end }}

@@ -9,6 +9,7 @@ import os
 import re
 import select
 import signal
+import socket
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -17,7 +18,7 @@ import pytest
 
 from dkv.errors import ExitCode
 from tests.support.processes.local import Local
-from tests.support.waiting import WAIT_TIMEOUT_S
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 
 @pytest.fixture
@@ -41,7 +42,7 @@ def test_tutorial(local: Local) -> None:
         leader = next(m["name"] for m in members if m["role"] == "leader")
         os.kill(local.pids()[leader], signal.SIGKILL)
         terminal.run_until()
-    local.wait_for(f"{leader} runs again, pid ")
+    local.wait_for(f"{leader} restarted (pid ")
     assert local.stop() == 0
     save_context = ("context", "save", "production", "--insecure", "--endpoint", "127.0.0.1:1")
     assert local.ctl(*save_context).returncode == 0
@@ -52,7 +53,7 @@ def test_tutorial(local: Local) -> None:
         assert local.ctl(option, "get", "greeting", "--timeout", "20").stdout.strip() == "hi"
     with (local.directory / "second").open("w+b") as sink, local.launch(sink) as second:
         assert second.wait(WAIT_TIMEOUT_S) == ExitCode.LOCKED
-    assert "another `dkv local` runs in" in (local.directory / "second").read_text()
+    assert "`dkv local` is already running in" in (local.directory / "second").read_text()
     assert local.stop() == 0
 
 
@@ -113,10 +114,70 @@ def test_removed_node_is_not_restarted_and_the_cluster_keeps_serving(local: Loca
     local.start()
     follower = next(n for n in local.pids() if n != local.ctl("leader", "show").stdout.strip())
     assert local.ctl("member", "remove", follower).returncode == 0
-    local.wait_for(f"{follower} was removed from the cluster; the others go on")
+    local.wait_for(f"{follower} was removed from the cluster and will not be restarted")
     assert local.ctl("put", "greeting", "hello").returncode == 0
     assert local.stop() == 0
     local.start()
     local.wait_for(f"dkvctl member add {follower}")
     assert local.ctl("get", "greeting", "--timeout", "20").stdout.strip() == "hello"
     assert local.stop() == 0
+
+
+def _run_until_exit(local: Local) -> tuple[int, str]:
+    path = local.directory / "output"
+    with path.open("wb") as sink:
+        local.process = local.launch(sink)
+    return local.process.wait(2 * WAIT_TIMEOUT_S), path.read_text()
+
+
+@pytest.mark.parametrize("option", ["--peer-port", "--client-port"])
+def test_port_in_use_names_the_option_and_starts_no_node(local: Local, option: str) -> None:
+    port = int(dict(argument.split("=") for argument in local.ports)[option]) + 1
+    with socket.create_server(("127.0.0.1", port)):
+        code, output = _run_until_exit(local)
+    assert code == ExitCode.PORT_TAKEN
+    [line] = output.splitlines()
+    assert f"cannot listen on 127.0.0.1:{port}" in line
+    assert option in line
+
+
+def test_overlapping_ports_are_rejected(local: Local) -> None:
+    local.ports.append(f"--client-port={local.peer_port + 2}")
+    code, output = _run_until_exit(local)
+    assert code == ExitCode.PORT_TAKEN
+    assert "must be at least 3 apart" in output
+
+
+def _install_crash_switch(local: Local) -> Path:
+    """Return the path of a file whose existence makes every node crash at startup."""
+    (local.directory / "sitecustomize.py").write_text(
+        "import os, sys\nif 'local' not in sys.orig_argv and os.path.exists('crash'): os._exit(1)\n"
+    )
+    local.environment["PYTHONPATH"] += f":{local.directory}"
+    return local.directory / "crash"
+
+
+def test_nodes_that_crash_at_startup_stop_the_cluster(local: Local) -> None:
+    _install_crash_switch(local).touch()
+    code, output = _run_until_exit(local)
+    assert code == 1
+    assert "failed to start 3 times in a row (exit code 1)" in output
+
+
+def test_killed_node_is_restarted_until_it_cannot_start(local: Local) -> None:
+    crash_switch = _install_crash_switch(local)
+    local.start()
+    pids = [local.pids()["n1"]]
+
+    def new_pids() -> list[str]:
+        return re.findall(r"n1 restarted \(pid (\d+)\)", local.output)[len(pids) - 1 :]
+
+    for _ in range(3):
+        os.kill(pids[-1], signal.SIGKILL)
+        pids.append(int(wait_until(new_pids, "n1 is restarted")[0]))
+    os.kill(pids[-1], signal.SIGSTOP)  # Keep it from exiting before it is killed.
+    crash_switch.touch()
+    os.kill(pids[-1], signal.SIGKILL)
+    local.wait_for("n1 failed to start 3 times in a row (exit code 1)")
+    assert local.process is not None
+    assert local.process.wait(2 * WAIT_TIMEOUT_S) == 1

@@ -85,12 +85,12 @@ def test_invalid_env_file_is_reported(
     (standalone_shell.directory / ".env").unlink()
     # A virtual environment is often named .env.
     (standalone_shell.directory / ".env").mkdir()
-    assert b"Three ways to begin" in standalone_shell.run("dkv").stdout
+    assert b"To get started" in standalone_shell.run("dkv").stdout
 
 
 def test_option_before_a_subcommand_is_rejected(standalone_shell: Shell) -> None:
     result = standalone_shell.run("dkv", "--data-dir=elsewhere", "restore", "backup")
     assert (
         result.returncode,
-        "--data-dir stands before `restore`" in _last_error_line(result),
+        "--data-dir has no effect before `restore`" in _last_error_line(result),
     ) == (2, True)

@@ -186,7 +186,7 @@ def test_dashboard_is_served(project: Project) -> None:
     [link] = re.findall(
         r"http://\S+", project.compose("exec", "-T", "dashboard", "cat", "/tmp/link")
     )
-    link = re.sub(r"//[^/]+/", f"//127.0.0.1:{DASHBOARD_PORT}/", link)
+    assert link.startswith(f"http://localhost:{DASHBOARD_PORT}/")
     page, _, secret = link.partition("?secret=")
     with urlopen(link) as response:
         assert response.url == f"{page}#secret={secret}"

@@ -101,7 +101,7 @@ def test_port_in_use_is_only_a_warning(tmp_path: Path) -> None:
             assert local.ctl("put", "greeting", "hello").returncode == 0
         finally:
             assert local.stop() == 0
-    assert "warning: the cluster runs without etcd ports: cannot listen on" in local.output
+    assert "warning: starting the cluster without the etcd API: cannot listen on" in local.output
     assert "etcdctl" not in local.output
 
 

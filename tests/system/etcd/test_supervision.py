@@ -59,7 +59,7 @@ def test_killed_child_is_restarted_logged_and_counted(tmp_path: Path) -> None:
             (line["level"], line["message"][:21]) for line in lines if line["reason"] == "etcd"
         ]
         startup_messages = [("info", "serving the etcd API "), ("warning", "this cluster limits v")]
-        open_warning = ("warning", "the etcd port is open")
+        open_warning = ("warning", "authentication is dis")
         crash_warning = ("warning", "the etcd port died of")
         assert messages == [open_warning, *startup_messages, crash_warning, *startup_messages]
 

@@ -196,4 +196,4 @@ def test_dkv_without_options_shows_three_ways_to_start(tmp_path: Path) -> None:
         | {"PYTHONPATH": os.getcwd()},
     )
     assert result.returncode == 0
-    assert all(hint in result.stdout for hint in ("one node", "dkv local", "docker compose up"))
+    assert all(hint in result.stdout for hint in ("A single node", "dkv local", "make compose-up"))

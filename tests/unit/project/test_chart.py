@@ -310,7 +310,7 @@ def test_large_number_in_env_keeps_its_notation(tmp_path: Path) -> None:
         ("dkv", "replicas=0", "replicas"),
         ("dkv", "replica=5", "replica"),
         ("dkv", "restore.until=tomorrow", "until"),
-        ("a.b", "replicas=3", "becomes a host name"),
+        ("a.b", "replicas=3", "cannot be used as a host name"),
         ("a" * 41, "replicas=3", "at most 40"),
     ],
 )

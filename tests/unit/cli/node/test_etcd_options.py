@@ -106,17 +106,17 @@ def test_environment_variables_configure_port(
     ("args", "message"),
     [
         ("--certs=bare", "bare/n1.etcd.crt does not exist. Make .*certs etcd --node n1.*etcd-open"),
-        ("--certs=certs --etcd-cert=a.crt", "need each other"),
+        ("--certs=certs --etcd-cert=a.crt", "must be used together"),
         ("--certs=certs --etcd-cert=a.crt --etcd-key=b.key", "b.key does not exist"),
-        ("--certs=certs --etcd-client-ca=/dev/null", "no plain file"),
+        ("--certs=certs --etcd-client-ca=/dev/null", "must be a regular file"),
         ("--insecure --etcd-client-ca=ca.crt", "cannot be combined with --insecure"),
         (f"--insecure {MUTUAL_TLS}", "cannot be combined with --insecure"),
         (f"--certs=certs --etcd-open {MUTUAL_TLS}", "cannot be combined with --etcd-open"),
         ("--insecure --listen-etcd=2379", "--listen-etcd '2379': expected host:port"),
         ("--insecure --listen-etcd=a:2380", "the port of --listen-peer-address"),
         ("--insecure --metrics-address=a:1", "the port of --metrics-address"),
-        ("--insecure --advertise-etcd=n1=a:1", "as in n1=https://"),
-        ("--insecure --advertise-etcd=https://a:1", "as in n1=https://"),
+        ("--insecure --advertise-etcd=n1=a:1", "for example n1=https://"),
+        ("--insecure --advertise-etcd=https://a:1", "for example n1=https://"),
         ("--insecure --advertise-etcd=n1=,n1=", "each member once"),
         ("--insecure --advertise-etcd=n1=http://a", "host:port"),
     ],
@@ -127,7 +127,7 @@ def test_invalid_options_are_rejected(args: str, message: str) -> None:
 
 
 def test_etcd_option_requires_listen_etcd() -> None:
-    with pytest.raises(DkvError, match="--etcd-open needs --listen-etcd"):
+    with pytest.raises(DkvError, match="--etcd-open requires --listen-etcd"):
         parse_options("--insecure --etcd-open")
 
 

@@ -1,0 +1,44 @@
+#!/bin/sh
+# Usage: up.sh COMPOSE_COMMAND...     for example: up.sh docker compose
+# Build and start the cluster, wait until it is healthy, and print how to use it.
+# WAIT_SECONDS sets the timeout, which does not include the build.
+set -eu
+cd "$(dirname "$0")"
+compose=$*
+timeout_s=${WAIT_SECONDS:-120}
+
+# wait_for FAILURE ARGUMENT...: retry a Compose command until it succeeds, and set $output.
+wait_for() {
+    failure=$1
+    shift
+    until output=$($compose "$@" 2>&1 </dev/null); do
+        if [ "$(date +%s)" -ge "$deadline" ]; then
+            printf '%s\n\n' "$output" >&2
+            echo "Error: $failure within ${timeout_s}s; check \`cd compose && $compose logs\`," \
+                "or raise WAIT_SECONDS" >&2
+            exit 1
+        fi
+        sleep 1
+    done
+}
+
+$compose up --detach --build
+echo "Waiting for the cluster to become healthy..."
+deadline=$(($(date +%s) + timeout_s))
+wait_for "the cluster did not become healthy" run --rm -T ctl health
+# Unlike cat, grep fails while the file is still empty.
+wait_for "the dashboard did not start" exec -T dashboard grep '^http' /tmp/link
+# Compose may have added warnings of its own.
+link=$(echo "$output" | grep '^http')
+
+cat <<END
+
+The cluster is healthy.
+
+Dashboard: $link
+
+Try it:
+  cd compose
+  $compose run --rm ctl put greeting hello
+  $compose run --rm ctl get greeting
+END

@@ -1,0 +1,53 @@
+"""`make compose-up`, with a shell script in place of Docker."""
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support.docker import COMPOSE_DIRECTORY
+
+LINK = "http://localhost:9000/?secret=abc"
+# Fails the first command that contains the word in FAIL_ONCE.
+FAKE_DOCKER = f"""#!/bin/sh
+case " $* " in *" $FAIL_ONCE "*)
+    if mkdir "$0.failed" 2>/dev/null; then echo "the cause" >&2; exit 8; fi
+esac
+if [ "$2" = exec ]; then echo "a warning" >&2; echo "{LINK}"; fi
+"""
+
+
+def _compose_up(directory: Path, fail_once: str, wait_s: int) -> subprocess.CompletedProcess[str]:
+    docker = directory / "docker"
+    docker.write_text(FAKE_DOCKER)
+    docker.chmod(0o755)
+    return subprocess.run(
+        ["make", "compose-up", f"WAIT_SECONDS={wait_s}"],
+        cwd=COMPOSE_DIRECTORY.parent,
+        env={"PATH": f"{directory}:{os.environ['PATH']}", "FAIL_ONCE": fail_once},
+        capture_output=True,
+        text=True,
+    )
+
+
+def test_waits_until_healthy_and_prints_link_and_command(tmp_path: Path) -> None:
+    result = _compose_up(tmp_path, "health", 3_600)
+    assert (result.returncode, result.stderr) == (0, "")
+    assert f"Dashboard: {LINK}\n" in result.stdout
+    assert "docker compose run --rm ctl put greeting hello" in result.stdout
+
+
+@pytest.mark.parametrize(
+    ("fail_once", "message"),
+    [
+        ("up", "the cause"),
+        ("health", "the cause\n\nError: the cluster did not become healthy within 0s"),
+        ("dashboard", "the cause\n\nError: the dashboard did not start within 0s"),
+    ],
+)
+def test_failure_is_reported_with_its_cause(tmp_path: Path, fail_once: str, message: str) -> None:
+    result = _compose_up(tmp_path, fail_once, 0)
+    assert result.returncode != 0
+    assert message in result.stderr
+    assert "is healthy" not in result.stdout
