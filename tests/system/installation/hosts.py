@@ -10,6 +10,7 @@ The module must run in a sandbox (`tests.support.processes.namespaces`), which c
 """
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -52,17 +53,8 @@ _HOST_STUBS = {
 
 
 def parse_code_blocks(text: str) -> list[tuple[str, str]]:
-    """Return the code blocks of the section "Three hosts", as (location, commands) pairs.
-
-    Each block starts with a comment that gives its location: "at home" for the workstation, or "on"
-    and the names of hosts.
-    """
-    blocks: list[tuple[str, str]] = []
-    for part in text.split("\n## Three hosts\n")[1].split("\n## ")[0].split("\n\n"):
-        location, _, commands = part.partition("\n")
-        if location.startswith("    # "):
-            blocks.append((location.removeprefix("    # "), commands))
-    return blocks
+    """Return the code blocks that start with "# On LOCATION", as (location, commands) pairs."""
+    return re.findall(r"^```sh\n# On (.*?)\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
 
 
 class Hosts:
@@ -193,18 +185,18 @@ def follow_guide(work_dir: Path) -> None:
     for location, commands in parse_code_blocks(PAGE.read_text()):
         # `--lock` prompts for a passphrase, which needs a terminal.
         script = commands.replace(" --lock", "")
-        if location == "at home":
+        if location == "the workstation":
             hosts.execute("workstation", script)
-        elif location == "on each: its own name":
+        elif location == "each host, replacing n1 with its name":
             for name in HOSTS[:3]:
                 hosts.execute(name, script.replace("n1", name))
             for name in HOSTS[:3]:
                 hosts.wait_serving(name)
-        elif location == "on n1, stopped":
+        elif location == "n1, with the node stopped":
             hosts.execute("n1", "systemctl stop dkv@n1")
             hosts.execute("n1", script)
         else:
-            for name in location.removeprefix("on ").split():
+            for name in re.split(", | and ", location):
                 hosts.execute(name, script)
     data = work_dir / "hosts" / "n1" / "var" / "lib" / "dkv"
     # No command may have left a root-owned file in the data directory.

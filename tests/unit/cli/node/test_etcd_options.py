@@ -44,7 +44,7 @@ def parse_port_settings(args: str) -> PortSettings:
     assert child_spec is not None
     # The node passes these settings to the child process as one line of text.
     port_settings = PortSettings.from_line(child_spec.encode_config(NodeCredentials(settings)))
-    assert ("anybody" in child_spec.warning) is port_settings.is_open
+    assert ("anyone" in child_spec.warning) is port_settings.is_open
     # The child gets keys for connecting to its node only if the node has certificate files.
     assert (port_settings.keys is None) is (settings.files is None)
     return port_settings
@@ -105,7 +105,10 @@ def test_environment_variables_configure_port(
 @pytest.mark.parametrize(
     ("args", "message"),
     [
-        ("--certs=bare", "bare/n1.etcd.crt does not exist. Make .*certs etcd --node n1.*etcd-open"),
+        (
+            "--certs=bare",
+            "bare/n1.etcd.crt does not exist. Create .*certs etcd --node n1.*etcd-open",
+        ),
         ("--certs=certs --etcd-cert=a.crt", "must be used together"),
         ("--certs=certs --etcd-cert=a.crt --etcd-key=b.key", "b.key does not exist"),
         ("--certs=certs --etcd-client-ca=/dev/null", "must be a regular file"),
@@ -113,8 +116,8 @@ def test_environment_variables_configure_port(
         (f"--insecure {MUTUAL_TLS}", "cannot be combined with --insecure"),
         (f"--certs=certs --etcd-open {MUTUAL_TLS}", "cannot be combined with --etcd-open"),
         ("--insecure --listen-etcd=2379", "--listen-etcd '2379': expected host:port"),
-        ("--insecure --listen-etcd=a:2380", "the port of --listen-peer-address"),
-        ("--insecure --metrics-address=a:1", "the port of --metrics-address"),
+        ("--insecure --listen-etcd=a:2380", "--listen-peer-address both use port"),
+        ("--insecure --metrics-address=a:1", "--metrics-address both use port"),
         ("--insecure --advertise-etcd=n1=a:1", "for example n1=https://"),
         ("--insecure --advertise-etcd=https://a:1", "for example n1=https://"),
         ("--insecure --advertise-etcd=n1=,n1=", "each member once"),
