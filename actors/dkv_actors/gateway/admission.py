@@ -435,8 +435,8 @@ def _check_role(principal: Principal, kind: OperationKind) -> None:
             )
     elif principal.is_node and kind.name != "present":
         reason = (
-            f"permission denied: {kind.name} requires a client certificate, but {principal.name} "
-            "is a node certificate; create one with `dkvctl certs client NAME`"
+            f"permission denied: {principal.name} is a node certificate, which can only be used "
+            "to join the cluster; create a client certificate with `dkvctl certs client NAME`"
         )
         raise InvalidRequestError(Code.DENIED, reason)
     if principal.role < kind.role:
@@ -444,8 +444,8 @@ def _check_role(principal: Principal, kind: OperationKind) -> None:
         action = _SESSION_USE.name if kind.name == "open_session" else kind.name
         reason = (
             f"permission denied: {principal.name} has the {principal.role.label} role, but "
-            f"{action} requires the {kind.role.label} role; an admin can issue a new certificate "
-            f"with `dkvctl certs client {principal.name} --role {kind.role.label}`"
+            f"{action} requires the {kind.role.label} role; reissue the certificate with `dkvctl "
+            f"certs client {principal.name} --role {kind.role.label}`"
         )
         raise InvalidRequestError(Code.DENIED, reason)
 

@@ -105,8 +105,7 @@ def explain_write_error(
             return explanation
         resource = "a session" if isinstance(op, ops.KeepAlive | ops.CloseSession) else "a lease"
         return (
-            f"permission denied: {caller.name} cannot use {resource} that belongs to another user "
-            f"(in {op.kind.name})"
+            f"permission denied: {caller.name} cannot use {resource} that belongs to another user"
         )
     if code is Code.TOO_LARGE:
         limits = validator.limits

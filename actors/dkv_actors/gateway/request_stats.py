@@ -92,7 +92,7 @@ class RequestStats:
             self._suppressed_count += 1
             return
         message = (
-            f"slow request: {request.kind.name} by {request.principal.name} took "
+            f"{request.kind.name} by {request.principal.name} took "
             f"{_format_ms(now_us - request.received_us)} (result: {code.name.lower()}): "
             f"{_format_stages(request, now_us)}"
         )

@@ -75,6 +75,12 @@ def examples(nodes: Cluster, tmp_path: Path) -> Iterator[ExampleRunner]:
 
 def test_locks(examples: ExampleRunner) -> None:
     examples.extract("locks.md")
+    assert examples.run("job.py") == ["running the backup"]
+    assert examples.run("report.py") == ["rows written: 1", "key written: True"]
+
+
+def test_leader_election(examples: ExampleRunner) -> None:
+    examples.extract("leader-election.md")
     observer = examples.start("observer.py")
     assert read_line(observer) == "the leader is nobody"
     first = examples.start("leader.py", "a")
@@ -89,10 +95,11 @@ def test_locks(examples: ExampleRunner) -> None:
         True,
     )
     assert [read_line(observer), read_line(observer)] == ["the leader is a", "the leader is b"]
-    assert examples.run("report.py") == ["rows written: 1", "key written: True"]
 
 
-def test_watches(examples: ExampleRunner) -> None:
+def test_watches_and_transactions(examples: ExampleRunner) -> None:
+    examples.extract("transactions.md")
+    assert examples.run("swap.py")[0].startswith('key "owner" already exists (revision ')
     examples.extract("watches.md")
     examples.kv.put("config/host", "first")
     follower = examples.start("follow.py")
@@ -119,4 +126,4 @@ def test_service_registry(examples: ExampleRunner) -> None:
 
 def test_testing(examples: ExampleRunner) -> None:
     examples.extract("testing.md")
-    assert "2 passed" in examples.run("-m", "pytest", "test_takeover.py", "test_rights.py")[-1]
+    assert "2 passed" in examples.run("-m", "pytest", "test_takeover.py", "test_permissions.py")[-1]

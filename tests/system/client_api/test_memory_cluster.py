@@ -54,7 +54,7 @@ def test_holder_notices_that_its_key_was_deleted(memory: MemoryCluster) -> None:
         async with memory.async_client() as kv:
             lock = kv.lock("l", ttl=3_600)
             async with lock:
-                with pytest.raises(Invalid, match="in use"):
+                with pytest.raises(Invalid, match="not reentrant"):
                     await lock.acquire()
                 await kv.delete_prefix("l/")
                 await asyncio.wait_for(lock.lost.wait(), WAIT_TIMEOUT_S)
@@ -121,7 +121,7 @@ def test_lease_belongs_to_its_principal_and_expires_when_access_is_removed(
     holder, other = (memory.client(name=name, write=["l/"]) for name in ("one", "other"))
     lock = holder.lock("l", ttl=60)
     assert lock.acquire()
-    with pytest.raises(Denied, match="another name"):
+    with pytest.raises(Denied, match="another user"):
         other.revoke(next(other.list("l/")).lease)
     memory.advance(3_600)
     assert not other.lock("l").acquire(0)
@@ -161,7 +161,7 @@ def test_client_whose_certificate_is_revoked_in_advance_is_denied(memory: Memory
         ({"name": "a", "role": "admin", "write": []}, "cannot restrict"),
         ({"name": "a", "role": "node"}, "one of"),
         ({"name": "a b"}, "is invalid"),
-        ({"name": "insecure"}, "another name"),
+        ({"name": "insecure"}, "another user"),
         ({"name": "a", "read": [1]}, "a prefix must be"),
         ({"name": "a", "read": ["k" * 5_000]}, "a prefix must be"),
     ],

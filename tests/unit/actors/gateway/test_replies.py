@@ -154,7 +154,7 @@ def test_invalid_write_in_session_is_rejected_when_its_batch_is_applied() -> Non
         "unsupported",
     ]
     error_messages = [response.outcome.error_message for response in harness.responses[1:]]
-    assert "`key` must be at least 1 bytes" in error_messages[0]
+    assert "`key` must not be empty" in error_messages[0]
     assert "no operation 'nope'" in error_messages[1]
 
 

@@ -58,7 +58,7 @@ def test_slow_put_is_logged_with_stage_durations_but_without_key_or_value() -> N
     assert (line.severity, line.reason, line.request_id) == ("warning", "slow_request", b"1")
     # "insecure" is the user name of a client without a certificate.
     assert line.message == (
-        "slow request: put by insecure took 180 ms (result: ok): 0 ms at the gateway, "
+        "put by insecure took 180 ms (result: ok): 0 ms at the gateway, "
         "150 ms waiting for the commit, 30 ms in the state machine"
     )
     assert harness.gateway.stats.slow_count == 1
@@ -70,7 +70,7 @@ def test_time_spent_waiting_for_leader_is_attributed_to_gateway() -> None:
     harness.send(PUT, ttl_ms=400)
     harness.wait(500 * MS)
     (line,) = [line for line in harness.log_lines if line.reason == "slow_request"]
-    assert "ended with no_leader: 4" in line.message
+    assert "(result: no_leader): 4" in line.message
     assert line.message.endswith("ms at the gateway")
 
 

@@ -120,7 +120,7 @@ def test_explicit_arguments_ignore_environment_and_context(
         ({"insecure": True}, "no endpoint"),
         ({"cert": "a/reader.cert", "key": "a/reader.key"}, "no endpoint"),
         ({"bundle": "a/bare"}, "a/bare contains no endpoints"),
-        ({"bundle": ""}, "cannot be read"),
+        ({"bundle": ""}, "cannot read"),
         ({"bundle": "a/full", "insecure": True}, "`bundle` cannot be combined"),
     ):
         with pytest.raises(Misconfigured, match=message):
