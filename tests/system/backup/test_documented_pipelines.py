@@ -14,7 +14,7 @@ from tests.support.processes.cluster import Cluster
 from tests.support.processes.terminal import DOCS
 
 # A command in a code block, with its continuation lines.
-COMMAND = re.compile(r"^(?:    (?:\$ )?|\$ )((?:.*\\\n)*.*)", re.MULTILINE)
+COMMAND = re.compile(r"^ *(?:\$ )?((?:.*\\\n)*.*)", re.MULTILINE)
 SAVE_COMMANDS = [
     (page.name, command)
     for page in sorted(DOCS.rglob("*.md"))
