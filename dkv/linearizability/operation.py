@@ -1,4 +1,4 @@
-"""The operations of a history, and their JSON Lines format (docs/correctness.md#a-history).
+"""The operations of a history, and their JSON Lines format (see docs/correctness.md).
 
 Times are integers in any unit. Intervals are closed, so operations whose times touch are
 concurrent. Bytes are stored as a string if they are UTF-8, and otherwise as {"base64": "..."}.

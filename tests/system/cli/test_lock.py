@@ -136,7 +136,7 @@ def test_command_can_clean_up_after_the_lock_is_lost(start: Start, kv: Client) -
     holder.read_line()
     kv.delete_prefix("job/")
     assert holder.read_line() == "cleaned"
-    assert "the lock `job` was lost" in holder.finish(Exit.OUTCOME_UNKNOWN)
+    assert 'lock "job" was lost' in holder.finish(Exit.OUTCOME_UNKNOWN)
 
 
 @pytest.mark.parametrize("victim", ["lease", "dkvctl", "group", "guard"])

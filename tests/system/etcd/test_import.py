@@ -86,7 +86,7 @@ def test_import_copies_keys_and_reports_skipped_ones(
         counts = {"put": len(MANY_ITEMS | EDGE_CASE_ITEMS), "skipped": 3, "etcd_revision": revision}
         assert json.loads(result.stdout) == counts
         assert "skipped z/leased: key is attached to etcd lease abc" in result.stderr
-        assert "skipped z/large: its value has 1900000 bytes" in result.stderr
+        assert "skipped z/large: value is too large (1900000 bytes" in result.stderr
         assert "longlong: key is too large" in result.stderr
 
 

@@ -78,8 +78,8 @@ def test_invalid_durations_are_rejected(text: str) -> None:
 
 
 def test_duration_has_bounds() -> None:
-    assert "not between 0.1 and 60 seconds" in _get_error(Duration(0.1, 60), "61s")
-    assert "not between 0.1 and 60 seconds" in _get_error(Duration(0.1, 60), "0")
+    assert "must be between 0.1 and 60 seconds" in _get_error(Duration(0.1, 60), "61s")
+    assert "must be between 0.1 and 60 seconds" in _get_error(Duration(0.1, 60), "0")
 
 
 @pytest.mark.parametrize(

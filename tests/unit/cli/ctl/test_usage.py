@@ -40,8 +40,8 @@ def _save_context(run: Run, name: str, *extra_args: str) -> Result:
     [
         ("get", "Missing argument 'KEY'"),
         ("get k", "no cluster specified"),
-        ("get k --endpoint a:1", "--cert, --key, --cacert missing"),
-        ("get k --endpoint a:1 --cert x", "--key, --cacert missing"),
+        ("get k --endpoint a:1", "missing client credentials (--cert, --key, --cacert)"),
+        ("get k --endpoint a:1 --cert x", "missing client credentials (--key, --cacert)"),
         ("get k --endpoint a:1 --insecure --cert x", "--insecure cannot be combined"),
         ("get k --endpoint a:1 --insecure --certs x", "--insecure cannot be combined with --certs"),
         ("get k --endpoint a:1 --certs /nonexistent", "/nonexistent/admin."),
@@ -85,7 +85,7 @@ def _save_context(run: Run, name: str, *extra_args: str) -> Result:
         ("elect web ./mistyped.sh", "put -- before it"),
         ("copy conf conf2", '"conf" and "conf2" overlap'),
         ("txn", "the transaction is empty"),
-        ("txn --then put", "`put`: write put KEY VALUE"),
+        ("txn --then put", "`put`: expected `put KEY VALUE"),
         ("watch --prefix -- true", "Missing argument 'KEY'"),
         ("watch k --batch", "--batch requires a COMMAND"),
         ("watch k --initial --revision 1", "--initial cannot be used with"),
@@ -172,7 +172,7 @@ def test_certificate_option_overrides_an_insecure_context(run: Run) -> None:
     _save_context(run, "one")
     result = run("get", "k", "--cert", "/nonexistent")
     assert result.exit_code == Exit.USAGE
-    assert "--key, --cacert missing" in result.stderr
+    assert "missing client credentials (--key, --cacert)" in result.stderr
 
 
 def test_precedence_is_option_then_environment_then_context(run: Run) -> None:

@@ -129,7 +129,7 @@ def test_error_reports_offset_of_corrupt_record() -> None:
 
 def test_truncated_file_is_rejected() -> None:
     for size in range(len(BACKUP)):
-        with pytest.raises(BackupError, match=r"cut short|not a dkv backup"):
+        with pytest.raises(BackupError, match=r"truncated|not a dkv backup"):
             verify(BACKUP[:size])
 
 

@@ -78,7 +78,7 @@ def test_a_history_is_unchanged_after_writing_and_reading() -> None:
         ("[1]", "line 2: expected a JSON object"),
         ('{"op": "get", "key": "k", "call": 1, "ret": 2}', "`get` requires the field `out`"),
         ('{"op": "pet", "key": "k", "call": 1, "ret": 2}', "`op` must be one of get, put"),
-        ('{"op": "put", "key": "k", "value": "v", "call": 3, "ret": 2}', "`ret` 2 is before"),
+        ('{"op": "put", "key": "k", "value": "v", "call": 3, "ret": 2}', "(`ret` 2) is before"),
         ('{"op": "put", "key": "k", "value": "v", "ret": 2}', "`call` is missing"),
         ('{"op": "put", "key": "k", "value": 7, "call": 1, "ret": 2}', "`value` must be a string"),
         (
