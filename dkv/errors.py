@@ -198,7 +198,7 @@ RULES: dict[Code, Rule] = {
     Code.QUOTA: Rule(
         "later",
         "write rejected because the storage quota is exceeded",
-        "delete keys (`dkvctl space` shows usage by prefix), or raise --quota on every node",
+        "delete keys (`dkvctl df` shows usage by prefix), or raise --quota on every node",
     ),
     Code.STOPPING: Rule("other", "node is shutting down", "use another node"),
     Code.TIMEOUT: Rule("same", "request timed out", "it may or may not have been applied"),

@@ -107,12 +107,9 @@ def exit_code_for(error: DkvError) -> Exit:
 def to_command_error(error: DkvError) -> CommandError:
     """Convert an exception from the library to a message and an exit code."""
     message = str(error)
-    if isinstance(error, ConditionFailed):
-        key_state = (
-            f"is at revision {error.key_revision}" if error.key_revision else "does not exist"
-        )
-        message = join_sentences(f"nothing was changed: the key {key_state}", message)
-    if isinstance(error, Uncertain):
-        hint = "Read before you decide, or repeat the command if doing it twice does no harm."
+    is_outcome_unknown = isinstance(error, Uncertain) and error.applied == "unknown"
+    # Some messages from the library already include this advice.
+    if is_outcome_unknown and "check whether" not in message:
+        hint = "Check whether the change took effect before you run the command again"
         message = join_sentences(message, hint)
     return CommandError(message, exit_code_for(error))

@@ -30,6 +30,20 @@ def test_default_messages_end_with_a_period() -> None:
     assert [code for code, rule in RULES.items() if not rule.message.endswith(".")] == []
 
 
+@pytest.mark.parametrize(
+    ("code", "applied"), [(Code.CONDITION_FAILED, "no"), (Code.ANSWER_DROPPED, "yes")]
+)
+def test_error_with_a_known_outcome_is_printed_unchanged(code: Code, applied: Applied) -> None:
+    error = request_error(code, RULES[code].message, applied)
+    assert to_command_error(error).message == str(error)
+
+
+@pytest.mark.parametrize("code", [Code.TIMEOUT, Code.SESSION_LOST])
+def test_unknown_outcome_advises_a_check_once(code: Code) -> None:
+    error = request_error(code, RULES[code].message, "unknown")
+    assert to_command_error(error).message.lower().count("check whether") == 1
+
+
 def test_join_sentences_adds_missing_periods() -> None:
     assert join_sentences("it is so", "Do this") == "it is so. Do this"
     assert join_sentences("It is so. ", "Why?", "Do this.") == "It is so. Why? Do this."

@@ -2,7 +2,6 @@
 
 import click
 
-from dkv.client import ConditionFailed
 from dkv.formatting.text import escape, format_count
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
@@ -48,10 +47,7 @@ def _copy(global_options: GlobalOptions, prefix: bytes, to: bytes, *, delete_sou
             f'did you mean "{escape(to)}/"?'
         )
     with global_options.client() as client:
-        try:
-            count = client.copy(prefix, to, move=delete_source)
-        except ConditionFailed as error:
-            raise CommandError(str(error), Exit.FAILED) from None
+        count = client.copy(prefix, to, move=delete_source)
     if not count:
         raise CommandError(f'no keys found with prefix "{escape(prefix)}"', Exit.NOT_FOUND)
     verb = "moved" if delete_source else "copied"

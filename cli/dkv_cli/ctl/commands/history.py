@@ -148,10 +148,7 @@ def revert(
 def _revert_key(
     output_format: str, client: Client, key: bytes, revision: int, target: Item | None
 ) -> None:
-    try:
-        new_revision = client.revert(key, revision).key_revision
-    except ConditionFailed as error:
-        raise CommandError(str(error), Exit.FAILED) from None
+    new_revision = client.revert(key, revision).key_revision
     message = (
         f"{escape(key)}  revision {new_revision}, reverted to revision "
         f"{revision}{'' if target else ' (key deleted)'}"
@@ -163,7 +160,7 @@ def _revert_prefix(output_format: str, client: Client, prefix: bytes, revision: 
     undo_revision = client.page(prefix, limit=1, keys_only=True).revision
     try:
         count = client.revert_prefix(prefix, revision)
-    except Denied:
+    except (Denied, ConditionFailed):  # ConditionFailed reports how many keys were reverted.
         raise
     except Rejected as error:  # Only the last batch was rejected; earlier ones stay applied.
         hint = "Some keys may already have been reverted; use --dry-run to see which remain"

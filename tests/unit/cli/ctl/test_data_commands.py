@@ -71,7 +71,8 @@ def test_import_overwrites_values_unless_if_absent_is_set(ctl: Ctl, tmp_path: Pa
     assert ctl.lines(f"import {tmp_path} --dry-run") == ["would import 3 keys"]
     for option, keys in (("--dry-run", before), ("", before | {b"new": b"v"})):
         result = ctl.run(f"import {tmp_path} --if-absent {option}", Exit.FAILED)
-        assert result.stdout.endswith(" 2 keys, skipped 1\n")
+        verb = "would import" if option else "imported"
+        assert result.stdout == f"{verb} 2 keys, skipped 1\n"
         assert "skipped other: key already exists with a different value" in result.stderr
         assert ctl.keys() == keys
     assert ctl.lines(f"import {tmp_path}") == ["imported 3 keys"]

@@ -41,10 +41,10 @@ put latency distribution
 get latency distribution
     50 us – 51 us            10  ████████████████████████████████████████
 
-CPU, us per operation   all  event_loop    io
-this client            10.0         8.0   2.0
-n1 leader              50.0        25.0  25.0
-n2                        ?           ?     ?
+CPU per operation (us)  total  event_loop    io
+this client              10.0         8.0   2.0
+n1 leader                50.0        25.0  25.0
+n2                          ?           ?     ?
 
 CPU usage is unavailable for n2 (unreachable or restarted during the benchmark)
 """
