@@ -14,7 +14,7 @@ GROUPS := test docs dev plots release build
 
 .PHONY: help run test test-system test-long sim mutants chaos check certs format clean
 .PHONY: compose-up compose-test compose-down kubernetes-yaml kubernetes-test
-.PHONY: bindings docs docs-tables etcd-test
+.PHONY: bindings docs docs-tables screenshots etcd-test
 .PHONY: bench bench-check bench-scale bench-tail bench-plots wheel
 .PHONY: check-workflows packages pins proto
 
@@ -118,6 +118,9 @@ docs: $(INSTALLED)-docs  ## Build the documentation site, with search, into buil
 
 docs-tables: $(INSTALLED)-runtime  ## Regenerate the documentation's tables of metrics, log reasons and codes.
 	@$(BIN)/python -m tools.docs_tables
+
+screenshots: $(INSTALLED)-dev  ## Retake the dashboard screenshots in docs/pictures (6 minutes; needs Chromium).
+	@$(BIN)/python -m tests.support.dashboard.screenshots
 
 check: $(INSTALLED)-dev check-workflows  ## Check formatting, lint, types, import rules, links, the site and the chart.
 	$(BIN)/ruff format --check .

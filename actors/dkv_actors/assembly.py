@@ -182,6 +182,7 @@ def _assemble(
                 "name": settings.name,
                 "disk": hard_state.disk_id,
                 "boot": boot_id,
+                "cluster_name": recovered.seed.token,
                 **spec.process_status(),
             },
             "consensus": consensus.status(),

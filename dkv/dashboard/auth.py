@@ -18,6 +18,8 @@ from urllib.parse import unquote
 
 from aiohttp import web
 
+_MAX_HOST_LENGTH = 255
+
 
 class HttpError(Exception):
     """A request failed with an HTTP status. The message is shown to the user."""
@@ -45,8 +47,8 @@ class Auth:
         host = request.headers.get("Host", "localhost")  # Browsers always send this header.
         if not self._is_allowed_host(host):
             message = (
-                f"this dashboard does not accept the host name {host}: open it by its IP "
-                "address or localhost, or start it with --host and that name"
+                f"host {host[:_MAX_HOST_LENGTH]!r} is not allowed; open the dashboard by IP "
+                "address or as localhost, or allow the name with `dkvctl dashboard --host NAME`"
             )
             raise HttpError(message, HTTPStatus.MISDIRECTED_REQUEST)
 
@@ -54,11 +56,12 @@ class Auth:
         """Raise `HttpError` unless the request has the secret and, for a write, the CSRF token."""
         candidate = request.headers.get("X-Dkv-Secret", "")
         if not self.matches_secret(unquote(candidate)):
-            raise HttpError("open the link that the dashboard has printed", HTTPStatus.UNAUTHORIZED)
+            message = "missing or invalid login secret; open the link printed by `dkvctl dashboard`"
+            raise HttpError(message, HTTPStatus.UNAUTHORIZED)
         if request.method != "GET" and not _constant_time_equals(
             request.headers.get("X-Dkv-Token"), self.csrf_token
         ):
-            message = "this request did not come from the dashboard's current page: reload the page"
+            message = "missing or invalid CSRF token; reload the page and try again"
             raise HttpError(message, HTTPStatus.FORBIDDEN)
 
     def matches_secret(self, candidate: str) -> bool:

@@ -37,6 +37,7 @@ class Feed:
         self._is_first_update = True
         # The remaining attributes describe the model as of the previous update.
         self._model_version = 0
+        self._cluster_name = ""
         self._history_version = 0
         self._log_version = 0
         self._total_samples = 0
@@ -74,6 +75,9 @@ class Feed:
 
     def _add_nodes(self, update: Update) -> None:
         model = self._model
+        if self._cluster_name != model.cluster_name:
+            self._cluster_name = model.cluster_name
+            update["cluster_name"] = self._cluster_name
         if self._model_version != model.version:
             self._model_version = model.version
             nodes = [node.summarize() for node in model.sorted_nodes]

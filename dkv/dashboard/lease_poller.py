@@ -4,14 +4,15 @@ The cluster has no list of locks. As in etcd, each contender for a lock creates 
 so locks are discovered from the keys attached to leases.
 
 The work per poll is bounded, regardless of the number of leases: a poll reads the first page of
-leases, one of the later pages, and the contenders of a few locks. Values are never read.
+leases, one of the later pages, and the contenders of a few locks. A value is read only if its
+contender is displayed, and is not read again until it changes.
 """
 
 import asyncio
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from dkv.client import AsyncClient, Denied, Item, Page, RequestError
+from dkv.client import AsyncClient, Denied, Item, RequestError
 from dkv.client.lock_contenders import parse_lock_name, sort_contenders
 from dkv.client.results import parse_record
 from dkv.dashboard.model import ClusterModel
@@ -24,6 +25,9 @@ MAX_LOCKS_SHOWN = 50
 MAX_WAITERS_SHOWN = 5
 # The most keys read for one lock. A poll also stops once it has read this many keys in total.
 MAX_CONTENDER_KEYS = 1_000
+MAX_VALUE_CHARACTERS = 100
+# A poll stops after the current lock once it has read this many bytes of values.
+_VALUE_BYTES_PER_POLL = 1024 * 1024
 _LOCKS_PER_POLL = 20
 _POLL_INTERVAL_S = 1.0
 
@@ -46,6 +50,9 @@ class LeasePoller:
         self._kv = kv
         self._has_multiple_pages = False
         self._next_page_token = b""
+        # What remains of the current poll's limits.
+        self._key_budget = 0
+        self._value_budget_bytes = 0
         # The locks by name, in refresh order. The value is None until the lock has been read.
         self._locks: dict[bytes, LockRow | None] = {}
 
@@ -102,40 +109,60 @@ class LeasePoller:
         return [parse_record(LeaseRecord, row) for row in rows], next_token
 
     async def _refresh_locks(self) -> None:
-        key_budget = MAX_CONTENDER_KEYS
+        self._key_budget = MAX_CONTENDER_KEYS
+        self._value_budget_bytes = _VALUE_BYTES_PER_POLL
         for name in list(self._locks)[:_LOCKS_PER_POLL]:
-            del self._locks[name]
+            previous = self._locks.pop(name)
             try:
-                # `full` adds metadata, such as the author: the principal that wrote the key.
-                page = await self._kv.page(
-                    name + b"/", limit=MAX_CONTENDER_KEYS, keys_only=True, full=True
-                )
+                lock = await self._read_lock(name, previous["queue"] if previous else [])
             except Denied:  # The certificate may read its own key, but not the other contenders'.
                 continue
-            if lock := _build_lock_row(name, page):
+            if lock:
                 self._locks[name] = lock
-            key_budget -= page.count
-            if key_budget <= 0:
+            if self._key_budget <= 0 or self._value_budget_bytes <= 0:
                 return
 
+    async def _read_lock(self, name: bytes, cached: list[Contender]) -> LockRow | None:
+        """Read a lock's holder and first waiters. Return None if the lock is free."""
+        # `full` adds metadata, such as the author: the principal that wrote the key.
+        page = await self._kv.page(name + b"/", limit=MAX_CONTENDER_KEYS, keys_only=True, full=True)
+        self._key_budget -= page.count
+        contenders = sort_contenders(name, page.items)
+        if not contenders:
+            return None
+        # If there are more pages, the holder may be on any of them, so the order is unknown.
+        queue = [] if page.token else contenders[: 1 + MAX_WAITERS_SHOWN]
+        return {
+            "name": to_json_value(name),
+            "queue": [await self._read_contender(item, cached) for item in queue],
+            "count": len(contenders),
+        }
 
-def _build_lock_row(name: bytes, page: Page) -> LockRow | None:
-    """Describe a lock from a page of its keys. Return None if the lock is free."""
-    contenders = sort_contenders(name, page.items)
-    if not contenders:
+    async def _read_contender(self, item: Item, cached: list[Contender]) -> Contender:
+        key = to_json_value(item.key)
+        for contender in cached:
+            if contender["key"] == key and contender["revision"] == item.key_revision:
+                return contender
+        # If the key was deleted after it was listed, the next refresh removes the contender.
+        latest = await self._kv.get(item.key) or item
+        value = latest.value or b""
+        self._value_budget_bytes -= len(value)
+        return {
+            "key": key,
+            "author": item.author,
+            "token": item.created,  # The fencing token is the key's create revision.
+            "revision": item.key_revision,
+            "value": _preview_value(value),
+            "value_bytes": len(value),
+        }
+
+
+def _preview_value(value: bytes) -> str | None:
+    try:
+        text = value.decode()
+    except UnicodeDecodeError:
         return None
-    # If there are more pages, the holder may be on any of them, so the order is unknown.
-    queue = [] if page.token else contenders[: 1 + MAX_WAITERS_SHOWN]
-    return {
-        "name": to_json_value(name),
-        "queue": [_build_contender(item) for item in queue],
-        "count": len(contenders),
-    }
-
-
-def _build_contender(item: Item) -> Contender:
-    # The fencing token is the key's create revision.
-    return {"key": to_json_value(item.key), "author": item.author, "token": item.created}
+    return text if len(text) <= MAX_VALUE_CHARACTERS else f"{text[:MAX_VALUE_CHARACTERS]}…"
 
 
 def _build_lease_row(lease: LeaseRecord) -> LeaseRow:

@@ -27,14 +27,17 @@ _MAX_LAG_ENTRIES = 4_096  # A poller that falls further behind skips ahead.
 # Display labels for the types of entries that the cluster appends itself.
 _ENTRY_LABELS = {
     "noop": "new leader",
-    "tick": "time",  # Advances the replicated clock, which expires leases and sessions.
-    "genesis": "founded",  # The first entry of a new cluster.
-    "agreed": "sums agree",  # The replicas' state hashes match.
+    "tick": "clock tick",  # Advances the replicated clock, which expires leases and sessions.
+    "genesis": "new cluster",
+    "formed": "initial members",
+    "opened": "bootstrapped",
+    "members": "membership",
+    "agreed": "hash check",  # The replicas' state hashes match.
 }
 _OPERATION_LABELS = {
-    "open_session": "session",
-    "close_session": "session end",
-    "keep_alive": "session",
+    "open_session": "open session",
+    "close_session": "close session",
+    "keep_alive": "keep-alive",
 }
 
 

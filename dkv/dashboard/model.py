@@ -11,11 +11,19 @@ from statistics import quantiles
 
 from dkv.client import NodeStatus, TailPage
 from dkv.dashboard.leader_history import LeaderHistory
-from dkv.dashboard.payloads import AccessTables, LeaseTables, LogProgress, NodeSummary, PlotSample
+from dkv.dashboard.payloads import (
+    AccessTables,
+    CertificateExpiry,
+    LeaseTables,
+    LogProgress,
+    NodeSummary,
+    PlotSample,
+)
 from dkv.dashboard.recent_log import RecentLog
 from dkv.messages.address import ACTOR_NAMES
 from dkv.monitoring.health_rules import self_reported_problem
 from dkv.monitoring.rates import Rates
+from dkv.security.dates import EXPIRY_WARNING_S
 
 MAX_SAMPLES = 300
 _MAX_LATENCIES_PER_SAMPLE = 20_000
@@ -28,6 +36,7 @@ class NodeView:
     Attributes:
         address: The node's client address.
         name: The member name, or the address while the name is unknown.
+        cluster_name: The cluster's initial token. Empty if the node does not report it.
         is_up: Whether the node responds to requests.
         problem: Why the node is unreachable, or a problem that the node reports itself.
         problem_seen_by_leader: A problem that the leader reports about the node.
@@ -40,6 +49,10 @@ class NodeView:
 
     address: str
     name: str
+    cluster_name: str = ""
+    version: str = ""
+    disk_free_bytes: int | None = None
+    certificate: CertificateExpiry | None = None
     is_up: bool = False
     problem: str = ""
     problem_seen_by_leader: str = ""
@@ -64,11 +77,17 @@ class NodeView:
         """The number of committed entries that the node has yet to apply."""
         return max(self.commit_index - self.applied_index, 0)
 
-    def update_from_status(self, status: NodeStatus, rates: Rates) -> None:
+    def update_from_status(self, status: NodeStatus, rates: Rates, now_ms: int) -> None:
         """Store a status response and the load since the previous response."""
         consensus = status["consensus"]
         state_machine = status["machine"]
-        self.name = status["node"]["name"]
+        process = status["node"]
+        self.name = process["name"]
+        self.version = consensus["version"]
+        self.certificate = _earliest_expiry(process.get("certificate_ends", {}), now_ms)
+        # dkv 0.4 reports neither of these two fields.
+        self.cluster_name = process.get("cluster_name", "")
+        self.disk_free_bytes = process.get("disk_free_bytes")
         self.problem = self_reported_problem(status)
         self.role = consensus["role"]
         self.term = consensus["term"]
@@ -99,6 +118,9 @@ class NodeView:
         return {
             "name": self.name,
             "address": self.address,
+            "version": self.version,
+            "disk_free_bytes": self.disk_free_bytes,
+            "certificate": self.certificate,
             "up": self.is_up,
             "denied": self.certificate_error,
             "is_log_denied": self.is_log_denied,
@@ -120,6 +142,9 @@ class NodeView:
 class ClusterModel:
     """The state that all connected browsers share.
 
+    Args:
+        cluster_name: Overrides the name that the nodes report.
+
     Attributes:
         nodes: The nodes by client address.
         version: Incremented whenever a node changes.
@@ -130,7 +155,8 @@ class ClusterModel:
         total_samples: The number of samples ever taken.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, cluster_name: str = "") -> None:
+        self._configured_name = cluster_name
         self.nodes: dict[str, NodeView] = {}
         self.recent_log = RecentLog()
         self.leader_history = LeaderHistory()
@@ -143,6 +169,13 @@ class ClusterModel:
         self.total_samples = 0
         self._cluster_id = b""
         self._latencies_ms: deque[float] = deque(maxlen=_MAX_LATENCIES_PER_SAMPLE)
+
+    @property
+    def cluster_name(self) -> str:
+        """The name to display, or "" if unknown. The last known name outlasts an outage."""
+        live_first = sorted(self.nodes.values(), key=lambda node: not node.is_up)
+        reported_names = (node.cluster_name for node in live_first if node.cluster_name)
+        return self._configured_name or next(reported_names, "")
 
     @property
     def sorted_nodes(self) -> list[NodeView]:
@@ -242,6 +275,21 @@ class ClusterModel:
         self.version += 1
         reports = [(node.term, node.leader) for node in self.nodes.values() if node.is_up]
         self.leader_history.update(reports, now_ms)
+
+
+def _earliest_expiry(expiries_ms: dict[str, int], now_ms: int) -> CertificateExpiry | None:
+    # A node lists its own certificates by path, and those of its peers as "of NAME".
+    own_ms = {name: time_ms for name, time_ms in expiries_ms.items() if not name.startswith("of ")}
+    if ca_expiry_ms := expiries_ms.get("of the authority"):
+        own_ms["CA"] = ca_expiry_ms
+    if not own_ms:
+        return None
+    name = min(own_ms, key=own_ms.__getitem__)
+    return {
+        "name": name,
+        "expires_at_ms": own_ms[name],
+        "expires_soon": own_ms[name] - now_ms <= EXPIRY_WARNING_S * 1_000,
+    }
 
 
 def _percentile(values: Sequence[float], percent: int) -> float | None:

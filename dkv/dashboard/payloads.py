@@ -14,11 +14,22 @@ from typing import NamedTuple, NotRequired, TypedDict
 JsonBytes = str | dict[str, str]
 
 
+class CertificateExpiry(TypedDict):
+    """The first to expire of a node's own certificates and its CA."""
+
+    name: str  # The certificate's path on the node, or "CA".
+    expires_at_ms: int
+    expires_soon: bool
+
+
 class NodeSummary(TypedDict):
     """The state of one node."""
 
     name: str
     address: str
+    version: str  # Empty until the node has reported its status.
+    disk_free_bytes: int | None  # dkv 0.4 does not report this.
+    certificate: CertificateExpiry | None  # None if the node runs with --insecure.
     up: bool
     denied: str  # Why the node rejects the dashboard's certificate, if it does.
     is_log_denied: bool  # Whether that certificate lacks permission to read the Raft log.
@@ -118,6 +129,9 @@ class Contender(TypedDict):
     key: JsonBytes
     author: str | None
     token: int | None  # The fencing token, which is the key's create revision.
+    revision: int
+    value: str | None  # The start of the value, or None if the value is not valid UTF-8.
+    value_bytes: int
 
 
 class LockRow(TypedDict):
@@ -187,6 +201,7 @@ class Update(TypedDict, total=False):
     now: int  # The server's clock, in Unix milliseconds.
     whole: bool  # Marks the first update of a stream, which replaces the browser's state.
     token: str  # The CSRF token. Empty if writes are disabled.
+    cluster_name: str  # Empty if unknown.
     nodes: list[NodeSummary]
     terms: list[LeaderPeriod]
     samples: list[PlotSample]  # Samples to append.

@@ -81,7 +81,7 @@ async def _poll_status(
             model.mark_down(node, str(error), now_ms())
         else:
             sample = Sample(time.monotonic(), status)
-            node.update_from_status(status, compute_rates(previous_sample, sample))
+            node.update_from_status(status, compute_rates(previous_sample, sample), now_ms())
             previous_sample = sample
             model.mark_up(node, now_ms())
             # Keep this working address, because the one that the node advertises may be unreachable

@@ -141,7 +141,7 @@ class Routes:
         mark_authenticated(request)
         if handler := self._protected_routes.get((request.method, request.path)):
             return handler
-        raise HttpError("there is no such page", HTTPStatus.NOT_FOUND)
+        raise HttpError("page not found", HTTPStatus.NOT_FOUND)
 
     def close(self) -> None:
         """Make the open event streams finish after their current update."""
@@ -192,7 +192,7 @@ class Routes:
         )
         feed = Feed(self._model, subscription, self._auth.csrf_token if self._allow_writes else "")
         if self._model.open_streams >= MAX_STREAMS:
-            message = f"{MAX_STREAMS} pages are open, which is the limit: close one"
+            message = f"too many dashboard tabs are open (limit {MAX_STREAMS}); close one"
             raise HttpError(message, HTTPStatus.SERVICE_UNAVAILABLE)
         response = web.StreamResponse(headers=_STREAM_HEADERS)
         self._model.open_streams += 1
@@ -237,7 +237,7 @@ class Routes:
         position = _parse_int(request, "position")
         limit = min(_parse_int(request, "limit"), _MAX_LOG_ROWS_PER_REQUEST)
         rows = self._model.recent_log.rows_before(index, position, _parse_filter(request), limit)
-        end_message = "The dashboard has kept no older entries."
+        end_message = "No older entries are available."
         return {"rows": rows, "end": "" if rows else end_message}
 
     async def _get_entry(self, request: web.BaseRequest) -> JsonObject:
@@ -332,10 +332,10 @@ class Routes:
         expected = _parse_expected_revision(body)
         revision = body.get("revision")
         if type(revision) is not int or not 0 < revision <= INT_MAX:
-            raise HttpError("`revision` must be that of the version to put again")
+            raise HttpError("`revision` must be a positive integer")
         old_item = await self._read_version(key, revision)
         if old_item is None or old_item.value is None:
-            raise HttpError(f"the key did not exist at revision {revision}: choose another version")
+            raise HttpError(f"the key did not exist at revision {revision}; choose another version")
         lease = None if expected else old_item.lease
         try:
             result = await self._kv.put(
@@ -344,7 +344,7 @@ class Routes:
         except Rejected as error:
             if not lease or error.code not in (Code.DENIED, Code.NO_SUCH_LEASE):
                 raise
-            message = f"that version had the lease {format_lease_id(lease)}, and nothing was done"
+            message = f"cannot restore the key with its original lease {format_lease_id(lease)}"
             raise HttpError(f"{message}: {error}", _http_status(error)) from None
         return {"revision": result.key_revision}
 
@@ -367,7 +367,8 @@ def _json_route(json_handler: _JsonHandler) -> Handler:
             return web.json_response(await json_handler(request))
         except ConditionFailed:
             message = (
-                "somebody has changed this key meanwhile, so nothing was done: look at it again"
+                "another client modified this key, so your change was not applied. "
+                "Select Cancel, review the current value and try again"
             )
             raise HttpError(message, HTTPStatus.CONFLICT) from None
         except DkvError as error:
@@ -412,7 +413,7 @@ def _parse_int(request: web.BaseRequest, name: str) -> int:
         and int(text) <= INT_MAX
     ):
         return int(text)
-    raise HttpError(f"`{name}` must be a number")
+    raise HttpError(f"query parameter `{name}` must be a non-negative integer")
 
 
 def _decode_base64(text: object) -> bytes:
@@ -424,13 +425,13 @@ def _decode_base64(text: object) -> bytes:
     with suppress(ValueError):
         if isinstance(text, str):
             return b64decode(text, b"-_", validate=True)
-    raise HttpError("keys and values must be in base64")
+    raise HttpError("keys and values must be base64-encoded")
 
 
 def _parse_expected_revision(body: JsonObject) -> int:
     expected = body.get("expected")
     if type(expected) is not int or not 0 <= expected <= INT_MAX:
-        raise HttpError("`expected` must be the revision that the page showed (0: no such key)")
+        raise HttpError("`expected` must be the key's current revision, or 0 for a new key")
     return expected
 
 
@@ -439,14 +440,14 @@ async def _read_json(request: web.BaseRequest) -> JsonObject:
         body = json.loads(await _read_body(request, _MAX_BODY_BYTES))
         if isinstance(body, dict):
             return body
-    raise HttpError("the body must be a JSON object")
+    raise HttpError("request body must be a JSON object")
 
 
 async def _read_body(request: web.BaseRequest, max_bytes: int) -> bytes:
     try:
         return await request.clone(client_max_size=max_bytes).read()
     except web.HTTPRequestEntityTooLarge:
-        message = f"the body may have {max_bytes:,} bytes"
+        message = f"request body exceeds the limit of {max_bytes:,} bytes"
         raise HttpError(message, HTTPStatus.REQUEST_ENTITY_TOO_LARGE) from None
     except (ConnectionError, HttpProcessingError, web.RequestPayloadError):
-        raise HttpError("the body is incomplete or malformed: send it again") from None
+        raise HttpError("request body is incomplete or malformed") from None

@@ -2,6 +2,7 @@
 
 import asyncio
 import ipaddress
+import os
 import signal
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -29,6 +30,7 @@ class DashboardOptions(NamedTuple):
         allowed_hosts: Additional host names that browsers may use.
         allow_writes: Whether users may change keys.
         link_file: The file that receives the login link, instead of standard output.
+        cluster_name: The name to display. If empty, the name that the nodes report is used.
     """
 
     listen: Address
@@ -36,6 +38,7 @@ class DashboardOptions(NamedTuple):
     allowed_hosts: tuple[str, ...]
     allow_writes: bool
     link_file: Path | None = None
+    cluster_name: str = ""
 
     def __repr__(self) -> str:
         # Omit the secret, so that it cannot leak into a log.
@@ -60,7 +63,7 @@ async def serve(
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(signal_number, stop_event.set)
     async with AsyncClient(**client_options) as client:
-        model = ClusterModel()
+        model = ClusterModel(options.cluster_name)
         routes = Routes(model, client, auth, options.allow_writes)
         listener = Listener(routes.handle)
         await _listen(listener, options.listen)
@@ -81,8 +84,10 @@ async def _listen(listener: Listener, address: Address) -> None:
     try:
         await listener.open(host, address.port)
     except OSError as error:
-        message = f"--listen {address}: {error.strerror or error}"
-        raise Misconfigured(f"{message}: choose another, as in --listen 127.0.0.1:8081") from None
+        # asyncio's own text repeats the address. Resolver errors have negative numbers.
+        reason = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
+        message = f"cannot listen on {address}: {reason.lower()}"
+        raise Misconfigured(f"{message}; choose another address with --listen") from None
 
 
 async def _run_until(stop_event: asyncio.Event, polling: Coroutine[Any, Any, None]) -> None:

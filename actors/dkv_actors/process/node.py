@@ -246,6 +246,7 @@ class Node:
             "certificate_ends": {
                 name: expiry_s * 1_000 for name, expiry_s in self._credentials.keys.expiries.items()
             },
+            "disk_free_bytes": self._directory.free_bytes,
             "up_us": time.monotonic_ns() // 1_000 - self._start_us,
             "cpu": {
                 "process_us": time.process_time_ns() // 1_000,

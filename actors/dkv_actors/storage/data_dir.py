@@ -143,6 +143,7 @@ class DataDirectory:
         self._warn = warn
         self._wake = wake
         self.guard = FileGuard(directory)
+        self._disk_space: FileDiskSpace | None = None
         self._stores: list[SqliteLogStore | SqliteStateStore] = []
         # Deleting a large file would block the event loop for too long.
         self._deleter = ThreadPoolExecutor(1, "deleting")
@@ -209,7 +210,15 @@ class DataDirectory:
 
     def disk_space(self, log: Callable[[LogLine], None]) -> FileDiskSpace:
         """Return a free-space monitor that reports problems to `log`."""
-        return FileDiskSpace(self.path, self._pending_bytes, self._preallocated_bytes, log)
+        self._disk_space = FileDiskSpace(
+            self.path, self._pending_bytes, self._preallocated_bytes, log
+        )
+        return self._disk_space
+
+    @property
+    def free_bytes(self) -> int | None:
+        """The last measured free space. Thread-safe, and does not block if the disk hangs."""
+        return self._disk_space.free_bytes if self._disk_space else None
 
     def _pending_bytes(self) -> int:
         return sum(store.pending_bytes for store in self._stores)

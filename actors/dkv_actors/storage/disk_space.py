@@ -51,6 +51,7 @@ class FileDiskSpace:
 
     Attributes:
         mark: The low-water mark in bytes.
+        free_bytes: The file system's free space at the last measurement, or None if that failed.
     """
 
     def __init__(
@@ -70,6 +71,7 @@ class FileDiskSpace:
         self._reserve_path = directory / "reserve"
         self._has_reserve = self._reserve_path.exists()
         self.mark = low_water_mark(os.statvfs(directory))
+        self.free_bytes: int | None = None
         self.measure()
 
     @property
@@ -81,8 +83,10 @@ class FileDiskSpace:
         try:
             stats = os.statvfs(self._directory)
         except OSError:  # The directory is gone.
+            self.free_bytes = None
             return DiskPressure.CRITICAL
-        free = stats.f_bavail * stats.f_frsize - self._pending_bytes()
+        self.free_bytes = stats.f_bavail * stats.f_frsize
+        free = self.free_bytes - self._pending_bytes()
         if free < self._reserve_bytes:
             self._release_reserve()
             pressure = DiskPressure.CRITICAL

@@ -11,37 +11,37 @@ export function renderAccess () {
   updateTable($('users'), users.map(userCells), 2)
   updateTable($('grants'), grants.map(grantCells), 3)
   updateTable($('revoked'), revoked.map(revokedCells), 2)
-  const unavailableMessage = errorMessage || (store.access.grants ? '' : 'Not known now.')
+  const unavailableMessage = errorMessage || (store.access.grants ? '' : 'No data available.')
   const rule = required
-    ? 'Grants are required: any other name may do nothing, unless it is an admin.'
-    : 'Grants are not required: any other name has what its role gives.'
+    ? 'Grants are required: non-admin users without a grant have no access.'
+    : 'Grants are not required: users not listed here have the full permissions of their role.'
   $('grants-status').textContent = unavailableMessage || (isNonAdmin()
-    ? `Only those of this certificate's name. Grants are ${required ? '' : 'not '}required.`
+    ? `Showing only the dashboard user's grants. Grants are ${required ? '' : 'not '}required.`
     : `${rule} ${truncationNote(grants, grantCount)}`.trim())
   $('revoked-status').textContent = unavailableMessage || truncationNote(revoked, revokedCount) || (isNonAdmin()
-    ? "Only those of this certificate's name."
-    : `${formatNumber(revoked.length)} in all`)
+    ? "Showing only the dashboard user's revocations."
+    : `${formatNumber(revoked.length)} total`)
   $('users-status').textContent = unavailableMessage || truncationNote(users, userCount) || (isNonAdmin()
-    ? "Only that of this certificate's name."
-    : `${formatNumber(users.length)} in all`)
+    ? "Showing only the dashboard user."
+    : `${formatNumber(users.length)} total`)
   $('limited').hidden = !isNonAdmin() || isCertificateRejected()
 }
 
 const truncationNote = (rows, total) => (
-  rows.length < total ? `${formatNumber(rows.length)} of ${formatNumber(total)}; dkvctl access list shows all` : ''
+  rows.length < total ? `Showing ${formatNumber(rows.length)} of ${formatNumber(total)}. Run "dkvctl access list" to see all.` : ''
 )
 
 function grantCells ({ name, prefix, write, author, wall: changedAt }) {
-  if (prefix === undefined) return [[name], ['nothing'], [], []]
+  if (prefix === undefined) return [[name], ['no access'], [], []]
   return [[name], [write ? 'write' : 'read'], [`${escapeBytes(prefix)}*`], [`${author}, ${formatDateTime(changedAt)}`]]
 }
 
 function userCells ({ name, role, has_password: hasPassword, author, wall: changedAt }) {
-  return [[name], [hasPassword ? `${role}, with a password` : role], [`${author}, ${formatDateTime(changedAt)}`]]
+  return [[name], [hasPassword ? `${role} (password set)` : role], [`${author}, ${formatDateTime(changedAt)}`]]
 }
 
 function revokedCells ({ name, serial, has_key: hasKey, author, wall: changedAt }) {
   // A certificate's serial number is its issue time in Unix milliseconds.
-  const descriptions = [serial && `certificates made until ${formatDateTime(serial)}`, hasKey && 'a key']
+  const descriptions = [serial && `certificates issued up to ${formatDateTime(serial)}`, hasKey && 'one public key']
   return [[name], [descriptions.filter(Boolean).join(', and ') || '–'], [`${author}, ${formatDateTime(changedAt)}`]]
 }

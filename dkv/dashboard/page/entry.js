@@ -3,7 +3,7 @@
 import { $, createElement, detailsList, headerRow, link, row, updateChildren } from './elements.js'
 import { fetchJson } from './requests.js'
 import { keyUrl } from './route.js'
-import { escapeBytes, formatLatency, formatNumber, formatSize, formatTime, keyFromJson } from './format.js'
+import { escapeBytes, formatDate, formatLatency, formatNumber, formatSize, formatTime, keyFromJson } from './format.js'
 
 const POLL_INTERVAL_MS = 1_000
 const dialog = $('entry')
@@ -16,13 +16,14 @@ addEventListener('hashchange', () => dialog.close())
 export function showEntry (command) {
   currentCommand = { ...command }
   const { index, op, errorCode, key, detail, author, revision, size, term, proposedAt } = command
-  $('entry-title').textContent = `Entry ${formatNumber(index)}`
+  $('entry-title').textContent = `Log entry ${formatNumber(index)}`
   $('entry-details').replaceChildren(detailsList([
-    ['What', errorCode ? `${op}, refused: ${errorCode.replaceAll('_', ' ')}` : op],
+    ['Operation', errorCode ? `${op}, rejected: ${errorCode.replaceAll('_', ' ')}` : op],
     ...(key === null ? [] : [['Key', link(createElement('code', escapeBytes(key)), keyUrl(keyFromJson(key)))]]),
     ...(detail ? [['Change', escapeBytes(detail)]] : []),
     ['Author', author || '–'], ['Revision', revision ? formatNumber(revision) : '–'], ['Size', formatSize(size)],
-    ['Term', formatNumber(term)], ['Proposed', formatTime(proposedAt)], ['Latency', formatLatency(command.latencyMs)]
+    ['Term', formatNumber(term)], ['Time', proposedAt ? `${formatDate(proposedAt)}, ${formatTime(proposedAt)}` : '–'],
+    ['Latency', formatLatency(command.latencyMs)]
   ]))
   $('entry-nodes').replaceChildren()
   dialog.showModal()
@@ -40,6 +41,6 @@ async function pollTimings (command) {
   const rows = response.nodes.map(([name, receivedAt, ...times]) => (
     row([name, formatTime(receivedAt), ...times.map(time => (time === null ? '–' : `+${formatLatency(time)}`))])
   ))
-  const header = headerRow(['Node', 'came at', 'saved', 'committed', 'applied'])
-  updateChildren($('entry-nodes'), [createElement('h3', 'On each node'), createElement('table', [header, ...rows])])
+  const header = headerRow(['Node', 'Received', 'Persisted', 'Committed', 'Applied'])
+  updateChildren($('entry-nodes'), [createElement('h3', 'Timing by node'), createElement('table', [header, ...rows])])
 }

@@ -4,13 +4,14 @@ const numberFormat = new Intl.NumberFormat('en')
 const timeFormat = new Intl.DateTimeFormat('en-GB', {
   hour: '2-digit', minute: '2-digit', second: '2-digit', fractionalSecondDigits: 3
 })
+const dateFormat = new Intl.DateTimeFormat('en-GB', { dateStyle: 'medium' })
 const dateTimeFormat = new Intl.DateTimeFormat('en-GB', { dateStyle: 'medium', timeStyle: 'medium' })
 
 export const formatNumber = n => (n === null || n === undefined ? '–' : numberFormat.format(n))
 
 export function formatSize (n) {
   if (n === null || n === undefined) return '–'
-  for (const [unit, size] of [['GB', 1e9], ['MB', 1e6], ['kB', 1e3]]) {
+  for (const [unit, size] of [['TB', 1e12], ['GB', 1e9], ['MB', 1e6], ['kB', 1e3]]) {
     if (n >= size) return `${(n / size).toFixed(n >= 100 * size ? 0 : 1)} ${unit}`
   }
   return `${n} B`
@@ -31,6 +32,7 @@ export function formatDuration (milliseconds) {
 }
 
 export const formatTime = unixMs => (unixMs ? timeFormat.format(unixMs) : '–')
+export const formatDate = unixMs => dateFormat.format(unixMs)
 export const formatDateTime = unixMs => (unixMs ? dateTimeFormat.format(unixMs) : '–')
 export const pluralize = (n, singularForm, pluralForm) => `${formatNumber(n)} ${n === 1 ? singularForm : pluralForm}`
 

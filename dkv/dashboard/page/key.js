@@ -103,8 +103,8 @@ function renderPanel (route, { latestVersion, historyPage, displayedVersion, bas
   $('key-back').href = treeUrl({ ...route, key: '', revision: '', against: '' })
   const latestUrl = treeUrl({ ...route, revision: '', against: '' })
   const notes = isOld
-    ? [createElement('p.note', ['This is an earlier version. ', link('Show the present one', latestUrl)])]
-    : latestVersion ? [] : [createElement('p.note', selection.versions.length ? 'This key was deleted.' : 'There is no such key.')]
+    ? [createElement('p.note', ['You are viewing an older version. ', link('View the latest version', latestUrl)])]
+    : latestVersion ? [] : [createElement('p.note', selection.versions.length ? 'This key was deleted.' : 'Key not found.')]
   updateChildren($('key-details'), [...notes, ...(displayedVersion ? [versionDetails(displayedVersion)] : [])])
   $('key-content').hidden = !displayedVersion
   const valueSignature = [displayedVersion?.revision, baseVersion?.revision, baseVersion === null].join()
@@ -119,11 +119,11 @@ function renderPanel (route, { latestVersion, historyPage, displayedVersion, bas
 }
 
 function versionDetails ({ revision, version, created, author, wall: writtenAt, value, lease }) {
-  const leaseNote = lease?.owner ? ` of ${lease.owner}, for ${formatDuration(lease.ttl_ms)}` : ''
+  const leaseNote = lease?.owner ? ` (owner ${lease.owner}, TTL ${formatDuration(lease.ttl_ms)})` : ''
   return detailsList([
-    ['Revision', formatNumber(revision)], ['Version', `${formatNumber(version)}, since revision ${formatNumber(created)}`],
-    ['Size', formatSize(value.length)], ['Author', author || '–'], ['Written', formatDateTime(writtenAt)],
-    ['Lease', lease ? [createElement('code', lease.id), leaseNote] : 'none']
+    ['Revision', formatNumber(revision)], ['Version', `${formatNumber(version)} (created at revision ${formatNumber(created)})`],
+    ['Size', formatSize(value.length)], ['Author', author || '–'], ['Modified', formatDateTime(writtenAt)],
+    ['Lease', lease ? [createElement('code', lease.id), leaseNote] : 'None']
   ])
 }
 
@@ -154,9 +154,10 @@ function renderDiff (displayedVersion, baseVersion, limit = INITIAL_DIFF_LINE_LI
   const diffBox = codeBox('difference', [])
   for (const [sign, line] of lines.slice(0, limit)) diffBox.append(createElement(tags[sign], `${sign} ${line}\n`))
   const isSame = before?.value.length === after.value.length && before.value.every((b, i) => b === after.value[i])
-  const message = isSame ? 'The values are the same.' : before ? 'The values differ only in white space.' : 'The value is empty.'
-  const beforeLabel = before ? `revision ${formatNumber(before.revision)}` : 'nothing'
-  $('key-title').textContent = `Changes from ${beforeLabel} to ${formatNumber(after.revision)}`
+  const message = isSame ? 'The values are identical.' : before ? 'The values differ only in whitespace.' : 'The value is empty.'
+  $('key-title').textContent = before
+    ? `Changes from revision ${formatNumber(before.revision)} to ${formatNumber(after.revision)}`
+    : `Value added at revision ${formatNumber(after.revision)}`
   $('key-value').replaceChildren(
     lines.some(([sign]) => sign === '-' || sign === '+') ? diffBox : createElement('p.muted', message),
     lines.length > limit
@@ -170,18 +171,18 @@ function renderHistory () {
   const { versions, token, displayedVersion } = selection
   $('key-history').hidden = !versions.length
   updateChildren($('key-versions'), [
-    headerRow(['Revision', 'What', 'Author', 'When', createElement('span.visually-hidden', 'Changes')]),
+    headerRow(['Revision', 'Operation', 'Author', 'Time', createElement('span.visually-hidden', 'Changes')]),
     ...versions.map((item, i) => versionRow(item, versions[i + 1], route))
   ])
   updateChildren($('key-older'), [
-    token ? button('Show older versions', loadOlderVersions) : createElement('p.muted', 'Nothing older is kept.')
+    token ? button('Show older versions', loadOlderVersions) : createElement('p.muted', 'No older versions are available.')
   ])
   const otherRevisions = versions
     .filter(item => item.size !== null && item.revision !== displayedVersion?.revision)
     .map(item => String(item.revision))
   if (route.against && !otherRevisions.includes(route.against)) otherRevisions.push(route.against)
-  const options = otherRevisions.map(revision => new Option(`revision ${formatNumber(Number(revision))}`, revision))
-  updateChildren($('key-against'), [new Option('nothing', ''), ...options])
+  const options = otherRevisions.map(revision => new Option(`Revision ${formatNumber(Number(revision))}`, revision))
+  updateChildren($('key-against'), [new Option('None', ''), ...options])
   $('key-against').value = route.against
   $('key-against').parentElement.hidden = !otherRevisions.length
 }

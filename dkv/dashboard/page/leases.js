@@ -3,38 +3,45 @@
 import { $ } from './elements.js'
 import { isNonAdmin, store } from './store.js'
 import { updateTable } from './tables.js'
-import { escapeBytes, formatDuration, formatNumber } from './format.js'
+import { escapeBytes, formatDuration, formatNumber, formatSize } from './format.js'
 
 export function renderLeases () {
   const { rows = [], locks = [], why: errorMessage, more_leases: moreLeases, more_locks: moreLocks } = store.leases
   updateTable($('locks'), locks.map(lockCells))
   updateTable($('leases'), rows.map(leaseCells))
   const total = Math.max(rows.length, store.nodes.find(n => n.up && n.role === 'leader')?.leases ?? 0)
-  const unavailableMessage = store.leases.rows ? '' : 'Not known now.'
+  const unavailableMessage = store.leases.rows ? '' : 'No data available.'
   $('locks-status').textContent = unavailableMessage || (isNonAdmin()
-    ? "Only those that this certificate's name holds or waits for."
+    ? "Showing only locks that the dashboard user holds or is waiting for."
     : moreLocks
-      ? `${formatNumber(locks.length)} found; there may be more`
+      ? `Showing ${formatNumber(locks.length)}. The list may be incomplete.`
       : `${formatNumber(locks.length)} held`)
   $('leases-status').textContent = errorMessage || unavailableMessage || (moreLeases
-    ? `${formatNumber(rows.length)} of ${formatNumber(total)}; dkvctl lease list shows all`
-    : `${formatNumber(rows.length)} ${isNonAdmin() ? 'that this certificate may see' : 'in all'}`)
+    ? `Showing ${formatNumber(rows.length)} of ${formatNumber(total)}. Run "dkvctl lease list" to see all.`
+    : `${formatNumber(rows.length)} ${isNonAdmin() ? 'visible to the dashboard user' : 'total'}`)
 }
 
 function lockCells ({ name, queue: [holder, ...waiters], count: contenderCount }) {
-  if (!holder) return [[escapeBytes(name)], ['not known'], ['–'], ['too many keys to read']]
-  const waiterLinks = waiters.flatMap(w => [', ', [w.author, w.key]]).slice(1)
+  if (!holder) return [[escapeBytes(name)], ['Unknown'], ['–'], ['Too many to list']]
   return [
-    [[escapeBytes(name), holder.key]], [holder.author], [formatNumber(holder.token)],
-    waiters.length ? [...waiterLinks, moreSuffix(contenderCount - 1 - waiters.length)] : ['–']
+    [[escapeBytes(name), holder.key]], [describeContender(holder)], [formatNumber(holder.token)],
+    waiters.length ? [...waiters.map(describeContender), moreSuffix(contenderCount - 1 - waiters.length)] : ['–']
   ]
+}
+
+// The client chooses the value, so it is set apart from the author, which the cluster has verified.
+function describeContender ({ key, author, value, value_bytes: size }) {
+  const parts = [[author || 'anonymous', key]]
+  if (value === null) parts.push(' ', { tag: 'span.muted', parts: [`binary, ${formatSize(size)}`] })
+  if (value) parts.push(' ', { tag: 'code', parts: [escapeBytes(value)] })
+  return { tag: 'div.contender', parts }
 }
 
 function leaseCells (row) {
   const keys = row.keys.map(key => [escapeBytes(key), key])
   return [
     [row.lease], [row.owner], [`${formatDuration(row.left_ms)} of ${formatDuration(row.ttl_ms)}`],
-    keys.length ? [...keys, moreSuffix(row.count - keys.length)] : [row.count ? `${formatNumber(row.count)}, not shown` : '–']
+    keys.length ? [...keys, moreSuffix(row.count - keys.length)] : [row.count ? `${formatNumber(row.count)} hidden` : '–']
   ]
 }
 

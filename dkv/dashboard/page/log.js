@@ -4,7 +4,7 @@
 import { setText } from './elements.js'
 import { fetchJson } from './requests.js'
 import { countRecentlySkipped, countRowsAfter, isCertificateRejected, isNonAdmin, MAX_ROWS, parseLogRow, store } from './store.js'
-import { escapeBytes, formatLatency, formatNumber, formatSize, pluralize } from './format.js'
+import { escapeBytes, formatDateTime, formatLatency, formatNumber, formatSize, formatTime, pluralize } from './format.js'
 
 const MAX_PAUSED_ROWS = 20_000
 const FETCH_BATCH_SIZE = 500
@@ -59,7 +59,7 @@ export class LogView {
     const snapshot = this.pausedRows
     if (this.isFetching || this.endMessage || !snapshot.length) return
     if (snapshot.length >= MAX_PAUSED_ROWS) {
-      this.endMessage = `The page shows at most ${formatNumber(MAX_PAUSED_ROWS)} rows.`
+      this.endMessage = `Reached the display limit of ${formatNumber(MAX_PAUSED_ROWS)} rows.`
       return
     }
     this.isFetching = true
@@ -72,7 +72,7 @@ export class LogView {
       if (this.pausedRows === snapshot) snapshot.unshift(...rows.map(parseLogRow))
       this.endMessage = rows.length ? '' : end
     } catch (error) {
-      this.endMessage = `Older rows could not be fetched: ${error.message}`
+      this.endMessage = `Could not load older entries: ${error.message}`
     } finally {
       this.isFetching = false
       this.render()
@@ -136,7 +136,7 @@ export class LogView {
     element.className = 'row'
     element.role = 'row'
     const cells = {}
-    for (const name of ['index', 'marks', 'op', 'key', 'author', 'revision', 'size', 'ms']) {
+    for (const name of ['time', 'index', 'marks', 'op', 'key', 'author', 'revision', 'size', 'ms']) {
       cells[name] = document.createElement('span')
       cells[name].className = name
       cells[name].role = 'cell'
@@ -176,10 +176,12 @@ export class LogView {
       element.ariaRowIndex = String(fromTop + 2)
     }
     element.tabIndex = fromTop === this.focusedIndex ? 0 : -1
-    const style = `row ${row.errorCode ? 'refused' : row.key === null && !row.detail ? 'internal' : row.op}`
+    const style = `row ${row.errorCode ? 'rejected' : row.key === null && !row.detail ? 'internal' : row.op}`
     if (element.className !== style) element.className = style
+    setText(cells.time, formatTime(row.proposedAt))
+    cells.time.title = formatDateTime(row.proposedAt)
     setText(cells.index, formatNumber(row.index))
-    setText(cells.op, row.errorCode ? 'refused' : row.op)
+    setText(cells.op, row.errorCode ? 'rejected' : row.op)
     setText(cells.key, escapeBytes(row.key ?? row.detail ?? ''))
     setText(cells.author, row.author)
     setText(cells.revision, row.revision ? formatNumber(row.revision) : '')
@@ -194,10 +196,10 @@ export class LogView {
     while (cell.children.length > names.length) cell.lastChild.remove()
     const label = names.map((name, i) => {
       const [persistedIndex, appliedIndex] = store.logProgress[name] ?? [0, 0]
-      const state = row.index <= appliedIndex ? 'applied' : row.index <= persistedIndex ? 'saved' : ''
+      const state = row.index <= appliedIndex ? 'applied' : row.index <= persistedIndex ? 'persisted' : ''
       const style = `mark ${state}`
       if (cell.children[i].className !== style) cell.children[i].className = style
-      return `${name} ${state || 'not yet'}`
+      return `${name}: ${state || 'pending'}`
     }).join(', ')
     if (cell.title !== label) {
       cell.title = label
@@ -207,27 +209,27 @@ export class LogView {
 
   renderFooter () {
     const names = store.nodes.map(n => n.name).join(', ')
-    setText(this.names, names && `on ${names}`)
+    setText(this.names, names && `Node order: ${names}`)
     this.table.style.setProperty('--marks', `${Math.max(3.25, store.nodes.length * 0.9 + 0.3)}rem`)
     setText(this.status, this.statusMessage())
   }
 
   statusMessage () {
-    if (isNonAdmin()) return 'Only an admin may read the log.'
-    if (isCertificateRejected() && !this.list.length) return 'The log is not shown, because the certificate is refused.'
+    if (isNonAdmin()) return 'Viewing the log requires the admin role.'
+    if (isCertificateRejected() && !this.list.length) return "Cannot load the log: the dashboard's certificate was rejected."
     const skipped = countRecentlySkipped()
     const skippedNote = skipped
-      ? ` ${pluralize(skipped, 'command was', 'commands were')} left out, because there are too many to show.`
+      ? ` (skipped ${pluralize(skipped, 'row', 'rows')} to keep up with the write rate)`
       : ''
     if (!this.pausedRows) {
       const { prefix, author, all } = this.filter()
-      if (!this.list.length && !store.isLogLoaded) return 'Waiting for the log…'
-      if (!this.list.length && (prefix || author)) return 'No command matches yet.'
-      if (!this.list.length) return `No ${all ? 'command came' : 'key was changed'} lately.`
-      return `Live.${skippedNote}`
+      if (!this.list.length && !store.isLogLoaded) return 'Loading the log…'
+      if (!this.list.length && (prefix || author)) return 'No entries match the filter.'
+      if (!this.list.length) return all ? 'No recent operations.' : 'No recent writes.'
+      return `Live${skippedNote}`
     }
     const newerCount = countRowsAfter(this.pausedRows.at(-1)?.index ?? 0)
-    const newerNote = newerCount < MAX_ROWS ? `${formatNumber(newerCount)} newer` : `more than ${formatNumber(MAX_ROWS)} newer`
-    return `Paused${newerCount ? `, ${newerNote}` : ''}. ${this.endMessage}`
+    const newerNote = newerCount < MAX_ROWS ? pluralize(newerCount, 'new row', 'new rows') : `more than ${formatNumber(MAX_ROWS)} new rows`
+    return `Paused${newerCount ? ` (${newerNote})` : ''}. ${this.endMessage}`
   }
 }

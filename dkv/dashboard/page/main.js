@@ -13,7 +13,7 @@ import { currentRoute, replaceRoute } from './route.js'
 import { applyUpdate, isCertificateRejected, isNonAdmin, store } from './store.js'
 import { renderTimeline } from './timeline.js'
 import { renderTree, treeRoute } from './tree.js'
-import { formatKey, parseKey, pluralize, toBase64Url } from './format.js'
+import { escapeBytes, formatKey, parseKey, pluralize, toBase64Url } from './format.js'
 
 const RETRY_MS = 1_000
 
@@ -23,7 +23,7 @@ const prefersDark = matchMedia('(prefers-color-scheme: dark)')
 const isDark = () => (document.documentElement.dataset.theme ?? (prefersDark.matches ? 'dark' : 'light')) === 'dark'
 
 function updateThemeButton () {
-  $('theme').textContent = isDark() ? 'Light' : 'Dark'
+  $('theme').textContent = isDark() ? 'Light theme' : 'Dark theme'
 }
 
 $('theme').addEventListener('click', () => {
@@ -66,24 +66,32 @@ function describeHealth () {
   const downNames = nodes.filter(n => !n.up).map(n => n.name)
   const leader = store.terms.at(-1)?.leader
   const rejectingNode = nodes.find(n => n.denied)
-  if (connectionError) return [connectionError, true]
-  if (rejectingNode) return [`${rejectingNode.name} refuses this dashboard: ${rejectingNode.denied}`, true]
-  if (!nodes.length) return ['Looking for the cluster…', false]
-  if (downNames.length === nodes.length) return ['No node answers.', true]
-  const downNote = downNames.length ? ` ${downNames.join(', ')} ${downNames.length === 1 ? 'does' : 'do'} not answer.` : ''
-  if (!leader) {
-    return [`Nobody leads: writes wait until a majority of the members agree.${downNote}`, true]
-  }
-  const unhealthyNode = nodes.find(n => n.up && n.why)
-  if (downNote) return [`${leader} leads.${downNote}`, true]
-  if (unhealthyNode) return [`${leader} leads. ${unhealthyNode.name} ${unhealthyNode.why}`, true]
-  return [`${leader} leads. ${nodes.length > 1 ? 'All ' : ''}${pluralize(nodes.length, 'node is', 'nodes are')} well.`, false]
+  if (connectionError) return ['Disconnected', true]
+  if (rejectingNode) return [`${rejectingNode.name} rejected the dashboard's certificate: ${rejectingNode.denied}`, true]
+  if (!nodes.length) return ['Connecting to the cluster…', false]
+  if (downNames.length === nodes.length) return ['All nodes are unreachable', true]
+  const unhealthyNames = nodes.filter(n => n.up && n.why).map(n => n.name)
+  const healthyCount = nodes.length - downNames.length - unhealthyNames.length
+  const parts = leader
+    ? [`${healthyCount} of ${pluralize(nodes.length, 'node', 'nodes')} healthy`, `Leader: ${leader}`]
+    : ['No leader: the cluster cannot accept writes']
+  if (leader && unhealthyNames.length) parts.push(`Unhealthy: ${unhealthyNames.join(', ')}`)
+  if (downNames.length) parts.push(`Unreachable: ${downNames.join(', ')}`)
+  return [parts.join(' · '), !leader || healthyCount < nodes.length]
 }
 
 function renderHealth () {
   const [message, isUnhealthy] = describeHealth()
   setText($('health-status'), message)
   $('health').classList.toggle('has-error', isUnhealthy)
+}
+
+// The cluster name comes first in the title, so that it remains visible in a narrow tab.
+function renderTitle () {
+  const name = escapeBytes(store.clusterName)
+  const viewName = $('views').querySelector('[aria-current]').textContent
+  Object.assign($('cluster-name'), { textContent: name, title: `Cluster: ${name}`, hidden: !name })
+  document.title = [name, formatKey(currentRoute().key), viewName, 'dkv'].filter(Boolean).join(' · ')
 }
 
 // Rendering
@@ -124,7 +132,7 @@ async function connect () {
   stream?.abort()
   const newStream = Object.assign(new AbortController(), { query: streamQuery() })
   stream = newStream
-  let message = 'This page has lost its connection to the dashboard, and tries to connect again.'
+  let message = 'Lost connection to the dashboard server. Reconnecting…'
   try {
     for await (const update of streamEvents(`api/stream?${newStream.query}`, newStream.signal)) {
       if (stream !== newStream) break
@@ -132,7 +140,7 @@ async function connect () {
     }
   } catch (error) {
     if (error.status === 401 && !wasAuthenticated) return redirectToLogin()
-    if (error.status === 401) message = 'The dashboard was restarted: open the new link that it has printed.'
+    if (error.status === 401) message = 'The dashboard was restarted with a new secret. Open the new login link to continue.'
     else if (error.status) message += ` ${error.message}`
     newStream.abort()
   }
@@ -146,6 +154,8 @@ function handleUpdate (update) {
   if (connectionError || (update.tree && update.tree.why !== store.tree.why)) invalidateKey()
   setConnectionError('')
   applyUpdate(update)
+  // Background tabs get no animation frames, but their titles are visible.
+  if (update.whole || 'cluster_name' in update) renderTitle()
   document.body.classList.toggle('writable', Boolean(store.token))
   for (const part of Object.keys(dirty)) dirty[part] ||= part in update
   scheduleRender()
@@ -167,13 +177,13 @@ function streamQuery () {
 }
 
 function showView () {
-  const { view, prefix, author, all, key } = currentRoute()
+  const { view, prefix, author, all } = currentRoute()
   for (const tab of $('views').children) {
     const isShown = tab.hash === `#${view}`
     tab.ariaCurrent = isShown ? 'page' : null
     $(`${tab.hash.slice(1)}-view`).hidden = !isShown
-    if (isShown) document.title = [formatKey(key), tab.textContent, 'dkv'].filter(Boolean).join(' · ')
   }
+  renderTitle()
   const fields = $('filter').elements
   if (document.activeElement !== fields.prefix) fields.prefix.value = formatKey(prefix)
   if (document.activeElement !== fields.author) fields.author.value = author

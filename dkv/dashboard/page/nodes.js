@@ -1,133 +1,94 @@
-// A card for each node, with its statistics and a ring that shows how busy its four actors are.
+// A card for each node: role and health first, then an overview, Raft statistics and actor utilisation.
 
-import { setText } from './elements.js'
+import { createElement, setText, updateChildren } from './elements.js'
 import { store } from './store.js'
-import { formatNumber, formatSize } from './format.js'
+import { formatDate, formatDateTime, formatNumber, formatSize, pluralize } from './format.js'
 
-const SVG = 'http://www.w3.org/2000/svg'
-const ACTORS = ['gateway', 'consensus', 'log', 'machine'] // Clockwise, in the order that a write takes.
-const RADIUS = 44
-const CENTER_X = 150
-const CENTER_Y = 80
-const ARC_GAP_DEGREES = 9
-// The angle of each actor's arc, and the position of its two labels.
-const ACTOR_LAYOUTS = [
-  { angle: -90, x: 150, nameY: 8, percentY: 23, anchor: 'middle' },
-  { angle: 0, x: 208, nameY: 75, percentY: 92, anchor: 'start' },
-  { angle: 90, x: 150, nameY: 142, percentY: 157, anchor: 'middle' },
-  { angle: 180, x: 92, nameY: 75, percentY: 92, anchor: 'end' }
-]
-const cards = new Map()
+const ACTORS = ['Gateway', 'Consensus', 'Log writer', 'State machine'] // In the order of `NodeSummary.actors`.
+const DAY_MS = 86_400_000
+const cards = []
 
 export function renderNodes (root) {
-  const names = new Set(store.nodes.map(n => n.name))
-  for (const [name, card] of cards) {
-    if (!names.has(name)) {
-      card.element.remove()
-      cards.delete(name)
-    }
+  while (cards.length > store.nodes.length) cards.pop().element.remove()
+  while (cards.length < store.nodes.length) cards.push(appendCard(root))
+  store.nodes.forEach((node, i) => updateCard(cards[i], node))
+}
+
+function appendCard (root) {
+  const parts = {
+    header: createElement('header'),
+    problem: createElement('p.problem'),
+    overview: createElement('dl.details.overview'),
+    statistics: createElement('dl.details.statistics'),
+    actors: createElement('dl.details.actors')
   }
-  for (const node of store.nodes) {
-    if (!cards.has(node.name)) {
-      cards.set(node.name, createCard())
-      root.append(cards.get(node.name).element)
-    }
-    updateCard(cards.get(node.name), node)
-  }
+  const element = createElement('article.card.node', Object.values(parts))
+  root.append(element)
+  return { element, ...parts }
 }
 
-// Creating a card
-
-function appendSvg (parent, name, attributes) {
-  const element = document.createElementNS(SVG, name)
-  for (const [key, value] of Object.entries(attributes)) element.setAttribute(key, value)
-  parent.append(element)
-  return element
-}
-
-function point (degrees, radius) {
-  const angle = degrees * Math.PI / 180
-  return `${(CENTER_X + radius * Math.cos(angle)).toFixed(2)} ${(CENTER_Y + radius * Math.sin(angle)).toFixed(2)}`
-}
-
-function arc (from, to) {
-  return `M${point(from, RADIUS)}A${RADIUS} ${RADIUS} 0 0 1 ${point(to, RADIUS)}`
-}
-
-function createCard () {
-  const element = document.createElement('article')
-  const title = document.createElement('h3')
-  title.className = 'visually-hidden'
-  const content = document.createElement('div')
-  element.append(title, content)
-  const svg = appendSvg(content, 'svg', { viewBox: '22 -4 256 166', role: 'img' })
-  const actors = ACTOR_LAYOUTS.map(layout => createActor(svg, layout))
-  const name = appendSvg(svg, 'text', { x: CENTER_X, y: CENTER_Y + 1, class: 'name', 'text-anchor': 'middle' })
-  const role = appendSvg(svg, 'text', { x: CENTER_X, y: CENTER_Y + 17, class: 'role', 'text-anchor': 'middle' })
-  const statistics = document.createElement('dl')
-  const problem = document.createElement('p')
-  problem.className = 'problem'
-  content.append(statistics, problem)
-  const values = {}
-  for (const label of ['Term', 'Applied', 'Unapplied', 'Uncommitted', 'Behind', 'Log', 'State']) {
-    const [row, term, value] = ['div', 'dt', 'dd'].map(n => document.createElement(n))
-    term.textContent = label
-    row.append(term, value)
-    statistics.append(row)
-    values[label] = value
-  }
-  return { element, title, svg, actors, name, role, statistics, problem, values }
-}
-
-function createActor (svg, layout) {
-  const from = layout.angle - 45 + ARC_GAP_DEGREES
-  const to = layout.angle + 45 - ARC_GAP_DEGREES
-  appendSvg(svg, 'path', { d: arc(from, to), class: 'arc' })
-  const busy = appendSvg(svg, 'path', {
-    d: arc(from, to), class: 'arc busy', pathLength: 100, 'stroke-dasharray': '0 200'
-  })
-  // An arrow to the next arc shows the direction of a write.
-  const arrowAngle = layout.angle + 45
-  appendSvg(svg, 'path', {
-    d: `M${point(arrowAngle - 3, RADIUS - 3.5)}L${point(arrowAngle + 4, RADIUS)}L${point(arrowAngle - 3, RADIUS + 3.5)}Z`,
-    class: 'arrow'
-  })
-  const textAttributes = { x: layout.x, 'text-anchor': layout.anchor }
-  const name = appendSvg(svg, 'text', { ...textAttributes, y: layout.nameY, class: 'actor' })
-  const percent = appendSvg(svg, 'text', { ...textAttributes, y: layout.percentY, class: 'utilization' })
-  return { busy, name, percent }
-}
-
-// Updating a card
-
-const ROLE_LABELS = { leader: 'leads', candidate: 'campaigns', follower: 'follows', learner: 'learns' }
-
+// The last status of an unreachable node may be stale, so only its name and address are shown.
 function updateCard (card, node) {
-  const role = node.up ? ROLE_LABELS[node.role] ?? node.role : node.denied ? 'refuses' : 'does not answer'
-  card.element.className = `card node${node.role === 'leader' && node.up ? ' leader' : ''}${node.up ? '' : ' down'}`
-  setText(card.title, `${node.name} ${role}`)
-  setText(card.name, node.name)
-  setText(card.role, node.up || node.denied ? role : 'silent')
-  const actorLabels = ACTORS.map((name, i) => updateActor(card.actors[i], name, node.up ? node.actors[i] : null))
-  card.svg.setAttribute('aria-label', `${node.name} ${role}. ${actorLabels.join('; ')}`)
+  const problem = node.denied || (node.up && node.why ? `${node.name} ${node.why}` : node.why)
+  card.element.classList.toggle('leader', node.up && node.role === 'leader')
+  card.element.classList.toggle('down', !node.up)
+  card.problem.hidden = !problem
   card.statistics.hidden = !node.up
-  card.problem.hidden = !(node.denied || node.why)
-  setText(card.problem, node.denied || node.why)
-  if (!node.up) return
-  setText(card.values.Term, formatNumber(node.term))
-  setText(card.values.Applied, formatNumber(node.applied))
-  setText(card.values.Unapplied, formatNumber(node.unapplied))
-  setText(card.values.Uncommitted, formatNumber(node.uncommitted))
-  setText(card.values.Behind, formatNumber(node.behind))
-  setText(card.values.Log, formatSize(node.log_bytes))
-  setText(card.values.State, formatSize(node.state_bytes))
+  card.actors.hidden = !node.up
+  setText(card.problem, problem)
+  updateChildren(card.header, headerItems(node))
+  updateChildren(card.overview, [field('Address', node.address), ...(node.up ? overviewFields(node) : [])])
+  updateChildren(card.statistics, statisticsFields(node))
+  updateChildren(card.actors, ACTORS.map((name, i) => actorField(name, node.actors[i])))
 }
 
-function updateActor (parts, name, utilization) {
-  const busy = utilization ?? 0
-  parts.busy.setAttribute('stroke-dasharray', `${Math.min(100, busy * 100).toFixed(1)} 200`)
-  const percent = busy > 0 && busy < 0.01 ? '<1 %' : `${Math.round(busy * 100)} %`
-  setText(parts.name, name)
-  setText(parts.percent, utilization === null ? '–' : percent)
-  return `${name}: busy ${parts.percent.textContent}`
+const field = (name, value, title = '') => createElement('div', [createElement('dt', name), createElement('dd', value)], { title })
+
+function describeHealth (node) {
+  if (node.denied) return 'Access denied'
+  if (!node.up) return 'Unreachable'
+  return node.why ? 'Unhealthy' : 'Healthy'
+}
+
+function headerItems (node) {
+  const health = createElement('span.health', [createElement('span.indicator'), describeHealth(node)])
+  health.classList.toggle('has-error', !node.up || Boolean(node.why))
+  const role = node.role.replace(/^./, initial => initial.toUpperCase())
+  return [createElement('h3', node.name), createElement('span.tag.role', role, { hidden: !node.up }), health]
+}
+
+function overviewFields (node) {
+  if (!node.version) return [] // The first status response has not arrived yet.
+  return [
+    field('Version', node.version),
+    field('Free disk', node.disk_free_bytes === null ? 'Not reported' : formatSize(node.disk_free_bytes)),
+    field('Certificate expiry', describeExpiry(node.certificate))
+  ]
+}
+
+function describeExpiry (certificate) {
+  if (!certificate) return createElement('span.has-warning', 'None (insecure mode)')
+  const { name, expires_at_ms: expiresAt, expires_soon: expiresSoon } = certificate
+  const days = Math.floor((expiresAt - Date.now() - store.clockOffsetMs) / DAY_MS)
+  const title = `${name}: ${formatDateTime(expiresAt)}`
+  if (days < 0) return createElement('span.has-error', `Expired ${formatDate(expiresAt)}`, { title })
+  const remaining = days ? pluralize(days, 'day', 'days') : '<1 day'
+  return createElement(expiresSoon ? 'span.has-warning' : 'span', `${formatDate(expiresAt)} (${remaining})`, { title })
+}
+
+const statisticsFields = node => [
+  field('Raft term', formatNumber(node.term)),
+  field('Applied', formatNumber(node.applied), 'Index of the last log entry applied to the database'),
+  field('DB size', formatSize(node.state_bytes)),
+  field('Log size', formatSize(node.log_bytes)),
+  field('Lag', formatNumber(node.behind), 'Number of log entries by which this node trails the leader'),
+  field('Unapplied', formatNumber(node.unapplied), 'Committed log entries waiting to be applied'),
+  field('Uncommitted', formatNumber(node.uncommitted), 'Log entries waiting to be acknowledged by a quorum')
+]
+
+function actorField (name, utilization) {
+  const percent = `${Math.min(100, Math.round(utilization * 100))}%`
+  const fill = createElement('span')
+  fill.style.width = percent
+  return field(name, [createElement('span.bar', fill), percent], `${name} utilisation over the last second`)
 }

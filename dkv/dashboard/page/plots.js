@@ -23,6 +23,9 @@ class Plot {
     this.svg.setAttribute('role', 'img')
     for (const y of [0, 50, 100]) this.add('line', { x1: 0, x2: 300, y1: y, y2: y, class: 'grid' })
     this.lines = lines.map(([series, style]) => ({ series, path: this.add('path', { class: style }), style }))
+    this.dots = lines
+      .filter(([, style]) => style !== 'fill')
+      .map(([series]) => ({ series, path: this.add('path', { class: `dots ${series}` }) }))
     this.topLabel = document.createElement('span')
     this.topLabel.className = 'top-label'
     area.append(this.svg, this.topLabel)
@@ -53,6 +56,7 @@ class Plot {
     for (const { series, path, style } of this.lines) {
       path.setAttribute('d', buildPath(samples, series, now, axisMax, style === 'fill'))
     }
+    for (const { series, path } of this.dots) path.setAttribute('d', buildDots(samples, series, now, axisMax))
     this.topLabel.textContent = this.formatValue(axisMax)
     this.reading.replaceChildren(...readingParts)
     this.svg.setAttribute('aria-label', `${this.title}: ${this.reading.textContent}`)
@@ -65,19 +69,32 @@ function roundUpAxis (n) {
   return [1, 2, 5, 10].map(m => m * step).find(m => m >= n)
 }
 
+const isPlotted = (sample, series, now) => Boolean(sample) && sample[series] !== null && sample.time >= now - SPAN_S
+
+function position (sample, series, now, axisMax) {
+  return [(SPAN_S - (now - sample.time)).toFixed(1), (100 - 100 * sample[series] / axisMax).toFixed(1)]
+}
+
+// A sample between two gaps is not part of any line. Draw it as a tiny segment with round caps.
+function buildDots (samples, series, now, axisMax) {
+  const hasPoint = i => isPlotted(samples[i], series, now)
+  return samples
+    .filter((_sample, i) => hasPoint(i) && !hasPoint(i - 1) && !hasPoint(i + 1))
+    .map(sample => `M${position(sample, series, now, axisMax).join(' ')}h0.01`)
+    .join('')
+}
+
 // Return the SVG path of one series. Missing values leave gaps, and a filled path extends down to 0.
 function buildPath (samples, series, now, axisMax, filled) {
   let path = ''
   let previousX = null
   for (const sample of samples) {
-    const value = sample[series]
-    if (value === null || sample.time < now - SPAN_S) {
+    if (!isPlotted(sample, series, now)) {
       if (filled && previousX !== null) path += `L${previousX} 100Z`
       previousX = null
       continue
     }
-    const x = (300 - (now - sample.time)).toFixed(1)
-    const y = (100 - 100 * value / axisMax).toFixed(1)
+    const [x, y] = position(sample, series, now, axisMax)
     if (previousX === null && filled) path += `M${x} 100L${x} ${y}`
     else path += `${previousX === null ? 'M' : 'L'}${x} ${y}`
     previousX = x
@@ -92,13 +109,13 @@ function small (text) {
 }
 
 export function createPlots (figures) {
-  const ratePlot = new Plot(figures.rate, 'Throughput', formatNumber, [['rate', 'fill'], ['rate', 'solid']])
-  const latencyPlot = new Plot(figures.latency, 'Latency', formatLatency, [['p99', 'dashed'], ['p50', 'solid']])
-  const lagPlot = new Plot(figures.lag, 'Lag', formatNumber, [['lag', 'fill'], ['lag', 'solid']])
+  const ratePlot = new Plot(figures.rate, 'Write throughput', formatNumber, [['rate', 'fill'], ['rate', 'solid']])
+  const latencyPlot = new Plot(figures.latency, 'Write latency', formatLatency, [['p99', 'dashed'], ['p50', 'solid']])
+  const lagPlot = new Plot(figures.lag, 'Replication lag', formatNumber, [['lag', 'fill'], ['lag', 'solid']])
   return function renderPlots () {
-    const { rate, p50, p99, lag } = store.samples.at(-1) ?? {}
-    ratePlot.render([formatNumber(rate), small(' commands/s')])
-    latencyPlot.render([formatLatency(p50), small(` median, ${formatLatency(p99)} p99`)])
+    const { rate, p50 = null, p99, lag } = store.samples.at(-1) ?? {}
+    ratePlot.render([formatNumber(rate), small(' ops/s')])
+    latencyPlot.render(p50 === null ? ['–'] : [formatLatency(p50), small(` p50 · ${formatLatency(p99)} p99`)])
     lagPlot.render([formatNumber(lag), small(` ${lag === 1 ? 'entry' : 'entries'}${lagDetail()}`)])
   }
 }
@@ -106,6 +123,6 @@ export function createPlots (figures) {
 function lagDetail () {
   const laggingNodes = store.nodes.filter(n => n.up && n.behind > 0).sort((a, b) => b.behind - a.behind)
   const downCount = store.nodes.filter(n => !n.up).length
-  if (laggingNodes.length) return `, ${laggingNodes[0].name}`
-  return downCount ? `, ${pluralize(downCount, 'node', 'nodes')} silent` : ''
+  if (laggingNodes.length) return ` (${laggingNodes[0].name})`
+  return downCount ? ` (${pluralize(downCount, 'node', 'nodes')} down)` : ''
 }

@@ -37,11 +37,11 @@ function formatErrorMessage (message) {
 async function request (url, options = {}) {
   const headers = { ...options.headers, 'X-Dkv-Secret': encodeURIComponent(getSecret() ?? '') }
   const response = await fetch(url, { ...options, headers, redirect: 'error' }).catch(() => {
-    throw new Error('The dashboard does not answer.')
+    throw new Error('Cannot reach the dashboard server.')
   })
   if (!response.ok) {
     const { words: message } = await response.json().catch(() => ({})) // A proxy's error pages are not JSON.
-    const error = new Error(message ? formatErrorMessage(message) : `The dashboard does not answer (status ${response.status}).`)
+    const error = new Error(message ? formatErrorMessage(message) : `Request failed with HTTP status ${response.status}.`)
     throw Object.assign(error, { status: response.status })
   }
   if (secretFromUrl) saveSecret(secretFromUrl)

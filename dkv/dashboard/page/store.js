@@ -6,6 +6,7 @@ const MAX_SAMPLES = 300
 const SKIPPED_NOTICE_MS = 10_000
 
 export const store = {
+  clusterName: '',
   nodes: [], // NodeSummary objects.
   logProgress: {}, // [persisted index, applied index] by node name.
   rows: [], // Log rows, oldest first.
@@ -23,10 +24,11 @@ export const store = {
 
 export function applyUpdate (update) {
   if (update.whole) { // The first update of a stream replaces the previous state.
-    Object.assign(store, { rows: [], samples: [], skipped: 0, leases: {}, access: {}, isLogLoaded: false })
+    Object.assign(store, { clusterName: '', rows: [], samples: [], skipped: 0, leases: {}, access: {}, isLogLoaded: false })
     store.token = update.token
   }
   store.clockOffsetMs = update.now - Date.now()
+  store.clusterName = update.cluster_name ?? store.clusterName
   if (update.nodes) store.nodes = update.nodes
   if (update.terms) store.terms = update.terms
   if (update.leases) store.leases = update.leases

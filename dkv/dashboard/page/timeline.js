@@ -24,7 +24,7 @@ export function renderTimeline ({ list, status, from }) {
 }
 
 function updateSegment (item, period, duration, span) {
-  const label = period.leader ? `${period.leader} · term ${period.term}` : 'nobody'
+  const label = period.leader ? `${period.leader} · term ${period.term}` : 'No leader'
   const flexGrow = String(Math.max(duration, 1))
   if (item.style.flexGrow !== flexGrow) item.style.flexGrow = flexGrow
   item.className = `${period.leader ? '' : 'none'} ${duration / span < MIN_LABEL_FRACTION ? 'short' : ''}`
@@ -36,12 +36,12 @@ function updateSegment (item, period, duration, span) {
 
 function summarize (now, windowStart) {
   const current = store.terms.at(-1)
-  if (!current) return 'Nothing is known yet'
+  if (!current) return 'No data yet'
   const duration = formatDuration(now - current.since)
   const elections = store.terms.filter((t, i) => i > 0 && t.leader && t.since > windowStart).length
-  const changes = elections ? `${pluralize(elections, 'election', 'elections')} seen` : 'no election seen'
+  const changes = `${pluralize(elections, 'election', 'elections')} in this period`
   const leadership = current.leader
-    ? `${current.leader} has led term ${current.term} for ${duration}`
-    : `nobody has led for ${duration}`
-  return `${leadership}; ${changes}`
+    ? `${current.leader} has been leader for ${store.terms.length === 1 ? 'at least ' : ''}${duration}`
+    : `No leader for ${duration}`
+  return `${leadership} · ${changes}`
 }

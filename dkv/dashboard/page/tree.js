@@ -76,7 +76,7 @@ function ancestorItems (folder) {
 function treeItem ([encodedName, revision, isLeased], route) {
   const fullName = atob(encodedName)
   const name = formatKey(fullName.slice(parentFolder(route.prefix).length))
-  const label = name ? createElement('span.name', name) : createElement('span.name.muted', "(the folder's own key)")
+  const label = name ? createElement('span.name', name) : createElement('span.name.muted', '(same as prefix)')
   const anchor = revision
     ? link([label, isLeased ? createElement('span.tag', 'lease') : '', revisionLabel(revision)],
       treeUrl({ ...route, key: fullName, revision: '', against: '' }))
@@ -99,10 +99,10 @@ function renderPagination ({ prefix, from }) {
 
 function statusMessage ({ prefix, from }) {
   const { rows, next, partial } = store.tree
-  const grantsNote = partial ? ' Only keys within the grants of this certificate are shown.' : ''
-  if (!rows.length) return (from ? 'No keys follow.' : prefix ? 'No key begins with this.' : 'There are no keys.') + grantsNote
+  const grantsNote = partial ? ' Showing only keys that the dashboard user can read.' : ''
+  if (!rows.length) return (from ? 'No more keys.' : prefix ? 'No keys match this prefix.' : 'No keys found.') + grantsNote
   const keys = rows.filter(([, revision]) => revision).length
-  const parts = [keys < rows.length && pluralize(rows.length - keys, 'folder', 'folders'), keys && pluralize(keys, 'key', 'keys')]
+  const parts = [keys < rows.length && pluralize(rows.length - keys, 'prefix', 'prefixes'), keys && pluralize(keys, 'key', 'keys')]
   return `${parts.filter(Boolean).join(' and ')}${next || from ? ' on this page' : ''}.${grantsNote}`
 }
 

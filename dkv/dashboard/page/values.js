@@ -26,6 +26,18 @@ function isJson (text) {
   }
 }
 
+// Return why the bytes are not valid JSON, or '' if they are.
+export function findJsonError (value) {
+  const text = decodeUtf8(value)
+  if (text === null) return 'Invalid UTF-8'
+  try {
+    JSON.parse(text)
+    return ''
+  } catch (error) {
+    return error.message
+  }
+}
+
 // Change only whitespace. JSON.stringify would round large numbers and drop duplicate keys.
 function indentJson (json) {
   let depth = 0
@@ -75,7 +87,7 @@ export function prepareForEditing (value) {
 function fromHex (text) {
   const digits = text.replace(/\s/g, '')
   if (digits.length % 2 || /[^0-9a-f]/i.test(digits)) {
-    throw new Error('Type two hexadecimal digits for each byte, as in 00 ff 1a.')
+    throw new Error('Invalid hexadecimal value. Enter two digits per byte, for example 00 ff 1a.')
   }
   return Uint8Array.from(digits.match(/../g) ?? [], pair => parseInt(pair, 16))
 }

@@ -8,7 +8,7 @@ import { fetchJson } from './requests.js'
 import { keyUrl } from './route.js'
 import { store } from './store.js'
 import { treeRoute, treeUrl } from './tree.js'
-import { prepareForEditing } from './values.js'
+import { findJsonError, prepareForEditing } from './values.js'
 import { formatKey, formatNumber, parseKey, toBase64Url, toBinaryString } from './format.js'
 
 let key = ''
@@ -40,23 +40,41 @@ export function updateWriteControls (latest, older) {
 function openEditor () {
   const { isHex, text, parse } = prepareForEditing(latestVersion?.value ?? new Uint8Array())
   const area = createElement('textarea', [], { value: text, rows: 12, spellcheck: false, autocapitalize: 'off' })
-  const label = createElement('label', [isHex ? 'New value, in hexadecimal' : 'New value', area])
-  openForm('editing', label, 'Save', () => ['put', { value: btoa(toBinaryString(parse(area.value))) }])
+  const label = createElement('label', [isHex ? 'New value (hexadecimal)' : 'New value', area])
+  const wasJson = holdsJson(latestVersion)
+  const warning = createElement('div.warning', [], { role: 'alert' })
+  // Confirming takes a separate button, so that a double click on Save cannot skip the warning.
+  const saveAnyway = createElement('button', 'Save anyway')
+  openForm('editing', label, 'Save', submitter => {
+    const value = parse(area.value)
+    const jsonError = wasJson && submitter !== saveAnyway && findJsonError(value)
+    if (!jsonError) return ['put', { value: btoa(toBinaryString(value)) }]
+    const message = 'The new value is not valid JSON. Applications that read this key may fail to parse it.'
+    warning.replaceChildren(createElement('p', message), createElement('code', jsonError), saveAnyway)
+    warning.scrollIntoView({ block: 'nearest' })
+    return null
+  })
+  area.form.append(warning)
+  area.addEventListener('input', () => warning.replaceChildren())
   area.focus()
 }
 
+const holdsJson = version => Boolean(version) && !findJsonError(version.value)
+
 $('edit').addEventListener('click', openEditor)
 $('delete').addEventListener('click', () => {
-  const question = `Delete this key, as it is at revision ${formatNumber(latestVersion.revision)}?`
-  openForm('deleting', createElement('p', question), 'Delete it', () => ['delete', {}])
+  const question = `Delete this key (revision ${formatNumber(latestVersion.revision)})?`
+  openForm('deleting', createElement('p', question), 'Delete key', () => ['delete', {}])
 })
 $('revert').addEventListener('click', () => {
   const { revision } = olderVersion
-  const question = `Put the value of revision ${formatNumber(revision)} again?`
+  const jsonNote = holdsJson(latestVersion) && !holdsJson(olderVersion) ? ' That value is not valid JSON.' : ''
+  const question = `Revert to the value from revision ${formatNumber(revision)}?${jsonNote}`
   openForm('reverting', createElement('p', question), 'Revert', () => ['revert', { revision }])
 })
 
-// `buildRequest` returns the API endpoint and the fields of the request body.
+// `buildRequest` receives the button that was pressed. It returns the API endpoint and the fields of
+// the request body, or null to keep the form open without writing.
 function openForm (kind, content, action, buildRequest) {
   expectedRevision = latestVersion?.revision ?? 0
   const submit = createElement(kind === 'deleting' ? 'button.danger' : 'button.primary', action)
@@ -69,15 +87,18 @@ function openForm (kind, content, action, buildRequest) {
     form.ariaBusy = 'true'
     const submittedKey = key
     try {
-      const message = await write(...buildRequest())
+      const request = buildRequest(event.submitter)
+      if (!request) return
+      const message = await write(...request)
       if (key !== submittedKey) return
       if (!form.isConnected) return showOutcome(message) // Cancelling the form does not cancel the write.
       finish(message)
       if (treeRoute().key === key) location.assign(treeUrl({ ...treeRoute(), revision: '', against: '' }))
     } catch (error) {
       if (key === submittedKey) showOutcome(error.message, 'error')
+    } finally {
+      form.ariaBusy = 'false'
     }
-    form.ariaBusy = 'false'
   })
   showOutcome('')
   $('key-form').replaceChildren(form)
@@ -91,7 +112,7 @@ async function write (endpoint, fields) {
     body: JSON.stringify({ key: toBase64Url(key), expected: expectedRevision, ...fields })
   }).catch(error => {
     if (error.status < 500 || error.status === 503) throw error // The write definitely had no effect.
-    throw new Error(`${error.message} It is not known whether the key was changed: look at its history. To try again is safe.`)
+    throw new Error(`${error.message} The change may or may not have been applied; check the key's history. It is safe to retry.`)
   })
   return revision ? `Saved as revision ${formatNumber(revision)}.` : 'Deleted.'
 }

@@ -18,6 +18,7 @@ spec:
             - dkvctl
             - dashboard
             - --listen=:8080
+            - --cluster-name={{ .Release.Namespace }}/{{ .Release.Name }}
             - --link-file=/tmp/link # Keep the login secret out of the pod's log.
             - --cert=/certs/dashboard.cert
             - --key=/certs/dashboard.key

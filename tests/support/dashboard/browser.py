@@ -1,5 +1,6 @@
 """Playwright setup for the dashboard tests, using the system's Chromium."""
 
+import re
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -69,8 +70,9 @@ def assert_no_console_errors(page: Page, ignore: tuple[str, ...] = ()) -> Iterat
 
 def expect_healthy(page: Page) -> None:
     """Wait until the dashboard is connected and reports a healthy cluster."""
-    # "well" is the word that the page shows for a healthy cluster.
-    expect(page.locator("#health-status")).to_contain_text("well")
+    expect(page.locator("#health-status")).to_contain_text(
+        re.compile(r"^(\d+) of \1 nodes? healthy")
+    )
 
 
 def log_in(page: Page, link: str) -> None:

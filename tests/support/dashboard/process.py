@@ -35,9 +35,11 @@ class Dashboard:
         secret: str = "",
     ) -> None:
         self.port = port or free_ports(1)[0]
-        credentials = [
-            f"--{name}={path}" for name, path in cluster.client_options(principal).items()
-        ]
+        credentials = (
+            [f"--{name}={path}" for name, path in cluster.client_options(principal).items()]
+            if cluster.secure
+            else ["--insecure"]
+        )
         endpoints = [f"--endpoint={address}" for address in cluster.endpoints()]
         subcommand = ["dashboard", f"--listen=127.0.0.1:{self.port}", *options]
         environment = {k: v for k, v in os.environ.items() if not k.startswith("DKV")}

@@ -1,13 +1,14 @@
 """Take screenshots of the dashboard.
 
-    python -m tests.support.dashboard.screenshots [DIRECTORY]
+    python -m tests.support.dashboard.screenshots [--warmup SECONDS] [DIRECTORY]
 
 The script runs a three-node cluster under load and forces one failover. By default it updates the
 images in docs/pictures. Given a directory, it captures every view in every size and theme.
+`make screenshots` runs it with the defaults. Use an idle machine: the images show latencies.
 """
 
+import argparse
 import json
-import sys
 import tempfile
 import time
 from contextlib import ExitStack
@@ -21,7 +22,7 @@ from playwright.sync_api import Browser, Page
 from dkv.client import RequestError
 from tests.support.dashboard.browser import launch_browser, log_in, new_page, show_view
 from tests.support.dashboard.process import Dashboard
-from tests.support.processes.cluster import Cluster
+from tests.support.processes.cluster import Cluster, issue
 
 
 class Screen(NamedTuple):
@@ -34,24 +35,28 @@ class View(NamedTuple):
     fragment: str
     ready_selector: str
     click_selector: str = ""
+    new_value: str = ""  # Text to submit in the editor.
 
 
-_WARMUP_S = 45.0  # Long enough to give the plots some history.
+_WARMUP_S = 300.0  # Long enough to fill the plots.
+_CERTIFICATE_DAYS = 365
 _SCREENS = {
-    "light": Screen(1440, 920),
-    "dark": Screen(1440, 920, dark=True),
-    "narrow": Screen(360, 780),
-    "narrow-dark": Screen(360, 780, dark=True),
+    "light": Screen(1440, 960),
+    "dark": Screen(1440, 960, dark=True),
+    "narrow": Screen(375, 780),
+    "narrow-dark": Screen(375, 780, dark=True),
 }
 _JSON_KEY = "#keys?key=config/web/server.json"
 _LOG_ROW = "#row-container .put:not([hidden])"
 _VIEWS = {
     "cluster": View("#cluster", _LOG_ROW),
     "entry": View("#cluster", _LOG_ROW, click_selector=_LOG_ROW),
-    "tree": View("#keys?prefix=orders/2026/", "#tree-pages a"),
+    "tree": View("#keys?prefix=config/web/", "#tree-rows .leaf"),
     "key": View(_JSON_KEY, "#key-value .field"),
     "changes": View(_JSON_KEY, "#key-value .field", click_selector="#key-versions td a"),
-    "edit": View(_JSON_KEY, "#key-value .field", click_selector="#edit"),
+    "edit": View(
+        _JSON_KEY, "#key-value .field", click_selector="#edit", new_value='{"workers": 4,, }'
+    ),
     "binary": View(
         "#keys?key=config/web/session.key", "#key-value .binary", click_selector="#delete"
     ),
@@ -63,48 +68,57 @@ _DOCUMENTATION_IMAGES = {
     ("cluster", "light"): "light",
     ("key", "light"): "key",
     ("changes", "dark"): "dark",
-    ("tree", "narrow"): "narrow",
+    ("leases", "light"): "leases",
+    ("cluster", "narrow"): "narrow",
     ("key", "narrow-dark"): "key-narrow",
 }
-_CITIES = ("zürich", "lyon", "porto", "graz", "oslo")
+_SERVICES = ("web", "api", "billing")
 
 
 def generate_load(cluster: Cluster, stop_event: Event) -> None:
-    """Write orders, stock levels and settings until `stop_event` is set."""
+    """Update service records, jobs and feature flags until `stop_event` is set."""
     rng = Random(7)
-    with cluster.client(principal="writer") as kv, cluster.client(principal="admin") as operator:
-        while not stop_event.wait(rng.uniform(0.01, 0.12)):
+    with ExitStack() as stack:
+        clients = {
+            name: stack.enter_context(cluster.client(principal=name))
+            for name in (*_SERVICES, "deploy", "scheduler")
+        }
+        job_id = 4_000
+        while not stop_event.wait(rng.uniform(0.02, 0.1)):
+            service = rng.choice(_SERVICES)
+            host = rng.randint(1, 12)
+            record = json.dumps({"address": f"10.0.1.{host}:8443", "load": rng.randint(1, 100)})
             try:
-                order = f"orders/2026/{rng.randint(1000, 9999)}"
-                kv.put(order, rng.randbytes(rng.randint(40, 2_000)))
+                clients[service].put(f"services/{service}/host-{host}", record)
+                if rng.random() < 0.2:
+                    job_id += 1
+                    clients["scheduler"].put(f"jobs/running/{job_id}", f"host-{host}")
+                    clients["scheduler"].delete(f"jobs/running/{job_id - 1}")
                 if rng.random() < 0.3:
-                    kv.put(f"stock/{rng.choice(_CITIES)}", str(rng.randint(0, 500)))
-                if rng.random() < 0.1:
-                    kv.delete(order)
-                if rng.random() < 0.05:
-                    operator.put("config/web/timeout", '{"seconds": 30, "retries": 3}')
+                    flag = json.dumps({"percent": rng.randint(1, 100)})
+                    clients["deploy"].put(f"config/{service}/flags/canary", flag)
             except RequestError:
                 pass  # Writes may fail during the failover.
 
 
 def acquire_locks(cluster: Cluster, stack: ExitStack) -> None:
-    """Hold a lock with two waiters, lead an election, and register a service."""
-    kv, operator = (
+    """Hold a lock, run an election with three candidates, and register a service."""
+    scheduler, deploy, web = (
         stack.enter_context(cluster.client(principal=principal))
-        for principal in ("writer", "admin")
+        for principal in ("scheduler", "deploy", "web")
     )
-    stack.enter_context(operator.lock("backup", ttl=30))
-    stack.enter_context(kv.election("scheduler").lead("10.0.0.7:80"))
-    for waiter in (kv, operator):
-        lease = waiter.lease(30)
-        waiter.put(f"backup/{lease.id:x}", "", lease=lease)
-    kv.put("services/web/1", "10.0.0.8:80", lease=kv.lease(15))
+    stack.enter_context(deploy.lock("locks/db-migration", ttl=60))
+    stack.enter_context(scheduler.election("elections/scheduler", ttl=30).lead("host-1:9000"))
+    for address in ("host-2:9000", "host-3:9000"):
+        lease = scheduler.lease(30)
+        scheduler.put(f"elections/scheduler/{lease.id:x}", address, lease=lease)
+    web.put("services/web/canary", "10.0.1.20:8443", lease=web.lease(15))
 
 
 def create_sample_data(cluster: Cluster) -> None:
     """Create keys with several versions, and some access control rules."""
     settings = {"listen": ":8443", "workers": 4, "timeouts": {"read": "5s", "write": "10s"}}
-    with cluster.client() as kv, cluster.client(principal="writer") as deploy:
+    with cluster.client() as kv, cluster.client(principal="deploy") as deploy:
         for name in ("db/host", "db/port", "web/flags/beta", "web/routes/api", "web/banner"):
             kv.put(f"config/{name}", "on")
         kv.put("config/web/session.key", Random(1).randbytes(96))
@@ -114,8 +128,8 @@ def create_sample_data(cluster: Cluster) -> None:
             (kv, {"workers": 16, "tls": True}),
         ):
             author.put("config/web/server.json", json.dumps(settings | change))
-        kv.access_grant("web", read=["config/web/"], write=["services/web/", "locks/web/"])
-        kv.access_grant("reports", read=["orders/"])
+        kv.access_grant("search", read=["config/search/"], write=["services/search/"])
+        kv.access_grant("reports", read=["jobs/"])
         kv.access_user("patroni", "writer", "$argon2id$")
         # Serial numbers are issue times in milliseconds, so this revokes all earlier certificates.
         kv.access_revoke("laptop", serial=time.time_ns() // 10**6, until=2**40, key=b"k" * 32)
@@ -141,17 +155,36 @@ def capture(page: Page, view: View, path: Path) -> None:
     if view.click_selector:
         # A real click would scroll the page and leave hover effects in the image.
         page.locator(view.click_selector).first.dispatch_event("click")
+    if view.new_value:
+        page.locator("textarea").fill(view.new_value)
+        page.keyboard.press("Control+Enter")
     page.wait_for_timeout(1_000)  # Let animations finish.
-    page.screenshot(path=path)
+    # Crop the empty space below a short view.
+    clip = page.evaluate(
+        """() => ({
+          x: 0, y: 0, width: innerWidth, height: Math.min(innerHeight, document.body.offsetHeight)
+        })"""
+    )
+    page.screenshot(path=path, clip=clip)
 
 
 def main() -> None:
-    output_directory = Path(sys.argv[1] if len(sys.argv) > 1 else "docs/pictures")
+    parser = argparse.ArgumentParser(description="Take screenshots of the dashboard.")
+    parser.add_argument("directory", nargs="?", type=Path, help="Capture every view into here.")
+    parser.add_argument("--warmup", type=float, default=_WARMUP_S, help="Seconds of load.")
+    arguments = parser.parse_args()
+    output_directory = arguments.directory or Path("docs/pictures")
     output_directory.mkdir(parents=True, exist_ok=True)
     with (
         tempfile.TemporaryDirectory(prefix="dkv-pictures-") as directory,
-        Cluster(Path(directory) / "c") as cluster,
+        Cluster(
+            Path(directory),
+            options=["--initial-cluster-token=production"],
+            certificate_days=_CERTIFICATE_DAYS,
+        ) as cluster,
     ):
+        for name in (*_SERVICES, "deploy", "scheduler"):
+            issue(cluster.authority, cluster.directory / "certs", name, "writer")
         cluster.start()
         cluster.wait_serving()
         stop_event = Event()
@@ -165,15 +198,17 @@ def main() -> None:
             ):
                 create_sample_data(cluster)
                 acquire_locks(cluster, stack)
-                time.sleep(_WARMUP_S)
+                time.sleep(arguments.warmup * 0.6)
                 leader = cluster.leader()
                 cluster.kill(leader)
                 cluster.leader()
                 time.sleep(2)
                 cluster.start(leader)
                 cluster.wait_serving(leader)
-                time.sleep(_WARMUP_S / 2)
-                take_screenshots(browser, dashboard, output_directory, all_views=len(sys.argv) > 1)
+                time.sleep(arguments.warmup * 0.4)
+                take_screenshots(
+                    browser, dashboard, output_directory, all_views=bool(arguments.directory)
+                )
         finally:
             stop_event.set()
             worker.join()

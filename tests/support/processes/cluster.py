@@ -23,7 +23,7 @@ from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 _NODE_MODULE = "dkv_cli.node.main"
 
 
-def make_certificates(directory: Path, names: Iterable[str]) -> Authority:
+def make_certificates(directory: Path, names: Iterable[str], days: int = 10) -> Authority:
     """Create a certificate authority (CA) and all certificates that a test cluster needs.
 
     These are the server certificate, a certificate for each node in `names`, and the client
@@ -32,13 +32,13 @@ def make_certificates(directory: Path, names: Iterable[str]) -> Authority:
     directory.mkdir(parents=True, exist_ok=True)
     authority = create_authority(directory / "authority.key", None)
     now_s = int(time.time())
-    server = issue(authority, directory, "server", "server")
-    trust = authority.create_trust(now_s, 10)._replace(server_certificates=(server,))
+    server = issue(authority, directory, "server", "server", days)
+    trust = authority.create_trust(now_s, days)._replace(server_certificates=(server,))
     create_file(directory / "trust", trust.text, 0o644)
     for name in names:
-        issue(authority, directory, name, "node")
+        issue(authority, directory, name, "node", days)
     for role in ("admin", "writer", "reader"):
-        issue(authority, directory, role, role)
+        issue(authority, directory, role, role, days)
     return authority
 
 
@@ -68,7 +68,13 @@ class Cluster:
     """
 
     def __init__(
-        self, directory: Path, size: int = 3, *, secure: bool = True, options: Iterable[str] = ()
+        self,
+        directory: Path,
+        size: int = 3,
+        *,
+        secure: bool = True,
+        options: Iterable[str] = (),
+        certificate_days: int = 10,
     ) -> None:
         self.directory = directory
         self.secure = secure
@@ -83,7 +89,7 @@ class Cluster:
         self.wait_timeout_s = WAIT_TIMEOUT_S
         self.ulimit = ""
         if secure:
-            self.authority = make_certificates(directory / "certs", self.names)
+            self.authority = make_certificates(directory / "certs", self.names, certificate_days)
 
     def __enter__(self) -> Self:
         return self

@@ -13,6 +13,8 @@ import statistics
 import time
 from base64 import b64encode
 from collections.abc import Iterator
+from contextlib import ExitStack
+from datetime import datetime
 
 import pytest
 
@@ -103,6 +105,14 @@ def test_write_appears_and_is_marked_applied_on_every_node(page: Page, cluster: 
     expect(row.locator(".size")).to_have_text("1 B")
 
 
+def test_log_row_shows_local_time_of_write(page: Page, cluster: Cluster) -> None:
+    with cluster.client() as kv:
+        kv.put("timed", "v")
+        seconds, milliseconds = divmod(kv.get("timed").wall, 1_000)
+    expected = f"{datetime.fromtimestamp(seconds):%H:%M:%S}.{milliseconds:03}"
+    expect(log_row(page, "timed").locator(".time")).to_have_text(expected)
+
+
 def test_log_filters_by_key_prefix_and_author(page: Page, cluster: Cluster) -> None:
     keys = page.locator(f"{LOG_ROWS} .key")
     put(cluster, "red/1")
@@ -116,7 +126,7 @@ def test_log_filters_by_key_prefix_and_author(page: Page, cluster: Cluster) -> N
     put(cluster, "red/3", principal="writer")
     expect(keys).to_have_text(["red/3", "red/2"])
     page.locator("#filter [name=author]").fill("writer2")
-    expect(page.locator("#log-status")).to_have_text("No command matches yet.")
+    expect(page.locator("#log-status")).to_have_text("No entries match the filter.")
 
 
 def test_paused_log_counts_new_entries_without_showing_them(page: Page, cluster: Cluster) -> None:
@@ -124,7 +134,7 @@ def test_paused_log_counts_new_entries_without_showing_them(page: Page, cluster:
     expect(log_row(page, "paused/1")).to_be_visible()
     page.locator("#pause").click()
     put(cluster, "paused/2")
-    expect(page.locator("#log-status")).to_contain_text(re.compile(r"\d newer"))
+    expect(page.locator("#log-status")).to_contain_text(re.compile(r"\d new row"))
     expect(log_row(page, "paused/2")).to_be_hidden()
     page.locator("#pause").click()
     expect(log_row(page, "paused/2")).to_be_visible()
@@ -161,9 +171,9 @@ def test_scrolling_down_pauses_and_loads_older_entries(page: Page, cluster: Clus
     assert page.locator(LOG_ROWS).count() < 80
 
 
-def test_all_commands_switch_reveals_commands_without_keys(page: Page, cluster: Cluster) -> None:
-    switch = page.get_by_label("All commands")
-    session_row = log_row(page, "session end")
+def test_all_operations_switch_reveals_commands_without_keys(page: Page, cluster: Cluster) -> None:
+    switch = page.get_by_label("All operations")
+    session_row = log_row(page, "close session")
     put(cluster, "switched/1")
     put(cluster, "switched/2")
     expect(log_row(page, "switched/2")).to_be_visible()
@@ -214,13 +224,33 @@ def test_lock_is_shown_with_holder_and_waiter(page: Page, cluster: Cluster) -> N
     ):
         with kv.election(name, ttl=600).lead("the address") as token:
             waiter_token = waiter.put(f"{name}/{lease.id:x}", "", lease=lease).key_revision
-            expect(cells).to_have_text([name, "admin", f"{token:,}", "writer"])
+            expect(cells).to_have_text([name, "admin the address", f"{token:,}", "writer"])
             expect(page.locator("#leases")).to_contain_text(f"{lease.id:x}writer")
-            assert "the address" not in page.content()
             page.locator("#locks a").first.click()
             expect(page.locator("#key-value")).to_contain_text("the address")
         expect(cells).to_have_text([name, "writer", f"{waiter_token:,}", "\N{EN DASH}"])
-    expect(page.locator("#leases-status")).to_have_text("0 in all")
+    expect(page.locator("#leases-status")).to_have_text("0 total")
+
+
+def test_election_shows_escaped_and_truncated_values(page: Page, cluster: Cluster) -> None:
+    previews = {
+        b"host-1": "host-1",
+        "<img src=x onerror=alert(1)>\u202e\n".encode(): "<img src=x onerror=alert(1)>\\u{202e}\\n",
+        b"\xff\0": "binary, 2 B",
+        "€".encode() * 400_000: "€" * 100 + "…",
+    }
+    contenders = page.locator("#locks .contender")
+    show_view(page, "#leases")
+    with cluster.client() as kv, ExitStack() as stack:
+        for value in previews:
+            lease = stack.enter_context(kv.lease(600))
+            kv.put(f"scheduler/{lease.id:x}", value, lease=lease)
+        expect(contenders).to_have_text([f"admin {text}" for text in previews.values()])
+        expect(page.locator("main img")).to_have_count(0)
+        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+        assert find_violations(page) == []
+        kv.put(f"scheduler/{lease.id:x}", "host-4", lease=lease)
+        expect(contenders.last).to_have_text("admin host-4")
 
 
 def test_grants_and_revocations_update_live_and_are_escaped(page: Page, cluster: Cluster) -> None:
@@ -237,7 +267,7 @@ def test_grants_and_revocations_update_live_and_are_escaped(page: Page, cluster:
             ["app", "write", "\\xff*", "admin, "]
         )
         expect(page.locator("#revoked td")).to_contain_text(
-            ["attacker", re.compile("certificates .* 2023.*, and a key"), "admin, "]
+            ["attacker", re.compile("certificates .* 2023.*, and one public key"), "admin, "]
         )
         expect(status).to_contain_text("Grants are not required")
         expect(log_row(page, f"grant app read {escaped_prefix}")).to_be_visible()
@@ -249,7 +279,7 @@ def test_grants_and_revocations_update_live_and_are_escaped(page: Page, cluster:
         kv.access_remove("app")
         kv.access_require(True)
         try:
-            expect(grant_cells).to_contain_text(["app", "nothing"])
+            expect(grant_cells).to_contain_text(["app", "no access"])
             expect(status).to_contain_text("Grants are required")
         finally:
             kv.access_require(False)
@@ -297,7 +327,9 @@ def test_restricted_dashboard_exposes_only_what_its_grants_allow(
             store_json = json.dumps(read_store(page))
             assert "hidden" not in store_json
             assert "rival" not in store_json
-            expect(page.locator("#log-status")).to_have_text("Only an admin may read the log.")
+            expect(page.locator("#log-status")).to_have_text(
+                "Viewing the log requires the admin role."
+            )
             assert find_violations(page) == []
 
         readable_key = b64encode(b"team/k").decode()
@@ -319,8 +351,8 @@ def test_reader_dashboard_shows_leases_without_keys(browser: Browser, cluster: C
     ):
         page.goto(dashboard.link)
         expect(page.locator("#limited")).to_be_visible()
-        expect(page.locator("#leases td")).to_contain_text(["1, not shown"])
-        expect(page.locator("#locks-status")).to_contain_text("Only those")
+        expect(page.locator("#leases td")).to_contain_text(["1 hidden"])
+        expect(page.locator("#locks-status")).to_contain_text("Showing only locks")
 
 
 def test_revoked_dashboard_reports_revocation_and_discards_data(
@@ -339,10 +371,10 @@ def test_revoked_dashboard_reports_revocation_and_discards_data(
         expect(page.locator("#grants")).to_contain_text("known")
         kv.access_revoke("stolen", serial=certificate.serial, until=certificate.not_after)
         for _ in range(2):  # Before and after a reload.
-            expect(page.locator("#health")).to_contain_text(re.compile("refuses .* revoked"))
+            expect(page.locator("#health")).to_contain_text(re.compile("rejected .* revoked"))
             expect(page.locator(LOG_ROWS)).to_have_count(0)
             expect(page.locator("#grants tr")).to_have_count(0)
-            expect(page.locator(".role")).to_have_text(["refuses"] * 3)
+            expect(page.locator(".node .health")).to_have_text(["Access denied"] * 3)
             expect(page.locator("#terms")).to_be_hidden()
             expect(page.locator("#limited")).to_be_hidden()
             page.reload()
@@ -403,11 +435,14 @@ def test_selected_theme_survives_reload(page: Page) -> None:
 def test_leader_failover_is_shown(page: Page, cluster: Cluster) -> None:
     leader = cluster.leader()
     health = page.locator("#health-status")
-    expect(health).to_contain_text(f"{leader} leads")
+    expect(health).to_contain_text(f"Leader: {leader}")
     cluster.kill(leader)
-    expect(health).to_contain_text(f"{leader} does not answer")
-    expect(health).not_to_contain_text(f"{leader} leads")
-    expect(page.locator("#terms-status")).to_contain_text("1 election seen")
+    expect(health).to_contain_text(f"Unreachable: {leader}")
+    expect(page.locator(".node.down .health")).to_have_text(["Unreachable"])
+    expect(page.locator(".node.down dd:visible")).to_have_text(cluster.endpoints(leader))
+    expect(page.locator(".node.down .role")).to_be_hidden()
+    expect(health).not_to_contain_text(f"Leader: {leader}")
+    expect(page.locator("#terms-status")).to_contain_text("1 election in this period")
     expect(page.locator("#terms li").nth(1)).to_be_attached()
     expect(page.locator(".node.down .problem")).to_contain_text(["cannot connect"])
     put(cluster, "after/the/election")
@@ -424,8 +459,8 @@ def test_quorum_loss_is_shown(page: Page, cluster: Cluster) -> None:
     followers = [name for name in cluster.names if name != leader]
     for name in followers:
         cluster.kill(name)
-    expect(health).to_contain_text("Nobody leads")
-    expect(health).to_contain_text(f"{', '.join(followers)} do not answer")
+    expect(health).to_contain_text("No leader")
+    expect(health).to_contain_text(f"Unreachable: {', '.join(followers)}")
     cluster.start(*followers)
     expect_healthy(page)
 
@@ -436,12 +471,12 @@ def test_page_reconnects_after_dashboard_restart(browser: Browser, cluster: Clus
         error = page.locator("#error")
         with Dashboard(cluster, secret=secret) as dashboard:
             log_in(page, dashboard.link)
-        expect(error).to_contain_text("lost its connection")
+        expect(error).to_contain_text("Lost connection")
         with Dashboard(cluster, secret=secret, port=dashboard.port):
             expect(error).to_be_hidden()
             expect_healthy(page)
         with Dashboard(cluster, port=dashboard.port):
-            expect(error).to_contain_text("open the new link")
+            expect(error).to_contain_text("Open the new login link")
 
 
 def test_dashboard_exits_cleanly_with_browser_connected(browser: Browser, cluster: Cluster) -> None:

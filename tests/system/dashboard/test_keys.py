@@ -88,7 +88,7 @@ def submit_form(page: Page, expected_outcome: str, value: str | None = None) -> 
 def test_unusual_key_names_are_escaped_and_linkable(page: Page, kv: Client) -> None:
     malicious_name = "<img src=x onerror=alert(1)>&#?%+ é"
     keys = {
-        b"odd/": "(the folder's own key)",
+        b"odd/": "(same as prefix)",
         f"odd/{malicious_name}".encode(): malicious_name,
         "odd/\ufeff\u202e".encode(): "\\u{feff}\\u{202e}",
         b"odd/\xff\n\\" + b"\xff" * 4_089: "\\xff\\n\\\\" + "\\xff" * 4_089,
@@ -239,10 +239,40 @@ def test_edit_preserves_unchanged_bytes_and_lease(
     lease = kv.grant(600)
     kv.put(key, before, lease=lease)
     show_view(page, f"#keys?key={key}")
-    expect(page.locator("#key-details")).to_contain_text(f"{lease:x} of admin, for 10 min")
+    expect(page.locator("#key-details")).to_contain_text(f"{lease:x} (owner admin, TTL 10 min)")
     open_form(page, "edit")
     submit_form(page, "Saved", input_text)
     assert (kv.get(key).value, kv.get(key).lease) == (after, lease)
+
+
+def test_replacing_json_with_invalid_json_needs_confirmation(page: Page, kv: Client) -> None:
+    invalid = '{"port": 5432,, }'
+    warning = page.locator("#key-form .warning")
+    kv.put("db.json", '{"port": 5432}')
+    show_view(page, "#keys?key=db.json")
+    open_form(page, "edit")
+    page.locator("textarea").fill("{")
+    page.get_by_role("button", name="Save", exact=True).dblclick()
+    expect(warning).to_contain_text("not valid JSON")
+    assert find_violations(page) == []
+    page.locator("textarea").fill(invalid)
+    expect(warning).to_be_hidden()
+    page.keyboard.press("Control+Enter")
+    expect(warning).to_be_visible()
+    assert kv.get("db.json").version == 1
+    page.get_by_role("button", name="Save anyway").click()
+    expect_value(page, invalid)
+    assert kv.get("db.json").version == 2
+
+
+@pytest.mark.parametrize(("before", "after"), [("[1]", "null"), ("{", "{{")])
+def test_edit_that_breaks_no_json_is_saved_at_once(
+    page: Page, kv: Client, before: str, after: str
+) -> None:
+    kv.put("unconfirmed", before)
+    show_view(page, "#keys?key=unconfirmed")
+    open_form(page, "edit")
+    submit_form(page, "Saved", after)
 
 
 @pytest.mark.parametrize("action", ["edit", "delete", "revert"])
@@ -257,9 +287,7 @@ def test_conflicting_write_is_rejected_with_message(page: Page, kv: Client, acti
     open_form(page, action)
     kv.put(key, "by another")
     expect(page.locator("#key-versions [scope=row]")).to_have_count(3)
-    submit_form(
-        page, "Somebody has changed this key meanwhile", "mine" if action == "edit" else None
-    )
+    submit_form(page, "Another client modified this key", "mine" if action == "edit" else None)
     assert kv.get(key).value == b"by another"
     if action == "edit":
         expect(page.locator("textarea")).to_have_value("mine")
@@ -277,11 +305,11 @@ def test_failed_read_is_retried_and_failed_write_has_unknown_outcome(
         expect(page.locator(TREE_NAMES)).to_contain_text(["outage"])
         with block_requests(page, "**/api/key*"):
             show_view(page, "#keys?key=outage")
-            expect(page.locator("#key-error")).to_contain_text("does not answer")
+            expect(page.locator("#key-error")).to_contain_text("Cannot reach the dashboard server")
         expect_value(page, "before")
         open_form(page, "edit")
         with block_requests(page, "**/api/put"):
-            submit_form(page, "It is not known whether the key was changed", "after")
+            submit_form(page, "may or may not have been applied", "after")
         submit_form(page, "Saved")
     assert kv.get("outage").value == b"after"
 
@@ -298,7 +326,7 @@ def test_write_outcome_is_shown_after_form_is_cancelled(page: Page, kv: Client) 
 
 def test_create_delete_and_restore_key(page: Page, kv: Client) -> None:
     show_view(page, "#keys?prefix=new/")
-    expect(page.locator("#tree-status")).to_contain_text("No key begins with this.")
+    expect(page.locator("#tree-status")).to_contain_text("No keys match this prefix.")
     page.locator("#new-name").focus()  # Focusing the field fills in the current prefix.
     for key in ("End", "k", "Enter"):
         page.keyboard.press(key)
@@ -330,7 +358,7 @@ def test_restricted_certificate_is_limited_to_own_grants_and_leases(
         log_in(page, dashboard.link)
         show_view(page, "#keys")
         expect_tree(page, "shared/", "team/")
-        expect(page.locator("#tree-status")).to_contain_text("Only keys within the grants")
+        expect(page.locator("#tree-status")).to_contain_text("Showing only keys")
         show_view(page, "#keys?key=hidden")
         expect(page.locator("#key-error")).to_contain_text("has no read access")
         show_view(page, "#keys?key=shared/team/k")
@@ -430,7 +458,7 @@ def test_tree_works_with_many_keys(browser: Browser, tmp_path: Path, layout: str
             show_view(page, "#keys?key=!")
             open_form(page, "edit")
             kv.put("!", "by another")
-            submit_form(page, "Somebody has changed this key meanwhile", "mine")
+            submit_form(page, "Another client modified this key", "mine")
     durations_s = [round(after - before, 2) for before, after in pairwise(times)]
     steps = dict(zip(("open", "put", "jump", "reload"), durations_s, strict=True))
     print(f"{fanout**2:,} keys, {layout}, seconds: {steps}")

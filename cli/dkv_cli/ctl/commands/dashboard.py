@@ -35,7 +35,7 @@ _MIN_SECRET_LENGTH = 16
     default=_DEFAULT_LISTEN_ADDRESS,
     show_default=True,
     metavar="HOST:PORT",
-    help="The address at which browsers reach the dashboard.",
+    help="Address to listen on. Omit the host to listen on all interfaces.",
 )
 @click.option(
     "--host",
@@ -43,34 +43,44 @@ _MIN_SECRET_LENGTH = 16
     type=IDENTIFIER,
     multiple=True,
     metavar="NAME",
-    help="A host name under which browsers may open the dashboard, besides localhost and IP "
-    "addresses. Can be given several times.",
+    help="Accept requests for this host name, in addition to localhost and IP addresses. "
+    "Can be repeated.",
 )
-@click.option("--allow-writes", is_flag=True, help="Let the dashboard's users change keys.")
+@click.option(
+    "--cluster-name",
+    default="",
+    metavar="NAME",
+    help="Cluster name to show in the page header and browser tab. Defaults to the cluster's "
+    "--initial-cluster-token.",
+)
+@click.option("--allow-writes", is_flag=True, help="Allow users to create, edit and delete keys.")
 @click.option(
     "--link-file",
     type=FILE,
-    help="Write the link to this file, which only its owner can read, instead of printing it. Use "
-    "it wherever the output goes to a log.",
+    help="Write the login link to this file (mode 0600) instead of printing it. This keeps the "
+    "secret out of logs.",
 )
 @click.pass_obj
 def dashboard(
     global_options: GlobalOptions,
     listen: str,
     allowed_hosts: tuple[str, ...],
+    cluster_name: str,
     allow_writes: bool,
     link_file: Path | None,
 ) -> None:
-    """Serve a web dashboard for the cluster's status, log and keys.
+    """Start the web dashboard.
 
-    Prints a URL that contains a secret. Anyone with the URL can read everything that your
+    The dashboard shows cluster health, recent writes, keys, leases and permissions.
+
+    Prints a login link that contains a secret. Anyone with the link can read everything that your
     certificate can read. A new secret is generated at each start, unless DKVCTL_DASHBOARD_SECRET is
     set. Viewing the log requires the admin role.
     """
     address = parse_address(listen, "--listen", needs_host=False)
     secret = read_utf8_variable("DKVCTL_DASHBOARD_SECRET") or ""
     if secret and len(secret) < _MIN_SECRET_LENGTH:
-        message = f"DKVCTL_DASHBOARD_SECRET must have at least {_MIN_SECRET_LENGTH} characters"
+        message = f"DKVCTL_DASHBOARD_SECRET must be at least {_MIN_SECRET_LENGTH} characters long"
         raise click.UsageError(message)
     client_options = global_options.client_options()
     try:
@@ -80,7 +90,9 @@ def dashboard(
             raise
         message = missing_extra("the dashboard", "dashboard")
         raise CommandError(message, Exit.USAGE) from None
-    options = DashboardOptions(address, secret, allowed_hosts, allow_writes, link_file)
+    options = DashboardOptions(
+        address, secret, allowed_hosts, allow_writes, link_file, cluster_name
+    )
     asyncio.run(serve(client_options, options, on_ready=partial(_announce, options)))
 
 
@@ -97,15 +109,14 @@ def _announce(options: "DashboardOptions", link: str) -> None:
                 options.link_file.unlink()
         with open_output(options.link_file) as stream:
             stream.write(f"{link}\n".encode())
-        print_note(f"The link is in {options.link_file}.")
-    print_note(
-        "Ctrl-C ends the dashboard."
-        + (" Its pages may change keys." if options.allow_writes else "")
-    )
+        print_note(f"Login link written to {options.link_file}")
+    mode = "read-write" if options.allow_writes else "read-only"
+    print_note(f"Dashboard running in {mode} mode. Press Ctrl-C to stop.")
     if not _is_loopback(options.listen.host):
         print_note(
-            "warning: other machines can reach this dashboard, and HTTP is not encrypted: whoever "
-            "can read the network can read the secret, keys and values. See docs/dashboard.md."
+            "warning: the dashboard is serving plain HTTP on a non-loopback address, so the login "
+            "secret, keys and values are not encrypted in transit. For remote access, use an SSH "
+            "tunnel or a TLS proxy; see docs/dashboard.md."
         )
 
 

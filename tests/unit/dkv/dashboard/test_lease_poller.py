@@ -7,6 +7,7 @@ there may be locks that are not listed.
 import asyncio
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -31,7 +32,7 @@ def add_contenders(cluster: MemoryCluster, names: dict[int, str]) -> None:
     kv = cluster.client(timeout=30)
     ops = []
     for lease, name in names.items():
-        ops += Do.grant(lease, 60), Do.put(f"{name}/{lease:x}", "secret", lease=lease)
+        ops += Do.grant(lease, 60), Do.put(f"{name}/{lease:x}", "host", lease=lease)
     for offset in range(0, len(ops), 128):
         kv.txn(then=ops[offset : offset + 128])
 
@@ -51,7 +52,7 @@ def test_oldest_key_holds_lock_and_nested_name_is_separate_lock(cluster: MemoryC
     (results,) = run_polls(cluster, 1)
     queues = {lock["name"]: [entry["key"] for entry in lock["queue"]] for lock in results["locks"]}
     assert queues == {"a": ["a/2", "a/1"], "a/b": ["a/b/3"]}
-    assert "secret" not in str(results)
+    assert {entry["value"] for lock in results["locks"] for entry in lock["queue"]} == {"host"}
 
 
 def test_lock_on_later_page_is_discovered_and_remembered(
@@ -90,3 +91,35 @@ def test_many_locks_are_read_over_several_polls(cluster: MemoryCluster) -> None:
 def test_holder_is_unknown_if_contenders_exceed_one_page(cluster: MemoryCluster) -> None:
     add_contenders(cluster, dict.fromkeys(range(1, MAX_CONTENDER_KEYS + 2), "crowd"))
     assert run_polls(cluster, 1)[0]["locks"][0]["queue"] == []
+
+
+def test_large_values_are_spread_over_polls_and_read_only_once(cluster: MemoryCluster) -> None:
+    async def count_reads() -> list[int]:
+        async with cluster.async_client(timeout=30) as kv:
+            for key in ("a/1", "b/2"):
+                await kv.put(key, bytes(1024 * 1024), keep_lease=True)
+            poller = LeasePoller(kv)
+            counts = []
+            for _ in range(3):
+                with patch.object(kv, "get", wraps=kv.get) as get:
+                    await poller.poll_once()
+                counts.append(get.call_count)
+            return counts
+
+    add_contenders(cluster, {1: "a", 2: "b"})
+    assert asyncio.run(count_reads()) == [1, 1, 0]
+
+
+def test_values_outside_the_grants_are_not_shown(cluster: MemoryCluster) -> None:
+    async def read() -> Any:
+        async with cluster.async_client(name="web", write=["ours/", "shared/2"], timeout=30) as kv:
+            for lease, key in ((2, "shared/2"), (3, "ours/3")):
+                await kv.txn(then=[Do.grant(lease, 60), Do.put(key, "mine", lease=lease)])
+            return await LeasePoller(kv).poll_once()
+
+    add_contenders(cluster, {1: "shared"})
+    tables = asyncio.run(read())
+    assert [(lock["name"], lock["queue"][0]["value"]) for lock in tables["locks"]] == [
+        ("ours", "mine")
+    ]
+    assert "host" not in str(tables)

@@ -208,7 +208,7 @@ def test_revert_keeps_current_lease_or_restores_lease_of_deleted_key() -> None:
         await revert(2, expected=0)
         assert (await dashboard.value(), (await kv.get("k")).lease) == (b"leased", lease)
         await kv.revoke(lease)
-        assert f"had the lease {lease:x}" in (await revert(2, expected=0))["words"]
+        assert f"original lease {lease:x}" in (await revert(2, expected=0))["words"]
         assert await dashboard.value() is None
 
     run_with_dashboard(test)
@@ -258,7 +258,7 @@ def test_write_with_wrong_revision_changes_nothing() -> None:
             body = {"key": to_base64(b"k"), "value": to_base64(b"w"), "expected": 6, "revision": 1}
             response = await dashboard.post(path, body, **token)
             assert response.status == 409
-            assert "nothing was done" in (await response.json())["words"]
+            assert "was not applied" in (await response.json())["words"]
         body = {"key": to_base64(b"k"), "expected": 1}
         assert await (await dashboard.post("/api/delete", body, **token)).json() == {"deleted": 1}
 
