@@ -64,8 +64,8 @@ def replace_separators(_app: Sphinx, document: nodes.document) -> None:
     """
     for field in document.findall(nodes.field_body):
         for text in list(field.findall(nodes.Text)):
-            if text == " -- ":
-                text.parent.replace(text, nodes.Text(" \N{EN DASH} "))
+            if text.startswith(" -- "):
+                text.parent.replace(text, nodes.Text(text.replace("--", "\N{EN DASH}", 1)))
 
 
 def setup(app: Sphinx) -> None:

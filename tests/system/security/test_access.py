@@ -175,7 +175,7 @@ def test_one_grant_suffices_for_commands_within_its_prefix(ctl: InProcessCtl, na
     ):
         assert expected_text in ctl.output(line, principal=name), line
     assert "may write" in ctl.output("list", Exit.DENIED, name)
-    assert "needs admin" in ctl.output("access list other", Exit.DENIED, name)
+    assert "requires the admin role" in ctl.output("access list other", Exit.DENIED, name)
 
 
 def test_one_grant_suffices_for_lock_and_watch(

@@ -26,8 +26,14 @@ def test_request_errors_are_punctuated_correctly(code: Code, detail: str) -> Non
         assert all(re.match(r"[A-Za-z`]", part) for part in re.split(r"(?<=[.?!]) ", message))
 
 
-def test_default_messages_end_with_a_period() -> None:
-    assert [code for code, rule in RULES.items() if not rule.message.endswith(".")] == []
+def test_default_messages_have_no_final_period() -> None:
+    assert [code for code, rule in RULES.items() if rule.message.endswith(".")] == []
+
+
+def test_specific_advice_replaces_the_standard_advice() -> None:
+    rule = RULES[Code.BUSY]
+    assert rule.describe("queue is full") == "queue is full; retry shortly"
+    assert rule.describe("queue is full; send less") == "queue is full; send less"
 
 
 @pytest.mark.parametrize(

@@ -155,7 +155,7 @@ def test_invalid_write_in_session_is_rejected_when_its_batch_is_applied() -> Non
     ]
     error_messages = [response.outcome.error_message for response in harness.responses[1:]]
     assert "`key` must not be empty" in error_messages[0]
-    assert "no operation 'nope'" in error_messages[1]
+    assert "unknown operation 'nope'" in error_messages[1]
 
 
 def test_unauthenticated_client_always_gets_certificate_needed() -> None:
