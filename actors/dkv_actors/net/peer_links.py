@@ -73,6 +73,7 @@ class PeerLinks:
         self._log = log
         self._logged: dict[str, str] = {}  # The last logged failure of each unreachable member.
         self._links: dict[str, Link] = {}
+        self._without_key: set[str] = set()  # Members whose certificate this node does not have.
         self._removed: tuple[str, ...] = ()  # Former members, which are expected to be offline.
         self._trust_until_us: dict[str, int] = {}  # When each removed member's grace period ends.
 
@@ -85,6 +86,8 @@ class PeerLinks:
             for member in peer_list.members
             if member.name != self._node and (member.key or own_keys is None)
         }
+        names = {member.name for member in peer_list.members}
+        self._without_key = names - {self._node, *targets, *self._removed}
         for name in self._links.keys() - targets.keys():
             self._links.pop(name).close()
         for name, target in targets.items():
@@ -118,6 +121,13 @@ class PeerLinks:
         link = self._links.get(member)
         if link is None:
             self.counters.add("frames_dropped_member_unknown")
+            if member in self._without_key:
+                self._without_key.remove(member)  # Warn only once per peer list.
+                message = (
+                    f"cannot reach peer {member}: this node has no certificate for it from the "
+                    f"same CA; copy {member}.cert to the certificate directory and send SIGHUP"
+                )
+                self._log(LogLine(severity="warning", reason="unreachable", message=message))
         elif not link.send(frame):
             self.counters.add("frames_dropped_pipe_full")
             link.note_send_failure(_now_us())

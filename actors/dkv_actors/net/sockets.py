@@ -178,7 +178,7 @@ class Port:
                 raise Misconfigured("the address is not assigned to this host")
         except (zmq.ZMQError, Misconfigured) as error:
             self.socket.close()
-            reason = getattr(error, "strerror", error)
+            reason = zmq.strerror(error.errno or 0) if isinstance(error, zmq.ZMQError) else error
             message = (
                 f"cannot listen on {self._address}: {reason}; choose another address with "
                 f"{self._option}"
