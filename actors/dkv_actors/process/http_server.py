@@ -42,7 +42,7 @@ _SEND_BUFFER_BYTES = 128 * KIB  # Large enough for a whole response.
 _READINESS_CHECKS = (*PARTS, "read")
 _TEXT = "text/plain; charset=utf-8"
 _METRICS = "text/plain; version=0.0.4; charset=utf-8"
-_USAGE = "Available endpoints: /metrics, /livez[?verbose], /readyz[?verbose]\n"
+_USAGE = "Available endpoints: /metrics, /livez[?verbose] and /readyz[?verbose].\n"
 
 
 class _Response(NamedTuple):

@@ -480,6 +480,16 @@ def test_control_characters_from_peer_are_escaped(
     assert stderr.rstrip("\n").isprintable()
 
 
+def test_reachability_changes_are_exempt_from_log_rate_limit(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    configure_logging_with_clock(lambda: 1_700_000_000)
+    for peer in ("n2", "n3"):
+        log_event("warning", "unreachable", f"peer {peer}")
+        log_event("info", "reached", f"peer {peer}")
+    assert capsys.readouterr().err.count("peer n3") == 2
+
+
 def test_leader_changes_are_exempt_from_log_rate_limit(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

@@ -104,7 +104,7 @@ def test_stalled_log_fails_liveness() -> None:
     with serving(respond_to_probe, 0.01, stalled=("log",)) as port:
         response = send_request(port, b"GET /livez HTTP/1.1\r\n\r\n")
         assert b" 503 " in response
-        assert b"[-] log: it is stalled on disk I/O" in response
+        assert b"[-] log: the node is stalled on disk I/O" in response
 
 
 def test_stalled_event_loop_fails_probes_but_not_metrics() -> None:

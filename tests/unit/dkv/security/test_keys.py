@@ -85,7 +85,7 @@ def test_key_accessible_to_others_is_rejected(path: Path, mode: int) -> None:
 def test_existing_file_is_not_overwritten(path: Path) -> None:
     write_secret(path, CURVE_KEY_KIND, SECRET, None)
     before = path.read_bytes()
-    with pytest.raises(CertificateError, match="exists already"):
+    with pytest.raises(CertificateError, match="already exists"):
         write_secret(path, CURVE_KEY_KIND, bytes(32), None)
     assert path.read_bytes() == before
 
@@ -182,7 +182,7 @@ def test_key_of_wrong_length_is_rejected(path: Path, size: int) -> None:
 
 def test_non_key_file_is_rejected(path: Path) -> None:
     assert "does not exist" in assert_rejected(path)
-    assert "cannot be read" in assert_rejected(path.parent)
+    assert "cannot read" in assert_rejected(path.parent)
     for data in (b"", b"hello", b"\xff" * 100, encode_pem("DKV CERTIFICATE", b"x", ())):
         path.write_bytes(data)
         path.chmod(0o600)

@@ -291,7 +291,7 @@ def test_full_disk_leaves_no_partial_file(certs: CaFixture) -> None:
         before = certs.files()
         resource.setrlimit(resource.RLIMIT_FSIZE, (100, resource.RLIM_INFINITY))
         try:
-            with pytest.raises(CertificateError, match=r"n1\.key cannot be written"):
+            with pytest.raises(CertificateError, match=r"cannot write .*n1\.key"):
                 directory.certify("n1", "node")
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY,) * 2)
