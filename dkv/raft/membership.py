@@ -283,9 +283,7 @@ def validate_change(raft: Raft, leader: Leader, change: MembershipChange) -> Non
     old_health = {name: get_health(raft, leader, name) for name in raft.config.voters}
     new_health = {name: get_health(raft, leader, name) for name in new_voters}
     if problem := quorum_problem(old_health, new_health):
-        raise MembershipError(
-            Code.QUORUM_AT_RISK, f"this change would leave the cluster without quorum: {problem}"
-        )
+        raise MembershipError(Code.QUORUM_AT_RISK, f"unsafe membership change: {problem}")
 
 
 def is_learner_ready(raft: Raft, progress: Progress) -> bool:
