@@ -8,6 +8,8 @@ import { escapeBytes, formatDateTime, formatLatency, formatNumber, formatSize, f
 
 const MAX_PAUSED_ROWS = 20_000
 const FETCH_BATCH_SIZE = 500
+const MIN_NUMBER_CHARACTERS = 6
+const DIGIT_WIDTH_REM = 0.57
 const OVERSCAN_ROWS = 4 // Extra rows rendered above and below the viewport.
 
 export class LogView {
@@ -160,7 +162,17 @@ export class LogView {
       const fromTop = first + i
       this.renderRow(this.pool[fromTop % this.pool.length], fromTop, this.rowAt(fromTop))
     }
+    this.fitNumberColumns()
     this.renderFooter()
+  }
+
+  // Revisions can have 15 digits. Reserve only the width that is needed, and leave the rest to keys.
+  fitNumberColumns () {
+    for (const column of ['index', 'revision']) {
+      const largest = this.list.findLast(row => row[column])?.[column] ?? 0
+      const characters = Math.max(MIN_NUMBER_CHARACTERS, formatNumber(largest).length)
+      this.table.style.setProperty(`--${column}-width`, `${characters * DIGIT_WIDTH_REM}rem`)
+    }
   }
 
   renderRow (slot, fromTop, row) {

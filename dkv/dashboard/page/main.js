@@ -88,7 +88,8 @@ function renderHealth () {
 
 // The cluster name comes first in the title, so that it remains visible in a narrow tab.
 function renderTitle () {
-  const name = escapeBytes(store.clusterName)
+  // The default cluster token would only repeat the product name.
+  const name = store.clusterName === 'dkv' ? '' : escapeBytes(store.clusterName)
   const viewName = $('views').querySelector('[aria-current]').textContent
   Object.assign($('cluster-name'), { textContent: name, title: `Cluster: ${name}`, hidden: !name })
   document.title = [name, formatKey(currentRoute().key), viewName, 'dkv'].filter(Boolean).join(' · ')

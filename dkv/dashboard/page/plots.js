@@ -5,6 +5,7 @@ import { formatLatency, formatNumber, pluralize } from './format.js'
 
 const SVG = 'http://www.w3.org/2000/svg'
 const SPAN_S = 300
+const MIN_AXIS_MAX = 10 // Otherwise a harmless lag of one entry would fill the plot.
 
 class Plot {
   constructor (figure, title, formatValue, lines) {
@@ -52,7 +53,7 @@ class Plot {
     const { samples } = store
     const now = samples.at(-1)?.time ?? 0
     const allSeries = this.lines.map(l => l.series)
-    const axisMax = roundUpAxis(Math.max(1, ...samples.flatMap(s => allSeries.map(c => s[c] ?? 0))))
+    const axisMax = roundUpAxis(Math.max(MIN_AXIS_MAX, ...samples.flatMap(s => allSeries.map(c => s[c] ?? 0))))
     for (const { series, path, style } of this.lines) {
       path.setAttribute('d', buildPath(samples, series, now, axisMax, style === 'fill'))
     }

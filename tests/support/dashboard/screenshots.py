@@ -5,6 +5,7 @@
 The script runs a three-node cluster under load and forces one failover. By default it updates the
 images in docs/pictures. Given a directory, it captures every view in every size and theme.
 `make screenshots` runs it with the defaults. Use an idle machine: the images show latencies.
+Install the Inter and JetBrains Mono fonts first (on Debian, fonts-inter and fonts-jetbrains-mono).
 """
 
 import argparse
@@ -170,7 +171,9 @@ def capture(page: Page, view: View, path: Path) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Take screenshots of the dashboard.")
-    parser.add_argument("directory", nargs="?", type=Path, help="Capture every view into here.")
+    parser.add_argument(
+        "directory", nargs="?", type=Path, help="Capture every view into this directory."
+    )
     parser.add_argument("--warmup", type=float, default=_WARMUP_S, help="Seconds of load.")
     arguments = parser.parse_args()
     output_directory = arguments.directory or Path("docs/pictures")

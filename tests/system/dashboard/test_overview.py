@@ -139,5 +139,5 @@ def test_isolated_latency_samples_are_drawn(page: Page, dashboard: Dashboard) ->
         model.take_sample(second)
     show_model(page, dashboard, model)
     dots = page.locator("#plot-latency .dots.p50")
-    expect(dots).to_have_attribute("d", "M100.0 25.0h0.01M300.0 25.0h0.01")
+    expect(dots).to_have_attribute("d", "M100.0 85.0h0.01M300.0 85.0h0.01")
     expect(dots).to_have_css("stroke-linecap", "round")
