@@ -69,7 +69,7 @@ check_rust_package() (
       test "$(./readme-1 | xargs)" = "written: true seen: done"
       mkfifo "$0/output"
       ./readme-2 a >"$0/output" &
-      head -1 "$0/output" | grep "^a leads with token" && kill $!' "$app"
+      head -1 "$0/output" | grep "^a is the leader with token" && kill $!' "$app"
 )
 
 test_rust() {
@@ -84,7 +84,7 @@ test_rust() {
 # binding NAME COMMAND PROBE: tests a binding if COMMAND exists and the dependency PROBE succeeds.
 binding() {
   if ! command -v "$2" >/dev/null || ! sh -c "$3" >/dev/null 2>&1; then
-    echo "$1: skipped, its toolchain is not here (see bindings/$1/README.md)"
+    echo "$1: skipped, toolchain not installed (see bindings/$1/README.md)"
     return
   fi
   echo "$1:"
@@ -97,11 +97,11 @@ for name in ${*:-cpp ruby rust}; do
     cpp) binding cpp cmake 'pkg-config --exists libzmq libsodium' ;;
     ruby) binding ruby rake 'ruby -e "require %q(ffi-rzmq); require %q(msgpack)"' ;;
     rust) binding rust cargo 'pkg-config --exists libzmq' ;;
-    *) echo "$name: there is no such binding"; failed="$failed $name" ;;
+    *) echo "unknown binding '$name'; choose cpp, ruby or rust"; failed="$failed $name" ;;
   esac
 done
 if [ -n "$passed" ]; then
-  echo "one lock and one watch for python$passed:"
+  echo "cross-language lock and watch test (python$passed):"
   (cd .. && .venv/bin/python -m tests.system.bindings.contention $passed) \
     || failed="$failed contention"
 fi

@@ -21,7 +21,7 @@ script_dir=$(cd "$(dirname "$0")" && pwd)
 dkv=$script_dir/../.venv/bin/dkv
 [ -x "$dkv" ] || dkv=$(command -v dkv || true)
 if [ -z "$dkv" ]; then
-  echo "skipped: there is no dkv to be tried against. Run make run once, or install it." >&2
+  echo "skipped: dkv executable not found; install dkv, or run 'make run' once" >&2
   exit 77
 fi
 
@@ -61,7 +61,7 @@ reserve_ports() {
     port=$((base_port + slot % slots_max * ports_per_slot))
     mkdir -m 700 "/tmp/dkv-cluster-$port" 2>/dev/null && break
     tries=$((tries + 1))
-    [ $tries -lt $slots_max ] || { echo "no ports are free: see /tmp/dkv-cluster-*" >&2; exit 1; }
+    [ $tries -lt $slots_max ] || { echo "no free ports; remove stale /tmp/dkv-cluster-*" >&2; exit 1; }
   done
   dir=/tmp/dkv-cluster-$port
 }
@@ -91,7 +91,7 @@ for _ in 1 2 3 4 5; do
   if start_cluster; then code=0; else code=$?; fi
   [ $code = $port_taken ] || break # Try the next range if another program uses these ports.
 done
-[ $code = 0 ] || fail "the cluster did not come up"
+[ $code = 0 ] || fail "the test cluster failed to start"
 pids=$(sed -n 's/^  n[1-3] .* pid \([0-9]*\)$/\1/p' "$dir/log")
 
 export DKV_ENDPOINTS="127.0.0.1:$port,127.0.0.1:$((port + 1)),127.0.0.1:$((port + 2))"
@@ -102,7 +102,7 @@ export DKV_BUNDLE="$dir/cluster/certs/admin.dkvkey"
 export DKV_WRITER_BUNDLE="$dir/app.dkvkey"
 # An empty HOME keeps dkvctl from finding endpoints to write into the bundle.
 HOME=$dir/nobody "${dkv}ctl" certs client app --dir "$dir/cluster/certs" \
-  --bundle "$DKV_WRITER_BUNDLE" >>"$dir/log" 2>&1 || fail "the writer's bundle was not made"
+  --bundle "$DKV_WRITER_BUNDLE" >>"$dir/log" 2>&1 || fail "cannot create bundle $DKV_WRITER_BUNDLE"
 name=$1
 exec 3<&0 # Keep stdin: a background command would otherwise get /dev/null.
 "$@" <&3 3<&- &
@@ -110,11 +110,11 @@ command=$!
 if [ $kill_nodes = yes ]; then set -- $pids; else set --; fi
 ticks=0
 while kill -0 "$command" 2>/dev/null; do
-  kill -0 "$cluster" 2>/dev/null || fail "the cluster ended before $name did"
+  kill -0 "$cluster" 2>/dev/null || fail "the test cluster exited while $name was still running"
   sleep 0.2
   ticks=$((ticks + 1))
   if [ $# != 0 ] && [ $((ticks % 10)) = 0 ]; then
-    kill -9 "$1" 2>/dev/null || fail "the node with pid $1 has died by itself"
+    kill -9 "$1" 2>/dev/null || fail "the node with pid $1 exited unexpectedly"
     shift
   fi
 done

@@ -5,9 +5,9 @@ require_relative "lib/dkv/version"
 Gem::Specification.new do |spec|
   spec.name = "dkv"
   spec.version = Dkv::VERSION
-  spec.summary = "A client of dkv, a replicated key-value store"
-  spec.description = "Keys, transactions, leases that renew themselves, watches that resume, " \
-                     "and locks with fencing tokens. Needs libzmq and libsodium."
+  spec.summary = "Ruby client for dkv, a replicated key-value store"
+  spec.description = "A dkv client with transactions, automatic lease renewal, resumable watches " \
+                     "and distributed locks with fencing tokens. Requires libzmq and libsodium."
   spec.authors = ["the dkv authors"]
   spec.license = "MIT"
   spec.required_ruby_version = ">= 3.0"

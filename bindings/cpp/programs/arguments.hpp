@@ -51,7 +51,8 @@ inline Arguments read_arguments(int argc, char** argv, std::map<std::string, int
     } else if (number != parsed.numbers.end() && std::atoi(value.c_str()) > 0) {
       number->second = std::atoi(value.c_str());
     } else {
-      std::cerr << "usage: --endpoints H:P,... --trust F --certificate F --key F";
+      std::cerr << "usage: " << argv[0]
+                << " --endpoints HOST:PORT,... --trust FILE --certificate FILE --key FILE";
       for (const auto& [option, default_value] : parsed.numbers)
         std::cerr << " --" << option << ' ' << default_value;
       std::cerr << "\n";

@@ -48,7 +48,7 @@ int main(int argc, char** argv) {
       return completed == 0 ? 0.0
                             : latencies_ms[static_cast<std::size_t>(fraction * (completed - 1))];
     };
-    std::printf("%.0f puts/s, %.0f done, %d errors, p50 %.1f ms, p99 %.1f ms\n",
+    std::printf("%.0f puts/s, %.0f completed, %d errors, p50 %.1f ms, p99 %.1f ms\n",
                 completed / elapsed.count(), completed, errors, percentile(0.5), percentile(0.99));
     return errors > 0;
   } catch (const dkv::Error& error) {

@@ -75,8 +75,8 @@ class Counter {
     const auto found = read();
     if (found == state_) return;
     if (!in_doubt_ || found.count != state_.count + 1)
-      throw std::runtime_error("it is " + describe(found) + ", and should be " + describe(state_) +
-                               (in_doubt_ ? " or one step further" : ""));
+      throw std::runtime_error("counter is " + describe(found) + ", expected " + describe(state_) +
+                               (in_doubt_ ? " or one more increment" : ""));
     set_state(found);
   }
 
@@ -98,7 +98,7 @@ class Counter {
   }
 
   static std::string describe(State state) {
-    return std::to_string(state.count) + " at " + std::to_string(state.revision);
+    return std::to_string(state.count) + " at revision " + std::to_string(state.revision);
   }
 
   dkv::Client& kv_;
@@ -130,7 +130,7 @@ int main(int argc, char** argv) {
     sum.applied_late += counter.stats.applied_late;
     sum.rejected += counter.stats.rejected;
   }
-  std::printf("%s: %ld acknowledged, %ld uncertain (%ld of them done late), %ld refused\n",
+  std::printf("%s: %ld acknowledged, %ld uncertain (%ld of them applied late), %ld rejected\n",
               exact ? "exact" : "NOT EXACT", sum.acknowledged, sum.uncertain, sum.applied_late,
               sum.rejected);
   return exact ? 0 : 1;

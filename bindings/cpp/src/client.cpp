@@ -18,15 +18,16 @@ std::vector<std::string> endpoints_of(const Options& options,
   auto endpoints = options.endpoints;
   if (endpoints.empty() && credentials) endpoints = credentials->current().endpoints;
   if (endpoints.empty())
-    bad_request(std::string(options.bundle.empty() ? "" : "The bundle has no endpoints. ") +
-                "Name at least one node, as host:port.");
+    bad_request(std::string(options.bundle.empty() ? "no endpoints specified"
+                                                   : "the bundle has no endpoints") +
+                "; pass the address of at least one node as host:port");
   for (const auto& address : endpoints) {
     const auto colon = address.rfind(':');
     const auto port = colon == std::string::npos ? "" : address.substr(colon + 1);
     const auto host = address.substr(0, address.find(':'));  // a password may follow the colon
     if (colon == 0 || port.empty() || port.find_first_not_of("0123456789") != std::string::npos ||
         address.find_first_of("@ \n") != std::string::npos)
-      bad_request("The endpoint that begins with '" + redact(host) + "' is not host:port.");
+      bad_request("invalid endpoint starting with '" + redact(host) + "': expected host:port");
   }
   return endpoints;
 }
@@ -35,11 +36,13 @@ std::optional<CredentialSource> credentials_of(const Options& options) {
   const int file_count =
       !options.trust.empty() + !options.certificate.empty() + !options.key.empty();
   if (!options.bundle.empty()) {
-    if (file_count > 0) bad_request("Give either a bundle, or trust, certificate and key.");
+    if (file_count > 0)
+      bad_request("`bundle` cannot be combined with `trust`, `certificate` or `key`");
     return CredentialSource(options);
   }
   if (file_count == 0) return std::nullopt;
-  if (file_count < 3) bad_request("Give all of trust, certificate and key, or none of them.");
+  if (file_count < 3)
+    bad_request("incomplete credentials; pass all of `trust`, `certificate` and `key`");
   return CredentialSource(options);
 }
 
@@ -110,7 +113,7 @@ template <typename Value>
 std::future<Value> Client::start(std::string name, Arguments arguments, const CallOptions& options,
                                  std::function<Value(const Response&)> decode) {
   if (engine_->is_engine_thread())
-    bad_request("A stop callback must not call the client: it would hang.");
+    bad_request("calling the client from a stop callback would deadlock; use another thread");
   const auto promise = std::make_shared<std::promise<Value>>();
   auto future = promise->get_future();
   const auto kind = options.kind.value_or(kind_of(name));
@@ -124,8 +127,11 @@ std::future<Value> Client::start(std::string name, Arguments arguments, const Ca
       promise->set_exception(to_exception(bad_reply(kind)));
     }
   };
-  engine_->submit({std::move(name), std::move(arguments), kind,
-                   deadline_after(options.timeout.value_or(timeout_)), on_complete});
+  const auto timeout = options.timeout.value_or(timeout_);
+  Message message(std::move(name), std::move(arguments), kind, deadline_after(timeout),
+                  on_complete);
+  message.timeout = timeout;
+  engine_->submit(std::move(message));
   return future;
 }
 

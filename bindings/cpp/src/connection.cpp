@@ -144,15 +144,24 @@ void Connection::add_poll_items(std::vector<zmq::pollitem_t>& items) {
 }
 
 std::string Connection::describe_failure() const {
-  if (phase_ == Phase::ready) return address + " does not answer in time";
+  if (phase_ == Phase::ready)
+    return address +
+           ": connected, but no response (the node may be overloaded, or the cluster may have "
+           "lost quorum: check `dkvctl status`)";
   if (failure_cause_ == FailureCause::socket_error)
-    return "no socket can be opened to " + address + " (too many open files?)";
+    return address + ": cannot open a socket (check the open file limit with `ulimit -n`)";
   if (failure_cause_ == FailureCause::unresolved)
-    return "the host of " + address + " cannot be looked up";
-  if (failure_cause_ == FailureCause::unreachable) return "nothing answers at " + address;
-  return "what listens at " + address +
-         (credentials_ ? " does not prove the server key of the trust file"
-                       : " is no node without encryption");
+    return address + ": cannot resolve the host name";
+  if (failure_cause_ == FailureCause::unreachable)
+    return address +
+           ": cannot connect (check that the node is running and the address is correct)";
+  if (!credentials_)
+    return address +
+           ": handshake failed (this client has no credentials, so it can only connect to a "
+           "node that runs with --insecure)";
+  return address +
+         ": handshake failed (check that the bundle or trust file is up to date and from this "
+         "cluster's CA, and that this is the client port)";
 }
 
 }  // namespace dkv

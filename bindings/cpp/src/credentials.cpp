@@ -4,9 +4,12 @@
 #include <sys/stat.h>
 
 #include <algorithm>
+#include <cerrno>
+#include <ctime>
 #include <fstream>
 #include <map>
 #include <sstream>
+#include <system_error>
 
 #include "dkv/errors.hpp"
 #include "dkv/response.hpp"
@@ -51,7 +54,7 @@ std::string decode_base64(std::string_view text) {
   const char* end = nullptr;
   const int failed = sodium_base642bin(raw(bytes), bytes.size(), text.data(), text.size(),
                                        " \t\r\n", &length, &end, sodium_base64_VARIANT_ORIGINAL);
-  if (failed != 0 || end != text.data() + text.size()) reject("The base64 of a block is damaged.");
+  if (failed != 0 || end != text.data() + text.size()) reject("invalid base64 data");
   bytes.resize(length);
   return bytes;
 }
@@ -63,11 +66,11 @@ std::vector<Block> read_blocks(std::string_view text) {
   for (std::size_t offset = 0; (offset = text.find(begin, offset)) != std::string_view::npos;) {
     const auto label_start = offset + begin.size();
     const auto label_end = text.find(dashes, label_start);
-    if (label_end == std::string_view::npos) reject("A BEGIN line is cut off.");
+    if (label_end == std::string_view::npos) reject("file is truncated: incomplete BEGIN line");
     const std::string label(text.substr(label_start, label_end - label_start));
     const auto body_start = label_end + dashes.size();
     const auto body_end = text.find("-----END " + label + "-----", body_start);
-    if (body_end == std::string_view::npos) reject("A block has no END line.");
+    if (body_end == std::string_view::npos) reject("file is truncated: missing END line");
     blocks.push_back({label, decode_base64(text.substr(body_start, body_end - body_start))});
     offset = body_end + 1;
   }
@@ -77,7 +80,7 @@ std::vector<Block> read_blocks(std::string_view text) {
 Block read_single_block(std::string_view text, const std::string& label) {
   auto blocks = read_blocks(text);
   if (blocks.size() != 1 || blocks[0].label != label)
-    reject("it must have exactly one block " + label + ".");
+    reject("expected exactly one " + label + " block and no other blocks");
   return std::move(blocks[0]);
 }
 
@@ -93,7 +96,7 @@ std::tuple<int, Types...> unpack(std::string_view body) {
 
 // Returns the signed data, which follows the signature.
 std::string_view body_of(const Block& block) {
-  if (block.bytes.size() <= signature_bytes) reject("The block " + block.label + " is too short.");
+  if (block.bytes.size() <= signature_bytes) reject(block.label + " block is truncated");
   return std::string_view(block.bytes).substr(signature_bytes);
 }
 
@@ -102,13 +105,23 @@ void check_signature(const Block& block, std::string_view purpose, const std::st
   const auto message = std::string(purpose).append(body_of(block));
   if (key.size() != crypto_sign_PUBLICKEYBYTES ||
       crypto_sign_verify_detached(raw(block.bytes), raw(message), message.size(), raw(key)) != 0)
-    reject("A signature does not fit: it is another authority's, or damaged.");
+    reject("certificate is not signed by the trusted CA; "
+           "it belongs to another cluster or has been modified");
+}
+
+std::string format_date(std::time_t time) {
+  std::tm utc{};
+  gmtime_r(&time, &utc);
+  char text[32];
+  return {text, std::strftime(text, sizeof text, "%Y-%m-%d", &utc)};
 }
 
 void check_validity(const std::string& subject, std::int64_t not_before, std::int64_t not_after,
-                    std::int64_t now) {
-  if (now < not_before) reject(subject + " is not valid yet. Check this machine's clock.");
-  if (now > not_after) reject(subject + " has expired. Ask for a new one.");
+                    std::int64_t now, const std::string& remedy) {
+  if (now < not_before)
+    reject(subject + " is not valid before " + format_date(not_before) +
+           "; check the system clock");
+  if (now > not_after) reject(subject + " expired on " + format_date(not_after) + "; " + remedy);
 }
 
 Certificate parse_certificate(const Block& block, const std::string& authority) {
@@ -125,7 +138,8 @@ std::string parse_authority(const Block& block, std::int64_t now) {
   const auto [version, key, not_before, not_after] =
       unpack<std::string, std::int64_t, std::int64_t>(body_of(block));
   check_signature(block, "dkv authority 1\0"sv, key);
-  check_validity("The authority of the trust file", not_before, not_after, now);
+  check_validity("CA certificate", not_before, not_after, now,
+                 "ask the cluster's administrator for new credentials");
   return key;
 }
 
@@ -137,35 +151,40 @@ auto with_error_context(const std::string& subject, Read read) {
   } catch (const Rejected& error) {
     reject(subject + ": " + error.failure().message());
   } catch (const std::exception&) {
-    reject(subject + " is damaged. Copy it again from where it was made.");
+    reject(subject + " is corrupt; replace it with a fresh copy");
   }
 }
 
 std::string read_file(const std::string& path, std::size_t bytes_max) {
   std::ifstream file(path, std::ios::binary);
-  if (!file) reject("Cannot read " + redact(path) + ". Check the path and its permissions.");
+  if (!file) {
+    const auto reason = std::generic_category().message(errno);
+    reject("cannot read " + redact(path) + ": " + reason);
+  }
   std::ostringstream text;
   text << file.rdbuf();
-  if (text.str().size() > bytes_max) reject(path + " is too long to be what it should be.");
+  if (text.str().size() > bytes_max)
+    reject(path + " is too large (over " + std::to_string(bytes_max) +
+           " bytes); check that it is the right file");
   return text.str();
 }
 
 std::string decrypt_key(const std::string& key_data, const std::string& salt, std::uint64_t ops,
                         std::uint64_t memory, const std::string& passphrase) {
   constexpr std::size_t overhead = crypto_secretbox_NONCEBYTES + crypto_secretbox_MACBYTES;
-  if (passphrase.empty()) reject("it is locked. Give its passphrase.");
+  if (passphrase.empty()) reject("private key is encrypted, but no passphrase was provided");
   if (salt.size() != crypto_pwhash_SALTBYTES || key_data.size() != overhead + curve_key_bytes)
     throw msgpack::type_error();
   unsigned char derived[crypto_secretbox_KEYBYTES];
   if (crypto_pwhash(derived, sizeof derived, passphrase.data(), passphrase.size(), raw(salt), ops,
                     memory, crypto_pwhash_ALG_ARGON2ID13) != 0)
-    reject("not enough memory to unlock it.");
+    reject("not enough memory to decrypt the private key");
   std::string key(curve_key_bytes, '\0');
   const int failed = crypto_secretbox_open_easy(
       raw(key), raw(key_data) + crypto_secretbox_NONCEBYTES,
       key_data.size() - crypto_secretbox_NONCEBYTES, raw(key_data), derived);
   sodium_memzero(derived, sizeof derived);
-  if (failed != 0) reject("the passphrase does not open it.");
+  if (failed != 0) reject("cannot decrypt the private key: wrong passphrase");
   return key;
 }
 
@@ -174,7 +193,8 @@ std::string decrypt_key(const std::string& key_data, const std::string& salt, st
 std::string read_private_file(const std::string& path, std::size_t bytes_max) {
   struct stat status{};
   if (stat(path.c_str(), &status) == 0 && (status.st_mode & (status.st_uid == 0 ? 037 : 077)) != 0)
-    reject("others can read " + path + ". Run: chmod 600 " + path);
+    reject(path + " contains a private key but is accessible to other users; run `chmod 600 " +
+           path + "`");
   return read_file(path, bytes_max);
 }
 
@@ -189,7 +209,8 @@ std::string parse_key(const Source& source, const std::string& passphrase) {
     const auto block = read_single_block(source.text, "DKV SECRET KEY");
     const auto [version, kind, ops, memory, salt, key_data] =
         unpack<std::string, std::uint64_t, std::uint64_t, std::string, std::string>(block.bytes);
-    if (kind != "curve") reject("it is not a client's key.");
+    if (kind != "curve")
+      reject("wrong type of private key; use the key that was issued with the client certificate");
     const auto key = ops == 0 ? key_data : decrypt_key(key_data, salt, ops, memory, passphrase);
     if (key.size() != curve_key_bytes) throw msgpack::type_error();
     return key;
@@ -198,21 +219,22 @@ std::string parse_key(const Source& source, const std::string& passphrase) {
 
 Credentials parse_credentials(const Source& trust_source, const Source& certificate_source,
                               const Source& key, const std::string& passphrase, std::int64_t now) {
-  if (sodium_init() < 0) reject("libsodium cannot be used on this machine.");
+  if (sodium_init() < 0) reject("cannot initialise libsodium");
   const auto trust = read_trust(trust_source.text, now, trust_source.name);
   const auto certificate = with_error_context(certificate_source.name, [&] {
     const auto parsed = parse_certificate(
         read_single_block(certificate_source.text, "DKV CERTIFICATE"), trust.authority);
-    check_validity("it", parsed.not_before, parsed.not_after, now);
+    check_validity("certificate", parsed.not_before, parsed.not_after, now,
+                   "renew it with `dkvctl certs renew NAME` and replace this file");
     if (parsed.role == "node" || parsed.role == "server")
-      reject("it is of a " + parsed.role + ". Use a client's certificate.");
+      reject("certificate has role " + parsed.role + ", expected reader, writer or admin");
     return parsed;
   });
   auto secret = parse_key(key, passphrase);
   std::string derived(curve_key_bytes, '\0');
   crypto_scalarmult_base(raw(derived), raw(secret));
   if (derived != certificate.curve_key)
-    reject(key.name + " is not the key of " + certificate_source.name + ".");
+    reject(key.name + ": private key does not match the certificate in " + certificate_source.name);
   return {trust.server_keys, certificate.curve_key, std::move(secret), certificate_source.text, {}};
 }
 
@@ -222,7 +244,8 @@ std::string take_block(std::string_view& rest, const std::string& label) {
   const auto begin = rest.find("-----BEGIN " + label + "-----");
   const auto end = rest.find(last_line, begin);
   if (end == std::string_view::npos)
-    reject("it is damaged, or no bundle: a block " + label + " is missing. Copy it again.");
+    reject("not a valid bundle (the " + label +
+           " block is missing); create one with `dkvctl certs client NAME --bundle FILE`");
   const std::string block(rest.substr(begin, end + last_line.size() - begin));
   rest.remove_prefix(end + last_line.size());
   return block + "\n";
@@ -235,7 +258,8 @@ std::vector<std::string> parse_endpoints(const std::string& text) {
   int count = 0;
   for (std::string line; std::getline(lines, line);) {
     if (!line.starts_with(label)) continue;
-    if (++count > 1) reject("it has more than one line `endpoints:`. Keep one.");
+    if (++count > 1)
+      reject("multiple `endpoints:` lines; list all endpoints on one line, separated by commas");
     std::ranges::replace(line, ',', ' ');
     std::istringstream addresses(line.substr(label.size()));
     for (std::string address; addresses >> address;) endpoints.push_back(address);
@@ -251,10 +275,10 @@ Trust read_trust(std::string_view text, std::int64_t now, const std::string& nam
     std::optional<std::string> authority;
     for (const auto& block : blocks) {
       if (block.label != "DKV AUTHORITY") continue;
-      if (authority) reject("it has more than one authority.");
+      if (authority) reject("expected exactly one DKV AUTHORITY block, found several");
       authority = parse_authority(block, now);
     }
-    if (!authority) reject("it has no block DKV AUTHORITY.");
+    if (!authority) reject("the CA certificate (DKV AUTHORITY block) is missing");
     std::map<std::uint64_t, std::string, std::greater<>> keys;  // by serial
     for (const auto& block : blocks) {
       if (block.label != "DKV CERTIFICATE") continue;
@@ -263,7 +287,9 @@ Trust read_trust(std::string_view text, std::int64_t now, const std::string& nam
           now <= certificate.not_after)
         keys[certificate.serial] = certificate.curve_key;
     }
-    if (keys.empty()) reject("it has no server certificate that is valid now.");
+    if (keys.empty())
+      reject("server certificate is missing, expired or not valid yet; "
+             "run `dkvctl certs renew server`, then distribute the new trust file or bundle");
     Trust trust{*authority, {}};
     for (const auto& [serial, key] : keys) trust.server_keys.push_back(key);
     return trust;
@@ -287,16 +313,17 @@ Credentials read_bundle(const std::string& bundle, const std::string& passphrase
                         std::int64_t now) {
   const bool is_text = is_bundle_text(bundle);
   const auto text = is_text ? bundle : read_private_file(bundle, bundle_text_bytes_max);
-  return with_error_context(is_text ? "The bundle text" : bundle, [&] {
-    std::string_view rest = text;
-    const auto certificate = take_block(rest, "DKV CERTIFICATE");
-    const auto key = take_block(rest, "DKV SECRET KEY");
-    auto credentials =
-        parse_credentials({"its trust", std::string(rest)}, {"its certificate", certificate},
-                          {"its key", key}, passphrase, now);
-    credentials.endpoints = parse_endpoints(text);
-    return credentials;
-  });
+  const std::string name = is_text ? "the bundle text" : bundle;
+  std::string_view rest = text;
+  const auto take = [&](const std::string& label) {
+    return Source{name, with_error_context(name, [&] { return take_block(rest, label); })};
+  };
+  const auto certificate = take("DKV CERTIFICATE");
+  const auto key = take("DKV SECRET KEY");
+  const Source trust{name, std::string(rest)};
+  auto credentials = parse_credentials(trust, certificate, key, passphrase, now);
+  credentials.endpoints = with_error_context(name, [&] { return parse_endpoints(text); });
+  return credentials;
 }
 
 }  // namespace dkv

@@ -36,6 +36,6 @@ struct Trust {
   std::vector<std::string> server_keys;
 };
 Trust read_trust(std::string_view text, std::int64_t now,
-                 const std::string& name = "The trust file");
+                 const std::string& name = "the trust file");
 
 }  // namespace dkv

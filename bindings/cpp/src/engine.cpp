@@ -54,8 +54,8 @@ void Engine::stop() {
 
 Failure Engine::closed_failure() const {
   return Failure::not_applied(
-      "lost", is_forked() ? "This process was forked. Make a client of its own here."
-                          : "The client was closed.");
+      "lost", is_forked() ? "cannot use a client after fork; create a new one in the child process"
+                          : "the client is closed; create a new one");
 }
 
 MessageRef Engine::submit(Message message) {
@@ -68,7 +68,10 @@ MessageRef Engine::submit(Message message) {
   // leases and release its locks.
   if (outstanding_ >= outstanding_max && !is_engine_thread() && !message.is_cleanup)
     return reject(Failure::not_applied(
-        "busy", "Too many calls are outstanding. Wait for some of them.", "later"));
+        "busy",
+        "too many requests in flight (limit " + std::to_string(outstanding_max) +
+            "); wait for some to complete",
+        "later"));
   std::unique_lock lock(mutex_);
   if (stopping_) {
     lock.unlock();
@@ -94,7 +97,7 @@ void Engine::cancel_poll(Message& poll) {
   for (const auto id : poll.attempts)
     if (const auto found = attempts_.find(id); found != attempts_.end())
       send_untracked(*found->second.node, "withdraw", {static_cast<std::int64_t>(id)});
-  poll.last_failure = Failure::not_applied("lost", "The poll was withdrawn.");
+  poll.last_failure = Failure::not_applied("lost", "the watch request was cancelled");
   fail(poll);
 }
 
@@ -191,7 +194,7 @@ void Engine::advance(const MessageRef& shared) {
       now_ >= message.sent_at + message.poll_wait + attempt_timeout) {
     if (const auto found = attempts_.find(message.current_attempt); found != attempts_.end())
       found->second.node->avoid_until = now_ + avoid_duration;
-    abandon_attempt(message, "timeout", "The node did not answer in time.");
+    abandon_attempt(message, "timeout", "no response from the node");
   }
   if (now_ >= message.deadline + (message.current_attempt ? deadline_grace : Milliseconds(0))) {
     if (message.kind == Kind::session_write && !message.session && session_request_)
@@ -199,6 +202,7 @@ void Engine::advance(const MessageRef& shared) {
     if (message.current_attempt || message.last_failure.code.empty() ||
         message.last_failure.code == "lost")
       message.last_failure = Failure::not_applied("timeout", nodes_->describe_failure(), "same");
+    message.last_failure.words.insert(0, message.describe_timeout() + ": ");
     fail(message);
   } else if (!message.current_attempt && now_ >= message.retry_at) {
     send(shared);
@@ -211,8 +215,10 @@ void Engine::send(const MessageRef& shared) {
   // large request therefore waits until a `members` response has reported the limit.
   if (message.operations.size() > std::max(request_bytes_guaranteed, operation_bytes_max_.load())) {
     if (operation_bytes_max_ == 0) return;
-    message.last_failure =
-        Failure::not_applied("too_large", "Too large to be sent. Store it in parts.");
+    message.last_failure = Failure::not_applied(
+        "too_large", "request is too large (" + std::to_string(message.operations.size()) +
+                         " bytes, limit " + std::to_string(operation_bytes_max_.load()) +
+                         "); split it into smaller requests");
     return fail(message);
   }
   auto* node = nodes_->choose(message.kind != Kind::read, now_);
@@ -286,7 +292,7 @@ void Engine::close() {
     message->deadline = std::min(message->deadline, now_ + closing_timeout);
     if (message->is_cleanup) continue;
     message->last_failure =
-        Failure::not_applied("lost", "The client was closed before the answer came.");
+        Failure::not_applied("lost", "the client was closed before the response arrived");
     fail(*message);
   }
 }
@@ -400,7 +406,7 @@ void Engine::handle_disconnect(Connection& connection) {
     if (attempt.node != &connection) continue;
     attempts_.erase(id);
     if (attempt.message->current_attempt == id)
-      abandon_attempt(*attempt.message, "lost", "The connection ended before the answer came.");
+      abandon_attempt(*attempt.message, "lost", "connection closed before the response arrived");
   }
 }
 

@@ -1,5 +1,7 @@
 #include "dkv/lease.hpp"
 
+#include <sstream>
+
 #include "lease_keeper.hpp"
 
 namespace dkv {
@@ -20,7 +22,7 @@ Lease& Lease::operator=(Lease&& other) noexcept {
 }
 
 LeaseKeeper& Lease::keeper() const {
-  if (!keeper_) throw LeaseLost("It was moved to another object.");
+  if (!keeper_) throw LeaseLost("cannot use a moved-from Lease");
   return *keeper_;
 }
 
@@ -29,7 +31,10 @@ std::int64_t Lease::id() const { return keeper().id; }
 Milliseconds Lease::left() const noexcept { return keeper_ ? keeper_->left() : Milliseconds(0); }
 
 void Lease::check() const {
-  if (!held()) throw LeaseLost(keeper().loss_reason());
+  if (held()) return;
+  std::ostringstream message;
+  message << "lease " << std::hex << id() << " is not held: " << keeper().loss_reason();
+  throw LeaseLost(message.str());
 }
 
 std::shared_future<std::string> Lease::lost() const { return keeper().lost(); }

@@ -50,7 +50,7 @@ void LeaseKeeper::begin(Client& kv, const std::function<std::int64_t()>& grant) 
     // The request used up over half the TTL, so renew before handing out the lease.
     renewed_at_ = uptime();
     if (kv.call("renew", {id}).result == msgpack::object(0))
-      throw LeaseLost("It expired before its grant was answered.");
+      throw LeaseLost("the lease expired before the grant response arrived; use a longer TTL");
   }
   if (!engine_->schedule(Clock::now(), [self = shared_from_this()] { self->tick(); }))
     throw Rejected(engine_->closed_failure());
@@ -68,7 +68,7 @@ Milliseconds LeaseKeeper::left() const {
 }
 
 std::string LeaseKeeper::loss_reason() const {
-  if (engine_->is_forked()) return "It is the parent process's.";
+  if (engine_->is_forked()) return "the lease belongs to the parent process";
   const std::lock_guard lock(mutex_);
   return loss_reason_;
 }
@@ -98,9 +98,9 @@ void LeaseKeeper::tick() {
 void LeaseKeeper::handle_renewal(nanoseconds sent_at, const Message::Outcome& outcome) {
   const auto* failure = std::get_if<Failure>(&outcome);
   if (failure && failure->code == "denied")
-    return mark_lost("Its renewal was denied. " + failure->message());
+    return mark_lost("cannot renew the lease: " + failure->message());
   const auto ttl = failure ? msgpack::object() : std::get<Response>(outcome).result;
-  if (ttl == msgpack::object(0)) return mark_lost("It was revoked, or has expired.");
+  if (ttl == msgpack::object(0)) return mark_lost("the lease has expired or been revoked");
   const std::lock_guard lock(mutex_);
   is_renewing_ = false;
   // A late response must not revive a lease that has already been reported as lost.
@@ -152,7 +152,7 @@ void LeaseKeeper::start_revoke(const std::string& reason) {
 bool LeaseKeeper::revoke(Milliseconds timeout) noexcept {
   if (engine_->is_forked()) return false;
   try {
-    start_revoke("It was released.");
+    start_revoke("the lease was released");
   } catch (const std::bad_alloc&) {
     // The lease will expire on its own.
     return false;

@@ -55,7 +55,7 @@ class LeaseKeeper : public std::enable_shared_from_this<LeaseKeeper> {
   std::condition_variable cleanup_done_;
   Milliseconds ttl_{0};
   std::chrono::nanoseconds renewed_at_{0};  // when the last confirmed renewal was sent
-  std::string loss_reason_ = "It was not renewed in time.";
+  std::string loss_reason_ = "the lease was not renewed in time";
   bool may_exist_ = false;
   bool is_renewing_ = false;
   bool is_lost_ = false;

@@ -15,7 +15,8 @@ constexpr Milliseconds revoke_timeout{1000};
 constexpr Milliseconds queue_refresh_interval{10 * 60'000};
 
 Range lock_range(const std::string& name) {
-  if (name.empty()) throw Rejected(Failure::not_applied("bad_request", "Give the lock a name."));
+  if (name.empty())
+    throw Rejected(Failure::not_applied("bad_request", "lock name must not be empty"));
   return prefix(name + '/');
 }
 
@@ -53,7 +54,8 @@ class Client::Contender {
         if (!page) page = list_fenced();
         const auto queue = read_queue(kv_, name_, *page);
         const auto own_item = std::ranges::find(queue, lease_.keeper().key, &Item::key);
-        if (own_item == queue.end()) throw LeaseLost("Its key has left the queue.");
+        if (own_item == queue.end())
+          throw LeaseLost("the lock's key was deleted or detached from the lease");
         entry_->version = own_item->version;
         lease_.check();
         if (own_item == queue.begin()) {
@@ -91,7 +93,7 @@ class Client::Contender {
 
   Listing list_fenced() {
     const auto result = kv_.txn({.when = {entry_->fence()}, .then = {Do::list(lock_range(name_))}});
-    if (!result.succeeded) throw LeaseLost("Its key has left the queue.");
+    if (!result.succeeded) throw LeaseLost("the lock's key was deleted or detached from the lease");
     return result.results[0].listing();
   }
 
@@ -157,7 +159,7 @@ std::optional<Item> Client::holder(const std::string& name) {
 }
 
 const QueueEntry& Lock::entry() const {
-  if (!entry_) throw LeaseLost("It was moved to another object.");
+  if (!entry_) throw LeaseLost("cannot use a moved-from Lock");
   return *entry_;
 }
 

@@ -1,5 +1,7 @@
 #include "message.hpp"
 
+#include <sstream>
+
 namespace dkv {
 namespace {
 
@@ -106,13 +108,21 @@ Milliseconds Message::next_backoff(std::minstd_rand& random) {
       std::uniform_int_distribution<std::int64_t>(backoff_ms / 2, backoff_ms)(random));
 }
 
+std::string Message::describe_timeout() const {
+  if (!timeout) return "request timed out";
+  const std::chrono::duration<double> seconds = *timeout + poll_wait;
+  std::ostringstream text;
+  text << "request timed out after " << seconds.count() << 's';
+  return text.str();
+}
+
 Failure Message::final_failure() const {
   Failure failure = last_failure;
   if (kind == Kind::read || (uncertain_attempts == 0 && failure.applied != "yes")) {
     failure.applied = "no";
   } else if (failure.applied == "no") {
     failure.applied = "unknown";
-    failure.words += " An earlier attempt may have been executed: read before you repeat it.";
+    failure.words += "; the write may or may not have been applied";
   }
   return failure;
 }

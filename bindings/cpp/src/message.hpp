@@ -46,6 +46,7 @@ struct Message {
   const bool must_send_alone;    // Whether batching is forbidden.
   const Milliseconds poll_wait;  // How long a node may hold a long poll. Included in `deadline`.
   TimePoint deadline;
+  std::optional<Milliseconds> timeout = {};  // The application's timeout, for error messages.
   bool is_cleanup = false;  // Releases a lease or lock, so it is sent even while the client closes.
   std::string operations;   // The msgpack-encoded operations.
   std::vector<Callback> calls;  // One callback per operation; null once it has been called.
@@ -77,6 +78,8 @@ struct Message {
   Milliseconds next_backoff(std::minstd_rand& random);
   // Returns `last_failure`, with `applied` adjusted to account for all attempts.
   Failure final_failure() const;
+  // Returns the start of the error message for a missed deadline.
+  std::string describe_timeout() const;
 };
 
 }  // namespace dkv

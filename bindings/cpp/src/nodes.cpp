@@ -47,7 +47,7 @@ std::string Nodes::describe_failure() const {
   std::string details;
   for (const auto& node : connections_)
     if (node->enabled) details += (details.empty() ? "" : "; ") + node->describe_failure();
-  return "No node has answered in time: " + details + ".";
+  return details;
 }
 
 Connection* Nodes::find(const std::string Connection::* attribute, const std::string& value) const {

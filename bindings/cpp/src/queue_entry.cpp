@@ -9,8 +9,9 @@ namespace {
 
 constexpr Milliseconds monitor_delay{250};  // Locks that are held only briefly do not need a watch.
 constexpr Milliseconds read_timeout{5000};
-constexpr auto out_of_queue = "Its key was deleted, or taken from its lease.";
-constexpr auto not_first = "An older contender is back in the queue, as after a restore.";
+constexpr auto out_of_queue = "the lock's key was deleted or detached from the lease";
+constexpr auto not_first = "an earlier holder or waiter has regained the lock, probably because "
+                           "the cluster was restored from a backup";
 
 }  // namespace
 
@@ -54,7 +55,7 @@ void QueueEntry::fetch_events(Milliseconds delay) {
 void QueueEntry::handle_events(const Poller::FetchResult& fetched) {
   if (const auto* failure = std::get_if<Failure>(&fetched)) {
     if (failure->code == "compacted") return read_queue(name_ + '/');
-    return keeper_->start_revoke("Its key cannot be watched. " + failure->message());
+    return keeper_->start_revoke("cannot watch the lock's key: " + failure->message());
   }
   for (const auto& event : std::get<std::vector<Event>>(fetched)) {
     // Revoke the lease, so that a later put cannot reattach the key and return it to the queue.
@@ -84,7 +85,7 @@ void QueueEntry::read_queue(std::string start) {
 void QueueEntry::handle_page(const Message::Outcome& outcome) {
   if (const auto* failure = std::get_if<Failure>(&outcome)) {
     if (!failure->is_outage())
-      return keeper_->start_revoke("Its key cannot be read. " + failure->message());
+      return keeper_->start_revoke("cannot read the lock's key: " + failure->message());
     engine_->schedule(Clock::now() + monitor_delay,
                       [self = shared_from_this()] { self->read_queue(self->name_ + '/'); });
     return;
@@ -104,7 +105,7 @@ void QueueEntry::handle_page(const Message::Outcome& outcome) {
     if (!page.token.empty() && !page.items.empty()) return read_queue(page.items.back().key + '\0');
     start_monitoring(revision);
   } catch (const msgpack::type_error&) {
-    keeper_->start_revoke("Its key cannot be read. " + bad_reply(Kind::read).message());
+    keeper_->start_revoke("cannot read the lock's key: " + bad_reply(Kind::read).message());
   }
 }
 

@@ -20,7 +20,7 @@ inline std::string redact(const std::string& text) {
     has_capital = base64_run > 0 && (has_capital || std::isupper(byte));
     suspect |= base64_run >= base64_run_min && has_capital;
   }
-  return suspect ? "<redacted: it may contain a secret>" : text;
+  return suspect ? "<redacted>" : text;
 }
 
 }  // namespace dkv

@@ -24,10 +24,12 @@ std::vector<Event> initial_events(Client& kv, const Range& range, std::int64_t r
 
 Watch Client::watch(Range range, WatchOptions options) {
   if (options.initial && options.after)
-    throw Rejected(Failure::not_applied("bad_request", "Give either `after` or `initial`."));
-  if (options.after && (*options.after < 0 || *options.after == INT64_MAX))
     throw Rejected(
-        Failure::not_applied("bad_request", "`after` must be a revision, or 0 for all."));
+        Failure::not_applied("bad_request", "`after` cannot be combined with `initial`"));
+  if (options.after && (*options.after < 0 || *options.after == INT64_MAX))
+    throw Rejected(Failure::not_applied(
+        "bad_request",
+        "`after` must be a revision from 0 to 2^63-2, not " + std::to_string(*options.after)));
   for (;;) {
     const auto poller = std::make_shared<Poller>(engine_, range, options.after, options.previous);
     auto events = start<std::vector<Event>>("watch", poller->arguments(), {},

@@ -217,7 +217,7 @@ void test_modified_lock_keys(dkv::Client& kv) {
   check(lock.held(), "a compaction keeps the lock");
   kv.put(lock_item.key, "without its lease");
   check(!fence_holds(), "detaching the key from its lease fails the fence");
-  check(lock.lost().get().starts_with("Its key") && !lock.held(),
+  check(lock.lost().get().starts_with("the lock's key") && !lock.held(),
         "the holder is notified of the loss");
   while (kv.get(lock_item.key)) {
     // Wait until the former holder deletes the key.

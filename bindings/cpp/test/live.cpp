@@ -34,6 +34,10 @@ void test_put_get_delete(dkv::Client& kv) {
   check(error_code_of<dkv::ConditionFailed>([&] { kv.put(binary, "x", {.expected = revision}); }) ==
             "condition_failed",
         "a revision mismatch throws ConditionFailed");
+  const auto actual = std::to_string(kv.put("conflict", "1"));
+  check(error_message_of<dkv::ConditionFailed>([&] { kv.put("conflict", "2", {.expected = 1}); }) ==
+            "condition_failed: key \"conflict\" is at revision " + actual + ", expected 1",
+        "a revision mismatch names the key and both revisions");
   check(kv.put("single", "1", {.session = false}) > 0, "a write without a session");
   check(kv.erase(binary) > revision && kv.erase(binary) == 0, "deleted once");
   check(!kv.get(binary), "a deleted key is not found");
@@ -103,7 +107,7 @@ void test_unreachable_cluster() {
   } catch (const dkv::Rejected& error) {
     message = error.what();
   }
-  check(message.find("nothing answers at 127.0.0.1:1") != std::string::npos,
+  check(message.find("127.0.0.1:1: cannot connect") != std::string::npos,
         "the error names the unreachable endpoint");
 }
 

@@ -10,14 +10,14 @@ dkvctl=$source_dir/../../.venv/bin/dkvctl
 
 # expect PATTERN: fails unless the next line of stdin matches PATTERN.
 expect() {
-  read -r line || line="(the end)"
-  case $line in $1) ;; *) echo "expected '$1', not '$line'" >&2; exit 1 ;; esac
+  read -r line || line="(end of output)"
+  case $line in $1) ;; *) echo "expected '$1', got '$line'" >&2; exit 1 ;; esac
 }
 
 for example in report leader; do
   case $(cat "$source_dir/README.md") in
     *"$(cat "$source_dir/example/$example.cpp")"*) ;;
-    *) echo "README.md does not show example/$example.cpp as it is" >&2; exit 1 ;;
+    *) echo "README.md is out of sync with example/$example.cpp" >&2; exit 1 ;;
   esac
 done
 
@@ -33,7 +33,7 @@ expect 'leading with token *' <&4
 "$build_dir/leader" "$DKV_BUNDLE" b >"$build_dir/b" &
 candidates="$candidates $!"
 exec 5<"$build_dir/b"
-expect 'a leads' <&5
+expect 'a is the leader' <&5
 "$dkvctl" --bundle "$DKV_BUNDLE" delete --prefix scheduler/ --yes >/dev/null
-expect 'lost the leadership: Its key was deleted*' <&4
-echo "the README's programs work"
+expect "lost leadership: the lock's key was deleted*" <&4
+echo "README examples passed"

@@ -360,13 +360,14 @@ void bundles_are_validated() {
     check(read(bundle, 0640).secret_key == secret, "root's group may read it");
   else
     check_rejected(bundle, "chmod 600", 0640);
-  check_rejected(line + bundle, "more than one line");
-  check_rejected(client_certificate + trust, "DKV SECRET KEY is missing");
-  check_rejected(client_certificate + key_text(std::string(32, 'x')) + trust, "is not the key of");
-  check_rejected(other_ca.certificate("writer", public_key) + key + trust, "another authority's");
+  check_rejected(line + bundle, "multiple `endpoints:` lines");
+  check_rejected(client_certificate + trust, "DKV SECRET KEY block is missing");
+  check_rejected(client_certificate + key_text(std::string(32, 'x')) + trust, "does not match");
+  check_rejected(other_ca.certificate("writer", public_key) + key + trust,
+                 "not signed by the trusted CA");
   check_rejected(ca.certificate("writer", public_key, 1, now - 9, now - 1) + key + trust,
-                 "expired");
-  check_rejected(bundle + std::string(64 * 1024, '#'), "too long");
+                 "certificate expired on 2027-01-15");
+  check_rejected(bundle + std::string(64 * 1024, '#'), "too large (over 65536 bytes)");
   for (std::size_t length = 0; length < bundle.size() - 1; length += 7)
     check_rejected(bundle.substr(0, length), "");
 }
@@ -390,6 +391,13 @@ void host_names_are_resolved() {
     dkv::Resolver resolver(invalid);
     check(resolve(resolver).empty(), "resolution fails for "s + invalid);
   }
+}
+
+void timeouts_name_the_duration_and_the_endpoint() {
+  dkv::Client kv({.endpoints = {"127.0.0.1:1"}, .timeout = dkv::Milliseconds(250)});
+  const auto error = error_message_of<dkv::Rejected>([&] { kv.get("k"); });
+  check(error.starts_with("timeout: request timed out after 0.25s: 127.0.0.1:1: cannot connect"),
+        "unexpected timeout message: " + error);
 }
 
 // Without a cursor, a long poll would not detect that the cluster was recreated.
@@ -418,5 +426,6 @@ int main() {
   key_must_be_private_and_match_the_certificate();
   bundles_are_validated();
   host_names_are_resolved();
+  timeouts_name_the_duration_and_the_endpoint();
   return report_results();
 }

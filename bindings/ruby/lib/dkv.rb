@@ -1,6 +1,6 @@
 # frozen_string_literal: true
 
-# A client of dkv, a replicated key-value store. See Dkv::Client.
+# Ruby client for dkv, a replicated key-value store. See Dkv::Client.
 module Dkv
 end
 

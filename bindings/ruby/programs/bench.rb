@@ -33,7 +33,7 @@ latencies_ms.sort!
 percentile = lambda do |fraction|
   latencies_ms.empty? ? 0 : latencies_ms[(fraction * (latencies_ms.size - 1)).to_i]
 end
-puts format("%.0f puts/s, %d done, %d errors, p50 %.1f ms, p99 %.1f ms",
+puts format("%.0f puts/s, %d completed, %d errors, p50 %.1f ms, p99 %.1f ms",
             latencies_ms.size / elapsed, latencies_ms.size, errors,
             percentile.call(0.5), percentile.call(0.99))
 kv.close

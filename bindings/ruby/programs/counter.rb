@@ -61,8 +61,9 @@ class Counter
     return if [count, revision] == [@count, @revision]
     return update_state(count, revision) if @in_doubt && count == @count + 1
 
-    raise "it is #{count} at #{revision}, and should be #{@count} at #{@revision}" \
-          "#{' or one increment further' if @in_doubt}"
+    raise "counter is #{count} at revision #{revision}, " \
+          "expected #{@count} at revision #{@revision}" \
+          "#{' or one more increment' if @in_doubt}"
   end
 
   # Once the revision has changed, no write in doubt can be applied any more.
@@ -87,7 +88,8 @@ counters = Array.new(options[:counters]) { |index| Counter.new(kv, "counter/#{in
 counters.map { |counter| Thread.new { counter.run(stop_at) } }.each(&:join)
 exact = counters.all?(&:exact)
 puts "#{exact ? 'exact' : 'NOT EXACT'}: #{counters.sum(&:acknowledged)} acknowledged, " \
-     "#{counters.sum(&:uncertain)} uncertain (#{counters.sum(&:applied_late)} of them done late), " \
-     "#{counters.sum(&:rejected)} refused"
+     "#{counters.sum(&:uncertain)} uncertain " \
+     "(#{counters.sum(&:applied_late)} of them applied late), " \
+     "#{counters.sum(&:rejected)} rejected"
 kv.close
 exit(exact)

@@ -47,7 +47,7 @@ class Command
     when "held" then { "held" => HeldResource.current.held? }
     when "release" then {}.tap { HeldResource.release }
     when "watch" then { "events" => events(client) }
-    else raise Dkv::Rejected, Dkv::Failure.of("unsupported", "The driver has no such op.")
+    else raise Dkv::Rejected, Dkv::Failure.of("unsupported", "unknown command #{@fields['op']}")
     end
   end
 

@@ -66,7 +66,7 @@ class LeaseTest < ClusterCase
     assert_predicate lease, :held?
     @kv.call("revoke", lease.id)
     assert_equal :notified, lost.pop
-    assert_match(/revoked, or has expired/, assert_raises(Dkv::LeaseLost) { lease.check! }.message)
+    assert_match(/expired or been revoked/, assert_raises(Dkv::LeaseLost) { lease.check! }.message)
   end
 
   def test_closing_the_client_loses_the_lease_without_revoking_it

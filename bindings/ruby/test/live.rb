@@ -27,6 +27,8 @@ class LiveTest < Minitest::Test
     assert_operator @kv.put(key, "two", expected: revision), :>, revision
     error = assert_raises(Dkv::ConditionFailed) { @kv.put(key, "x", expected: revision) }
     assert_operator error.key_revision, :>, revision
+    assert_match(/key ".+" is at revision #{error.key_revision}, expected #{revision}\z/,
+                 error.message)
     assert_operator @kv.delete(key), :>, error.key_revision
     assert_equal 0, @kv.delete(key)
     assert_nil @kv.get(key)
@@ -90,7 +92,7 @@ class LiveTest < Minitest::Test
   def test_error_names_the_unreachable_endpoint
     Dkv::Client.open(UNREACHABLE, **FILES) do |client|
       error = assert_raises(Dkv::Rejected) { client.put("k", "v", timeout: 0.2) }
-      assert_match(/nothing answers at #{UNREACHABLE}/, error.message)
+      assert_match(/#{UNREACHABLE}: cannot connect/, error.message)
     end
   end
 
@@ -102,7 +104,7 @@ class LiveTest < Minitest::Test
     error = assert_raises(Dkv::Rejected) { Dkv::Client.new(bundle: WRITER_BUNDLE) }
     assert_match(/has no endpoints/, error.message)
     error = assert_raises(Dkv::Rejected) { Dkv::Client.new(bundle: BUNDLE, **FILES) }
-    assert_match(/either a bundle/, error.message)
+    assert_match(/`bundle` cannot be combined/, error.message)
   end
 
   def as_writer(&block)

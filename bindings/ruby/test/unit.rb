@@ -218,15 +218,17 @@ class TrustTest < Minitest::Test
 
   def test_invalid_trust_files_are_rejected
     server = @ca.certificate("server", NEWER)
-    assert_rejected(@ca.block + @other_ca.certificate("server", NEWER), /another authority's/)
-    assert_rejected(@ca.block + @ca.certificate("server", UNUSABLE, to: NOW - 1), /no server certificate/)
-    assert_rejected(@ca.block(to: NOW - 1) + server, /authority is not valid now/)
+    assert_rejected(@ca.block + @other_ca.certificate("server", NEWER),
+                    /not signed by the trusted CA/)
+    assert_rejected(@ca.block + @ca.certificate("server", UNUSABLE, to: NOW - 1),
+                    /server certificate is missing/)
+    assert_rejected(@ca.block(to: NOW - 1) + server, /CA certificate has expired/)
     assert_rejected(@ca.block + @other_ca.block + server, /exactly one/)
     assert_rejected(server, /exactly one/)
     corrupt = @ca.block + server
     index = corrupt.index("CERTIFICATE-----\n") + 60
     corrupt[index] = corrupt[index] == "A" ? "B" : "A"
-    assert_rejected(corrupt, /signature/)
+    assert_rejected(corrupt, /not signed/)
     0.step(corrupt.size - 40, 7) { |length| assert_rejected(corrupt[0, length], /trust file/i) }
   end
 end
@@ -289,24 +291,27 @@ class KeyTest < Minitest::Test
   def test_invalid_files_are_rejected
     good = file("app.key", key)
     assert_rejected(/chmod 600/, @app, file("open.key", key, 0o644))
-    assert_rejected(/not the key of/, @app, file("other.key", key(bytes: ("o" * 32).b)))
-    assert_rejected(/is of a node/, file("n1.cert", @ca.certificate("node", PUBLIC)), good)
-    assert_rejected(/expired/, file("old.cert", @ca.certificate("writer", PUBLIC, to: NOW - 1)), good)
-    assert_rejected(/Cannot read/, @app, "/nowhere")
-    assert_rejected(/block DKV SECRET KEY/, @app, file("cert.key", @ca.certificate("writer", PUBLIC)))
+    assert_rejected(/other\.key: private key does not match .*app\.cert/,
+                    @app, file("other.key", key(bytes: ("o" * 32).b)))
+    assert_rejected(/has role node/, file("n1.cert", @ca.certificate("node", PUBLIC)), good)
+    assert_rejected(/old\.cert: certificate expired on 2027-01-15/,
+                    file("old.cert", @ca.certificate("writer", PUBLIC, to: NOW - 1)), good)
+    assert_rejected(/cannot read/, @app, "/nowhere")
+    assert_rejected(/DKV SECRET KEY block/,
+                    @app, file("cert.key", @ca.certificate("writer", PUBLIC)))
   end
 
   def test_encrypted_key_needs_its_passphrase
     path = file("locked.key", encrypted_key("open sesame"))
     assert_equal SECRET, read(@app, path, "open sesame").secret_key
-    assert_rejected(/does not open/, @app, path, "open")
-    assert_rejected(/Give its passphrase/, @app, path)
+    assert_rejected(/locked\.key: .*wrong passphrase/, @app, path, "open")
+    assert_rejected(/no passphrase was provided/, @app, path)
   end
 
   # The whole certificate file is sent to the node, which would leak the key.
   def test_a_certificate_file_with_the_key_in_it_is_refused
     both = file("both.cert", File.read(@app) + key, 0o600)
-    assert_rejected(/exactly one block DKV CERTIFICATE/, both, file("app.key", key, 0o600))
+    assert_rejected(/exactly one DKV CERTIFICATE block/, both, file("app.key", key, 0o600))
   end
 
   def bundle(*parts, mode: 0o600)
@@ -343,10 +348,11 @@ class KeyTest < Minitest::Test
     else
       assert_bundle_rejected("chmod", bundle_text, mode: 0o640)
     end
-    assert_bundle_rejected("more than one line", "endpoints: a:1\n" * 2, bundle_text)
-    assert_bundle_rejected("DKV SECRET KEY is missing", certificate, trust)
-    assert_bundle_rejected("not the key of", certificate, key(bytes: ("o" * 32).b), trust)
-    assert_bundle_rejected("another authority's", Authority.new.certificate("writer", PUBLIC), key, trust)
+    assert_bundle_rejected("multiple `endpoints:` lines", "endpoints: a:1\n" * 2, bundle_text)
+    assert_bundle_rejected("DKV SECRET KEY block is missing", certificate, trust)
+    assert_bundle_rejected("does not match", certificate, key(bytes: ("o" * 32).b), trust)
+    assert_bundle_rejected("not signed by the trusted CA",
+                           Authority.new.certificate("writer", PUBLIC), key, trust)
     assert_bundle_rejected("expired", @ca.certificate("writer", PUBLIC, to: NOW - 1), key, trust)
     0.step(bundle_text.size - 2, 7) { |length| assert_bundle_rejected("", bundle_text[0, length]) }
   end
@@ -355,6 +361,13 @@ end
 class ConnectionTest < Minitest::Test
   Handle = Struct.new(:socket, :closed) do
     def close = closed.call
+  end
+
+  def test_timeouts_name_the_duration_and_the_endpoint
+    Dkv::Client.open("127.0.0.1:1", timeout: 0.25) do |kv|
+      error = assert_raises(Dkv::Unavailable) { kv.get("k") }
+      assert_includes error.message, "request timed out after 0.25s: 127.0.0.1:1: cannot connect"
+    end
   end
 
   # libzmq's I/O thread blocks forever if it sends an event to a closed monitor, which stalls every

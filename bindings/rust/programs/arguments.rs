@@ -31,5 +31,5 @@ pub fn client() -> dkv::Result<Client> {
 pub fn number(name: &str, default: u64) -> u64 {
     let mut arguments = env::args().skip_while(|it| it.strip_prefix("--") != Some(name));
     let value = arguments.nth(1);
-    value.map_or(default, |it| it.parse().expect("a whole number follows the option"))
+    value.map_or(default, |it| it.parse().expect("option value should be an integer"))
 }

@@ -41,7 +41,7 @@ fn main() -> Result<ExitCode, dkv::Error> {
         latencies_ms.get(index as usize).copied().unwrap_or(0.0)
     };
     println!(
-        "{:.0} puts/s, {done} done, {errors} errors, p50 {:.1} ms, p99 {:.1} ms",
+        "{:.0} puts/s, {done} completed, {errors} errors, p50 {:.1} ms, p99 {:.1} ms",
         done as f64 / elapsed_s,
         percentile(0.5),
         percentile(0.99)

@@ -23,7 +23,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let end_key = prefix.clone() + "end";
     let watcher = thread::spawn(move || {
         if let Err(error) = print_events(watch, &end_key) {
-            eprintln!("the watch has failed: {error}");
+            eprintln!("watch failed: {error}");
             process::exit(1);
         }
     });
@@ -39,7 +39,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             Err(error) => return Err(error.into()),
         }
     }
-    watcher.join().map_err(|_| "the watch has panicked".into())
+    watcher.join().map_err(|_| "the watch thread panicked".into())
 }
 
 fn print_events(watch: Watch, end_key: &str) -> dkv::Result<()> {

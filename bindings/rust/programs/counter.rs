@@ -42,7 +42,7 @@ fn main() -> Result<ExitCode, Error> {
     let outcomes: Vec<_> = thread::scope(|scope| {
         let start = |it| scope.spawn(move || Counter::run(it, stop_at));
         let threads: Vec<_> = counters.iter_mut().map(start).collect();
-        threads.into_iter().map(|it| it.join().expect("a counter's thread")).collect()
+        threads.into_iter().map(|it| it.join().expect("counter thread should not panic")).collect()
     });
     let mut sum = Stats::default();
     counters.iter().for_each(|it| sum.add(&it.stats));
@@ -50,8 +50,8 @@ fn main() -> Result<ExitCode, Error> {
     let exact = outcomes.iter().all(Result::is_ok);
     let Stats { acknowledged, unknown, applied_late, rejected } = sum;
     println!(
-        "{}: {acknowledged} acknowledged, {unknown} unknown ({applied_late} of them done late), {rejected} \
-         refused",
+        "{}: {acknowledged} acknowledged, {unknown} unknown ({applied_late} of them applied late), \
+         {rejected} rejected",
         if exact { "exact" } else { "NOT EXACT" },
     );
     Ok(if exact { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -116,7 +116,10 @@ impl<'a> Counter<'a> {
                 self.set_state(count, revision);
             }
             (count, revision) => {
-                return Err(format!("{} It is {count} at {revision}", self.describe()))
+                return Err(format!(
+                    "{}, but found {count} at revision {revision}",
+                    self.describe()
+                ))
             }
         }
         Ok(())
@@ -132,10 +135,10 @@ impl<'a> Counter<'a> {
     /// Describes the expected state, for error messages.
     fn describe(&self) -> String {
         let Counter { key, count, revision, stats, .. } = self;
-        let doubt = if self.in_doubt { " or one step further" } else { "" };
+        let doubt = if self.in_doubt { " or one more increment" } else { "" };
         format!(
-            "{key} should be {count} at {revision}{doubt}, after {} acknowledged, {} unknown, {} \
-             refused.",
+            "{key}: expected {count} at revision {revision}{doubt} (writes: {} acknowledged, \
+             {} unknown, {} rejected)",
             stats.acknowledged, stats.unknown, stats.rejected
         )
     }
@@ -147,11 +150,11 @@ impl<'a> Counter<'a> {
                 Ok(None) => return Ok((0, 0)),
                 Ok(Some(item)) => {
                     let text = String::from_utf8_lossy(&item.value);
-                    let parse_error = |_| format!("{} holds {text:?}", self.key);
+                    let parse_error = |_| format!("{}: value {text:?} is not an integer", self.key);
                     return Ok((text.parse().map_err(parse_error)?, item.key_revision));
                 }
                 Err(error) if Instant::now() >= deadline => {
-                    return Err(format!("{} cannot be read: {error}", self.key));
+                    return Err(format!("cannot read key {}: {error}", self.key));
                 }
                 Err(_) => {}
             }

@@ -30,7 +30,8 @@ fn main() {
         for text in io::stdin().lock().lines().map_while(Result::ok) {
             let client = client.as_ref();
             scope.spawn(move || {
-                let command: Value = serde_json::from_str(&text).expect("a line of JSON");
+                let command: Value =
+                    serde_json::from_str(&text).expect("command should be valid JSON");
                 let response =
                     client.map_err(Clone::clone).and_then(|it| execute(it, held, &command));
                 let (field, payload) = match response {
@@ -45,14 +46,16 @@ fn main() {
 
 fn print_json(value: &Value) {
     let mut out = io::stdout().lock();
-    writeln!(out, "{value}").and_then(|()| out.flush()).expect("stdout is open");
+    writeln!(out, "{value}").and_then(|()| out.flush()).expect("stdout should be writable");
 }
 
 fn execute(client: &Client, held: &Mutex<HeldResources>, command: &Value) -> dkv::Result<Value> {
     let key = bytes(&command["key"]);
     let value = bytes(&command["value"]);
-    let held = || held.lock().expect("no command has panicked");
-    let time = |name| Duration::from_millis(command[name].as_u64().expect("milliseconds"));
+    let held = || held.lock().expect("mutex should not be poisoned");
+    let time = |name| {
+        Duration::from_millis(command[name].as_u64().expect("duration should be an integer"))
+    };
     Ok(match command["op"].as_str() {
         Some("put") => json!({"key_revision": write(client.put(key, value), command)?}),
         Some("delete") => {
@@ -137,7 +140,8 @@ fn txn(client: &Client, held: &HeldResources, command: &Value) -> dkv::Result<Va
         txn = txn.when(Compare::revision(&key).equals(expected));
     }
     if command["guard"] == true {
-        txn = txn.when(held.lock.as_ref().expect("an earlier command acquired a lock").fence());
+        txn = txn
+            .when(held.lock.as_ref().expect("`guard` requires an earlier `lock` command").fence());
     }
     let outcome = client.txn(txn).wait()?;
     let value = match &outcome.results[..] {
@@ -153,7 +157,10 @@ fn watch(client: &Client, command: &Value) -> dkv::Result<Value> {
         watch = watch.after(revision);
     }
     let mut events = Vec::new();
-    for event in watch.start()?.take(command["count"].as_u64().expect("a count") as usize) {
+    for event in watch
+        .start()?
+        .take(command["count"].as_u64().expect("`count` should be an integer") as usize)
+    {
         let event = event?;
         events.push(json!([hex(&event.key), event.item.map(|it| hex(&it.value)), event.revision]));
     }
@@ -175,7 +182,9 @@ fn error_json(error: &Error) -> Value {
 
 fn bytes(hex: &Value) -> Vec<u8> {
     let hex = hex.as_str().unwrap_or_default();
-    let byte = |offset| u8::from_str_radix(&hex[offset..offset + 2], 16).expect("two hex digits");
+    let byte = |offset| {
+        u8::from_str_radix(&hex[offset..offset + 2], 16).expect("field should be valid hex")
+    };
     (0..hex.len()).step_by(2).map(byte).collect()
 }
 

@@ -15,7 +15,7 @@ use crate::wire::{bytes, elements, text};
 const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 32);
 
 /// A call that has not been sent yet.
-#[must_use = "nothing is sent before `wait` or `send`"]
+#[must_use = "the request is not sent until you call `wait` or `send`"]
 pub struct Call<'a, T> {
     client: &'a Client,
     /// The operation's name, followed by its arguments.
@@ -69,6 +69,7 @@ impl<'a, T> Call<'a, T> {
         let (promise, pending) = pending::pair(self.convert);
         let deadline = Instant::now() + self.timeout.min(TIMEOUT_MAX);
         let mut message = Message::new(self.operation, self.repeat, deadline, promise);
+        message.timeout = Some(self.timeout);
         message.node = self.node;
         message.is_cleanup = self.is_cleanup;
         self.client.submit(message);

@@ -64,7 +64,7 @@ impl Client {
         let credentials = Credentials::read_bundle(bundle)?;
         let endpoints = credentials.endpoints();
         if endpoints.is_empty() {
-            let reason = "The bundle has no endpoints. Name nodes with `Client::connect`.";
+            let reason = "the bundle has no endpoints; pass node addresses to `Client::connect`";
             return Err(Error::rejected("bad_request", reason));
         }
         Self::connect(endpoints, credentials)
@@ -92,7 +92,10 @@ impl Client {
 
     fn start(endpoints: Vec<String>, credentials: Option<Credentials>) -> Result<Self> {
         if endpoints.is_empty() {
-            return Err(Error::rejected("bad_request", "Name at least one node, as host:port."));
+            return Err(Error::rejected(
+                "bad_request",
+                "no endpoints specified; pass the address of at least one node as host:port",
+            ));
         }
         let is_address = |it: &str| {
             !it.contains(['@', ' ', '\n'])
@@ -101,7 +104,7 @@ impl Client {
         if let Some(invalid) = endpoints.iter().find(|it| !is_address(it)) {
             // A password may follow the colon.
             let host = redact(invalid.split(':').next().unwrap_or_default());
-            let reason = format!("The endpoint that begins with '{host}' is not host:port.");
+            let reason = format!("invalid endpoint starting with '{host}': expected host:port");
             return Err(Error::rejected("bad_request", reason));
         }
         let (calls, call_receiver) = channel();
@@ -251,7 +254,7 @@ impl Client {
 
     pub(crate) fn submit(&self, message: Message) {
         if self.is_forked() {
-            let reason = "This process was forked. Make a client of its own here.";
+            let reason = "cannot use a client after fork; create a new one in the child process";
             return message.fail(Some(Failure::new("lost", Retry::Never, reason)));
         }
         if let Some(calls) = &self.engine_handle.calls {

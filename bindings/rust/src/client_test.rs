@@ -61,6 +61,14 @@ fn expect_request(node: &zmq::Socket, name: &str, result: Option<Vec<Value>>) ->
 }
 
 #[test]
+fn timeouts_name_the_duration_and_the_endpoint() {
+    let kv = Client::connect_insecure(["127.0.0.1:1"]).unwrap();
+    let error = kv.get("k").timeout(Duration::from_millis(250)).wait().unwrap_err();
+    let expected = "timeout: request timed out after 0.25s: 127.0.0.1:1: cannot connect";
+    assert!(error.to_string().starts_with(expected), "{error}");
+}
+
+#[test]
 fn dropping_a_watch_cancels_its_poll() {
     let (node, kv) = fake_node();
     let mut watch = kv.watch("k").start_lazily(Some(1), Latch::default());

@@ -15,7 +15,14 @@ use crate::resolver::Resolver;
 const REPLY_BYTES_MAX: i64 = 32 << 20;
 const REOPEN_MIN: Duration = Duration::from_millis(50);
 const REOPEN_MAX: Duration = Duration::from_secs(1);
-const UNREACHABLE: &str = "nothing answers there";
+const UNREACHABLE: &str =
+    "cannot connect (check that the node is running and the address is correct)";
+const NO_RESPONSE: &str = "connected, but no response (the node may be overloaded, or the \
+    cluster may have lost quorum: check `dkvctl status`)";
+const UNTRUSTED_SERVER: &str = "handshake failed (check that the bundle or trust file is up to \
+    date and from this cluster's CA, and that this is the client port)";
+const NO_CREDENTIALS: &str = "handshake failed (this client has no credentials, so it can only \
+    connect to a node that runs with --insecure)";
 
 const CONNECTED: u16 = SocketEvent::CONNECTED as u16;
 const CONNECT_RETRIED: u16 = SocketEvent::CONNECT_RETRIED as u16;
@@ -82,7 +89,7 @@ impl Connection {
     pub fn new(id: u64, address: &str, configured: bool, now: Instant) -> Self {
         let resolver = Resolver::new(address);
         let failure_reason =
-            if resolver.is_ip_literal() { UNREACHABLE } else { "its host cannot be looked up" };
+            if resolver.is_ip_literal() { UNREACHABLE } else { "cannot resolve the host name" };
         Connection {
             id,
             address: address.into(),
@@ -143,8 +150,7 @@ impl Connection {
 
     /// Explains why the node is not responding, for use in error messages.
     pub fn describe_failure(&self) -> String {
-        let reason =
-            if self.is_ready() { "it does not answer in time" } else { self.failure_reason };
+        let reason = if self.is_ready() { NO_RESPONSE } else { self.failure_reason };
         format!("{}: {reason}", self.address)
     }
 
@@ -159,7 +165,8 @@ impl Connection {
         match self.create_sockets(context, credentials, ip_address) {
             Ok(sockets) => self.sockets = Some(sockets),
             Err(_) => {
-                self.failure_reason = "no socket can be opened (too many open files?)";
+                self.failure_reason =
+                    "cannot open a socket (check the open file limit with `ulimit -n`)";
                 self.open_at = now + REOPEN_MAX;
             }
         }
@@ -226,8 +233,8 @@ impl Connection {
             _ => {
                 // The handshake failed, or the peer disconnected during it.
                 self.failure_reason = match is_secured {
-                    true => "what listens there does not prove the server key of the trust file",
-                    false => "what listens there is no node without encryption",
+                    true => UNTRUSTED_SERVER,
+                    false => NO_CREDENTIALS,
                 };
                 self.handshake_failed = true;
                 // Try the next server key. The trust file lists two during key rotation.

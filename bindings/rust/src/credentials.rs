@@ -66,13 +66,13 @@ impl Credentials {
     }
 
     fn parse_bundle(text: &str, name: &str, passphrase: &str) -> Result<Self> {
-        let message =
-            "it is damaged, or no bundle: it needs a certificate, then a key. Copy it again.";
+        let message = "not a valid bundle (expected a certificate followed by a key); \
+             create one with `dkvctl certs client NAME --bundle FILE`";
         let missing = || in_file(name)(message);
         let (certificate, rest) = take_block(text, "DKV CERTIFICATE").ok_or_else(missing)?;
         let (key, trust) = take_block(rest, "DKV SECRET KEY").ok_or_else(missing)?;
         let endpoints = endpoints(text).map_err(in_file(name))?;
-        let names = ["trust", "certificate", "key"].map(|it| format!("The {it} in {name}"));
+        let names = [name; 3].map(String::from);
         let checked = Self::check([trust.into(), certificate, key], names, passphrase)?;
         Ok(Credentials { endpoints, ..checked })
     }
@@ -138,12 +138,15 @@ impl Credentials {
         let [trust_name, certificate_name, key_name] = names;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |it| it.as_secs());
         let (authority, server_keys) = parse_trust(&trust, now).map_err(in_file(&trust_name))?;
-        let client_certificate = parse_client_certificate(&certificate, &authority, now)
+        let client_certificate = parse_client_certificate(&certificate, &authority)
             .map_err(in_file(&certificate_name))?;
+        check_validity(&client_certificate, &certificate_name, now)?;
         let secret_key = parse_secret_key(&key, passphrase).map_err(in_file(&key_name))?;
         let public_key = client_certificate.curve_key;
         if x25519_dalek::x25519(secret_key, x25519_dalek::X25519_BASEPOINT_BYTES) != public_key {
-            return Err(credentials_error(format!("{key_name} is not the certificate's key.")));
+            return Err(credentials_error(format!(
+                "{key_name}: private key does not match the certificate in {certificate_name}"
+            )));
         }
         Ok(Credentials {
             server_keys,
@@ -170,7 +173,7 @@ fn credentials_error(message: impl Into<String>) -> Error {
 /// The error is a message that `in_file` prefixes with the file name.
 type ParseResult<T> = std::result::Result<T, &'static str>;
 
-const CORRUPT: &str = "it is damaged. Copy it again from where it was made.";
+const CORRUPT: &str = "file is corrupt; replace it with a fresh copy";
 
 fn in_file(file: &str) -> impl Fn(&'static str) -> Error + '_ {
     move |message| credentials_error(format!("{file}: {message}"))
@@ -178,11 +181,11 @@ fn in_file(file: &str) -> impl Fn(&'static str) -> Error + '_ {
 
 fn read(path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
     let text = fs::read(path).map_err(|error| {
-        credentials_error(format!("Cannot read {}: {error}.", redact(path.display())))
+        credentials_error(format!("cannot read {}: {error}", redact(path.display())))
     })?;
     if text.len() as u64 > bytes_max {
         return Err(credentials_error(format!(
-            "{} is too long to be what it should be.",
+            "{} is too large (over {bytes_max} bytes); check that it is the right file",
             path.display()
         )));
     }
@@ -198,7 +201,9 @@ fn check_permissions(path: &Path) -> Result<()> {
     let is_exposed = fs::metadata(path).is_ok_and(|it| it.mode() & forbidden(it.uid()) != 0);
     let path = path.display();
     match is_exposed {
-        true => Err(credentials_error(format!("Others can read {path}. Run: chmod 600 {path}"))),
+        true => Err(credentials_error(format!(
+            "{path} contains a private key but is accessible to other users; run `chmod 600 {path}`"
+        ))),
         false => Ok(()),
     }
 }
@@ -222,7 +227,9 @@ fn endpoints(text: &str) -> ParseResult<Vec<String>> {
     let line = lines.next().unwrap_or_default().replace(',', " ");
     match lines.next() {
         None => Ok(line.split_whitespace().map(String::from).collect()),
-        Some(_) => Err("it has more than one line `endpoints:`. Keep one."),
+        Some(_) => {
+            Err("multiple `endpoints:` lines; list all endpoints on one line, separated by commas")
+        }
     }
 }
 
@@ -278,7 +285,8 @@ fn verify_signature<'a>(block: &'a [u8], purpose: &[u8], signer: &Key) -> ParseR
     let signer = VerifyingKey::from_bytes(signer).map_err(|_| CORRUPT)?;
     match signer.verify_strict(&[purpose, body].concat(), &signature) {
         Ok(()) => Ok(body),
-        Err(_) => Err("a signature does not fit: it is another authority's, or damaged."),
+        Err(_) => Err("certificate is not signed by the trusted CA; \
+                       it belongs to another cluster or has been modified"),
     }
 }
 
@@ -289,7 +297,7 @@ fn parse_authority(block: &[u8], now: u64) -> ParseResult<Key> {
     verify_signature(block, b"dkv authority 1\0", &signer)?;
     match (int(&not_before)?..=int(&not_after)?).contains(&now) {
         true => Ok(signer),
-        false => Err("its authority is not valid now. Check this machine's clock."),
+        false => Err("CA certificate has expired or is not valid yet; check the system clock"),
     }
 }
 
@@ -313,7 +321,7 @@ fn parse_trust(text: &[u8], now: u64) -> ParseResult<(Key, Vec<Key>)> {
     let (Some((_, first)), 1) =
         (with_label("DKV AUTHORITY").next(), with_label("DKV AUTHORITY").count())
     else {
-        return Err("it must have exactly one block DKV AUTHORITY.");
+        return Err("expected exactly one CA certificate (DKV AUTHORITY block)");
     };
     let authority = parse_authority(first, now)?;
     let mut servers = Vec::new();
@@ -324,36 +332,61 @@ fn parse_trust(text: &[u8], now: u64) -> ParseResult<(Key, Vec<Key>)> {
         }
     }
     if servers.is_empty() {
-        return Err("it has no server certificate that is valid now.");
+        return Err(
+            "server certificate is missing, expired or not valid yet; \
+                    run `dkvctl certs renew server`, then distribute the new trust file or bundle",
+        );
     }
     servers.sort_by_key(|it| std::cmp::Reverse(it.serial));
     Ok((authority, servers.iter().map(|it| it.curve_key).collect()))
 }
 
-/// Parses a certificate, and checks that it is currently valid and has a client role.
-fn parse_client_certificate(text: &[u8], authority: &Key, now: u64) -> ParseResult<Certificate> {
-    let message = "it must have exactly one block DKV CERTIFICATE.";
+fn check_validity(certificate: &Certificate, file: &str, now: u64) -> Result<()> {
+    if certificate.valid.contains(&now) {
+        return Ok(());
+    }
+    let problem = if now < *certificate.valid.start() {
+        let date = format_date(*certificate.valid.start());
+        format!("is not valid before {date}; check the system clock")
+    } else {
+        let date = format_date(*certificate.valid.end());
+        format!("expired on {date}; renew it with `dkvctl certs renew NAME` and replace this file")
+    };
+    Err(credentials_error(format!("{file}: certificate {problem}")))
+}
+
+fn format_date(seconds: u64) -> String {
+    // SAFETY: a zeroed `tm` is valid, and both pointers outlive the call.
+    let utc = unsafe {
+        let mut utc: libc::tm = std::mem::zeroed();
+        libc::gmtime_r(&(seconds as libc::time_t), &mut utc);
+        utc
+    };
+    format!("{}-{:02}-{:02}", i64::from(utc.tm_year) + 1900, utc.tm_mon + 1, utc.tm_mday)
+}
+
+/// Parses a certificate, and checks that it has a client role.
+fn parse_client_certificate(text: &[u8], authority: &Key) -> ParseResult<Certificate> {
+    let message = "expected exactly one DKV CERTIFICATE block and no other blocks";
     let client_certificate =
         parse_certificate(&single_block(text, "DKV CERTIFICATE", message)?, authority)?;
-    if now < *client_certificate.valid.start() {
-        return Err("it is not valid yet. Check this machine's clock.");
-    }
-    if now > *client_certificate.valid.end() {
-        return Err("it has expired. Ask for a new one.");
-    }
     match client_certificate.role.as_str() {
-        "node" | "server" => Err("it is not a client's. Use one made for a client."),
+        "node" | "server" => {
+            Err("not a client certificate; its role must be reader, writer or admin")
+        }
         _ => Ok(client_certificate),
     }
 }
 
 /// Parses a key file, decrypting it if necessary.
 fn parse_secret_key(text: &[u8], passphrase: &str) -> ParseResult<Key> {
-    let message = "it is not a key file: it must have one block DKV SECRET KEY.";
+    let message = "not a dkv private key file (expected exactly one DKV SECRET KEY block)";
     let [kind, ops, memory, salt, key_data] =
         fields(&single_block(text, "DKV SECRET KEY", message)?)?;
     if kind.as_str() != Some("curve") {
-        return Err("it is not a client's key.");
+        return Err(
+            "wrong type of private key; use the key that was issued with the client certificate",
+        );
     }
     match int(&ops)? {
         0 => parse_key(key_data),
@@ -369,7 +402,7 @@ fn decrypt_key(
     passphrase: &str,
 ) -> ParseResult<Key> {
     if passphrase.is_empty() {
-        return Err("it is locked. Give its passphrase.");
+        return Err("private key is encrypted, but no passphrase was provided");
     }
     let (salt, key_data) = bytes(salt).zip(bytes(key_data)).ok_or(CORRUPT)?;
     let (nonce, key_data) = key_data.split_at_checked(NONCE_BYTES).ok_or(CORRUPT)?;
@@ -382,7 +415,7 @@ fn decrypt_key(
     argon.hash_password_into(passphrase.as_bytes(), &salt, &mut derived).map_err(|_| CORRUPT)?;
     let cipher = XSalsa20Poly1305::new((&derived).into());
     let plaintext = cipher.decrypt(nonce.into(), key_data);
-    let plaintext = plaintext.map_err(|_| "the passphrase does not open it.")?;
+    let plaintext = plaintext.map_err(|_| "cannot decrypt the private key: wrong passphrase")?;
     plaintext.try_into().map_err(|_| CORRUPT)
 }
 

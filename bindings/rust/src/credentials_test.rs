@@ -92,18 +92,21 @@ fn a_bundle_may_be_group_readable_only_if_root_owns_it() {
 #[test]
 fn invalid_bundles_are_rejected() {
     let valid_bundle = valid_bundle();
-    assert_rejected(&("endpoints: a:1\n".repeat(2) + &valid_bundle), "more than one line");
-    assert_rejected(&(client_certificate(CA_KEY, FAR_FUTURE) + &trust()), "then a key");
+    assert_rejected(&("endpoints: a:1\n".repeat(2) + &valid_bundle), "multiple `endpoints:` lines");
+    assert_rejected(&(client_certificate(CA_KEY, FAR_FUTURE) + &trust()), "followed by a key");
     assert_rejected(
         &(client_certificate(CA_KEY, FAR_FUTURE) + &key([9; 32]) + &trust()),
-        "not the certificate's key",
+        "does not match the certificate",
     );
     assert_rejected(
         &(client_certificate(OTHER_CA_KEY, FAR_FUTURE) + &key(SECRET) + &trust()),
-        "another authority's",
+        "not signed by the trusted CA",
     );
-    assert_rejected(&(client_certificate(CA_KEY, 1) + &key(SECRET) + &trust()), "expired");
-    assert_rejected(&("#".repeat(64 * 1024) + &valid_bundle), "too long");
+    assert_rejected(
+        &(client_certificate(CA_KEY, 1) + &key(SECRET) + &trust()),
+        "certificate expired on 1970-01-01",
+    );
+    assert_rejected(&("#".repeat(64 * 1024) + &valid_bundle), "too large (over 65536 bytes)");
     for length in (0..valid_bundle.len() - 1).step_by(7) {
         assert_rejected(&valid_bundle[..length], "");
     }

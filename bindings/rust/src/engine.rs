@@ -152,11 +152,12 @@ impl Engine {
             .filter(|_| has_cleanup)
             .map(|(message_id, _)| *message_id);
         for message_id in self.message_ids() {
-            let message = self.messages.get_mut(&message_id).expect("the message exists");
+            let message =
+                self.messages.get_mut(&message_id).expect("message should still be pending");
             if message.is_cleanup || Some(message_id) == session_request {
                 message.deadline = message.deadline.min(self.now + CLEAN_UP_TIMEOUT);
             } else {
-                let reason = "The client was closed before the answer came.";
+                let reason = "the client was closed before the response arrived";
                 self.fail(message_id, Some(Failure::new("lost", Retry::Never, reason)));
             }
         }
@@ -220,13 +221,13 @@ impl Engine {
         let failure = if self.now >= message.deadline + DEADLINE_GRACE {
             return self.expire(message_id);
         } else if !self.nodes.is_up_since(in_flight.node, in_flight.sent) {
-            Failure::new("lost", Retry::Same, "The connection ended before the answer came.")
+            Failure::new("lost", Retry::Same, "connection closed before the response arrived")
         } else if message.repeat != Repeat::AfterRefusal
             && self.now >= in_flight.sent + message.wait + ATTEMPT_TIMEOUT
         {
             self.nodes.avoid(in_flight.node, self.now);
             self.refresh_members_at = self.now;
-            Failure::new("timeout", Retry::Same, "The node did not answer in time.")
+            Failure::new("timeout", Retry::Same, "no response from the node")
         } else {
             return;
         };
@@ -255,11 +256,14 @@ impl Engine {
         let session_request = self.session_request.as_ref().filter(|_| needs_session);
         let reason =
             session_request.and_then(|(it, _)| self.messages.get(it)?.last_failure.clone());
-        let has_known_cause = message.in_flight.is_none()
-            && message.last_failure.as_ref().is_some_and(|it| it.code != "lost");
+        let known_cause = message
+            .last_failure
+            .clone()
+            .filter(|it| message.in_flight.is_none() && it.code != "lost");
         let timeout = || Failure::new("timeout", Retry::Same, self.nodes.describe_failure());
-        let reason = reason.or_else(|| (!has_known_cause).then(timeout));
-        self.fail(message_id, reason);
+        let mut failure = reason.or(known_cause).unwrap_or_else(timeout);
+        failure.words = format!("{}: {}", message.describe_timeout(), failure.words);
+        self.fail(message_id, Some(failure));
     }
 
     fn fail(&mut self, message_id: u64, reason: Option<Failure>) {
@@ -283,7 +287,10 @@ impl Engine {
             // An oversized frame makes the node close the connection, which would fail other
             // requests too.
             Some(limit) if bytes > limit => {
-                let reason = "Too large to be sent. Store it in parts.";
+                let reason = format!(
+                    "request is too large ({bytes} bytes, limit {limit}); \
+                     split it into smaller requests"
+                );
                 return self
                     .fail(message_id, Some(Failure::new("too_large", Retry::Never, reason)));
             }
@@ -299,7 +306,7 @@ impl Engine {
             return;
         };
         let id = self.new_id();
-        let message = self.messages.get_mut(&message_id).expect("the message exists");
+        let message = self.messages.get_mut(&message_id).expect("message should still be pending");
         let remaining_ms = message.deadline.saturating_duration_since(self.now).as_millis();
         let ttl_ms = remaining_ms.clamp(1, TTL_MS_MAX) as u64;
         let frame = wire::frame(id, session, ttl_ms, message.count(), &message.operations);

@@ -1,6 +1,7 @@
 //! Error types. Applications must distinguish rejected requests from unknown outcomes.
 
 use std::fmt;
+use std::time::Duration;
 
 /// The result of a call.
 pub type Result<T> = std::result::Result<T, Error>;
@@ -95,13 +96,15 @@ impl Error {
     pub(crate) fn cannot_start(reason: impl fmt::Display) -> Self {
         Self::rejected(
             "lost",
-            format!("The system refuses the client: {reason}. Free some resources."),
+            format!(
+                "cannot allocate a system resource: {reason}; check the process's resource limits"
+            ),
         )
     }
 
     /// Creates the error for a write that is still in flight when its caller stops waiting.
-    pub(crate) fn timed_out(advice: &str) -> Self {
-        let message = format!("No node has answered in time. {advice}");
+    pub(crate) fn timed_out(timeout: Duration, advice: &str) -> Self {
+        let message = format!("request timed out after {}s; {advice}", timeout.as_secs_f64());
         Error::Unknown(Failure {
             applied: Applied::Unknown,
             ..Failure::new("timeout", Retry::Same, message)

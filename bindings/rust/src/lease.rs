@@ -180,7 +180,9 @@ impl Lease {
             match block_for(left, |context| Pin::new(&mut call).poll(context)) {
                 Some(Err(error)) if error.code() != "no_such_lease" => result = Err(error),
                 Some(_) => {}
-                None => result = Err(Error::timed_out("The lease expires after its TTL.")),
+                None => {
+                    result = Err(Error::timed_out(timeout, "the lease will expire after its TTL"))
+                }
             }
         }
         for thread in self.threads.drain(..) {
@@ -197,7 +199,7 @@ impl Drop for Lease {
 }
 
 const NOT_RENEWED: &str = "it was not renewed in time";
-const REVOKED_OR_EXPIRED: &str = "it was revoked, or has expired";
+const REVOKED_OR_EXPIRED: &str = "it has expired or been revoked";
 
 /// The state that a lease shares with its background threads.
 #[derive(Debug)]
@@ -231,10 +233,10 @@ impl LeaseState {
             return Ok(());
         }
         let reason = match self.client.is_forked() {
-            true => "it is the parent process's".into(),
+            true => "it belongs to the parent process".into(),
             false => lock(&self.validity).reason.clone(),
         };
-        Err(Error::lease_lost(format!("Lease {:x} is not held: {reason}.", self.id)))
+        Err(Error::lease_lost(format!("lease {:x} is not held: {reason}", self.id)))
     }
 
     /// Marks the lease as lost. Only the first reason is kept.
@@ -285,7 +287,7 @@ impl LeaseState {
                     });
                 }
                 Some(Err(error)) if error.code() == "denied" => {
-                    self.mark_lost(&format!("its renewal was refused ({error})"));
+                    self.mark_lost(&format!("its renewal was rejected ({error})"));
                 }
                 Some(Err(error)) => {
                     self.change(|validity| validity.reason = format!("{NOT_RENEWED} ({error})"));
@@ -342,7 +344,7 @@ fn now() -> Duration {
         let mut time: libc::timespec = std::mem::zeroed();
         (libc::clock_gettime(CLOCK, &mut time), time)
     };
-    assert_eq!(failed, 0, "the system has a monotonic clock");
+    assert_eq!(failed, 0, "cannot read the monotonic clock");
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 

@@ -22,7 +22,8 @@ const TTL: Duration = Duration::from_secs(10);
 const REVOKE_TIMEOUT: Duration = Duration::from_millis(500);
 /// A waiter rereads the queue at least this often, in case its own key was deleted.
 const QUEUE_REFRESH_INTERVAL: Duration = Duration::from_secs(600);
-const NOT_FIRST: &str = "an older contender is back in the queue, as after a restore";
+const NOT_FIRST: &str = "an earlier holder or waiter has regained the lock, probably because \
+    the cluster was restored from a backup";
 
 /// A named distributed lock, compatible with dkv's other clients and `dkvctl lock`. Set a
 /// [`value`](Self::value) to use it for leader election.
@@ -42,7 +43,7 @@ const NOT_FIRST: &str = "an older contender is back in the queue, as after a res
 /// Waiters are served in FIFO order. Each `acquire` queues separately, so threads can share one
 /// `Lock`. It is not reentrant: acquiring it again while holding it deadlocks.
 #[derive(Debug)]
-#[must_use = "nothing is locked before `acquire`"]
+#[must_use = "the lock is not held until you call `acquire`"]
 pub struct Lock {
     queue: Queue,
     ttl: Duration,
@@ -75,7 +76,7 @@ impl Lock {
     /// `timeout` if this `Lock` has never reached a node, which suggests a wrong address. `denied`
     /// without write permission on `NAME/`, and `bad_request` if the name is empty.
     pub fn acquire(&self) -> Result<LockGuard> {
-        Ok(self.acquire_timeout(Duration::MAX)?.expect("the timeout is infinite"))
+        Ok(self.acquire_timeout(Duration::MAX)?.expect("an infinite timeout should never expire"))
     }
 
     /// Acquires the lock if it is free, and returns `None` otherwise.
@@ -94,7 +95,7 @@ impl Lock {
     /// During an outage it can return late, by up to the client's timeout.
     pub fn acquire_timeout(&self, timeout: Duration) -> Result<Option<LockGuard>> {
         if self.queue.keys.start == b"/" {
-            return Err(Error::rejected("bad_request", "The lock's name is empty. Give it one."));
+            return Err(Error::rejected("bad_request", "lock name must not be empty"));
         }
         let started_at = Instant::now();
         let time_left = || timeout.saturating_sub(started_at.elapsed());
@@ -332,7 +333,7 @@ impl HeldLock {
             };
             match error.code() {
                 "lease_lost" => break OUT_OF_QUEUE.into(),
-                "denied" => break format!("the lock's key cannot be watched ({error})"),
+                "denied" => break format!("cannot watch the lock's key ({error})"),
                 _ => drop(state.lost_latch.wait(RETRY_DELAY)),
             }
         };

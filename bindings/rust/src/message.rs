@@ -67,6 +67,8 @@ pub(crate) struct Message {
     pub name: String,
     pub repeat: Repeat,
     pub deadline: Instant,
+    /// The application's timeout, for error messages.
+    pub timeout: Option<Duration>,
     /// How long a node may hold a long poll. Included in `deadline`.
     pub wait: Duration,
     /// Set for long polls and for operations that a node may reject in a batch.
@@ -106,6 +108,7 @@ impl Message {
             name,
             repeat,
             deadline: deadline + wait,
+            timeout: None,
             wait,
             must_send_alone,
             is_cleanup: false,
@@ -229,15 +232,25 @@ impl Message {
         backoff.mul_f64(0.5 + fastrand::f64() / 2.0)
     }
 
+    /// Returns the start of the error message for a missed deadline.
+    pub fn describe_timeout(&self) -> String {
+        match self.timeout {
+            Some(timeout) => {
+                format!("request timed out after {}s", (timeout + self.wait).as_secs_f64())
+            }
+            None => "request timed out".into(),
+        }
+    }
+
     /// Fails all remaining calls with `reason`, or with the last failure if none is given.
     pub fn fail(self, reason: Option<Failure>) {
         let never_sent =
-            || Failure::new("timeout", Retry::Same, "There was no time for an attempt.");
+            || Failure::new("timeout", Retry::Same, "request timed out before it could be sent");
         let mut failure = reason.or_else(|| self.last_failure.clone()).unwrap_or_else(never_sent);
-        if self.uncertain_attempts > 0 && failure.applied == Applied::No {
+        let is_write = self.repeat != Repeat::Freely;
+        if is_write && self.uncertain_attempts > 0 && failure.applied == Applied::No {
             failure.applied = Applied::Unknown;
-            failure.words +=
-                " An earlier attempt may have been carried out: read before you repeat it.";
+            failure.words += "; the write may or may not have been applied";
         }
         let outcome: Result<Response> = Err(self.to_error(failure));
         for call in self.calls.into_iter().flatten() {

@@ -131,7 +131,7 @@ impl Nodes {
     /// Explains why no node is responding, for use in error messages.
     pub fn describe_failure(&self) -> String {
         let reasons: Vec<_> = self.connections.iter().map(Connection::describe_failure).collect();
-        format!("No node has answered in time: {}.", reasons.join("; "))
+        reasons.join("; ")
     }
 
     fn by_name(&self, name: &str) -> Option<&Connection> {

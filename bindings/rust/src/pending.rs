@@ -62,7 +62,7 @@ impl<T> Pending<T> {
         let outcome = lock(&self.slot).outcome.take()?;
         Some(outcome.and_then(|response| {
             (self.convert)(response).ok_or_else(|| {
-                let message = "It was answered, in a form that this client does not understand.";
+                let message = "cannot decode the node's response: unexpected result format";
                 let failure = Failure::new("bad_reply", Retry::Never, message);
                 Error::from(Failure { applied: Applied::Yes, ..failure })
             })
@@ -101,8 +101,11 @@ impl Drop for Promise {
     fn drop(&mut self) {
         let mut slot = lock(&self.0);
         slot.outcome.get_or_insert_with(|| {
-            let failure =
-                Failure::new("lost", Retry::Never, "The client has ended. Make a new one.");
+            let failure = Failure::new(
+                "lost",
+                Retry::Never,
+                "the client stopped before the request completed; create a new client",
+            );
             Err(Error::Unknown(Failure { applied: Applied::Unknown, ..failure }))
         });
         let waker = slot.waker.take();

@@ -15,7 +15,7 @@ use crate::list::{Keys, Listing};
 use crate::txn::{Compare, Op, OpResult, Outcome, Txn};
 use crate::waiting::Latch;
 
-pub(crate) const OUT_OF_QUEUE: &str = "the lock's key was deleted, or taken from its lease";
+pub(crate) const OUT_OF_QUEUE: &str = "the lock's key was deleted or detached from the lease";
 
 /// The keys of one lock.
 #[derive(Clone, Debug)]
@@ -57,7 +57,7 @@ impl Queue {
         own_entry: Option<&QueueEntry>,
     ) -> Result<Listing> {
         let Some(OpResult::List(page)) = outcome.results.pop() else {
-            return Err(Error::lease_lost(format!("It is not held: {OUT_OF_QUEUE}.")));
+            return Err(Error::lease_lost(format!("lock lost: {OUT_OF_QUEUE}")));
         };
         let mut listing = self.client.list_rest(&self.keys, page)?;
         listing.items.retain(|(key, item)| self.is_contender(key, item));

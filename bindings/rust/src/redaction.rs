@@ -11,7 +11,7 @@ pub(crate) fn redact(text: impl ToString) -> String {
         .any(|run| run.len() >= BASE64_RUN_MIN && run.contains(char::is_uppercase));
     let has_password = text.split_once(':').is_some_and(|(_, rest)| rest.contains('@'));
     if text.len() > BYTES_MAX || text.contains("-----") || has_base64 || has_password {
-        return "<redacted: it may contain a secret>".into();
+        return "<redacted>".into();
     }
     text
 }

@@ -34,7 +34,7 @@ use crate::wire::{elements, pack};
 /// 128 comparisons, 128 operations per branch or 4,096 changes. If an operation fails, nothing is
 /// applied and [`Failure::at`](crate::Failure::at) is its index.
 #[derive(Clone, Debug, Default)]
-#[must_use = "nothing happens before `Client::txn`"]
+#[must_use = "a transaction does nothing until you pass it to `Client::txn`"]
 pub struct Txn {
     when: Vec<Value>,
     then: Vec<Op>,
@@ -287,7 +287,7 @@ impl Op {
 
 /// The result of a [`Txn`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[must_use = "a comparison that does not hold is no error: look at `succeeded`"]
+#[must_use = "a failed comparison is not reported as an error; check `succeeded`"]
 pub struct Outcome {
     /// Whether all comparisons held, so that `then` was executed.
     pub succeeded: bool,

@@ -32,7 +32,7 @@ pub(crate) fn block_for<T>(
 
 /// Parks this thread until `poll` is ready.
 pub(crate) fn block<T>(poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> T {
-    block_for(Duration::MAX, poll).expect("the timeout is infinite")
+    block_for(Duration::MAX, poll).expect("an infinite timeout should never expire")
 }
 
 struct ThreadWaker(Thread);

@@ -85,7 +85,7 @@ enum StartPosition {
 
 /// Configures a watch. By default, the watch starts with the next change.
 #[derive(Debug)]
-#[must_use = "nothing is watched before `start`"]
+#[must_use = "a watch does nothing until you call `start`"]
 pub struct WatchBuilder {
     client: Client,
     keys: Keys,

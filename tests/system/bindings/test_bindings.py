@@ -21,6 +21,6 @@ TIMEOUT_S = 900
 def test_binding_conforms_and_loses_no_write(name: str) -> None:
     command = ["sh", str(ROOT / "bindings" / "run.sh"), name]
     result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-    if "skipped, its toolchain" in result.stdout:
+    if "skipped, toolchain not installed" in result.stdout:
         pytest.skip(result.stdout.strip())
     assert result.returncode == 0, result.stdout + result.stderr

@@ -56,11 +56,12 @@ module Dkv
       endpoints = Array(endpoints)
       endpoints = source.current.endpoints if endpoints.empty? && bundle
       if endpoints.empty?
-        reject("#{"The bundle has no endpoints. " if bundle}Name at least one node, as host:port.")
+        problem = bundle ? "the bundle has no endpoints" : "no endpoints specified"
+        reject("#{problem}; pass the address of at least one node as host:port")
       end
       bad = endpoints.find { |it| !ADDRESS.match?(it) }
       host = bad && Redaction.redact(bad.to_s[/[^:]*/]) # a password may follow the colon
-      reject("The endpoint that begins with '#{host}' is not host:port.") if bad
+      reject("invalid endpoint starting with '#{host}': expected host:port") if bad
       @timeout = timeout
       @leases = LeaseRegistry.new
       @engine = Engine.new(endpoints, source)
@@ -195,7 +196,7 @@ module Dkv
     # @return [Watch] without a block, a watch that the caller must close
     # @raise [Unavailable] if no node responds when the watch starts; see also {Watch#pop}
     def watch(key = nil, prefix: nil, **options, &block)
-      raise ArgumentError, "watch either a key or a `prefix:`" if key.nil? == prefix.nil?
+      raise ArgumentError, "specify exactly one of `key` and `prefix:`" if key.nil? == prefix.nil?
 
       watch = Watch.new(self, @engine, key ? key.b : Dkv.prefix(prefix), **options)
       block ? watch.each(&block) : watch
@@ -232,7 +233,7 @@ module Dkv
     # @raise [LockTimeout] if the lock is not acquired in time
     # @raise [Unavailable] if this client has never reached a node
     def lock(name, **options, &block)
-      on_timeout = -> { raise LockTimeout, lock_timeout_failure(name) }
+      on_timeout = -> { raise LockTimeout, lock_timeout_failure(name, options[:timeout]) }
       acquire_lock(name, **options, on_timeout: on_timeout, &block)
     end
 
@@ -279,8 +280,8 @@ module Dkv
       false
     end
 
-    def lock_timeout_failure(name)
-      Failure.of("lock_timeout", "The lock #{name.inspect} was not free in time. Wait longer.")
+    def lock_timeout_failure(name, timeout)
+      Failure.of("lock_timeout", "timed out after #{timeout}s waiting for lock #{name.inspect}")
     end
 
     def reject(message) = raise(Rejected, Failure.of("bad_request", message))
@@ -288,8 +289,10 @@ module Dkv
     def credentials(bundle, files, passphrase)
       return bundle && CredentialSource.bundle(bundle, passphrase) if files.values.none?
 
-      reject("Give either a bundle, or trust, certificate and key.") if bundle
-      reject("Give all of trust, certificate and key, or none of them.") unless files.values.all?
+      reject("`bundle` cannot be combined with `trust`, `certificate` or `key`") if bundle
+      unless files.values.all?
+        reject("incomplete credentials; pass all of `trust`, `certificate` and `key`")
+      end
       CredentialSource.files(files, passphrase)
     end
   end

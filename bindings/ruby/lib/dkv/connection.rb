@@ -9,6 +9,14 @@ module Dkv
   # The socket is replaced after a failed handshake, because libzmq does not retry some of those and
   # cannot change a socket's key. Times are seconds on the monotonic clock.
   class Connection
+    UNREACHABLE = "cannot connect (check that the node is running and the address is correct)"
+    NO_RESPONSE = "connected, but no response (the node may be overloaded, or the cluster may " \
+                  "have lost quorum: check `dkvctl status`)"
+    UNTRUSTED_SERVER = "handshake failed (check that the bundle or trust file is up to date and " \
+                       "from this cluster's CA, and that this is the client port)"
+    NO_CREDENTIALS = "handshake failed (this client has no credentials, so it can only connect " \
+                     "to a node that runs with --insecure)"
+
     # libzmq monitor events. HANDSHAKE_FAILED is a mask of three events.
     CONNECTED = 0x0001
     CONNECT_RETRIED = 0x0004
@@ -37,7 +45,7 @@ module Dkv
       @credentials = credentials
       @phase = :closed # or :connecting, :handshaking, :ready
       @resolver = Resolver.new(address)
-      @failure_reason = @resolver.ip_literal? ? "nothing answers at" : "nobody knows the host of"
+      @failure_reason = @resolver.ip_literal? ? UNREACHABLE : "cannot resolve the host name"
       @open_at = 0
       @presented_at = 0
       @avoid_until = 0
@@ -76,7 +84,7 @@ module Dkv
     end
 
     # Explains why the node is not responding, for use in error messages.
-    def describe_failure = "#{ready? ? 'no response came in time from' : @failure_reason} #{address}"
+    def describe_failure = "#{address}: #{ready? ? NO_RESPONSE : @failure_reason}"
 
     private
 
@@ -92,7 +100,7 @@ module Dkv
       @phase = :connecting
     rescue ZMQ::ZeroMQError
       close
-      @failure_reason = "no socket can be opened (too many open files?) to"
+      @failure_reason = "cannot open a socket (check the open file limit with `ulimit -n`)"
     end
 
     def connect(monitor_endpoint, ip_address)
@@ -139,13 +147,12 @@ module Dkv
 
     # libzmq reconnects to the same IP address, but a host name may resolve differently now.
     def handle_disconnect(now)
-      @failure_reason = "nothing answers at"
+      @failure_reason = UNREACHABLE
       @resolver.ip_literal? ? @phase = :connecting : replace(now)
     end
 
     def handle_failed_handshake(now)
-      @failure_reason = "the trust file has not the key of"
-      @failure_reason = "there is no node without encryption at" unless @credentials
+      @failure_reason = @credentials ? UNTRUSTED_SERVER : NO_CREDENTIALS
       @server_key_index += 1
       replace(now)
       yield if block_given?

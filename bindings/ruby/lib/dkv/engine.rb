@@ -95,11 +95,15 @@ module Dkv
     private
 
     def admission_failure(essential)
-      return Failure.of("lost", "Make a new client after fork.") if forked?
-      return Failure.of("lost", "The client is closed. Make a new one.") if @stopping
+      if forked?
+        return Failure.of("lost", "cannot use a client after fork; " \
+                                  "create a new one in the child process")
+      end
+      return Failure.of("lost", "the client is closed; create a new one") if @stopping
       return if essential || @outstanding < OUTSTANDING_MAX
 
-      Failure.of("busy", "Too many calls are outstanding. Wait for some of them.", retry: "later")
+      reason = "too many requests in flight (limit #{OUTSTANDING_MAX}); wait for some to complete"
+      Failure.of("busy", reason, retry: "later")
     end
 
     # Wake the thread first, so that an interrupt cannot leave a queued call without a wakeup.
@@ -127,7 +131,7 @@ module Dkv
 
     def fail_all
       accept_submitted
-      closed = Failure.of("lost", "The client was closed before the answer came.")
+      closed = Failure.of("lost", "the client was closed before the response arrived")
       @messages.each { |it| give_up(it, closed) }
     end
 
@@ -212,7 +216,7 @@ module Dkv
         header = [@last_id += 1, 0, 0, 0, WITHDRAW_TTL_MS]
         connection.send(Wire.frame(header, [Wire.operation("withdraw", id)])) if @sent[id]
       end
-      give_up(message, Failure.of("lost", "The poll was withdrawn."))
+      give_up(message, Failure.of("lost", "the watch request was cancelled"))
     end
 
     # Queues a request that the engine itself needs. The block receives the Response.
@@ -231,7 +235,7 @@ module Dkv
       if message.current_attempt && message.kind != :once &&
          @now >= message.sent_at + message.wait + ATTEMPT_TIMEOUT
         message.attempts[message.current_attempt].avoid_until = @now + AVOID_DURATION
-        abandon_attempt(message, "timeout", "The node did not answer in time.")
+        abandon_attempt(message, "timeout", "no response from the node")
       end
       dispatch(message) if !message.current_attempt && @now >= message.retry_at
     end
@@ -240,6 +244,8 @@ module Dkv
       failure = message.last_failure
       cause_known = !message.current_attempt && failure && failure.code != "lost"
       failure = Failure.of("timeout", @nodes.describe_failure, retry: "same") unless cause_known
+      failure = failure.dup
+      failure.words = "#{message.describe_timeout}: #{failure.message}"
       give_up(message, failure)
     end
 
@@ -260,7 +266,9 @@ module Dkv
     def small_enough?(message)
       return true if message.bytes <= (@operation_bytes_max || REQUEST_BYTES_GUARANTEED)
 
-      too_large = Failure.of("too_large", "Too large to be sent. Store it in parts.")
+      reason = "request is too large (#{message.bytes} bytes, limit #{@operation_bytes_max}); " \
+               "split it into smaller requests"
+      too_large = Failure.of("too_large", reason)
       give_up(message, too_large) if @operation_bytes_max
       false
     end
@@ -360,7 +368,7 @@ module Dkv
       @messages.each do |it|
         next unless it.current_attempt && it.attempts[it.current_attempt].equal?(connection)
 
-        abandon_attempt(it, "lost", "The connection ended before the answer came.")
+        abandon_attempt(it, "lost", "connection closed before the response arrived")
       end
     end
 

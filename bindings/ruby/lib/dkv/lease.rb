@@ -30,7 +30,9 @@ module Dkv
     alias to_int id
 
     def initialize(client, engine, leases, ttl)
-      raise ArgumentError, "`ttl:` is a number of seconds above 0" unless ttl.positive? && ttl.finite?
+      unless ttl.positive? && ttl.finite?
+        raise ArgumentError, "`ttl:` must be a positive, finite number of seconds, not #{ttl}"
+      end
 
       @client = client
       @engine = engine
@@ -58,9 +60,9 @@ module Dkv
     def check!
       return if held?
 
-      reason =
-        @engine.forked? ? "it is the parent process's" : @loss_reason || "it was not renewed in time"
-      raise LeaseLost, Failure.of("lease_lost", "The lease #{id.to_s(16)} is not held: #{reason}.")
+      reason = @loss_reason || "it was not renewed in time"
+      reason = "it belongs to the parent process" if @engine.forked?
+      raise LeaseLost, Failure.of("lease_lost", "lease #{id.to_s(16)} is not held: #{reason}")
     end
 
     # Waits until the lease is lost or revoked.
@@ -159,11 +161,11 @@ module Dkv
       renewal = @engine.start("renew", [id], :read, RENEW_TIMEOUT, essential: true)
       renewal.wait([left, WAIT_MAX].min) while held? && !renewal.settled?
       return unless renewal.settled?
-      return mark_lost("it was revoked, or has expired") if renewal.value.zero?
+      return mark_lost("it has expired or been revoked") if renewal.value.zero?
 
       @mutex.synchronize { @renewed_at = sent_at if remaining_validity.positive? }
     rescue Error => e
-      return mark_lost("its renewal was denied") if e.code == "denied"
+      return mark_lost("cannot renew it: #{e.failure.message}") if e.code == "denied"
 
       @ended.wait([Engine::RETRY_DELAY, left].min)
     end
@@ -208,7 +210,7 @@ module Dkv
 
     def add(lease)
       @mutex.synchronize { @held&.add(lease) } ||
-        raise(Rejected, Failure.of("lost", "The client is closed. Make a new one."))
+        raise(Rejected, Failure.of("lost", "the client is closed; create a new one"))
     end
 
     def delete(lease) = @mutex.synchronize { @held&.delete(lease) }
@@ -223,7 +225,7 @@ module Dkv
     # Held leases are marked as lost but not revoked, because another thread may still rely on them.
     def close
       held = @mutex.synchronize { @held.tap { @held = nil } }
-      held&.each { |it| it.mark_lost("its client was closed") }
+      held&.each { |it| it.mark_lost("the client was closed") }
       deadline = Deadline.new(CLOSING_TIMEOUT)
       @mutex.synchronize { @cleanup_threads }.each { |it| it.join(deadline.left) }
     end

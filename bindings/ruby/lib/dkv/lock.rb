@@ -14,8 +14,9 @@ module Dkv
     extend Forwardable
 
     MONITOR_DELAY = 0.25 # Locks that are held only briefly do not need to watch their key.
-    OUT_OF_QUEUE = "its key was deleted, or taken from its lease"
-    NOT_FIRST = "an older contender is back in the queue, as after a restore"
+    OUT_OF_QUEUE = "the lock's key was deleted or detached from the lease"
+    NOT_FIRST = "an earlier holder or waiter has regained the lock, probably because the " \
+                "cluster was restored from a backup"
     private_constant(*constants)
 
     # @return [Integer] the fencing token, which is higher than that of every earlier holder
@@ -128,7 +129,7 @@ module Dkv
       end
       abandon(OUT_OF_QUEUE)
     rescue Error => e
-      abandon("its key may no longer be read") if e.code == "denied"
+      abandon("cannot read the lock's key: #{e.failure.message}") if e.code == "denied"
       compacted ||= e.is_a?(Compacted)
       retry
     end

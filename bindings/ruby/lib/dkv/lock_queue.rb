@@ -11,7 +11,7 @@ module Dkv
     attr_reader :name, :keys
 
     def initialize(client, name)
-      raise ArgumentError, "a lock needs a name" if name.empty?
+      raise ArgumentError, "lock name must not be empty" if name.empty?
 
       @client = client
       @name = name

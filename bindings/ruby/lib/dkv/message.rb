@@ -20,9 +20,11 @@ module Dkv
   # - `callback` is called once with the Response, on the engine thread.
   # - `wait` is how many seconds a node may hold a long poll.
   # - `future` identifies the call for cancellation.
-  Call = Struct.new(:operation, :kind, :deadline, :group, :to, :callback, :wait, :future) do
+  # - `timeout` is the application's timeout in seconds, for error messages.
+  Call = Struct.new(:operation, :kind, :deadline, :group, :to, :callback, :wait, :future,
+                    :timeout) do
     def self.of(name, arguments, kind, timeout, to = nil, &callback)
-      raise ArgumentError, "`timeout:` is a number of seconds" if timeout.to_f.nan?
+      raise ArgumentError, "`timeout:` must be a number of seconds, not NaN" if timeout.to_f.nan?
 
       batchable = kind != :once && %w[put delete get renew].include?(name)
       batchable &&= !arguments[5] # A put with `keep_value` cannot be batched.
@@ -30,7 +32,7 @@ module Dkv
       wait = wait_ms.is_a?(Integer) ? wait_ms.clamp(0, 60_000) / 1000.0 : 0
       group = batchable ? [kind, timeout, name == "renew"] : Object.new
       operation = Wire.operation(name, *arguments)
-      new(operation, kind, Engine.now + timeout + wait, group, to, callback, wait)
+      new(operation, kind, Engine.now + timeout + wait, group, to, callback, wait, nil, timeout)
     end
   end
 
@@ -86,6 +88,7 @@ module Dkv
       @deadline = call.deadline
       @to = call.to
       @wait = call.wait || 0
+      @timeout = call.timeout
       @calls = [call]
       @operations = [call.operation]
       @bytes = call.operation.bytesize
@@ -170,6 +173,11 @@ module Dkv
         (kind == :once && failure.applied != "no")
     end
 
+    # Returns the start of the error message for a missed deadline.
+    def describe_timeout
+      @timeout ? format("request timed out after %gs", @timeout + wait) : "request timed out"
+    end
+
     # Fails all remaining calls, with `applied` adjusted to account for all attempts.
     def give_up(failure)
       failure = failure.dup
@@ -177,7 +185,7 @@ module Dkv
         failure.applied = "no"
       elsif failure.applied == "no"
         failure.applied = "unknown"
-        failure.words = "#{failure.message} An earlier attempt may have been executed: read first."
+        failure.words = "#{failure.message}; the write may or may not have been applied"
       end
       @calls.each_index { |index| settle(index, Response.new(failure: failure)) }
     end

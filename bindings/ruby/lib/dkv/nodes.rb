@@ -40,7 +40,7 @@ module Dkv
     end
 
     # Explains why no node is responding, for use in error messages.
-    def describe_failure = "No node has answered in time: #{@all.map(&:describe_failure).join('; ')}."
+    def describe_failure = @all.map(&:describe_failure).join("; ")
 
     def close
       @all.each(&:close)

@@ -11,7 +11,7 @@ module Dkv
       bytes = text.to_s.b
       suspect = bytes.size > BYTES_MAX || bytes.match?(/-----|:.*@/m) ||
                 bytes.scan(BASE64_RUN).any?(/[A-Z]/)
-      suspect ? "<redacted: it may contain a secret>" : text.to_s
+      suspect ? "<redacted>" : text.to_s
     end
   end
 end

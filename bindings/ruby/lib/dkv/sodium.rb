@@ -24,7 +24,7 @@ module Dkv
     MAC_BYTES = 16
     ARGON2ID13 = 2
 
-    raise LoadError, "libsodium cannot be used on this machine" if sodium_init.negative?
+    raise LoadError, "cannot initialise libsodium" if sodium_init.negative?
 
     module_function
 

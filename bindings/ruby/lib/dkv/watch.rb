@@ -26,8 +26,10 @@ module Dkv
     private_constant :WAIT_MS, :WAIT_MS_PARTIAL
 
     def initialize(client, engine, keys, after: nil, initial: false, previous: false)
-      raise ArgumentError, "give either `after:` or `initial:`" if after && initial
-      raise ArgumentError, "`after:` is a revision, 0 or more" if after&.negative?
+      raise ArgumentError, "`after:` cannot be combined with `initial:`" if after && initial
+      if after&.negative?
+        raise ArgumentError, "`after:` must be a non-negative revision, not #{after}"
+      end
 
       @client = client
       @engine = engine

@@ -20,7 +20,10 @@ module Dkv
       valid = arguments.all? do |it|
         it.is_a?(String) ? it.valid_encoding? : [nil, true, false].include?(it) || it.is_a?(Integer)
       end
-      raise ArgumentError, "#{name} takes bytes, text, integers, true, false and nil" unless valid
+      unless valid
+        raise ArgumentError, "arguments of `#{name}` must be validly encoded strings, integers, " \
+                             "booleans or nil"
+      end
 
       MessagePack.pack([name, *arguments])
     end
@@ -35,7 +38,9 @@ module Dkv
     # Converts a Range, possibly beginless or endless, to the protocol's [start, end) pair.
     def range(keys)
       stop = keys.end && (keys.exclude_end? ? keys.end : "#{keys.end.b}\0")
-      raise ArgumentError, "the range #{keys.inspect} ends before the first key" if stop&.empty?
+      if stop&.empty?
+        raise ArgumentError, "invalid key range #{keys.inspect}: the end key must not be empty"
+      end
 
       [keys.begin.to_s.b, stop.to_s.b]
     end

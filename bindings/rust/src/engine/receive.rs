@@ -54,7 +54,7 @@ impl Engine {
         let Some(&message_id) = self.attempts.get(&id) else {
             return;
         };
-        let message = self.messages.get_mut(&message_id).expect("every attempt has a message");
+        let message = self.messages.get_mut(&message_id).expect("attempt should have a message");
         let refusal = message.apply_reply(reply, node);
         if message.is_settled() {
             self.remove_message(message_id);
@@ -67,7 +67,7 @@ impl Engine {
         self.attempts.remove(&id);
         let failure = self.handle_certificate_error(node, id, failure);
         self.nodes.update_leader(&failure);
-        let message = self.messages.get_mut(&message_id).expect("every attempt has a message");
+        let message = self.messages.get_mut(&message_id).expect("attempt should have a message");
         if failure.retry == Retry::Other || (message.is_poll() && failure.code == "no_leader") {
             self.nodes.avoid(node, self.now);
         }

@@ -53,7 +53,7 @@ impl Engine {
         };
         let is_new_key = self.nodes.credentials.as_ref().is_some_and(|it| it.public_key != old_key);
         for node in self.nodes.ids() {
-            let connection = self.nodes.get(node).expect("the connection exists");
+            let connection = self.nodes.get(node).expect("connection should exist");
             connection.certificate_error = None;
             if is_new_key {
                 connection.replace(self.now);

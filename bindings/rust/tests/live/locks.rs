@@ -82,7 +82,7 @@ fn detaching_the_key_from_its_lease_loses_the_lock() {
     let mut changes = kv.watch(key("taken", &guard)).start().unwrap();
     kv.put(key("taken", &guard), "without the lease").wait().unwrap();
     assert!(guard.wait_lost(TIMEOUT) && !holds(&kv, guard.fence()));
-    assert!(guard.check().unwrap_err().to_string().contains("taken from its lease"));
+    assert!(guard.check().unwrap_err().to_string().contains("detached from the lease"));
     assert_eq!(guard.proclaim("v").unwrap_err().code(), "lease_lost");
     assert_eq!([(); 2].map(|()| next(&mut changes).item.is_some()), [true, false]);
 }

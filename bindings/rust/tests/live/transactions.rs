@@ -5,6 +5,16 @@ use dkv::{Compare, Error, Keys, Op, OpResult, Txn};
 use crate::{count, exclusive_cluster};
 
 #[test]
+fn a_conflict_names_the_key_and_both_revisions() {
+    let (_guard, kv) = exclusive_cluster();
+    let old = kv.put("conflict", "1").wait().unwrap();
+    let new = kv.put("conflict", "2").wait().unwrap();
+    let error = kv.put("conflict", "3").expected(old).wait().unwrap_err();
+    let expected = format!("key \"conflict\" is at revision {new}, expected {old}");
+    assert_eq!(error.failure().message(), expected);
+}
+
+#[test]
 fn each_operation_has_its_result() {
     let (_guard, kv) = exclusive_cluster();
     kv.put("t/old", "v").wait().unwrap();
