@@ -1,4 +1,8 @@
-# What somebody should look at. docs/troubleshooting.md says what to do.
+# Prometheus alerting rules for one dkv cluster. See docs/operations/monitoring.md.
+#
+# Each alert links to its section in docs/operations/runbooks.md. To get clickable links, host that
+# page and set its URL in the Prometheus external label `dkv_runbook_url`, or in the Helm value
+# `monitoring.runbookUrl`.
 groups:
   - name: dkv
     rules:
@@ -7,60 +11,177 @@ groups:
         for: 15s
         labels: {severity: page}
         annotations:
-          summary: Nobody leads, or no node is reached. Nothing is written.
-      - alert: DkvMemberAway
-        # Not `up`: a node that has lost its disk answers too, but without metrics.
+          summary: dkv cluster has no leader.
+          description: >-
+            No node reports being the leader. Either the cluster has lost quorum and cannot accept writes, or
+            Prometheus cannot scrape the leader.
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvnoleader'
+
+      - alert: DkvMembersDown
+        # The `up` metric is not enough: a node that has lost its data still serves an empty /metrics.
         expr: max(dkv_raft_members) - count(dkv_raft_members) > 0
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $value }} member(s) not reached, or waiting to join. The others run with less in reserve."
-      - alert: DkvReplicasDiffer
-        expr: max(max_over_time(dkv_raft_differing_members[1m])) > 0
-        labels: {severity: page}
-        annotations:
-          summary: The data of members differ, and no majority agrees. See "Replicas differ" in docs/operations/disaster-recovery.md.
-      - alert: DkvNodeRunsTwice
-        expr: rate(dkv_actor_events_total{event="peer_runs_twice"}[1m]) > 0
-        for: 3m
-        labels: {severity: page}
-        annotations:
-          summary: "{{ $labels.node }} hears two processes with the disk of one member. Stop the copy."
-      - alert: DkvElections
-        expr: increase(dkv_raft_term[10m]) > 3
+          summary: dkv cluster members are down.
+          description: >-
+            {{ $value }} member(s) are down, unreachable or waiting to join. Another failure may cause a loss
+            of quorum.
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvmembersdown'
+
+      - alert: DkvFrequentElections
+        expr: max(dkv_raft_term) - max(dkv_raft_term offset 10m) > 3
         labels: {severity: ticket}
         annotations:
-          summary: Leadership does not stay. Look at syncs, at processors, at the network.
-      - alert: DkvBehind
+          summary: dkv cluster has frequent leader elections.
+          description: >-
+            There were {{ $value }} leader elections in the last 10 minutes. Check disk latency, CPU load and
+            the network.
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvfrequentelections'
+
+      - alert: DkvReplicationLag
         expr: scalar(max(dkv_raft_commit_index)) - dkv_state_applied_index > 10000
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.node }} is {{ $value }} entries behind."
+          summary: dkv node is lagging behind the leader.
+          description: >-
+            {{ $labels.instance }} is {{ $value }} log entries behind the leader.
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvreplicationlag'
+
+      - alert: DkvReplicasDiffer
+        expr: max(max_over_time(dkv_raft_differing_members[1m])) > 0
+        labels: {severity: page}
+        annotations:
+          summary: dkv members have inconsistent data.
+          description: >-
+            The data on {{ $value }} voters has diverged, and no copy has a majority. Clients may get
+            different results from different nodes.
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvreplicasdiffer'
+
+      - alert: DkvDuplicateNode
+        expr: rate(dkv_actor_events_total{event="peer_runs_twice"}[1m]) > 0
+        for: 3m
+        labels: {severity: page}
+        annotations:
+          summary: Two dkv processes are running as the same member.
+          description: >-
+            {{ $labels.instance }} is receiving messages from two processes that use copies of the same data
+            directory. Stop the cloned node.
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvduplicatenode'
+
       - alert: DkvStalled
         expr: dkv_stalled == 1
         for: 15s
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.node }} is stalled ({{ $labels.part }}). `dkvctl health` says what to check."
+          summary: dkv node is stalled.
+          description: >-
+            The "{{ $labels.part }}" component of {{ $labels.instance }} has stopped making progress. Run
+            `dkvctl health` for details.
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvstalled'
+
+      - alert: DkvHighErrorRate
+        # Only server-side failures count, not application errors such as a failed condition. Connection setup
+        # and status polling are excluded, because they succeed even during an outage.
+        expr: |-
+          sum without (op, outcome) (rate(dkv_gateway_requests_total{
+            op!~"members|present|status",
+            outcome=~"busy|timeout|no_leader|not_leader|not_ready|forming|disk_low|quota|sessions_full|leases_full"
+          }[5m]))
+          / sum without (op, outcome) (rate(dkv_gateway_requests_total{op!~"members|present|status"}[5m]))
+          > 0.05
+        for: 10m
+        labels: {severity: page}
+        annotations:
+          summary: dkv node has a high error rate.
+          description: >-
+            {{ $value | humanizePercentage }} of the requests to {{ $labels.instance }} are failing with
+            server-side errors.
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvhigherrorrate'
+
+      - alert: DkvHighRequestLatency
+        # Nodes do not record long polls, such as watches, in this histogram.
+        expr: histogram_quantile(0.99, rate(dkv_gateway_request_seconds_bucket{kind=~"read|write"}[5m])) > 0.5
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: dkv requests are slow.
+          description: >-
+            The 99th percentile {{ $labels.kind }} latency on {{ $labels.instance }} is
+            {{ $value | humanizeDuration }}.
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvhighrequestlatency'
+
+      - alert: DkvHighFsyncLatency
+        expr: histogram_quantile(0.99, rate(dkv_log_sync_seconds_bucket[5m])) > 0.25
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: dkv node has a slow disk.
+          description: >-
+            The 99th percentile fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}.
+            The disk may be overloaded or failing.
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvhighfsynclatency'
+
       - alert: DkvDiskLow
         expr: dkv_log_space_level > 0
         labels: {severity: page}
         annotations:
-          summary: "The disk of {{ $labels.node }} is nearly full. Puts are refused, or will be."
+          summary: dkv node is running out of disk space.
+          description: >-
+            The data volume of {{ $labels.instance }} is almost full. Puts are rejected unless a quorum of
+            nodes has enough space.
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvdisklow'
+
+      - alert: DkvQuotaNearlyFull
+        expr: dkv_state_used_bytes / (dkv_state_quota_bytes > 0) > 0.8
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: dkv database is approaching its storage quota.
+          description: >-
+            {{ $labels.instance }} is using {{ $value | humanizePercentage }} of its storage quota. Delete
+            keys, compact the history or raise --quota.
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvquotanearlyfull'
+
       - alert: DkvQuotaReached
         expr: dkv_state_quota_reached == 1
         labels: {severity: page}
         annotations:
-          summary: Puts are refused, for the quota is reached.
-      - alert: DkvSlowSync
-        expr: histogram_quantile(0.99, sum by (node, le) (rate(dkv_log_sync_seconds_bucket[5m]))) > 0.25
-        for: 5m
+          summary: dkv storage quota exceeded.
+          description: >-
+            {{ $labels.instance }} has exceeded its storage quota. Puts are rejected while the leader is over
+            quota. Delete keys or raise --quota.
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvquotareached'
+
+      - alert: DkvEtcdPortRestarts
+        expr: increase(dkv_etcd_restarts_total[15m]) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "Syncs of {{ $labels.node }} take {{ $value }} s: its disk has other work, or fails."
-      - alert: DkvCertificateEnds
-        expr: dkv_certificate_end_timestamp_seconds - time() < 14 * 86400
+          summary: dkv restarted its etcd API process.
+          description: >-
+            The process that serves the etcd API on {{ $labels.instance }} exited or hung in the last 15
+            minutes. Its clients were disconnected.
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvetcdportrestarts'
+
+      - alert: DkvCertificateExpiring
+        expr: dkv_certificate_end_timestamp_seconds < time() + 14 * 86400
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.certificate }} of {{ $labels.node }} ends within two weeks."
+          summary: A dkv node, server or CA certificate expires within 14 days.
+          description: >-
+            On {{ $labels.instance }}, the certificate {{ $labels.certificate }} is valid only until
+            {{ $value | humanizeTimestamp }}.
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvcertificateexpiring'
+
+      - alert: DkvClientCertificateExpiring
+        # The 10-minute window keeps the alert from flapping when a client reconnects.
+        expr: min_over_time(dkv_client_certificate_end_timestamp_seconds[10m]) < time() + 14 * 86400
+        labels: {severity: ticket}
+        annotations:
+          summary: A dkv client certificate expires within 14 days.
+          description: >-
+            A client on the {{ $labels.port }} port of {{ $labels.instance }} uses a certificate that is valid
+            only until {{ $value | humanizeTimestamp }}. To identify the client, search the node's log for
+            "client_certificate".
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvclientcertificateexpiring'

@@ -1,8 +1,11 @@
-# What monitoring.yaml's Prometheus asks. Nodes that are not there (n4, n5 without five.yaml) are not
-# found by name, and so are no targets.
+# Prometheus configuration for monitoring.yaml. Nodes are discovered through DNS, so n4 and n5 are
+# scraped only if you start them with five.yaml.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s
+  # To make the alerts link to your hosted copy of docs/operations/runbooks.md, set its URL here.
+  # external_labels:
+  #   dkv_runbook_url: https://docs.example.com/dkv/operations/runbooks.html
 
 rule_files: [alerts.yml]
 
@@ -14,7 +17,7 @@ scrape_configs:
         type: A
         port: 9464
         refresh_interval: 10s
-    relabel_configs: # by name, which stays when the address changes
+    relabel_configs: # Identify nodes by name, because their IP addresses can change.
       - source_labels: [__meta_dns_name]
         target_label: node
       - source_labels: [__meta_dns_name]

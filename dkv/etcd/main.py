@@ -16,6 +16,7 @@ from typing import Any
 from dkv.client import AsyncClient
 from dkv.errors import FatalError
 from dkv.etcd.auth.authenticator import Authenticator
+from dkv.etcd.certificate_expiry import report_expiry_forever
 from dkv.etcd.dispatcher import Dispatcher
 from dkv.etcd.health import send_heartbeats
 from dkv.etcd.logging_config import configure_logging, throttled_logger
@@ -93,6 +94,7 @@ async def _serve(settings: PortSettings) -> int:
         ]
         if tls:
             tasks.append(group.create_task(tls.reload_forever()))
+            tasks.append(group.create_task(report_expiry_forever(tls, server)))
         await shutdown.wait()
         loop.remove_reader(sys.stdin)
         accept_task.cancel()

@@ -682,6 +682,7 @@ Reason = Literal[
     "admin",  # an admin requested an access or membership change, a compaction or a snapshot
     "bootstrap",  # this node would bootstrap a second cluster if it lost its data directory
     "certificate",  # a certificate is renewed, expiring or unusable, or the clock is behind
+    "client_certificate",  # the certificate of a connected client expires within 30 days
     "connections_full",  # the connection limit is reached, so new clients are rejected
     "denied",  # a request was denied because of missing permissions or a revoked certificate
     "disk_low",  # the data directory's file system is nearly full, or full

@@ -8,6 +8,7 @@ Modules:
     armor: PEM encoding.
     files: Reads files, checking their size and permissions.
     dates: Formats dates for messages.
+    expiry_report: The expiry times that the etcd port reports to its node.
     errors: Exceptions.
     issuing: Creates and renews certificates.
 """

@@ -113,3 +113,5 @@ monitoring:
   enabled: false
   # Labels that your Prometheus uses to select these resources.
   labels: {}
+  # URL of your hosted copy of docs/operations/runbooks.md. Each alert links to its section there.
+  runbookUrl: ""

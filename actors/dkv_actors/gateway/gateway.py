@@ -69,7 +69,7 @@ from dkv_actors.gateway.pending import (
     RequestTracker,
     parse_leader_code,
 )
-from dkv_actors.gateway.principal import ANONYMOUS_ADMIN, KeyHolder
+from dkv_actors.gateway.principal import ANONYMOUS_ADMIN, KeyHolder, Principal
 from dkv_actors.gateway.readiness import ReadinessProbe
 from dkv_actors.gateway.reads import ClientReads
 from dkv_actors.gateway.replies import ReplySender
@@ -113,6 +113,8 @@ class Gateway:
         unsent: The replies that clients have not read yet. The socket layer updates the counts.
         stats: The request statistics.
         readiness: The probe behind `/readyz`.
+        on_certificate: Called with the routing id, the principal and the certificate's text when a
+            client with an authenticated key presents a certificate. The text is unverified.
     """
 
     name = Local.GATEWAY
@@ -134,6 +136,7 @@ class Gateway:
         unsent = UnsentResponses()
         self.unsent = unsent
         self.readiness = ReadinessProbe()
+        self.on_certificate: Callable[[bytes, Principal, bytes], None] | None = None
         self._node = node
         self._admission = admission
         self._get_node_status = get_node_status
@@ -299,6 +302,8 @@ class Gateway:
         elif isinstance(request.op, ops.Withdraw):
             self._watches.withdraw(request, request.op)
         elif request.kind.route == "local":
+            if isinstance(request.op, ops.Present) and self.on_certificate is not None:
+                self.on_certificate(request.client, request.principal, request.op.certificate)
             self._local_requests.add(request)
         elif request.kind.route == "leader":
             self._leader_requests.add(request)

@@ -9,8 +9,10 @@ the same reason, a node with an expired certificate still starts, and logs a war
 """
 
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
+from types import MappingProxyType
 from typing import NamedTuple
 
 import zmq
@@ -47,6 +49,7 @@ class LoadedCredentials(NamedTuple):
         certificates: The certificate of each node.
         newest_issued_s: When the newest certificate was issued, in Unix seconds.
         ignored_files: An explanation for each file that could not be used.
+        trust_expiries: When each trust file expires, in Unix seconds, by path.
     """
 
     peer: KeyPair | None
@@ -59,6 +62,7 @@ class LoadedCredentials(NamedTuple):
     certificates: tuple[MemberCertificate, ...] = ()
     newest_issued_s: int = 0
     ignored_files: tuple[str, ...] = ()
+    trust_expiries: Mapping[str, int] = MappingProxyType({})
 
     def allowed_peer_keys(self, peer_list: PeerList) -> dict[bytes, str]:
         """Return the names, by key, of all members and all other nodes with a valid certificate."""
@@ -292,12 +296,23 @@ class NodeCredentials:
             ),
             newest_issued_s=newest_serial // 1_000,
             ignored_files=tuple(ignored_files),
+            trust_expiries={
+                # Peers use only the CA. If both paths are the same, the second entry applies.
+                str(files.peer_trust): node.trust.not_after,
+                str(files.trust): _trust_expiry(server.trust),
+            },
         )
 
 
 def _describe_certificate(label: str) -> str:
     """Name a certificate, given its key in `expiries`. The keys are stable metric labels."""
     return "the CA certificate" if label == _CA_LABEL else f"the certificate {label}"
+
+
+def _trust_expiry(trust: Trust) -> int:
+    """Return until when clients can use a trust file: they need its CA and a server certificate."""
+    server_expiries = (certificate.not_after for certificate in trust.server_certificates)
+    return min(trust.not_after, max(server_expiries, default=trust.not_after))
 
 
 def _encode_key_pair(identity: Identity) -> KeyPair:

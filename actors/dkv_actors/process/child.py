@@ -18,10 +18,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
+import msgspec
+
 from dkv.host.child_start import HEARTBEAT, HEARTBEAT_S
 from dkv.ids import Address
 from dkv.limits import SECOND
 from dkv.messages.messages import LogLine, Stopped
+from dkv.security.expiry_report import ExpiryReport
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.logger import LEVELS
 
@@ -82,6 +85,11 @@ class ChildSupervisor(threading.Thread):
         self._output = OutputForwarder(report)
         self._is_output_open = False
         self._expect_heartbeat()
+
+    @property
+    def expiry_report(self) -> ExpiryReport:
+        """The child's latest report on its certificates. Any thread may read it."""
+        return self._output.expiry_report
 
     def configure(self, config: bytes | None) -> None:
         """Restart the child if `config` has changed, or stop it if None. Does not block."""
@@ -183,10 +191,14 @@ class OutputForwarder:
 
     A line is either the JSON array `[severity, message]`, or other text, which becomes a warning.
     Long lines are truncated, and lines above the rate limit are dropped.
+
+    Attributes:
+        expiry_report: The last line that was an `ExpiryReport`. Such lines are not logged.
     """
 
     def __init__(self, report: Callable[[LogLine], None]) -> None:
         self._report = report
+        self.expiry_report = ExpiryReport(certificates={}, clients=[])
         self._partial_line = b""
         self._remaining_lines = 0
         self._period_end_s = 0.0
@@ -202,7 +214,7 @@ class OutputForwarder:
             return
         lines = complete_lines.split(b"\n", self._remaining_lines)
         for line in lines[: self._remaining_lines]:
-            self._report(_parse_line(line[:MAX_LINE_BYTES].decode(errors="replace")))
+            self._handle_line(line[:MAX_LINE_BYTES].decode(errors="replace"))
         self._remaining_lines -= len(lines)
         if self._remaining_lines < 0:
             message = (
@@ -210,6 +222,12 @@ class OutputForwarder:
                 f"{_PERIOD_S:g}s"
             )
             self._report(LogLine(severity="warning", reason="etcd", message=message))
+
+    def _handle_line(self, text: str) -> None:
+        try:
+            self.expiry_report = msgspec.json.decode(text, type=ExpiryReport)
+        except (msgspec.DecodeError, RecursionError):
+            self._report(_parse_line(text))
 
     def flush(self, now_s: float) -> None:
         """Forward a final unterminated line after the child has exited."""

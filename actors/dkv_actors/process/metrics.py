@@ -236,6 +236,14 @@ METRICS = (
         "gauge",
         "Whether the storage quota is exceeded on this node (1 or 0).",
     ),
+    MetricDescription(
+        "dkv_state_quota_bytes", "gauge", "Storage quota (--quota), or 0 if there is none."
+    ),
+    MetricDescription(
+        "dkv_state_used_bytes",
+        "gauge",
+        "Space in use in the database (state.db), which counts towards the storage quota.",
+    ),
     # clients
     MetricDescription(
         "dkv_gateway_requests_total",
@@ -324,6 +332,12 @@ METRICS = (
         "timestamp.",
         ("certificate",),
     ),
+    MetricDescription(
+        "dkv_client_certificate_end_timestamp_seconds",
+        "gauge",
+        "Earliest certificate expiry time among the connected clients, as a Unix timestamp.",
+        ("port",),
+    ),
 )
 
 # For each section of the node's status: the field or function that gives each gauge its value.
@@ -354,6 +368,8 @@ _GAUGES: dict[str, dict[str, str | Callable[[dict[str, Any]], int]]] = {
         "dkv_state_watches": "watches",
         "dkv_state_checking": "checking",
         "dkv_state_quota_reached": "quota_reached",
+        "dkv_state_quota_bytes": "quota",
+        "dkv_state_used_bytes": "live_bytes",
     },
     "gateway": {
         "dkv_gateway_in_flight_requests": "in_flight",
@@ -398,6 +414,7 @@ class MetricSources(NamedTuple):
         directory: The data directory.
         etcd_restarts: Returns how often the child process that serves etcd's API has failed.
         stalled: Returns the node's stalled parts.
+        client_expiries: Returns the earliest expiry of a connected client's certificate, by port.
     """
 
     node: str
@@ -410,6 +427,7 @@ class MetricSources(NamedTuple):
     directory: Path
     etcd_restarts: Callable[[], int] = int
     stalled: Callable[[], list[str]] = list
+    client_expiries: Callable[[], dict[str, int]] = dict
 
 
 class MetricsCollector(Collector):
@@ -453,6 +471,8 @@ class MetricsCollector(Collector):
             yield _Sample("dkv_handshakes_total", [event], count)
         for certificate, expiry_s in sources.certificate_expiries().items():
             yield _Sample("dkv_certificate_end_timestamp_seconds", [certificate], expiry_s)
+        for port, expiry_s in sources.client_expiries().items():
+            yield _Sample("dkv_client_certificate_end_timestamp_seconds", [port], expiry_s)
         yield _Sample("dkv_etcd_restarts_total", [], sources.etcd_restarts())
         stalled = sources.stalled()
         for part in PARTS:

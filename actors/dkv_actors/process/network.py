@@ -10,6 +10,7 @@ from dkv.limits import client_frame_bytes_max
 from dkv.messages.codec import max_peer_frame_bytes
 from dkv_actors.assembly import Actors
 from dkv_actors.net.authenticator import ZapHandler, randomize_routing_ids
+from dkv_actors.net.client_certificates import ClientCertificates
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.net.descriptors import raise_open_file_limit
 from dkv_actors.net.mailbox import Context
@@ -34,6 +35,7 @@ class Network:
 
     Attributes:
         zap_handler: Authenticates new connections (ZAP is ZeroMQ's authentication protocol).
+        client_certificates: Tracks when the certificates of connected clients expire.
         links: The outgoing connections to other members.
         loop: The event loop. The sockets are not read until the caller runs it.
 
@@ -65,6 +67,11 @@ class Network:
         # Open connections are tracked per port, under the port's ZAP domain.
         connections = self.zap_handler.connections
         connections[CLIENT_DOMAIN].on_close = actors.gateway.notify_connection_closed
+        self.client_certificates = ClientCertificates(
+            lambda: credentials.keys.client_trust,
+            lambda: [connection.id for connection in connections[CLIENT_DOMAIN].all()],
+        )
+        actors.gateway.on_certificate = self.client_certificates.record
         self.zap_handler.start()  # The ports reject all connections until the handler runs.
         frame_bytes_max = max_peer_frame_bytes(actors.limits)
         peer_port = PeerPort(

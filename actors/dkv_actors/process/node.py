@@ -28,6 +28,7 @@ from dkv.errors import DkvError, EvictedError, ExitCode, FatalError
 from dkv.host.tcp_port import listen
 from dkv.messages.address import Local
 from dkv.messages.messages import CheckDisk, LogLine, PeerList, Probe, StateCommitted, Stop, Stopped
+from dkv.security.expiry_report import REPORT_INTERVAL_S
 from dkv_actors.assembly import Actors
 from dkv_actors.backoff_timer import BackoffTimer
 from dkv_actors.net.credentials import NodeCredentials
@@ -298,12 +299,24 @@ class Node:
             },
             requests=gateway.stats,
             handshakes=self._network.zap_handler.counters,
-            certificate_expiries=lambda: self._credentials.keys.expiries,
+            certificate_expiries=self._certificate_expiries,
+            client_expiries=lambda: self._network.client_certificates.earliest,
             directory=directory.path,
             etcd_restarts=lambda: self._child.restarts if self._child else 0,
             stalled=self._check_health,
         )
         return MetricsCollector(sources)
+
+    def _certificate_expiries(self) -> dict[str, int]:
+        keys = self._credentials.keys
+        etcd_expiries = self._child.expiry_report.certificates if self._child else {}
+        return {**keys.expiries, **keys.trust_expiries, **etcd_expiries}
+
+    def _check_client_certificates(self) -> None:
+        certificates = self._network.client_certificates
+        certificates.refresh(self._child.expiry_report.clients if self._child else ())
+        if message := certificates.take_warning(int(time.time())):
+            log_event("warning", "client_certificate", message)
 
     # -- running -----------------------------------------------------------------------------------
     def _main_loop(self) -> None:
@@ -329,6 +342,7 @@ class Node:
         )
         next_certificate_check_s = time.monotonic() + _CHECK_CERTIFICATES_S
         next_file_check_s = 0.0
+        next_client_check_s = 0.0
         while True:
             self._busy_since_us = time.monotonic_ns() // 1_000
             # Detect deleted or replaced data files. The log actor only does so when it writes.
@@ -338,6 +352,9 @@ class Node:
                 self._log_stall()
                 if self._credentials.have_files_changed():
                     self._load_renewed_certificates("warning")
+            if time.monotonic() >= next_client_check_s:
+                next_client_check_s = time.monotonic() + REPORT_INTERVAL_S
+                self._check_client_certificates()
             if time.monotonic() >= next_certificate_check_s:
                 # If the certificate files are unusable, the node keeps running with the ones in
                 # memory, but it could not restart. So report the problem at every check.

@@ -240,7 +240,7 @@ class Authenticator:
             return None
         if token:
             raise _invalid_token()
-        name = _common_name(certificate or {})[:MAX_NAME_BYTES]
+        name = common_name(certificate or {})[:MAX_NAME_BYTES]
         logger.warning(
             "rejected the client certificate for %r: the user does not exist, or the certificate "
             "is revoked or expired; check `dkvctl access list`",
@@ -262,7 +262,7 @@ class Authenticator:
                     user.name, user.serial, user.password_id, is_legacy_token=token_info.is_legacy
                 )
         elif certificate:
-            name = _common_name(certificate)
+            name = common_name(certificate)
             # An external CA may issue server certificates that are also valid for clients. Reject
             # the members' names, so that a node's certificate cannot be used to log in.
             if all(name != member["name"] for member in self._node.cluster_info.get("members", ())):
@@ -364,7 +364,7 @@ class Authenticator:
                 deadline.reschedule(0)
 
 
-def _common_name(certificate: Mapping[str, Any]) -> str:
+def common_name(certificate: Mapping[str, Any]) -> str:
     """Return a certificate's common name, or "" unless it has exactly one."""
     parts = [part for group in certificate.get("subject", ()) for part in group]
     names: list[str] = [value for kind, value in parts if kind == "commonName"]

@@ -4,6 +4,7 @@ import asyncio
 import resource
 import socket
 from ssl import SSLContext
+from typing import Any
 
 from dkv.etcd.dispatcher import Dispatcher
 from dkv.etcd.logging_config import throttled_logger
@@ -70,6 +71,14 @@ class Port:
                 await asyncio.sleep(0)
                 if self._connections.is_full():
                     await asyncio.sleep(_LOGIN_GRACE_S / len(self._connections.unauthenticated))
+
+    def client_certificates(self) -> list[dict[str, Any]]:
+        """Return the client certificate of each authenticated connection that has one."""
+        return [
+            connection.certificate
+            for connection in self._connections.all
+            if connection.certificate and connection not in self._connections.unauthenticated
+        ]
 
     async def close(self) -> None:
         """Close all connections, allowing a moment to flush their output."""

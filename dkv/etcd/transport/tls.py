@@ -5,6 +5,7 @@ import logging
 import ssl
 import time
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -79,6 +80,15 @@ class ServerTls:
             if str(error) != self._last_error:
                 self._last_error = str(error)
                 logger.warning("cannot reload the TLS files, keeping the current ones: %s", error)
+
+    def expiries(self) -> dict[str, int]:
+        """Return the earliest expiry time in each file in use, in Unix seconds, by metric label."""
+        times = {"of the etcd port": self._expiry_times}
+        if self._client_ca:
+            times["of the etcd client CA"] = _parse_expiry_times(
+                self._file_contents[self._client_ca]
+            )
+        return {label: min(values) for label, values in times.items() if values}
 
     def warn_if_expiring(self, now_s: int) -> None:
         """Warn if a certificate in the chain expires soon.
@@ -186,6 +196,7 @@ class TlsSession:
             self._ssl.unwrap()
 
 
+@lru_cache(maxsize=2)  # A CA bundle can be large, and `expiries` is called every few seconds.
 def _parse_expiry_times(chain: bytes) -> list[int]:
     """Return the expiry times of the certificates in a PEM file, in Unix seconds."""
     with suppress(ValueError, x509.InvalidVersion):  # OpenSSL is more lenient than this parser.

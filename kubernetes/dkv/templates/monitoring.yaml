@@ -6,12 +6,12 @@ metadata:
   name: {{ .Release.Name }}
   labels: {{- toYaml $labels | nindent 4 }}
 spec:
-  selector: # the headless Service, which also has the pods that are not ready
+  selector: # Use the headless Service, so that pods are scraped even when they are not ready.
     matchLabels: {{- include "dkv.labels" (list . "peers") | nindent 6 }}
   endpoints:
     - port: metrics
       interval: 10s
-      relabelings: # the alerts and Grafana's dashboard expect these labels
+      relabelings: # The alerts and the Grafana dashboard use these labels.
         - {action: replace, targetLabel: job, replacement: dkv}
         - {action: replace, targetLabel: node, sourceLabels: [__meta_kubernetes_pod_name]}
         - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
@@ -23,6 +23,9 @@ spec:
 {{- range $alerts.groups }}
 {{- range .rules }}
 {{- $_ := set . "expr" (regexReplaceAll `\b(dkv_\w+|up)\b(?:\{([^}]*)\})?` .expr $scopedSelector | replace ",}" "}") }}
+{{- if $.Values.monitoring.runbookUrl }}
+{{- $_ := set .annotations "runbook_url" (printf "%s#%s" $.Values.monitoring.runbookUrl (lower .alert)) }}
+{{- end }}
 {{- $_ := merge .labels (dict "namespace" $.Release.Namespace "service" $service) }}
 {{- end }}
 {{- end }}

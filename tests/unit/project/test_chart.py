@@ -258,6 +258,13 @@ def test_alert_metrics_are_scoped_to_the_release() -> None:
         )
 
 
+def test_runbook_url_is_configurable() -> None:
+    objects = _render(*ALL_FEATURES, "monitoring.runbookUrl=https://wiki.example/dkv")
+    for rule in objects["PrometheusRule/dkv"]["spec"]["groups"][0]["rules"]:
+        anchor = rule["alert"].lower()
+        assert rule["annotations"]["runbook_url"] == f"https://wiki.example/dkv#{anchor}"
+
+
 def test_zero_removes_the_feature_level_cap() -> None:
     """`helm upgrade --reuse-values` ignores null, so removing the cap needs a number."""
     assert _render("featureLevelMax=0") == _render() != _render("featureLevelMax=3")

@@ -123,3 +123,5 @@ def test_long_poll_is_not_logged_as_slow() -> None:
     harness.handle(Stop())
     assert (harness.log_lines, harness.gateway.stats.slow_count) == ([], 0)
     assert harness.gateway.stats.counts() == {("tail", "stopping"): 1}
+    # The latency alert relies on this.
+    assert not any(histogram.total for histogram in harness.gateway.stats.durations.values())

@@ -1,0 +1,153 @@
+"""Evaluates the alerting rules on synthetic series with `promtool test rules`.
+
+Each scenario changes some series of node n1 in a healthy three-node cluster. Values use promtool's
+notation: "5+2x60" starts at 5 and adds 2 for each of 60 further samples.
+"""
+
+import json
+import re
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from dkv.errors import Code
+from tests.support.alerts import ROOT, RULES, RULES_FILE
+
+RUNBOOKS = "docs/operations/runbooks.md"
+DAY_S = 86_400
+CERTIFICATE = 'dkv_certificate_end_timestamp_seconds{certificate="of n2"}'
+CLIENT_CERTIFICATE = 'dkv_client_certificate_end_timestamp_seconds{port="etcd"}'
+TIMEOUTS = 'dkv_gateway_requests_total{op="put",outcome="timeout"}'
+FAST_WRITES = 'dkv_gateway_request_seconds_bucket{kind="write",le="0.004096"}'
+FAST_FSYNCS = 'dkv_log_sync_seconds_bucket{le="0.004096"}'
+DUPLICATES = 'dkv_actor_events_total{event="peer_runs_twice"}'
+
+HEALTHY_FOLLOWER = {
+    "dkv_raft_is_leader": "0x60",
+    "dkv_raft_members": "3x60",
+    "dkv_raft_term": "50x60",
+    "dkv_raft_commit_index": "20000+100x60",
+    "dkv_state_applied_index": "19990+100x60",
+    "dkv_raft_differing_members": "0x60",
+    DUPLICATES: "1x60",
+    'dkv_stalled{part="log"}': "0x60",
+    'dkv_gateway_requests_total{op="put",outcome="ok"}': "0+100x60",
+    'dkv_gateway_requests_total{op="status",outcome="ok"}': "0+1000x60",
+    TIMEOUTS: "0+1x60",
+    FAST_WRITES: "0+100x60",
+    'dkv_gateway_request_seconds_bucket{kind="write",le="1.048576"}': "0+100x60",
+    'dkv_gateway_request_seconds_bucket{kind="write",le="+Inf"}': "0+100x60",
+    FAST_FSYNCS: "0+100x60",
+    'dkv_log_sync_seconds_bucket{le="1.048576"}': "0+100x60",
+    'dkv_log_sync_seconds_bucket{le="+Inf"}': "0+100x60",
+    "dkv_log_space_level": "0x60",
+    "dkv_state_used_bytes": "790x60",
+    "dkv_state_quota_bytes": "1000x60",
+    "dkv_state_quota_reached": "0x60",
+    "dkv_etcd_restarts_total": "2x60",
+    CERTIFICATE: f"{15 * DAY_S}x60",
+    CLIENT_CERTIFICATE: f"{15 * DAY_S}x60",
+}
+FAULTS = {
+    "DkvNoLeader": {"dkv_raft_is_leader": "0x60"},
+    "DkvMembersDown": {"dkv_raft_members": "3x50 stale"},
+    "DkvFrequentElections": {"dkv_raft_term": "50x50 54x9"},
+    "DkvReplicationLag": {"dkv_state_applied_index": "0+100x60"},
+    "DkvReplicasDiffer": {"dkv_raft_differing_members": "2x60"},
+    "DkvDuplicateNode": {DUPLICATES: "0+1x60"},
+    "DkvStalled": {'dkv_stalled{part="log"}': "1x60"},
+    "DkvHighErrorRate": {TIMEOUTS: "0+6x60"},
+    "DkvHighRequestLatency": {FAST_WRITES: "0+90x60"},
+    "DkvHighFsyncLatency": {FAST_FSYNCS: "0+90x60"},
+    "DkvDiskLow": {"dkv_log_space_level": "1x60"},
+    "DkvQuotaNearlyFull": {"dkv_state_used_bytes": "810x60"},
+    "DkvQuotaReached": {"dkv_state_quota_reached": "1x60"},
+    "DkvEtcdPortRestarts": {"dkv_etcd_restarts_total": "0x50 1x9"},
+    "DkvCertificateExpiring": {CERTIFICATE: f"{13 * DAY_S}x60"},
+    "DkvClientCertificateExpiring": {CLIENT_CERTIFICATE: f"{13 * DAY_S}x60"},
+}
+HARMLESS = {
+    "healthy": {},
+    "no quota": {"dkv_state_quota_bytes": "0x60"},
+    "new node learns the term": {"dkv_raft_term": "_x50 0 50x9"},
+    "node restart resets a counter": {"dkv_etcd_restarts_total": "2x50 0x9"},
+    "short burst of errors": {TIMEOUTS: "0x54 1000x5"},
+    "renewed certificate": {CLIENT_CERTIFICATE: f"{DAY_S}x38 {365 * DAY_S}x21"},
+    "application errors": {
+        f'dkv_gateway_requests_total{{op="put",outcome="{code.name.lower()}"}}': "0+1000x60"
+        for code in (Code.CONDITION_FAILED, Code.NO_SUCH_LEASE, Code.COMPACTED, Code.DENIED)
+    },
+    "slow membership changes": {
+        'dkv_gateway_request_seconds_bucket{kind="lead",le="1.048576"}': "0x60",
+        'dkv_gateway_request_seconds_bucket{kind="lead",le="+Inf"}': "0+1x60",
+    },
+}
+
+
+def run_promtool(directory: Path, changes: dict[str, str], **test: Any) -> None:
+    """Run one promtool test on 30 minutes of samples, with `changes` applied to the leader n1."""
+    if shutil.which("promtool") is None:
+        pytest.skip("promtool is not installed (Debian: prometheus)")
+    leader = HEALTHY_FOLLOWER | {"dkv_raft_is_leader": "1x60"} | changes
+    inputs = []
+    for node, series in {"n1": leader, "n2": HEALTHY_FOLLOWER, "n3": HEALTHY_FOLLOWER}.items():
+        for selector, values in series.items():
+            name, _, labels = selector.removesuffix("}").partition("{")
+            inputs.append({"series": f'{name}{{instance="{node}",{labels}}}', "values": values})
+    tests = [{"interval": "30s", "input_series": inputs, **test}]
+    file = directory / "test.yml"
+    file.write_text(json.dumps({"rule_files": [str(RULES_FILE)], "tests": tests}))
+    result = subprocess.run(("promtool", "test", "rules", file), capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def assert_firing(directory: Path, changes: dict[str, str], alerts: list[str]) -> None:
+    check = {
+        "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',
+        "eval_time": "30m",
+        "exp_samples": [{"labels": f'{{alertname="{alert}"}}', "value": 1} for alert in alerts],
+    }
+    run_promtool(directory, changes, promql_expr_test=[check])
+
+
+@pytest.mark.parametrize("alert", RULES)
+def test_fault_fires_its_alert_and_no_other(alert: str, tmp_path: Path) -> None:
+    assert_firing(tmp_path, FAULTS[alert], [alert])
+
+
+@pytest.mark.parametrize("scenario", HARMLESS)
+def test_no_alert_fires(scenario: str, tmp_path: Path) -> None:
+    assert_firing(tmp_path, HARMLESS[scenario], [])
+
+
+@pytest.mark.parametrize("url", ["", "https://wiki.example/dkv"])
+def test_annotations_are_rendered(url: str, tmp_path: Path) -> None:
+    alert = "DkvCertificateExpiring"
+    expected = {
+        "exp_labels": {"severity": "ticket", "instance": "n1", "certificate": "of n2"},
+        "exp_annotations": {
+            "summary": RULES[alert]["annotations"]["summary"],
+            "description": "On n1, the certificate of n2 is valid only until "
+            "1970-01-14 00:00:00 +0000 UTC.",
+            "runbook_url": f"{url or RUNBOOKS}#dkvcertificateexpiring",
+        },
+    }
+    run_promtool(
+        tmp_path,
+        FAULTS[alert],
+        external_labels={"dkv_runbook_url": url} if url else {},
+        alert_rule_test=[{"alertname": alert, "eval_time": "30m", "exp_alerts": [expected]}],
+    )
+
+
+def test_every_alert_links_to_its_own_runbook() -> None:
+    _introduction, *sections = (ROOT / RUNBOOKS).read_text().split("\n## ")
+    headings = {text.split("\n")[0]: re.findall(r"\n### (.*)", text) for text in sections}
+    assert headings == {alert: ["Meaning", "Diagnosis", "Remedy"] for alert in RULES}
+    base_url = '{{ or $externalLabels.dkv_runbook_url "' + RUNBOOKS + '" }}'
+    for alert, rule in RULES.items():
+        assert rule["annotations"].keys() == {"summary", "description", "runbook_url"}
+        assert rule["annotations"]["runbook_url"] == f"{base_url}#{alert.lower()}"
