@@ -85,7 +85,8 @@ def _warn_about_expiring_certificates(rows: list[JsonObject]) -> None:
     ]
     for name, message in warnings:
         if message:
-            print_note(f"warning: the certificate {name} {message}")
+            subject = "CA certificate" if name == "of the authority" else f"certificate {name}"
+            print_note(f"warning: the {subject} {message}")
     if any(message for _name, message in warnings):
         print_note(
             "To renew certificates, run `dkvctl certs renew` on the machine that has the CA key "
