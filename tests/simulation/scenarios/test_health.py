@@ -171,7 +171,7 @@ def test_dkvctl_checks_quorum_for_older_leader() -> None:
     ]
     member_list = {"leader": "n1", "members": members}
     preview.check_quorum_for_legacy_leader(member_list, *preview.plan_removal(member_list, "n3"))
-    with pytest.raises(RequestError, match="n3 has a disk"):
+    with pytest.raises(RequestError, match="n3 is low on disk space"):
         preview.check_quorum_for_legacy_leader(
             member_list, *preview.plan_removal(member_list, "n2")
         )

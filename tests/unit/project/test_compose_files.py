@@ -125,6 +125,7 @@ def test_grafana_and_alerts_use_existing_metrics() -> None:
     metric_names = {metric.name for metric in METRICS}
     for file in ("alerts.yml", "grafana/dkv.json"):
         references = set(re.findall(r"dkv_\w+", (COMPOSE_DIRECTORY / file).read_text()))
+        references.discard("dkv_runbook_url")  # An external label.
         assert references
         assert {re.sub("_(bucket|count|sum)$", "", name) for name in references} <= metric_names, (
             file
