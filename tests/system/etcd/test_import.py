@@ -126,7 +126,7 @@ def test_all_pages_are_read_at_one_revision(source: Source) -> None:
 
 def test_compaction_between_pages_is_reported(source: Source) -> None:
     with pytest.raises(
-        PreconditionError, match=r"etcd compacted revision \d+ .* Nothing was put. Import again"
+        PreconditionError, match=r"etcd compacted revision \d+ .* No keys were imported. Retry"
     ):
         _read_many(source, compacts=True)
 
@@ -188,7 +188,7 @@ def test_no_tls_connection_outlives_the_event_loop(tmp_path: Path) -> None:
         ("127.0.0.1:1", "--dry-run", Exit.USAGE, "must be http://HOST:PORT"),
         ("http://me:secret@host", "--dry-run", Exit.USAGE, "must be http://HOST:PORT"),
         ("http://host", "--etcd-cacert=ca", Exit.USAGE, "require an https:// URL"),
-        ("https://host", "--etcd-cert=none", Exit.USAGE, "cannot be used (No such file"),
+        ("https://host", "--etcd-cert=none", Exit.USAGE, "--etcd-key: No such file"),
         ("https://host", "--etcd-user=me", Exit.USAGE, "set DKVCTL_ETCD_PASSWORD"),
         ("https://host", "file", Exit.USAGE, "either PATH or --from-etcd"),
     ],

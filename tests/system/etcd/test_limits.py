@@ -109,9 +109,14 @@ def test_remaining_data_of_rejected_request_keeps_connection_open(node: EtcdClus
         (RANGE_HEADERS, b"\1" + RANGE_BODY[1:], "12", "compression"),
         (RANGE_HEADERS, RANGE_BODY[:-1], "3", "cut off"),
         (RANGE_HEADERS, b"", "3", "no request"),
-        (RANGE_HEADERS, b"\0\0\0\0\1\xff", "3", "no RangeRequest"),
-        (WATCH_HEADERS, b"\0\0\0\0\1\xff", "3", "no WatchRequest"),
-        (raw.header_block("Lease.LeaseKeepAlive"), b"\0\0\0\0\1\xff", "3", "no LeaseKeepAlive"),
+        (RANGE_HEADERS, b"\0\0\0\0\1\xff", "3", "invalid RangeRequest"),
+        (WATCH_HEADERS, b"\0\0\0\0\1\xff", "3", "invalid WatchRequest"),
+        (
+            raw.header_block("Lease.LeaseKeepAlive"),
+            b"\0\0\0\0\1\xff",
+            "3",
+            "invalid LeaseKeepAlive",
+        ),
         (raw.header_block("KV.Range", **{"grpc-timeout": "soon"}), RANGE_BODY, "3", "grpc-timeout"),
         (
             raw.header_block("KV.Range", **{"content-type": "text/plain"}),

@@ -83,9 +83,13 @@ def test_json_accepts_alternative_spellings(document: dict, expected: dict) -> N
 @pytest.mark.parametrize(
     ("message_type", "body", "reason"),
     [
-        (pb.RangeRequest, b'{"key": "a b!"}', "key must be text in base64"),
-        (pb.RangeRequest, b'{"key": 5}', "key must be text in base64"),
-        (pb.RangeRequest, b'{"limit": 9223372036854775808}', "limit must be of the type int64"),
+        (pb.RangeRequest, b'{"key": "a b!"}', "key must be a base64-encoded string"),
+        (pb.RangeRequest, b'{"key": 5}', "key must be a base64-encoded string"),
+        (
+            pb.RangeRequest,
+            b'{"limit": 9223372036854775808}',
+            "limit must be an integer of type int64",
+        ),
         (pb.RangeRequest, b'{"limit": 1.5}', "limit must be"),
         (pb.RangeRequest, b'{"limit": true}', "limit must be"),
         (pb.RangeRequest, b"[]", "must be a JSON object"),
@@ -95,7 +99,7 @@ def test_json_accepts_alternative_spellings(document: dict, expected: dict) -> N
         (pb.Compare, b'{"version": 0, "value": ""}', "mutually exclusive"),
         (pb.TxnRequest, b'{"compare": {}}', "must be a list"),
         (pb.AuthenticateRequest, b'{"name": "\\ud800"}', "surrogates"),
-        pytest.param(pb.TxnRequest, b"[" * 5_000, "no TxnRequest", id="deep lists"),
+        pytest.param(pb.TxnRequest, b"[" * 5_000, "invalid TxnRequest", id="deep lists"),
     ],
 )
 def test_invalid_json_is_rejected_with_reason(

@@ -184,7 +184,7 @@ def test_bounds_may_be_longer_than_any_key(port: KvFixture) -> None:
         assert port.invoke(kv.txn, compare=[{"key": key + b"x", "version": 0}]).succeeded
     assert port.error(kv.put, key=longest + b"x") == (
         INVALID_ARGUMENT,
-        "etcdserver: key is too long: dkv's limit is 4096 bytes",
+        "etcdserver: key is too long (4097 bytes): dkv's limit is 4096 bytes",
     )
 
 
@@ -312,7 +312,7 @@ def test_txn_nesting_is_limited_to_four_levels(port: KvFixture, innermost: Messa
     assert port.invoke(kv.txn, success=ops).succeeded
     code, message = port.error(kv.txn, success=[{"request_txn": {"success": ops}}])
     assert code == INVALID_ARGUMENT
-    assert "dkv's limits: 4 levels" in message
+    assert "dkv's limits (4 nesting levels" in message
 
 
 # -- lost responses -------------------------------------------------------------------------------

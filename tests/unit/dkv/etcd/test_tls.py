@@ -134,7 +134,7 @@ def test_expiry_warning_repeats_daily_until_renewal(
 def test_startup_error_names_the_invalid_file(tmp_path: Path) -> None:
     authority = ExternalAuthority(tmp_path, "root")
     cert, key = authority.issue("port")
-    with pytest.raises(CertificateError, match=r"port\.other\.crt and .*key values mismatch"):
+    with pytest.raises(CertificateError, match=r"port\.other\.crt with key .*key values mismatch"):
         ServerTls(cert, authority.issue("web")[1], None)
     with pytest.raises(CertificateError, match=r"port\.other\.key is not .* an authority"):
         ServerTls(cert, key, key)
