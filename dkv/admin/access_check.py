@@ -97,7 +97,7 @@ def check_access(
     serials = [revocation.serial for revocation in rules.revoked if revocation.name == principal]
     if serials and not ignore_revocations:
         cutoff = format_timestamp(max(serials))
-        reason = f"the certificates of {principal} made until {cutoff} are revoked"
+        reason = f"all certificates issued to {principal} up to {cutoff} are revoked"
         return AccessDecision(role, reason, is_revoked=True)
 
     # No revocation covers the highest possible serial number.
@@ -105,7 +105,7 @@ def check_access(
     for operation in operations:
         # `kind.role` is the lowest role that may run this kind of operation.
         if role == "reader" and operation.kind.role > Role.READER:
-            reason = f"{principal} has the role reader; {operation.kind.name} needs writer"
+            reason = f"{operation.kind.name} requires role writer, but {principal} has role reader"
         else:
             reason = rules.denial_reason(caller, operation)
         if reason:

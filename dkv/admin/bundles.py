@@ -35,12 +35,12 @@ def write_bundle(path: Path, directory: Path, name: str, target_options: TargetO
     trust = load_trust(directory / "trust")
     key = directory / f"{name}.key"
     if not trust.server_certificates:
-        message = f"{directory / 'trust'} names no server yet"
-        raise CertificateError(f"{message}: type `dkvctl certs server --dir {directory}` first")
+        message = f"{directory / 'trust'} contains no server certificate"
+        raise CertificateError(f"{message}; run `dkvctl certs server --dir {directory}` first")
     if not key.exists():
         raise CertificateError(
-            f"{key} does not exist, and a bundle contains the key: bring it back, or make a new "
-            f"one with `dkvctl certs renew --new-key {name}`"
+            f"cannot create a bundle: private key {key} does not exist; restore it, or generate a "
+            f"new key with `dkvctl certs renew --new-key {name} --dir {directory}`"
         )
     certificate = load_certificate(directory / f"{name}.cert", trust, None, CLIENT_ROLES)
     old = _load_existing_bundle(path, name, trust)
@@ -50,22 +50,24 @@ def write_bundle(path: Path, directory: Path, name: str, target_options: TargetO
         action = "unchanged"
     else:
         replace_file(path, text, 0o600)
-        action = "made" if old is None else "rewritten"
-    return f"{action}, secret: certificate, key, trust, {description}"
+        action = "created" if old is None else "updated"
+    return f"{action}: bundle (keep it secret), {description}"
 
 
 def _load_existing_bundle(path: Path, name: str, trust: Trust) -> Bundle | None:
     """Load the bundle to be replaced. Any other file is an error, because it might be a key."""
     if is_stream(path) or not path.is_file():
         return None
-    hint = "give another name, or move it away"
+    hint = "choose another file name, or move the existing file"
     if not is_bundle(read_file(path, max_bytes=MAX_BUNDLE_BYTES)):
-        raise CertificateError(f"{path} exists already, and is not a bundle: {hint}")
+        raise CertificateError(f"{path} already exists and is not a bundle; {hint}")
     old = load_bundle(path)
     if old.trust.authority != trust.authority:
-        raise CertificateError(f"{path} is a bundle of another cluster: {hint}")
+        raise CertificateError(f"{path} already contains a bundle for another cluster; {hint}")
     if old.certificate.name != name:
-        raise CertificateError(f"{path} is the bundle of {old.certificate.name}: {hint}")
+        raise CertificateError(
+            f"{path} already contains a bundle for {old.certificate.name}; {hint}"
+        )
     return old
 
 
@@ -78,15 +80,16 @@ def _choose_endpoints(
         origin = ""
     elif old is not None and old.endpoints:
         endpoints = old.endpoints
-        origin = " (as before)"
+        origin = " (from the existing bundle)"
     else:
         try:
             # The target is the cluster that dkvctl would connect to with these options.
             target = find_target(target_options)
         except Misconfigured as error:
-            return (), f"no endpoints ({error}); --endpoint adds them"
+            return (), f"no endpoints ({error}); add them with --endpoint"
         if not target.endpoints or read_authority(target) != trust.authority:
-            return (), "no endpoints (dkvctl does not use this cluster now); --endpoint adds them"
+            reason = "dkvctl is not configured for this cluster"
+            return (), f"no endpoints ({reason}); add them with --endpoint"
         endpoints = target.endpoints
-        origin = " (those that dkvctl uses now)"
+        origin = " (from dkvctl's current settings)"
     return endpoints, f"endpoints {','.join(endpoints)}{origin}"

@@ -12,7 +12,7 @@ from dkv.client.bundle import MAX_BUNDLE_BYTES, is_bundle, load_bundle
 from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
-from dkv.security.identity import CURVE_KEY_KIND, load_certificate
+from dkv.security.identity import CURVE_KEY_KIND, explain_wrong_authority, load_certificate
 from dkv.security.issuing.revocation_file import read_revocations
 from dkv.security.secrets import derive_curve_pair, is_encrypted, read_secret
 from dkv.security.trust_file import load_trust
@@ -51,15 +51,19 @@ def verify_file(path: Path, cacert: Path | None, now_s: int) -> VerifiedFile:
     if path.is_file() and is_bundle(read_file(path, max_bytes=MAX_BUNDLE_BYTES)):
         result = _verify_bundle(path, cacert, now_s)
     else:
-        trust = load_trust(cacert or find_trust_file(path))
-        certificate = load_certificate(path, trust, now_s, ROLES)
+        trust_path = cacert or find_trust_file(path)
+        trust = load_trust(trust_path)
+        with explain_wrong_authority(path, trust_path):
+            certificate = load_certificate(path, trust, now_s, ROLES)
         result = VerifiedFile(certificate, _check_key(path, certificate))
     for directory in {path.parent, (cacert or path).parent}:
         file = directory / "revoked"
         records = read_revocations(directory) if file.is_file() else []
         if any(record.covers(result.certificate) for record in records):
-            hint = f"`dkvctl certs renew {result.certificate.name}` makes a new key and certificate"
-            raise CertificateError(f"{path} is revoked, as {file} says: {hint}")
+            raise CertificateError(
+                f"{path} is revoked (recorded in {file}); issue a new key and certificate with "
+                f"`dkvctl certs renew {result.certificate.name} --dir {directory}`"
+            )
     return result
 
 
@@ -71,8 +75,10 @@ def find_trust_file(path: Path) -> Path:
     """
     trust_path = path.parent / "trust"
     if not trust_path.exists():
-        message = f"there is no trust file beside {path}"
-        raise CertificateError(f"{message}: name it with `dkvctl certs verify --cacert FILE`")
+        raise CertificateError(
+            f"cannot verify {path}: no trust file in the same directory; specify one with "
+            f"`dkvctl certs verify {path} --cacert FILE`"
+        )
     return trust_path
 
 
@@ -95,5 +101,5 @@ def _check_key(path: Path, certificate: Certificate) -> KeyStatus:
     if is_encrypted(key):
         return KeyStatus.ENCRYPTED
     if derive_curve_pair(read_secret(key, CURVE_KEY_KIND)).public != certificate.curve_key:
-        raise CertificateError(f"{key} is not the key of {path}: they belong to different pairs")
+        raise CertificateError(f"private key {key} does not match certificate {path}")
     return KeyStatus.MATCHES

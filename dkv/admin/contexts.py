@@ -50,7 +50,7 @@ def _write(path: Path, text: str) -> None:
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     except OSError as error:
-        message = f"the folder for contexts, {path.parent}, cannot be made: {error.strerror}"
+        message = f"cannot create context directory {path.parent}: {error.strerror}"
         raise Misconfigured(message) from None
     with open_output(path, replace=True) as file:
         file.write(f"{text}\n".encode())
@@ -60,7 +60,7 @@ def _delete(path: Path) -> None:
     try:
         path.unlink()
     except OSError as error:
-        raise Misconfigured(f"{path} cannot be deleted: {error.strerror}") from None
+        raise Misconfigured(f"cannot delete {path}: {error.strerror}") from None
 
 
 class ContextUsage(NamedTuple):
@@ -88,21 +88,21 @@ def offer_context(context: Context) -> ContextUsage:
         existing = existing_text and parse_context(name, existing_text)
         # The path of the trust file (`cacert`) tells whether both contexts are for one cluster.
         if existing_text is not None and not (existing and existing.cacert == context.cacert):
-            message = f"The context {name} belongs to another cluster, and was not changed"
-            hint = f"`dkvctl context delete {name}` frees the name"
+            message = f"Context {name} belongs to another cluster and was not changed"
+            hint = f"remove it with `dkvctl context delete {name}`"
             return ContextUsage(note=f"{message} ({hint}). {_format_export_hint(context)}")
         save_context(context)
         current = current_name()
         if current not in ("", name) and read_if_exists(context_path(current)) is not None:
             message = (
-                f"Without --context, dkvctl uses {current}, which is still the current context; "
-                f"`dkvctl context use {name}` changes that."
+                f"The current context is still {current}. To make this cluster the default, run "
+                f"`dkvctl context use {name}`."
             )
             return ContextUsage(context_option, message)
         use_context(name)
     except Misconfigured as error:
         return ContextUsage(
-            note=f"The context {name} was not saved: {error}. {_format_export_hint(context)}"
+            note=f"Cannot save context {name}: {error}. {_format_export_hint(context)}"
         )
     # Environment variables take precedence over the current context, but not over --context.
     is_overridden = any(variable in os.environ for variable in VARIABLES.values())
@@ -113,4 +113,4 @@ def _format_export_hint(context: Context) -> str:
     files = {"CERT": context.cert, "KEY": context.key, "CACERT": context.cacert}
     variables = {"ENDPOINT": ",".join(context.endpoints), **files}
     assignments = " ".join(f"DKVCTL_{name}={quote(value)}" for name, value in variables.items())
-    return f"To use this cluster, type first:\n  export {assignments}"
+    return f"To use this cluster, first run:\n  export {assignments}"

@@ -41,14 +41,22 @@ def plan_key_revert(client: Client, key: bytes, revision: int) -> RevertPlan:
     current = client.get(key)
     target = client.get(key, revision=revision)
     if not current and not target:
-        message = f"there is no such key, now or at revision {revision}; for a prefix add --prefix"
-        raise NotFoundError(f"{escape(key)}: {message}")
-    hint = f"read its value with `dkvctl get --revision {revision}`, and put that"
+        raise NotFoundError(
+            f'key "{escape(key)}" does not exist now and did not exist at revision {revision}; '
+            "to revert all keys with this prefix, add --prefix"
+        )
+    hint = f"read the old value with `dkvctl get --revision {revision}` and put it manually"
     if target and current and current.lease not in (0, target.lease):
-        message = f"has the lease {format_lease_id(current.lease)}, which it did not have then"
-        raise PreconditionError(f"{escape(key)} {message}: {hint}, with or without --keep-lease")
+        raise PreconditionError(
+            f'cannot revert key "{escape(key)}": it was attached to lease '
+            f"{format_lease_id(current.lease)} after revision {revision}; {hint} "
+            "(with --keep-lease to keep the lease)"
+        )
     if target and target.lease and client.lease_info(target.lease) is None:
-        raise PreconditionError(f"{escape(key)} had a lease then, which has ended: {hint}")
+        raise PreconditionError(
+            f'cannot revert key "{escape(key)}": the lease it had at revision {revision} has '
+            f"expired or been revoked; {hint}"
+        )
     if current and target and current.value == target.value and current.lease == target.lease:
         return RevertPlan(changes=[])
     return RevertPlan([KeyRevert(current, target)])

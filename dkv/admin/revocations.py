@@ -26,9 +26,10 @@ from dkv.security.trust_file import load_trust
 from dkv.tool_errors import AccessDeniedError, NotFoundError, PreconditionError, ToolError
 
 _LIST_FULL_MESSAGE = (
-    "the list of revocations is full, so the certificates still work. From feature level 4, each "
-    "admin has a reserve: make one with `dkvctl certs client NEW --role admin`, and repeat this "
-    "command with its certificate. `dkvctl certs prune` then deletes what a stolen key has added"
+    "the revocation list is full, so the certificates were not revoked. At feature level 4 or "
+    "higher, each admin has extra space in the list: create a new admin with `dkvctl certs client "
+    "NEW --role admin`, and rerun this command as that admin. If an attacker filled the list, "
+    "clean it up afterwards with `dkvctl certs prune`"
 )
 
 
@@ -157,12 +158,13 @@ def revoke_certificates(
         is_node = "node" in roles if roles else principal.is_node
         if is_node and principal.is_member:
             raise NotRevocableError(
-                f"{name} is a member, and its key counts until it is removed. Type `dkvctl member "
-                f"remove {name}`, which checks the quorum, and then repeat this command"
+                f"cannot revoke {name} while it is a cluster member; run `dkvctl member remove "
+                f"{name}` first"
             )
         if ca and not (certificates or user or ca.has_x509(name) or force):
             raise NotFoundError(
-                f"{directory} has no certificate of {name}: check the name, or add --force"
+                f"no certificate for {name} found in {directory}; check the name, or add --force "
+                "to revoke it anyway"
             )
         # If the CA's clock was ahead of the local clock, a certificate's serial may lie in the
         # future. The revocation must cover that certificate too.
@@ -173,8 +175,8 @@ def revoke_certificates(
             records = [RevocationRecord(name, serial, None)]
         if not force and any(record.covers(caller.certificate) for record in records):
             raise PreconditionError(
-                "this would revoke the certificate that you use now: use another admin's, or add "
-                "--force and then make a new one with "
+                "this would revoke the certificate you are using. Run the command as another "
+                "admin, or add --force and then issue a new certificate with "
                 f"`dkvctl certs renew {name} --dir {directory}`"
             )
 
@@ -188,19 +190,22 @@ def revoke_certificates(
             kv.access_user(name, user.role, "")
         _send_all(kv, records, caller.certificate)
         if is_node and fetch_principal_status(kv, name).is_member:
-            message = f"{name} has joined just before it was revoked, and is still a member"
-            raise PreconditionError(f"{message}: type `dkvctl member remove {name}`")
+            message = f"{name} joined just before it was revoked and is still a member"
+            raise PreconditionError(f"{message}; run `dkvctl member remove {name}`")
     return RevocationResult(serial, keys, certificates, is_node)
 
 
 def _check_revocable(name: str, certificates: list[Certificate]) -> None:
     for cert in certificates:
         if cert.name != name:
-            raise NotRevocableError(f"--file has a certificate of {cert.name}, not of {name}")
+            raise NotRevocableError(
+                f"the certificate in --file was issued to {cert.name}, not to {name}"
+            )
     if any(cert.role == SERVER for cert in certificates) or (not certificates and name == SERVER):
         raise NotRevocableError(
-            "clients trust the server's key, so the cluster cannot revoke it. Replace it with "
-            "`dkvctl certs renew --new-key server`, as docs/security.md says"
+            "the server certificate cannot be revoked, because clients verify it against their own "
+            "trust files. Replace it with `dkvctl certs renew --new-key server`; see "
+            '"Rotate the server key" in docs/certificates.md'
         )
 
 
@@ -224,7 +229,7 @@ def _send_all(kv: Client, records: list[RevocationRecord], caller: Certificate) 
     except RequestError as error:
         if error.code is Code.TOO_LARGE:
             raise RevocationFailedError(_LIST_FULL_MESSAGE, error) from error
-        hint = "The certificates may still work: repeat this command."
+        hint = "The certificates may not have been revoked; rerun this command."
         raise RevocationFailedError(join_sentences(str(error), hint), error) from error
 
 
@@ -289,7 +294,9 @@ def plan_prune(kv: Client, caller: Certificate, author: str, directory: Path) ->
     author_records = {record for record in records if record.name == author}
     latest_serial = max((record.serial for record in author_records), default=None)
     if not any(record.serial == latest_serial for record in author_records & in_cluster):
-        raise PreconditionError(f"first type `dkvctl certs revoke {author} --dir {directory}`")
+        raise PreconditionError(
+            f"{author} must be revoked first; run `dkvctl certs revoke {author} --dir {directory}`"
+        )
     unrecorded = [
         entry for entry in entries if entry.author == author and _to_record(entry) not in in_ca
     ]
@@ -297,8 +304,8 @@ def plan_prune(kv: Client, caller: Certificate, author: str, directory: Path) ->
     # revocation was made (`wall`, in Unix milliseconds).
     if any(entry.wall >= caller.serial for entry in unrecorded):
         raise AccessDeniedError(
-            "your certificate is older than these revocations: type `dkvctl certs renew "
-            f"--new-key {caller.name} --dir {directory}`, and use the new one"
+            "cannot delete revocations that are newer than your certificate; run `dkvctl certs "
+            f"renew --new-key {caller.name} --dir {directory}` and retry with the new certificate"
         )
     return PrunePlan(unrecorded, missing=[record for record in records if record not in in_cluster])
 

@@ -42,8 +42,8 @@ def decode_pem(label: str, text: bytes, source: str) -> list[bytes]:
         try:
             blob = base64.b64decode(b"".join(body.split()), validate=True)
         except binascii.Error as error:
-            raise CorruptFileError(f"{source} is damaged: its base64 cannot be read") from error
+            raise CorruptFileError(f"{source} is corrupt: invalid base64 data") from error
         if not end_marker or not blob:
-            raise CorruptFileError(f"{source} is damaged: a block {label} has no end or is empty")
+            raise CorruptFileError(f"{source} is corrupt: its {label} block is truncated or empty")
         blobs.append(blob)
     return blobs

@@ -17,7 +17,7 @@ from dkv.limits import INT_MAX
 from dkv.packing import unpack
 from dkv.security.armor import decode_pem, encode_pem
 from dkv.security.dates import format_date
-from dkv.security.errors import CertificateError, CorruptFileError
+from dkv.security.errors import CertificateError, CorruptFileError, WrongAuthorityError
 from dkv.security.files import MAX_FILE_BYTES
 
 ROLES = ("node", "server", "admin", "writer", "reader")
@@ -76,9 +76,9 @@ class Certificate(NamedTuple):
         """Raise `CertificateError`, mentioning `source`, unless `is_valid(now_s)`."""
         if self.is_valid(now_s):
             return
-        subject = source or f"the certificate of {self.name}"
+        subject = f"{source or 'the certificate'} (issued to {self.name})"
         if self.adjust_clock(now_s) < self.not_before:
-            message = f"{subject} is valid only from {format_date(self.not_before)}"
+            message = f"{subject} is not valid before {format_date(self.not_before)}"
         else:
             message = f"{subject} expired on {format_date(self.not_after)}"
         raise CertificateError(message, Code.CERTIFICATE_EXPIRED)
@@ -96,10 +96,10 @@ def read_certificate(text: bytes, authority: bytes, source: str = "certificate")
         CertificateError: The certificate is malformed or not signed by this CA.
     """
     if len(text) > MAX_FILE_BYTES:
-        raise CertificateError(f"{source} is too long to be a certificate")
+        raise CertificateError(f"{source} exceeds the size limit of {MAX_FILE_BYTES} bytes")
     blobs = decode_pem(CERTIFICATE_PEM_LABEL, text, source)
     if len(blobs) != 1:
-        raise CorruptFileError(f"{source} holds {len(blobs)} certificates, not one")
+        raise CorruptFileError(f"{source} contains {len(blobs)} dkv certificates, expected 1")
     return decode_certificate(blobs[0], authority, source)
 
 
@@ -113,6 +113,22 @@ def read_serial(text: bytes) -> int:
     return serial if type(serial) is int else 0
 
 
+def format_issue_command(blob: bytes) -> str:
+    """Return the command that issues a certificate with the name and role that `blob` claims."""
+    try:
+        _version, *fields = unpack(blob[SIGNATURE_BYTES:])
+    except Exception:  # The signature was not verified, so the content may be anything.
+        fields = []
+    if not _are_fields_valid(fields):
+        return "dkvctl certs"
+    claimed = Certificate._make((*fields, blob))
+    if claimed.role == "server":
+        return "dkvctl certs server"
+    if claimed.role == "node":
+        return f"dkvctl certs node {claimed.name}"
+    return f"dkvctl certs client {claimed.name} --role {claimed.role}"
+
+
 def decode_certificate(blob: bytes, authority: bytes, source: str) -> Certificate:
     """Like `read_certificate`, but for the binary content of a PEM block."""
     signature = blob[:SIGNATURE_BYTES]
@@ -120,18 +136,19 @@ def decode_certificate(blob: bytes, authority: bytes, source: str) -> Certificat
     try:
         VerifyKey(authority).verify(SIGNATURE_PREFIX + body, signature)
     except (BadSignatureError, ValueError) as error:
-        raise CertificateError(
-            f"{source} is not signed by this cluster's authority: it belongs to another cluster, "
-            "or was changed"
+        raise WrongAuthorityError(
+            f"{source} is not signed by this cluster's CA; it belongs to another cluster or has "
+            "been modified",
+            blob,
         ) from error
     try:
         version, *fields = unpack(body)
     except Exception as error:
-        raise CertificateError(f"{source} is correctly signed, but cannot be read") from error
+        raise CertificateError(f"{source} has a valid signature but cannot be decoded") from error
     if version != 1:
-        raise CertificateError(f"{source} is of version {version}: a newer dkv is needed")
+        raise CertificateError(f"{source} has unsupported format version {version}; upgrade dkv")
     if not _are_fields_valid(fields):
-        raise CertificateError(f"{source} is correctly signed, but has invalid fields")
+        raise CertificateError(f"{source} is correctly signed but contains invalid fields")
     return Certificate._make((*fields, blob))
 
 

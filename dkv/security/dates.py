@@ -18,4 +18,6 @@ def describe_expiry(not_after: int, now_s: int) -> str | None:
         return None
     if remaining_s < 0:
         return f"expired on {format_date(not_after)}"
-    return f"ends on {format_date(not_after)}, in {remaining_s // 86_400} days"
+    days = remaining_s // 86_400
+    remaining = {0: "less than a day", 1: "1 day"}.get(days, f"{days} days")
+    return f"expires on {format_date(not_after)} (in {remaining})"

@@ -17,5 +17,17 @@ class CertificateError(Misconfigured):
         self.code = code
 
 
+class WrongAuthorityError(CertificateError):
+    """A certificate is not signed by the trusted CA.
+
+    Attributes:
+        blob: The certificate's unverified content.
+    """
+
+    def __init__(self, message: str, blob: bytes = b"") -> None:
+        super().__init__(message)
+        self.blob = blob
+
+
 class CorruptFileError(CertificateError):
     """A certificate, key or CA file cannot be parsed, for example because it is truncated."""

@@ -9,8 +9,8 @@ from dkv.security.errors import CertificateError
 
 MAX_FILE_BYTES = 4_096
 _MOUNT_HINT = (
-    "mount it with mode 0440 and root as its owner, or 0400 and this user (docs/security.md, "
-    "Mounted keys)"
+    "mount it with mode 0440 and owner root, or with mode 0400 and the current user as owner "
+    '(see "Key file permissions" in docs/certificates.md)'
 )
 
 
@@ -32,12 +32,15 @@ def read_file(path: Path, *, private: bool = False, max_bytes: int = MAX_FILE_BY
     except FileError as error:
         raise CertificateError(str(error)) from error
     if private and is_exposed(status.st_mode, status.st_uid):
-        hint = f"chmod 600 {path}" if _can_chmod(path, status.st_uid) else _MOUNT_HINT
+        hint = f"run `chmod 600 {path}`" if _can_chmod(path, status.st_uid) else _MOUNT_HINT
         raise CertificateError(
-            f"{path} can be read by others (mode {stat.S_IMODE(status.st_mode):04o}): {hint}"
+            f"{path} contains a private key but is accessible to other users "
+            f"(mode {stat.S_IMODE(status.st_mode):04o}); {hint}"
         )
     if len(data) > max_bytes:
-        raise CertificateError(f"{path} is too long to be what it should be")
+        raise CertificateError(
+            f"{path} is too large (over {max_bytes} bytes); check that it is the right file"
+        )
     return data
 
 

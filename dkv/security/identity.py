@@ -3,12 +3,14 @@
 The trust file holds the public key of the certificate authority (CA) and the server certificates.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 from dkv.errors import Code
-from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate
-from dkv.security.errors import CertificateError
+from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate, format_issue_command
+from dkv.security.errors import CertificateError, WrongAuthorityError
 from dkv.security.files import read_file
 from dkv.security.secrets import CurvePair, derive_curve_pair, read_secret
 from dkv.security.trust_file import Trust, load_trust
@@ -60,11 +62,26 @@ def load_identity(
             key does not match the certificate.
     """
     trust_file = load_trust(trust)
-    certificate = load_certificate(cert, trust_file, now_s, roles)
+    with explain_wrong_authority(cert, trust):
+        certificate = load_certificate(cert, trust_file, now_s, roles)
     pair = derive_curve_pair(read_secret(key, CURVE_KEY_KIND, passphrase))
     if pair.public != certificate.curve_key:
-        raise CertificateError(f"{key} is not the key of {cert}: they belong to different pairs")
+        raise CertificateError(f"private key {key} does not match certificate {cert}")
     return Identity(certificate, pair, trust_file)
+
+
+@contextmanager
+def explain_wrong_authority(cert: Path, trust: Path) -> Iterator[None]:
+    """Add both file names and a remedy to a `WrongAuthorityError`. Either file may be at fault."""
+    try:
+        yield
+    except WrongAuthorityError as error:
+        raise CertificateError(
+            f"certificate {cert} is not signed by the CA in {trust}; one of the two files probably "
+            "belongs to another cluster. Use the certificate, key and trust file from your "
+            f"cluster's CA directory (the one with {AUTHORITY_KEY_FILE}). To issue a new "
+            f"certificate, run `{format_issue_command(error.blob)} --dir CA_DIR`"
+        ) from error
 
 
 def load_certificate(
@@ -81,7 +98,8 @@ def load_certificate(
         return trust.verify_certificate(text, str(path), now_s, roles)
     except CertificateError as error:
         if error.code is Code.CERTIFICATE_EXPIRED:
-            raise CertificateError(f"{error}: {renewal_hint(path.parent)}", error.code) from error
+            message = f"certificate {error}; {renewal_hint(path.parent)}"
+            raise CertificateError(message, error.code) from error
         raise
 
 
@@ -103,7 +121,9 @@ def load_node_certificates(
     try:
         paths = sorted(directory.glob("*.cert"))
     except OSError as error:
-        raise CertificateError(f"{directory} cannot be read: {error.strerror}") from error
+        raise CertificateError(
+            f"cannot read certificate directory {directory}: {error.strerror}"
+        ) from error
     for path in paths:
         try:
             certificate = trust.verify_certificate(read_file(path), str(path), None, ROLES)
@@ -120,10 +140,12 @@ def load_node_certificates(
 
 def renewal_hint(directory: Path) -> str:
     """Return instructions for renewing a certificate that is stored in `directory`."""
+    # The command names no certificate, so it also renews the others that expire at the same time.
     directory = directory.absolute()
     if (directory / AUTHORITY_KEY_FILE).exists():
-        return f"type `dkvctl certs renew --dir {directory}`"
+        return f"run `dkvctl certs renew --dir {directory}`"
     return (
-        f"where {AUTHORITY_KEY_FILE} is, type `dkvctl certs renew --dir` and its folder, then copy "
-        f"the files that it names to {directory}"
+        "run `dkvctl certs renew --dir CA_DIR` (the directory that contains "
+        f"{AUTHORITY_KEY_FILE}), then copy the renewed certificates and the trust file to "
+        f"{directory}"
     )

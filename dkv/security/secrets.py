@@ -78,16 +78,16 @@ def decode_secret(data: bytes, path: Path | str, kind: str, passphrase: str | No
     """Like `read_secret`, but for content in memory. `path` appears only in error messages."""
     blobs = decode_pem(KEY_PEM_LABEL, data, str(path))
     if len(blobs) != 1:
-        raise CorruptFileError(f"{path} is not a key file of dkv")
+        raise CorruptFileError(f"{path} is not a dkv private key file")
     try:
         record = KeyRecord(*unpack(blobs[0]))
     except Exception as error:
-        raise CorruptFileError(f"{path} is damaged: restore it, or make a new key") from error
+        raise CorruptFileError(_describe_corrupt_key(path)) from error
     if record.version != 1 or record.kind != kind or type(record.payload) is not bytes:
-        raise CertificateError(f"{path} holds no {kind} key, but one of kind {record.kind!r}")
+        raise CertificateError(f"{path} contains a key of type {record.kind!r}, expected {kind!r}")
     key = _decrypt(record, path, passphrase) if record.ops else record.payload
     if len(key) != KEY_BYTES:
-        raise CorruptFileError(f"{path} is damaged: restore it, or make a new key")
+        raise CorruptFileError(_describe_corrupt_key(path))
     return key
 
 
@@ -99,20 +99,25 @@ def is_encrypted(path: Path) -> bool:
         return False
 
 
+def _describe_corrupt_key(path: Path | str) -> str:
+    return f"private key {path} is corrupt; restore it from a backup or generate a new key"
+
+
 def _decrypt(record: KeyRecord, path: Path | str, passphrase: str | None) -> bytes:
     if not passphrase:
-        raise CertificateError(f"{path} is locked with a passphrase, and none was given")
+        raise CertificateError(f"{path} is encrypted, but no passphrase was provided")
     if not (type(record.ops) is int and type(record.memory) is int and 0 < record.ops <= _MAX_OPS):
-        raise CertificateError(f"{path} is damaged: restore it, or make a new key")
+        raise CertificateError(_describe_corrupt_key(path))
     if not 0 < record.memory <= _MAX_MEMORY:
         raise CertificateError(
-            f"{path} would need {record.memory} bytes of memory to unlock: dkv did not write it"
+            f"{path} is not a valid dkv key: decrypting it would need {record.memory} bytes of "
+            f"memory (the limit is {_MAX_MEMORY})"
         )
     try:
         encryption_key = derive_encryption_key(passphrase, record.salt, record.ops, record.memory)
         return bytes(secret.SecretBox(encryption_key).decrypt(record.payload))
     except (CryptoError, ValueError, TypeError) as error:
-        raise CertificateError(f"{path}: the passphrase does not open it") from error
+        raise CertificateError(f"cannot decrypt {path}: wrong passphrase") from error
 
 
 # Cached because Argon2id is slow, and a client may reload the same key file each time that a node

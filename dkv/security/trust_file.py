@@ -52,8 +52,8 @@ class Trust(NamedTuple):
     def text(self) -> bytes:
         """The PEM-encoded file content."""
         comments = (
-            "dkv trust file (public): the authority, and the servers it vouches for",
-            f"authority valid {format_date(self.not_before)} to {format_date(self.not_after)}",
+            "dkv trust file (public): the CA's public key and the server certificates",
+            f"CA valid {format_date(self.not_before)} to {format_date(self.not_after)}",
         )
         authority = encode_pem(AUTHORITY_PEM_LABEL, self.blob, comments)
         return authority + b"".join(b"\n" + cert.text for cert in self.server_certificates)
@@ -65,12 +65,14 @@ class Trust(NamedTuple):
 
     def check_time(self, now_s: int, source: str) -> None:
         """Raise `CertificateError`, mentioning `source`, unless the CA is valid at `now_s`."""
-        if not self.not_before <= now_s <= self.not_after:
-            raise CertificateError(
-                f"{source}: its authority is valid from {format_date(self.not_before)} to "
-                f"{format_date(self.not_after)} only",
-                Code.CERTIFICATE_EXPIRED,
-            )
+        if now_s < self.not_before:
+            problem = f"is not valid before {format_date(self.not_before)} (check the system clock)"
+        elif now_s > self.not_after:
+            problem = f"expired on {format_date(self.not_after)}"
+        else:
+            return
+        message = f"{source} was issued by a CA that {problem}"
+        raise CertificateError(message, Code.CERTIFICATE_EXPIRED)
 
     def verify_certificate(
         self, text: bytes, source: str, now_s: int | None, roles: tuple[str, ...]
@@ -94,7 +96,7 @@ class Trust(NamedTuple):
             certificate.check_time(now_s, source)
         if certificate.role not in roles:
             raise CertificateError(
-                f"{source} has the role {certificate.role}; needed here: {' or '.join(roles)}"
+                f"{source} has role {certificate.role}, expected {' or '.join(roles)}"
             )
         return certificate
 
@@ -112,7 +114,9 @@ def read_trust(text: bytes, source: str) -> Trust:
     """Like `load_trust`, but for content in memory. `source` appears in error messages."""
     blobs = decode_pem(AUTHORITY_PEM_LABEL, text, source)
     if len(blobs) != 1:
-        raise CorruptFileError(f"{source} is not a trust file of dkv")
+        raise CorruptFileError(
+            f"{source} is not a dkv trust file; use the file named `trust` in the CA directory"
+        )
     signature = blobs[0][:SIGNATURE_BYTES]
     body = blobs[0][SIGNATURE_BYTES:]
     try:
@@ -121,14 +125,14 @@ def read_trust(text: bytes, source: str) -> Trust:
             type(n) is int and 0 <= n <= INT_MAX for n in (not_before, not_after)
         )
     except Exception as error:
-        raise CorruptFileError(f"{source} is damaged: its authority cannot be read") from error
+        raise CorruptFileError(f"{source} is corrupt: cannot decode the CA certificate") from error
     if version != 1 or not is_valid or len(key) != PUBLIC_KEY_BYTES:
-        raise CertificateError(f"{source} is damaged, or made by a newer dkv")
+        raise CertificateError(f"{source} is corrupt or was created by a newer version of dkv")
     try:
         VerifyKey(key).verify(AUTHORITY_SIGNATURE_PREFIX + body, signature)
     except (BadSignatureError, ValueError) as error:
         raise CorruptFileError(
-            f"{source} is damaged: its authority's signature is wrong"
+            f"{source} is corrupt: the CA certificate has an invalid signature"
         ) from error
     certificates = (
         decode_certificate(blob, key, source)

@@ -49,7 +49,7 @@ def require_member(member_list: MemberList, name: str) -> MemberReport:
     """
     member = find_member(member_list, name)
     if member is None:
-        raise PreconditionError(f"{name} was removed meanwhile")
+        raise PreconditionError(f"member {name} was removed while this command was running")
     return member
 
 
@@ -138,7 +138,10 @@ def replace_disk(
             return DiskReplacement.NOT_NEEDED, latest
         if member["role"] in ("invited", "learner") or not member["alive"]:
             return DiskReplacement.AWAITING_NODE, latest
-    raise UnreachableError(f"no leader reports the state of {name}: type the same command again")
+    raise UnreachableError(
+        f"timed out after {_REPLACEMENT_TIMEOUT_S:g}s waiting for the leader to report the state "
+        f"of {name}; rerun the command"
+    )
 
 
 def wait_for_role(
@@ -166,9 +169,9 @@ def wait_for_role(
             return
         on_progress(member, member_list["commit"])
     raise PreconditionError(
-        f"{name} is not a {role} after {timeout_s:.0f} s. Type the same command again to wait "
-        f"longer. `dkvctl member list` shows its progress, `dkvctl member remove {name}` withdraws "
-        "the invitation"
+        f"timed out after {timeout_s:g}s waiting for {name} to become a {role}. Rerun the command "
+        "to keep waiting, check progress with `dkvctl member list`, or cancel with "
+        f"`dkvctl member remove {name}`"
     )
 
 
@@ -193,7 +196,7 @@ def transfer_leadership(client: Client, name: str, timeout_s: float) -> MemberLi
     after: MemberList = client.execute("member_list")
     if after["leader"] != transferee:
         raise PreconditionError(
-            f"leadership was transferred to {transferee}, but now {after['leader']} leads"
+            f"leader transfer to {transferee} did not take effect; the leader is {after['leader']}"
         )
     return after
 

@@ -26,7 +26,7 @@ class Step(NamedTuple):
     """One step of a membership change.
 
     Attributes:
-        description: What happens, such as "n4 votes".
+        description: What happens, such as "n4 becomes a voter".
         voters: The health of each voter after the step, by name.
     """
 
@@ -49,7 +49,7 @@ def plan_addition(member_list: MemberList, name: str, *, learner: bool) -> list[
     current = current_step(member_list)
     steps = [current, Step(f"{name} is invited, joins and catches up", current.voters)]
     if not learner:
-        steps.append(Step(f"{name} votes", {**current.voters, name: MemberHealth()}))
+        steps.append(Step(f"{name} becomes a voter", {**current.voters, name: MemberHealth()}))
     return steps
 
 
@@ -58,7 +58,7 @@ def plan_promotion(member_list: MemberList, name: str) -> list[Step]:
     current = current_step(member_list)
     member = find_member(member_list, name)
     health = MemberHealth.from_response(member) if member else MemberHealth(alive=False)
-    return [current, Step(f"{name} votes", {**current.voters, name: health})]
+    return [current, Step(f"{name} becomes a voter", {**current.voters, name: health})]
 
 
 def plan_removal(member_list: MemberList, name: str) -> list[Step]:
@@ -80,7 +80,7 @@ def plan_replacement(member_list: MemberList, old: str, new: str) -> list[Step]:
         return [
             current,
             Step(f"{new} starts with an empty disk and catches up", removal.voters),
-            Step(f"{new} votes", final_voters),
+            Step(f"{new} becomes a voter", final_voters),
         ]
     return [
         *plan_addition(member_list, new, learner=False),
@@ -94,21 +94,23 @@ def plan_problem(member_list: MemberList, steps: Iterable[Step], *, force: bool)
     `force` skips the quorum check.
     """
     if member_list["pending"]:
-        return f"an earlier change, log entry {member_list['index']}, is not committed yet"
+        return (
+            f"an earlier membership change (log entry {member_list['index']}) is not committed yet"
+        )
     for before, after in pairwise(steps):
         if not after.voters:
-            return f"at the step '{after.description}' there would be no voter left"
+            return f"after {after.description}, there would be no voters left"
         if not force and (problem := quorum_problem(before.voters, after.voters)):
-            return f"at the step '{after.description}' {problem}; --force allows it"
+            return f"after {after.description}, {problem}; use --force to override this check"
     return ""
 
 
 def addition_problem(member_list: MemberList, name: str) -> str:
     """Check that a member can be added. Repeating an unfinished addition is allowed."""
     if is_voter(member_list, name):
-        return f"{name} is a member already"
+        return f"{name} is already a member"
     if find_member(member_list, name) is None and len(member_list["members"]) >= MAX_MEMBERS:
-        return f"a cluster has at most {MAX_MEMBERS} members, and this one is full"
+        return f"the cluster already has the maximum of {MAX_MEMBERS} members"
     return growth_problem(member_list)
 
 
@@ -127,7 +129,7 @@ def promotion_problem(member_list: MemberList, name: str) -> str:
         return unknown_member_problem(member_list, name)
     if member["role"] == "invited":  # The member was added, but its node has not joined yet.
         return f"{name} has not joined yet"
-    return "" if member["role"] == "learner" else f"{name} votes already"
+    return "" if member["role"] == "learner" else f"{name} is already a voter"
 
 
 def check_quorum_for_legacy_leader(member_list: MemberList, before: Step, after: Step) -> None:
@@ -143,5 +145,5 @@ def check_quorum_for_legacy_leader(member_list: MemberList, before: Step, after:
     if is_legacy and after.voters and (problem := quorum_problem(before.voters, after.voters)):
         # "no" means that the request was not applied.
         raise request_error(
-            Code.QUORUM_AT_RISK, f"afterwards {problem}", "no", member_list["leader"]
+            Code.QUORUM_AT_RISK, f"after this change, {problem}", "no", member_list["leader"]
         )

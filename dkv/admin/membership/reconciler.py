@@ -34,7 +34,7 @@ _POLL_INTERVAL_S = 0.3
 _PROBE_TIMEOUT_S = 5.0
 _DESCRIPTION_BY_OP = {
     "member_add": "is invited",
-    "member_promote": "votes",
+    "member_promote": "becomes a voter",
     "member_remove": "is removed",
 }
 
@@ -89,14 +89,14 @@ class Plan(NamedTuple):
                 return growth_problem
             if not step.voters:
                 return (
-                    f"after {step.description}, no voter would be left. "
-                    "Keep a present voter in the list, or leave out --no-wait"
+                    f"after {step.description}, there would be no voters left. "
+                    "Keep at least one current voter in the list, or omit --no-wait"
                 )
             if problem := quorum_problem(before.voters, step.voters):
                 unhealthy = [name for name, voter in step.voters.items() if not voter.can_persist]
                 return (
-                    f"the quorum would be lost: after {step.description}, {problem}. "
-                    f"Bring {', '.join(unhealthy)} back first"
+                    f"the cluster would lose quorum: after {step.description}, {problem}. "
+                    f"Fix {', '.join(unhealthy)} first"
                 )
         return ""
 
@@ -185,12 +185,12 @@ class MembershipReconciler:
             except (Denied, Invalid):
                 raise
             except RequestError as error:
-                self._wait(f"no leader answers ({error})", UnreachableError)
+                self._wait(f"cannot reach a leader ({error})", UnreachableError)
                 continue
             if not member_list["pending"]:
                 changes = _plan_changes(member_list, self._desired_names, self._wait_for_voters)
                 return Plan(member_list, list(changes))
-            self._wait("a change of the members is not committed yet", UnreachableError)
+            self._wait("a membership change is not committed yet", UnreachableError)
 
     def reconcile(self) -> None:
         """Apply changes until none remain, pausing while the plan would lose the quorum.
@@ -209,7 +209,7 @@ class MembershipReconciler:
                 wait_reason = str(error)
             self._wait(wait_reason, PreconditionError)
         members = plan.member_list["members"]
-        self._log(f"the members are {', '.join(member['name'] for member in members)}")
+        self._log(f"current members: {', '.join(member['name'] for member in members)}")
         for member in members:
             problem = health_rules.problem_seen_by_leader(member)
             if problem and member["role"] != "invited":
@@ -220,13 +220,14 @@ class MembershipReconciler:
         name = change.name
         if change.op == "member_remove" and name == member_list["leader"]:
             new_leader = self._execute("leader_transfer")["leader"]
-            self._log(f"{name} hands leadership to {new_leader}")
+            self._log(f"transferring leadership from {name} to {new_leader}")
             return ""
         if change.op == "member_promote" and (member := find_member(member_list, name)):
             if member["role"] == "invited":
-                return f"{name} has not joined yet: is it started? Its log says what it waits for"
+                return f"{name} has not joined yet; check that it is running, and read its log"
             if member["promote"]:  # The leader will promote this learner automatically.
-                return f"{name} has joined, and {'catches up' if member['alive'] else 'is silent'}"
+                state = "and is catching up" if member["alive"] else "but is not responding"
+                return f"{name} has joined {state}"
         self._execute(change.op, name=name)
         self._log(change.step.description)
         return ""
@@ -234,7 +235,7 @@ class MembershipReconciler:
     def _wait(self, reason: str, timeout_error: type[ToolError]) -> None:
         """Raise `timeout_error` after the deadline. Otherwise pause, unless `reason` is empty."""
         if self._now_s() >= self._deadline_s:
-            message = f"not done after {self._timeout_s:g} s; the same command continues"
+            message = f"timed out after {self._timeout_s:g}s (rerun the command to resume)"
             raise timeout_error(f"{message}: {reason}" if reason else message)
         if reason not in ("", self._last_wait_reason):
             self._log(f"waiting: {reason}")

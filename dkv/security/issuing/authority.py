@@ -71,7 +71,7 @@ class Authority:
         """
         check_name(name)
         if role not in ROLES:
-            raise CertificateError(f"{role!r} is not a role; the roles are {', '.join(ROLES)}")
+            raise CertificateError(f"invalid role {role!r}; valid roles are {', '.join(ROLES)}")
         now_s = now_ms // 1000
         not_before = now_s - BACKDATE_S
         not_after = now_s + days * DAY_S

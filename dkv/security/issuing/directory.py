@@ -98,7 +98,9 @@ class CertificateDirectory:
                 raise CertificateError(self._missing_authority_message())
             self._lock_fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
         except OSError as error:
-            raise CertificateError(f"{self.path} cannot be used: {error.strerror}") from error
+            raise CertificateError(
+                f"cannot open CA directory {self.path}: {error.strerror}"
+            ) from error
         with suppress(OSError):  # Some network file systems do not support locks.
             fcntl.flock(self._lock_fd, fcntl.LOCK_EX)
         return self
@@ -121,7 +123,7 @@ class CertificateDirectory:
             new_passphrase: Returns the passphrase for a new key, or None for no encryption.
 
         Returns:
-            "made", "completed" (only the trust file was missing), "renewed", or "" if unchanged.
+            "created", "completed" (only the trust file was missing), "renewed", or "" if unchanged.
         """
         trust = self._read_trust()
         if trust is None:
@@ -144,13 +146,13 @@ class CertificateDirectory:
             return "completed"
         if any(self.path.glob("*.cert")):
             raise CertificateError(
-                f"{self.path / _TRUST_FILE} is missing or damaged, and so is the authority's key. "
-                "Bring one of them back (every node and client has a copy of `trust`); for a new "
-                "cluster take another folder"
+                f"both {self.path / _TRUST_FILE} and the CA key {path} are missing or corrupt. "
+                "Restore at least one of them (every node and client has a copy of the trust "
+                "file), or use another directory to create a new cluster"
             )
         _archive_corrupt_key(path)
         self._authority = create_authority(path, new_passphrase())
-        return "made"
+        return "created"
 
     def authority(self) -> Authority:
         """Return the CA, loading its key on first use."""
@@ -161,7 +163,7 @@ class CertificateDirectory:
             self._authority = load_authority(path, self._passphrase_if_needed(path))
             trust = self._read_trust()
             if trust is not None and trust.authority != self._authority.public:
-                message = f"{self.path / _TRUST_FILE} belongs to another authority than {path}"
+                message = f"trust file {self.path / _TRUST_FILE} does not match the CA key {path}"
                 raise CertificateError(message)
         return self._authority
 
@@ -169,12 +171,12 @@ class CertificateDirectory:
         path = self.path / AUTHORITY_KEY_FILE
         if (self.path / _TRUST_FILE).exists():
             return (
-                f"{path} does not exist, and certificates are signed with it: run this command "
-                "where it is, with --dir naming its folder"
+                f"cannot sign certificates: CA key {path} does not exist; run this command on the "
+                "machine that has the CA key, and set --dir to its directory"
             )
         return (
-            f"there is no authority in {self.path}: name its folder with --dir (`make run` uses "
-            f".local/certs) or, for a new cluster, make one: `dkvctl certs init --dir {self.path}`"
+            f"no CA found in {self.path}; set --dir to the CA directory (.local/certs for `make "
+            f"run`), or create a CA for a new cluster with `dkvctl certs init --dir {self.path}`"
         )
 
     def certify(
@@ -204,16 +206,16 @@ class CertificateDirectory:
             self._check_existing(old, name, role)
             if any(record.covers(old) for record in read_revocations(self.path)):
                 result = self._replace_key(old, days, new_passphrase)
-                return result._replace(action=f"was revoked; {result.action}")
+                return result._replace(action=f"previously revoked; {result.action}")
             if renew or (self._expires_soon(old) and self._can_renew(old, self._cert_path(name))):
                 renewed = self._sign(name, role, old.curve_key, days or _lifetime_days(old))
-                return IssueResult(renewed, "renewed, for the same key")
+                return IssueResult(renewed, "renewed with the same key")
             if role == SERVER:
                 self._trust_server(old)
             return IssueResult(old, "")
         self.authority()  # If the CA is unavailable, fail before generating a key.
         key = self._find_reusable_key(name)
-        action = "made" if key is None else "made, for the key that was there"
+        action = "created" if key is None else "created for the existing key"
         if key is None:
             pair = generate_curve_pair()
             key = pair.public
@@ -236,7 +238,7 @@ class CertificateDirectory:
         # If an earlier run was interrupted between the two renames, `certify` renames the old key.
         result = self.certify(name, old.role, days or _lifetime_days(old), new_passphrase)
         return result._replace(
-            action=f"made, with a new key (the old pair is {name}-{old.serial}.*)"
+            action=f"created with a new key (old files renamed to {name}-{old.serial}.*)"
         )
 
     def _retire_key(self, name: str, serial: int) -> None:
@@ -270,7 +272,7 @@ class CertificateDirectory:
         certificate = self.newest(name)
         if certificate is None:
             raise CertificateError(
-                f"{self._cert_path(name)} does not exist, or is not a certificate"
+                f"{self._cert_path(name)} does not exist or is not a certificate from this CA"
             )
         return certificate
 
@@ -306,15 +308,16 @@ class CertificateDirectory:
         key = self.path / f"{name}.key"
         if (certificate.name, certificate.role) != (name, role):
             raise CertificateError(
-                f"{path} exists already, and belongs to the {certificate.role} {certificate.name}: "
-                "choose another name, or move it and its key away"
+                f"{path} already exists (name {certificate.name}, role {certificate.role}); to "
+                f"issue a certificate with role {role}, choose another name, or move the existing "
+                "certificate and key out of the directory"
             )
         if not key.exists() or is_encrypted(key):
             return  # A key that is stored elsewhere or encrypted cannot be compared.
         if derive_curve_pair(read_secret(key, CURVE_KEY_KIND)).public != certificate.curve_key:
             raise CertificateError(
-                f"{key} is not the key of {path}: bring the right one back, or move both away to "
-                "have a new pair"
+                f"private key {key} does not match certificate {path}; restore the matching key, "
+                "or move both files out of the directory and rerun this command"
             )
 
     def _find_reusable_key(self, name: str) -> bytes | None:
@@ -405,7 +408,7 @@ class CertificateDirectory:
             return True
         if certificate.not_after < self.now_s:
             message = f"{path} expired on {format_date(certificate.not_after)}"
-            raise CertificateError(f"{message}: {renewal_hint(self.path)}")
+            raise CertificateError(f"{message}; {renewal_hint(self.path)}")
         return False
 
 

@@ -29,8 +29,8 @@ def check_dns_label(text: str, option: str) -> None:
     """Raise `Misconfigured`, mentioning `option`, unless `text` is a valid DNS label."""
     if not _DNS_LABEL.fullmatch(text):
         raise Misconfigured(
-            f"{option} {text!r} is not usable in Kubernetes: at most 63 small letters, digits and "
-            "'-', beginning and ending with a letter or digit"
+            f"{option} {text!r} is not a valid Kubernetes name; use at most 63 lower-case letters, "
+            "digits and '-', starting and ending with a letter or digit"
         )
 
 
@@ -112,7 +112,7 @@ def _read_unencrypted(path: Path) -> bytes:
     content = read_file(path)
     if path.suffix == ".key" and b"BEGIN DKV" in content and is_encrypted(path):
         raise CertificateError(
-            f"{path} is locked, and a pod cannot type a passphrase: make a key without one, with "
-            f"`dkvctl certs renew --new-key {path.stem}`"
+            f"{path} is encrypted with a passphrase, so a pod cannot use it; generate an "
+            f"unencrypted key with `dkvctl certs renew --new-key {path.stem} --dir {path.parent}`"
         )
     return content

@@ -109,6 +109,6 @@ def describe_result(directory: CertificateDirectory, result: IssueResult) -> str
 def describe_certificate(certificate: Certificate) -> str:
     """Return the certificate's role, name, serial and validity period in one line."""
     return (
-        f"{certificate.role} {certificate.name}, serial {certificate.serial}, "
-        f"{format_date(certificate.not_before)} to {format_date(certificate.not_after)}"
+        f"name {certificate.name}, role {certificate.role}, serial {certificate.serial}, "
+        f"valid {format_date(certificate.not_before)} to {format_date(certificate.not_after)}"
     )

@@ -15,7 +15,7 @@ from dkv.security.files import read_file
 from dkv.security.issuing.writing import replace_file
 
 _FILE_NAME = "revoked"
-_HEADER = "# revoked by `dkvctl certs revoke`: name, up to which serial, public key\n"
+_HEADER = "# Written by `dkvctl certs revoke`. Columns: name, highest revoked serial, public key.\n"
 _LINE = re.compile(r"(\S+) ([0-9]{1,18}) ([0-9a-f]{64}|-)")
 _MAX_FILE_BYTES = 64 * MIB
 
@@ -57,8 +57,8 @@ def read_revocations(directory: Path) -> list[RevocationRecord]:
             records.append(RevocationRecord(name, int(serial), key))
         elif line and not line.startswith("#"):
             raise CertificateError(
-                f"{path} is damaged in line {line_number}: correct it to NAME SERIAL KEY. `dkvctl "
-                "access list -o json` shows what the cluster has revoked"
+                f"{path} is corrupt at line {line_number}: expected NAME SERIAL KEY. Fix the line "
+                "using the revocations shown by `dkvctl access list -o json`"
             )
     return records
 

@@ -80,14 +80,14 @@ class X509Issuer:
             start = self._now_s - BACKDATE_S
             builder = self._create_builder(name, key, start, AUTHORITY_DAYS, is_authority=True)
             self._write(path, builder.issuer_name(name).sign(key, hashes.SHA256()))
-            action = "renewed" if old else "made"
-        return f"{path}  {action}: public; the etcd ports and their clients need it"
+            action = "renewed" if old else "created"
+        return f"{path}  {action}: X.509 CA certificate; copy it to every node and etcd client"
 
     def ensure_user(self, name: str, days: int | None = None) -> str:
         """Issue a user's client certificate, unless a valid one exists."""
         dkv_certificate = self._directory.newest(check_name(name))
         if dkv_certificate is not None and dkv_certificate.role == "node":
-            raise CertificateError(f"this name belongs to a node: give it as --node {name}")
+            raise CertificateError(f"{name} is a node, not a user; use --node {name}")
         return self._ensure_certificate(name, [], days, renew=False)
 
     def ensure_node(self, name: str, hosts: Iterable[str] = (), days: int | None = None) -> str:
@@ -129,26 +129,30 @@ class X509Issuer:
         # A native dkv key for the name "NAME.etcd" has the same file name, and must not be
         # replaced.
         if key_path.exists() and b"BEGIN DKV" in read_file(key_path):
-            raise CertificateError(f"{key_path} is the key of {name}.etcd: choose another name")
+            raise CertificateError(
+                f"{key_path} already contains the dkv key for {name}.etcd; choose another name"
+            )
         if old is None:
-            action = "made"
+            action = "created"
         elif not self._is_issued_by_ca(old):
-            raise CertificateError(f"{path} is of another authority: move it and its key away")
+            raise CertificateError(
+                f"{path} was issued by another CA; move it and its key out of the directory"
+            )
         elif bool(_subject_alt_names(old)) != bool(hosts):
             owner = "a node" if _subject_alt_names(old) else "a user"
             raise CertificateError(
-                f"{path} belongs to {owner}: take another name or, if it was made by mistake, "
-                "delete it and its key"
+                f"{path} already exists and belongs to {owner}; choose another name, or delete the "
+                "certificate and its key if they were created by mistake"
             )
         elif self._is_revoked(name, old):
-            action = "was revoked; made, with a new key"
+            action = "previously revoked; created with a new key"
         elif (
             renew
             or self._needs_renewal(old)
             or set(hosts) != set(_subject_alt_names(old))
             or _is_key_mismatched(key_path, old)
         ):
-            action = "renewed, with a new key"
+            action = "renewed with a new key"
         else:
             return f"{path}  unchanged: {_describe(name, old)}"
         days = days or (_lifetime_days(old) if old else CERTIFICATE_DAYS)
@@ -240,8 +244,9 @@ class X509Issuer:
         key = self._authority_key()
         if authority.public_key() != key.public_key():
             raise CertificateError(
-                f"{self._authority_path} is of another authority than {AUTHORITY_KEY_FILE}: get "
-                "the certificates from there, or move it away"
+                f"{self._authority_path} belongs to another CA and does not match "
+                f"{AUTHORITY_KEY_FILE}; request certificates from that CA, or move the file out of "
+                "the directory to use dkv's CA"
             )
         return key
 
@@ -310,7 +315,9 @@ def _normalize_host(text: str) -> str:
     with suppress(ValueError):
         return str(ip_address(text.strip("[]")))
     if not _HOST_PATTERN.fullmatch(text.lower()):
-        raise CertificateError(f"{text!r} is not a host: give a name or an address, without a port")
+        raise CertificateError(
+            f"invalid host {text!r}: expected a host name or IP address without a port"
+        )
     return text.lower()
 
 
@@ -342,5 +349,5 @@ def _lifetime_days(certificate: x509.Certificate) -> int:
 def _describe(name: str, certificate: x509.Certificate) -> str:
     hosts = _subject_alt_names(certificate)
     start, end = _validity_period(certificate)
-    subject = f"etcd port at {', '.join(hosts)}" if hosts else f"user {name}"
-    return f"{subject}, {format_date(start)} to {format_date(end)}"
+    subject = f"hosts {', '.join(hosts)}" if hosts else f"user {name}"
+    return f"{subject}, valid {format_date(start)} to {format_date(end)}"

@@ -138,7 +138,7 @@ def test_command_waits_for_bootstrap() -> None:
     harness = MemberSetHarness(1, 3)
     harness.starts_nodes = False
     harness.world.start("n1", "n2")
-    with pytest.raises(UnreachableError, match="no leader answers"):
+    with pytest.raises(UnreachableError, match="cannot reach a leader"):
         harness.reconciler(node_names(3)).plan()
     harness.world.start("n3")
     harness.reconciler(node_names(4), wait_for_voters=False).reconcile()
@@ -152,7 +152,7 @@ def test_voter_with_full_disk_does_not_count_for_quorum() -> None:
     full, other = sorted({*node_names(3)} - {leader})
     harness.world.nodes[full].disk.pressure = DiskPressure.CRITICAL
     harness.world.run(5 * SECOND)
-    with pytest.raises(PreconditionError, match=f"quorum would be lost.*Bring {full} back"):
+    with pytest.raises(PreconditionError, match=f"would lose quorum.*Fix {full} first"):
         harness.reconciler([leader, full]).reconcile()
     assert harness.changes == []
     harness.reconciler([leader]).reconcile()
@@ -175,10 +175,10 @@ def test_only_targets_that_lose_quorum_are_rejected() -> None:
             plan = harness.reconciler([*remaining], wait_for_voters=False).plan()
             assert bool(plan.problem) == loses_quorum, remaining
     assert (
-        "no voter would be left" in harness.reconciler(["n6"], wait_for_voters=False).plan().problem
+        "no voters left" in harness.reconciler(["n6"], wait_for_voters=False).plan().problem
     )
     with pytest.raises(
-        PreconditionError, match=f"quorum would be lost.*Bring {dead[0]}, {dead[1]} back"
+        PreconditionError, match=f"would lose quorum.*Fix {dead[0]}, {dead[1]} first"
     ):
         harness.reconciler([leader, *dead]).reconcile()
     assert harness.changes == []

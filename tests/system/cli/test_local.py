@@ -47,7 +47,7 @@ def test_tutorial(local: Local) -> None:
     save_context = ("context", "save", "production", "--insecure", "--endpoint", "127.0.0.1:1")
     assert local.ctl(*save_context).returncode == 0
     local.start()
-    assert "dkvctl uses production, which is still the current context" in local.output
+    assert "The current context is still production" in local.output
     # A bundle is a single file with a client's credentials and the cluster's endpoints.
     for option in ("--context=local", "--bundle=.local/certs/admin.dkvkey"):
         assert local.ctl(option, "get", "greeting", "--timeout", "20").stdout.strip() == "hi"

@@ -61,7 +61,7 @@ def test_helm_rejects_unsafe_scale_down_but_can_repair_lost_quorum(dkv: Namespac
     dkv.upgrade("env.DKV_QUOTA=nonsense", wait=False)
     dkv.kubectl("delete", "pod", "dkv-1")
     eventually(lambda: _is_down(dkv, "dkv-1"), "dkv-1 is reported as down")
-    with pytest.raises(AssertionError, match="the quorum would be lost"):
+    with pytest.raises(AssertionError, match="the cluster would lose quorum"):
         dkv.upgrade("replicas=2")
     assert dkv.get("statefulset", "dkv")["spec"]["replicas"] == 3
 

@@ -39,7 +39,7 @@ def test_member_add_and_interrupted_replace_complete(
     admin = AdminShell(cluster)
     code, _, stderr = admin.run_and_start_node("n4", "member", "add", "n4")
     assert (code, admin.roles()["n4"]) == (Exit.DONE, "voter"), stderr
-    assert "but with --name n4" in stderr
+    assert "and --name n4" in stderr
     assert "n4 is a voter" in stderr
 
     code, _, stderr = admin.run("member", "replace", "n4", "n5", "--wait", "0.5")
@@ -95,7 +95,7 @@ def test_dry_run_shows_steps_and_changes_nothing(cluster: Cluster) -> None:
         "member update n9 --peer-address h:1",
     ):
         code, _, stderr = admin.run(*args.split(), "--dry-run")
-        assert (code, "the change would be refused" in stderr) == (Exit.FAILED, True), (
+        assert (code, "the change would be rejected" in stderr) == (Exit.FAILED, True), (
             args,
             stderr,
         )

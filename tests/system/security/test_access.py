@@ -206,8 +206,8 @@ def test_grants_can_be_added_listed_and_removed(ctl: InProcessCtl, app: Client) 
     assert "no grant to read 'my app/': NAME may read config/, read" in output
     assert len(ctl.json("access list NAME")["names"][0]["grants"]) == 3
     output = ctl.output("access remove NAME --read config/db/")
-    assert "config/db/ is still covered, by the grant to read config/\n" in output
-    assert ctl.output("access remove NAME") == "NAME may do nothing\n"
+    assert "can still access config/db/ through its grant to read config/\n" in output
+    assert ctl.output("access remove NAME") == "NAME has no access to any key\n"
     assert ctl.output("access list NAME").splitlines()[1].split() == ["NAME", "none"]
     with pytest.raises(Denied):
         app.get("config/db")
@@ -220,7 +220,7 @@ def test_grants_can_be_added_listed_and_removed(ctl: InProcessCtl, app: Client) 
 
 def test_access_require_denies_principal_without_grants(ctl: InProcessCtl, app: Client) -> None:
     try:
-        assert "a name without any may use no key" in ctl.output("access require on")
+        assert "clients without a grant cannot access any key" in ctl.output("access require on")
         assert ctl.json("access list")["required"]
         ctl.run("access test NAME get k", Exit.FAILED)
         with pytest.raises(Denied):
@@ -260,7 +260,7 @@ def test_access_test_predicts_result_of_command(ctl: InProcessCtl, name: str) ->
 
 def test_access_test_depends_on_role_and_caller(ctl: InProcessCtl, name: str) -> None:
     ctl.run("access grant NAME --write w/")
-    assert "if NAME has the role writer" in ctl.output("access test NAME put w/k")
+    assert "assumes that NAME has role writer" in ctl.output("access test NAME put w/k")
     assert "role reader" in ctl.output("access test NAME put w/k --role reader", Exit.FAILED)
     assert ctl.output("access test NAME put k --role admin") == "yes\n"
     assert ctl.output("access test NAME put w/k", principal=name) == "yes\n"
@@ -298,14 +298,14 @@ def test_certs_verify_reports_only_locally_recorded_revocations(
         (tmp_path / name).write_bytes((ctl.certs / name).read_bytes())
     for files in ("DIR/NAME.cert", "NAME.cert --cacert DIR/trust"):
         assert "NAME.cert is revoked" in ctl.output(f"certs verify {files}", Exit.USAGE)
-    assert "Only the cluster knows all revocations" in ctl.output("certs verify NAME.cert")
+    assert "To check the cluster's revocation list" in ctl.output("certs verify NAME.cert")
     ctl.run("certs renew NAME --dir DIR")
     ctl.run("certs verify DIR/NAME.cert")
 
 
 def test_revoke_finds_authority_next_to_admin_credentials(ctl: InProcessCtl) -> None:
     ctl.run("certs revoke NAME")
-    assert "for the same key" not in ctl.output("certs renew NAME --dir DIR")
+    assert "with the same key" not in ctl.output("certs renew NAME --dir DIR")
 
 
 def test_revoke_without_authority_takes_key_from_bundle(ctl: InProcessCtl, name: str) -> None:
@@ -313,11 +313,11 @@ def test_revoke_without_authority_takes_key_from_bundle(ctl: InProcessCtl, name:
     ctl.credentials_dir = shutil.copytree(
         ctl.certs, Path("laptop"), ignore=shutil.ignore_patterns("authority*")
     )
-    assert "would let the old key in again" in ctl.output("certs revoke NAME")
+    assert "would make the revoked key valid again" in ctl.output("certs revoke NAME")
     ctl.run("get k", Exit.DENIED, name)
-    assert "of NAME, not of x" in ctl.output("certs revoke x --file stolen.dkvkey", Exit.USAGE)
+    assert "to NAME, not to x" in ctl.output("certs revoke x --file stolen.dkvkey", Exit.USAGE)
     assert "--new-key NAME" in ctl.output("certs revoke NAME --file stolen.dkvkey")
-    assert "for the same key" in ctl.output("certs renew NAME --dir DIR")
+    assert "with the same key" in ctl.output("certs renew NAME --dir DIR")
     keys = {row["key"] for row in ctl.json("access list NAME")["revoked"]}
     assert keys == {None, ctl.certificate().curve_key.hex()}
 
@@ -386,8 +386,8 @@ def test_a_refused_revocation_changes_nothing(ctl: InProcessCtl, admin: Client, 
         ("n1", Exit.USAGE, "dkvctl member remove n1"),
         ("server --dir DIR --force", Exit.USAGE, "--new-key server"),
         ("server", Exit.USAGE, "--new-key server"),
-        ("admin", Exit.FAILED, "the certificate that you use"),
-        ("typo --dir DIR", Exit.NOT_FOUND, "no certificate of typo"),
+        ("admin", Exit.FAILED, "the certificate you are using"),
+        ("typo --dir DIR", Exit.NOT_FOUND, "no certificate for typo"),
         ("NAME --dir other", Exit.USAGE, "is not in other"),
         ("NAME --file other/admin.cert", Exit.USAGE, "another cluster"),
         ("NAME --file DIR/NAME.key", Exit.USAGE, "neither a certificate"),

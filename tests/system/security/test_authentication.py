@@ -175,7 +175,7 @@ def test_a_certificate_of_another_authority_has_its_own_error(
         tmp_path / "me", foreign_ca, read_key_pair(cluster, "server").public, certificate, pair
     )
     (endpoint,) = cluster.endpoints("n1")
-    message = "not signed by this cluster's authority"
+    message = "not signed by this cluster's CA"
     assert isinstance(expect_client_error(endpoint, credentials, message), Denied)
     assert expect_dkvctl_error(endpoint, credentials, message, tmp_path) == Exit.DENIED
 

@@ -79,7 +79,7 @@ def test_local_reports_passphrase_protected_admin_key(tmp_path: Path) -> None:
         assert run_shell(command, tmp_path).returncode == 0
     local = Local(tmp_path)
     try:
-        with pytest.raises(AssertionError, match="is locked with a passphrase"):
+        with pytest.raises(AssertionError, match="no passphrase was provided"):
             local.start()
     finally:
         assert local.stop() == 0
@@ -97,7 +97,7 @@ def test_command_suggested_for_expired_certificate_fixes_it(tmp_path: Path) -> N
         failure = run_shell(put_command, tmp_path)
         assert failure.returncode != 0
         for output in (failure.stderr, cluster.read_log("n1")):
-            (advice,) = re.findall(r"type `(dkvctl certs renew [^`]*)`", output)
+            (advice,) = re.findall(r"run `(dkvctl certs renew [^`]*)`", output)
             assert run_shell(advice, tmp_path).returncode == 0, output
         result = run_shell(put_command, tmp_path)
         assert result.returncode == 0, result.stderr

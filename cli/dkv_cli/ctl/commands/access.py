@@ -44,27 +44,27 @@ _read_option = click.option(
     type=BYTES,
     multiple=True,
     metavar="PREFIX",
-    help="Reading and watching the keys with this prefix. Can be given several times.",
+    help="Permission to read and watch keys with this prefix. Can be repeated.",
 )
 _write_option = click.option(
     "--write",
     type=BYTES,
     multiple=True,
     metavar="PREFIX",
-    help="Reading and changing the keys with this prefix. Can be given several times.",
+    help="Permission to read, write and delete keys with this prefix. Can be repeated.",
 )
-_COLUMNS = ("name", "access", "what", "author", "time")
+_COLUMNS = ("name", "access", "details", "author", "time")
 
 
 @click.group(cls=CtlGroup)
 def access() -> None:
     """Manage users and their permissions on keys.
 
-    A grant allows a principal (the name in a client certificate) to read or write the keys under a
-    prefix. Once a principal has had a grant, it may do only what both its grants and its role
-    allow. Other principals are limited only by their role, until you run `dkvctl access require
-    on`. Admins are never restricted, and only admins can change grants. If a private key is
-    compromised, use `dkvctl certs revoke`.
+    A grant allows a client, identified by the name in its certificate, to read or write the keys
+    under a prefix. After its first grant, a client is limited by both its grants and its role.
+    Other clients are limited only by their role, until you run `dkvctl access require on`. Admins
+    are never restricted, and only admins can change grants. If a private key is compromised, use
+    `dkvctl certs revoke`.
     """
 
 
@@ -82,7 +82,7 @@ def grant(global_options: GlobalOptions, name: str, read: Prefixes, write: Prefi
     keys.
     """
     if not read and not write:
-        raise click.UsageError("give --read PREFIX or --write PREFIX")
+        raise click.UsageError("specify --read PREFIX or --write PREFIX")
     with global_options.client() as client:
         before = client.access(consistency="linearizable")
         changed = client.access_grant(name, read=read, write=write)
@@ -91,7 +91,8 @@ def grant(global_options: GlobalOptions, name: str, read: Prefixes, write: Prefi
         )
     if name not in before.names and not before.required:
         print_note(
-            f"This is the first grant of {name}: unless it is an admin, it can use no other keys."
+            f"This is the first grant for {name}. Unless it is an admin, it can no longer access "
+            "any other keys."
         )
 
 
@@ -102,21 +103,23 @@ def grant(global_options: GlobalOptions, name: str, read: Prefixes, write: Prefi
 @click.option(
     "--forget",
     is_flag=True,
-    help="Remove the name itself: it has what its role gives again, unless grants are required.",
+    help="Delete NAME from the access list. This restores its access to all keys, unless "
+    "`dkvctl access require` is on.",
 )
 @click.pass_obj
 def remove(
     global_options: GlobalOptions, name: str, read: Prefixes, write: Prefixes, forget: bool
 ) -> None:
-    """Remove the given grants from NAME, or all of its grants if none are given.
+    """Remove some or all grants from NAME.
 
-    After its last grant is removed, NAME has no access: its watches are cancelled and its leases
-    expire. If NAME lacks any of the given grants, removes nothing and exits with code 3.
+    Without --read or --write, removes all grants. After its last grant is removed, NAME has no
+    access: its watches are cancelled and its leases expire. If NAME lacks any of the given grants,
+    the command removes nothing and exits with code 3.
     """
     permissions = [_Permission(prefix, write=False) for prefix in read]
     permissions += [_Permission(prefix, write=True) for prefix in write]
     if forget and permissions:
-        raise click.UsageError("--forget excludes --read and --write: it removes all grants")
+        raise click.UsageError("--forget cannot be combined with --read or --write")
     client_options = global_options.client_options()
     _require_admin(client_options, "removing grants")
     with Client(**client_options) as client:
@@ -124,8 +127,8 @@ def remove(
         existing = _get_permissions(before, name)
         if missing := [permission for permission in permissions if permission not in existing]:
             current_access = _describe_access(before, name)
-            message = f"there is no grant to {_format_permissions(missing)}: {current_access}"
-            raise CommandError(f"nothing was removed, because {message}", Exit.NOT_FOUND)
+            message = f"no grant to {_format_permissions(missing)} was found ({current_access})"
+            raise CommandError(f"nothing was removed: {message}", Exit.NOT_FOUND)
         if forget and name not in before.names:
             raise CommandError(
                 f"nothing was removed: {_describe_access(before, name)}", Exit.NOT_FOUND
@@ -138,14 +141,15 @@ def remove(
     _print_grants(global_options.output_format, after, name, changed)
     if name not in before.names:
         print_note(
-            f"warning: {name} had no grants. If you mistyped the name, undo this with --forget."
+            f"warning: {name} had no grants. If you mistyped the name, undo this with "
+            f"`dkvctl access remove {name} --forget`."
         )
     remaining = _get_permissions(after, name)
     for prefix in (*read, *write):
         if broader := [other for other in remaining if prefix.startswith(other.prefix)]:
             print_note(
-                f"warning: {_format_prefix(prefix)} is still covered, "
-                f"by the grant to {_format_permissions(broader)}"
+                f"warning: {name} can still access {_format_prefix(prefix)} "
+                f"through its grant to {_format_permissions(broader)}"
             )
 
 
@@ -165,7 +169,8 @@ def require(global_options: GlobalOptions, state: str) -> None:
     names = [name for name, grants in rules.names.items() if grants]
     message = _describe_default_policy(rules)
     if rules.required:
-        message += f"\nNames with grants: {', '.join(names) or 'none; only admins can use keys'}."
+        name_list = ", ".join(names) or "none; only admins can access keys"
+        message += f"\nClients with grants: {name_list}."
     print_result(
         global_options.output_format, {"required": rules.required, "changed": changed}, message
     )
@@ -176,16 +181,16 @@ def require(global_options: GlobalOptions, state: str) -> None:
 @click.option(
     "--role",
     type=click.Choice(CLIENT_ROLES),
-    help="What the user may do: read; also write; or also compact and see all users.  "
-    "[default: as before]",
+    help="The user's role. Admins can also compact history and list all users.  "
+    "[default: unchanged]",
 )
 @click.option(
     "--password/--no-password",
     default=None,
-    help="Ask for a password, or read it from standard input if that is no terminal; or take the "
-    "password away.  [default: as before]",
+    help="Set or remove the user's password. The password is prompted for, or read from standard "
+    "input if that is not a terminal.  [default: unchanged]",
 )
-@click.option("--remove", is_flag=True, help="Remove the user. The name keeps its grants.")
+@click.option("--remove", is_flag=True, help="Remove the user, but keep its grants.")
 @click.pass_obj
 def user(
     global_options: GlobalOptions, name: str, role: str | None, password: bool | None, remove: bool
@@ -200,16 +205,18 @@ def user(
     invalidates existing auth tokens.
     """
     if remove and (role or password is not None):
-        raise click.UsageError("--remove excludes --role, --password and --no-password")
+        raise click.UsageError(
+            "--remove cannot be combined with --role, --password or --no-password"
+        )
     if not (remove or role or password is not None):
-        raise click.UsageError("give --role ROLE, --password, --no-password or --remove")
+        raise click.UsageError("specify --role ROLE, --password, --no-password or --remove")
     client_options = global_options.client_options()
     _require_admin(client_options, "changing users")
     with Client(**client_options) as client:
         old_user = _fetch_user(client, name)
         if old_user is None and not role:
-            hint = "" if remove else ": give --role ROLE to add it"
-            raise CommandError(f"there is no user {name}{hint}", Exit.NOT_FOUND)
+            hint = "" if remove else "; specify --role ROLE to create it"
+            raise CommandError(f"user {name} does not exist{hint}", Exit.NOT_FOUND)
         # `access_user` removes the user if the role is empty.
         role = "" if remove else role or (old_user.role if old_user else "")
         password_hash = None  # None keeps the password, and "" removes it.
@@ -219,21 +226,21 @@ def user(
         new_user = _fetch_user(client, name)
     has_password = bool(new_user and new_user.password)
     record = {"name": name, "role": role or None, "has_password": has_password, "changed": changed}
-    credentials = "its password or a certificate" if has_password else "a certificate"
-    state = f"has the role {role}, and shows {credentials}" if role else "is removed"
+    credentials = "a password or a certificate" if has_password else "a certificate"
+    state = f"has role {role} and authenticates with {credentials}" if role else "removed"
     print_result(
         global_options.output_format,
         record,
-        f"the user {name} {state}" + ("" if changed else " (unchanged)"),
+        f"user {name} {state}" + ("" if changed else " (unchanged)"),
     )
     if remove:
         print_note(
-            f"If a certificate of {name} was stolen, also type `dkvctl certs revoke {name}`."
+            f"If this user's private key was compromised, also run `dkvctl certs revoke {name}`."
         )
     # A client without a certificate has no identity, and only an insecure cluster accepts it.
     if load_caller_identity(client_options) is None:
         print_note(
-            "warning: the nodes of this cluster are insecure, so their etcd ports ask for no user"
+            "warning: this cluster runs with --insecure, so etcd clients are not authenticated"
         )
 
 
@@ -256,7 +263,7 @@ def _read_and_hash_password() -> str:
     text = password.decode(errors="ignore")
     if not 0 < len(password) <= MAX_PASSWORD_BYTES or text.encode() != password:
         raise click.UsageError(
-            f"a password is one line of UTF-8, of 1 to {MAX_PASSWORD_BYTES} bytes"
+            f"the password must be a single line of UTF-8, 1 to {MAX_PASSWORD_BYTES} bytes long"
         )
     return hash_password(text)
 
@@ -281,8 +288,8 @@ def _require_admin(client_options: dict[str, Any], action: str) -> None:
     """
     caller = load_caller_identity(client_options)
     if caller is not None and caller.certificate.role != "admin":
-        message = f"{caller.certificate.name} has the role {caller.certificate.role}"
-        raise CommandError(f"{message}; {action} needs admin", Exit.DENIED)
+        actual = f"{caller.certificate.name} has role {caller.certificate.role}"
+        raise CommandError(f"{action} requires role admin, but {actual}", Exit.DENIED)
 
 
 # -- list ----------------------------------------------------------------------------------------
@@ -290,14 +297,15 @@ def _require_admin(client_options: dict[str, Any], action: str) -> None:
 @click.argument("name", required=False)
 @click.pass_obj
 def list_access(global_options: GlobalOptions, name: str | None) -> None:
-    """List grants, users and revocations, optionally only those of NAME.
+    """List grants, users and revocations.
 
-    Clients without the admin role see only their own.
+    With NAME, shows only the entries for that client. Clients without the admin role see only their
+    own entries.
     """
     client_options = global_options.client_options()
     caller = load_caller_identity(client_options)
     if caller is not None and name not in (None, caller.certificate.name):
-        _require_admin(client_options, "listing another name")
+        _require_admin(client_options, "listing another client's permissions")
     with Client(**client_options) as client:
         rules = client.access()
     if name is not None:
@@ -347,7 +355,9 @@ def _rules_to_rows(rules: AccessList) -> list[JsonObject]:
         name: str, kind: str, detail: str | bytes = "", author: str = "", unix_ms: int | None = None
     ) -> None:
         time = "" if unix_ms is None else format_timestamp(unix_ms)
-        rows.append({"name": name, "access": kind, "what": detail, "author": author, "time": time})
+        rows.append(
+            {"name": name, "access": kind, "details": detail, "author": author, "time": time}
+        )
 
     for name, grants in rules.names.items():
         for entry in grants:
@@ -365,7 +375,7 @@ def _rules_to_rows(rules: AccessList) -> list[JsonObject]:
         add_row(etcd_user.name, "user", detail, etcd_user.author, etcd_user.wall)
     for revocation in rules.revoked:
         # A certificate's serial number is the time at which it was issued.
-        detail = f"certificates made until {format_timestamp(revocation.serial)}"
+        detail = f"certificates issued up to {format_timestamp(revocation.serial)}"
         add_row(revocation.name, "revoked", detail, revocation.author, revocation.wall)
     return sorted(rows, key=lambda row: row["name"])
 
@@ -379,17 +389,17 @@ def _rules_to_rows(rules: AccessList) -> list[JsonObject]:
     metavar="COMMAND",
 )
 @click.argument("keys", metavar="KEY…", type=BYTES, nargs=-1, required=True)
-@click.option("--prefix", is_flag=True, help="For delete and watch: KEY is a prefix.")
+@click.option("--prefix", is_flag=True, help="Treat KEY as a prefix (delete and watch only).")
 @click.option(
     "--role",
     type=click.Choice(CLIENT_ROLES),
-    help="The role in the certificate of NAME, which the cluster does not know.  "
-    "[default: yours for your own name, that of a user, or else writer]",
+    help="Role to assume for NAME. The cluster does not store the roles of certificates.  "
+    "[default: your role if you are NAME, the role of the etcd user NAME, or writer]",
 )
 @click.option(
     "--renewed",
     is_flag=True,
-    help="NAME was revoked, and has got a new certificate or password since.",
+    help="Assume that NAME received a new certificate or password after it was revoked.",
 )
 @click.pass_obj
 def simulate_command(
@@ -401,13 +411,14 @@ def simulate_command(
     role: str | None,
     renewed: bool,
 ) -> None:
-    """Check whether NAME is allowed to run a dkvctl COMMAND, without running it.
+    """Check whether NAME is allowed to run a command.
 
     \b
     dkvctl access test web put config/db
 
-    COMMAND is get, history, list, watch, put, add, delete, copy, move, lock or elect. Exits with
-    code 0 if allowed, and 4 if denied. Only admins can test the permissions of other clients.
+    COMMAND is get, history, list, watch, put, add, delete, copy, move, lock or elect. It is not
+    actually run. Exits with code 0 if allowed, and 4 if denied. Only admins can test the
+    permissions of other clients.
 
     A revoked NAME is reported as denied, because the cluster does not know about certificates
     issued since the revocation. Add --renewed to test such a certificate.
@@ -415,10 +426,12 @@ def simulate_command(
     if prefix:
         command += " --prefix"
     if command not in COMMAND_SPECS:
-        raise click.UsageError("--prefix is only for delete and watch")
+        raise click.UsageError("--prefix can only be used with delete and watch")
     spec = COMMAND_SPECS[command]
     if len(keys) != len(spec.usage.split()):
-        raise click.UsageError(f"write: dkvctl access test NAME {command} {spec.usage}")
+        raise click.UsageError(
+            f"wrong number of arguments; usage: dkvctl access test NAME {command} {spec.usage}"
+        )
     client_options = global_options.client_options()
     caller = load_caller_identity(client_options)
     if caller is not None and caller.certificate.name == name:
@@ -427,7 +440,7 @@ def simulate_command(
         # anyway. Otherwise, any revocation of this name concerns other certificates.
         renewed = True
     else:
-        _require_admin(client_options, "testing another name")
+        _require_admin(client_options, "testing another client's permissions")
     with Client(**client_options) as client:
         decision = check_access(
             client, name, spec.build_operations(*keys), role=role, ignore_revocations=renewed
@@ -438,7 +451,7 @@ def simulate_command(
     if decision.is_revoked:
         print_note("To test a newer certificate or password, add --renewed.")
     elif decision.depends_on_assumed_role:
-        print_note(f"This holds if {name} has the role writer; for another one, add --role.")
+        print_note(f"This assumes that {name} has role writer. Use --role to test another role.")
     if reason:
         raise click.exceptions.Exit(Exit.FAILED)
 
@@ -450,14 +463,15 @@ def _get_permissions(rules: AccessList, name: str) -> list[_Permission]:
 
 def _describe_access(rules: AccessList, name: str) -> str:
     if name not in rules.names and not rules.required:
-        return f"{name} has no grants, and may do all that its role allows"
-    return f"{name} may {_format_permissions(_get_permissions(rules, name)) or 'do nothing'}"
+        return f"{name} has no grants and is limited only by its role"
+    permissions = _format_permissions(_get_permissions(rules, name))
+    return f"{name} may {permissions}" if permissions else f"{name} has no access to any key"
 
 
 def _describe_default_policy(rules: AccessList) -> str:
     if rules.required:
-        return "Grants are required: a name without any may use no key, unless it is an admin."
-    return "Grants are not required: a name that never had one may do all that its role allows."
+        return "Grants are required: clients without a grant cannot access any key, except admins."
+    return "Grants are not required: clients that never had a grant are limited only by their role."
 
 
 def _format_permissions(permissions: Iterable[_Permission]) -> str:

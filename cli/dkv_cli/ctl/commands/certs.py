@@ -55,9 +55,9 @@ from dkv_cli.parameter_types import DIRECTORY, FILE
 from dkv_cli.prompts import prompt_passphrase
 
 _KEY_STATUS_TEXT = {
-    KeyStatus.MATCHES: "its key fits",
-    KeyStatus.ENCRYPTED: "its key is locked",
-    KeyStatus.MISSING: "no key beside it",
+    KeyStatus.MATCHES: "private key matches",
+    KeyStatus.ENCRYPTED: "private key not checked (encrypted)",
+    KeyStatus.MISSING: "private key not checked (not in the same directory)",
 }
 _dir_option = click.option(
     "--dir",
@@ -66,37 +66,38 @@ _dir_option = click.option(
     default=Path("certs"),
     show_default=True,
     envvar="DKVCTL_CERTS_DIR",
-    help="The folder for keys and certificates.",
+    help="CA directory, where certificates and keys are stored.",
 )
 _days_option = click.option(
     "--days",
     type=click.IntRange(1, AUTHORITY_DAYS),
-    help="How many days a new certificate is valid.  "
-    f"[default: {CERTIFICATE_DAYS}; if renewed: as long as before]",
+    help="Certificate lifetime in days.  "
+    f"[default: {CERTIFICATE_DAYS}, or the previous lifetime when renewing]",
 )
 _role_option = click.option(
     "--role",
     type=click.Choice(CLIENT_ROLES),
     default="writer",
     show_default=True,
-    help="What the client may do: read; also write; or also manage the cluster.",
+    help="The client's role: readers can read keys, writers can also write them, and admins can "
+    "also manage the cluster.",
 )
 _lock_option = click.option(
-    "--lock", is_flag=True, help="Protect the key with a passphrase; asks for it."
+    "--lock", is_flag=True, help="Prompt for a passphrase and encrypt the new private key with it."
 )
 _lock_ca_option = click.option(
-    "--lock", is_flag=True, help="Protect the authority's key with a passphrase; asks for it."
+    "--lock", is_flag=True, help="Prompt for a passphrase and encrypt the new CA key with it."
 )
 _etcd_option = click.option(
-    "--etcd", is_flag=True, help="Also make the X.509 files of the etcd port."
+    "--etcd", is_flag=True, help="Also create X.509 certificates for the etcd API."
 )
 _host_option = click.option(
     "--host",
     "hosts",
     multiple=True,
     metavar="HOST",
-    help="A further name or IP address under which clients reach the etcd ports. Can be given "
-    "several times.",
+    help="Additional host name or IP address (SAN) for the nodes' X.509 certificates. Can be "
+    "repeated.",
 )
 
 
@@ -128,13 +129,13 @@ def cluster(
     etcd: bool,
     hosts: tuple[str, ...],
 ) -> None:
-    """Create all certificates for a new cluster with the given node names.
+    """Create all certificates for a new cluster.
 
-    Creates a CA, a certificate for each node, the server certificate that all nodes present to
-    clients, and an admin certificate.
+    Creates a CA, a certificate for each name in NODES, the server certificate that all nodes
+    present to clients, and an admin certificate.
     """
     if hosts and not etcd:
-        raise click.UsageError("--host is for the etcd port: give --etcd too")
+        raise click.UsageError("--host requires --etcd")
     with _open_ca(directory, create=True) as ca:
         _print_authority(
             ca, ca.ensure_authority(new_passphrase=lambda: _prompt_new_passphrase(lock))
@@ -151,13 +152,13 @@ def cluster(
     "-n",
     "--namespace",
     metavar="NAME",
-    help="The namespace of the Secrets.  [default: the one that kubectl uses]",
+    help="Namespace for the Secrets.  [default: kubectl's current namespace]",
 )
 @click.option(
     "--client",
     metavar="CLIENT",
-    help="Print only the Secret NAME-client-CLIENT, for an application: trust, CLIENT.cert and "
-    "CLIENT.key.",
+    help="Print only the Secret for this client application. It is named NAME-client-CLIENT and "
+    "contains the files trust, CLIENT.cert and CLIENT.key.",
 )
 @_role_option
 @_dir_option
@@ -176,28 +177,34 @@ def kubernetes(
     etcd: bool,
     hosts: tuple[str, ...],
 ) -> None:
-    """Create the certificates for Helm release NAME (default: dkv), and print them as Secrets.
+    """Create certificates and print them as Kubernetes Secrets.
 
     \b
     dkvctl certs kubernetes | kubectl apply -f -
 
-    The Secrets NAME-certs and NAME-keys cover the maximum of nine pods, and NAME-admin is used by
-    the chart's Jobs. No Secret contains the CA key, so keep the directory, and rerun the command
-    there after `dkvctl certs renew`. In another directory the command creates a new CA, and
-    Kubernetes refuses to replace the Secrets: "type: ... field is immutable".
+    NAME is the Helm release (default: dkv). The Secrets NAME-certs and NAME-keys cover up to nine
+    pods, and NAME-admin is used by the chart's Jobs.
 
-    --etcd adds NAME-etcd for the etcd ports, and NAME-etcd-admin. With --client, only
-    NAME-etcd-client-CLIENT is printed. Each of these contains ca.crt, tls.crt and tls.key.
+    No Secret contains the CA key, so keep the CA directory. To update the Secrets after `dkvctl
+    certs renew`, rerun this command with the same directory. A different directory gets a new CA,
+    and Kubernetes rejects its Secrets with "type: ... field is immutable".
+
+    --etcd adds the Secrets NAME-etcd and NAME-etcd-admin for the etcd API. With both --etcd and
+    --client, only NAME-etcd-client-CLIENT is printed. Each contains ca.crt, tls.crt and tls.key.
     """
     for option, label in (("NAME", name), ("--namespace", namespace), ("--client", client)):
         if label is not None:
             check_dns_label(label, option)
     if client and lock:
-        raise click.UsageError("--lock is for a new authority, and --client makes none")
+        raise click.UsageError(
+            "--lock applies only to a new CA and cannot be combined with --client"
+        )
     if hosts and (client or not etcd):
-        raise click.UsageError("--host is for the etcd ports: it needs --etcd, and no --client")
+        raise click.UsageError("--host requires --etcd and cannot be combined with --client")
     if etcd and not client and not namespace:
-        raise click.UsageError("--etcd needs --namespace, which is part of the ports' host names")
+        raise click.UsageError(
+            "--etcd requires --namespace, because the host names in the certificate include it"
+        )
     with redirect_stdout(sys.stderr), _open_ca(directory, create=not client) as ca:
         if client and etcd:
             click.echo(create_x509_issuer(ca).ensure_all([client], (), (), days))
@@ -230,11 +237,14 @@ def kubernetes(
     type=click.IntRange(1, 36_500),
     default=AUTHORITY_DAYS,
     show_default=True,
-    help="How many days the authority is valid.",
+    help="CA lifetime in days.",
 )
 @_lock_ca_option
 def init(directory: Path, days: int, lock: bool) -> None:
-    """Create a CA: its private key (authority.key) and its public trust file (trust)."""
+    """Create a certificate authority (CA).
+
+    Writes the CA's private key (authority.key) and the public trust file (trust).
+    """
     with _open_ca(directory, create=True) as ca:
         _print_authority(ca, ca.ensure_authority(days, lambda: _prompt_new_passphrase(lock)))
 
@@ -243,10 +253,10 @@ def init(directory: Path, days: int, lock: bool) -> None:
 @_dir_option
 @_days_option
 def server(directory: Path, days: int | None) -> None:
-    """Create the server certificate and key, which all nodes use for client connections.
+    """Create the server certificate that nodes present to clients.
 
-    The certificate is also added to the trust file. To rotate the key later, run `dkvctl certs
-    renew --new-key server`.
+    All nodes share this certificate and its key. The certificate is also added to the trust file.
+    To rotate the key later, run `dkvctl certs renew --new-key server`.
     """
     with _open_ca(directory) as ca:
         _print_issued(ca, ca.certify(SERVER, SERVER, days))  # Both its name and its role.
@@ -275,16 +285,16 @@ def node(names: tuple[str, ...], directory: Path, days: int | None) -> None:
 @click.option(
     "--bundle",
     type=FILE,
-    help="Also write certificate, key, trust file and endpoints into this one secret file, such as "
-    "NAME.dkvkey. - is standard output.",
+    help="Also write the certificate, private key, trust file and endpoints to a single file, such "
+    "as NAME.dkvkey. Use - for standard output.",
 )
 @click.option(
     "--endpoint",
     "endpoints",
     multiple=True,
     metavar="HOST:PORT",
-    help="The client address of a node, for the bundle. Can be given several times.  [default: "
-    "those that the bundle has; else those that dkvctl uses, if they are of this cluster]",
+    help="Node address to store in the bundle. Can be repeated.  [default: the existing bundle's "
+    "endpoints, or dkvctl's current endpoints if they belong to this cluster]",
 )
 def client(
     name: str,
@@ -295,13 +305,13 @@ def client(
     bundle: Path | None,
     endpoints: tuple[str, ...],
 ) -> None:
-    """Create a client certificate and key for a user or an application.
+    """Create a certificate and key for a user or an application.
 
     With --bundle, everything the client needs is written to a single file. Rerun the command to
     update the bundle after a renewal.
     """
     if endpoints and not bundle:
-        raise click.UsageError("--endpoint is for the bundle: give --bundle FILE too")
+        raise click.UsageError("--endpoint requires --bundle FILE")
     is_piped = bundle is not None and is_stdout(bundle)
     with _open_ca(directory) as ca:
         result = ca.certify(name, role, days, lambda: _prompt_new_passphrase(lock))
@@ -322,7 +332,7 @@ def client(
     "nodes",
     multiple=True,
     metavar="NAME",
-    help="Make the pair that this node's port shows to clients. Can be given several times.",
+    help="Create a TLS server certificate and key for this node. Can be repeated.",
 )
 @_host_option
 @_dir_option
@@ -334,7 +344,7 @@ def etcd_files(
     directory: Path,
     days: int | None,
 ) -> None:
-    """Create X.509 certificates for the users and nodes of the etcd API.
+    """Create X.509 (TLS) certificates for the etcd API.
 
     \b
     dkvctl certs etcd --node n1 --host n1.example.com
@@ -346,9 +356,9 @@ def etcd_files(
     ROLE`.
     """
     if not users and not nodes:
-        raise click.UsageError("give the name of a user, or --node NAME")
+        raise click.UsageError("specify a user name or --node NAME")
     if hosts and not nodes:
-        raise click.UsageError("--host is for a node's pair: give --node NAME too")
+        raise click.UsageError("--host requires --node NAME")
     with _open_ca(directory) as ca:
         click.echo(create_x509_issuer(ca).ensure_all(users, nodes, hosts, days))
 
@@ -358,10 +368,15 @@ def etcd_files(
 @_dir_option
 @_days_option
 @click.option(
-    "--new-key", is_flag=True, help="Make a new key, too. The old certificate and key are renamed."
+    "--new-key",
+    is_flag=True,
+    help="Also generate a new private key. The old certificate and key are renamed.",
 )
 def renew(names: tuple[str, ...], directory: Path, days: int | None, new_key: bool) -> None:
-    """Renew the named certificates, or all that expire within 30 days.
+    """Renew certificates, or rotate their keys.
+
+    Renews the certificates given in NAMES. By default, renews all certificates, including the CA's,
+    that have expired or expire within 30 days.
 
     Private keys are reused unless they were revoked. Copy each new .cert file over the old one
     wherever it is used, and also copy `trust` if `server` was renewed. Running nodes and clients
@@ -370,7 +385,7 @@ def renew(names: tuple[str, ...], directory: Path, days: int | None, new_key: bo
     NAME.etcd.key.
     """
     if new_key and not names:
-        raise click.UsageError("--new-key needs the names of the certificates to replace")
+        raise click.UsageError("--new-key requires at least one certificate name")
     with _open_ca(directory) as ca:
         if not names:
             _print_authority(ca, ca.ensure_authority())
@@ -388,7 +403,7 @@ certs.add_command(
 certs.add_command(
     LazyCommand(
         "prune",
-        "Delete the revocations that a stolen key has made.",
+        "Delete revocations made with a compromised admin key.",
         "dkv_cli.ctl.commands.certs_revoke",
     )
 )
@@ -397,7 +412,7 @@ certs.add_command(
 @certs.command()
 @click.argument("files", nargs=-1, required=True, type=FILE)
 def show(files: tuple[Path, ...]) -> None:
-    """Print the contents of certificates, bundles and trust files.
+    """Show the details of certificates, bundles and trust files.
 
     To validate a certificate, use `dkvctl certs verify`.
     """
@@ -411,10 +426,13 @@ def show(files: tuple[Path, ...]) -> None:
 @click.option(
     "--cacert",
     type=FILE,
-    help="The trust file of the authority.  [default: the file trust beside each certificate]",
+    help="Trust file to verify against.  [default: the one in the bundle, or in the certificate's "
+    "directory]",
 )
 def verify(files: tuple[Path, ...], cacert: Path | None) -> None:
-    """Verify the signature, validity period and key of certificates and bundles.
+    """Check that certificates and bundles are valid.
+
+    Verifies the signature and the validity period, and that the private key matches.
 
     Revocations are detected only if the file or --cacert is in the CA directory. The cluster is not
     contacted; use `dkvctl access list NAME` to see its revocations.
@@ -423,13 +441,13 @@ def verify(files: tuple[Path, ...], cacert: Path | None) -> None:
     for path in files:
         certificate, key_status = verify_file(path, cacert, now_s)
         click.echo(
-            f"{path}: good, {describe_certificate(certificate)}; {_KEY_STATUS_TEXT[key_status]}"
+            f"{path}: OK, {describe_certificate(certificate)}; {_KEY_STATUS_TEXT[key_status]}"
         )
         if warning := describe_expiry(certificate.not_after, now_s):
             click.echo(f"warning: {path} {warning}", err=True)
         if certificate.role in CLIENT_ROLES:
             command = f"dkvctl access list {certificate.name}"
-            click.echo(f"Only the cluster knows all revocations: {command}", err=True)
+            click.echo(f"To check the cluster's revocation list, run `{command}`.", err=True)
 
 
 def _open_ca(path: Path, *, create: bool = False) -> CertificateDirectory:
@@ -448,10 +466,11 @@ def _prompt_new_passphrase(lock: bool) -> str | None:
 def _print_authority(directory: CertificateDirectory, action: str) -> None:
     key = directory.path / "authority.key"
     trust = directory.path / "trust"
-    # "made" is a new CA, and "completed" is an existing CA key that had no trust file yet.
-    if action in ("made", "completed"):
-        click.echo(f"{key}  secret: it signs certificates; do not copy it to a node")
-    click.echo(f"{trust}  {action or 'unchanged'}: public; every node and client needs it")
+    # "created" is a new CA, and "completed" is an existing CA key that had no trust file yet.
+    if action in ("created", "completed"):
+        click.echo(f"{key}  CA private key; keep it secret and do not copy it to any node")
+        action = "created"
+    click.echo(f"{trust}  {action or 'unchanged'}: trust file; every node and client needs a copy")
 
 
 def _print_issued(directory: CertificateDirectory, result: IssueResult) -> None:
@@ -464,15 +483,15 @@ def _describe_file(path: Path) -> list[str]:
         bundle = load_bundle(path)
         return [
             f"{path}: bundle, {describe_certificate(bundle.certificate)}",
-            f"  key {'locked' if is_encrypted(path) else 'not locked'}",
+            f"  key {'encrypted' if is_encrypted(path) else 'not encrypted'}",
             f"  endpoints {','.join(bundle.endpoints) or 'none'}",
-            f"  authority {bundle.trust.authority.hex()[:16]}",
+            f"  CA fingerprint {bundle.trust.authority.hex()[:16]}",
             *(f"  {describe_certificate(cert)}" for cert in bundle.trust.server_certificates),
         ]
     if b"DKV AUTHORITY" in text:
         trust = load_trust(path)
         days = f"{format_date(trust.not_before)} to {format_date(trust.not_after)}"
-        lines = [f"{path}: trust file, authority {trust.authority.hex()[:16]}, {days}"]
+        lines = [f"{path}: trust file, CA fingerprint {trust.authority.hex()[:16]}, valid {days}"]
         return lines + [f"  {describe_certificate(cert)}" for cert in trust.server_certificates]
     certificate = read_certificate(text, load_trust(find_trust_file(path)).authority, str(path))
     return [f"{path}: {describe_certificate(certificate)}"]

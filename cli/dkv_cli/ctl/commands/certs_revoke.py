@@ -41,7 +41,7 @@ _dir_option = click.option(
     default=Path("certs"),
     show_default=True,
     envvar="DKVCTL_CERTS_DIR",
-    help="The authority's folder. By default also that of your own certificate.",
+    help="CA directory. If omitted, the directory of your bundle or trust file is tried first.",
 )
 _MAX_LISTED_NAMES = 20
 
@@ -52,12 +52,13 @@ _MAX_LISTED_NAMES = 20
 @click.option(
     "--file",
     type=FILE,
-    help="A certificate or bundle of NAME whose key is revoked too, if the folder is elsewhere.",
+    help="Also revoke the key in this certificate or bundle. Use it when the CA directory is not "
+    "available.",
 )
 @click.option(
     "--force",
     is_flag=True,
-    help="Also if it is your own certificate, or if the folder has no certificate of NAME.",
+    help="Revoke even your own certificate, or a name that is not in the CA directory.",
 )
 @click.pass_obj
 def revoke(
@@ -99,7 +100,7 @@ def revoke(
     print_result(
         global_options.output_format,
         {"name": name, "serial": result.serial, "keys": [key.hex() for key in result.keys]},
-        f"{name}  revoked: all its certificates made until {format_timestamp(result.serial)}",
+        f"revoked all certificates issued to {name} up to {format_timestamp(result.serial)}",
     )
     is_user = principal.user is not None
     _print_next_steps(name, result, directory, has_authority=has_authority, is_user=is_user)
@@ -116,12 +117,13 @@ def _print_next_steps(
     roles = [certificate.role for certificate in result.certificates]
     if ADMIN in roles:
         print_note(
-            "An admin can add users, grants and members: check `dkvctl access list` and `dkvctl "
-            f"member list`. `dkvctl certs prune {name}` deletes an attacker's revocations."
+            "If this admin key was stolen, check `dkvctl access list` and `dkvctl member list` for "
+            f"unauthorised changes, and run `dkvctl certs prune {name}` to delete any revocations "
+            "made by the attacker."
         )
     if is_user:
         print_note(
-            f"The user {name} of the etcd port needs a new certificate (`dkvctl certs etcd {name}`)"
+            f"The etcd user {name} now needs a new certificate (`dkvctl certs etcd {name}`)"
             f" or a new password (`dkvctl access user {name} --password`)."
         )
         if not result.certificates:
@@ -130,17 +132,17 @@ def _print_next_steps(
         print_note(_missing_authority_warning(name, result.keys))
     elif result.certificates:
         print_note(
-            f"For a new key and bundle, type `dkvctl certs client {name} --role {roles[0]} "
+            f"To issue a new key and bundle, run `dkvctl certs client {name} --role {roles[0]} "
             f"--dir {directory} --bundle {name}.dkvkey`."
         )
     else:
-        print_note(f"For a new key and certificate, type `dkvctl certs client {name}`.")
+        print_note(f"To issue a new key and certificate, run `dkvctl certs client {name}`.")
 
 
 @click.command(cls=CtlCommand)
 @click.argument("name")
 @_dir_option
-@click.option("--yes", is_flag=True, help="Do not ask before deleting.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.pass_obj
 def prune(global_options: GlobalOptions, name: str, directory: Path, yes: bool) -> None:
     """Delete the revocations made with the compromised key of the admin NAME.
@@ -155,7 +157,9 @@ def prune(global_options: GlobalOptions, name: str, directory: Path, yes: bool) 
     caller = _require_admin(load_caller_identity(options))
     directory = _find_ca_directory(directory, options.get("bundle") or options.get("cacert"))
     if not _check_ca_directory(directory, caller.authority):
-        raise click.UsageError("name the authority's folder with --dir")
+        raise click.UsageError(
+            f"this cluster's CA is not in {directory}; set --dir to the CA directory"
+        )
     with Client(**options) as kv:
         # `unrecorded` revocations exist only in the cluster, and `missing` ones only at the CA.
         plan = plan_prune(kv, caller.certificate, name, directory)
@@ -174,10 +178,10 @@ def prune(global_options: GlobalOptions, name: str, directory: Path, yes: bool) 
 
 def _require_admin(caller: CallerIdentity | None) -> CallerIdentity:
     if caller is None:
-        raise click.UsageError("a cluster with --insecure has no certificates to revoke")
+        raise click.UsageError("a cluster that runs with --insecure has no certificates to revoke")
     if caller.certificate.role != ADMIN:
-        reason = f"{caller.certificate.name} has the role {caller.certificate.role}"
-        raise CommandError(f"{reason}; revoking needs admin", Exit.DENIED)
+        actual = f"{caller.certificate.name} has role {caller.certificate.role}"
+        raise CommandError(f"managing revocations requires role admin, but {actual}", Exit.DENIED)
     return caller
 
 
@@ -204,27 +208,29 @@ def _check_ca_directory(directory: Path, authority: bytes) -> bool:
         return True
     if not _is_dir_option_default():
         raise click.UsageError(
-            f"the authority of this cluster is not in {directory}: name its folder, or leave "
-            "--dir out"
+            f"this cluster's CA is not in {directory}; set --dir to the CA directory, or omit it"
         )
     return False
 
 
 def _node_instructions(name: str, directory: Path) -> str:
     return (
-        f"To bring {name} back, type `dkvctl certs renew --new-key {name} --dir {directory}`. Copy "
-        f"{name}.cert to every node and send it SIGHUP, type `dkvctl member add {name}`, and start "
-        f"{name} with its new key and an empty data directory.\n"
-        "If its files were stolen, the attacker also has the server key and can pose as a node to "
-        "clients. Replace that key, change the passwords of all users, and check `dkvctl access "
-        'list` and `dkvctl member list`: see "What a stolen key means" in docs/security.md.'
+        f"To add {name} to the cluster again:\n"
+        f"  1. Run `dkvctl certs renew --new-key {name} --dir {directory}`.\n"
+        f"  2. Copy {name}.cert to every node, and send each node SIGHUP.\n"
+        f"  3. Run `dkvctl member add {name}`.\n"
+        f"  4. Start {name} with its new key and an empty data directory.\n"
+        "If the node's files were stolen, the attacker also has the server key and can impersonate "
+        "the cluster to clients. Rotate that key, change all user passwords, and check `dkvctl "
+        'access list` and `dkvctl member list`. See "Compromised keys" in docs/security.md.'
     )
 
 
 def _missing_authority_warning(name: str, keys: list[bytes]) -> str:
-    consequence = "would be refused" if keys else "would let the old key in again"
+    consequence = "reuse the revoked key" if keys else "make the revoked key valid again"
     return (
-        f"warning: the authority's folder is not here, and a renewal there {consequence}. "
-        "Repeat this command there; if that machine cannot reach the cluster, type "
+        "warning: the CA directory was not found, so the revocation is not recorded there, and "
+        f"renewing the certificate would {consequence}. Rerun this command on the machine that has "
+        "the CA key. If that machine cannot reach the cluster, run "
         f"`dkvctl certs renew --new-key {name}` there instead."
     )

@@ -28,10 +28,10 @@ def context() -> None:
 
 @context.command(name="save")
 @click.argument("name")
-@click.option("--no-use", is_flag=True, help="Do not make it the current context.")
+@click.option("--no-use", is_flag=True, help="Save the context without switching to it.")
 @click.pass_obj
 def save(global_options: GlobalOptions, name: str, no_use: bool) -> None:
-    """Save the given endpoints and credentials as context NAME, and make it current.
+    """Save connection settings as context NAME and switch to it.
 
     Only file paths are saved, not file contents. Examples:
 
@@ -42,26 +42,29 @@ def save(global_options: GlobalOptions, name: str, no_use: bool) -> None:
     # The target is the `Context` that results from the options, environment and saved contexts.
     target = global_options.target()._replace(name=name)
     if not target.endpoints:
-        raise click.UsageError("give at least one --endpoint HOST:PORT")
+        raise click.UsageError("specify at least one --endpoint HOST:PORT")
     if not target.has_credentials:
         raise click.UsageError(
-            "give --bundle; or --cert, --key and --cacert; or --certs; or --insecure"
+            "no credentials specified; use --bundle, --certs, --insecure, or all of --cert, --key "
+            "and --cacert"
         )
     if not isinstance(target.bundle, str):
         raise click.UsageError(
-            "a context saves paths, never keys: write the bundle to a file, and give --bundle FILE"
+            "a context stores only file paths; write the bundle to a file and use --bundle FILE"
         )
     if any(
         is_stream(Path(path)) for path in (target.bundle, target.cert, target.key, target.cacert)
     ):
-        raise click.UsageError("a context saves paths, and what comes through a pipe has none")
+        raise click.UsageError(
+            "a context stores only file paths, so it cannot use credentials from a pipe"
+        )
     if target.bundle and target.endpoints == load_bundle(Path(target.bundle)).endpoints:
         # Do not copy the bundle's endpoints, so that replacing the bundle also updates them.
         target = target._replace(endpoints=())
     save_context(target)
     if not no_use:
         use_context(name)
-    click.echo(f"saved {name}" + ("" if no_use else ", now the current context"))
+    click.echo(f"saved context {name}" + ("" if no_use else " and switched to it"))
 
 
 @context.command(name="use")
@@ -94,7 +97,7 @@ def show(global_options: GlobalOptions, name: str | None) -> None:
     context_name = name or global_options.context
     saved_context = find_context(context_name) if context_name else current_context()
     if saved_context is None:
-        raise Misconfigured("no context is current: choose one with `dkvctl context use NAME`")
+        raise Misconfigured("no current context; select one with `dkvctl context use NAME`")
     record = saved_context._asdict()
     lines = []
     for field, value in record.items():
@@ -106,9 +109,9 @@ def show(global_options: GlobalOptions, name: str | None) -> None:
 @context.command()
 @click.argument("name")
 def delete(name: str) -> None:
-    """Delete context NAME, without deleting its certificate files."""
+    """Delete context NAME, but keep its certificate files."""
     delete_context(name)
-    click.echo(f"deleted {name}")
+    click.echo(f"deleted context {name}")
 
 
 def _context_to_json(saved_context: Context, current_name: str) -> JsonObject:
@@ -125,4 +128,4 @@ def _context_to_json(saved_context: Context, current_name: str) -> JsonObject:
 
 
 def _format_cells(row: JsonObject) -> JsonObject:
-    return {**row, "endpoints": ",".join(row["endpoints"]) or "those of the bundle"}
+    return {**row, "endpoints": ",".join(row["endpoints"]) or "(from bundle)"}

@@ -15,7 +15,10 @@ def leader() -> None:
 @leader.command()
 @click.pass_obj
 def show(global_options: GlobalOptions) -> None:
-    """Print the leader's name, or exit with code 5 if there is no leader."""
+    """Print the name of the current leader.
+
+    Exits with code 5 if there is no leader.
+    """
     with global_options.client() as client:
         member_list = client.execute("member_list")
     print_result(
@@ -29,13 +32,16 @@ def show(global_options: GlobalOptions) -> None:
 @click.argument("name", default="")
 @click.pass_obj
 def transfer(global_options: GlobalOptions, name: str) -> None:
-    """Transfer leadership to the voter NAME, or to the most up-to-date voter.
+    """Transfer leadership to another member.
 
-    Writes are delayed by a few milliseconds, but are not lost.
+    NAME must be a voter, and defaults to the most up-to-date one. Writes are delayed by a few
+    milliseconds, but are not lost.
     """
     with global_options.client() as client:
         member_list = transfer_leadership(client, name, client.timeout)
     new_leader = member_list["leader"]
     term = member_list["term"]
     record = {"leader": new_leader, "term": term}
-    print_result(global_options.output_format, record, f"{new_leader} leads, term {term}")
+    print_result(
+        global_options.output_format, record, f"{new_leader} is now the leader (term {term})"
+    )

@@ -49,11 +49,11 @@ _MEMBER_COLUMNS = (
     "role",
     "alive",
     "lag",
-    "heard",
+    "last_contact",
     "version",
     "peer_address",
     "client_address",
-    "since",  # When the member was added.
+    "added",
 )
 # The fields of a `MemberReport` that are printed as null if no leader responds.
 _LEADER_ONLY_FIELDS = (
@@ -71,17 +71,17 @@ _LEADER_ONLY_FIELDS = (
     "installing",  # Whether the member is installing a snapshot.
     "version",
 )
-_STEP_COLUMNS = ("step", "voters", "majority", "alive", "survives", "writes")
+_STEP_COLUMNS = ("step", "voters", "quorum", "healthy", "fault_tolerance", "writable")
 
 _force_option = click.option(
     "--force",
     is_flag=True,
-    help="Make the change even if too few members are up to write afterwards.",
+    help="Make the change even if the cluster would lose quorum.",
 )
 _dry_run_option = click.option(
     "--dry-run",
     is_flag=True,
-    help="Show how many members may fail at each step, and change nothing.",
+    help="Show the effect of each step on quorum, without changing anything.",
 )
 _wait_option = click.option(
     "--wait",
@@ -90,7 +90,7 @@ _wait_option = click.option(
     default="5m",
     show_default=True,
     metavar="TIME",
-    help="How long to wait for the new member to catch up; 0: do not wait.",
+    help="How long to wait for the new member to catch up. Use 0 to return immediately.",
 )
 
 
@@ -104,14 +104,14 @@ _peer_address_option = click.option(
     default="",
     metavar="HOST:PORT",
     callback=_normalize_address,
-    help="Where the other members reach the node.",
+    help="Address that other members use to connect to the node.",
 )
 _client_address_option = click.option(
     "--client-address",
     default="",
     metavar="HOST:PORT",
     callback=_normalize_address,
-    help="Where clients reach the node.",
+    help="Address that clients use to connect to the node.",
 )
 
 
@@ -125,8 +125,8 @@ def member() -> None:
 def list_members(global_options: GlobalOptions) -> None:
     """List the cluster members, as reported by the leader.
 
-    LAG is how far a member is behind, in committed log entries and in time. HEARD is the time since
-    its last contact with the leader. If there is no leader, shows one node's local view.
+    The table shows how far each member lags behind the leader, in log entries and in time, and when
+    the leader last heard from it. If there is no leader, it shows one node's local view.
     """
     with global_options.client() as client:
         try:
@@ -137,7 +137,7 @@ def list_members(global_options: GlobalOptions) -> None:
         except RequestError as error:
             if error.code not in changes.NO_LEADER_CODES:
                 raise
-            print_note(f"no leader answers ({error}); this is what one node knows:")
+            print_note(f"cannot reach a leader ({error}); showing one node's local view:")
             rows = [
                 _member_to_json(dict.fromkeys(_LEADER_ONLY_FIELDS) | dict(report))
                 for report in client.members()["members"]
@@ -152,15 +152,15 @@ def _member_to_json(report: Mapping[str, Any]) -> JsonObject:
 
 
 def _format_cells(row: JsonObject) -> JsonObject:
-    cells: JsonObject = {**row, "lag": None, "heard": None, "since": None}
+    cells: JsonObject = {**row, "lag": None, "last_contact": None, "added": None}
     if row["lag_entries"] is not None:
         cells["lag"] = f"{row['lag_entries']:,}"
         if row["lag_entries"] and row["lag_ms"]:
             cells["lag"] += f" ({row['lag_ms'] / 1000:.1f} s)"
     if row["heard_ms"] is not None:
-        cells["heard"] = f"{row['heard_ms'] / 1000:.1f} s ago"
+        cells["last_contact"] = f"{row['heard_ms'] / 1000:.1f} s ago"
     if row["since"]:
-        cells["since"] = time.strftime("%Y-%m-%d %H:%M", time.localtime(row["since"] / 1000))
+        cells["added"] = time.strftime("%Y-%m-%d %H:%M", time.localtime(row["since"] / 1000))
     return cells
 
 
@@ -172,7 +172,8 @@ def _format_cells(row: JsonObject) -> JsonObject:
 @click.option(
     "--learner",
     is_flag=True,
-    help="Add it as a learner: it gets all data, but votes only after `dkvctl member promote`.",
+    help="Add the node as a learner, which replicates data but does not vote until you run "
+    "`dkvctl member promote`.",
 )
 @_wait_option
 @_dry_run_option
@@ -200,10 +201,10 @@ def add(
     with global_options.client() as client:
         member_list = client.execute("member_list")
         if not learner and is_voter(member_list, name):
-            print_note(f"{name} is a voter already: nothing was changed")
+            print_note(f"{name} is already a voter; nothing was changed")
             if not get_voters(member_list)[name].alive:
-                message = f"if its disk is lost, type `dkvctl member replace {name}`"
-                print_note(f"{name} does not answer: start it, or, {message}")
+                hint = f"start it, or run `dkvctl member replace {name}` if it has lost its data"
+                print_note(f"{name} is not responding; {hint}")
             return
         if dry_run:
             steps = preview.plan_addition(member_list, name, learner=learner)
@@ -230,9 +231,9 @@ def _print_next_step(member_list: MemberList, name: str, peer_address: str) -> N
         print_note(f"{name} has joined and is catching up")
         return
     if report["role"] == "invited":
-        message = f"{name} is invited"
+        message = f"{name} is invited to join the cluster"
     else:
-        message = f"A new disk may take the place of {name}'s disk"
+        message = f"{name} can now rejoin with an empty data directory"
     join_addresses = [
         other["client_address"]
         for other in member_list["members"]
@@ -245,10 +246,10 @@ def format_start_instructions(name: str, join_addresses: list[str], peer_address
     """Return instructions for starting a new node, given the other members' client addresses."""
     host = parse_address(peer_address).host if peer_address else "HOST"
     return (
-        "If it runs and waits, as a pod does, it joins now. Otherwise start it with an empty data "
-        f"directory and the options of the other members, but with --name {name}.\n"
-        f"  If these options do not give it an address, add --host {host}\n"
-        "  If no node of --initial-cluster is a member any more, add "
+        "If the node is already running, it joins automatically. Otherwise, start it with an empty "
+        f"data directory, the same options as the other members, and --name {name}.\n"
+        f"  If those options do not include its address, add --host {host}\n"
+        "  If none of the nodes in --initial-cluster is still a member, add "
         f"--join {','.join(join_addresses) or 'HOST:PORT'}"
     )
 
@@ -273,7 +274,7 @@ def _wait_for_role(client: Client, name: str, role: str, timeout_s: float) -> No
 # -- all members at once -------------------------------------------------------------------------
 @member.command(name="set")
 @click.argument("names", nargs=-1, required=True)
-@click.option("--no-wait", is_flag=True, help="Do not wait for the invited nodes to start.")
+@click.option("--no-wait", is_flag=True, help="Do not wait for new members to join.")
 @click.option(
     "--wait",
     "timeout_s",
@@ -281,9 +282,9 @@ def _wait_for_role(client: Client, name: str, role: str, timeout_s: float) -> No
     default="5m",
     show_default=True,
     metavar="TIME",
-    help="How long to wait for a leader, and then for the changes.",
+    help="How long to wait for a leader, and again for the changes to complete.",
 )
-@click.option("--yes", is_flag=True, help="Do not ask before members are removed.")
+@click.option("--yes", is_flag=True, help="Remove members without asking for confirmation.")
 @_dry_run_option
 @click.pass_obj
 def set_members(
@@ -294,17 +295,20 @@ def set_members(
     yes: bool,
     dry_run: bool,
 ) -> None:
-    """Set the cluster membership to NAMES, permanently removing all other members.
+    """Add and remove members to match a list of names.
 
-    Changes are made one at a time: missing nodes are added and promoted to voters, and then the
-    other members are removed. A leader transfers leadership before it is removed. If any step would
-    lose quorum, changes nothing and exits with code 4.
+    Members that are not in NAMES are removed permanently. Changes are made one at a time: missing
+    nodes are added and promoted to voters, and then the other members are removed. A leader
+    transfers leadership before it is removed. If any step would lose quorum, the command changes
+    nothing and exits with code 4.
 
     If the command is interrupted, rerun it to resume.
     """
     desired_names = {check_name(name) for name in names}
     if len(desired_names) > MAX_MEMBERS:
-        raise click.UsageError(f"a cluster has at most {MAX_MEMBERS} members: give fewer names")
+        raise click.UsageError(
+            f"a cluster can have at most {MAX_MEMBERS} members, got {len(desired_names)} names"
+        )
     with global_options.client() as client:
         # A member whose disk hangs still responds to heartbeats. Send a test write, so that such a
         # member falls behind and the plan does not count it as healthy.
@@ -319,7 +323,7 @@ def set_members(
         if plan.problem:
             raise CommandError(f"nothing was changed: {plan.problem}", Exit.FAILED)
         if plan.names_to_remove and not yes:
-            confirm(f"Remove {', '.join(plan.names_to_remove)} for good?", "nothing was changed")
+            confirm(f"Permanently remove {', '.join(plan.names_to_remove)}?", "nothing was changed")
         reconciler.reconcile()
 
 
@@ -334,14 +338,14 @@ def promote(global_options: GlobalOptions, name: str, force: bool, dry_run: bool
     with global_options.client() as client:
         member_list = probe_members(client, global_options.client_options())
         if is_voter(member_list, name):
-            print_note(f"{name} votes already: nothing was changed")
+            print_note(f"{name} is already a voter; nothing was changed")
         elif dry_run:
             steps = preview.plan_promotion(member_list, name)
             problem = preview.promotion_problem(member_list, name)
             _print_preview(global_options, member_list, steps, problem, force=force)
         else:
             changes.promote_member(client, member_list, name, force=force)
-            print_note(f"{name} votes")
+            print_note(f"promoted {name} to voter")
 
 
 @member.command()
@@ -361,21 +365,21 @@ def _remove(global_options: GlobalOptions, name: str, *, force: bool, dry_run: b
     with global_options.client() as client:
         member_list = probe_members(client, global_options.client_options())
         if was_removed(member_list, name):
-            print_note(f"{name} is removed already: nothing was changed")
+            print_note(f"{name} was already removed; nothing was changed")
         elif dry_run:
             steps = preview.plan_removal(member_list, name)
             problem = unknown_member_problem(member_list, name)
             _print_preview(global_options, member_list, steps, problem, force=force)
         else:
             changes.remove_member(client, member_list, name, force=force)
-            print_note(f"{name} is removed")
+            print_note(f"removed member {name}")
 
 
 @member.command()
 @click.argument("name")
 @_peer_address_option
 @_client_address_option
-@click.option("--certificate", type=FILE, help="The node's new certificate, if its key changes.")
+@click.option("--certificate", type=FILE, help="The node's new certificate, after a key rotation.")
 @_dry_run_option
 @click.pass_obj
 def update(
@@ -386,14 +390,14 @@ def update(
     certificate: Path | None,
     dry_run: bool,
 ) -> None:
-    """Update the recorded addresses or certificate of the member NAME.
+    """Update a member's addresses or certificate.
 
     A member normally announces a new address itself when it starts. Use this command if it cannot
     reach the other members.
     """
     certificate_data = read_file(certificate) if certificate else b""
     if not (peer_address or client_address or certificate_data):
-        raise click.UsageError("give --peer-address, --client-address or --certificate")
+        raise click.UsageError("specify --peer-address, --client-address or --certificate")
     with global_options.client() as client:
         if dry_run:
             member_list = client.execute("member_list")
@@ -404,7 +408,7 @@ def update(
             return
         fields = {"peer_address": peer_address, "client_address": client_address}
         client.execute("member_update", name=name, certificate=certificate_data, **fields)
-        print_note(f"{name} is updated")
+        print_note(f"updated member {name}")
 
 
 @member.command()
@@ -426,7 +430,7 @@ def replace(
     timeout_s: float,
     dry_run: bool,
 ) -> None:
-    """Replace the member OLD with the node NEW, or let OLD rejoin after losing its disk.
+    """Replace a member, or let it rejoin after losing its data.
 
     Without NEW, OLD is allowed to rejoin with an empty data directory, and does so immediately if
     it is already waiting. If it still has its data, nothing changes.
@@ -437,11 +441,13 @@ def replace(
     """
     new = new or old
     if old != new and not timeout_s:
-        raise click.UsageError(f"{old} is removed when {new} votes, so --wait cannot be 0")
+        raise click.UsageError(
+            f"--wait cannot be 0, because {new} must become a voter before {old} is removed"
+        )
     with global_options.client() as client:
         member_list = probe_members(client, global_options.client_options())
         if was_removed(member_list, old) and is_voter(member_list, new):
-            print_note(f"{new} votes and {old} is removed already: nothing was changed")
+            print_note(f"{old} was already replaced by {new}; nothing was changed")
             return
         problem = unknown_member_problem(member_list, old)
         if dry_run:
@@ -480,8 +486,8 @@ def _replace_disk(
     state, member_list = changes.replace_disk(client, member_list, name)
     if state is DiskReplacement.NOT_NEEDED:
         print_note(
-            f"{name} is up and keeps its disk: nothing was replaced. To replace a disk that "
-            f"works, stop {name} first"
+            f"{name} is running and still has its data, so nothing was replaced. To replace a "
+            f"working disk, stop {name} first"
         )
         return
     if state is DiskReplacement.AWAITING_NODE:
@@ -499,17 +505,31 @@ def _print_preview(
 ) -> None:
     """Print the steps of a change, then fail if there is a `problem` or the steps are unsafe."""
     problem = problem or preview.plan_problem(member_list, steps, force=force)
-    print_rows(global_options.output_format, map(_step_to_json, steps), _STEP_COLUMNS)
+    print_rows(
+        global_options.output_format, map(_step_to_json, steps), _STEP_COLUMNS, _format_step_cells
+    )
     if problem:
-        raise CommandError(f"the change would be refused: {problem}", Exit.FAILED)
+        raise CommandError(f"the change would be rejected: {problem}", Exit.FAILED)
     # The margin is the number of healthy voters beyond a majority.
     weakest = min(steps, key=lambda step: step.quorum.margin)
     if weakest.quorum.margin < 0:
-        outlook = f"at the step '{weakest.description}', writes would be impossible"
+        outlook = f"the cluster could not accept writes at step '{weakest.description}'"
     else:
-        failures = format_count(weakest.quorum.margin, "more member")
-        outlook = f"at the weakest step, '{weakest.description}', {failures} may fail"
-    print_note(f"nothing was changed; {outlook}")
+        failures = format_count(weakest.quorum.margin, "member failure")
+        outlook = (
+            f"at the riskiest step ('{weakest.description}'), the cluster tolerates {failures}"
+        )
+    print_note(f"dry run, nothing was changed; {outlook}")
+
+
+def _format_step_cells(row: JsonObject) -> JsonObject:
+    return {
+        **row,
+        "quorum": row["majority"],
+        "healthy": row["alive"],
+        "fault_tolerance": row["survives"],
+        "writable": row["writes"],
+    }
 
 
 def _step_to_json(step: Step) -> JsonObject:

@@ -128,7 +128,7 @@ def test_warnings_cover_expiry_clock_skew_and_ignored_files(certs: NodeCertifica
     assert warnings_at(NOW_S) == ""
     assert "n1.cert ends on" in warnings_at(NOW_S + 340 * DAY_S)
     assert "n1.cert expired on" in warnings_at(NOW_S + 366 * DAY_S)
-    assert f"type `dkvctl certs renew --dir {certs.path}`" in warnings_at(NOW_S + 366 * DAY_S)
+    assert f"run `dkvctl certs renew --dir {certs.path}`" in warnings_at(NOW_S + 366 * DAY_S)
     assert "correct the clock" in warnings_at(NOW_S - DAY_S)
     (certs.path / "junk.cert").write_bytes(b"junk")
     certs.credentials.reload()

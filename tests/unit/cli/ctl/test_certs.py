@@ -52,7 +52,7 @@ def test_keys_are_private_and_certificates_are_world_readable(
     [
         (("init",), Exit.DONE, "unchanged"),
         (("node", "n1"), Exit.DONE, "unchanged"),
-        (("client", "n1"), Exit.USAGE, "exists already, and belongs to the node n1"),
+        (("client", "n1"), Exit.USAGE, "already exists (name n1, role node)"),
     ],
 )
 def test_repeated_command_changes_nothing(
@@ -127,7 +127,7 @@ def test_trust_file_of_another_ca_is_rejected(certs: CertsCli, tmp_path: Path) -
     (certs.path / "trust").write_bytes((other.path / "trust").read_bytes())
     result = certs.run("node", "n1")
     assert result.code == Exit.USAGE
-    assert "another authority" in result.stderr
+    assert "does not match the CA key" in result.stderr
     assert not (certs.path / "n1.cert").exists()
 
 
@@ -143,14 +143,14 @@ def test_encrypted_ca_key_prompts_for_passphrase(tmp_path: Path) -> None:
     assert certs.run("init", "--lock", stdin="correct\ncorrect\n").code == Exit.DONE
     result = certs.run("node", "n1", stdin="wrong\n")
     assert result.code == Exit.USAGE
-    assert "passphrase does not open it" in result.stderr
+    assert "wrong passphrase" in result.stderr
     assert certs.run("node", "n1", stdin="correct\n").code == Exit.DONE
 
 
 def test_verify_reports_encrypted_key(certs: CertsCli) -> None:
     assert certs.run("client", "anna", "--lock", stdin="a\na\n").code == Exit.DONE
     result = certs.run("verify", certs.file("anna.cert"))
-    assert "its key is locked" in result.stdout
+    assert "private key not checked (encrypted)" in result.stdout
 
 
 def test_show_describes_certificates_and_trust_files(certs: CertsCli) -> None:
@@ -170,7 +170,7 @@ def test_verify_accepts_valid_certificate_and_key(
     result = certs.run("verify", certs.file("n1.cert"))
     assert (result.code, result.stderr) == (Exit.DONE, "")
     assert "good, node n1" in result.stdout
-    assert "its key fits" in result.stdout
+    assert "private key matches" in result.stdout
 
 
 def test_verify_ignores_directory_named_revoked(certs: CertsCli) -> None:
@@ -192,12 +192,12 @@ def test_verify_rejects_wrong_key_and_wrong_ca(certs: CertsCli, tmp_path: Path) 
     (certs.path / "n1.key").write_bytes((certs.path / "n2.key").read_bytes())
     result = certs.run("verify", certs.file("n1.cert"))
     assert result.code == Exit.USAGE
-    assert "different pairs" in result.stderr
+    assert "does not match certificate" in result.stderr
     other = CertsCli(tmp_path / "other")
     other.run_ok("init")
     result = certs.run("verify", certs.file("n2.cert"), f"--cacert={other.file('trust')}")
     assert result.code == Exit.USAGE
-    assert "not signed by this cluster's authority" in result.stderr
+    assert "is not signed by the CA in" in result.stderr
 
 
 def test_corrupt_file_gives_one_line_error(certs: CertsCli) -> None:

@@ -58,7 +58,7 @@ def test_bundle_is_private_and_equivalent_to_separate_files(
     certs: CertsCli,
 ) -> None:
     result = certs.run(*WRITE_BUNDLE, "--endpoint=a:1,b:2", "--endpoint=[::1]:3")
-    assert "made, secret: certificate, key, trust, endpoints a:1,b:2,[::1]:3\n" in result.stdout
+    assert "created: bundle (keep it secret), endpoints a:1,b:2,[::1]:3\n" in result.stdout
     assert stat.S_IMODE(BUNDLE.stat().st_mode) == 0o600
     separate_files = [certs.path / name for name in ("web.cert", "web.key", "trust")]
     assert BUNDLE.read_bytes().endswith(b"\n".join(path.read_bytes() for path in separate_files))
@@ -74,10 +74,10 @@ def test_context_endpoints_are_included_only_for_same_cluster(
     other = CertsCli(certs.path.with_name("other"))
     other.run_ok("cluster", "n1")
     activate_context(other, "other:1")
-    assert "no endpoints (dkvctl does not use this cluster now)" in certs.run(*WRITE_BUNDLE).stdout
+    assert "no endpoints (dkvctl is not configured for this cluster)" in certs.run(*WRITE_BUNDLE).stdout
     assert load_bundle(BUNDLE).endpoints == ()
     activate_context(certs, "ours:1")
-    assert "endpoints ours:1 (those that dkvctl uses now)" in certs.run(*WRITE_BUNDLE).stdout
+    assert "endpoints ours:1 (from dkvctl's current settings)" in certs.run(*WRITE_BUNDLE).stdout
     assert load_bundle(BUNDLE).endpoints == ("ours:1",)
 
 
@@ -92,7 +92,7 @@ def test_client_reloads_rewritten_bundle(
     assert files.reload_if_changed(now()) is None
     certs.run_ok("renew", "--new-key", "web")
     result = certs.run(*WRITE_BUNDLE).stdout
-    assert "rewritten, secret: certificate, key, trust, endpoints outside:1 (as before)" in result
+    assert "updated: bundle (keep it secret), endpoints outside:1 (from the existing bundle)" in result
     after = files.reload_if_changed(now())
     assert after.certificate == (certs.path / "web.cert").read_bytes()
     assert after.keys.secret != before.keys.secret
@@ -131,9 +131,9 @@ def test_reload_follows_kubernetes_secret_symlinks(
 def test_world_readable_bundle_is_rejected(certs: CertsCli) -> None:
     certs.run_ok(*WRITE_BUNDLE, "--endpoint=a:1")
     BUNDLE.chmod(0o644)
-    with pytest.raises(CertificateError, match=r"can be read by others \(mode 0644\)"):
+    with pytest.raises(CertificateError, match=r"is accessible to other users \(mode 0644\)"):
         Client(bundle=BUNDLE)
-    assert "can be read by others" in certs.run(*WRITE_BUNDLE).stderr
+    assert "is accessible to other users" in certs.run(*WRITE_BUNDLE).stderr
 
 
 def test_unrelated_files_are_not_overwritten(certs: CertsCli) -> None:
@@ -144,8 +144,8 @@ def test_unrelated_files_are_not_overwritten(certs: CertsCli) -> None:
     for name, message in {
         "certs/authority.key": "is not a bundle",
         "certs/trust": "is not a bundle",
-        "other.dkvkey": "is a bundle of another cluster",
-        "db.dkvkey": "is the bundle of db",
+        "other.dkvkey": "contains a bundle for another cluster",
+        "db.dkvkey": "contains a bundle for db",
     }.items():
         before = Path(name).read_bytes()
         assert message in certs.run("client", "web", f"--bundle={name}").stderr
@@ -155,20 +155,20 @@ def test_unrelated_files_are_not_overwritten(certs: CertsCli) -> None:
 def test_bundle_requires_key_and_server_certificate(certs: CertsCli) -> None:
     certs.run_ok("client", "web")
     (certs.path / "web.key").unlink()
-    assert "a bundle contains the key" in certs.run(*WRITE_BUNDLE).stderr
+    assert "cannot create a bundle: private key" in certs.run(*WRITE_BUNDLE).stderr
     ca_only = CertsCli(certs.path.with_name("bare"))
     ca_only.run_ok("init")
-    assert "names no server yet" in ca_only.run(*WRITE_BUNDLE).stderr
+    assert "contains no server certificate" in ca_only.run(*WRITE_BUNDLE).stderr
     assert certs.run("client", "db", "--endpoint=a:1").code == Exit.USAGE
     assert not BUNDLE.exists()
 
 
 def test_encrypted_key_stays_encrypted(certs: CertsCli) -> None:
     assert certs.run(*WRITE_BUNDLE, "--lock", stdin="sesame\nsesame\n").code == Exit.DONE
-    with pytest.raises(CertificateError, match="locked with a passphrase"):
+    with pytest.raises(CertificateError, match="no passphrase was provided"):
         bundle_credentials(BUNDLE).load(now())
     assert bundle_credentials(BUNDLE, "sesame").load(now()).keys
-    assert "its key is locked" in certs.run("verify", str(BUNDLE)).stdout
+    assert "private key not checked (encrypted)" in certs.run("verify", str(BUNDLE)).stdout
 
 
 def test_repeated_reload_with_wrong_passphrase_skips_key_derivation(
@@ -191,7 +191,7 @@ def test_show_and_verify_accept_bundles(certs: CertsCli) -> None:
     output = certs.run("show", str(BUNDLE)).stdout
     assert output.startswith("web.dkvkey: bundle, reader web, serial")
     assert "  endpoints a:1\n" in output
-    assert "its key fits" in certs.run("verify", str(BUNDLE)).stdout
+    assert "private key matches" in certs.run("verify", str(BUNDLE)).stdout
     CertsCli(Path("other")).run_ok("init")
     assert "another cluster" in certs.run("verify", str(BUNDLE), "--cacert=other/trust").stderr
 
@@ -213,10 +213,10 @@ def test_corrupt_bundle_is_rejected(certs: CertsCli) -> None:
     for text, message in (
         (files["web.key"], "is not a bundle"),
         (original.replace(files["web.key"], files["admin.key"]), "key does not match"),
-        (original.replace(files["web.cert"], b""), "has the role server"),
+        (original.replace(files["web.cert"], b""), "has role server"),
         (original + b"endpoints: b:2\n", "2 endpoint lines"),
         (original.replace(b"a:1", b"a:x"), "web.dkvkey: endpoint"),
-        (original.ljust(MAX_BUNDLE_BYTES + 1), "too long"),
+        (original.ljust(MAX_BUNDLE_BYTES + 1), "too large"),
         *((original[:size], "web.dkvkey") for size in range(0, len(original) - 1, 23)),
     ):
         BUNDLE.write_bytes(text)

@@ -127,14 +127,14 @@ def test_issuing_requires_ca_passphrase(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("args", "message"),
     [
-        ("etcd", "give the name of a user"),
-        ("etcd n1", "belongs to a node"),
+        ("etcd", "specify a user name"),
+        ("etcd n1", "is a node, not a user"),
         ("etcd --node admin", "belongs to a user"),
-        ("etcd web --host a", "give --node"),
+        ("etcd web --host a", "requires --node"),
         ("etcd --node n1 --host a:2379", "without a port"),
         ("etcd ../web", "is invalid"),
-        ("cluster n1 --host a", "give --etcd"),
-        ("kubernetes --etcd", "needs --namespace"),
+        ("cluster n1 --host a", "requires --etcd"),
+        ("kubernetes --etcd", "requires --namespace"),
     ],
 )
 def test_invalid_arguments_change_nothing(certs: CertsCli, args: str, message: str) -> None:
@@ -153,7 +153,7 @@ def test_files_of_another_ca_are_not_overwritten(
     other.run_ok("cluster", "n1", "--etcd")
     (certs.path / file).write_bytes(other.read_files()[file])
     before = certs.read_files()
-    assert "another authority" in certs.run("etcd", "admin").stderr
+    assert "another CA" in certs.run("etcd", "admin").stderr
     certs.run_ok("renew")
     assert certs.read_files() == before
 

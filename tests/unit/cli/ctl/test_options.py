@@ -45,7 +45,7 @@ def test_key_can_be_read_from_a_pipe(tmp_path: Path) -> None:
 def test_key_from_a_pipe_cannot_be_saved(tmp_path: Path, path: str) -> None:
     save = ("context", "save", "a", "--endpoint=a:1", "--cert=c", "--cacert=t", f"--key={path}")
     result = CliRunner().invoke(cli, save, env={"XDG_CONFIG_HOME": str(tmp_path)})
-    assert "what comes through a pipe has none" in result.stderr
+    assert "cannot use credentials from a pipe" in result.stderr
     assert list(tmp_path.iterdir()) == []
 
 

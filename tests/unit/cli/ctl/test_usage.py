@@ -51,18 +51,18 @@ def _save_context(run: Run, name: str, *extra_args: str) -> Result:
         ("snapshot save . --keep 0", "not in the range"),
         ("snapshot save .", "or add --keep N"),
         ("health --may-stop n1 --live", "--may-stop cannot be used with"),
-        ("access grant web", "give --read PREFIX or --write PREFIX"),
+        ("access grant web", "specify --read PREFIX or --write PREFIX"),
         ("access grant a,b --read k", "is invalid"),
-        ("access remove web --forget --read k", "--forget excludes"),
-        ("access user web", "give --role ROLE"),
-        ("access user web --remove --no-password", "--remove excludes"),
+        ("access remove web --forget --read k", "--forget cannot be combined"),
+        ("access user web", "specify --role ROLE"),
+        ("access user web --remove --no-password", "--remove cannot be combined"),
         ("access test web copy a/", "copy PREFIX TO"),
-        ("access test web get a --prefix", "only for delete and watch"),
+        ("access test web get a --prefix", "only be used with delete and watch"),
         ("certs revoke web --endpoint a:1 --insecure", "no certificates to revoke"),
         ("member set a,b", "'a,b' is invalid"),
-        ("certs kubernetes My_Store", "not usable in Kubernetes"),
-        ("certs kubernetes --namespace=", "not usable in Kubernetes"),
-        ("certs kubernetes --client app --dir /nonexistent", "there is no authority"),
+        ("certs kubernetes My_Store", "not a valid Kubernetes name"),
+        ("certs kubernetes --namespace=", "not a valid Kubernetes name"),
+        ("certs kubernetes --client app --dir /nonexistent", "no CA found"),
         ("get k --endpoint nonsense --insecure", "expected host:port"),
         ("conformance client -- ./nothing", "cannot run ./nothing: not found"),
         ("get k --endpoint , --insecure", "expected host:port"),
@@ -109,7 +109,7 @@ def _save_context(run: Run, name: str, *extra_args: str) -> Result:
         ("snapshot inspect /dev/null", "/dev/null is not a dkv backup"),
         ("context use none", "context 'none' not found"),
         ("context save x", "at least one --endpoint"),
-        ("context save x --endpoint a:1", "or --insecure"),
+        ("context save x --endpoint a:1", "no credentials specified"),
         ("completion csh", "csh"),
         ("bench", "Missing argument"),
         ("bench put", "no cluster specified"),
@@ -152,7 +152,7 @@ def test_saved_context_becomes_current_and_can_be_changed(run: Run) -> None:
 def test_deleted_context_is_no_longer_current(run: Run) -> None:
     _save_context(run, "one")
     assert run("context", "delete", "one").exit_code == 0
-    assert "no context is current" in run("context", "show").stderr
+    assert "no current context" in run("context", "show").stderr
     assert run("context", "delete", "one").exit_code == Exit.USAGE
 
 

@@ -76,7 +76,7 @@ def test_failed_save_suggests_environment_variables(config: Path) -> None:
     config.write_text("a file where the directory should be")
     options, hint = offer_context(LOCAL)
     assert options == ""
-    assert "was not saved" in hint
+    assert "Cannot save context" in hint
     assert "export DKVCTL_ENDPOINT=" in hint
 
 

@@ -77,7 +77,7 @@ def test_writes_stop_without_a_quorum() -> None:
 
 @pytest.mark.parametrize(
     ("down", "force", "message"),
-    [(("n3",), False, "--force allows it"), (("n3",), True, ""), ((), False, "")],
+    [(("n3",), False, "use --force to override"), (("n3",), True, ""), ((), False, "")],
 )
 def test_step_without_a_majority_needs_force(
     down: tuple[str, ...], force: bool, message: str
@@ -96,7 +96,7 @@ def test_last_voter_cannot_be_removed_even_with_force(force: bool) -> None:
     problem = preview.plan_problem(
         member_list, preview.plan_removal(member_list, "n1"), force=force
     )
-    assert "there would be no voter left" in problem
+    assert "there would be no voters left" in problem
 
 
 def test_change_is_rejected_while_another_is_pending() -> None:
@@ -108,8 +108,8 @@ def test_change_is_rejected_while_another_is_pending() -> None:
 @pytest.mark.parametrize(
     ("role", "add_error", "promote_error", "lookup_error"),
     [
-        ("leader", "is a member already", "votes already", ""),
-        ("voter", "is a member already", "votes already", ""),
+        ("leader", "is already a member", "is already a voter", ""),
+        ("voter", "is already a member", "is already a voter", ""),
         ("learner", "", "", ""),
         # An invited member has been added by an operator, but its node has not joined yet.
         ("invited", "", "has not joined yet", ""),

@@ -115,7 +115,7 @@ def test_certificate_of_another_ca_is_rejected() -> None:
     foreign = OTHER_AUTHORITY.certify("anna", KEY_PAIR.public, "admin", NOW_S * 1_000, 365)
     error = assert_rejected(TRUST.verify_certificate, foreign.text, "a.cert", NOW_S, ROLES)
     assert error.code is Code.CERTIFICATE_REFUSED
-    assert "a.cert is not signed by this cluster's authority" in str(error)
+    assert "a.cert is not signed by this cluster's CA" in str(error)
 
 
 def test_trust_file_signature_is_invalid_for_certificates() -> None:
@@ -170,7 +170,7 @@ def test_text_must_contain_exactly_one_certificate() -> None:
 
 def test_oversized_text_is_rejected() -> None:
     text = b"# " + b"x" * 4_096 + b"\n" + CERTIFICATE.text
-    assert "too long" in str(assert_rejected(read_certificate, text, AUTHORITY.public))
+    assert "exceeds the size limit" in str(assert_rejected(read_certificate, text, AUTHORITY.public))
 
 
 def test_validity_period_is_inclusive() -> None:
@@ -199,7 +199,7 @@ def test_postdated_certificate_is_rejected_until_valid() -> None:
     body = [1, "anna", KEY_PAIR.public, "admin", NOW_S + DAY_S, NOW_S + 9 * DAY_S, NOW_S * 1_000]
     certificate = decode_certificate(sign(body), AUTHORITY.public, "test")
     error = assert_rejected(TRUST.verify_certificate, certificate.text, "test", NOW_S, ROLES)
-    assert "valid only from" in str(error)
+    assert "is not valid before" in str(error)
     assert error.code is Code.CERTIFICATE_EXPIRED
     assert TRUST.verify_certificate(certificate.text, "test", NOW_S + DAY_S, ROLES) == certificate
 
@@ -215,7 +215,7 @@ def test_expired_ca_invalidates_its_certificates() -> None:
 
 def test_expiry_warning_starts_30_days_ahead() -> None:
     assert describe_expiry(NOW_S + 30 * DAY_S + 1, NOW_S) is None
-    assert describe_expiry(NOW_S + 30 * DAY_S, NOW_S) == "ends on 2027-02-14, in 30 days"
+    assert describe_expiry(NOW_S + 30 * DAY_S, NOW_S) == "expires on 2027-02-14 (in 30 days)"
     assert describe_expiry(NOW_S - 1, NOW_S) == "expired on 2027-01-15"
 
 
@@ -224,7 +224,7 @@ def test_client_rejects_node_and_server_certificates(tmp_path: Path, role: str) 
     files = write_identity_files(tmp_path, role)
     assert load_identity(*files, NOW_S, roles=(role,)).certificate.role == role
     error = assert_rejected(load_identity, *files, NOW_S)
-    assert f"has the role {role}" in str(error)
+    assert f"has role {role}" in str(error)
     assert error.code is Code.CERTIFICATE_REFUSED
 
 
@@ -234,7 +234,7 @@ def test_mismatched_key_is_rejected(tmp_path: Path) -> None:
     other = tmp_path / "other.key"
     write_secret(other, CURVE_KEY_KIND, generate_curve_pair().secret, None)
     error = assert_rejected(load_identity, cert, other, trust, NOW_S)
-    assert "different pairs" in str(error)
+    assert "does not match certificate" in str(error)
 
 
 def write_identity_files(

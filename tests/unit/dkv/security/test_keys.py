@@ -108,8 +108,8 @@ def test_encrypted_key_requires_correct_passphrase(path: Path) -> None:
     assert is_encrypted(path)
     assert SECRET not in decode_pem(KEY_PEM_LABEL, path.read_bytes(), "")[0]
     assert read_secret(path, CURVE_KEY_KIND, PASSPHRASE) == SECRET
-    assert "passphrase does not open it" in assert_rejected(path, "wrong")
-    assert "none was given" in assert_rejected(path)
+    assert "wrong passphrase" in assert_rejected(path, "wrong")
+    assert "no passphrase was provided" in assert_rejected(path)
 
 
 def test_encryption_uses_random_salt(path: Path) -> None:
@@ -129,12 +129,12 @@ def test_tampered_ciphertext_is_rejected(path: Path) -> None:
 
 def test_oversized_file_is_rejected(path: Path) -> None:
     create_file(path, bytes(MAX_FILE_BYTES + 1), 0o600)
-    assert "too long" in assert_rejected(path)
+    assert "too large" in assert_rejected(path)
 
 
 CORRUPT = "damaged"
 INVALID_MEMORY_COST = "bytes of memory"
-DECRYPTION_FAILED = "does not open it"
+DECRYPTION_FAILED = "wrong passphrase"
 
 
 @pytest.mark.parametrize(
@@ -186,11 +186,11 @@ def test_non_key_file_is_rejected(path: Path) -> None:
     for data in (b"", b"hello", b"\xff" * 100, encode_pem("DKV CERTIFICATE", b"x", ())):
         path.write_bytes(data)
         path.chmod(0o600)
-        assert "not a key file" in assert_rejected(path)
+        assert "not a dkv private key file" in assert_rejected(path)
     path.write_bytes(encode_pem(KEY_PEM_LABEL, b"x", ()) * 2)
-    assert "not a key file" in assert_rejected(path)
+    assert "not a dkv private key file" in assert_rejected(path)
     path.write_bytes(b"x" * 5_000)
-    assert "too long" in assert_rejected(path)
+    assert "too large" in assert_rejected(path)
 
 
 MSGPACK = st.recursive(

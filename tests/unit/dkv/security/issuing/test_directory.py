@@ -204,7 +204,7 @@ def test_corrupt_revocation_file_blocks_renewal(certs: CaFixture) -> None:
     certs.provision()
     revoke_admin(certs)
     (certs.path / "revoked").write_bytes(certs.files()["revoked"][:-9])
-    with pytest.raises(CertificateError, match="revoked is damaged in line 2"):
+    with pytest.raises(CertificateError, match="revoked is corrupt at line 2"):
         certs.provision()
 
 
@@ -216,7 +216,7 @@ def test_trust_file_keeps_only_last_two_server_keys(certs: CaFixture) -> None:
 
 
 def test_complete_directory_is_unchanged(certs: CaFixture) -> None:
-    assert set(certs.provision().values()) == {"made"}
+    assert set(certs.provision().values()) == {"created"}
     before = certs.files()
     assert set(certs.provision(NOW_S + 9 * DAY_S).values()) == {""}
     assert certs.files() == before
@@ -266,7 +266,7 @@ def test_mismatched_key_is_an_error(certs: CaFixture) -> None:
     certs.provision()
     (certs.path / "n1.key").write_bytes(certs.files()["n2.key"])
     before = certs.files()
-    with pytest.raises(CertificateError, match=r"n1\.key is not the key of .*n1\.cert"):
+    with pytest.raises(CertificateError, match=r"n1\.key does not match certificate .*n1\.cert"):
         certs.provision()
     assert certs.files() == before
     for kind in ("key", "cert"):  # Do what the error message suggests.
@@ -280,7 +280,7 @@ def test_new_ca_is_not_created_next_to_existing_certificates(certs: CaFixture) -
     for name in ("trust", "authority.key"):
         (certs.path / name).unlink()
     before = certs.files()
-    with pytest.raises(CertificateError, match="Bring one of them back"):
+    with pytest.raises(CertificateError, match="Restore at least one of them"):
         certs.provision()
     assert certs.files() == before
 
@@ -305,7 +305,7 @@ def test_expired_certificate_is_renewed_with_same_key(certs: CaFixture) -> None:
     keys = certs.files("*.key")
     old = certs.load("n1")
     later_s = NOW_S + 400 * DAY_S
-    assert set(certs.provision(later_s).values()) == {"renewed, for the same key"}
+    assert set(certs.provision(later_s).values()) == {"renewed with the same key"}
     certs.assert_usable(later_s)
     new = certs.load("n1", later_s)
     assert (certs.files("*.key"), new.curve_key) == (keys, old.curve_key)
