@@ -12,6 +12,7 @@ from dkv.security.armor import decode_pem
 from dkv.security.certificate import CERTIFICATE_PEM_LABEL, Certificate, decode_certificate
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
+from dkv.security.identity import explain_wrong_authority
 from dkv.security.trust_file import load_trust
 
 _MAX_FILE_BYTES = 64 * 1024
@@ -43,10 +44,11 @@ def load_caller_identity(client_options: dict[str, Any]) -> CallerIdentity | Non
     if client_options.get("bundle"):
         bundle = load_bundle(client_options["bundle"])
         return CallerIdentity(bundle.certificate, bundle.trust.authority)
-    authority = load_trust(Path(client_options["cacert"])).authority
-    return CallerIdentity(
-        read_signed_certificate(Path(client_options["cert"]), authority), authority
-    )
+    cert = Path(client_options["cert"])
+    trust = Path(client_options["cacert"])
+    authority = load_trust(trust).authority
+    with explain_wrong_authority(cert, trust):
+        return CallerIdentity(read_signed_certificate(cert, authority), authority)
 
 
 def read_signed_certificate(path: Path, authority: bytes) -> Certificate:

@@ -84,7 +84,10 @@ def decode_secret(data: bytes, path: Path | str, kind: str, passphrase: str | No
     except Exception as error:
         raise CorruptFileError(_describe_corrupt_key(path)) from error
     if record.version != 1 or record.kind != kind or type(record.payload) is not bytes:
-        raise CertificateError(f"{path} contains a key of type {record.kind!r}, expected {kind!r}")
+        raise CertificateError(
+            f"{path} does not contain a supported {kind} key (found type {record.kind!r}, "
+            f"format version {record.version!r}); check that it is the right file"
+        )
     key = _decrypt(record, path, passphrase) if record.ops else record.payload
     if len(key) != KEY_BYTES:
         raise CorruptFileError(_describe_corrupt_key(path))

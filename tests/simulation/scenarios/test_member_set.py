@@ -174,9 +174,7 @@ def test_only_targets_that_lose_quorum_are_rejected() -> None:
             loses_quorum = 2 * len({*remaining} - {*dead}) <= size
             plan = harness.reconciler([*remaining], wait_for_voters=False).plan()
             assert bool(plan.problem) == loses_quorum, remaining
-    assert (
-        "no voters left" in harness.reconciler(["n6"], wait_for_voters=False).plan().problem
-    )
+    assert "no voters left" in harness.reconciler(["n6"], wait_for_voters=False).plan().problem
     with pytest.raises(
         PreconditionError, match=f"would lose quorum.*Fix {dead[0]}, {dead[1]} first"
     ):

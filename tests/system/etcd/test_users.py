@@ -312,7 +312,9 @@ def test_auth_service_shows_non_admins_only_their_own_user(
 def test_dkvctl_changes_only_given_fields_and_hides_password_hash(
     secured: SecuredEtcdCluster, name: str
 ) -> None:
-    assert "reader and authenticates with a password" in secured.ctl(f"access user {name} --role reader")
+    assert "reader and authenticates with a password" in secured.ctl(
+        f"access user {name} --role reader"
+    )
     assert "(unchanged)" in secured.ctl(f"access user {name} --role reader")
     assert "has role reader" in secured.ctl(f"access test {name} put k", code=Exit.FAILED)
     assert "reader, with a password" in secured.ctl(f"access list {name}")
@@ -327,7 +329,7 @@ def test_dkvctl_changes_only_given_fields_and_hides_password_hash(
         )
     secured.ctl(f"access user {name} --role admin", code=Exit.DENIED, principal="writer")
     assert "specify --role" in secured.ctl("access user nobody --password", "x\n", Exit.NOT_FOUND)
-    assert "is removed" in secured.ctl(f"access user {name} --remove")
+    assert f"user {name} removed" in secured.ctl(f"access user {name} --remove")
     secured.ctl(f"access user {name} --remove", code=Exit.NOT_FOUND)
 
 

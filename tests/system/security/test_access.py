@@ -203,7 +203,7 @@ def test_grants_can_be_added_listed_and_removed(ctl: InProcessCtl, app: Client) 
     assert rows == [["NAME", "read", "config/", "admin"], ["NAME", "read", "config/db/", "admin"]]
 
     output = ctl.output("access remove NAME --read config/ --read 'my app/'", Exit.NOT_FOUND)
-    assert "no grant to read 'my app/': NAME may read config/, read" in output
+    assert "no grant to read 'my app/' was found (NAME may read config/, read" in output
     assert len(ctl.json("access list NAME")["names"][0]["grants"]) == 3
     output = ctl.output("access remove NAME --read config/db/")
     assert "can still access config/db/ through its grant to read config/\n" in output
@@ -285,7 +285,9 @@ def test_revocation_covers_future_dated_certificate_until_it_expires(
     assert (row["serial"], row["key"]) == (future_ms, key.hex())
     assert row["until"] >= long_lived_cert.not_after
     assert "revoked" in ctl.output("access list NAME")
-    assert "no: the certificates of NAME" in ctl.output("access test NAME get k", Exit.FAILED)
+    assert "no: all certificates issued to NAME" in ctl.output(
+        "access test NAME get k", Exit.FAILED
+    )
     assert "--role" not in ctl.output("access test NAME put k", Exit.FAILED)
     assert ctl.json("access test NAME get k --renewed")["allowed"]
 

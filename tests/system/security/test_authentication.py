@@ -435,7 +435,7 @@ def test_an_expiry_within_thirty_days_is_logged(cluster: Cluster) -> None:
             line for line in cluster.read_log(name).splitlines() if " warning certificate: " in line
         ]
         assert any(
-            f"{name}.cert ends on" in line or "server.cert ends on" in line for line in lines
+            f"{name}.cert expires on" in line or "server.cert expires on" in line for line in lines
         )
         assert any("days" in line for line in lines)
 

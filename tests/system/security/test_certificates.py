@@ -177,9 +177,7 @@ def test_running_client_picks_up_renewed_bundle(single_node: Cluster, tmp_path: 
         )
         with pytest.raises(DkvError, match="expired"):
             kv.get("k")
-        assert (
-            "rewritten" in run_shell(f"dkvctl certs client app --bundle {bundle}", tmp_path).stdout
-        )
+        assert "updated" in run_shell(f"dkvctl certs client app --bundle {bundle}", tmp_path).stdout
         kv.put("k", "after")
 
 

@@ -126,7 +126,7 @@ def test_corrupt_file_is_reported_while_running(certs: NodeCertificates) -> None
 def test_warnings_cover_expiry_clock_skew_and_ignored_files(certs: NodeCertificates) -> None:
     warnings_at = certs.credentials.warnings
     assert warnings_at(NOW_S) == ""
-    assert "n1.cert ends on" in warnings_at(NOW_S + 340 * DAY_S)
+    assert "n1.cert expires on" in warnings_at(NOW_S + 340 * DAY_S)
     assert "n1.cert expired on" in warnings_at(NOW_S + 366 * DAY_S)
     assert f"run `dkvctl certs renew --dir {certs.path}`" in warnings_at(NOW_S + 366 * DAY_S)
     assert "correct the clock" in warnings_at(NOW_S - DAY_S)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
 from dkv.security.identity import load_identity
 from dkv.security.trust_file import load_trust
@@ -158,9 +159,9 @@ def test_show_describes_certificates_and_trust_files(certs: CertsCli) -> None:
     certs.run_ok("client", "anna", "--role=reader", "--days=9")
     result = certs.run("show", certs.file("anna.cert"), certs.file("trust"))
     assert result.code == Exit.DONE
-    assert "reader anna" in result.stdout
+    assert "name anna, role reader" in result.stdout
     assert "trust file" in result.stdout
-    assert "server server" in result.stdout
+    assert "name server, role server" in result.stdout
 
 
 def test_verify_accepts_valid_certificate_and_key(
@@ -169,7 +170,7 @@ def test_verify_accepts_valid_certificate_and_key(
     certs.run_ok("node", "n1")
     result = certs.run("verify", certs.file("n1.cert"))
     assert (result.code, result.stderr) == (Exit.DONE, "")
-    assert "good, node n1" in result.stdout
+    assert "OK, name n1, role node" in result.stdout
     assert "private key matches" in result.stdout
 
 
@@ -198,6 +199,24 @@ def test_verify_rejects_wrong_key_and_wrong_ca(certs: CertsCli, tmp_path: Path) 
     result = certs.run("verify", certs.file("n2.cert"), f"--cacert={other.file('trust')}")
     assert result.code == Exit.USAGE
     assert "is not signed by the CA in" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("name", "command"),
+    [("n1", "node n1"), ("server", "server"), ("web", "client web --role reader")],
+)
+def test_wrong_ca_error_names_both_files_and_the_command(
+    certs: CertsCli, tmp_path: Path, name: str, command: str
+) -> None:
+    other = CertsCli(tmp_path / "other")
+    other.run_ok("init")
+    other.run_ok(*command.split())
+    cert = other.path / f"{name}.cert"
+    trust = certs.path / "trust"
+    with pytest.raises(CertificateError) as caught:
+        load_identity(cert, cert.with_suffix(".key"), trust, None)
+    assert f"{cert} is not signed by the CA in {trust}" in str(caught.value)
+    assert f"`dkvctl certs {command} --dir CA_DIR`" in str(caught.value)
 
 
 def test_corrupt_file_gives_one_line_error(certs: CertsCli) -> None:

@@ -74,7 +74,10 @@ def test_context_endpoints_are_included_only_for_same_cluster(
     other = CertsCli(certs.path.with_name("other"))
     other.run_ok("cluster", "n1")
     activate_context(other, "other:1")
-    assert "no endpoints (dkvctl is not configured for this cluster)" in certs.run(*WRITE_BUNDLE).stdout
+    assert (
+        "no endpoints (dkvctl is not configured for this cluster)"
+        in certs.run(*WRITE_BUNDLE).stdout
+    )
     assert load_bundle(BUNDLE).endpoints == ()
     activate_context(certs, "ours:1")
     assert "endpoints ours:1 (from dkvctl's current settings)" in certs.run(*WRITE_BUNDLE).stdout
@@ -92,7 +95,9 @@ def test_client_reloads_rewritten_bundle(
     assert files.reload_if_changed(now()) is None
     certs.run_ok("renew", "--new-key", "web")
     result = certs.run(*WRITE_BUNDLE).stdout
-    assert "updated: bundle (keep it secret), endpoints outside:1 (from the existing bundle)" in result
+    assert (
+        "updated: bundle (keep it secret), endpoints outside:1 (from the existing bundle)" in result
+    )
     after = files.reload_if_changed(now())
     assert after.certificate == (certs.path / "web.cert").read_bytes()
     assert after.keys.secret != before.keys.secret
@@ -189,7 +194,7 @@ def test_repeated_reload_with_wrong_passphrase_skips_key_derivation(
 def test_show_and_verify_accept_bundles(certs: CertsCli) -> None:
     certs.run_ok(*WRITE_BUNDLE, "--role=reader", "--endpoint=a:1")
     output = certs.run("show", str(BUNDLE)).stdout
-    assert output.startswith("web.dkvkey: bundle, reader web, serial")
+    assert output.startswith("web.dkvkey: bundle, name web, role reader, serial")
     assert "  endpoints a:1\n" in output
     assert "private key matches" in certs.run("verify", str(BUNDLE)).stdout
     CertsCli(Path("other")).run_ok("init")

@@ -34,7 +34,7 @@ def test_secrets_contain_all_files_except_ca_key(
         "dkv-admin": select_files(certs, "trust", "admin.cert", "admin.key"),
     }
     assert "namespace" not in result.stdout
-    assert "authority.key  secret" in result.stderr
+    assert "authority.key  CA private key" in result.stderr
 
 
 def test_output_is_stable_until_a_renewal(
@@ -71,7 +71,7 @@ def test_client_secret_contains_only_that_clients_files(certs: CertsCli) -> None
     assert parse_secrets(result) == {
         "dkv-client-app": select_files(certs, "trust", "app.cert", "app.key")
     }
-    assert "reader app" in result.stderr
+    assert "name app, role reader" in result.stderr
 
 
 def test_ca_passphrase_is_needed_only_for_signing(
@@ -89,7 +89,7 @@ def test_encrypted_key_is_rejected_and_suggested_command_fixes_it(certs: CertsCl
     certs.run("client", "admin", "--role=admin", "--lock", stdin="a\na\n")
     result = certs.run("kubernetes")
     assert (result.code, result.stdout) == (Exit.USAGE, "")
-    assert "`dkvctl certs renew --new-key admin`" in result.stderr
+    assert "`dkvctl certs renew --new-key admin --dir " in result.stderr
     assert certs.run("renew", "--new-key", "admin", stdin="a\n").code == Exit.DONE
     assert parse_secrets(certs.run("kubernetes"))
 

@@ -102,7 +102,7 @@ def test_last_voter_cannot_be_removed_even_with_force(force: bool) -> None:
 def test_change_is_rejected_while_another_is_pending() -> None:
     member_list = make_member_list(THREE_VOTERS, pending=True)
     problem = preview.plan_problem(member_list, preview.plan_removal(member_list, "n3"), force=True)
-    assert "entry 7, is not committed" in problem
+    assert "entry 7) is not committed" in problem
 
 
 @pytest.mark.parametrize(
@@ -131,7 +131,7 @@ def test_role_of_a_member_decides_which_changes_are_possible(
 
 def test_tenth_member_is_rejected() -> None:
     member_list = make_member_list({f"n{i}": "voter" for i in range(1, 10)})
-    assert "at most 9" in preview.addition_problem(member_list, "n10")
+    assert "maximum of 9" in preview.addition_problem(member_list, "n10")
 
 
 # Start instructions

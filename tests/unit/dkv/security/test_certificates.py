@@ -163,14 +163,16 @@ def test_ca_rejects_unknown_role() -> None:
 
 def test_text_must_contain_exactly_one_certificate() -> None:
     text = CERTIFICATE.text + CERTIFICATE.text
-    assert "2 certificates" in str(assert_rejected(read_certificate, text, AUTHORITY.public))
+    assert "2 dkv certificates" in str(assert_rejected(read_certificate, text, AUTHORITY.public))
     assert_rejected(read_certificate, b"", AUTHORITY.public)
     assert_rejected(read_certificate, TRUST.text, AUTHORITY.public)
 
 
 def test_oversized_text_is_rejected() -> None:
     text = b"# " + b"x" * 4_096 + b"\n" + CERTIFICATE.text
-    assert "exceeds the size limit" in str(assert_rejected(read_certificate, text, AUTHORITY.public))
+    assert "exceeds the size limit" in str(
+        assert_rejected(read_certificate, text, AUTHORITY.public)
+    )
 
 
 def test_validity_period_is_inclusive() -> None:
@@ -210,7 +212,7 @@ def test_expired_ca_invalidates_its_certificates() -> None:
         trust.verify_certificate, CERTIFICATE.text, "test", NOW_S + 2 * DAY_S, ROLES
     )
     assert error.code is Code.CERTIFICATE_EXPIRED
-    assert "authority" in str(error)
+    assert "a CA that expired on" in str(error)
 
 
 def test_expiry_warning_starts_30_days_ahead() -> None:

@@ -132,7 +132,7 @@ def test_oversized_file_is_rejected(path: Path) -> None:
     assert "too large" in assert_rejected(path)
 
 
-CORRUPT = "damaged"
+CORRUPT = "is corrupt"
 INVALID_MEMORY_COST = "bytes of memory"
 DECRYPTION_FAILED = "wrong passphrase"
 
@@ -160,11 +160,11 @@ DECRYPTION_FAILED = "wrong passphrase"
         ("payload", b"", DECRYPTION_FAILED),
         ("payload", bytes(39), DECRYPTION_FAILED),
         ("payload", bytes(1_000), DECRYPTION_FAILED),
-        ("payload", "text", "holds no curve key"),
-        ("kind", b"curve", "holds no curve key"),
-        ("kind", None, "holds no curve key"),
-        ("version", 2, "holds no curve key"),
-        ("version", None, "holds no curve key"),
+        ("payload", "text", "does not contain a supported curve key"),
+        ("kind", b"curve", "does not contain a supported curve key"),
+        ("kind", None, "does not contain a supported curve key"),
+        ("version", 2, "does not contain a supported curve key"),
+        ("version", None, "does not contain a supported curve key"),
     ],
 )
 def test_crafted_key_record_is_rejected(path: Path, field: str, value: Any, message: str) -> None:
@@ -175,7 +175,7 @@ def test_crafted_key_record_is_rejected(path: Path, field: str, value: Any, mess
 
 @pytest.mark.parametrize("size", [0, 31, 33, 1_000])
 def test_key_of_wrong_length_is_rejected(path: Path, size: int) -> None:
-    assert "damaged" in assert_rejected(
+    assert "is corrupt" in assert_rejected(
         write_record(path, [1, CURVE_KEY_KIND, 0, 0, b"", bytes(size)])
     )
 

@@ -350,7 +350,9 @@ def test_missing_ca_key_is_an_error_only_after_expiry(
     other_directory.mkdir()
     (certs.path / "authority.key").rename(other_directory / "authority.key")
     assert set(certs.provision(NOW_S + 360 * DAY_S).values()) == {""}
-    with pytest.raises(CertificateError, match=r"expired on .* where authority\.key is, type"):
+    with pytest.raises(
+        CertificateError, match=r"expired on .* certs renew .* contains authority\.key"
+    ):
         certs.provision(NOW_S + 400 * DAY_S)
 
 
