@@ -17,7 +17,7 @@ from dkv.release import MIN_SUPPORTED_LEVEL
 
 
 class CertificateFiles(NamedTuple):
-    """Paths of a node's certificates and keys; see docs/security.md.
+    """Paths of a node's certificates and keys; see docs/certificates.md.
 
     The `peer_` files secure the peer port, and the others the client port. A trust file holds the
     CA's public key, like etcd's trusted CA file.

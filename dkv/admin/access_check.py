@@ -105,7 +105,7 @@ def check_access(
     for operation in operations:
         # `kind.role` is the lowest role that may run this kind of operation.
         if role == "reader" and operation.kind.role > Role.READER:
-            reason = f"{operation.kind.name} requires role writer, but {principal} has role reader"
+            reason = f"{operation.kind.name} requires the writer role; {principal} has role reader"
         else:
             reason = rules.denial_reason(caller, operation)
         if reason:

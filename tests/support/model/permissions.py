@@ -1,4 +1,4 @@
-"""A reference model of access control, as docs/security.md specifies it.
+"""A reference model of access control, as docs/access-control.md specifies it.
 
 The permissions of each operation are spelled out here, independently of dkv's declarations.
 

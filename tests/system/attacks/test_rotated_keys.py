@@ -25,7 +25,7 @@ def list_members(cluster: Cluster) -> dict[str, Any]:
 
 
 def test_old_key_cannot_change_member_address(cluster: Cluster) -> None:
-    """The key is rotated as docs/security.md describes.
+    """The key is rotated as docs/certificates.md describes.
 
     The attacker has the old key and certificate, and the member's disk id, which any client can
     read from the member list.

@@ -1,4 +1,4 @@
-"""Follows "Growing from one node" in docs/operations/members.md, then loses the first disk.
+"""Follows "Expand a single-node cluster" in docs/operations/members.md, then loses a disk.
 
 A node that runs without `--initial-cluster-state existing` and without peers in its options would
 bootstrap a second cluster after losing its disk. dkv therefore refuses to grow such a cluster.

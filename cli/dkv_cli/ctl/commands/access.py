@@ -289,7 +289,7 @@ def _require_admin(client_options: dict[str, Any], action: str) -> None:
     caller = load_caller_identity(client_options)
     if caller is not None and caller.certificate.role != "admin":
         actual = f"{caller.certificate.name} has role {caller.certificate.role}"
-        raise CommandError(f"{action} requires role admin, but {actual}", Exit.DENIED)
+        raise CommandError(f"{action} requires the admin role, but {actual}", Exit.DENIED)
 
 
 # -- list ----------------------------------------------------------------------------------------

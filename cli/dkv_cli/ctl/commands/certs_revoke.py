@@ -181,7 +181,9 @@ def _require_admin(caller: CallerIdentity | None) -> CallerIdentity:
         raise click.UsageError("a cluster that runs with --insecure has no certificates to revoke")
     if caller.certificate.role != ADMIN:
         actual = f"{caller.certificate.name} has role {caller.certificate.role}"
-        raise CommandError(f"managing revocations requires role admin, but {actual}", Exit.DENIED)
+        raise CommandError(
+            f"managing revocations requires the admin role, but {actual}", Exit.DENIED
+        )
     return caller
 
 
