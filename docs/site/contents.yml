@@ -1,44 +1,62 @@
-# The navigation of the site. Paths begin at the project's root. Every page must be here.
+# The site navigation. It must list every page, by its path from the project root.
 root: docs/README
 subtrees:
-  - caption: Tutorial
+  - caption: Getting started
     entries:
       - file: docs/quick-start
+      - file: docs/concepts
 
-  - caption: Tasks
+  - caption: Developing
     entries:
       - file: docs/dynamic-configuration
-      - file: docs/locks
-      - file: docs/watches
       - file: docs/service-discovery
+      - file: docs/locks
+      - file: docs/leader-election
+      - file: docs/watches
+      - file: docs/transactions
+      - file: docs/python
       - file: docs/testing
       - file: bindings/README
-        title: C++, Ruby and Rust
         entries:
           - file: bindings/cpp/README
           - file: bindings/ruby/README
           - file: bindings/rust/README
-      - file: docs/access-control
+
+  - caption: Deploying
+    entries:
+      - file: docs/operations/installation
+      - file: docs/operations/compose
+      - file: docs/kubernetes
+      - file: docs/operations/configuration
+      - file: docs/operations/tuning
+      - file: docs/operations/production-checklist
+
+  - caption: Operating
+    entries:
+      - file: docs/operations/monitoring
       - file: docs/dashboard
       - file: docs/operations/backup
-      - file: docs/operations/README
-        entries:
-          - file: docs/operations/installation
-          - file: docs/operations/compose
-          - file: docs/kubernetes
-          - file: docs/operations/monitoring
-          - file: docs/operations/members
-          - file: docs/operations/upgrade
-          - file: docs/operations/disks
-          - file: docs/operations/disaster-recovery
+      - file: docs/operations/import-export
+      - file: docs/operations/members
+      - file: docs/operations/upgrade
+      - file: docs/operations/disks
       - file: docs/troubleshooting
+      - file: docs/operations/runbooks
+      - file: docs/operations/disaster-recovery
+
+  - caption: Securing
+    entries:
+      - file: docs/certificates
+      - file: docs/access-control
+      - file: docs/encryption
+      - file: docs/security
+
+  - caption: Replacing etcd
+    entries:
       - file: docs/migrating-from-etcd
-        entries:
-          - file: docs/patroni
-          - file: docs/kubernetes-store
-      - file: CONTRIBUTING
-      - file: SECURITY
-        title: Report a vulnerability
+      - file: docs/etcd-api
+      - file: docs/patroni
+      - file: docs/kubernetes-store
 
   - caption: Reference
     entries:
@@ -50,18 +68,18 @@ subtrees:
           - file: docs/reference/errors
           - file: docs/reference/testing
       - file: docs/operations/reference
+      - file: docs/limits
       - file: docs/protocol
-        title: The client protocol
       - file: docs/stability
       - file: CHANGELOG
 
-  - caption: Explanation
+  - caption: Project
     entries:
       - file: ARCHITECTURE
-      - file: docs/python
-      - file: docs/security
       - file: docs/correctness
       - file: docs/benchmarks
+      - file: CONTRIBUTING
+      - file: SECURITY
       - file: docs/decisions/README
         entries:
           - glob: docs/decisions/[a-z]*

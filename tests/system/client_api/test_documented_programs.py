@@ -73,6 +73,12 @@ def examples(nodes: Cluster, tmp_path: Path) -> Iterator[ExampleRunner]:
     assert not runner.unused
 
 
+def test_readme_example_updates_a_key_and_takes_a_lock(examples: ExampleRunner) -> None:
+    examples.extract("../README.md")
+    assert examples.run("example.py") == ["generating the report"]
+    assert examples.kv.get("config/workers").value == b"8"
+
+
 def test_locks(examples: ExampleRunner) -> None:
     examples.extract("locks.md")
     assert examples.run("job.py") == ["running the backup"]

@@ -112,7 +112,7 @@ def _warn_about_orphans(summary: BackupSummary) -> None:
             f"warning: the backup contains {format_count(len(summary.orphans), 'key')} whose "
             "lease no longer exists, due to a bug in dkv 0.3.0. A restore or upgrade deletes "
             "such keys. To list them, run `dkvctl snapshot inspect FILE -o json`; see "
-            "CHANGELOG.md for details"
+            "docs/operations/upgrade.md for details"
         )
 
 
