@@ -168,13 +168,13 @@ def test_one_grant_suffices_for_commands_within_its_prefix(ctl: InProcessCtl, na
         ("delete NAME/c/ --prefix --yes", ""),
         ("health", "leader: n1"),
         ("health --live", "alive"),
-        ("health --ready", "serves"),
+        ("health --ready", "is ready"),
         ("status", "n1"),
         ("member list", "n1"),
         ("access list", "NAME/"),
     ):
         assert expected_text in ctl.output(line, principal=name), line
-    assert "may write" in ctl.output("list", Exit.DENIED, name)
+    assert "current grants: write" in ctl.output("list", Exit.DENIED, name)
     assert "requires the admin role" in ctl.output("access list other", Exit.DENIED, name)
 
 
@@ -251,7 +251,7 @@ def test_access_test_predicts_result_of_command(ctl: InProcessCtl, name: str) ->
             is_allowed = can_write if is_write else can_read
             output = ctl.json(f"access test NAME {line % prefix}", 0 if is_allowed else Exit.FAILED)
             result = ctl.run(line % prefix + extra_args, 0 if is_allowed else Exit.DENIED, name)
-            assert is_allowed or output["reason"].partition(";")[2] in result.stderr
+            assert is_allowed or output["reason"].split(";")[1].partition(")")[0] in result.stderr
     ctl.run("access test NAME lock NAME/w")
     ctl.run("access test NAME lock NAME/r", Exit.FAILED)
     ctl.run("access test NAME watch NAME/r/ --prefix")
