@@ -98,7 +98,7 @@ def explain_write_error(
         return error.message
     if explanation := (_explain_txn(txn, failure) if txn else _explain_operation(op, failure)):
         return explanation
-    if explanation := _EXPLANATIONS.get(code, {}).get(op.kind.name):
+    if explanation := _EXPLANATIONS.get(code, {}).get(op.kind.name, ""):
         return explanation
     if code is Code.DENIED:
         if explanation := access.denial_reason(caller, txn or op):
