@@ -291,6 +291,13 @@ class Misconfigured(DkvError):
         super().__init__(*(redact(arg) if isinstance(arg, str) else arg for arg in args))
 
 
+# The remedy in errors about corrupt or lost data.
+REPLACE_MEMBER_ADVICE = (
+    "Keep the data directory for inspection. If the cluster still has quorum, replace this member "
+    "with `dkvctl member replace`"
+)
+
+
 class FatalError(DkvError):
     """The node must exit with `exit_code`, and must not vote until the cause has been fixed."""
 

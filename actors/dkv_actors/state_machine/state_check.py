@@ -10,12 +10,11 @@ conditions must therefore hold before the replica serves reads or applies entrie
 After this pass, the store knows which rows must exist and detects missing rows by itself.
 """
 
-from dkv.errors import ExitCode, FatalError
+from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
 from dkv.kv.keys import Keys, VersionChainError
 from dkv.kv.steps import Steps
 from dkv.kv.store import Store
 from dkv.kv.version import last_compacted_id
-from dkv_actors.storage.interfaces import REPLACE_MEMBER_ADVICE
 
 
 def check_store(store: Store, keys: Keys) -> Steps[None]:

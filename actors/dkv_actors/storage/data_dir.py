@@ -21,12 +21,11 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.errors import ExitCode, FatalError, Misconfigured
+from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError, Misconfigured
 from dkv.host.files import sync_directory
 from dkv.messages.messages import LogLine
 from dkv_actors.storage.disk_space import FileDiskSpace, has_free_space
 from dkv_actors.storage.file_guard import FileGuard
-from dkv_actors.storage.interfaces import REPLACE_MEMBER_ADVICE
 from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.state_db import SqliteStateStore
 from dkv_actors.storage.watermark import FileWatermarkStore

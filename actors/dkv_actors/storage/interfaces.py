@@ -20,12 +20,6 @@ DIRECTORY_FORMAT = 2  # The format version of log.db.
 # a backup that contains access permissions.
 MAX_DIRECTORY_FORMAT = 3
 
-# The remedy in errors about corrupt or lost data.
-REPLACE_MEMBER_ADVICE = (
-    "Keep the data directory for inspection. If the cluster still has quorum, replace this member "
-    "with `dkvctl member replace`"
-)
-
 
 class HardState(NamedTuple):
     """Raft's persistent state and the identity of the data directory, stored as a row of log.db.

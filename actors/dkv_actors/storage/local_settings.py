@@ -22,9 +22,8 @@ from zlib import crc32
 import sqlitedict
 from sqlitedict import SqliteDict
 
-from dkv.errors import ExitCode, FatalError
+from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
 from dkv.packing import pack, unpack
-from dkv_actors.storage.interfaces import REPLACE_MEMBER_ADVICE
 from dkv_actors.storage.sqlite import find_corruption, storage_error
 
 T = TypeVar("T")

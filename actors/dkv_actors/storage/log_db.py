@@ -12,14 +12,13 @@ from pathlib import Path
 from msgspec.structs import astuple
 
 from dkv.counters import Histogram
-from dkv.errors import ExitCode, FatalError
+from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
 from dkv.messages.entries import Entry, LogPosition, compute_checksum
 from dkv.packing import unpack
 from dkv_actors.storage.file_guard import FileGuard
 from dkv_actors.storage.interfaces import (
     DIRECTORY_FORMAT,
     MAX_DIRECTORY_FORMAT,
-    REPLACE_MEMBER_ADVICE,
     HardState,
 )
 from dkv_actors.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database, storage_error

@@ -24,10 +24,9 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.errors import ExitCode, FatalError
+from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
 from dkv.host.files import sync_directory
 from dkv_actors.storage.file_guard import FileGuard
-from dkv_actors.storage.interfaces import REPLACE_MEMBER_ADVICE
 
 PAGE_BYTES = 4096
 VACUUM_PAGES = 256  # Free pages that one vacuum step returns to the file system.

@@ -14,7 +14,7 @@ acknowledgements, so it must not take part in Raft. The checks are:
 
 from typing import NamedTuple
 
-from dkv.errors import ExitCode, FatalError, ObsoleteFeatureLevelError
+from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError, ObsoleteFeatureLevelError
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
 from dkv.limits import ClusterLimits
@@ -35,7 +35,6 @@ from dkv.raft.core import RecoveredState
 from dkv.raft.log_size import LogSize
 from dkv.release import BOOTSTRAP_LEVEL, MIN_SUPPORTED_LEVEL
 from dkv_actors.storage.interfaces import (
-    REPLACE_MEMBER_ADVICE,
     HardState,
     LogStore,
     Watermark,

@@ -29,7 +29,7 @@ from pathlib import Path
 from zlib import crc32
 
 from dkv.counters import Histogram
-from dkv.errors import ExitCode, FatalError
+from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
 from dkv.kv.records import record_checksum
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.store import SLICE_BYTES, Meta
@@ -44,7 +44,6 @@ from dkv_actors.storage.chunks import (
     rebalance_chunks,
 )
 from dkv_actors.storage.file_guard import FileGuard
-from dkv_actors.storage.interfaces import REPLACE_MEMBER_ADVICE
 from dkv_actors.storage.sqlite import PAGE_BYTES, Database, storage_error
 from dkv_actors.storage.state_writer import Changes, StateWriter, Transaction, WrittenChunk
 

@@ -36,7 +36,7 @@ print(kv.put("k", "parent").node, kv.get("k").value.decode())
 kv.close()
 """
     )
-    assert output == ["child", "Rejected: the client is closed: make a new one", "n1 parent"]
+    assert output == ["child", "Rejected: the client is closed; create a new one", "n1 parent"]
 
 
 def test_fork_is_safe_while_other_threads_use_the_client(programs: Programs) -> None:

@@ -243,7 +243,7 @@ signal_thread.join()
 _, thread_count = resource_counts()
 print(thread_count)
 """)
-    assert output == ["None", "Rejected: the client is closed: make a new one", "1"]
+    assert output == ["None", "Rejected: the client is closed; create a new one", "1"]
 
 
 def test_abandoned_call_is_not_sent_later(programs: Programs) -> None:

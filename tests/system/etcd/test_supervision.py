@@ -60,7 +60,7 @@ def test_killed_child_is_restarted_logged_and_counted(tmp_path: Path) -> None:
         ]
         startup_messages = [("info", "serving the etcd API "), ("warning", "this cluster limits v")]
         open_warning = ("warning", "authentication is dis")
-        crash_warning = ("warning", "the etcd port died of")
+        crash_warning = ("warning", "the etcd API process ")
         assert messages == [open_warning, *startup_messages, crash_warning, *startup_messages]
 
 
