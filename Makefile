@@ -14,7 +14,7 @@ GROUPS := test docs dev plots release build
 
 .PHONY: help run test test-system test-long sim mutants chaos check certs format clean
 .PHONY: compose-up compose-test compose-down kubernetes-yaml kubernetes-test
-.PHONY: bindings docs docs-tables screenshots etcd-test
+.PHONY: bindings docs docs-serve docs-tables screenshots etcd-test
 .PHONY: bench bench-check bench-scale bench-tail bench-plots wheel
 .PHONY: check-workflows packages pins proto
 
@@ -114,7 +114,13 @@ SITE = rm -rf build/site && $(BIN)/sphinx-build --quiet --fail-on-warning --conf
 
 docs: $(INSTALLED)-docs  ## Build the documentation site, with search, into build/site/.
 	@$(SITE)
-	@echo "Open build/site/index.html, or serve it: $(BIN)/python -m http.server -b localhost -d build/site"
+	@echo "Built build/site/. Search needs a web server: run \`make docs-serve\` to read the site."
+
+DOCS_PORT ?= 8000
+
+docs-serve: $(INSTALLED)-docs  ## Build the documentation site and serve it on this machine: DOCS_PORT=8000.
+	@$(SITE)
+	@$(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site $(DOCS_PORT)
 
 docs-tables: $(INSTALLED)-runtime  ## Regenerate the documentation's tables of metrics, log reasons and codes.
 	@$(BIN)/python -m tools.docs_tables

@@ -25,6 +25,7 @@ extensions = [
     "command_reference",
     "python_reference",
     "repository_links",
+    "search_index",
 ]
 
 include_patterns = ["*.md", "docs/**.md", "bindings/README.md", "bindings/*/README.md"]
@@ -60,7 +61,6 @@ html_static_path = ["static"]
 html_css_files = ["dkv.css"]
 templates_path = ["templates"]
 html_additional_pages = {"index": "to_first_page.html"}
-html_search_scorer = str(HERE / "search_scorer.js")
 html_copy_source = False
 html_show_copyright = False
 # Do not copy line numbers, prompts or command output.

@@ -1,0 +1,142 @@
+// The search page. Pagefind scores the sections that search_index.py has indexed.
+// This is not a module, because browsers would not run one from a file: URL, even to show an error.
+"use strict";
+
+const MAX_WORDS = 30;
+const MAX_SECTIONS = 80;
+const MAX_PAGES = 15;
+const MAX_LINKS_PER_PAGE = 4;
+const TYPING_DELAY_MS = 200;
+// Factors for a section that has the whole query in its text, in its heading or in its page's title.
+const PHRASE_BOOST = 1.7;
+const HEADING_BOOST = 1.2;
+const TITLE_BOOST = 1.4;
+const RANKING = {
+  pageLength: 0.4,
+  termSimilarity: 2,
+  metaWeights: { title: 1.5, page: 1, link: 0, weight: 0 },
+};
+const STOP_WORDS = new Set(
+  "a an and are be by can do does for has how i in is it my of on or the to vs what why with".split(" "),
+);
+
+const queryInput = document.getElementById("search-query");
+const statusLine = document.getElementById("search-status");
+const resultList = document.getElementById("search-results");
+
+/** Split text at punctuation, so that `--data-dir`, `DATA_DIR` and "data dir" are equivalent. */
+function splitWords(text) {
+  return text.toLowerCase().match(/[\p{L}\p{N}]+/gu) ?? [];
+}
+
+function hasPhrase(text, query) {
+  return ` ${splitWords(text).join(" ")}`.includes(` ${splitWords(query).join(" ")}`);
+}
+
+/** Return Pagefind's results for one word. */
+async function searchWord(pagefind, word) {
+  const { results } = await pagefind.search(word);
+  if (results.length === 0) return [];
+  // Pagefind shortens an unknown word until it matches, even down to one letter. Allow only for a
+  // different ending.
+  const { content, meta } = await results[0].data();
+  const stem = word.slice(0, Math.max(3, Math.ceil(word.length * 0.55)));
+  return splitWords(`${meta.page} ${content}`).join("").includes(stem) ? results : [];
+}
+
+/**
+ * Return the results that match any of the words, best first.
+ *
+ * Pagefind requires every word of a query to match, but a pasted error message contains names and
+ * numbers that are not in the documentation. So search for each word, and add up the scores.
+ */
+async function searchAnyWord(pagefind, words) {
+  const resultsByWord = await Promise.all(words.map((word) => searchWord(pagefind, word)));
+  const known = words.filter((_, index) => resultsByWord[index].length > 0);
+  if (known.length === 0) return [];
+  const complete = (await pagefind.search(known.join(" "))).results;
+  const matches = Map.groupBy(resultsByWord.flat().sort(byScore), (result) => result.id);
+  return Array.from(matches, ([id, results]) => ({
+    score: results.reduce((sum, result) => sum + result.score, 0) * (results.length / known.length),
+    // Prefer the result whose excerpt highlights all the words.
+    data: (complete.find((result) => result.id === id) ?? results[0]).data,
+  })).sort(byScore);
+}
+
+function byScore(first, second) {
+  return second.score - first.score;
+}
+
+/** Return the matching pages, best first. Each page is a list of sections, best first. */
+async function searchPages(query) {
+  const pagefind = await import("../pagefind/pagefind.js");
+  await pagefind.options({ ranking: RANKING });
+  const words = [...new Set(splitWords(query))].filter((word) => !STOP_WORDS.has(word));
+  const results = await searchAnyWord(pagefind, words.slice(0, MAX_WORDS));
+  const sections = await Promise.all(
+    results.slice(0, MAX_SECTIONS).map(async (result) => {
+      const { meta, content, excerpt } = await result.data();
+      let score = result.score * Number(meta.weight);
+      if (hasPhrase(content, query)) score *= PHRASE_BOOST;
+      if (hasPhrase(meta.title, query)) score *= HEADING_BOOST;
+      if (hasPhrase(meta.page, query)) score *= TITLE_BOOST;
+      return { ...meta, excerpt, score };
+    }),
+  );
+  const pages = Map.groupBy(sections.sort(byScore), (section) => section.link.split("#")[0]);
+  return [...pages.values()].slice(0, MAX_PAGES);
+}
+
+function createElement(tag, properties, ...children) {
+  const element = Object.assign(document.createElement(tag), properties);
+  element.append(...children);
+  return element;
+}
+
+function renderPage(sections) {
+  const [best, ...others] = sections.slice(0, MAX_LINKS_PER_PAGE);
+  const title = best.title === best.page ? best.page : `${best.page} › ${best.title}`;
+  const links = others
+    .filter((section) => section.score > best.score / 3)
+    .map((section) => createElement("a", { href: section.link }, section.title));
+  return createElement(
+    "li",
+    {},
+    createElement("a", { href: best.link }, title),
+    // Pagefind escapes the excerpt, and adds <mark> elements.
+    createElement("p", { innerHTML: best.excerpt }),
+    links.length > 0 ? createElement("div", {}, "Also on this page:", ...links) : "",
+  );
+}
+
+async function showResults() {
+  const query = queryInput.value;
+  let pages = [];
+  let status;
+  try {
+    pages = await searchPages(query);
+    status = pages.length > 0 ? `Best matches for "${query}":` : `No results for "${query}".`;
+  } catch (error) {
+    status =
+      location.protocol === "file:"
+        ? 'Search needs a web server. Run "make docs-serve" and open the address that it prints.'
+        : `Search failed: ${error.message}. Reload the page to try again.`;
+  }
+  // The user has continued typing, so a newer search will show its results.
+  if (query !== queryInput.value) return;
+  statusLine.textContent = query.trim() ? status : "";
+  resultList.replaceChildren(...pages.map(renderPage));
+  resultList.ariaBusy = "false";
+}
+
+let typingTimer;
+queryInput.addEventListener("input", () => {
+  resultList.ariaBusy = "true";
+  clearTimeout(typingTimer);
+  typingTimer = setTimeout(() => {
+    history.replaceState(null, "", `?${new URLSearchParams({ q: queryInput.value })}`);
+    showResults();
+  }, TYPING_DELAY_MS);
+});
+queryInput.value = new URLSearchParams(location.search).get("q") ?? "";
+showResults();
