@@ -55,6 +55,7 @@ subtrees:
     entries:
       - file: docs/migrating-from-etcd
       - file: docs/etcd-api
+      - file: docs/etcd-equivalents
       - file: docs/patroni
       - file: docs/kubernetes-store
 

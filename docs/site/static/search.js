@@ -3,6 +3,8 @@
 "use strict";
 
 const MAX_WORDS = 30;
+const MAX_SPELLINGS = 12;
+const MIN_WORD_LENGTH = 3;
 const MAX_SECTIONS = 80;
 const MAX_PAGES = 15;
 const MAX_LINKS_PER_PAGE = 4;
@@ -11,9 +13,13 @@ const TYPING_DELAY_MS = 200;
 const PHRASE_BOOST = 1.7;
 const HEADING_BOOST = 1.2;
 const TITLE_BOOST = 1.4;
+// Replaces TITLE_BOOST for a page's introduction, so that a search for its title opens it at the top.
+const INTRODUCTION_BOOST = 2;
+// How much each further matching section adds to a page's score, relative to the previous one.
+const SECTION_DECAY = 0.25;
 const RANKING = {
   pageLength: 0.4,
-  termSimilarity: 2,
+  termSimilarity: 3,
   metaWeights: { title: 1.5, page: 1, link: 0, weight: 0 },
 };
 const STOP_WORDS = new Set(
@@ -29,19 +35,33 @@ function splitWords(text) {
   return text.toLowerCase().match(/[\p{L}\p{N}]+/gu) ?? [];
 }
 
-function hasPhrase(text, query) {
-  return ` ${splitWords(text).join(" ")}`.includes(` ${splitWords(query).join(" ")}`);
+function keywords(text) {
+  return splitWords(text).filter((word) => !STOP_WORDS.has(word));
 }
 
-/** Return Pagefind's results for one word. */
-async function searchWord(pagefind, word) {
-  const { results } = await pagefind.search(word);
-  if (results.length === 0) return [];
-  // Pagefind shortens an unknown word until it matches, even down to one letter. Allow only for a
-  // different ending.
-  const { content, meta } = await results[0].data();
-  const stem = word.slice(0, Math.max(3, Math.ceil(word.length * 0.55)));
-  return splitWords(`${meta.page} ${content}`).join("").includes(stem) ? results : [];
+/** Return whether the text has these words in a row, in the singular or plural. */
+function hasPhrase(text, words) {
+  const normalise = (list) => ` ${list.join(" ")} `.replaceAll("s ", " ");
+  return normalise(keywords(text)).includes(normalise(words));
+}
+
+/** Return the word or words that the documentation uses for a word of the query, if any. */
+async function respell(pagefind, word) {
+  const british = word.replace(/iz(?=e|ation|ing)/, "is").replace("center", "centre");
+  const spellings = [[word], [british]];
+  // The documentation may write a compound such as "healthcheck" as two words.
+  for (let index = MIN_WORD_LENGTH; index <= word.length - MIN_WORD_LENGTH; index++) {
+    spellings.push([british.slice(0, index), british.slice(index)]);
+  }
+  for (const words of spellings.slice(0, MAX_SPELLINGS)) {
+    const { results } = await pagefind.search(`"${words.join(" ")}"`);
+    if (results.length > 0) return words;
+  }
+  // Pagefind shortens an unknown word until it matches, even down to one letter. Accept the match
+  // only if most of the word is left.
+  const [best] = (await pagefind.search(word)).results;
+  const stem = word.slice(0, Math.max(MIN_WORD_LENGTH, Math.ceil(word.length * 0.6)));
+  return best && splitWords((await best.data()).content).join("").includes(stem) ? [word] : [];
 }
 
 /**
@@ -51,13 +71,13 @@ async function searchWord(pagefind, word) {
  * numbers that are not in the documentation. So search for each word, and add up the scores.
  */
 async function searchAnyWord(pagefind, words) {
-  const resultsByWord = await Promise.all(words.map((word) => searchWord(pagefind, word)));
-  const known = words.filter((_, index) => resultsByWord[index].length > 0);
-  if (known.length === 0) return [];
-  const complete = (await pagefind.search(known.join(" "))).results;
+  if (words.length === 0) return [];
+  const search = async (text) => (await pagefind.search(text)).results;
+  const resultsByWord = await Promise.all(words.map(search));
+  const complete = await search(words.join(" "));
   const matches = Map.groupBy(resultsByWord.flat().sort(byScore), (result) => result.id);
   return Array.from(matches, ([id, results]) => ({
-    score: results.reduce((sum, result) => sum + result.score, 0) * (results.length / known.length),
+    score: results.reduce((sum, result) => sum + result.score, 0) * (results.length / words.length),
     // Prefer the result whose excerpt highlights all the words.
     data: (complete.find((result) => result.id === id) ?? results[0]).data,
   })).sort(byScore);
@@ -67,24 +87,33 @@ function byScore(first, second) {
   return second.score - first.score;
 }
 
+function pageScore(sections) {
+  return sections.reduce((sum, section, index) => sum + section.score * SECTION_DECAY ** index, 0);
+}
+
 /** Return the matching pages, best first. Each page is a list of sections, best first. */
 async function searchPages(query) {
   const pagefind = await import("../pagefind/pagefind.js");
   await pagefind.options({ ranking: RANKING });
-  const words = [...new Set(splitWords(query))].filter((word) => !STOP_WORDS.has(word));
-  const results = await searchAnyWord(pagefind, words.slice(0, MAX_WORDS));
+  const typed = keywords(query).slice(0, MAX_WORDS);
+  const words = (await Promise.all(typed.map((word) => respell(pagefind, word)))).flat();
+  const results = await searchAnyWord(pagefind, [...new Set(words)]);
   const sections = await Promise.all(
     results.slice(0, MAX_SECTIONS).map(async (result) => {
       const { meta, content, excerpt } = await result.data();
       let score = result.score * Number(meta.weight);
-      if (hasPhrase(content, query)) score *= PHRASE_BOOST;
-      if (hasPhrase(meta.title, query)) score *= HEADING_BOOST;
-      if (hasPhrase(meta.page, query)) score *= TITLE_BOOST;
+      if (hasPhrase(content, words)) score *= PHRASE_BOOST;
+      if (hasPhrase(meta.title, words)) score *= HEADING_BOOST;
+      if (hasPhrase(meta.page, words)) {
+        score *= meta.title === meta.page ? INTRODUCTION_BOOST : TITLE_BOOST;
+      }
       return { ...meta, excerpt, score };
     }),
   );
   const pages = Map.groupBy(sections.sort(byScore), (section) => section.link.split("#")[0]);
-  return [...pages.values()].slice(0, MAX_PAGES);
+  return [...pages.values()]
+    .sort((first, second) => pageScore(second) - pageScore(first))
+    .slice(0, MAX_PAGES);
 }
 
 function createElement(tag, properties, ...children) {
