@@ -55,7 +55,7 @@ for kv in (client(), async_client()):
         try:
             clone(kv)
         except TypeError as error:
-            print("make one in each process" in str(error))
+            print("create one in each process" in str(error))
 """)
     assert output == ["True"] * 4
 

@@ -161,7 +161,7 @@ def test_client_whose_certificate_is_revoked_in_advance_is_denied(memory: Memory
         ({"name": "a", "role": "admin", "write": []}, "cannot restrict"),
         ({"name": "a", "role": "node"}, "one of"),
         ({"name": "a b"}, "is invalid"),
-        ({"name": "insecure"}, "another user"),
+        ({"name": "insecure"}, "is reserved"),
         ({"name": "a", "read": [1]}, "a prefix must be"),
         ({"name": "a", "read": ["k" * 5_000]}, "a prefix must be"),
     ],
