@@ -50,7 +50,9 @@ def split_page(page: str, html: str) -> Iterator[str]:
     for section in reversed(article.select("section, dl.py:has(> dt[id])")):
         if section.name == "dl":
             anchor = section.dt["id"]
-            heading = section.select_one(".sig-name").get_text()
+            heading = anchor.removeprefix("dkv.client.")
+            # The signature of a method does not include the name of its class.
+            section.insert(0, f"{heading}: ")
         else:
             element = section.select_one("h1, h2, h3, h4, h5, h6")
             anchor = "" if element.name == "h1" else section["id"]

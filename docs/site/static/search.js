@@ -10,11 +10,11 @@ const MAX_PAGES = 15;
 const MAX_LINKS_PER_PAGE = 4;
 const TYPING_DELAY_MS = 200;
 // Factors for a section that has the whole query in its text, in its heading or in its page's title.
-const PHRASE_BOOST = 1.7;
+const PHRASE_BOOST = 2.2;
 const HEADING_BOOST = 1.2;
 const TITLE_BOOST = 1.4;
 // Replaces TITLE_BOOST for a page's introduction, so that a search for its title opens it at the top.
-const INTRODUCTION_BOOST = 2;
+const INTRODUCTION_BOOST = 2.5;
 // How much each further matching section adds to a page's score, relative to the previous one.
 const SECTION_DECAY = 0.25;
 const RANKING = {
@@ -45,18 +45,23 @@ function hasPhrase(text, words) {
   return normalise(keywords(text)).includes(normalise(words));
 }
 
+async function countPhrase(pagefind, words) {
+  return (await pagefind.search(`"${words.join(" ")}"`)).results.length;
+}
+
 /** Return the word or words that the documentation uses for a word of the query, if any. */
 async function respell(pagefind, word) {
   const british = word.replace(/iz(?=e|ation|ing)/, "is").replace("center", "centre");
-  const spellings = [[word], [british]];
-  // The documentation may write a compound such as "healthcheck" as two words.
+  if (british !== word && (await countPhrase(pagefind, [british])) > 0) return [british];
+  const spellings = [[word]];
+  // The documentation may write a compound such as "healthcheck" as two words. Use the more common form.
   for (let index = MIN_WORD_LENGTH; index <= word.length - MIN_WORD_LENGTH; index++) {
     spellings.push([british.slice(0, index), british.slice(index)]);
   }
-  for (const words of spellings.slice(0, MAX_SPELLINGS)) {
-    const { results } = await pagefind.search(`"${words.join(" ")}"`);
-    if (results.length > 0) return words;
-  }
+  const counts = await Promise.all(
+    spellings.slice(0, MAX_SPELLINGS).map((words) => countPhrase(pagefind, words)),
+  );
+  if (Math.max(...counts) > 0) return spellings[counts.indexOf(Math.max(...counts))];
   // Pagefind shortens an unknown word until it matches, even down to one letter. Accept the match
   // only if most of the word is left.
   const [best] = (await pagefind.search(word)).results;

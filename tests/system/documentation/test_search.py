@@ -10,6 +10,10 @@ from pathlib import Path
 from urllib.parse import urlencode
 
 import pytest
+
+pytest.importorskip("pagefind", reason="pagefind is not installed")
+pytest.importorskip("playwright", reason="playwright is not installed")
+
 from playwright.sync_api import Page, expect
 
 from tests.support.dashboard.browser import find_chromium, launch_browser, new_page
