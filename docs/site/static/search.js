@@ -5,6 +5,8 @@
 const MAX_WORDS = 30;
 const MAX_SPELLINGS = 12;
 const MIN_WORD_LENGTH = 3;
+// A word is split in two only if that spelling is over this many times as common.
+const TYPED_SPELLING_BIAS = 3;
 const MAX_SECTIONS = 80;
 const MAX_PAGES = 15;
 const MAX_LINKS_PER_PAGE = 4;
@@ -54,13 +56,14 @@ async function respell(pagefind, word) {
   const british = word.replace(/iz(?=e|ation|ing)/, "is").replace("center", "centre");
   if (british !== word && (await countPhrase(pagefind, [british])) > 0) return [british];
   const spellings = [[word]];
-  // The documentation may write a compound such as "healthcheck" as two words. Use the more common form.
+  // The documentation may write a compound such as "healthcheck" as two words.
   for (let index = MIN_WORD_LENGTH; index <= word.length - MIN_WORD_LENGTH; index++) {
     spellings.push([british.slice(0, index), british.slice(index)]);
   }
   const counts = await Promise.all(
     spellings.slice(0, MAX_SPELLINGS).map((words) => countPhrase(pagefind, words)),
   );
+  counts[0] *= TYPED_SPELLING_BIAS;
   if (Math.max(...counts) > 0) return spellings[counts.indexOf(Math.max(...counts))];
   // Pagefind shortens an unknown word until it matches, even down to one letter. Accept the match
   // only if most of the word is left.
@@ -147,6 +150,7 @@ async function showResults() {
   const query = queryInput.value;
   let pages = [];
   let status;
+  if (query.trim()) statusLine.textContent = "Searching…";
   try {
     pages = await searchPages(query);
     status = pages.length > 0 ? `Best matches for "${query}":` : `No results for "${query}".`;

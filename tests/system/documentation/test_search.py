@@ -53,6 +53,13 @@ EXPECTED_PAGES = {
 }
 
 
+class QuietHandler(SimpleHTTPRequestHandler):
+    """Serves files without logging the hundreds of requests for parts of the index."""
+
+    def log_request(self, *_arguments: object) -> None:
+        pass
+
+
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("documentation") / "site"
@@ -64,7 +71,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def site_url(site: Path) -> Iterator[str]:
     """Serve the site under a path prefix, as many hosting services do."""
-    handler = partial(SimpleHTTPRequestHandler, directory=site.parent)
+    handler = partial(QuietHandler, directory=site.parent)
     with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever).start()
         yield f"http://127.0.0.1:{server.server_port}/{site.name}"
