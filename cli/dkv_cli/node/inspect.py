@@ -19,7 +19,7 @@ from dkv_cli.parameter_types import DIRECTORY
     type=click.Choice(("text", "json")),
     default="text",
     show_default=True,
-    help="Output format.",
+    help="Output format of the report.",
 )
 @click.pass_context
 def inspect(ctx: click.Context, directory: Path, output_format: str) -> None:

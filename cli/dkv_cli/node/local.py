@@ -31,14 +31,14 @@ _NODE_COMMAND = (sys.executable, "-P", "-m", "dkv_cli.node.main", "--env-file=/d
     type=click.IntRange(1, 65533),
     default=2380,
     show_default=True,
-    help="Peer port of the first node. The other nodes use the next two ports.",
+    help="Peer port of the first node. The other nodes use consecutive ports.",
 )
 @click.option(
     "--client-port",
     type=click.IntRange(1, 65533),
     default=3000,
     show_default=True,
-    help="Client port of the first node. The other nodes use the next two ports.",
+    help="Client port of the first node. The other nodes use consecutive ports.",
 )
 @click.option(
     "--etcd-port",
@@ -46,7 +46,7 @@ _NODE_COMMAND = (sys.executable, "-P", "-m", "dkv_cli.node.main", "--env-file=/d
     default=2379,
     show_default=True,
     help="Port on which the first node serves the etcd API, or 0 to disable the API. The other "
-    "nodes use the next two ports, skipping peer and client ports.",
+    "nodes use consecutive ports, skipping peer and client ports.",
 )
 @click.option(
     "--context",

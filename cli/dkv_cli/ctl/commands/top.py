@@ -41,7 +41,7 @@ _PIPE_WIDTH = 120  # Wide enough that output to a pipe is never truncated.
     default="1s",
     show_default=True,
     metavar="TIME",
-    help="Refresh interval.",
+    help="Refresh interval, such as 2s.",
 )
 @click.option("--once", is_flag=True, help="Print statistics for one interval and exit.")
 @click.pass_obj
