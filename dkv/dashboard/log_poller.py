@@ -8,12 +8,14 @@ leases exist. Both would crowd out the writes.
 """
 
 import asyncio
+from typing import Any
 
 from dkv.client import AsyncClient, Denied, RequestError, TailPage
+from dkv.client.caller_identity import load_caller_identity
 from dkv.client.results import parse_record
 from dkv.dashboard.model import ClusterModel, NodeView
 from dkv.dashboard.recent_log import CommandView, EntryTiming, EntryView
-from dkv.errors import Code
+from dkv.errors import Code, Misconfigured
 from dkv.host.clock import now_ms
 from dkv.kv.reads.tail import CommandSummary, EntrySummary
 
@@ -53,8 +55,23 @@ class LogPoller:
         self._was_source = False
         self._cluster_id = b""  # The cluster to whose log the cursor refers.
 
-    async def run(self, kv: AsyncClient) -> None:
-        """Poll until cancelled. The client must be connected to this poller's node only."""
+    async def run(self, kv: AsyncClient, client_options: dict[str, Any]) -> None:
+        """Poll until cancelled.
+
+        Args:
+            kv: A client that is connected to this poller's node only.
+            client_options: The keyword arguments from which `kv` got its credentials.
+        """
+        while True:
+            # Nodes log a warning for every denied request, so do not send one that must fail.
+            if _may_read_log(client_options):
+                await self._poll_until_denied(kv)
+            self._model.mark_log_denied(self._node)
+            self._cursor = 0
+            await self._wait_after_denial()
+            await asyncio.sleep(_RETRY_DELAY_S)
+
+    async def _poll_until_denied(self, kv: AsyncClient) -> None:
         while True:
             try:
                 delay_s = await self.poll_once(kv)
@@ -62,10 +79,8 @@ class LogPoller:
                 # `Code.DENIED` means no permission to read the log. The exception `Denied` also
                 # covers other codes, which mean that the certificate itself was not accepted.
                 if error.code is Code.DENIED:
-                    self._model.mark_log_denied(self._node)
-                    self._cursor = 0
-                    await self._wait_after_denial()
-                elif isinstance(error, Denied):
+                    return
+                if isinstance(error, Denied):
                     self._model.mark_certificate_rejected(self._node, str(error), now_ms())
                 else:
                     self._model.mark_down(self._node, str(error), now_ms())
@@ -161,6 +176,15 @@ class LogPoller:
                 write_count = sum(command.key is not None for command in commands)
                 self._model.record_latency(latency_ms, write_count)
         recent_log.record_timing(index, term, self._node.name, timing)
+
+
+def _may_read_log(client_options: dict[str, Any]) -> bool:
+    """Return False if the client's certificate is known to lack the admin role."""
+    try:
+        identity = load_caller_identity(client_options)
+    except Misconfigured:
+        return True  # The files may be in the middle of a renewal. Let the node decide.
+    return identity is None or identity.certificate.role == "admin"
 
 
 def _to_ms(microseconds: int | None) -> float | None:

@@ -43,7 +43,8 @@ async def poll_cluster(
         model.nodes[address] = node
         try:
             await asyncio.gather(
-                _poll_status(model, node_set, node, kv), LogPoller(model, node).run(kv)
+                _poll_status(model, node_set, node, kv),
+                LogPoller(model, node).run(kv, client_options),
             )
         finally:
             model.remove_node(address)

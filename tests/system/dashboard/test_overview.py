@@ -87,6 +87,15 @@ def test_reader_sees_cluster_name_and_node_details(
     expect(page).to_have_title("production · k · Keys · dkv")
 
 
+def test_reader_dashboard_sends_no_denied_requests(
+    page: Page, dashboard: Dashboard, cluster: Cluster
+) -> None:
+    log_in(page, dashboard.link)
+    expect(page.locator("#limited")).to_be_visible()  # The notice that the log requires an admin.
+    with cluster.client() as kv:
+        assert kv.status()["gateway"]["counters"].get("denied", 0) == 0
+
+
 def test_insecure_cluster_with_custom_name(page: Page, tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, secure=False) as cluster:
         cluster.start()
