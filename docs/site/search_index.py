@@ -23,7 +23,7 @@ PAGE_WEIGHTS = {
     "CONTRIBUTING": 0.5,
     "bindings/": 0.6,
     "docs/README": 0.5,
-    "docs/decisions/": 0.35,
+    "docs/decisions/": 0.25,
     "docs/etcd-equivalents": 0.85,
     "docs/protocol": 0.45,
     "docs/reference/async-client": 0.3,
