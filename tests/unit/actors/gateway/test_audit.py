@@ -68,11 +68,11 @@ def test_snapshot_download_is_logged_once_even_if_client_skips_first_part() -> N
 
 def test_flood_of_denials_does_not_hide_other_principals() -> None:
     harness = create_secure_gateway()
-    harness.present("thief", "reader", "t")
+    harness.present("attacker", "reader", "t")
     for _ in range(2):
         harness.log_lines.clear()
         for user in "w" * MAX_DENIED_LINES_PER_S + "wttw":
             harness.send(PUT, user=user)
         principals = [line.message.split()[0] for line in harness.log_lines]
-        assert principals == ["web"] * MAX_DENIED_LINES_PER_S + ["thief"]
+        assert principals == ["web"] * MAX_DENIED_LINES_PER_S + ["attacker"]
         harness.wait(SECOND)
