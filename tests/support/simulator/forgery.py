@@ -54,7 +54,7 @@ from dkv.messages.messages import (
 from dkv.raft.configuration import MemberRecord
 from tests.support.simulator.admin import fake_key
 
-ATTACKER = "thief"
+ATTACKER = "attacker"
 _HUGE = 2**40
 # A node that has a valid certificate but was never added to the cluster.
 _NON_MEMBER = MemberRecord("n0", 7, key=fake_key("n0"))

@@ -40,7 +40,7 @@ _PIPE_WIDTH = 120  # Wide enough that output to a pipe is never truncated.
     type=Duration(0.2, 60),
     default="1s",
     show_default=True,
-    metavar="TIME",
+    metavar="DURATION",
     help="Refresh interval, such as 2s.",
 )
 @click.option("--once", is_flag=True, help="Print statistics for one interval and exit.")
