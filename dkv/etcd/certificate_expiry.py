@@ -4,6 +4,7 @@ import asyncio
 import os
 import ssl
 import sys
+from collections import deque
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any
@@ -21,14 +22,20 @@ from dkv.security.expiry_report import (
     ExpiryReport,
 )
 
+# The node samples the latest report on its own schedule, so it could miss a single report.
+_REPORTS_PER_CLIENT = 3
+
 
 async def report_expiry_forever(tls: ServerTls, port: Port) -> None:
     """Write an `ExpiryReport` to the node at regular intervals, until cancelled.
 
     Unchanged reports are repeated, because the node drops lines if the port logs too much.
     """
+    recent: deque[list[ClientExpiry]] = deque(maxlen=_REPORTS_PER_CLIENT)
     while True:
-        report = ExpiryReport(tls.expiries(), first_to_expire(port.client_certificates()))
+        recent.append(first_to_expire(port.take_client_certificates()))
+        clients = sorted({client for sample in recent for client in sample})
+        report = ExpiryReport(tls.expiries(), clients[:MAX_REPORTED_CLIENTS])
         with suppress(OSError):  # The node has exited.
             os.write(sys.stdout.fileno(), msgspec.json.encode(report) + b"\n")
         await asyncio.sleep(REPORT_INTERVAL_S)

@@ -24,7 +24,7 @@ class ExpiryReport(Struct, frozen=True):
 
     Attributes:
         certificates: The port's own certificates in Unix seconds, by metric label.
-        clients: The connected clients whose certificates expire first.
+        clients: The recently connected clients whose certificates expire first.
     """
 
     certificates: dict[str, int]

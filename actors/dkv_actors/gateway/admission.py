@@ -442,10 +442,15 @@ def _check_role(principal: Principal, kind: OperationKind) -> None:
     if principal.role < kind.role:
         # Client libraries open a session before their first write, unknown to the user.
         action = _SESSION_USE.name if kind.name == "open_session" else kind.name
+        remedy = (
+            f"change the role with `dkvctl access user {principal.name} --role {kind.role.label}`"
+            if principal.user_role
+            else "use a certificate with that role, or create one with "
+            f"`dkvctl certs client NEW_NAME --role {kind.role.label}`"
+        )
         reason = (
             f"permission denied: {principal.name} has the {principal.role.label} role, but "
-            f"{action} requires the {kind.role.label} role; reissue the certificate with `dkvctl "
-            f"certs client {principal.name} --role {kind.role.label}`"
+            f"{action} requires the {kind.role.label} role; {remedy}"
         )
         raise InvalidRequestError(Code.DENIED, reason)
 

@@ -8,6 +8,7 @@ because a renewed certificate has the same key as the old one. That cache would 
 renewal, nor reveal that one of several processes with the same key still has the old file.
 """
 
+from collections import deque
 from collections.abc import Callable, Iterable
 from functools import lru_cache
 
@@ -15,11 +16,13 @@ from dkv.limits import MAX_CONNECTIONS
 from dkv.security.certificate import read_certificate
 from dkv.security.dates import describe_expiry
 from dkv.security.errors import CertificateError
-from dkv.security.expiry_report import MAX_REPORTED_CLIENTS, ClientExpiry
+from dkv.security.expiry_report import MAX_REPORTED_CLIENTS, REPORT_INTERVAL_S, ClientExpiry
 from dkv.security.trust_file import Trust
 from dkv_actors.gateway.principal import Principal
 
 _WARNING_INTERVAL_S = 6 * 3_600
+# A short-lived client, such as a cron job, must stay in the metric until Prometheus has scraped it.
+_RETENTION_S = 60
 # Many connections share a certificate, whose signature then needs to be verified only once.
 _read_certificate = lru_cache(maxsize=256)(read_certificate)
 
@@ -34,8 +37,8 @@ class ClientCertificates:
         get_open_ids: Returns the routing ids of the native port's open connections.
 
     Attributes:
-        earliest: The earliest expiry time in Unix seconds, for each port that had clients at the
-            last `refresh`. Any thread may read it.
+        earliest: The earliest expiry time in Unix seconds, for each port that had clients in the
+            last minute. Any thread may read it.
     """
 
     def __init__(
@@ -46,6 +49,7 @@ class ClientCertificates:
         self._get_open_ids = get_open_ids
         self._by_connection: dict[bytes, ClientExpiry] = {}
         self._by_port: dict[str, list[ClientExpiry]] = {}
+        self._recent: deque[dict[str, int]] = deque(maxlen=round(_RETENTION_S / REPORT_INTERVAL_S))
         self._warned: set[tuple[str, ClientExpiry]] = set()
         self._repeat_warnings_s = 0
 
@@ -63,7 +67,7 @@ class ClientCertificates:
             self._by_connection[routing_id] = ClientExpiry(certificate.not_after, certificate.name)
 
     def refresh(self, etcd_clients: Iterable[ClientExpiry]) -> None:
-        """Update `earliest`, and forget closed connections.
+        """Update `earliest`, and forget closed connections. Call this every `REPORT_INTERVAL_S`.
 
         A closed connection still counts this one time, so that short-lived clients get a warning.
         """
@@ -72,9 +76,14 @@ class ClientCertificates:
         for routing_id in recorded.keys() - self._get_open_ids():
             del self._by_connection[routing_id]
         self._by_port = {"client": sorted(set(recorded.values())), "etcd": sorted(etcd_clients)}
-        self.earliest = {
-            port: clients[0].expiry_s for port, clients in self._by_port.items() if clients
-        }
+        self._recent.append(
+            {port: clients[0].expiry_s for port, clients in self._by_port.items() if clients}
+        )
+        earliest: dict[str, int] = {}
+        for sample in self._recent:
+            for port, expiry_s in sample.items():
+                earliest[port] = min(expiry_s, earliest.get(port, expiry_s))
+        self.earliest = earliest
 
     def take_warning(self, now_s: int) -> str:
         """Return a log message about expiring certificates not reported recently, or ""."""

@@ -335,7 +335,7 @@ METRICS = (
     MetricDescription(
         "dkv_client_certificate_end_timestamp_seconds",
         "gauge",
-        "Earliest certificate expiry time among the connected clients, as a Unix timestamp.",
+        "Earliest certificate expiry time among recently connected clients, as a Unix timestamp.",
         ("port",),
     ),
 )

@@ -66,6 +66,8 @@ class Connections:
         self.all: set[Connection] = set()
         self.read_buffer = memoryview(bytearray(IO_CHUNK_BYTES))
         self.unauthenticated: dict[Connection, None] = {}  # An ordered set, oldest first.
+        # The distinct certificates of closed authenticated connections, until they are reported.
+        self.closed_certificates: dict[object, dict[str, Any]] = {}
         # Each user's connections, the least recently used first.
         self._by_user: dict[Budget, OrderedDict[Connection, None]] = defaultdict(OrderedDict)
         self._capacity = capacity
@@ -109,6 +111,9 @@ class Connections:
             del self.unauthenticated[connection]
         else:
             del self._by_user[connection.account.budget][connection]
+            if certificate := connection.certificate:
+                key = (certificate["subject"], certificate["notAfter"])
+                self.closed_certificates[key] = certificate
 
     def _free_slot_for(self, budget: Budget) -> None:
         """Close a connection of the user who has the most, preferably an idle connection."""

@@ -72,9 +72,11 @@ class Port:
                 if self._connections.is_full():
                     await asyncio.sleep(_LOGIN_GRACE_S / len(self._connections.unauthenticated))
 
-    def client_certificates(self) -> list[dict[str, Any]]:
-        """Return the client certificate of each authenticated connection that has one."""
-        return [
+    def take_client_certificates(self) -> list[dict[str, Any]]:
+        """Return the certificates of all authenticated clients connected since the last call."""
+        closed = list(self._connections.closed_certificates.values())
+        self._connections.closed_certificates.clear()
+        return closed + [
             connection.certificate
             for connection in self._connections.all
             if connection.certificate and connection not in self._connections.unauthenticated

@@ -167,6 +167,11 @@ class CertificateDirectory:
                 raise CertificateError(message)
         return self._authority
 
+    def require_authority(self) -> None:
+        """Raise `CertificateError` unless the directory has a trust file or a CA key."""
+        if self._read_trust() is None:
+            self.authority()
+
     def _missing_authority_message(self) -> str:
         path = self.path / AUTHORITY_KEY_FILE
         if (self.path / _TRUST_FILE).exists():
@@ -222,21 +227,32 @@ class CertificateDirectory:
             write_secret(self.path / f"{name}.key", CURVE_KEY_KIND, pair.secret, new_passphrase())
         return IssueResult(self._sign(name, role, key, days or CERTIFICATE_DAYS), action)
 
-    def rekey(self, name: str) -> IssueResult:
+    def has_encrypted_key(self, certificate: Certificate) -> bool:
+        """Return whether a certificate's key is encrypted, even if `rekey` has renamed it."""
+        stems = (certificate.name, f"{certificate.name}-{certificate.serial}")
+        return any(is_encrypted(self.path / f"{stem}.key") for stem in stems)
+
+    def rekey(
+        self,
+        name: str,
+        days: int | None = None,
+        new_passphrase: Callable[[], str | None] = lambda: None,
+    ) -> IssueResult:
         """Replace a key and its certificate. The old files are renamed to NAME-SERIAL.*."""
         old = self.require_newest(name)
-        return self._replace_key(old, None, lambda: None)
+        return self._replace_key(old, days, new_passphrase)
 
     def _replace_key(
         self, old: Certificate, days: int | None, new_passphrase: Callable[[], str | None]
     ) -> IssueResult:
         name = old.name
         self.authority()  # If the CA is unavailable, fail before renaming any file.
+        passphrase = new_passphrase()  # Likewise if the user aborts the prompt.
         if self._cert_path(name).exists():
             self._cert_path(name).rename(self._cert_path(f"{name}-{old.serial}"))
             self._retire_key(name, old.serial)
         # If an earlier run was interrupted between the two renames, `certify` renames the old key.
-        result = self.certify(name, old.role, days or _lifetime_days(old), new_passphrase)
+        result = self.certify(name, old.role, days or _lifetime_days(old), lambda: passphrase)
         return result._replace(
             action=f"created with a new key (old files renamed to {name}-{old.serial}.*)"
         )

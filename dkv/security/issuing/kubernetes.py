@@ -113,6 +113,7 @@ def _read_unencrypted(path: Path) -> bytes:
     if path.suffix == ".key" and b"BEGIN DKV" in content and is_encrypted(path):
         raise CertificateError(
             f"{path} is encrypted with a passphrase, so a pod cannot use it; generate an "
-            f"unencrypted key with `dkvctl certs renew --new-key {path.stem} --dir {path.parent}`"
+            f"unencrypted key with `dkvctl certs renew --new-key {path.stem} --dir {path.parent}` "
+            "and leave the new passphrase empty"
         )
     return content

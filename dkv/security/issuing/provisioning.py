@@ -1,6 +1,7 @@
 """Issue and renew dkv's own certificates together with the X.509 certificates for its etcd API."""
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -53,7 +54,12 @@ def provision_cluster(
 
 
 def renew_certificates(
-    directory: CertificateDirectory, names: Sequence[str], days: int | None, *, new_key: bool
+    directory: CertificateDirectory,
+    names: Sequence[str],
+    days: int | None,
+    *,
+    new_key: bool,
+    get_new_passphrase: GetPassphrase,
 ) -> Iterator[str]:
     """Renew certificates of both kinds, yielding a status line for each.
 
@@ -62,6 +68,7 @@ def renew_certificates(
         names: The names to renew. If empty, all expiring certificates are renewed.
         days: The new lifetime, or None to keep the previous lifetime.
         new_key: Whether to replace the keys too. X.509 keys are always replaced.
+        get_new_passphrase: Returns the passphrase for a key that replaces an encrypted one.
 
     Raises:
         CertificateError: A name has no certificate of either kind, or a renewal failed.
@@ -76,11 +83,21 @@ def renew_certificates(
     else:
         certificates = directory.expiring()
         has_x509 = (directory.path / "etcd-ca.crt").exists()
+
+    def choose_passphrase(old: Certificate) -> str | None:
+        if not directory.has_encrypted_key(old):
+            return None
+        return get_new_passphrase(directory.path / f"{old.name}.key")
+
     for certificate in certificates:
+        # A revoked key is replaced even without `new_key`.
+        new_passphrase = partial(choose_passphrase, certificate)
         if new_key:
-            result = directory.rekey(certificate.name)
+            result = directory.rekey(certificate.name, days, new_passphrase)
         else:
-            result = directory.certify(certificate.name, certificate.role, days, renew=True)
+            result = directory.certify(
+                certificate.name, certificate.role, days, new_passphrase, renew=True
+            )
         yield describe_result(directory, result)
     if has_x509:
         yield from create_x509_issuer(directory).renew(names, days)

@@ -99,7 +99,7 @@ def test_expiry_of_every_server_side_certificate_is_exported(node: MonitoredNode
     assert node.days_left(CERTIFICATES).keys() == files | others
 
 
-def test_client_expiry_is_reported_until_the_certificate_is_renewed(node: MonitoredNode) -> None:
+def test_client_expiry_is_reported_before_and_after_renewal(node: MonitoredNode) -> None:
     issue(node.authority, node.certs, "billing", "admin", days=2)
     node.ctl("access user shipping --role admin")
     old_files = CertFiles(*node.other.issue("shipping", valid_s=3 * DAY_S))
@@ -116,4 +116,13 @@ def test_client_expiry_is_reported_until_the_certificate_is_renewed(node: Monito
     with node.client(principal="billing") as kv, node.tls_grpc(new_files) as etcd:
         kv.get("k")
         etcd("KV.Range", key=b"k")
-        node.wait_for_clients(client=8, etcd=9)
+        # The metric keeps the old expiry times for another minute, but the log does not wait.
+        wait_until(lambda: node.read_log("n1").count('certificate "billing"') == 2, "billing")
+        wait_until(lambda: node.read_log("n1").count('certificate "shipping"') == 2, "shipping")
+
+
+def test_short_lived_etcd_client_is_reported(node: MonitoredNode) -> None:
+    node.ctl("access user cron --role admin")
+    with node.tls_grpc(CertFiles(*node.other.issue("cron", valid_s=20 * DAY_S))) as etcd:
+        etcd("KV.Range", key=b"k")
+    node.wait_for_log("n1", 'etcd client certificate "cron"')

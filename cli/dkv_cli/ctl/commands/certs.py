@@ -370,7 +370,8 @@ def etcd_files(
 @click.option(
     "--new-key",
     is_flag=True,
-    help="Also generate a new private key. The old certificate and key are renamed.",
+    help="Also generate a new private key. The old certificate and key are renamed. Prompts for a "
+    "new passphrase if the old key had one.",
 )
 def renew(names: tuple[str, ...], directory: Path, days: int | None, new_key: bool) -> None:
     """Renew certificates, or rotate their keys.
@@ -387,9 +388,12 @@ def renew(names: tuple[str, ...], directory: Path, days: int | None, new_key: bo
     if new_key and not names:
         raise click.UsageError("--new-key requires at least one certificate name")
     with _open_ca(directory) as ca:
+        ca.require_authority()
         if not names:
             _print_authority(ca, ca.ensure_authority())
-        for line in renew_certificates(ca, names, days, new_key=new_key):
+        for line in renew_certificates(
+            ca, names, days, new_key=new_key, get_new_passphrase=_prompt_replacement_passphrase
+        ):
             click.echo(line)
 
 
@@ -461,6 +465,18 @@ def _prompt_new_passphrase(lock: bool) -> str | None:
         "New passphrase", hide_input=True, confirmation_prompt=True, err=True
     )
     return passphrase
+
+
+def _prompt_replacement_passphrase(key_file: Path) -> str | None:
+    passphrase: str = click.prompt(
+        f"New passphrase for {key_file} (leave empty for no encryption)",
+        default="",
+        show_default=False,
+        hide_input=True,
+        confirmation_prompt=True,
+        err=True,
+    )
+    return passphrase or None
 
 
 def _print_authority(directory: CertificateDirectory, action: str) -> None:

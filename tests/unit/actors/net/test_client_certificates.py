@@ -8,7 +8,7 @@ import pytest
 from dkv.etcd.certificate_expiry import first_to_expire
 from dkv.messages.messages import LogLine
 from dkv.protocol.schema import Role
-from dkv.security.expiry_report import ClientExpiry, ExpiryReport
+from dkv.security.expiry_report import REPORT_INTERVAL_S, ClientExpiry, ExpiryReport
 from dkv.security.issuing.authority import create_authority
 from dkv_actors.gateway.principal import Principal
 from dkv_actors.net.client_certificates import ClientCertificates
@@ -19,7 +19,9 @@ DAY_S = 86_400
 WEB = Principal("web", Role.WRITER, NOW_S, key=b"k" * 32)
 
 
-def test_old_certificate_counts_until_its_last_connection_closes(tmp_path: Path) -> None:
+def test_old_certificate_counts_for_a_minute_after_its_last_connection_closes(
+    tmp_path: Path,
+) -> None:
     authority = create_authority(tmp_path / "authority.key", None)
     old = authority.certify("web", WEB.key, "writer", NOW_S * 1_000, 2)
     renewed = authority.certify("web", WEB.key, "writer", NOW_S * 1_000, 365)
@@ -29,8 +31,9 @@ def test_old_certificate_counts_until_its_last_connection_closes(tmp_path: Path)
     for routing_id, text in connections.items():
         certificates.record(routing_id, WEB, text)
     del connections[b"old"]
-    certificates.refresh([])
-    assert certificates.earliest == {"client": old.not_after}
+    for _ in range(round(60 / REPORT_INTERVAL_S)):
+        certificates.refresh([])
+        assert certificates.earliest == {"client": old.not_after}
     certificates.refresh([])
     assert certificates.earliest == {"client": renewed.not_after}
 

@@ -7,12 +7,16 @@ share the "server" certificate. `--lock` encrypts a key with a passphrase.
 import stat
 import time
 from pathlib import Path
+from unittest.mock import patch
 
+import click
 import pytest
 
+from dkv.security.certificate import read_certificate
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
-from dkv.security.identity import load_identity
+from dkv.security.identity import CURVE_KEY_KIND, load_identity
+from dkv.security.secrets import is_encrypted, read_secret
 from dkv.security.trust_file import load_trust
 from dkv_cli.exit_codes import Exit
 from tests.support.certs_cli import CertsCli
@@ -225,3 +229,33 @@ def test_corrupt_file_gives_one_line_error(certs: CertsCli) -> None:
         result = certs.run(subcommand, certs.file("bad.cert"))
         assert result.code == Exit.USAGE
         assert len(result.stderr.strip().splitlines()) == 1
+
+
+@pytest.mark.parametrize("names", [(), ("n1",)])
+def test_renew_does_not_create_a_ca(tmp_path: Path, names: tuple[str, ...]) -> None:
+    certs = CertsCli(tmp_path / "empty")
+    certs.path.mkdir()
+    result = certs.run("renew", *names)
+    assert result.code == Exit.USAGE
+    assert "no CA found" in result.stderr
+    assert not certs.read_files()
+
+
+def test_new_key_replaces_corrupt_key_with_requested_lifetime(certs: CertsCli) -> None:
+    certs.run_ok("client", "anna")
+    (certs.path / "anna.key").write_text("corrupt")
+    certs.run_ok("renew", "--new-key", "--days=7", "anna")
+    authority = load_trust(certs.path / "trust").authority
+    certificate = read_certificate(read_file(certs.path / "anna.cert"), authority)
+    assert round((certificate.not_after - time.time()) / 86_400) == 7
+
+
+def test_new_key_prompts_for_passphrase_if_old_key_had_one(certs: CertsCli) -> None:
+    certs.run("client", "anna", "--lock", stdin="old\nold\n")
+    before = certs.read_files()
+    with patch("click.prompt", side_effect=click.Abort):
+        assert certs.run("renew", "--new-key", "anna").code != Exit.DONE
+    assert certs.read_files() == before
+    assert certs.run("renew", "--new-key", "anna", stdin="new\nnew\n").code == Exit.DONE
+    assert is_encrypted(certs.path / "anna.key")
+    assert read_secret(certs.path / "anna.key", CURVE_KEY_KIND, "new")
