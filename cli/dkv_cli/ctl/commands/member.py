@@ -89,7 +89,7 @@ _wait_option = click.option(
     type=Duration(),
     default="5m",
     show_default=True,
-    metavar="TIME",
+    metavar="DURATION",
     help="How long to wait for the new member to catch up. Use 0 to return immediately.",
 )
 
@@ -281,7 +281,7 @@ def _wait_for_role(client: Client, name: str, role: str, timeout_s: float) -> No
     type=Duration(0.001),
     default="5m",
     show_default=True,
-    metavar="TIME",
+    metavar="DURATION",
     help="How long to wait for a leader, and again for the changes to complete.",
 )
 @click.option("--yes", is_flag=True, help="Remove members without asking for confirmation.")
