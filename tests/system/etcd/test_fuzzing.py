@@ -224,4 +224,4 @@ def test_port_survives_fuzzing_and_idle_connections(fresh_node: EtcdCluster, cou
     assert min(counts["gRPC replies"], counts["JSON replies"]) > count // 50
     assert fresh_node.etcd_pid() == etcd_pid
     assert memory.peak_growth_mib < 100
-    assert not re.findall(".*(?:Traceback|unexpected|a bug).*", fresh_node.read_log("n1"))
+    assert not re.findall(".*(?:Traceback|unexpected|internal error).*", fresh_node.read_log("n1"))

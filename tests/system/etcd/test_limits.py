@@ -60,7 +60,7 @@ def node(_node: EtcdCluster) -> Iterator[EtcdCluster]:
         assert bystander("/v3/kv/range", {"key": "aw=="})[0] == 200
         yield _node
         assert bystander("/v3/kv/range", {"key": "aw=="})[0] == 200
-    for marker in ("Traceback", "unexpected", "a bug"):
+    for marker in ("Traceback", "unexpected", "internal error"):
         assert marker not in _node.read_log("n1")
 
 

@@ -28,7 +28,7 @@ from dkv.etcd.auth.tokens import Tokens
 from dkv.etcd.errors import EtcdError
 from dkv.etcd.services.registry import HANDLERS
 from dkv.kv.access import access_from_dict
-from dkv.limits import ETCD_MAX_USER_CLIENTS
+from dkv.limits import ETCD_MAX_USER_CLIENTS, ETCD_SPARE_CLIENTS
 from dkv_cli.exit_codes import Exit
 from tests.support.etcd.clients import GrpcClient
 from tests.support.etcd.cluster import EtcdCluster
@@ -371,13 +371,15 @@ def test_concurrent_users_are_limited(tmp_path: Path) -> None:
         kv = stack.enter_context(cluster.client())
         password_hash = argon2id.str(b"sesame", 1, 8_192).decode()
         watches = []
-        for number in range(ETCD_MAX_USER_CLIENTS + 1):
+        # Each user has only one client, so the spare slots are available too.
+        max_users = ETCD_MAX_USER_CLIENTS + ETCD_SPARE_CLIENTS
+        for number in range(max_users + 1):
             kv.access_user(f"u{number}", "writer", password_hash)
-        for number in range(ETCD_MAX_USER_CLIENTS):
+        for number in range(max_users):
             token = etcd("Auth.Authenticate", name=f"u{number}", password="sesame")["token"]
             client = stack.enter_context(cluster.tls_grpc(token=token))
             watches.append(stack.enter_context(open_watch(client, b"k", 600)))
-        etcd.metadata["token"] = cluster.log_in(f"u{ETCD_MAX_USER_CLIENTS}")
+        etcd.metadata["token"] = cluster.log_in(f"u{max_users}")
         assert expect_error(etcd) == (8, "etcdserver: too many requests")
         kv.access_user("u0", "")
         with pytest.raises(EtcdError, match=BAD_TOKEN.message):

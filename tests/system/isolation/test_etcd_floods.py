@@ -117,7 +117,7 @@ def assert_harmless(
             assert_isolated(node, victim, etcd_victim.assert_progress)
             assert_admin_connects(node)
     assert node.etcd_pid() == etcd_pid
-    assert not re.findall(r"(?:Traceback|unexpected|a bug).*", node.read_log("n1"))
+    assert not re.findall(r"(?:Traceback|unexpected|internal error).*", node.read_log("n1"))
 
 
 def _senders(methods: list[str], token: str, *reads: bool) -> list[Sender]:
