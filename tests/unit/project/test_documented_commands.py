@@ -1,0 +1,87 @@
+"""Checks that the `dkv` and `dkvctl` commands and options in every Markdown file exist."""
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+import pytest
+
+from dkv_cli.ctl.main import cli as dkvctl
+from dkv_cli.entry_point import LazyCommand
+from dkv_cli.node.main import dkv
+from tests.unit.project.test_markdown import ROOT, find_documents, parse
+
+PROGRAMS = {"dkv": dkv, "dkvctl": dkvctl}
+# "dkv" is also the name of a user, a directory and a Helm release, so its position matters.
+COMMAND = re.compile(
+    r"(?:(?:^|[$|&;(]|bin/) *(?=dkv )|\b(?=dkvctl ))(dkv(?:ctl)? [^\n|&;#)`]*)", re.MULTILINE
+)
+NOT_COMMANDS = (
+    "dkvctl exists",  # CONTRIBUTING.md shows how to add this command.
+    "dkv certificate 1",  # These two are string constants in the protocol.
+    "dkv authority 1",
+)
+QUOTED = re.compile(r"""'[^']*'|"[^"]*\"""")
+
+
+def find_commands(path: Path) -> Iterator[str]:
+    """Yield the command lines in a page's code blocks and inline code."""
+    for token in parse(path):
+        for piece in token.children or [token]:
+            if piece.type in ("code_inline", "code_block") or piece.info in ("sh", "console"):
+                yield from COMMAND.findall(piece.content.replace("\\\n", " "))
+
+
+def find_unknown_word(line: str) -> str | None:
+    """Return the first subcommand or option that does not exist. Values are not checked."""
+    words = iter(QUOTED.sub("VALUE", line).split())
+    command = PROGRAMS[next(words)]
+    for word in words:
+        context = click.Context(command)
+        if word == "--":
+            break
+        if re.match(r"--?[a-z]", word):
+            options = {
+                name: option
+                for option in command.get_params(context)
+                for name in option.opts + option.secondary_opts
+            }
+            option = options.get(word.partition("=")[0])
+            if option is None:
+                return word
+            if not option.is_flag and "=" not in word:
+                next(words, None)
+        elif isinstance(command, click.Group) and word.islower():
+            command = command.get_command(context, word)
+            if command is None:
+                return word
+            if isinstance(command, LazyCommand):
+                command = command.load()
+    return None
+
+
+def test_documented_commands_and_options_exist() -> None:
+    commands = [(path, line) for path in find_documents() for line in find_commands(path)]
+    assert {line.split()[0] for _, line in commands} == set(PROGRAMS)
+    problems = [
+        f"{path.relative_to(ROOT)}: unknown {word} in `{line}`"
+        for path, line in commands
+        if not line.startswith(NOT_COMMANDS) and (word := find_unknown_word(line))
+    ]
+    assert not problems, "\n".join(problems)
+
+
+@pytest.mark.parametrize(
+    ("text", "unknown"),
+    [
+        ("Run `dkvctl --certs certs member evict n1`.", "evict"),
+        ("Run `dkvctl lock a -- ls --all`.", None),
+        ("```sh\ncat a | dkv restore - \\\n    --quota 1\n```", "--quota"),
+        ("```console\n$ kubectl exec a -- dkvctl health --cluster\n```", "--cluster"),
+    ],
+)
+def test_checker_detects_unknown_words(tmp_path: Path, text: str, unknown: str | None) -> None:
+    page = tmp_path / "page.md"
+    page.write_text(text)
+    assert [find_unknown_word(line) for line in find_commands(page)] == [unknown]
