@@ -476,7 +476,7 @@ def test_control_characters_from_peer_are_escaped(
     for line in log_lines:
         log_event(line.severity, line.reason, line.message)
     stderr = capsys.readouterr().err
-    assert "belongs to another cluster" in stderr
+    assert "belongs to a different cluster" in stderr
     assert stderr.rstrip("\n").isprintable()
 
 

@@ -136,5 +136,5 @@ def test_startup_error_names_the_invalid_file(tmp_path: Path) -> None:
     cert, key = authority.issue("port")
     with pytest.raises(CertificateError, match=r"port\.other\.crt with key .*key values mismatch"):
         ServerTls(cert, authority.issue("web")[1], None)
-    with pytest.raises(CertificateError, match=r"port\.other\.key is not .* an authority"):
+    with pytest.raises(CertificateError, match=r"cannot load the client CA .*port\.other\.key"):
         ServerTls(cert, key, key)

@@ -116,7 +116,7 @@ def test_foreign_or_lagging_replica_rejects_request() -> None:
     assert replica.read("snapshot", **backup, after=4096).code is Code.OK
     wrong_cluster = replica.read("snapshot", **{**backup, "cluster": b"d" * 16})
     assert wrong_cluster.code is Code.BAD_REQUEST
-    assert "another cluster" in wrong_cluster.message
+    assert "a different cluster" in wrong_cluster.message
     future_index = replica.read("snapshot", **{**backup, "index": replica.state.applied_index + 1})
     assert future_index.code is Code.FUTURE_REVISION
     future_revision = replica.read("snapshot", **{**backup, "revision": replica.state.revision + 1})
