@@ -9,7 +9,7 @@ FROM ${BASE_IMAGE} AS build
 ARG PIP_INDEX_URL=https://pypi.org/simple
 # Install the dependencies in a layer of their own, because they rarely change.
 COPY requirements/runtime.txt requirements/build.txt /src/
-# Pin the build backends too. From version 25.3, pip reads the second variable for them.
+# Pin the build backends too. pip 25.3 and newer need PIP_BUILD_CONSTRAINT for this.
 ENV PIP_CONSTRAINT=/src/build.txt PIP_BUILD_CONSTRAINT=/src/build.txt
 RUN python3 -m venv /opt/dkv \
     && /opt/dkv/bin/pip install --no-cache-dir --index-url "$PIP_INDEX_URL" -r /src/runtime.txt
@@ -45,7 +45,8 @@ ENV PATH=/opt/dkv/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1 \
 USER 10001
 WORKDIR /data
 EXPOSE 2379 2380 3000
-# A node is ready if it can serve a linearizable read. A plain socket costs half as much as urllib.
+# A node is ready if it can serve a linearizable read. The check uses a plain socket,
+# because urllib would make it twice as expensive.
 HEALTHCHECK --interval=5s --timeout=5s --start-period=20s --retries=3 \
     CMD ["python3", "-ISc", "from socket import create_connection; s = create_connection(('127.0.0.1', 9464), 4); s.sendall(b'GET /readyz HTTP/1.0\\r\\n\\r\\n'); raise SystemExit(b' 200 ' not in s.recv(99))"]
 ENTRYPOINT ["dkv"]

@@ -47,7 +47,7 @@ install_files admin trust admin.cert admin.key
 if [ -n "${DKV_CERT_DASHBOARD_ROLE:-}" ]; then
     name=dashboard-$DKV_CERT_DASHBOARD_ROLE
     dkvctl certs client "$name" --role "$DKV_CERT_DASHBOARD_ROLE" --dir . --days "${DKV_CERT_DAYS:-365}"
-    # Remove the key of a previously configured role.
+    # If the dashboard's role has changed, remove the key for its previous role.
     find /certs/dashboard -name 'dashboard-*' ! -name "$name.*" -delete
     install_files dashboard trust "$name.cert" "$name.key"
 fi

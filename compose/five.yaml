@@ -1,7 +1,7 @@
 # Grow the cluster to five nodes:
 #   docker compose -f compose.yaml -f five.yaml up -d
 # n4 and n5 join as learners and become voters once they have caught up. Include this file in all
-# later commands, until you remove both with `docker compose run --rm ctl member remove NAME`.
+# later commands, until you remove both nodes with `docker compose run --rm ctl member remove NAME`.
 
 services:
   certs:

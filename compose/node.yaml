@@ -17,7 +17,7 @@ services:
     environment:
       DKV_DATA_DIR: /data/node
       DKV_CERTS: /certs
-      DKV_INITIAL_CLUSTER: n1,n2,n3 # Any other node waits until it is added as a member.
+      DKV_INITIAL_CLUSTER: n1,n2,n3 # Nodes not listed here wait to be added to the cluster.
       DKV_INITIAL_CLUSTER_TOKEN: ${DKV_INITIAL_CLUSTER_TOKEN}
       DKV_KEY_BYTES_MAX: ${DKV_KEY_BYTES_MAX}
       DKV_VALUE_BYTES_MAX: ${DKV_VALUE_BYTES_MAX}

@@ -6,7 +6,7 @@ replicas: 3
 # Number of pods that bootstrap the cluster. It cannot be changed after the first install.
 # A cluster with one initial member cannot be scaled up.
 initialMembers: 3
-# Timeout for each of the two phases of scaling: finding a leader, and waiting for the members.
+# When `replicas` changes, how many seconds to wait for a leader, and then again for the members.
 # Set Helm's --timeout to more than twice this value.
 scaleWaitSeconds: 120
 
@@ -19,7 +19,7 @@ image:
   # Names of image pull Secrets.
   pullSecrets: []
 
-# Highest feature level that the cluster may enable, or 0 for no limit.
+# Highest feature level (similar to etcd's cluster version) to enable, or 0 for no limit.
 # Set it to the current level during an upgrade, so that `helm rollback` remains possible.
 featureLevelMax: 0
 # Additional node options as environment variables, for example {DKV_QUOTA: 3GiB}. See `dkv --help`.
@@ -39,7 +39,7 @@ resources:
 # Pod anti-affinity. With "preferred", members may share a host if no other host is available.
 # With "required", a pod stays pending until it gets its own host. Use "required" in production.
 spread: preferred
-# RollingUpdate, or OnDelete to update each pod only when you delete it.
+# Update strategy of the StatefulSet: RollingUpdate, or OnDelete to restart the pods manually.
 updateStrategy: RollingUpdate
 # Annotations for the StatefulSet's pods.
 podAnnotations: {}
@@ -90,8 +90,9 @@ backup:
   className: ""
 
 restore:
-  # Deadline for restoring a backup, for example 2030-01-31T12:00:00Z. It must be within 24 hours.
-  # Until then, each initial member with an empty volume waits for a backup on stdin.
+  # To restore from a backup, set a deadline within the next 24 hours, such as 2030-01-31T12:00:00Z.
+  # Until then, each initial member with an empty volume waits for you to send it the backup
+  # with `kubectl attach`.
   # While this value is set, the pods never bootstrap an empty cluster.
   until: ""
 
