@@ -5,7 +5,6 @@ from pathlib import Path
 
 import click
 
-from dkv.formatting.text import join_sentences
 from dkv_cli.exit_codes import CommandError, Exit
 
 
@@ -19,17 +18,16 @@ def confirm(question: str, declined_message: str) -> None:
     """Prompt the user with a yes/no question.
 
     Args:
-        question: The prompt.
+        question: The prompt, which must start with the action, as in "Delete 5 keys?".
         declined_message: The error message if the user declines.
 
     Raises:
         CommandError: The user declined, or standard input is not a terminal.
     """
     if not sys.stdin.isatty():
+        action = question[0].lower() + question[1:].removesuffix("?")
         raise CommandError(
-            join_sentences(
-                question, "Cannot ask for confirmation without a terminal; add --yes to proceed"
-            ),
+            f"cannot ask for confirmation without a terminal; add --yes to {action}",
             Exit.USAGE,
         )
     if not click.confirm(question, err=True):

@@ -16,6 +16,14 @@ def format_duration(duration_us: float) -> str:
     return f"{duration_us / 1_000_000:.2f} s"
 
 
+def format_size(size_bytes: int) -> str:
+    """Format a size in binary units, for example `4.0 MiB`."""
+    for unit, unit_bytes in (("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10)):
+        if size_bytes >= unit_bytes:
+            return f"{size_bytes / unit_bytes:,.1f} {unit}"
+    return format_count(size_bytes, "byte")
+
+
 def format_timestamp(unix_ms: int) -> str:
     """Format a Unix time in milliseconds as 2026-11-24T09:30:00Z, clamped to the year 9999."""
     unix_s = min(unix_ms // 1_000, _END_OF_YEAR_9999_S)

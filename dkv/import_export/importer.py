@@ -48,7 +48,9 @@ class Importer:
 
     Attributes:
         put_count: The number of keys that were imported, or would be in a dry run.
+        unchanged_count: How many of those `if_absent` found to have the same value already.
         skipped_count: The number of inputs that were skipped.
+        conflict_count: How many of those `if_absent` skipped because the value differs.
         in_flight: The puts in progress, by key.
         uncertain_keys: The keys whose puts have an unknown outcome.
         error: The request error that stopped the import, if any.
@@ -65,7 +67,9 @@ class Importer:
         if_absent: bool = False,
     ) -> None:
         self.put_count = 0
+        self.unchanged_count = 0
         self.skipped_count = 0
+        self.conflict_count = 0
         self.in_flight: dict[bytes, asyncio.Task[None]] = {}
         self.uncertain_keys: list[bytes] = []
         self.error: RequestError | None = None
@@ -76,6 +80,11 @@ class Importer:
         self._dry_run = dry_run
         self._if_absent = if_absent
         self._total_keys: int | None = None
+
+    @property
+    def written_count(self) -> int:
+        """The number of keys that were written, or would be in a dry run."""
+        return self.put_count - self.unchanged_count
 
     async def run(self, client_options: dict[str, Any], source: "Path | EtcdSource") -> None:
         """Import all keys from a source. Failed puts are recorded in the attributes.
@@ -225,7 +234,12 @@ class Importer:
             )
         if existing.lease:
             return _LEASED_REASON
-        return _EXISTS_REASON if self._if_absent and existing.value != item.value else ""
+        if self._if_absent:
+            if existing.value != item.value:
+                self.conflict_count += 1
+                return _EXISTS_REASON
+            self.unchanged_count += 1
+        return ""
 
     def _skip(self, name: str, reason: str) -> None:
         self.skipped_count += 1

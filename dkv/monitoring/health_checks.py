@@ -16,7 +16,7 @@ from dkv.health import (
     stalled_parts,
     write_problems,
 )
-from dkv.monitoring.cluster_status import fetch_node_reports
+from dkv.monitoring.cluster_status import collect_cluster_status, fetch_node_reports
 from dkv.monitoring.health_rules import problem_seen_by_leader
 from dkv.monitoring.member_list import (
     MemberList,
@@ -114,8 +114,22 @@ def check_cluster(member_list: MemberList, client_options: dict[str, Any]) -> Cl
     return ClusterHealth(Quorum.from_voters(get_voters(member_list)), problems)
 
 
+def diagnose_outage(client_options: dict[str, Any]) -> list[str]:
+    """Return the problems of all members, including unreachable ones, without needing a leader.
+
+    The list is empty if no node responds, because the members are then unknown.
+    """
+    timeout_s = min(client_options["timeout"], _NODE_TIMEOUT_S)
+    reports = asyncio.run(collect_cluster_status({**client_options, "timeout": timeout_s}))
+    return [
+        report.problem
+        for report in reports
+        if report.problem and (report.name or report.has_wrong_clock)
+    ]
+
+
 def collect_node_problems(
-    client_options: dict[str, Any], members: Sequence[MemberReport] = ()
+    client_options: dict[str, Any], members: Sequence[MemberReport]
 ) -> list[str]:
     """Return the problems that nodes report about themselves, and any wrong clocks.
 

@@ -69,7 +69,12 @@ class Availability:
             )
             self._context.log("info", "forming", message)
         if cluster.leader != previous.leader:
-            message = f"leader is now {cluster.leader}" if cluster.leader else "lost the leader"
+            if cluster.leader:
+                message = f"leader is now {cluster.leader}"
+            elif previous.leader == self._node:
+                message = "stepped down as leader"
+            else:
+                message = f"no longer following {previous.leader}; waiting for a leader"
             self._context.log("info", "leader", f"{message} (term {cluster.term})")
         # Like etcd's cluster version, the feature level rises once all members are upgraded.
         level = cluster.feature_level

@@ -40,7 +40,11 @@ class Quota:
     def _describe_change(self, used_bytes: int) -> LogLine:
         usage = f"{used_bytes / MIB:,.1f} MiB of {self.size / MIB:,.1f} MiB"
         if self.is_reached:
-            message = f"storage quota exceeded ({usage}); delete keys or raise --quota"
+            message = (
+                f"storage quota exceeded ({usage}); delete keys or raise --quota. With automatic "
+                "compaction, a leader over its quota discards all key history, and puts resume a "
+                "few seconds after enough keys are deleted"
+            )
             return LogLine(severity="warning", reason="quota", message=message)
         message = f"storage usage is below the quota again ({usage})"
         return LogLine(severity="info", reason="quota", message=message)

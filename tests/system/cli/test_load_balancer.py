@@ -109,3 +109,17 @@ def test_reachable_members_report_their_own_status(cluster: Cluster, load_balanc
     assert (code, [row["address"] for row in rows]) == (Exit.DONE, cluster.endpoints()), stderr
     # "applied" is the applied index, which only the member itself reports.
     assert None not in [row["applied"] for row in rows]
+
+
+def test_down_members_are_reported_without_a_leader(cluster: Cluster, load_balancer: str) -> None:
+    leader = cluster.leader()
+    down = [leader, next(name for name in cluster.names if name != leader)]
+    for name in down:
+        cluster.kill(name)
+    options = [f"--endpoint={load_balancer}", f"--certs={cluster.directory / 'certs'}"]
+    health = CliRunner().invoke(cli, [*options, "health"])
+    assert health.exit_code == Exit.UNHEALTHY
+    assert all(f"{name}: " in health.stderr for name in down), health.stderr
+    status = CliRunner().invoke(cli, [*options, "-o", "table", "status"])
+    assert status.stdout.count("unreachable") == 2
+    assert "DB SIZE" in status.stdout

@@ -50,6 +50,7 @@ def test_compaction_deletes_history_keeps_keys_and_survives_a_restart(tmp_path: 
         code, output = ctl.run("df", "--depth=0")
         assert code == 0, output
         assert "history starts at revision" in output
+        assert "(no prefix)" in ctl.run("df", "-o", "table")[1]
         cluster.kill("n1")
         cluster.start("n1")
         cluster.wait_serving()

@@ -174,6 +174,7 @@ def test_one_grant_suffices_for_commands_within_its_prefix(ctl: InProcessCtl, na
         ("access list", "NAME/"),
     ):
         assert expected_text in ctl.output(line, principal=name), line
+    assert "dkvctl df PREFIX" in ctl.output("df", Exit.DENIED, name)
     assert "current grants: write" in ctl.output("list", Exit.DENIED, name)
     assert "requires the admin role" in ctl.output("access list other", Exit.DENIED, name)
     # `certs client` refuses to change the role of an existing name.

@@ -67,7 +67,7 @@ def health(
         except RequestError as error:
             if not checks_one_node:
                 # The nodes themselves may be able to explain why there is no leader.
-                problems = health_checks.collect_node_problems(client_options)
+                problems = health_checks.diagnose_outage(client_options)
             raise CommandError("; ".join(problems) or str(error), Exit.UNHEALTHY) from error
     if problems:
         raise CommandError("; ".join(problems), Exit.UNHEALTHY)

@@ -146,7 +146,7 @@ def import_keys(
         try:
             asyncio.run(importer.run(global_options.client_options(), source))
         except KeyboardInterrupt:
-            message = f"interrupted after importing {format_count(importer.put_count, 'key')}"
+            message = f"interrupted after importing {format_count(importer.written_count, 'key')}"
             if importer.in_flight:
                 message += f"; {len(importer.in_flight)} more may have been written"
             raise CommandError(message, Exit.INTERRUPTED) from None
@@ -157,8 +157,10 @@ def import_keys(
 def _print_summary(output_format: str, importer: Importer, dry_run: bool) -> None:
     record = {"put": importer.put_count, "skipped": importer.skipped_count}
     message = (
-        f"{'would import' if dry_run else 'imported'} {format_count(importer.put_count, 'key')}"
+        f"{'would import' if dry_run else 'imported'} {format_count(importer.written_count, 'key')}"
     )
+    if importer.unchanged_count:
+        message += f" ({importer.unchanged_count:,} already had the same value)"
     if importer.skipped_count:
         message += f", skipped {importer.skipped_count:,}"
     if importer.etcd_revision is not None:
@@ -190,9 +192,15 @@ def _raise_if_incomplete(importer: Importer, source_name: str, dry_run: bool) ->
         if dry_run or not importer.put_count:
             raise CommandError(join_sentences(message, "No keys were imported"), Exit.USAGE)
         outcome = (
-            f"Imported {format_count(importer.put_count, 'key')} before detecting this problem"
+            f"Imported {format_count(importer.written_count, 'key')} before detecting this problem"
         )
         raise CommandError(join_sentences(message, outcome), Exit.FAILED)
+    if importer.conflict_count and importer.conflict_count == importer.skipped_count:
+        raise CommandError(
+            f"the cluster differs from the source in {format_count(importer.conflict_count, 'key')}"
+            "; --if-absent keeps the existing values",
+            Exit.FAILED,
+        )
     if importer.skipped_count:
         raise CommandError(
             f"{format_count(importer.skipped_count, 'item')} could not be imported; see the "

@@ -1,10 +1,10 @@
 """`dkvctl compact` and `dkvctl df`: discard old revisions, and show space usage."""
 
 import click
-from rich.filesize import decimal
 
-from dkv.client import NodeStatus
+from dkv.client import Denied, NodeStatus
 from dkv.formatting.json_values import JsonObject
+from dkv.formatting.text import format_size
 from dkv.kv.revision_gaps import gaps_from_pairs
 from dkv.limits import INT_MAX, MAX_SPACE_DEPTH
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
@@ -90,9 +90,15 @@ def df(global_options: GlobalOptions, prefix: bytes, depth: int) -> None:
     the file sizes on the responding node, which scans all of its data for this command.
     """
     with global_options.client() as client:
-        usage = client.space(prefix, depth=depth)
+        # This comes first, so that an invalid certificate is not mistaken for a missing grant.
         status = client.status()
-    rows = [
+        try:
+            usage = client.space(prefix, depth=depth)
+        except Denied:
+            if not prefix:
+                print_note("To see usage for a prefix that you can read, run `dkvctl df PREFIX`.")
+            raise
+    rows: list[JsonObject] = [
         {
             "prefix": row.name,
             "keys": row.keys,
@@ -101,26 +107,28 @@ def df(global_options: GlobalOptions, prefix: bytes, depth: int) -> None:
         }
         for row in usage
     ]
+    if global_options.output_format == "table":
+        for row in rows:
+            row["prefix"] = row["prefix"] or ("(no prefix)" if depth else "(all keys)")
     print_rows(global_options.output_format, rows, _COLUMNS, _format_cells)
     print_note(_describe_file_sizes(status))
 
 
 def _format_cells(row: JsonObject) -> JsonObject:
-    live = decimal(row["live_bytes"])
-    history = decimal(row["history_bytes"])
+    live = format_size(row["live_bytes"])
+    history = format_size(row["history_bytes"])
     return {**row, "live": live, "history": history}
 
 
 def _describe_file_sizes(status: NodeStatus) -> str:
     state_machine = status["machine"]
     log = status["log"]
-    total = decimal(state_machine["state_bytes"])
+    total = format_size(state_machine["state_bytes"])
     # Here "live_bytes" is all space in use in state.db, including history.
-    live = decimal(state_machine["live_bytes"])
-    free = decimal(state_machine["free_bytes"])
-    message = f"{status['node']['name']}: state.db {total}, in use {live}, free {free}"
-    message += f"; log.db {decimal(log['log_bytes'])}"
+    live = format_size(state_machine["live_bytes"])
+    message = f"{status['node']['name']}: database uses {live}"
     if state_machine["quota"]:
-        message += f"; quota {decimal(state_machine['quota'])}"
+        message += f" of its {format_size(state_machine['quota'])} quota"
         message += " (exceeded, so puts are rejected)" if state_machine["quota_reached"] else ""
+    message += f"; on disk: state.db {total}, log.db {format_size(log['log_bytes'])}"
     return message + f"; history starts at revision {state_machine['compacted']}"

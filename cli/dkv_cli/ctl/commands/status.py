@@ -4,9 +4,9 @@ import asyncio
 import time
 
 import click
-from rich.filesize import decimal
 
 from dkv.formatting.json_values import JsonObject
+from dkv.formatting.text import format_size
 from dkv.monitoring.cluster_status import NodeReport, collect_cluster_status, summarize_actors
 from dkv.security.dates import describe_expiry
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
@@ -22,8 +22,8 @@ _NODE_COLUMNS = (
     "commit",
     "applied",
     "lag",
-    "log",
-    "state",
+    "log_size",
+    "db_size",
     "version",
 )
 _ACTOR_COLUMNS = ("node", "actor", "busy", "longest_turn", "last_sync")
@@ -37,10 +37,12 @@ _ACTOR_COLUMNS = ("node", "actor", "busy", "longest_turn", "last_sync")
 def status(global_options: GlobalOptions, actors: bool) -> None:
     """Show the status of every node.
 
-    LAG is the number of committed log entries that a node has not applied yet. LOG and STATE are
-    the sizes of its database files. Exits with code 8 if a node is unresponsive or unhealthy, by
-    the same rules as `dkvctl health`. If the leader can reach a member but this machine cannot, for
-    example from outside Kubernetes, the row shows only what the leader reports.
+    LAG is the number of committed log entries that a node has not applied yet. LOG SIZE and DB SIZE
+    are the sizes of its Raft log (log.db) and its database (state.db).
+
+    Exits with code 8 if a node is unresponsive or unhealthy, by the same rules as `dkvctl health`.
+    If the leader can reach a member but this machine cannot, for example from outside Kubernetes,
+    the row shows only what the leader reports.
 
     --actors prints a row for each of a node's four components (actors), with its utilization since
     startup (BUSY), the longest time it spent on one batch of messages (LONGEST TURN), and the log's
@@ -146,7 +148,12 @@ def _report_to_json(report: NodeReport) -> JsonObject:
 
 
 def _format_node_cells(row: JsonObject) -> JsonObject:
-    return {**row, "log": _format_size(row["log_bytes"]), "state": _format_size(row["state_bytes"])}
+    return {
+        **row,
+        "role": "unreachable" if row["error"] else row["role"],
+        "log_size": _format_size_cell(row["log_bytes"]),
+        "db_size": _format_size_cell(row["state_bytes"]),
+    }
 
 
 def _format_actor_cells(row: JsonObject) -> JsonObject:
@@ -166,5 +173,5 @@ def _format_as_ms(duration_us: int | None) -> str | None:
     return None if duration_us is None else f"{duration_us / 1_000:,.1f} ms"
 
 
-def _format_size(size: int | None) -> str | None:
-    return None if size is None else decimal(size)
+def _format_size_cell(size: int | None) -> str | None:
+    return None if size is None else format_size(size)

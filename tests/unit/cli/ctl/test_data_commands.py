@@ -72,7 +72,8 @@ def test_import_overwrites_values_unless_if_absent_is_set(ctl: Ctl, tmp_path: Pa
     for option, keys in (("--dry-run", before), ("", before | {b"new": b"v"})):
         result = ctl.run(f"import {tmp_path} --if-absent {option}", Exit.FAILED)
         verb = "would import" if option else "imported"
-        assert result.stdout == f"{verb} 2 keys, skipped 1\n"
+        assert result.stdout == f"{verb} 1 key (1 already had the same value), skipped 1\n"
+        assert "differs from the source in 1 key" in result.stderr
         assert "skipped other: key already exists with a different value" in result.stderr
         assert ctl.keys() == keys
     assert ctl.lines(f"import {tmp_path}") == ["imported 3 keys"]
@@ -273,7 +274,7 @@ def test_prefix_revert_matches_its_dry_run_and_can_be_undone(ctl: Ctl) -> None:
     assert ctl.lines("revert c/ 2 --prefix --dry-run") == ctl.lines("diff c/ 5 2")
     assert ctl.keys() == before
     assert "add --prefix" in ctl.run("revert c/ 2", Exit.NOT_FOUND).stderr
-    assert "add --yes" in ctl.run("revert c/ 2 --prefix", Exit.USAGE).stderr
+    assert "add --yes to delete " in ctl.run("revert c/ 2 --prefix", Exit.USAGE).stderr
     undo = ctl.json("revert c/ 2 --prefix --yes")["undo_revision"]
     assert ctl.keys() == {b"c/a": b"1", b"c/b": b"1", b"c/d": b"1"}
     assert "skipped" not in ctl.run(f"revert c/ {undo} --prefix --yes").stderr
