@@ -61,7 +61,8 @@ def verify_file(path: Path, cacert: Path | None, now_s: int) -> VerifiedFile:
         records = read_revocations(directory) if file.is_file() else []
         if any(record.covers(result.certificate) for record in records):
             raise CertificateError(
-                f"{path} is revoked (recorded in {file}); issue a new key and certificate with "
+                f"certificate {path} has been revoked, according to the revocation list in {file}; "
+                "issue a new key and certificate with "
                 f"`dkvctl certs renew {result.certificate.name} --dir {directory}`"
             )
     return result

@@ -26,10 +26,10 @@ from dkv.security.trust_file import load_trust
 from dkv.tool_errors import AccessDeniedError, NotFoundError, PreconditionError, ToolError
 
 _LIST_FULL_MESSAGE = (
-    "the revocation list is full, so the certificates were not revoked. At feature level 4 or "
-    "higher, each admin has extra space in the list: create a new admin with `dkvctl certs client "
-    "NEW --role admin`, and rerun this command as that admin. If an attacker filled the list, "
-    "clean it up afterwards with `dkvctl certs prune`"
+    "the revocation list is full, so the certificates were not revoked. A new admin can still "
+    "add revocations if the cluster is at feature level 4 or higher. Create one with `dkvctl certs "
+    "client NEW --role admin`, and rerun this command as that admin. If an attacker filled the "
+    "list, clean it up afterwards with `dkvctl certs prune`"
 )
 
 
@@ -190,7 +190,7 @@ def revoke_certificates(
             kv.access_user(name, user.role, "")
         _send_all(kv, records, caller.certificate)
         if is_node and fetch_principal_status(kv, name).is_member:
-            message = f"{name} joined just before it was revoked and is still a member"
+            message = f"{name} joined during the revocation, so it is still a cluster member"
             raise PreconditionError(f"{message}; run `dkvctl member remove {name}`")
     return RevocationResult(serial, keys, certificates, is_node)
 
@@ -295,7 +295,8 @@ def plan_prune(kv: Client, caller: Certificate, author: str, directory: Path) ->
     latest_serial = max((record.serial for record in author_records), default=None)
     if not any(record.serial == latest_serial for record in author_records & in_cluster):
         raise PreconditionError(
-            f"{author} must be revoked first; run `dkvctl certs revoke {author} --dir {directory}`"
+            f"cannot delete the revocations made by {author}: this admin's own certificate must be "
+            f"revoked first; run `dkvctl certs revoke {author} --dir {directory}`"
         )
     unrecorded = [
         entry for entry in entries if entry.author == author and _to_record(entry) not in in_ca
@@ -304,8 +305,9 @@ def plan_prune(kv: Client, caller: Certificate, author: str, directory: Path) ->
     # revocation was made (`wall`, in Unix milliseconds).
     if any(entry.wall >= caller.serial for entry in unrecorded):
         raise AccessDeniedError(
-            "cannot delete revocations that are newer than your certificate; run `dkvctl certs "
-            f"renew --new-key {caller.name} --dir {directory}` and retry with the new certificate"
+            "you can only delete revocations that were made before your certificate was issued; "
+            f"run `dkvctl certs renew --new-key {caller.name} --dir {directory}` and retry with "
+            "the new certificate"
         )
     return PrunePlan(unrecorded, missing=[record for record in records if record not in in_cluster])
 

@@ -212,14 +212,14 @@ def _cluster_options() -> list[click.Option]:
             "--bundle",
             type=_BundleType(),
             help="Credentials bundle: one file with the client certificate, private key, CA "
-            "trust file and endpoints. The environment variable accepts either a path or "
-            "the file's contents.",
+            "trust file and endpoints. You can also set DKVCTL_BUNDLE to the file's path or "
+            "contents.",
         ),
         _make_option(
             "--certs",
             type=DIRECTORY,
-            help="Directory containing the files admin.cert, admin.key and trust. Shorthand for "
-            "--cert, --key and --cacert.",
+            help="Directory containing the files `admin.cert`, `admin.key` and `trust`. Shorthand "
+            "for --cert, --key and --cacert.",
         ),
         _make_option("--cert", type=FILE, help="Client certificate file."),
         _make_option("--key", type=FILE, help="Private key file for the client certificate."),
@@ -229,8 +229,8 @@ def _cluster_options() -> list[click.Option]:
         _make_option(
             "--insecure",
             is_flag=True,
-            help="Connect without encryption or authentication, to a cluster started with "
-            "--insecure.",
+            help="Connect without encryption or authentication. The nodes must also be running "
+            "with --insecure.",
         ),
         _make_option(
             "--context",

@@ -166,14 +166,16 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     default="new",
     show_default=True,
     help='Set to "existing" to prevent this node from bootstrapping a new cluster, even if its '
-    "data directory is empty. Required before you add members to a single-node cluster.",
+    "data directory is empty. A single-node cluster must be running with this setting before you "
+    "can add members.",
 )
 @click.option(
     "--host",
     default="",
     metavar="PATTERN",
-    help="Default host name for nodes that have none in --initial-cluster, including this node. "
-    "{name} is replaced with the node's name, as in {name}.example.org.  [default: {name}]",
+    help="Host name pattern, such as {name}.example.org, where {name} stands for a node's name. "
+    "It applies to this node and its peers, unless --initial-cluster specifies their hosts.  "
+    "[default: {name}]",
 )
 @click.option(
     "--initial-cluster-token",
@@ -252,23 +254,24 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     default="10m",
     show_default=True,
     help="Minimum time to keep old versions of a key, for example 90s, 1h or 7d. A version is "
-    "compacted only when it exceeds both this and --compact-keep-revisions.",
+    "compacted only when it is older than this and is no longer retained by "
+    "--compact-keep-revisions.",
 )
 @click.option(
     "--quota",
     type=SIZE,
     default=_DEFAULT_RETENTION_POLICY.quota,
     metavar="SIZE",
-    help="Storage quota, for example 10GiB. Puts are rejected while the data in state.db exceeds "
-    "it.  [default: no quota]",
+    help="Storage quota, for example 10GiB. Puts are rejected while the stored data exceeds the "
+    "quota.  [default: no quota]",
 )
 @click.option(
     "--feature-level-max",
     type=int,
     metavar="N",
-    help="Highest feature level that the cluster may enable. Set it to the current level before "
-    "an upgrade, so that you can still downgrade. dkv 0.4 uses level 3.  [default: no "
-    "limit]",
+    help="Highest feature level (similar to etcd's cluster version) that the cluster may enable. "
+    "To keep a downgrade possible, set this to the current level before you upgrade: for "
+    "example, 3 when upgrading from dkv 0.4.  [default: no limit]",
 )
 @click.option(
     "--metrics-address",
@@ -281,26 +284,26 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     "--listen-etcd",
     default="",
     metavar="HOST:PORT",
-    help="Address to serve the etcd v3 API on (gRPC and JSON). Requires the `etcd` extra. "
-    "Clients must use TLS and authenticate, unless --etcd-open or --insecure is set.  "
-    "[default: disabled]",
+    help="Address to serve the etcd v3 API on (gRPC and JSON). Requires dkv to be installed "
+    "with the `etcd` extra. Clients must use TLS and authenticate, unless --etcd-open or "
+    "--insecure is set.  [default: disabled]",
 )
 @click.option(
     "--etcd-cert",
     type=FILE,
-    help="TLS server certificate (PEM) for the etcd port.  [default: NAME.etcd.crt in --certs; "
-    "none with --etcd-open or --insecure]",
+    help="TLS server certificate (PEM) for the etcd API. Defaults to NAME.etcd.crt in the --certs "
+    "directory, unless --etcd-open or --insecure is set.",
 )
 @click.option(
     "--etcd-key",
     type=FILE,
-    help="Private key for --etcd-cert.  [default: NAME.etcd.key in --certs]",
+    help="Private key for --etcd-cert.  [default: NAME.etcd.key in the --certs directory]",
 )
 @click.option(
     "--etcd-client-ca",
     type=FILE,
     help="CA file for verifying client certificates on the etcd port. A certificate's common "
-    "name is used as the user name.  [default: etcd-ca.crt in --certs, if it exists]",
+    "name is used as the user name.  [default: etcd-ca.crt in the --certs directory, if it exists]",
 )
 @click.option(
     "--etcd-open",
@@ -314,8 +317,8 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     default="",
     metavar="NAME=URL,…",
     help="Client URLs to advertise in the etcd member list. Leave the URL empty for a member "
-    "that does not serve the etcd API.  [default: each member's host, with this node's "
-    "scheme and port]",
+    "that does not serve the etcd API. By default, every member is assumed to use the same URL "
+    "scheme and port as this node.",
 )
 @click.option(
     "--slow-request-ms",

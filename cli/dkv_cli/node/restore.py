@@ -87,7 +87,7 @@ def cluster_options(*, required: bool) -> Callable[[Command], Command]:
             "--insecure",
             is_flag=True,
             envvar="DKV_INSECURE",
-            help="Restore for a cluster that runs without authentication or encryption.",
+            help="Prepare the data for a cluster that runs without authentication or encryption.",
         ),
     )
 
@@ -154,23 +154,23 @@ def parse_restore_options(params: dict[str, Any]) -> RestoreOptions:
 @click.option(
     "--salt",
     metavar="HEX",
-    help="Salt printed when you restored the first member. Required for the remaining members, "
-    "so that they all form the same cluster.",
+    help="Random value that `dkv restore` printed when you restored the first member. Pass it "
+    "when you restore each remaining member, so that they all form the same cluster.",
 )
 @click.option(
     "--if-empty",
     is_flag=True,
-    help="Restore only if this node is an initial member, has no data, and the --until deadline "
-    "has not passed. Otherwise exit successfully without reading FILE. Intended for init "
+    help="Skip the restore and exit successfully if this node already has data, if it is not "
+    "listed in --initial-cluster, or if the --until deadline has passed. Intended for init "
     "containers and startup scripts.",
 )
 @click.option(
     "--until",
     type=click.DateTime(["%Y-%m-%dT%H:%M:%S%z"]),
     metavar="TIME",
-    help="Deadline for --if-empty, such as 2027-01-31T12:00:00Z. Must be at most "
-    f"{MAX_RESTORE_AHEAD_HOURS} hours in the future and the same on all initial members. "
-    "Used instead of --salt.",
+    help="Time after which --if-empty skips the restore, such as 2027-01-31T12:00:00Z. Must be at "
+    f"most {MAX_RESTORE_AHEAD_HOURS} hours in the future and the same on all initial members. "
+    "Cannot be combined with --salt.",
 )
 @click.option(
     "--value-bytes-max",
@@ -212,8 +212,8 @@ def restore(
     directory = data_dir or Path(f"{options.name}.dkv")
     if if_empty != (until is not None):
         raise Misconfigured(
-            "--if-empty and --until must be used together; the deadline prevents a member that "
-            "loses its disk later from restoring an outdated backup"
+            "--if-empty and --until must be used together; without a deadline, a member would "
+            "restore the outdated backup again if it ever lost its disk"
         )
     if until is not None:
         if salt is not None:
@@ -277,10 +277,11 @@ def restore_member(
     # cluster jumps to a revision computed from the time. Warn if this clock is unusable for that.
     if clock_revision(summary.header.revision, now_ms()) is None:
         print_note(
-            "warning: cannot derive new revisions from the system clock: either the clock is "
-            "wrong, or an earlier restore moved the revision past it. New fencing tokens will be "
-            "higher than those in the backup, but may be lower than those issued after other "
-            "restores. Check the clocks on all members before starting them"
+            "warning: cannot derive new revisions from the system clock, as a restore normally "
+            "does. Either the clock is wrong, or an earlier restore already advanced the revision "
+            "too far. New revisions and fencing tokens will be higher than those in the backup, "
+            "but clients may have seen even higher ones after another restore. Check the clocks "
+            "on all members before you start the cluster"
         )
     click.echo(f"salt        {seed.salt.hex()}")
 

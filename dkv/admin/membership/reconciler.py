@@ -190,7 +190,7 @@ class MembershipReconciler:
             if not member_list["pending"]:
                 changes = _plan_changes(member_list, self._desired_names, self._wait_for_voters)
                 return Plan(member_list, list(changes))
-            self._wait("a membership change is not committed yet", UnreachableError)
+            self._wait("an earlier membership change is not committed yet", UnreachableError)
 
     def reconcile(self) -> None:
         """Apply changes until none remain, pausing while the plan would lose the quorum.

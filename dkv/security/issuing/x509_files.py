@@ -130,7 +130,8 @@ class X509Issuer:
         # replaced.
         if key_path.exists() and b"BEGIN DKV" in read_file(key_path):
             raise CertificateError(
-                f"{key_path} already contains the dkv key for {name}.etcd; choose another name"
+                f"cannot create an etcd certificate for {name}: {key_path} is already in use as "
+                f"the private key of a client or node named {name}.etcd; choose another name"
             )
         if old is None:
             action = "created"
@@ -244,9 +245,9 @@ class X509Issuer:
         key = self._authority_key()
         if authority.public_key() != key.public_key():
             raise CertificateError(
-                f"{self._authority_path} belongs to another CA and does not match "
-                f"{AUTHORITY_KEY_FILE}; request certificates from that CA, or move the file out of "
-                "the directory to use dkv's CA"
+                f"cannot issue etcd certificates: {self._authority_path} belongs to another CA and "
+                f"does not match {AUTHORITY_KEY_FILE}. Request certificates from the other CA, or "
+                f"move {self._authority_path.name} out of the directory to use dkv's own CA"
             )
         return key
 

@@ -223,7 +223,7 @@ def test_grants_can_be_added_listed_and_removed(ctl: InProcessCtl, app: Client) 
 
 def test_access_require_denies_principal_without_grants(ctl: InProcessCtl, app: Client) -> None:
     try:
-        assert "clients without a grant cannot access any key" in ctl.output("access require on")
+        assert "only admins and clients with a grant can access" in ctl.output("access require on")
         assert ctl.json("access list")["required"]
         ctl.run("access test NAME get k", Exit.FAILED)
         with pytest.raises(Denied):
@@ -302,7 +302,7 @@ def test_certs_verify_reports_only_locally_recorded_revocations(
     for name in ("trust", f"{ctl.name}.cert"):
         (tmp_path / name).write_bytes((ctl.certs / name).read_bytes())
     for files in ("DIR/NAME.cert", "NAME.cert --cacert DIR/trust"):
-        assert "NAME.cert is revoked" in ctl.output(f"certs verify {files}", Exit.USAGE)
+        assert "NAME.cert has been revoked" in ctl.output(f"certs verify {files}", Exit.USAGE)
     assert "To check the cluster's revocation list" in ctl.output("certs verify NAME.cert")
     ctl.run("certs renew NAME --dir DIR")
     ctl.run("certs verify DIR/NAME.cert")

@@ -91,8 +91,8 @@ def grant(global_options: GlobalOptions, name: str, read: Prefixes, write: Prefi
         )
     if name not in before.names and not before.required:
         print_note(
-            f"This is the first grant for {name}. Unless it is an admin, it can no longer access "
-            "any other keys."
+            f"This is the first grant for {name}. From now on, {name} can access only the "
+            "prefixes it has been granted, unless it has the admin role."
         )
 
 
@@ -103,8 +103,8 @@ def grant(global_options: GlobalOptions, name: str, read: Prefixes, write: Prefi
 @click.option(
     "--forget",
     is_flag=True,
-    help="Delete NAME from the access list. This restores its access to all keys, unless "
-    "`dkvctl access require` is on.",
+    help="Delete NAME from the access list, as if it had never had a grant. NAME can then access "
+    "all keys, unless you have made grants mandatory with `dkvctl access require`.",
 )
 @click.pass_obj
 def remove(
@@ -141,8 +141,8 @@ def remove(
     _print_grants(global_options.output_format, after, name, changed)
     if name not in before.names:
         print_note(
-            f"warning: {name} had no grants. If you mistyped the name, undo this with "
-            f"`dkvctl access remove {name} --forget`."
+            f"warning: {name} had no grants to remove, and is now listed as having no access. If "
+            f"you mistyped the name, undo this with `dkvctl access remove {name} --forget`."
         )
     remaining = _get_permissions(after, name)
     for prefix in (*read, *write):
@@ -393,13 +393,13 @@ def _rules_to_rows(rules: AccessList) -> list[JsonObject]:
 @click.option(
     "--role",
     type=click.Choice(CLIENT_ROLES),
-    help="Role to assume for NAME. The cluster does not store the roles of certificates.  "
-    "[default: your role if you are NAME, the role of the etcd user NAME, or writer]",
+    help="Test as if NAME had this role. By default, the test uses the actual role if NAME is you "
+    "or an etcd user, and the writer role for any other client.",
 )
 @click.option(
     "--renewed",
     is_flag=True,
-    help="Assume that NAME received a new certificate or password after it was revoked.",
+    help="Ignore revocations, as if NAME had been issued a new certificate or password.",
 )
 @click.pass_obj
 def simulate_command(
@@ -449,7 +449,7 @@ def simulate_command(
     record = {"name": name, "role": decision.role, "allowed": not reason, "reason": reason or None}
     print_result(global_options.output_format, record, f"no: {reason}" if reason else "yes")
     if decision.is_revoked:
-        print_note("To test a newer certificate or password, add --renewed.")
+        print_note("If the client has since received a new certificate or password, add --renewed.")
     elif decision.depends_on_assumed_role:
         print_note(f"This assumes that {name} has role writer. Use --role to test another role.")
     if reason:
@@ -470,7 +470,7 @@ def _describe_access(rules: AccessList, name: str) -> str:
 
 def _describe_default_policy(rules: AccessList) -> str:
     if rules.required:
-        return "Grants are required: clients without a grant cannot access any key, except admins."
+        return "Grants are required: only admins and clients with a grant can access keys."
     return "Grants are not required: clients that never had a grant are limited only by their role."
 
 

@@ -157,8 +157,8 @@ def cluster(
 @click.option(
     "--client",
     metavar="CLIENT",
-    help="Print only the Secret for this client application. It is named NAME-client-CLIENT and "
-    "contains the files trust, CLIENT.cert and CLIENT.key.",
+    help="Print only the Kubernetes Secret for this client application. The Secret is named "
+    "NAME-client-CLIENT and contains the client's certificate, private key and trust file.",
 )
 @_role_option
 @_dir_option
@@ -203,7 +203,8 @@ def kubernetes(
         raise click.UsageError("--host requires --etcd and cannot be combined with --client")
     if etcd and not client and not namespace:
         raise click.UsageError(
-            "--etcd requires --namespace, because the host names in the certificate include it"
+            "--etcd requires --namespace, because the namespace is part of the host names in the "
+            "TLS certificate"
         )
     with redirect_stdout(sys.stderr), _open_ca(directory, create=not client) as ca:
         if client and etcd:
@@ -293,8 +294,8 @@ def node(names: tuple[str, ...], directory: Path, days: int | None) -> None:
     "endpoints",
     multiple=True,
     metavar="HOST:PORT",
-    help="Node address to store in the bundle. Can be repeated.  [default: the existing bundle's "
-    "endpoints, or dkvctl's current endpoints if they belong to this cluster]",
+    help="Node address to store in the bundle. Can be repeated. By default, an existing bundle "
+    "keeps its addresses, and a new bundle gets the addresses that dkvctl uses for this cluster.",
 )
 def client(
     name: str,
@@ -370,8 +371,8 @@ def etcd_files(
 @click.option(
     "--new-key",
     is_flag=True,
-    help="Also generate a new private key. The old certificate and key are renamed. Prompts for a "
-    "new passphrase if the old key had one.",
+    help="Also generate a new private key. The old certificate and key are kept under new file "
+    "names. If the old key was encrypted, you are prompted for a new passphrase.",
 )
 def renew(names: tuple[str, ...], directory: Path, days: int | None, new_key: bool) -> None:
     """Renew certificates, or rotate their keys.

@@ -41,7 +41,8 @@ _dir_option = click.option(
     default=Path("certs"),
     show_default=True,
     envvar="DKVCTL_CERTS_DIR",
-    help="CA directory. If omitted, the directory of your bundle or trust file is tried first.",
+    help="CA directory. If omitted, dkvctl looks for the CA next to your bundle or trust file, "
+    "and then in the default directory.",
 )
 _MAX_LISTED_NAMES = 20
 
@@ -52,13 +53,14 @@ _MAX_LISTED_NAMES = 20
 @click.option(
     "--file",
     type=FILE,
-    help="Also revoke the key in this certificate or bundle. Use it when the CA directory is not "
-    "available.",
+    help="Certificate or bundle file whose key should also be revoked. Use this option when you do "
+    "not have access to the CA directory.",
 )
 @click.option(
     "--force",
     is_flag=True,
-    help="Revoke even your own certificate, or a name that is not in the CA directory.",
+    help="Proceed even if this revokes your own certificate, or if the CA directory has no "
+    "certificate for NAME.",
 )
 @click.pass_obj
 def revoke(
@@ -231,8 +233,8 @@ def _node_instructions(name: str, directory: Path) -> str:
 def _missing_authority_warning(name: str, keys: list[bytes]) -> str:
     consequence = "reuse the revoked key" if keys else "make the revoked key valid again"
     return (
-        "warning: the CA directory was not found, so the revocation is not recorded there, and "
-        f"renewing the certificate would {consequence}. Rerun this command on the machine that has "
-        "the CA key. If that machine cannot reach the cluster, run "
+        "warning: the CA directory was not found, so the revocation is not recorded there. As a "
+        f"result, renewing the certificate would {consequence}. To prevent this, rerun this "
+        "command on the machine that has the CA key. If that machine cannot reach the cluster, run "
         f"`dkvctl certs renew --new-key {name}` there instead."
     )

@@ -130,8 +130,8 @@ def _format_counts(result: WorkloadResult, report: Report) -> str:
     nodes = ", ".join(f"{name} {count:,}" for name, count in sorted(_count_by_node(result).items()))
     return (
         f"{report.operations:,} operations on {format_count(report.keys, 'key')}: {reads:,} "
-        f"reads, {report.operations - reads:,} writes. Responses by node: {nodes}. Unknown "
-        f"outcome: {report.unknown}. Rejected: {result.rejected}."
+        f"reads, {report.operations - reads:,} writes. Responses by node: {nodes}. Operations "
+        f"with an unknown outcome: {report.unknown}. Rejected: {result.rejected}."
     )
 
 

@@ -103,8 +103,8 @@ def _format_difference(old: Item | None, new: Item | None) -> str:
 @click.option(
     "--yes",
     is_flag=True,
-    help="With --prefix, delete keys that did not exist at REVISION without asking for "
-    "confirmation.",
+    help="Do not ask for confirmation when reverting a prefix would delete keys that did not "
+    "exist at REVISION.",
 )
 @click.pass_obj
 def revert(

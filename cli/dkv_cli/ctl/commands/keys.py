@@ -115,7 +115,7 @@ def _warn_if_lease_detached(client: Client, key: bytes, previous_revision: int) 
         )
         for lease in [item.lease for item in page.items if item.lease]:
             effect = (
-                "so its holder has lost the lock"
+                "so the client that held this lock has lost it"
                 if parse_lock_name(key, lease)
                 else "so it will no longer expire"
             )

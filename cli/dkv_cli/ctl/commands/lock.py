@@ -41,8 +41,8 @@ _grace_option = click.option(
     "--grace",
     type=DURATION,
     metavar="DURATION",
-    help="Time that COMMAND has to exit after SIGTERM before it is killed. At most a third of "
-    "--ttl.  [default: 5% of --ttl]",
+    help="How long to wait for COMMAND to exit after SIGTERM before sending SIGKILL. Must not "
+    "exceed a third of --ttl.  [default: 5% of --ttl]",
 )
 
 

@@ -248,7 +248,7 @@ def format_start_instructions(name: str, join_addresses: list[str], peer_address
     return (
         "If the node is already running, it joins automatically. Otherwise, start it with an empty "
         f"data directory, the same options as the other members, and --name {name}.\n"
-        f"  If those options do not include its address, add --host {host}\n"
+        f"  If those options do not include the new node's address, add --host {host}\n"
         "  If none of the nodes in --initial-cluster is still a member, add "
         f"--join {','.join(join_addresses) or 'HOST:PORT'}"
     )
@@ -282,7 +282,8 @@ def _wait_for_role(client: Client, name: str, role: str, timeout_s: float) -> No
     default="5m",
     show_default=True,
     metavar="DURATION",
-    help="How long to wait for a leader, and again for the changes to complete.",
+    help="How long to wait for the membership changes to complete. The same timeout applies "
+    "separately to finding the leader.",
 )
 @click.option("--yes", is_flag=True, help="Remove members without asking for confirmation.")
 @_dry_run_option

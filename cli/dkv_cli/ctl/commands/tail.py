@@ -45,8 +45,8 @@ _COLUMNS = ("time", "index", "term", "op", "author", "revision", "size", "took",
     "first",
     type=click.IntRange(1),
     metavar="INDEX",
-    help="Start at this Raft log index, if a node still has the entry in memory.  "
-    "[default: new entries only]",
+    help="Raft log index to start from. Only recent entries that are still in a node's memory can "
+    "be shown.  [default: new entries only]",
 )
 @click.pass_obj
 def tail(

@@ -43,7 +43,7 @@ _PIPE_WIDTH = 120  # Wide enough that output to a pipe is never truncated.
     metavar="DURATION",
     help="Refresh interval, such as 2s.",
 )
-@click.option("--once", is_flag=True, help="Print statistics for one interval and exit.")
+@click.option("--once", is_flag=True, help="Print the statistics once and exit.")
 @click.pass_obj
 def top(global_options: GlobalOptions, nodes: tuple[str, ...], interval: float, once: bool) -> None:
     """Show live load statistics for every node.

@@ -206,7 +206,7 @@ def test_only_put_detaches_a_key_from_its_lease_and_warns(ctl: Ctl, tmp_path: Pa
     assert f'"to/b" was detached from lease {lease:x}' in warning
     assert not ctl.run("put to/b 7").stderr
     ctl.kv.put(f"job/{lease:x}", "", lease=lease)
-    assert "has lost the lock" in ctl.run(f"put job/{lease:x} 1").stderr
+    assert "held this lock has lost it" in ctl.run(f"put job/{lease:x} 1").stderr
 
 
 def test_key_of_maximum_length_is_copied(ctl: Ctl) -> None:
