@@ -118,7 +118,9 @@ RULES: dict[Code, Rule] = {
         "check whether the write was applied before you retry it",
     ),
     Code.STALE: Rule(
-        "never", "client has already acknowledged this write, so its response is no longer cached"
+        "never",
+        "cannot retry this write: the client has already acknowledged its response, so the "
+        "result is no longer cached",
     ),
     Code.SEQUENCE_REUSED: Rule(
         "never", "sequence number was already used for a different write in this session"

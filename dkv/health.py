@@ -39,7 +39,8 @@ VITAL_PARTS = (LOG, STATE, SNAPSHOT, LOG_OUTPUT, MAIN_THREAD, EVENT_LOOP)
 PARTS = (*VITAL_PARTS, ETCD_PORT)
 
 _STALL_MESSAGES = {
-    LOG: "is stalled on disk I/O (log.db, watermark file or free space check); check the disk",
+    LOG: "is stalled on disk I/O while accessing the Raft log or checking free space; check the "
+    "disk",
     STATE: "is stalled on disk I/O for the database (state.db); check the disk",
     SNAPSHOT: "is stalled on disk I/O for a snapshot file; check the disk",
     LOG_OUTPUT: "is blocked writing its log output; check the program or disk that receives it",

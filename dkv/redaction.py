@@ -14,8 +14,8 @@ REDACTED = "<redacted>"
 # The error for a key that was given in place of a path. The exception that it mentions is the
 # bundle, the single file with all of a client's credentials.
 SECRET_KEY_ERROR = (
-    "the value contains a secret key; pass the path of the file instead. Only a bundle can be "
-    "passed as text, and it must not be modified or encoded"
+    "the value contains a secret key; pass the path of the file instead. If you meant to pass "
+    "the contents of a bundle file, pass them unchanged and without any encoding"
 )
 
 _KEY_MARKERS = (

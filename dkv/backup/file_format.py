@@ -130,7 +130,7 @@ def parse_header(fields: Mapping[str, Any], wall: int = 0) -> BackupHeader:
             )
     for first, last in header.gaps:
         if not (type(first) is type(last) is int and 0 < first <= last <= header.revision):
-            raise ValueError("invalid range of skipped revisions")
+            raise ValueError("the backup contains an invalid revision range")
     unpack_access(header.access)
     return header
 

@@ -319,7 +319,7 @@ class AsyncMethods(ABC):
             page = await self._call(calls.keys_after(page, min(leases), end))
             for item in page.items:
                 if item.lease and item.lease != leases.get(item.key, item.lease):
-                    alternative = "overwrite it with `copy` in a transaction"
+                    alternative = "overwrite it with a `copy` operation in a transaction"
                     raise calls.lease_error(item, alternative)
         return await self._call(request)
 
@@ -435,7 +435,9 @@ class AsyncMethods(ABC):
         value = old.value if old else None
         lease = old.lease if old else 0
         if old and item and item.lease not in (0, lease):
-            raise calls.lease_error(item, f"put its value from revision {revision} yourself")
+            raise calls.lease_error(
+                item, f"read its value at revision {revision} and write it back with put()"
+            )
         if result := await self._call(txn.compare_and_swap(key, item, value, lease)):
             return result
         raise ConditionFailed(
@@ -629,7 +631,8 @@ class AsyncMethods(ABC):
         changes = calls.change_grants(ops.AccessGrant, name, read, write)
         if not changes:
             raise Invalid(
-                Code.BAD_REQUEST, "specify at least one prefix to grant in `read` or `write`"
+                Code.BAD_REQUEST,
+                "no prefixes to grant; pass at least one in the `read` or `write` argument",
             )
         return any(await self._call_batch(changes))
 

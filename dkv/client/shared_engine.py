@@ -34,8 +34,8 @@ from dkv.errors import Code, RequestError, Uncertain
 # These are raised as `Uncertain` with the code LOST: the result cannot be delivered, so it is
 # unknown whether the call was applied.
 _NESTED_CALL_MESSAGE = (
-    "cannot wait for a pipeline in a signal handler or finaliser that has interrupted another "
-    "request on the same client"
+    "cannot wait for pipeline results in a signal handler or finaliser while the same client is "
+    "in the middle of another request"
 )
 _FORKED_MESSAGE = (
     "this request was started before the fork, so only the parent process receives its result"

@@ -313,7 +313,7 @@ class SyncMethods(ABC):
             page = self._call(calls.keys_after(page, min(leases), end))
             for item in page.items:
                 if item.lease and item.lease != leases.get(item.key, item.lease):
-                    alternative = "overwrite it with `copy` in a transaction"
+                    alternative = "overwrite it with a `copy` operation in a transaction"
                     raise calls.lease_error(item, alternative)
         return self._call(request)
 
@@ -427,7 +427,9 @@ class SyncMethods(ABC):
         value = old.value if old else None
         lease = old.lease if old else 0
         if old and item and item.lease not in (0, lease):
-            raise calls.lease_error(item, f"put its value from revision {revision} yourself")
+            raise calls.lease_error(
+                item, f"read its value at revision {revision} and write it back with put()"
+            )
         if result := self._call(txn.compare_and_swap(key, item, value, lease)):
             return result
         raise ConditionFailed(
@@ -621,7 +623,8 @@ class SyncMethods(ABC):
         changes = calls.change_grants(ops.AccessGrant, name, read, write)
         if not changes:
             raise Invalid(
-                Code.BAD_REQUEST, "specify at least one prefix to grant in `read` or `write`"
+                Code.BAD_REQUEST,
+                "no prefixes to grant; pass at least one in the `read` or `write` argument",
             )
         return any(self._call_batch(changes))
 

@@ -247,8 +247,8 @@ def _check_cluster(target: Context, source: Context, origin: str) -> None:
         and len({read_authority(target), read_authority(source)} - {None}) > 1
     ):
         raise Misconfigured(
-            f"{target_trust} is from a different CA than the cluster in {origin}; use that "
-            "cluster's credentials, or select another cluster with --endpoint or "
+            f"{target_trust} is from a different CA than the cluster configured in {origin}; use "
+            "that cluster's credentials, or select another cluster with --endpoint or "
             f"{VARIABLES['endpoint']}"
         )
 

@@ -180,7 +180,9 @@ class AsyncWatch:
         progress: bool = False,
     ) -> None:
         if (key is None) == (prefix is None):
-            raise Invalid(Code.BAD_REQUEST, "specify exactly one of `key` and `prefix` to watch")
+            raise Invalid(
+                Code.BAD_REQUEST, "a watch requires either `key` or `prefix`, but not both"
+            )
         if revision and (cursor or initial):
             raise Invalid(
                 Code.BAD_REQUEST, "`revision` cannot be combined with `cursor` or `initial`"

@@ -261,7 +261,7 @@ class Admin:
             case MemberRemove():
                 return self._plan_remove(leader, command)
             case _:
-                raise AssertionError(f"not a membership change: {command}")
+                raise AssertionError(f"expected a membership change command, got {command}")
 
     def _plan_add(self, command: MemberAdd) -> MembershipChange:
         # With `promote`, the member becomes a voter automatically once it has caught up.

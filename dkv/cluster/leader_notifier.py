@@ -85,9 +85,9 @@ class LeaderNotifier:
         else:
             severity = "info"
             message = (
-                f"--feature-level-max holds the cluster at feature level {cap} to allow a "
-                "downgrade; remove the option from every member to enable level "
-                f"{settings.release.level}"
+                f"--feature-level-max holds the cluster at feature level {cap} so that you can "
+                "still downgrade dkv. To finish the upgrade, remove the option from every member "
+                f"to enable level {settings.release.level}"
             )
         # The event loop writes the process's log messages.
         self._raft.send(

@@ -415,9 +415,9 @@ class PeerFilter:
             reporters = ", ".join(sorted(self._replacement_reporters))
             raise FatalError(
                 ExitCode.DISK_REPLACED,
-                f"data directory {directory} is from a different bootstrap of this cluster: "
-                f"according to {reporters}, {raft.name} is registered with a different data "
-                f"directory. {advice}",
+                f"data directory {directory} appears to be from another installation of this "
+                f"cluster: according to {reporters}, {raft.name} is registered with a different "
+                f"data directory. {advice}",
             )
         message = (
             f"{raft.name} is already a member of this cluster, but its data directory {directory} "

@@ -110,9 +110,7 @@ class Budgets:
         """Evict the accounts whose client has not read for too long. `now_s` is monotonic."""
         for account, is_exempt in list(self.stalled.items()):
             if account.waited_s(now_s) > self.limits.stall_s and not (is_exempt and is_exempt()):
-                account.evict(
-                    f"the client has not read any responses for {self.limits.stall_s:g} s"
-                )
+                account.evict(f"the client has not read any responses for {self.limits.stall_s:g}s")
 
     async def clean_up_forever(self) -> None:
         """Evict stalled accounts, and free the garbage that finished calls leave behind."""
@@ -184,7 +182,9 @@ class Budget:
             if self.used_bytes <= size * (1 - _SPARE_FRACTION):
                 break
             if account.used_bytes:
-                account.evict(f"memory limit exceeded for the requests and responses of {owner}")
+                account.evict(
+                    f"pending requests and responses of {owner} exceeded the memory limit"
+                )
 
 
 class ResourceAccount:

@@ -313,7 +313,7 @@ class Dispatcher:
                     self._abort(deadline, no_leader())
                 elif method.name in _EVENT_STREAMS:
                     self._abort(
-                        deadline, EtcdError(UNAVAILABLE, "etcdserver: no leader; watch again")
+                        deadline, EtcdError(UNAVAILABLE, "etcdserver: no leader; restart the watch")
                     )
             await asyncio.sleep(_LEADER_CHECK_INTERVAL_S)
 

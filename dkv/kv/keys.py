@@ -104,8 +104,8 @@ class Keys:
                 raise VersionChainError(f"stored key version {version.id} is out of order")
             if not _is_valid_link(version.previous_id, self.index.get(key), compacted_id):
                 raise VersionChainError(
-                    f"stored key version {version.id} does not link to the previous version of "
-                    "its key"
+                    f"stored key version {version.id} has an invalid reference to the key's "
+                    "previous version"
                 )
             self.index[key] = pack_latest(version.id, version.created, version.version)
             if version.lease or key in self.leased.lease_by_key:

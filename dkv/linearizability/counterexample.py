@@ -180,8 +180,8 @@ def describe(counterexample: Counterexample) -> Iterator[str]:
     if counterexample.omitted_writes:
         writes = "write" if counterexample.omitted_writes == 1 else "writes"
         yield (
-            f"(omitted {counterexample.omitted_writes:,} other {writes} to this key that cannot "
-            "explain the violation)"
+            f"(omitted {counterexample.omitted_writes:,} other {writes} to this key as irrelevant "
+            "to the violation)"
         )
 
 

@@ -149,14 +149,14 @@ def _validate(operation: Operation, fields: dict[str, Any]) -> None:
     if operation.op == "cas" and "from" not in fields:
         raise ValueError("operation `cas` requires the field `from`")
     if operation.op == "get" and operation.is_known and "out" not in fields:
-        raise ValueError("a completed `get` requires the field `out`")
+        raise ValueError("a completed `get` operation requires the field `out`")
     if operation.op in ("cas", "cap") and operation.is_known and _read_bool(fields, "ok") is None:
-        raise ValueError(f"a completed `{operation.op}` requires the field `ok`")
+        raise ValueError(f"a completed `{operation.op}` operation requires the field `ok`")
     conditional = operation.op in ("cas", "cap") or operation.expected is not None
     if not operation.ok and operation.is_known and not conditional:
         raise ValueError(
-            f"`ok` cannot be false for an unconditional `{operation.op}`; omit rejected "
-            "operations from the history"
+            f"the field `ok` cannot be false for an unconditional `{operation.op}` operation; "
+            "omit rejected operations from the history"
         )
     if operation.expected is not None and operation.op not in ("cap", "delete"):
         raise ValueError(
@@ -189,7 +189,7 @@ def _read_bool(fields: dict[str, Any], name: str) -> bool | None:
 def _read_client(fields: dict[str, Any]) -> int | str:
     value = fields.get("client", 0)
     if type(value) is not int and type(value) is not str:
-        raise ValueError("`client` must be a number or a string")
+        raise ValueError("the field `client` must be a number or a string")
     return value
 
 

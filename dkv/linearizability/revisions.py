@@ -96,6 +96,6 @@ def _find_missed_writes(completed: list[Operation]) -> Iterator[Counterexample]:
         index = bisect_right(writes, read.store_revision, key=lambda write: write.revision or 0)
         if index and (writes[index - 1].revision or 0) > read.revision:
             message = (
-                "The read missed a write that was already committed at the revision it read from:"
+                "The read did not see a write that was committed at or before the read's revision:"
             )
             yield Counterexample(message, (writes[index - 1], read))

@@ -122,7 +122,7 @@ def _validate_envelope(envelope: Envelope) -> Envelope:
         or len(envelope.genesis_checksum) != CHECKSUM_BYTES
         or len(envelope.bootstrap_checksum) != CHECKSUM_BYTES
     ):
-        raise DecodeError("the message envelope has an invalid sender")
+        raise DecodeError("received a peer message with an invalid sender")
     return envelope
 
 

@@ -181,7 +181,7 @@ class LogMerger:
             ):
                 return  # Another node can fill part of the gap, so wait for its page.
             gap = f"entries {self.last_index + 1} to {page['first'] - 1}"
-            message = f"skipped {gap}: they are no longer in memory on any queried node"
+            message = f"skipped {gap}: none of the queried nodes still has them in memory"
             self._listener.on_event("compacted", message, node=name)
         commands = [
             AppliedCommand(name, entry, command)

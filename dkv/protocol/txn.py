@@ -223,7 +223,10 @@ class _Parser:
             check_range(op.start, op.end)
             paging_argument = "token" if type(op) is ops.List else "limit"
             if ops.explicit_arguments(raw).get(paging_argument):
-                message = f"{op.kind.name} does not support `{paging_argument}` in a transaction"
+                message = (
+                    f"operation {op.kind.name} does not support the `{paging_argument}` argument "
+                    "in a transaction"
+                )
                 raise InvalidRequestError(Code.BAD_REQUEST, message)
         return op
 
@@ -286,7 +289,10 @@ def _parse_compare(raw: Any) -> Compare:
         raise InvalidRequestError(Code.UNSUPPORTED, message)
     if type(operand) is not TARGETS[target] or (target != "value" and not 0 <= operand <= INT_MAX):
         expected = "a byte string" if target == "value" else "a non-negative integer"
-        raise InvalidRequestError(Code.BAD_REQUEST, f"`{target}` must be compared with {expected}")
+        raise InvalidRequestError(
+            Code.BAD_REQUEST,
+            f"in a transaction condition, `{target}` must be compared with {expected}",
+        )
     for key in keys:
         if type(key) is not bytes or len(key) > _MAX_COMPARE_KEY_BYTES or keys == [b""]:
             message = (

@@ -24,8 +24,8 @@ from dkv.protocol.txn import (
 from dkv.protocol.validation import Validator
 
 _MUST_BE_ALONE_MESSAGE = (
-    "this write cannot be batched with others in a session, because it copies or keeps values, or "
-    "is a transaction with reads or key ranges; send it in a separate request"
+    "this write must be sent in a separate request. Within a session, a write cannot be batched "
+    "if it copies or keeps existing values, or if it is a transaction with reads or key ranges"
 )
 
 

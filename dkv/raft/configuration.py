@@ -223,7 +223,7 @@ class ConfigurationHistory:
 
     def __init__(self, configs: Iterable[Configuration]) -> None:
         self._configs = list(configs)
-        assert self._configs, "the initial configuration is missing"
+        assert self._configs, "the initial cluster configuration is missing"
         self.committed = self._configs[0]
 
     @property

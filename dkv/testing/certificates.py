@@ -90,8 +90,8 @@ def build_grants(
         return []
     if owner.role is Role.ADMIN:
         raise Misconfigured(
-            '`read` and `write` cannot restrict an admin; pass a `name` and the role "reader" or '
-            '"writer"'
+            "`read` and `write` prefixes cannot restrict an admin, who can access every key; "
+            'pass a `name` and the role "reader" or "writer"'
         )
     grants: list[ops.Operation] = []
     for prefixes, is_write in ((read, False), (write, True)):

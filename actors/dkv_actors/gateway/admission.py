@@ -329,7 +329,10 @@ class Admission:
         error.__traceback__ = None
         if self._is_level_stale and isinstance(error, FeatureLevelError):
             # The cluster may already support the feature, so the error must be retryable.
-            reason = "this node has not received the cluster's current feature level yet"
+            reason = (
+                "cannot check whether this request is supported, because this node has not "
+                "received the cluster's current feature level yet"
+            )
             error = InvalidRequestError(Code.NOT_READY, reason)
         self._counters.add(f"refused_{error.code.name.lower()}")
         sender_name = sender.name if sender else ""
@@ -376,8 +379,8 @@ class Admission:
         """Return the user on whose behalf the etcd port has sent a message."""
         if sender is not ETCD_PORT_PRINCIPAL:
             reason = (
-                "permission denied: only the etcd port of a node with security enabled can send "
-                "requests on behalf of a user"
+                "permission denied: requests on behalf of another user are only accepted from a "
+                "node's own etcd API process, and never with --insecure"
             )
             raise InvalidRequestError(Code.DENIED, reason)
         role = self.access.user_role(message.user)
@@ -469,14 +472,16 @@ def _check_sequence_numbers(message: RequestMessage) -> None:
     if message.first_sequence < 1 or message.lowest_sequence < 1:
         raise InvalidRequestError(
             Code.BAD_REQUEST,
-            "sequence numbers `first` and `lowest` must be at least 1 in a session",
+            "invalid request: the session's sequence numbers (fields `first` and `lowest`) must "
+            "be at least 1",
         )
     if message.lowest_sequence > message.first_sequence:
         # The client has already acknowledged this write's response, which is no longer cached.
         raise InvalidRequestError(
             Code.STALE,
-            f"sequence number {message.first_sequence} was already acknowledged (the lowest "
-            f"unacknowledged number is {message.lowest_sequence})",
+            f"cannot retry the write with sequence number {message.first_sequence}: the client "
+            "has already acknowledged its response (the lowest unacknowledged number is "
+            f"{message.lowest_sequence})",
         )
     if message.first_sequence + len(message.ops) - message.lowest_sequence > SEQUENCE_WINDOW:
         reason = f"session has more than {SEQUENCE_WINDOW} unacknowledged writes"

@@ -35,8 +35,9 @@ _EXPLANATIONS = {
     },
     Code.CONDITION_FAILED: {
         "txn": (
-            "transaction aborted: a key is not at its expected revision, `add` found a "
-            "non-integer value, or `keep_lease` or `keep_value` was used on a missing key"
+            "transaction aborted: either a key is not at its expected revision, an `add` "
+            "operation found a non-integer value, or the `keep_lease` or `keep_value` option was "
+            "used on a missing key"
         ),
         "access_token_key": "the user's password was changed during login",
     },
@@ -54,17 +55,18 @@ _EXPLANATIONS = {
     },
     Code.TXN_TOO_LARGE: {
         "revoke": (
-            "lease was not revoked because its batch already deleted the limit of 32,768 keys; "
-            "retry the request"
+            "lease was not revoked because other writes processed at the same time reached the "
+            "limit of 32,768 deleted keys; retry the request"
         )
     },
     Code.DENIED: {
         "access_token_key": (
-            "permission denied: only a node's etcd port can store keys for authentication tokens"
+            "permission denied: only a node's own etcd API process can store the keys that sign "
+            "authentication tokens"
         ),
         "access_unrevoke": (
-            "permission denied: undoing a revocation requires an admin certificate issued after "
-            "that revocation; renew your certificate and retry"
+            "permission denied: undoing a certificate revocation requires an admin certificate "
+            "issued after that revocation; renew your certificate and retry"
         ),
     },
 }
@@ -110,7 +112,7 @@ def explain_write_error(
     if code is Code.TOO_LARGE:
         limits = validator.limits
         return (
-            f"{op.kind.name} would write a key or value that is too large (limits: "
+            f"the {op.kind.name} operation would write a key or value that is too large (limits: "
             f"{limits.key_bytes_max} bytes per key, {limits.value_bytes_max} bytes per value)"
         )
     return _DEFAULT_EXPLANATIONS.get(code, "")
@@ -156,7 +158,7 @@ def _explain_condition(op: ops.Put | ops.Delete, key_revision: int) -> str:
     if op.expected is None or op.expected == key_revision:
         if isinstance(op, ops.Put) and (op.keep_lease or op.keep_value) and not key_revision:
             kept = "lease" if op.keep_lease else "value"
-            return f"key {key} does not exist, so it has no {kept} to keep"
+            return f"cannot keep the current {kept} of key {key}: the key does not exist"
         return ""
     if not op.expected:
         return f"key {key} already exists (revision {key_revision})"

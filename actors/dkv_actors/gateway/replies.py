@@ -215,7 +215,7 @@ class ReplySender:
             self.fail(
                 request,
                 Code.TIMEOUT,
-                "request timed out waiting for a quorum to confirm it",
+                "request timed out before a quorum of members confirmed it",
                 "unknown",
             )
 

@@ -63,9 +63,9 @@ _CHECK_PAGES = 16 * MIB // resource.getpagesize()
 _BUSY_POLL_MS = 10  # The poll timeout directly after a check.
 _IDLE_POLL_MS = 50
 _NO_TRAFFIC_COUNTERS_WARNING = (
-    "memory flood protection is disabled because the kernel does not report TCP byte counters "
-    "(tested on 127.0.0.1). Anyone who can connect to this node can exhaust its memory; run it "
-    "on Linux 4.1 or later, outside a sandbox"
+    "cannot disconnect clients that flood this node with data, because the kernel does not "
+    "report TCP byte counters (tested on 127.0.0.1). Anyone who can connect to this node can "
+    "exhaust its memory; run it on Linux 4.1 or later, outside a sandbox"
 )
 _UNREACHABLE_ENDPOINT = "ipc:///dev/null"  # Connecting to it fails immediately.
 _EVENT = struct.Struct("=HI")  # A socket monitor's message: event type and file descriptor.

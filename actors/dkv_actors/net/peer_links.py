@@ -124,8 +124,9 @@ class PeerLinks:
             if member in self._without_key:
                 self._without_key.remove(member)  # Warn only once per peer list.
                 message = (
-                    f"cannot reach peer {member}: this node has no certificate for it from the "
-                    f"same CA; copy {member}.cert to the certificate directory and send SIGHUP"
+                    f"cannot reach peer {member}: this node has no certificate for that peer "
+                    f"issued by the cluster's CA; copy {member}.cert to the certificate directory "
+                    "and send SIGHUP"
                 )
                 self._log(LogLine(severity="warning", reason="unreachable", message=message))
         elif not link.send(frame):

@@ -83,7 +83,8 @@ METRICS = (
     MetricDescription(
         "dkv_raft_differing_members",
         "gauge",
-        "Number of voters with diverged data when no copy has a majority. Reported by the leader.",
+        "Number of voting members whose data is inconsistent, if no majority agrees on the data. "
+        "Reported by the leader.",
     ),
     MetricDescription(
         "dkv_raft_last_index", "gauge", "Index of the last entry in this node's Raft log."
@@ -291,8 +292,7 @@ METRICS = (
     MetricDescription(
         "dkv_etcd_restarts_total",
         "counter",
-        "Number of times the process that serves the etcd API was restarted after it exited or "
-        "hung.",
+        "Number of times the etcd API process was restarted after exiting or hanging.",
     ),
     # security
     MetricDescription(

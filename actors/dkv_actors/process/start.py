@@ -76,8 +76,8 @@ def start(
     disk_space = directory.disk_space(report)
     if archive_path := archive.archive_evicted(directory.path):
         message = (
-            f"moved this node's old data to {archive_path}, because it does not belong to a "
-            "current cluster member"
+            f"moved this node's old data to {archive_path}, because the cluster does not "
+            "recognise it as the data of a current member"
         )
         log_event("warning", "set_aside", message)
     log_store = directory.log_store()
@@ -196,8 +196,8 @@ def detect_existing_cluster(
                 on_evicted(
                     EvictedError(
                         ExitCode.DISK_REPLACED,
-                        "the cluster was already bootstrapped without this node's current data "
-                        "directory",
+                        "the cluster does not recognise this node's data directory, which may "
+                        "have been wiped or replaced",
                     )
                 )
                 return

@@ -41,9 +41,9 @@ class Quota:
         usage = f"{used_bytes / MIB:,.1f} MiB of {self.size / MIB:,.1f} MiB"
         if self.is_reached:
             message = (
-                f"storage quota exceeded ({usage}); delete keys or raise --quota. With automatic "
-                "compaction, a leader over its quota discards all key history, and puts resume a "
-                "few seconds after enough keys are deleted"
+                f"storage quota exceeded ({usage}); delete keys or raise --quota. If automatic "
+                "compaction is enabled, the leader discards all key history to free space while "
+                "it is over quota, so writes resume a few seconds after you delete enough keys"
             )
             return LogLine(severity="warning", reason="quota", message=message)
         message = f"storage usage is below the quota again ({usage})"

@@ -283,7 +283,7 @@ class DataDirectory:
 
     def adopt(self) -> None:
         """Make the staged snapshot the current state, and delete the old state."""
-        assert self._staged is not None, "no snapshot is staged"
+        assert self._staged is not None, "cannot install a snapshot because none has been received"
         old = self._state
         self._state = self._staged
         self._staged = None

@@ -69,5 +69,5 @@ def _files_changed_error(path: str) -> FatalError:
     return FatalError(
         ExitCode.FILES_CHANGED,
         f"{path} was deleted, renamed or replaced while the node was running. If it was moved, "
-        "put it back. Then restart the node, which checks for data loss at startup",
+        "put it back. Then restart the node; it will check for data loss at startup",
     )

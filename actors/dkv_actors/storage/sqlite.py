@@ -207,7 +207,7 @@ class Database:
             raise FatalError(
                 ExitCode.FILES_CHANGED,
                 f"{changed_path} was truncated or overwritten while the node was running. Restart "
-                "the node, which checks for data loss at startup",
+                "the node; it will check for data loss at startup",
             )
 
     def check_paths(self) -> None:
@@ -238,7 +238,7 @@ class Database:
         """
         assert not self.connection.in_transaction, "cannot checkpoint inside a transaction"
         busy, pages, copied_pages = self.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
-        assert not busy, "another connection has this file open"
+        assert not busy, "another SQLite connection has the database file open"
         self._record_lengths()
         return int(pages - copied_pages)
 
@@ -248,7 +248,10 @@ class Database:
         A transaction that is larger than the page cache spills into the WAL. This method runs such
         a transaction and rolls it back. Later commits overwrite the spilled pages.
         """
-        assert not self.connection.in_transaction, "the open transaction would be rolled back"
+        assert not self.connection.in_transaction, (
+            "this operation is not allowed during a database transaction, because it would roll "
+            "the transaction back"
+        )
         if os.lseek(self._wal, 0, os.SEEK_END) >= size:
             return
         (cache,) = self.execute("PRAGMA cache_size").fetchone()
@@ -269,7 +272,10 @@ class Database:
             pages: The maximum number of pages.
             max_wal_bytes: Right after a checkpoint, also truncate the WAL to this size, unless -1.
         """
-        assert not self.connection.in_transaction, "the open transaction would be committed"
+        assert not self.connection.in_transaction, (
+            "this operation is not allowed during a database transaction, because it would "
+            "commit the transaction"
+        )
         self.connection.executescript(
             f"PRAGMA journal_size_limit={max_wal_bytes}; PRAGMA incremental_vacuum({pages});"
             "PRAGMA journal_size_limit=-1"
@@ -327,8 +333,8 @@ def storage_error(path: Path, error: BaseException) -> FatalError:
     text = str(error)
     if "locked" in text:
         message = (
-            f"{path} is locked by another process; stop any program that has this file, or a hard "
-            "link to it, open"
+            f"{path} is locked by another process; stop any program that is using this file or a "
+            "hard link to it"
         )
         return FatalError(ExitCode.LOCKED, message)
     if "full" in text:

@@ -83,8 +83,8 @@ def create(
     watermark = watermark_store.read()
     if watermark not in (None, EMPTY_WATERMARK):
         raise _data_loss_error(
-            "the Raft log (log.db) is missing or empty, but the watermark file shows that it had "
-            "entries"
+            "the Raft log (log.db) is missing or empty, but this node has stored log entries "
+            "before (according to its watermark file)"
         )
     watermark_store.write(EMPTY_WATERMARK)
     log_store.create(hard_state, (first_entry,))
@@ -106,7 +106,8 @@ def verify(log_store: LogStore, watermark_store: WatermarkStore, meta: Meta) -> 
     watermark = watermark_store.read()
     if watermark is None:
         raise _data_loss_error(
-            "cannot verify that the Raft log is complete: the watermark file is missing or corrupt"
+            "cannot verify that the Raft log is complete: the watermark file, which records the "
+            "last log entry, is missing or corrupt"
         )
     _check_term_and_vote(hard_state, watermark)
     reader = _read_log(log_store, hard_state, watermark, meta)
@@ -156,8 +157,8 @@ def _read_log(
         reader.read(entry)
     if reader.last.index < watermark.index:
         raise _data_loss_error(
-            f"the Raft log is truncated: its last entry is {reader.last.index}, expected at least "
-            f"{watermark.index} according to the watermark file"
+            f"the Raft log is truncated: its last entry is {reader.last.index}, but this node "
+            f"previously stored entry {watermark.index} (according to its watermark file)"
         )
     return reader
 
@@ -218,7 +219,8 @@ def _check_term_and_vote(hard_state: HardState, watermark: Watermark) -> None:
         return
     raise _data_loss_error(
         f"log.db appears to be an old copy: its term and vote (term {hard_state.term}) are older "
-        f"than those in the watermark file (term {watermark.current_term})"
+        "than the ones that this node last recorded in its watermark file (term "
+        f"{watermark.current_term})"
     )
 
 
@@ -247,7 +249,8 @@ class _LogReader:
             self.term_runs.append((entry.index, entry.term))
         if entry.index == self.watermark.index and entry_position(entry) != self.watermark.position:
             raise _data_loss_error(
-                f"Raft log entry {entry.index} does not match the checksum in the watermark file"
+                f"Raft log entry {entry.index} has changed since it was written: it does not "
+                "match the checksum in the watermark file"
             )
         if entry.index >= self.watermark.index:
             self.entries.append(entry)

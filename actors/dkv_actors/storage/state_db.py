@@ -160,7 +160,9 @@ class SqliteStateStore:
                 # SQLite does not enforce column types, so a corrupt row can contain anything.
                 is_valid = type(chunk_id) is int and type(body) is bytes
                 if not is_valid or chunk_checksum(chunk_id, body) != checksum:
-                    raise self._corruption_error(f"the chunk at version {chunk_id}")
+                    raise self._corruption_error(
+                        f"the block of key history that starts at version {chunk_id}"
+                    )
                 self._chunks.add(_chunk_ref(chunk_id, checksum))
                 if len(body) < UNDERFULL_BYTES:
                     self._merge_candidates.add(chunk_id)
@@ -193,7 +195,9 @@ class SqliteStateStore:
         index = bisect_left(versions, version_id, key=attrgetter("id"))
         if index < len(versions) and versions[index].id == version_id:
             return versions[index]
-        raise self._corruption_error(f"the chunk that should contain version {version_id}")
+        raise self._corruption_error(
+            f"the block of key history that should contain version {version_id}"
+        )
 
     def _find_chunk(self, version_id: int) -> _ChunkRef:
         """Return the only chunk that can contain this version, or 0."""
@@ -216,7 +220,9 @@ class SqliteStateStore:
             return []
         (body,) = self._read(_SELECT_CHUNK, (chunk_id,)).fetchone() or (None,)
         if type(body) is not bytes or chunk_checksum(chunk_id, body) != checksum:
-            raise self._corruption_error(f"the chunk at version {chunk_id}")
+            raise self._corruption_error(
+                f"the block of key history that starts at version {chunk_id}"
+            )
         return unpack_versions(body)
 
     def scan(self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX) -> list[Version]:

@@ -51,7 +51,7 @@ _ALTERNATIVES = {
     "Cluster.MemberPromote": "use `dkvctl member promote`",
     "Maintenance.Snapshot": "use `dkvctl snapshot save`",
     "Maintenance.MoveLeader": "use `dkvctl leader transfer`",
-    "Maintenance.Downgrade": "to keep a downgrade possible, upgrade with `dkv --feature-level-max`",
+    "Maintenance.Downgrade": "to allow a downgrade, set --feature-level-max before you upgrade",
     "Auth.AuthEnable": "authentication is on unless the node runs with --etcd-open or --insecure",
     "Auth.AuthDisable": "use `dkv --etcd-open`",
     "Auth.UserAdd": _USERS_HINT,

@@ -52,8 +52,13 @@ _DENIED = "rpc error: code = PermissionDenied desc = etcdserver: permission deni
 _EMPTY_RANGE = "mvcc: watcher range is empty"
 _DUPLICATE_ID = "mvcc: duplicate watch ID provided on the WatchStream"
 _NEGATIVE_REVISION = "etcdserver: mvcc: required revision has been compacted"
-_TOO_MANY_WATCHES = "etcdserver: dkv: too many watches for this stream, user or node; cancel some"
-_QUEUES_FULL = "etcdserver: dkv: this user's other streams have too many unread events"
+_TOO_MANY_WATCHES = (
+    "etcdserver: dkv: too many watches for this stream, user or node; cancel unused watches"
+)
+_QUEUES_FULL = (
+    "etcdserver: dkv: watch cancelled because this user's other watch streams have too many "
+    "unread events"
+)
 
 
 async def watch(
@@ -307,7 +312,7 @@ class _Stream:
         if isinstance(error, EtcdError) and error.message == too_many_requests().message:
             error = EtcdError(UNAVAILABLE, error.message)
         if isinstance(error, EtcdError) and error.code == UNAVAILABLE:
-            error = EtcdError(UNAVAILABLE, f"{error.message}; watch again")
+            error = EtcdError(UNAVAILABLE, f"{error.message}; restart the watch")
         self._error = self._error or error
         self._remove_all()
         self._has_work.set()

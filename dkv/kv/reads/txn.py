@@ -108,8 +108,8 @@ def execute_read_only_txn(state: State, txn: TxnBody) -> Steps[bytes]:
     if classify_txn(txn).writes:
         raise InvalidRequestError(
             Code.BAD_REQUEST,
-            "a read-only transaction cannot contain writes; use the `txn` operation instead of "
-            "`read`",
+            "a read-only transaction cannot contain writes; send it as a `txn` request instead "
+            "of a `read` request",
         )
     # The caller only matters for writes, so the node's own identity (TRUSTED_CALLER) will do.
     # `value_prefix` reads the first bytes of a stored value, for value compares.

@@ -50,7 +50,9 @@ class WatchPoll:
         """
         check_range(op.start, op.end)
         if op.only not in _EVENT_FILTERS:
-            raise InvalidRequestError(Code.BAD_REQUEST, '`only` must be "puts" or "deletes"')
+            raise InvalidRequestError(
+                Code.BAD_REQUEST, 'the watch filter `only` must be "puts" or "deletes"'
+            )
         self.op = op
         self.range: KeyRange = (op.start, op.end)
         self.position = state.last_id
@@ -58,7 +60,8 @@ class WatchPoll:
         if op.cursor:
             if op.revision:
                 raise InvalidRequestError(
-                    Code.BAD_REQUEST, "`cursor` cannot be combined with `revision`"
+                    Code.BAD_REQUEST,
+                    "the watch argument `cursor` cannot be combined with `revision`",
                 )
             cluster, self.position = read_cursor(op.cursor)
             # A cluster that is restored or recreated is a new incarnation, with a new cluster id.

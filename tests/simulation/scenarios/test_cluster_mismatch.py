@@ -34,7 +34,7 @@ def test_disk_of_earlier_cluster_is_rejected_by_its_disk_id() -> None:
     error = world.nodes["n2"].exit_error
     assert isinstance(error, FatalError)
     assert error.exit_code is ExitCode.DISK_REPLACED
-    assert "/data/n2 is from a different bootstrap of this cluster" in str(error)
+    assert "/data/n2 appears to be from another installation of this cluster" in str(error)
     world.run_until(lambda: world.is_serving("n1", "n3"))
     for name in ("n1", "n3"):
         assert any(line.reason == "disk_replaced" for line in world.nodes[name].log_lines)

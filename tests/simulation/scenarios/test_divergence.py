@@ -51,7 +51,7 @@ def test_diverged_replica_exits_and_others_continue(victim: str) -> None:
     error = world.nodes[name].exit_error
     assert isinstance(error, FatalError)
     assert error.exit_code is ExitCode.DIVERGED
-    assert "this node's data differs from the majority's at log entry" in str(error)
+    assert "data differs from that of the majority of members (detected at log entry" in str(error)
     world.run_until(world.is_serving)
     write(world, others[0], 40)
     assert [name for name in others if world.nodes[name].exit_error] == []

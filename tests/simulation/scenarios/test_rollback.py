@@ -93,7 +93,7 @@ def test_log_rolled_back_is_detected_by_its_watermark() -> None:
     disk.entries = scenario.old_disk.entries
     # `meta` is the metadata of state.db, which includes the applied index.
     disk.meta = scenario.old_disk.meta
-    assert "expected at least" in expect_storage_fault(scenario, disk)
+    assert "previously stored entry" in expect_storage_fault(scenario, disk)
 
 
 def test_log_without_its_last_acknowledged_entry_is_detected_by_its_watermark() -> None:
@@ -125,7 +125,9 @@ def test_forgotten_term_and_vote_are_detected_by_watermark() -> None:
     disk = scenario.current_disk
     assert disk.hard_state is not None
     disk.hard_state = disk.hard_state._replace(term=disk.hard_state.term - 1, voted_for=0)
-    assert "older than those in the watermark file" in expect_storage_fault(scenario, disk)
+    assert "older than the ones that this node last recorded" in expect_storage_fault(
+        scenario, disk
+    )
 
 
 def test_log_without_its_watermark_is_rejected() -> None:
@@ -141,7 +143,7 @@ def test_watermark_without_its_log_is_rejected() -> None:
     scenario = create_scenario(8)
     disk = SimDisk()
     disk.slots = scenario.current_disk.slots
-    assert "is missing or empty, but the watermark file" in expect_storage_fault(scenario, disk)
+    assert "is missing or empty, but this node has stored" in expect_storage_fault(scenario, disk)
 
 
 def test_full_rollback_is_detected_by_leaders_match_index() -> None:
@@ -153,7 +155,7 @@ def test_full_rollback_is_detected_by_leaders_match_index() -> None:
         scenario.world.crash(name)
     # No other member is running, but the watermark has recorded the loss.
     scenario.world.start(scenario.victim)
-    assert "expected at least" in str(scenario.world.nodes[scenario.victim].exit_error)
+    assert "previously stored entry" in str(scenario.world.nodes[scenario.victim].exit_error)
 
 
 # -- With another leader ---------------------------------------------------------------------------

@@ -232,7 +232,7 @@ def test_streams_fail_without_leader(tmp_path: Path) -> None:
         assert [json.loads(line) for line in lines] == [{"error": error}]
         assert (
             next(raw.read_trailers(go_client))["grpc-message"]
-            == "etcdserver: no leader; watch again"
+            == "etcdserver: no leader; restart the watch"
         )
         status, reply = stack.enter_context(cluster.json())("/health", method="GET")
         assert (status, reply["health"]) == (503, "false")

@@ -97,7 +97,7 @@ def test_grants_of_one_async_call_are_applied_atomically(cluster: Cluster, name:
 
 
 def test_an_empty_list_of_prefixes_does_not_mean_all(admin: Client, name: str) -> None:
-    with pytest.raises(Invalid, match="at least one prefix"):
+    with pytest.raises(Invalid, match="no prefixes to grant"):
         admin.access_grant(name, read=[])
     admin.access_grant(name, read="")
     assert not admin.access_remove(name, read=[])

@@ -358,7 +358,7 @@ def test_stale_chunk_is_detected_on_read(tmp_path: Path) -> None:
     [
         ("DELETE FROM chunks WHERE id = 12288", "versions are missing"),
         ("DELETE FROM chunks WHERE id = 24576", "versions are missing"),
-        ("DELETE FROM chunks WHERE id = 4096", "does not link"),
+        ("DELETE FROM chunks WHERE id = 4096", "invalid reference"),
         ("UPDATE chunks SET id = 1 WHERE id = 24576", "is corrupt"),
     ],
 )

@@ -215,7 +215,7 @@ def test_log_consistent_with_watermark_is_accepted(harness: WatermarkHarness) ->
     [
         (WATERMARK._replace(current_term=6, voted_for=0), "appears to be an old copy"),
         (WATERMARK._replace(voted_for=8), "appears to be an old copy"),
-        (WATERMARK._replace(index=2), "expected at least 2"),
+        (WATERMARK._replace(index=2), "previously stored entry 2"),
         (WATERMARK._replace(checksum=bytes(8)), "does not match the checksum in the watermark"),
         (WATERMARK._replace(term=1), "does not match the checksum in the watermark"),
     ],

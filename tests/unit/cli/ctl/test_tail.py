@@ -106,7 +106,7 @@ def test_entries_that_are_no_longer_in_the_log_are_mentioned(
     merger.add_page("n1", make_page(make_entry(9, b"k"), after=9, first=9))
     _leader, gap, row = read_records(capsys)
     assert (
-        gap["words"] == "skipped entries 1 to 8: they are no longer in memory on any queried node"
+        gap["words"] == "skipped entries 1 to 8: none of the queried nodes still has them in memory"
     )
     assert row["index"] == 9
 

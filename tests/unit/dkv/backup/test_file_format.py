@@ -217,10 +217,10 @@ def forge_backup(
     ("change", "message"),
     [
         (lambda v: [v[1], v[0], *v[2:]], "out of order"),
-        (lambda v: v[1:], "does not link"),
+        (lambda v: v[1:], "invalid reference"),
         (
             lambda v: [*v[:3], replace(v[3], previous_id=4096), *v[4:]],
-            "does not link",
+            "invalid reference",
         ),
         (lambda v: [defstruct("OnlyId", ["id"])(version.id) for version in v], "cannot decode"),
         (lambda v: [*v, Version(2**50, *["x"] * 9)], "inconsistent key history"),

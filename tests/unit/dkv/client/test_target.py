@@ -88,7 +88,7 @@ def test_client_without_arguments_prefers_environment_over_context(
         ("BUNDLE=a/bare", "a/bare contains no endpoints; set DKVCTL_ENDPOINT"),
         ("ENDPOINT=x:1 CERT=a/admin.cert", "missing credentials for x:1"),
         ("CONTEXT=c", r"context 'c' not found \(saved contexts: a, b"),
-        ("CONTEXT=a BUNDLE=b/bare", "different CA than the cluster in the context a"),
+        ("CONTEXT=a BUNDLE=b/bare", "different CA than the cluster configured in the context a"),
         ("CONTEXT=a CERTS=b", "b/trust is from a different CA"),
         ("BUNDLE=a/full CERTS=a", "DKVCTL_BUNDLE cannot be combined with DKVCTL_CERTS"),
         ("BUNDLE=a/full INSECURE=1", "DKVCTL_INSECURE cannot be combined with DKVCTL_BUNDLE"),

@@ -427,7 +427,7 @@ async def test_stream_without_queue_capacity_eventually_fails(port: WatchFixture
     stream = port.stream()
     await stream.create(b"k")
     await port.kv.put("k", "v")
-    with pytest.raises(EtcdError, match="too many unread events; watch again"):
+    with pytest.raises(EtcdError, match="too many unread events; restart the watch"):
         await stream.read()
 
 
@@ -495,7 +495,7 @@ async def test_watches_are_limited_per_stream_per_user_and_in_total(port: WatchF
 @with_watch_port
 async def test_watch_creation_fails_without_leader(port: WatchFixture) -> None:
     port.node.has_leader = False
-    with pytest.raises(EtcdError, match=r"^etcdserver: no leader; watch again$"):
+    with pytest.raises(EtcdError, match=r"^etcdserver: no leader; restart the watch$"):
         await port.stream().create(b"k")
 
 

@@ -76,7 +76,10 @@ def test_a_history_is_unchanged_after_writing_and_reading() -> None:
     [
         ("nonsense", "line 2: invalid JSON"),
         ("[1]", "line 2: expected a JSON object"),
-        ('{"op": "get", "key": "k", "call": 1, "ret": 2}', "`get` requires the field `out`"),
+        (
+            '{"op": "get", "key": "k", "call": 1, "ret": 2}',
+            "`get` operation requires the field `out`",
+        ),
         ('{"op": "pet", "key": "k", "call": 1, "ret": 2}', "`op` must be one of get, put"),
         ('{"op": "put", "key": "k", "value": "v", "call": 3, "ret": 2}', "(`ret` 2) is before"),
         ('{"op": "put", "key": "k", "value": "v", "ret": 2}', "`call` is missing"),

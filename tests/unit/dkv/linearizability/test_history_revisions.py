@@ -42,7 +42,7 @@ INVALID_HISTORIES = {
     "the same revision": [PUT_A, put(b"b", 5, 5, 12)],
     "its revision is not higher": [PUT_A, put(b"b", 4, 11, 12)],
     "has a lower revision": [PUT_A, get(b"b", None, 0, 4, 11, 12)],
-    "missed a write": [
+    "did not see a write": [
         put(b"a", 3, 0, 1),
         put(b"a", 5, 2, 9),
         get(b"a", b"a", 3, 6, 2, 9),  # The timing allows this read, but store revision 6 does not.
