@@ -54,11 +54,15 @@ _WRONG_SHAPE_MESSAGE = (
     "malformed transaction: expected the MessagePack array [compares, then, else], with at most "
     f"{MAX_TXN_LIST_LENGTH} items in each list"
 )
-_TOO_LARGE_MESSAGE = (
-    f"transaction is too large: the limits are {MAX_TXN_LIST_LENGTH} conditions, "
-    f"{MAX_TXN_LIST_LENGTH} operations per branch ({MAX_TXN_PARTS} of each including nested "
-    f"transactions) and {MAX_TXN_DEPTH} levels of nesting"
+_LIST_TOO_LONG_MESSAGE = (
+    f"transaction has more than {MAX_TXN_LIST_LENGTH} conditions, or more than "
+    f"{MAX_TXN_LIST_LENGTH} operations in one branch"
 )
+_TOO_MANY_PARTS_MESSAGE = (
+    f"transaction and its nested transactions have more than {MAX_TXN_PARTS} conditions or more "
+    f"than {MAX_TXN_PARTS} operations in total"
+)
+_TOO_DEEP_MESSAGE = f"transaction is nested more than {MAX_TXN_DEPTH} levels deep"
 
 
 class Compare(Struct, frozen=True):
@@ -204,8 +208,10 @@ class _Parser:
         compares, then, otherwise = _unpack_body(body)
         self._compare_count += len(compares)
         self._op_count += len(then) + len(otherwise)
-        if max(self._compare_count, self._op_count) > MAX_TXN_PARTS or depth > MAX_TXN_DEPTH:
-            raise InvalidRequestError(Code.TXN_TOO_LARGE, _TOO_LARGE_MESSAGE)
+        if max(self._compare_count, self._op_count) > MAX_TXN_PARTS:
+            raise InvalidRequestError(Code.TXN_TOO_LARGE, _TOO_MANY_PARTS_MESSAGE)
+        if depth > MAX_TXN_DEPTH:
+            raise InvalidRequestError(Code.TXN_TOO_LARGE, _TOO_DEEP_MESSAGE)
         return TxnBody(
             compares=tuple(map(_parse_compare, compares)),
             then=tuple([self._parse_operation(raw, depth) for raw in then]),
@@ -248,7 +254,7 @@ def _unpack_body(body: bytes) -> tuple[tuple[Any, ...], ...]:
         )
     except UnpackError as error:
         if _has_oversized_array(body):
-            raise InvalidRequestError(Code.TXN_TOO_LARGE, _TOO_LARGE_MESSAGE) from error
+            raise InvalidRequestError(Code.TXN_TOO_LARGE, _LIST_TOO_LONG_MESSAGE) from error
         raise InvalidRequestError(Code.BAD_REQUEST, _WRONG_SHAPE_MESSAGE) from error
     if type(arrays) is not tuple or list(map(type, arrays)) != [tuple, tuple, tuple]:
         raise InvalidRequestError(Code.BAD_REQUEST, _WRONG_SHAPE_MESSAGE)
