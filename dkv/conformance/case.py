@@ -83,7 +83,10 @@ def expect_ok(harness: Harness, call_id: int, description: str = "the call") -> 
     if type(result) is not dict:
         raise ConformanceError(f"expected {description} to succeed, got {_describe_error(outcome)}")
     names = _OPERATIONS.get(harness.ops[call_id], (harness.ops[call_id],))
-    message = f"the client reported success for {description}, but never sent `{names[0]}`"
+    message = (
+        f"the client reported success for {description}, "
+        f"but no node received a `{names[0]}` operation"
+    )
     expect(harness.received(*names), message)
     return result
 

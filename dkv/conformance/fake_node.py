@@ -301,8 +301,8 @@ class FakeNode:
         ):
             self._report_violation(
                 "C6",
-                f"a message with {len(message.ops)} writes is outside the session's sequence "
-                f"window (first={first}, lowest={lowest})",
+                f"the client sent a batch of {len(message.ops)} writes whose sequence numbers are "
+                f"outside the allowed range (first={first}, lowest={lowest})",
             )
 
     def _group_operations(self, message: RequestMessage) -> list[tuple[int, int]]:
@@ -392,7 +392,7 @@ class FakeNode:
         if is_authentication and size > MAX_UNAUTHENTICATED_MESSAGE_BYTES:
             self._report_violation(
                 "C4",
-                f"the `present` message is too large ({size:,} bytes, limit "
+                f"the authentication (`present`) request is too large ({size:,} bytes, limit "
                 f"{MAX_UNAUTHENTICATED_MESSAGE_BYTES:,})",
             )
         self._connections.add(client)

@@ -9,14 +9,23 @@ the client may still retry. `place` is an operation's index in its message.
 
 RULES: dict[str, str] = {
     # messages: checked in every test case
-    "C1": "Each request must be one frame: `[2, id, session, first, lowest, ttl_ms, operations]`.",
-    "C2": "Message ids must not be reused on a connection, except for `present`.",
+    "C1": (
+        "Each message must be a single ZeroMQ frame that contains the msgpack array "
+        "`[2, id, session, first, lowest, ttl_ms, operations]`."
+    ),
+    "C2": (
+        "A message id must not be reused on a connection, except in authentication "
+        "(`present`) requests."
+    ),
     "C3": "Every field and argument must have the specified type and stay within its limit.",
-    "C4": "Each connection must start with a message below 16 KiB that contains only `present`.",
+    "C4": (
+        "The first message on a connection must contain only an authentication "
+        "(`present`) request, and must be smaller than 16 KiB."
+    ),
     "C5": "A sequence number must never be reused for a different operation.",
     "C6": (
-        "`lowest` must be between 1 and `first`, and each write's sequence "
-        "number must be below `lowest` + 1,024."
+        "A message's `lowest` field must be between 1 and the sequence number of its "
+        "first write. All its sequence numbers must be below `lowest` + 1,024."
     ),
     "C7": "A batch of writes in a session must be retried unchanged, never split or merged.",
     # replies
@@ -28,23 +37,27 @@ RULES: dict[str, str] = {
     "C15": "The client must discard malformed replies and those with an unknown id or version.",
     "C17": "A duplicate or late reply must never be matched to a different request.",
     "C18": (
-        "The client must accept partial replies in any order, matching them by `id` and `place`."
+        "The client must accept partial replies in any order, and match them by message "
+        "id and operation index."
     ),
-    "C20": "An error without a `place` field applies to every operation in the message.",
+    "C20": (
+        "An error without an operation index (the `place` field) applies to every "
+        "operation in the message."
+    ),
     "C21": "The client must wait at least one second for a reply before retrying.",
     "C22": "The client must accept frames that contain replies to several messages.",
-    "C23": "An error with a `place` field must fail only the operation at that index.",
+    "C23": "An error with an operation index (the `place` field) applies only to that operation.",
     "C24": "A `denied` error for one operation must not affect other operations.",
     # security
-    "C30": "After `certificate_needed`, the client must present its certificate again and retry.",
+    "C30": "After a `certificate_needed` error, the client must authenticate again and retry.",
     "C31": (
-        "If its certificate is rejected, the client must fail pending calls "
-        "and wait before presenting it again."
+        "If a node rejects the client's certificate, the client must fail its pending "
+        "calls and wait before authenticating again."
     ),
     "C32": "The client must trust only server certificates signed by the CA in its trust file.",
     "C33": "The client must not trust an expired certificate or CA.",
     "C34": "After a failed handshake, the client must reconnect with the next trusted server key.",
-    "C35": "If an endpoint responds with another protocol, the client must retry on a new socket.",
+    "C35": "If an endpoint does not speak the dkv protocol, the client must retry on a new socket.",
     "C36": "Error messages must distinguish an unreachable server from an untrusted server key.",
     "C37": "The client must reject a key file or bundle that other users can read.",
     "C38": "The client must send only the certificate from its bundle, never the secret key.",
@@ -57,14 +70,17 @@ RULES: dict[str, str] = {
     "C44": "The client should discover other nodes from the member list (recommended).",
     # errors and retries
     "C50": "The client must not retry after an error with `retry: never`.",
-    "C51": "After `retry: later`, the client must back off exponentially, up to about 500ms.",
+    "C51": (
+        "After an error with `retry: later`, the client must back off exponentially, up "
+        "to about 500ms."
+    ),
     "C52": "Retry delays must include random jitter.",
-    "C53": "After `retry: same`, the client must retry the request promptly.",
-    "C54": "After `retry: other`, the client must retry the request on another node.",
+    "C53": "After an error with `retry: same`, the client must retry the request promptly.",
+    "C54": "After an error with `retry: other`, the client must retry the request on another node.",
     "C55": "The client must retry a read that receives no reply.",
     "C56": (
-        "A call must return by its deadline, and `ttl_ms` must be the "
-        "longest remaining timeout in the batch."
+        "A call must return by its deadline. A message's `ttl_ms` field must be set to "
+        "the longest remaining timeout of the calls in that message."
     ),
     "C57": "A call must be reported as rejected if every attempt failed with `applied: no`.",
     # writes
@@ -72,22 +88,28 @@ RULES: dict[str, str] = {
     "C61": "A sessionless write that receives no reply must be reported as uncertain, not retried.",
     "C62": "A sessionless write must be retried after a retryable error with `applied: no`.",
     "C63": (
-        "If an attempt receives no reply, the write remains uncertain "
-        "even if later attempts are rejected."
+        "If one attempt at a write receives no reply, the outcome must be reported as "
+        "uncertain, even if the retries are rejected."
     ),
     "C64": "An error with `applied: unknown` must be treated like a lost reply.",
     "C65": (
-        "In a session, a per-operation error is the final result of a write, even "
-        "if earlier attempts received no reply."
+        "If a node returns an error for an individual write in a session, the client "
+        "must treat that error as final, even if earlier attempts received no reply."
     ),
     "C66": (
         "A write must be reported as uncertain if its reply is lost and its retry "
         "fails with `session_lost` or `stale`."
     ),
     "C67": "A write that may have been applied must never be retried in a different session.",
-    "C68": "After `session_lost`, the client must open a new session for the next write.",
-    "C70": "`lowest` must never advance past a write that is still waiting for a reply.",
-    "C71": "The client should advance `lowest` as writes complete (recommended).",
+    "C68": "After a `session_lost` error, the client must open a new session for the next write.",
+    "C70": (
+        "The `lowest` field must never exceed the sequence number of a write that is "
+        "still waiting for a reply."
+    ),
+    "C71": (
+        "The client should increase the `lowest` field as writes complete, so that "
+        "nodes can discard cached replies (recommended)."
+    ),
     "C72": "An idle session must be kept alive, or replaced before its next use.",
     "C73": "An error with `applied: yes` must not be reported as a rejection.",
     "C74": "A write reported as rejected must never be resent, even if its batch is retried.",
@@ -105,24 +127,31 @@ RULES: dict[str, str] = {
         "last successful grant or renewal was sent."
     ),
     "C102": (
-        "When `renew` returns 0, the client must report the lease as lost and stop renewing it."
+        "If a lease renewal returns a TTL of 0, the client must report the lease as "
+        "lost and stop renewing it."
     ),
-    "C103": "A released lease must be revoked before the client exits.",
+    "C103": "When the application releases a lease, the client must revoke it before exiting.",
     # watches
     "C110": "After a failover, a watch must resume without missing or repeating events.",
     "C111": "A watch must report an error if its next events have been compacted.",
     # locks
     "C120": (
-        "Only the oldest contender may hold a lock, and its fencing token "
-        "must be its key's create revision."
+        "Only the first client in a lock's queue may hold the lock. The fencing token "
+        "must be the create revision of that client's lock key."
     ),
-    "C121": "A client waiting for a lock must recheck the queue when the contender ahead leaves.",
+    "C121": (
+        "A client that is waiting for a lock must check the queue again when the client "
+        "ahead of it leaves."
+    ),
     "C122": "A client that loses its place in a lock queue must rejoin with a new lease.",
     "C123": (
         "A transaction guarded by a lock must compare the lock key's "
         "`created`, `lease` and `version` fields."
     ),
-    "C124": "The client must delete its lock key after a release, a timeout or an unknown outcome.",
+    "C124": (
+        "The client must delete its lock key when it releases the lock, and when an "
+        "attempt to acquire the lock times out or has an unknown outcome."
+    ),
     "C125": (
         "A lock must be reported as lost when its lease is lost or its "
         "key is no longer first in the queue."
@@ -131,7 +160,10 @@ RULES: dict[str, str] = {
     "C130": (
         "The client must reload changed credentials after an authentication or handshake error."
     ),
-    "C131": "The client must keep its last valid credentials while a file is missing or invalid.",
+    "C131": (
+        "If a credentials file goes missing or becomes invalid, the client must keep "
+        "using the last valid credentials."
+    ),
     "C132": "The client must accept the contents of a bundle in place of its path.",
     "C133": "Error messages must never contain a secret key or a password.",
 }

@@ -173,7 +173,7 @@ def _skip_reason(case: Case, harness: Harness) -> str:
     if case.outstanding > 1 or case.sessionless or case.bundle or case.needs:
         harness.start()
     if case.needs and case.needs not in (harness.capabilities.get("offers") or ()):
-        return f"the driver does not offer `{case.needs}`"
+        return f"the driver does not offer the optional `{case.needs}` feature"
     if harness.outstanding < case.outstanding:
         return (
             f"this test needs {case.outstanding:,} concurrent commands, but the driver "
@@ -211,4 +211,4 @@ def _find_violations(harness: Harness) -> Iterator[Violation]:
         if original.op != request.op:
             yield Violation("C5", f"{subject} was used for two different operations")
         elif not (same_start and same_length):
-            yield Violation("C7", f"{subject} was retried in a different batch of writes")
+            yield Violation("C7", f"the write with {subject} was retried in a different batch")

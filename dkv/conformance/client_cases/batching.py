@@ -73,7 +73,7 @@ def batch_respects_size_limit(harness: Harness) -> None:
 @client_case("C6", outstanding=2)
 def writes_respect_sequence_window(harness: Harness) -> None:
     """Withhold one put's reply, so that later puts must block once the session's window is full."""
-    expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put")
+    expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put request")
     harness.handler = lambda request: (
         NO_REPLY if request.name == "put" and request.arguments["key"] == b"slow" else None
     )
@@ -119,11 +119,13 @@ def one_batched_call_is_denied(harness: Harness) -> None:
         before, forbidden, after = [
             harness.call("get", key=k, timeout_ms=_LONG_TIMEOUT_MS) for k in keys
         ]
-    error = expect_rejected(harness, forbidden, "a get that was denied")
+    error = expect_rejected(harness, forbidden, "a get request that was denied")
     expect(error.get("code") == "denied", f"expected error code denied, got {error.get('code')}")
     for call_id in (before, after):
-        expect_ok(harness, call_id, "a get batched with a denied request")
-    expect_ok(harness, harness.call("get", key=keys[0]), "a get sent after a denied request")
+        expect_ok(harness, call_id, "a get request batched with a denied request")
+    expect_ok(
+        harness, harness.call("get", key=keys[0]), "a get request sent after a denied request"
+    )
     count = sum(request.arguments["key"] == b"theirs" for request in harness.received("get"))
     expect(count == 1, f"the client sent a denied request {count} times, expected no retries")
 
@@ -134,7 +136,7 @@ def batch_uses_longest_deadline(harness: Harness) -> None:
     with _batched(harness):
         harness.call("put", key=b"short", value=b"v", timeout_ms=_SHORT_TIMEOUT_MS)
         long = harness.call("put", key=b"long", value=b"v", timeout_ms=_LONG_TIMEOUT_MS)
-    expect_ok(harness, long, "a put")
+    expect_ok(harness, long, "a put request")
     (request, *_) = [
         request for request in harness.received("put") if request.arguments["key"] == b"long"
     ]
@@ -155,7 +157,7 @@ def one_batched_call_times_out(harness: Harness) -> None:
         long = harness.call("put", key=b"long", value=b"v", timeout_ms=_LONG_TIMEOUT_MS)
     error = harness.wait_for_outcome(short).get("error", {})
     harness.handler = lambda _request: None
-    expect_ok(harness, long, "a put whose batch was initially rejected with `busy`")
+    expect_ok(harness, long, "a put request whose batch was initially rejected with `busy`")
     is_executed = any(named_arguments(op)["key"] == b"short" for op in harness.store.executed)
     message = (
         "the client reported a put as rejected, but later resent it with the rest of its batch"

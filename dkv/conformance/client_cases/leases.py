@@ -27,7 +27,7 @@ _SLOW_REPLY_S = 1.0  # Clients must wait at least this long for a reply.
 def _grant(harness: Harness, ttl_s: int) -> float:
     """Make the client hold a lease, and return the time at which its request reached a node."""
     expect_ok(harness, harness.call("lease", ttl_ms=ttl_s * 1_000), "a lease grant")
-    expect(harness.store.leases, "no lease was granted")
+    expect(harness.store.leases, "the client was asked to create a lease, but no lease was granted")
     # A client may send the `grant` operation by itself or inside a transaction.
     return harness.received("grant", "txn")[0].at_s
 
@@ -94,13 +94,13 @@ def _expect_expiry_from_send_time(harness: Harness, *names: str, send_reply: boo
         return  # Failing is safe, because the client does not claim to hold the lease.
     harness.wait_for(lambda: bool(harness.received(*names)), ttl_s)
     attempts = harness.received(*names) or harness.received("grant", "txn")
-    expect(attempts, "no lease was granted")
+    expect(attempts, "the client was asked to create a lease, but no lease was granted")
     # The client may have started over with a new lease id, so consider only its latest lease.
     attempts = [request for request in attempts if request.op == attempts[-1].op]
     harness.run_until(attempts[0].at_s + VALID_TTL_FRACTION * ttl_s + TIMER_SLACK_S)
     message = (
         "the client still reports the lease as held, although 90% of its TTL has "
-        f"passed since `{attempts[0].name}` was sent"
+        f"passed since the `{attempts[0].name}` request was sent"
     )
     expect(not is_held(harness), message)
 
@@ -113,10 +113,10 @@ def revoked_lease_is_lost(harness: Harness) -> None:
     harness.store.execute("revoke", *harness.store.leases)
     before = len(harness.received("renew"))
     is_renewed = harness.wait_for(lambda: len(harness.received("renew")) > before, ttl_s)
-    expect(is_renewed, "the lease was not renewed")
+    expect(is_renewed, "the client did not renew its lease before the TTL expired")
     expect(
         is_lost_within(harness, ttl_s / 3),
-        "the client still reports the lease as held after `renew` returned 0",
+        "the client still reports the lease as held after a renewal returned a TTL of 0 (expired)",
     )
     harness.run_for(_SLOW_REPLY_S)  # Let any renewal that is still in flight arrive.
     before = len(harness.received("renew"))

@@ -53,7 +53,7 @@ def _start_lock(
     harness: Harness, wait_ms: int = _LONG_TIMEOUT_MS, ttl_ms: int = _LONG_TIMEOUT_MS
 ) -> int:
     # The put establishes the connection first, so that connecting does not use up `wait_ms`.
-    expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put")
+    expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put request")
     return harness.call("lock", key=_NAME, ttl_ms=ttl_ms, wait_ms=wait_ms)
 
 
@@ -245,7 +245,7 @@ def acquire_times_out(harness: Harness) -> None:
     expect(
         token == 0, f"expected fencing token 0 because another client holds the lock, got {token}"
     )
-    _expect_key_deleted(harness, _find_client_key(harness), "a timeout")
+    _expect_key_deleted(harness, _find_client_key(harness), "timing out while waiting for the lock")
 
 
 @client_case("C124", needs="lock")
@@ -273,7 +273,7 @@ def enqueue_with_unknown_outcome(harness: Harness) -> None:
     harness.handler = on_every("txn", handler)
     harness.wait_for_outcome(_start_lock(harness, _SHORT_TIMEOUT_MS))
     expect(queued, "the client never sent a transaction to join the lock queue")
-    _expect_key_deleted(harness, queued[0], "a request with an unknown outcome")
+    _expect_key_deleted(harness, queued[0], "a lock request with an unknown outcome")
 
 
 @client_case("C125", needs="lock")
@@ -286,7 +286,8 @@ def holder_renewals_time_out(harness: Harness) -> None:
     harness.run_for(VALID_TTL_FRACTION * ttl_s + TIMER_SLACK_S)
     expect(
         not is_held(harness),
-        "the client still reports the lock as held after 90% of its TTL without a renewal",
+        "the client still reports the lock as held, although its lease "
+        "has not been renewed for 90% of the TTL",
     )
 
 
@@ -326,6 +327,7 @@ def previous_holder_restored_from_backup(harness: Harness) -> None:
     store.revision += 1_000
     store.compacted = store.revision
     message = (
-        "the client still reports the lock as held after a restore brought back the previous holder"
+        "the client still reports the lock as held, although the cluster was "
+        "restored to a state in which another client holds it"
     )
     expect(is_lost_within(harness, _REACTION_TIMEOUT_S), message)

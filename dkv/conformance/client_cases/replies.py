@@ -58,11 +58,13 @@ def bytes_and_integers_round_trip(harness: Harness) -> None:
     """Check that binary data and 64-bit revisions pass through the client unchanged."""
     harness.store.revision = _LARGE_INT - 1
     all_bytes = bytes(range(256))
-    put = expect_ok(harness, harness.call("put", key=b"\x00\xff", value=all_bytes), "a put")
+    put = expect_ok(harness, harness.call("put", key=b"\x00\xff", value=all_bytes), "a put request")
     expect(put.get("key_revision") == _LARGE_INT, f"expected key_revision {_LARGE_INT}, got {put}")
-    expect_ok(harness, harness.call("put", key=b"empty", value=b""), "a put with an empty value")
+    expect_ok(
+        harness, harness.call("put", key=b"empty", value=b""), "a put request with an empty value"
+    )
     for key, value in ((b"\x00\xff", all_bytes), (b"empty", b"")):
-        item = expect_ok(harness, harness.call("get", key=key), "a get")
+        item = expect_ok(harness, harness.call("get", key=key), "a get request")
         expect(
             item.get("found") is True,
             f"the client did not find a key that it had just written: {item}",
@@ -82,9 +84,9 @@ def bytes_and_integers_round_trip(harness: Harness) -> None:
         conflict.get("key_revision") == revision + 2,
         f"expected key_revision {revision + 2}, got {conflict}",
     )
-    deleted = expect_ok(harness, harness.call("delete", key=b"\x00\xff"), "a delete")
+    deleted = expect_ok(harness, harness.call("delete", key=b"\x00\xff"), "a delete request")
     expect(deleted.get("deleted") == 1, f"expected 1 deleted key, got {deleted}")
-    absent = expect_ok(harness, harness.call("get", key=b"\x00\xff"), "a get")
+    absent = expect_ok(harness, harness.call("get", key=b"\x00\xff"), "a get request")
     expect(absent.get("found") is False, f"the client still finds a deleted key: {absent}")
     status = expect_ok(harness, harness.call("status"), "a status request")
     expect(status.get("node") == "n1", f"expected the status of node n1, got {status}")
@@ -112,7 +114,7 @@ def paginated_list(harness: Harness) -> None:
     """Check that the client follows page tokens, and treats ranges as half-open."""
     names = [b"p/%d\xff" % index for index in range(5)]
     for name in (*names, b"q"):
-        expect_ok(harness, harness.call("put", key=name, value=name), "a put")
+        expect_ok(harness, harness.call("put", key=name, value=name), "a put request")
     listing = expect_ok(harness, harness.call("list", prefix=b"p/", limit=2), "a list request")
     items = [item[:2] for item in listing.get("items", [])]
     expected = [[n.hex(), n.hex()] for n in names]
@@ -137,12 +139,12 @@ def large_reply(harness: Harness) -> None:
     expect_ok(
         harness,
         harness.call("put", key=b"large/1", value=value, timeout_ms=_LARGE_VALUE_TIMEOUT_MS),
-        "a large put",
+        "a large put request",
     )
     expect_ok(
         harness,
         harness.call("put", key=b"large/2", value=value, timeout_ms=_LARGE_VALUE_TIMEOUT_MS),
-        "a large put",
+        "a large put request",
     )
     listing = expect_ok(
         harness,
@@ -176,13 +178,15 @@ def unknown_fields_are_ignored(harness: Harness) -> None:
         )
 
     harness.handler = _transform_replies(harness, extend_reply)
-    expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put")
-    item = expect_ok(harness, harness.call("get", key=b"k"), "a get")
+    expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put request")
+    item = expect_ok(harness, harness.call("get", key=b"k"), "a get request")
     expect(
         item.get("value") == b"v".hex(),
         f"expected value {b'v'.hex()} (hex), got {item.get('value')}",
     )
-    error = expect_rejected(harness, harness.call("put", key=b"k", value=b"w", expected=0), "a put")
+    error = expect_rejected(
+        harness, harness.call("put", key=b"k", value=b"w", expected=0), "a put request"
+    )
     expect(
         error.get("code") == "condition_failed",
         f"expected error code condition_failed, got {error.get('code')}",
@@ -199,13 +203,17 @@ def unknown_error_codes(harness: Harness) -> None:
 
     harness.handler = on_first("put", 1, lambda _request: error_reply("novel_busy", "no", "later"))
     expect_ok(
-        harness, harness.call("put", key=b"k", value=b"1"), "a put that received `retry: later`"
+        harness,
+        harness.call("put", key=b"k", value=b"1"),
+        "a put request that received `retry: later`",
     )
     harness.handler = on_first(
         "put", 1, lambda _request: error_reply("novel_denied", "no", "never")
     )
     error = expect_rejected(
-        harness, harness.call("put", key=b"k", value=b"2"), "a put that received `retry: never`"
+        harness,
+        harness.call("put", key=b"k", value=b"2"),
+        "a put request that received `retry: never`",
     )
     expect(
         error.get("code") == "novel_denied",
@@ -215,7 +223,9 @@ def unknown_error_codes(harness: Harness) -> None:
         "put", 1, lambda _request: error_reply("novel_doubt", "unknown", "never")
     )
     expect_uncertain(
-        harness, harness.call("put", key=b"k", value=b"3"), "a put that received `applied: unknown`"
+        harness,
+        harness.call("put", key=b"k", value=b"3"),
+        "a put request that received `applied: unknown`",
     )
 
 
@@ -244,10 +254,12 @@ def malformed_replies_are_ignored(harness: Harness) -> None:
         ]
 
     harness.handler = on_every("get", handler)
-    expect_ok(harness, harness.call("put", key=b"k", value=b"right"), "a put")
+    expect_ok(harness, harness.call("put", key=b"k", value=b"right"), "a put request")
     for _ in range(2):
         item = expect_ok(
-            harness, harness.call("get", key=b"k"), "a get whose reply follows malformed frames"
+            harness,
+            harness.call("get", key=b"k"),
+            "a get request whose reply follows malformed frames",
         )
         expect(item.get("value") == b"right".hex(), f"the client accepted an invalid reply: {item}")
 
@@ -265,8 +277,8 @@ def duplicate_replies(harness: Harness) -> None:
     harness.handler = handler
     for index in range(4):
         name = b"k%d" % index
-        expect_ok(harness, harness.call("put", key=name, value=name), "a put")
-        item = expect_ok(harness, harness.call("get", key=name), "a get")
+        expect_ok(harness, harness.call("put", key=name, value=name), "a put request")
+        item = expect_ok(harness, harness.call("get", key=name), "a get request")
         expect(
             item.get("value") == name.hex(),
             f"the client matched a duplicate reply to the wrong request: {item}",
@@ -277,7 +289,7 @@ def duplicate_replies(harness: Harness) -> None:
 def late_reply(harness: Harness) -> None:
     """Let one `get` call time out, and send its replies while a second `get` call waits."""
     for name in (b"first", b"second"):
-        expect_ok(harness, harness.call("put", key=name, value=name), "a put")
+        expect_ok(harness, harness.call("put", key=name, value=name), "a put request")
     delayed: list[ReceivedOp] = []
 
     def withhold_reply(request: ReceivedOp) -> list[FakeReply]:
@@ -286,7 +298,9 @@ def late_reply(harness: Harness) -> None:
 
     harness.handler = on_every("get", withhold_reply)
     expect_rejected(
-        harness, harness.call("get", key=b"first", timeout_ms=600), "a get that received no reply"
+        harness,
+        harness.call("get", key=b"first", timeout_ms=600),
+        "a get request that received no reply",
     )
 
     def handler(request: ReceivedOp) -> list[FakeReply]:
@@ -295,7 +309,7 @@ def late_reply(harness: Harness) -> None:
         return [*replies, harness.process(request)._replace(delay_s=0.1)]
 
     harness.handler = on_every("get", handler)
-    item = expect_ok(harness, harness.call("get", key=b"second"), "a get")
+    item = expect_ok(harness, harness.call("get", key=b"second"), "a get request")
     expect(
         item.get("value") == b"second".hex(),
         f"the client matched a late reply to the wrong request: {item}",
@@ -305,12 +319,12 @@ def late_reply(harness: Harness) -> None:
 @client_case("C21", node_count=2)
 def slow_reply(harness: Harness) -> None:
     """Check that the client waits 0.9 s for a reply without retrying."""
-    expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put")
+    expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put request")
     before = len(harness.received("get"))
     harness.handler = on_every(
         "get", lambda request: [harness.process(request)._replace(delay_s=0.9)]
     )
-    item = expect_ok(harness, harness.call("get", key=b"k"), "a get whose reply takes 0.9s")
+    item = expect_ok(harness, harness.call("get", key=b"k"), "a get request whose reply takes 0.9s")
     expect(
         item.get("value") == b"v".hex(),
         f"expected value {b'v'.hex()} (hex), got {item.get('value')}",
@@ -335,7 +349,7 @@ def _expect_puts_applied(harness: Harness, call_ids: Iterable[int]) -> None:
     """Check that each put was applied exactly once, and returned its own revision."""
     call_ids = list(call_ids)
     for index, call_id in enumerate(call_ids):
-        revision = expect_ok(harness, call_id, "a concurrent put").get("key_revision")
+        revision = expect_ok(harness, call_id, "a concurrent put request").get("key_revision")
         stored = harness.store.keys.get(b"m/%d" % index)
         if stored is None or stored.value != b"%d" % index:
             raise ConformanceError(
@@ -363,7 +377,7 @@ def _get_many(harness: Harness, delay_s: Callable[[ReceivedOp], float]) -> None:
         for n in range(min(_CONCURRENT_CALLS, harness.outstanding))
     ]
     for index, call_id in enumerate(call_ids):
-        item = expect_ok(harness, call_id, "a concurrent get")
+        item = expect_ok(harness, call_id, "a concurrent get request")
         expected = (b"%d" % index).hex()
         expect(
             item.get("value") == expected,
@@ -388,7 +402,7 @@ def many_replies_in_one_frame(harness: Harness) -> None:
 @client_case("C20", outstanding=2)
 def entire_message_rejected(harness: Harness) -> None:
     """Reject a batch with one retryable error. A client that never batches passes trivially."""
-    expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put")
+    expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put request")
     harness.store.executed.clear()
     # The node rejects the next message of two or more operations with `certificate_needed`.
     harness.nodes["n1"].forget_certificate_min_ops = 2
@@ -398,8 +412,8 @@ def entire_message_rejected(harness: Harness) -> None:
 @client_case("C23", outstanding=2)
 def single_operation_rejected(harness: Harness) -> None:
     """Check that failed conditions do not affect the other `put` operations in the same message."""
-    expect_ok(harness, harness.call("put", key=b"m/1", value=b"before"), "a put")
-    expect_ok(harness, harness.call("put", key=b"m/7", value=b"before"), "a put")
+    expect_ok(harness, harness.call("put", key=b"m/1", value=b"before"), "a put request")
+    expect_ok(harness, harness.call("put", key=b"m/7", value=b"before"), "a put request")
     call_ids = _put_many(harness, expected=0)
     for index, call_id in enumerate(call_ids):
         if index not in (1, 7):

@@ -43,13 +43,15 @@ def permanent_error_is_not_retried(harness: Harness) -> None:
         value = b"%d" % index
         harness.handler = on_every("put", lambda _request, code=code: reject(code))  # type: ignore[misc]
         error = expect_rejected(
-            harness, harness.call("put", key=b"k", value=value), f"a put that received `{code}`"
+            harness,
+            harness.call("put", key=b"k", value=value),
+            f"a put request that received `{code}`",
         )
         expect(error.get("code") == code, f"expected error code {code}, got {error.get('code')}")
         count = sum(request.arguments["value"] == value for request in harness.received("put"))
         expect(
             count == 1,
-            f"the client sent the request {count} times, but `{code}` must not be retried",
+            f"the client sent the request {count} times, but `{code}` errors must not be retried",
         )
 
 
@@ -62,7 +64,7 @@ def _measure_backoff(harness: Harness, calls: int) -> list[list[float]]:
         expect_ok(
             harness,
             harness.call("put", key=b"k", value=value),
-            "a put that was initially rejected with `busy`",
+            "a put request that was initially rejected with `busy`",
         )
         times = [
             request.at_s
@@ -116,8 +118,8 @@ def backoff_has_jitter(harness: Harness) -> None:
     )
     expect(
         not all(lacks_jitter),
-        f"retry delays have too little jitter across {_CALLS} calls (range of the "
-        f"{_COMPARED_DELAYS} shortest delays per retry: {summary})",
+        f"retry delays have too little jitter across {_CALLS} calls; at each backoff step, the "
+        f"{_COMPARED_DELAYS} shortest delays were almost equal ({summary})",
     )
 
 
@@ -125,7 +127,11 @@ def backoff_has_jitter(harness: Harness) -> None:
 def transient_error_is_retried_promptly(harness: Harness) -> None:
     """Check that `not_leader` is retried within half a second."""
     harness.handler = on_first("put", 1, lambda _request: reject("not_leader"))
-    expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put after `not_leader`")
+    expect_ok(
+        harness,
+        harness.call("put", key=b"k", value=b"v"),
+        "a put request that received a `not_leader` error",
+    )
     times = [request.at_s for request in harness.received("put")]
     expect(len(times) == 2, f"the client made {len(times)} attempts, expected 2")
     expect(
@@ -150,7 +156,7 @@ def failover_from_stopping_node(harness: Harness) -> None:
     expect_ok(
         harness,
         harness.call("put", key=b"k", value=b"v", timeout_ms=3_000),
-        "a put sent to a node that is shutting down",
+        "a put request sent to a node that is shutting down",
     )
     count = sum(request.node in stopping_nodes for request in harness.received("put"))
     expect(
@@ -162,9 +168,9 @@ def failover_from_stopping_node(harness: Harness) -> None:
 @client_case("C55", node_count=2)
 def read_is_retried_after_timeout(harness: Harness) -> None:
     """Check that a read is sent again if no reply arrives."""
-    expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put")
+    expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put request")
     harness.handler = on_first("get", 1, lambda _request: NO_REPLY)
-    item = expect_ok(harness, harness.call("get", key=b"k", timeout_ms=6_000), "a get")
+    item = expect_ok(harness, harness.call("get", key=b"k", timeout_ms=6_000), "a get request")
     expect(
         item.get("value") == b"v".hex(),
         f"expected value {b'v'.hex()} (hex), got {item.get('value')}",
@@ -174,7 +180,7 @@ def read_is_retried_after_timeout(harness: Harness) -> None:
 @client_case("C56")
 def deadline_is_respected(harness: Harness) -> None:
     """Check that a call fails at its deadline, and propagates the deadline to the node."""
-    expect_ok(harness, harness.call("get", key=b"k"), "a get")
+    expect_ok(harness, harness.call("get", key=b"k"), "a get request")
     harness.handler = lambda _request: NO_REPLY
     start = time.monotonic()
     call_id = harness.call("put", key=b"k", value=b"v", timeout_ms=900)
@@ -196,18 +202,18 @@ def deadline_is_respected(harness: Harness) -> None:
 @client_case("C57")
 def every_attempt_rejected(harness: Harness) -> None:
     """Check that a write is reported as not applied if all its attempts were rejected."""
-    expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put")
+    expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put request")
     harness.handler = on_every("put", lambda _request: reject("busy"))
     call_id = harness.call("put", key=b"k", value=b"2", timeout_ms=900)
-    expect_rejected(harness, call_id, "a put that received `busy` on every attempt")
+    expect_rejected(harness, call_id, "a put request that received `busy` on every attempt")
 
 
 @client_case("C63")
 def timeout_then_rejection(harness: Harness) -> None:
     """Check that rejected retries do not hide the unknown outcome of the first attempt."""
-    expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put")
+    expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put request")
     ignore_first = on_first("put", 1, lambda _request: NO_REPLY)
     reject_rest = on_every("put", lambda _request: reject("busy"))
     harness.handler = chain(ignore_first, reject_rest)
     call_id = harness.call("put", key=b"k", value=b"2", timeout_ms=3_500)
-    expect_uncertain(harness, call_id, "a put whose first attempt received no reply")
+    expect_uncertain(harness, call_id, "a put request whose first attempt received no reply")

@@ -64,9 +64,13 @@ class _Rotation:
 def _put(harness: Harness, when: str) -> None:
     before = harness.store.revision
     expect_ok(
-        harness, harness.call("put", key=b"k", value=b"v", timeout_ms=_TIMEOUT_MS), f"a put {when}"
+        harness,
+        harness.call("put", key=b"k", value=b"v", timeout_ms=_TIMEOUT_MS),
+        f"a put request {when}",
     )
-    expect(harness.store.revision == before + 1, f"a put {when} was not executed exactly once")
+    expect(
+        harness.store.revision == before + 1, f"a put request {when} was not executed exactly once"
+    )
 
 
 @client_case("C130")
@@ -137,7 +141,7 @@ def key_rotation_while_holding_lock(harness: Harness) -> None:
     rotation.require_certificate(harness.credentials.replaced, "certificate_expired")
     is_renewed = harness.wait_for(lambda: "renew" in accepted, _TTL_MS / 1_000)
     expect(is_renewed, "the lock's lease was not renewed with the new credentials")
-    expect(is_held(harness), "the lock was lost although its credentials were replaced in time")
+    expect(is_held(harness), "the client lost its lock during a certificate rotation")
 
 
 @client_case("C131")
@@ -168,9 +172,11 @@ def _survive_incomplete_files(harness: Harness, rotation: _Rotation) -> None:
         path.unlink()
         provoke_reload(f"{path.name} is missing")
     rotation.require_certificate(harness.credentials.replaced, "certificate_expired")
-    expect_rejected(harness, harness.call("get", key=b"k"), "a get without valid credentials")
+    expect_rejected(
+        harness, harness.call("get", key=b"k"), "a get request without valid credentials"
+    )
     rotation.write(harness.credentials.replaced)
-    _put(harness, "after the files were completed")
+    _put(harness, "after the new credentials were fully written")
 
 
 @client_case("C132", bundle=True)
@@ -179,7 +185,7 @@ def bundle_as_text(harness: Harness) -> None:
     harness.kill_driver()
     harness.files = harness.credentials.bundle(harness.address("n1")).read_text().strip()
     harness.endpoints = []
-    _put(harness, "with a bundle that was given as text")
+    _put(harness, "with a bundle passed as a string instead of a path")
 
 
 @client_case("C133", bundle=True)
@@ -217,7 +223,7 @@ def _key_line(harness: Harness) -> str:
 
 
 def _expect_error_without(harness: Harness, secret: str) -> None:
-    error = expect_rejected(harness, harness.call("get", key=b"k", timeout_ms=500), "a get")
+    error = expect_rejected(harness, harness.call("get", key=b"k", timeout_ms=500), "a get request")
     assert harness.driver is not None
     expect(
         secret not in f"{error}{harness.driver.stderr}",

@@ -28,27 +28,31 @@ _HTTP_RESPONSE = b"HTTP/1.1 400 Bad Request\r\n\r\n"
 @client_case("C30")
 def reauthenticates_on_demand(harness: Harness) -> None:
     """Check that the client presents its certificate again after `certificate_needed`."""
-    expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put")
+    expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put request")
     # The fake node forgets the client's certificate at the next message that has at least this many
     # operations.
     harness.nodes["n1"].forget_certificate_min_ops = 1
     expect_ok(
-        harness, harness.call("put", key=b"k", value=b"2"), "a put after `certificate_needed`"
+        harness,
+        harness.call("put", key=b"k", value=b"2"),
+        "a put request that received a `certificate_needed` error",
     )
     expect(
         len(harness.received("present")) >= 2,
-        "the client did not present its certificate again after `certificate_needed`",
+        "the client did not present its certificate again after a `certificate_needed` error",
     )
 
 
 @client_case("C30")
 def reauthenticates_after_restart(harness: Harness) -> None:
     """Restart the node. libzmq reconnects silently, but the new connection is unauthenticated."""
-    expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put")
+    expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put request")
     harness.stop_node("n1")
     harness.start_node("n1")
     expect_ok(
-        harness, harness.call("put", key=b"k", value=b"2", timeout_ms=_LONG_TIMEOUT_MS), "a put"
+        harness,
+        harness.call("put", key=b"k", value=b"2", timeout_ms=_LONG_TIMEOUT_MS),
+        "a put request",
     )
 
 
@@ -77,9 +81,10 @@ def _expect_authentication_failure(harness: Harness, code: str) -> None:
     )
     expect(
         call_id in harness.outcomes,
-        f"a put was still pending {_FAIL_FAST_S}s after the node rejected the client's certificate",
+        f"a put request was still pending {_FAIL_FAST_S}s after the node "
+        "rejected the client's certificate",
     )
-    error = expect_rejected(harness, call_id, "a put")
+    error = expect_rejected(harness, call_id, "a put request")
     codes = (code, "certificate_needed")
     expect(
         error.get("code") in codes,
@@ -91,7 +96,7 @@ def _expect_credentials_rejected(
     harness: Harness, files: TestFiles | Path, description: str
 ) -> None:
     harness.files = files
-    expect_rejected(harness, harness.call("get", key=b"k", timeout_ms=1_500), "a get")
+    expect_rejected(harness, harness.call("get", key=b"k", timeout_ms=1_500), "a get request")
     expect(not harness.requests, f"the client sent requests despite {description}")
 
 
@@ -128,7 +133,7 @@ def expired_authority(harness: Harness) -> None:
 def expired_server_certificate_is_skipped(harness: Harness) -> None:
     """Check that an expired certificate in the trust file does not invalidate the others."""
     harness.files = harness.credentials.expired_server
-    expect_ok(harness, harness.call("get", key=b"k", timeout_ms=_LONG_TIMEOUT_MS), "a get")
+    expect_ok(harness, harness.call("get", key=b"k", timeout_ms=_LONG_TIMEOUT_MS), "a get request")
 
 
 @client_case("C33")
@@ -145,7 +150,7 @@ def server_uses_expired_certificate(harness: Harness) -> None:
 def fallback_to_older_server_key(harness: Harness) -> None:
     """Check that the client tries an older trusted key if the node does not use the newest."""
     harness.files = harness.credentials.two_servers
-    expect_ok(harness, harness.call("get", key=b"k", timeout_ms=_LONG_TIMEOUT_MS), "a get")
+    expect_ok(harness, harness.call("get", key=b"k", timeout_ms=_LONG_TIMEOUT_MS), "a get request")
 
 
 @client_case("C34")
@@ -154,10 +159,10 @@ def server_key_changes(harness: Harness) -> None:
     harness.files = harness.credentials.two_servers
     harness.stop_node("n1")
     harness.start_node("n1", harness.credentials.next_server_key)
-    expect_ok(harness, harness.call("get", key=b"k"), "a get")
+    expect_ok(harness, harness.call("get", key=b"k"), "a get request")
     harness.stop_node("n1")
     harness.start_node("n1", harness.credentials.server_key)
-    expect_ok(harness, harness.call("get", key=b"k", timeout_ms=_LONG_TIMEOUT_MS), "a get")
+    expect_ok(harness, harness.call("get", key=b"k", timeout_ms=_LONG_TIMEOUT_MS), "a get request")
 
 
 @client_case("C35")
@@ -184,7 +189,7 @@ def reconnects_after_wrong_protocol(harness: Harness) -> None:
         for sock in (*connections, http_server):
             sock.close()
     harness.start_node("n1")
-    expect_ok(harness, call_id, "a get")
+    expect_ok(harness, call_id, "a get request")
 
 
 @client_case("C36")
@@ -209,7 +214,7 @@ def _get_error_message(harness: Harness, address: str) -> str:
     """Return the error message of a `get` call, without digits such as ports and times."""
     harness.endpoints = [address]
     error = expect_rejected(
-        harness, harness.call("get", key=b"k", timeout_ms=2_000), f"a get sent to {address}"
+        harness, harness.call("get", key=b"k", timeout_ms=2_000), f"a get request sent to {address}"
     )
     message = str(error.get("words"))  # The protocol calls the error message "words".
     return re.sub(r"\d+", "", message)
@@ -244,9 +249,9 @@ def secret_key_is_never_sent(harness: Harness) -> None:
     )
     expect(
         b"SECRET KEY-----" not in presented,
-        "the client sent its secret key in the `present` request",
+        "the client sent its secret key to the node along with its certificate",
     )
-    expect_ok(harness, call_id, "a get")
+    expect_ok(harness, call_id, "a get request")
 
 
 @client_case("C39", bundle=True)
@@ -257,31 +262,31 @@ def bundle_endpoints_are_the_default(harness: Harness) -> None:
     alive = harness.address("n1")
     harness.files = harness.credentials.bundle(f"{dead},{alive}")
     harness.endpoints = []
-    expect_ok(harness, harness.call("get", key=b"k"), "a get using the bundle's endpoints")
+    expect_ok(harness, harness.call("get", key=b"k"), "a get request using the bundle's endpoints")
     harness.kill_driver()
     harness.files = harness.credentials.bundle(dead)
     harness.endpoints = [alive]
-    expect_ok(harness, harness.call("get", key=b"k"), "a get using the caller's endpoint")
+    expect_ok(harness, harness.call("get", key=b"k"), "a get request using the caller's endpoint")
 
 
 # -- shutdown ------------------------------------------------------------------------------------
 @client_case("C80")
 def exits_while_cluster_is_down(harness: Harness) -> None:
     """Check that undeliverable messages do not prevent the client from exiting."""
-    expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put")
+    expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put request")
     # Ignore the first 9 `get` requests, so that retries get no reply either.
     harness.handler = on_first("get", 9, lambda _request: NO_REPLY)
     call_id = harness.call("get", key=b"k", timeout_ms=600)
     harness.wait_for(lambda: bool(harness.received("get")), 2.0)
     harness.stop_node("n1")
-    expect_rejected(harness, call_id, "a get that received no reply")
+    expect_rejected(harness, call_id, "a get request that received no reply")
     _expect_clean_exit(harness)
 
 
 @client_case("C81")
 def session_is_closed_on_exit(harness: Harness) -> None:
     """Check that the client closes its session instead of letting it expire."""
-    expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put")
+    expect_ok(harness, harness.call("put", key=b"k", value=b"v"), "a put request")
     _expect_clean_exit(harness)
     expect(harness.received("close_session"), "the client exited without closing its session")
 

@@ -94,7 +94,7 @@ def compaction_is_reported(harness: Harness) -> None:
     for name in (b"before", b"a", b"lost", b"b", b"c"):
         _put(harness, name)
     call_id = harness.call("watch", prefix=_PREFIX, after=1, count=2)
-    error = expect_rejected(harness, call_id, "a watch whose next change was compacted")
+    error = expect_rejected(harness, call_id, "a watch on a compacted revision")
     expect(
         error.get("code") == "compacted", f"expected error code compacted, got {error.get('code')}"
     )

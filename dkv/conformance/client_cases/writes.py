@@ -39,7 +39,7 @@ _SESSION_TTL_MS = 1_200
 
 def _put_with_lost_reply(harness: Harness, value: bytes, **extra: int) -> int:
     """Begin a put whose first attempt is executed, but gets no reply."""
-    expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put")
+    expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put request")
     harness.handler = on_first("put", 1, lambda request: drop_reply(harness, request))
     return harness.call("put", key=b"k", value=value, timeout_ms=_LONG_TIMEOUT_MS, **extra)
 
@@ -52,7 +52,9 @@ def _attempts(harness: Harness, value: bytes) -> list[ReceivedOp]:
 @client_case("C60", node_count=2)
 def write_reply_is_lost(harness: Harness) -> None:
     """Check that a retry reuses the session and sequence number."""
-    expect_ok(harness, _put_with_lost_reply(harness, b"once"), "a put whose first reply was lost")
+    expect_ok(
+        harness, _put_with_lost_reply(harness, b"once"), "a put request whose first reply was lost"
+    )
     attempts = _attempts(harness, b"once")
     expect(len(attempts) >= 2, "the client did not retry the write after its reply was lost")
     dedup_keys = {(request.message.session, request.sequence) for request in attempts}
@@ -65,12 +67,12 @@ def write_reply_is_lost(harness: Harness) -> None:
 @client_case("C64", node_count=2)
 def unknown_outcome_is_retried(harness: Harness) -> None:
     """Check that `applied: unknown` is retried with the same sequence number."""
-    expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put")
+    expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put request")
     harness.handler = on_first("put", 1, lambda _request: reject("timeout", "unknown"))
     expect_ok(
         harness,
         harness.call("put", key=b"k", value=b"once"),
-        "a put retried in its session after `applied: unknown`",
+        "a put request whose first attempt failed with `applied: unknown`",
     )
     attempts = _attempts(harness, b"once")
     expect(
@@ -82,18 +84,22 @@ def unknown_outcome_is_retried(harness: Harness) -> None:
 @client_case("C64")
 def unknown_outcome_then_rejection(harness: Harness) -> None:
     """Check that rejected retries do not hide an earlier unknown outcome."""
-    expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put")
+    expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put request")
     unknown_first = on_first("put", 1, lambda _request: reject("timeout", "unknown"))
     harness.handler = chain(unknown_first, on_every("put", lambda _request: reject("busy")))
     call_id = harness.call("put", key=b"k", value=b"2", timeout_ms=900)
-    expect_uncertain(harness, call_id, "a put that received `applied: unknown` and then `busy`")
+    expect_uncertain(
+        harness, call_id, "a put request that received `applied: unknown` and then `busy`"
+    )
 
 
 @client_case("C65", node_count=2)
 def failed_condition_on_retry_is_definite(harness: Harness) -> None:
     """Check that a cached `condition_failed` resolves the outcome of an earlier attempt."""
     call_id = _put_with_lost_reply(harness, b"never", expected=99)
-    error = expect_rejected(harness, call_id, "a put whose retry received `condition_failed`")
+    error = expect_rejected(
+        harness, call_id, "a put request whose retry received `condition_failed`"
+    )
     expect(
         error.get("code") == "condition_failed",
         f"expected error code condition_failed, got {error.get('code')}",
@@ -121,12 +127,12 @@ def _expect_uncertain_after_rejected_retry(harness: Harness, code: str) -> None:
     The rejection says `applied: no`, but only about the retry. The client still cannot know whether
     the first attempt took effect.
     """
-    expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put")
+    expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put request")
     ignore_first = on_first("put", 1, lambda _request: NO_REPLY)
     reject_rest = on_first("put", 9, lambda _request: reject(code))
     harness.handler = chain(ignore_first, reject_rest)
     call_id = harness.call("put", key=b"k", value=b"2", timeout_ms=_LONG_TIMEOUT_MS)
-    expect_uncertain(harness, call_id, f"a put whose retry received `{code}`")
+    expect_uncertain(harness, call_id, f"a put request whose retry received `{code}`")
 
 
 @client_case("C67", node_count=2)
@@ -148,11 +154,15 @@ def write_is_not_retried_in_new_session(harness: Harness) -> None:
 @client_case("C68")
 def lost_session_is_replaced(harness: Harness) -> None:
     """Check that the client opens a new session after `session_lost`."""
-    expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put")
+    expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put request")
     harness.store.sessions.clear()
     # This put may either fail or succeed in a new session.
     harness.wait_for_outcome(harness.call("put", key=b"k", value=b"2"))
-    expect_ok(harness, harness.call("put", key=b"k", value=b"3"), "the put after `session_lost`")
+    expect_ok(
+        harness,
+        harness.call("put", key=b"k", value=b"3"),
+        "a put request sent after a `session_lost` error",
+    )
     session = _attempts(harness, b"3")[-1].message.session
     expect(
         session in harness.store.sessions,
@@ -167,11 +177,11 @@ def error_for_applied_write(harness: Harness) -> None:
     call_id = harness.call("put", key=b"k", value=b"2")
     if "ok" not in harness.wait_for_outcome(call_id):
         error = expect_uncertain(
-            harness, call_id, "a put that received an error with `applied: yes`"
+            harness, call_id, "a put request that received an error with `applied: yes`"
         )
         expect(
             error.get("applied") == "yes",
-            f"expected `applied` to be yes, got {error.get('applied')}",
+            f"expected the error's `applied` field to be yes, got {error.get('applied')}",
         )
 
 
@@ -179,7 +189,7 @@ def error_for_applied_write(harness: Harness) -> None:
 @client_case("C70", outstanding=2)
 def lowest_sequence_waits_for_replies(harness: Harness) -> None:
     """Delay the first of three puts, and check that `lowest` does not advance past it."""
-    expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put")
+    expect_ok(harness, harness.call("put", key=b"k", value=b"before"), "a put request")
 
     def handler(request: ReceivedOp) -> list[FakeReply] | None:
         if request.name != "put" or request.arguments["value"] != b"slow":
@@ -193,7 +203,7 @@ def lowest_sequence_waits_for_replies(harness: Harness) -> None:
         expect_ok(
             harness,
             harness.call("put", key=b"b", value=value),
-            "a put sent while a slow put is in flight",
+            "a put request sent while a slow put is in flight",
         )
     pending_sequence = _attempts(harness, b"slow")[0].sequence
     later_puts = _attempts(harness, b"x") + _attempts(harness, b"y")
@@ -202,17 +212,17 @@ def lowest_sequence_waits_for_replies(harness: Harness) -> None:
     ]
     expect(
         not premature,
-        "the client advanced `lowest` past sequence number "
-        f"{pending_sequence}, which is still in flight",
+        "the client advanced the `lowest` field past sequence number "
+        f"{pending_sequence}, although that write is still in flight",
     )
-    expect_ok(harness, slow, "a slow put")
+    expect_ok(harness, slow, "a slow put request")
 
 
 @client_case("C71")
 def lowest_sequence_advances(harness: Harness) -> None:
     """Check that `lowest` advances, so that nodes can discard cached results."""
     for index in range(5):
-        expect_ok(harness, harness.call("put", key=b"k", value=b"%d" % index), "a put")
+        expect_ok(harness, harness.call("put", key=b"k", value=b"%d" % index), "a put request")
     last = harness.received("put")[-1].message
     message = (
         f"the client sent lowest={last.lowest_sequence}, expected {last.first_sequence} "
@@ -225,12 +235,12 @@ def lowest_sequence_advances(harness: Harness) -> None:
 def idle_session_expires(harness: Harness) -> None:
     """Check that an idle session is either kept alive or replaced before its next use."""
     harness.store.session_ttl_ms = _SESSION_TTL_MS
-    expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put")
+    expect_ok(harness, harness.call("put", key=b"k", value=b"1"), "a put request")
     harness.run_for(_SESSION_TTL_MS * 1.3 / 1_000)
     expect_ok(
         harness,
         harness.call("put", key=b"k", value=b"2"),
-        "a put sent after the session's TTL has passed",
+        "a put request sent after the session's TTL has passed",
     )
     old, new = (_attempts(harness, value)[0].message.session for value in (b"1", b"2"))
     message = "the client sent a write in an expired session"
@@ -245,7 +255,7 @@ def _put_without_session(harness: Harness, value: bytes) -> int:
 @client_case("C61", node_count=2, sessionless=True)
 def lost_reply_without_session(harness: Harness) -> None:
     """Check that a write that cannot be deduplicated is not retried after a timeout."""
-    expect_ok(harness, _put_without_session(harness, b"before"), "a put")
+    expect_ok(harness, _put_without_session(harness, b"before"), "a put request")
     harness.handler = on_first("put", 9, lambda request: drop_reply(harness, request))
     expect_uncertain(
         harness,
@@ -266,7 +276,7 @@ def lost_reply_without_session(harness: Harness) -> None:
 @client_case("C61", node_count=2, sessionless=True)
 def unknown_outcome_without_session(harness: Harness) -> None:
     """Check that a write that cannot be deduplicated is not retried after `applied: unknown`."""
-    expect_ok(harness, _put_without_session(harness, b"before"), "a put")
+    expect_ok(harness, _put_without_session(harness, b"before"), "a put request")
     harness.handler = on_first("put", 1, lambda _request: reject("timeout", "unknown"))
     expect_uncertain(
         harness,

@@ -222,14 +222,16 @@ def test_every_rule_has_a_fault() -> None:
 def test_driver_that_fakes_success_fails() -> None:
     """An unfinished driver might report success without contacting a node."""
     (dead, hung) = check_client((sys.executable, "-c", _STUB_DRIVER), ("C40",))
-    message = "the client reported success for a put, but never sent `put`"
+    message = (
+        "the client reported success for a put request, but no node received a `put` operation"
+    )
     assert {(verdict.outcome, verdict.message) for verdict in (dead, hung)} == {(BROKEN, message)}
 
 
 def test_unsupported_features_are_skipped() -> None:
     verdicts = check_client((sys.executable, "-c", _STUB_DRIVER), ("C90", "C100", "C111", "C121"))
     assert {(verdict.outcome, verdict.message) for verdict in verdicts} == {
-        (SKIPPED, f"the driver does not offer `{feature}`")
+        (SKIPPED, f"the driver does not offer the optional `{feature}` feature")
         for feature in ("txn", "lease", "watch", "lock")
     }
 
