@@ -23,7 +23,7 @@ from dkv.security.certificate import (
     Certificate,
     decode_certificate,
 )
-from dkv.security.errors import CertificateError, CorruptFileError
+from dkv.security.errors import CertificateError, CorruptFileError, NotYetValidError
 from dkv.security.files import read_file
 from dkv.security.identity import AUTHORITY_KEY_FILE, CURVE_KEY_KIND, Identity
 from dkv.security.secrets import KEY_PEM_LABEL, decode_secret, derive_curve_pair
@@ -109,7 +109,7 @@ class Bundle(NamedTuple):
         try:
             self.trust.verify_certificate(self.certificate.text, str(self.path), now_s, roles)
         except CertificateError as error:
-            if error.code is not Code.CERTIFICATE_EXPIRED:
+            if error.code is not Code.CERTIFICATE_EXPIRED or isinstance(error, NotYetValidError):
                 raise
             name = self.certificate.name
             role = self.certificate.role

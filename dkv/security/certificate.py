@@ -17,7 +17,12 @@ from dkv.limits import INT_MAX
 from dkv.packing import unpack
 from dkv.security.armor import decode_pem, encode_pem
 from dkv.security.dates import format_date
-from dkv.security.errors import CertificateError, CorruptFileError, WrongAuthorityError
+from dkv.security.errors import (
+    CertificateError,
+    CorruptFileError,
+    NotYetValidError,
+    WrongAuthorityError,
+)
 from dkv.security.files import MAX_FILE_BYTES
 
 ROLES = ("node", "server", "admin", "writer", "reader")
@@ -78,9 +83,8 @@ class Certificate(NamedTuple):
             return
         subject = f"{source or 'the certificate'} (issued to {self.name})"
         if self.adjust_clock(now_s) < self.not_before:
-            message = f"{subject} is not valid before {format_date(self.not_before)}"
-        else:
-            message = f"{subject} expired on {format_date(self.not_after)}"
+            raise NotYetValidError(f"{subject} is not valid before {format_date(self.not_before)}")
+        message = f"{subject} expired on {format_date(self.not_after)}"
         raise CertificateError(message, Code.CERTIFICATE_EXPIRED)
 
 

@@ -17,6 +17,14 @@ class CertificateError(Misconfigured):
         self.code = code
 
 
+class NotYetValidError(CertificateError):
+    """The validity period of a certificate or its CA has not begun, so a clock is wrong."""
+
+    def __init__(self, problem: str) -> None:
+        remedy = "check the clocks of the client, the nodes and the machine that has the CA key"
+        super().__init__(f"{problem}; {remedy}", Code.CERTIFICATE_EXPIRED)
+
+
 class WrongAuthorityError(CertificateError):
     """A certificate is not signed by the trusted CA.
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from dkv.errors import Code
 from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate, format_issue_command
-from dkv.security.errors import CertificateError, WrongAuthorityError
+from dkv.security.errors import CertificateError, NotYetValidError, WrongAuthorityError
 from dkv.security.files import read_file
 from dkv.security.secrets import CurvePair, derive_curve_pair, read_secret
 from dkv.security.trust_file import Trust, load_trust
@@ -97,7 +97,7 @@ def load_certificate(
     try:
         return trust.verify_certificate(text, str(path), now_s, roles)
     except CertificateError as error:
-        if error.code is Code.CERTIFICATE_EXPIRED:
+        if error.code is Code.CERTIFICATE_EXPIRED and not isinstance(error, NotYetValidError):
             message = f"certificate {error}; {renewal_hint(path.parent)}"
             raise CertificateError(message, error.code) from error
         raise

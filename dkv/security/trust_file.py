@@ -23,7 +23,7 @@ from dkv.security.certificate import (
     read_certificate,
 )
 from dkv.security.dates import format_date
-from dkv.security.errors import CertificateError, CorruptFileError
+from dkv.security.errors import CertificateError, CorruptFileError, NotYetValidError
 from dkv.security.files import read_file
 
 AUTHORITY_SIGNATURE_PREFIX = b"dkv authority 1\0"
@@ -65,14 +65,12 @@ class Trust(NamedTuple):
 
     def check_time(self, now_s: int, source: str) -> None:
         """Raise `CertificateError`, mentioning `source`, unless the CA is valid at `now_s`."""
+        subject = f"{source} was issued by a CA that"
         if now_s < self.not_before:
-            problem = f"is not valid before {format_date(self.not_before)} (check the system clock)"
-        elif now_s > self.not_after:
-            problem = f"expired on {format_date(self.not_after)}"
-        else:
-            return
-        message = f"{source} was issued by a CA that {problem}"
-        raise CertificateError(message, Code.CERTIFICATE_EXPIRED)
+            raise NotYetValidError(f"{subject} is not valid before {format_date(self.not_before)}")
+        if now_s > self.not_after:
+            message = f"{subject} expired on {format_date(self.not_after)}"
+            raise CertificateError(message, Code.CERTIFICATE_EXPIRED)
 
     def verify_certificate(
         self, text: bytes, source: str, now_s: int | None, roles: tuple[str, ...]

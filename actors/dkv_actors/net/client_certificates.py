@@ -8,6 +8,7 @@ because a renewed certificate has the same key as the old one. That cache would 
 renewal, nor reveal that one of several processes with the same key still has the old file.
 """
 
+import shlex
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import lru_cache
@@ -99,8 +100,11 @@ class ClientCertificates:
                 if not expiry or len(warnings) == MAX_REPORTED_CLIENTS:
                     break
                 self._warned.add((port, client))
-                kind = "etcd client" if port == "etcd" else "client"
-                warnings.append(f'{kind} certificate "{client.name}" {expiry}')
-        if not warnings:
-            return ""
-        return f"{'; '.join(warnings)}; renew with `dkvctl certs renew NAME` or your external CA"
+                kind = "client"
+                # An external CA may put any text into a name.
+                remedy = f"renew it with `dkvctl certs renew {shlex.quote(client.name)}`"
+                if port == "etcd":
+                    kind = "etcd client"
+                    remedy += " or your external CA"
+                warnings.append(f'{kind} certificate "{client.name}" {expiry}; {remedy}')
+        return "; ".join(warnings)

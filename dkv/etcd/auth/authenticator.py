@@ -35,6 +35,7 @@ from dkv.etcd.errors import (
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.results import UNKNOWN_ACCESS_VERSION, WatchResult
 from dkv.etcd.scheduler import create_shared_task
+from dkv.ids import is_valid_name
 from dkv.kv.access import UNRESTRICTED, User, access_from_dict
 from dkv.limits import MAX_NAME_BYTES
 from dkv.messages.entries import Caller
@@ -240,13 +241,32 @@ class Authenticator:
             return None
         if token:
             raise _invalid_token()
-        name = common_name(certificate or {})[:MAX_NAME_BYTES]
+        assert certificate is not None
         logger.warning(
-            "rejected the client certificate for %r: the user does not exist, or the certificate "
-            "is revoked or expired; check `dkvctl access list`",
-            name,
+            "rejected the client certificate for %r: %s",
+            common_name(certificate)[:MAX_NAME_BYTES],
+            self._explain_rejection(certificate),
         )
         raise permission_denied()
+
+    def _explain_rejection(self, certificate: Mapping[str, Any]) -> str:
+        """Return why `_verify_credential` has rejected a certificate, and the remedy."""
+        name = common_name(certificate)
+        if self._is_member(name):
+            return "the name belongs to a cluster member; use a user's certificate"
+        if not is_valid_name(name):  # An external CA may put any text into a name.
+            return "its common name (CN) is not a valid user name"
+        if not self._access.user_role(name):
+            command = f"dkvctl access user {name} --role ROLE"
+            return f"the user does not exist; create it with `{command}`"
+        is_expired = self._clock() >= ssl.cert_time_to_seconds(certificate["notAfter"])
+        return (
+            f"it has {'expired' if is_expired else 'been revoked'}; issue a new one with "
+            f"`dkvctl certs renew {name}` or your external CA"
+        )
+
+    def _is_member(self, name: str) -> bool:
+        return any(name == member["name"] for member in self._node.cluster_info.get("members", ()))
 
     def _verify_credential(
         self, token: str, certificate: Mapping[str, Any] | None
@@ -265,7 +285,7 @@ class Authenticator:
             name = common_name(certificate)
             # An external CA may issue server certificates that are also valid for clients. Reject
             # the members' names, so that a node's certificate cannot be used to log in.
-            if all(name != member["name"] for member in self._node.cluster_info.get("members", ())):
+            if not self._is_member(name):
                 start_s = ssl.cert_time_to_seconds(certificate["notBefore"])
                 expiry_s = ssl.cert_time_to_seconds(certificate["notAfter"])
                 credential = _Credential(name, max(start_s, 0) * 1_000, expiry_s=expiry_s)

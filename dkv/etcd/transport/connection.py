@@ -23,7 +23,7 @@ from dkv.etcd.budgets import Budget, Budgets, ResourceAccount
 from dkv.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
 from dkv.etcd.logging_config import throttled_logger
 from dkv.etcd.scheduler import SLICE_S, TASK_OWNER, RunQueue
-from dkv.etcd.transport.tls import TlsSession
+from dkv.etcd.transport.tls import TlsSession, describe_handshake_error
 from dkv.limits import ETCD_LOGIN_CONNECTIONS, ETCD_MAX_CONNECTIONS, KIB
 
 IO_CHUNK_BYTES = 32 * KIB  # Size of one socket read or write.
@@ -293,7 +293,7 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
                 throttled_logger.warning(
                     "TLS handshake failed for a connection from %s: %s",
                     self.host or "a client",
-                    error.reason,
+                    describe_handshake_error(error),
                 )
             self.close()
         except EOFError:

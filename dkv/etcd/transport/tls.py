@@ -19,6 +19,11 @@ from dkv.security.files import read_file
 logger = logging.getLogger(__name__)
 
 _RELOAD_INTERVAL_S = 1.0
+# OpenSSL's X509_V_ERR_* codes, for which the ssl module has no constants.
+_NOT_YET_VALID = 9
+_EXPIRED = 10
+_INVALID_PURPOSE = 26
+_UNTRUSTED_ISSUER = (2, 7, 18, 19, 20, 21)
 
 
 class _ReloadableContext(ssl.SSLContext):
@@ -194,6 +199,30 @@ class TlsSession:
         """Add the closing alert to the output, without waiting for the client's."""
         with suppress(ssl.SSLError):
             self._ssl.unwrap()
+
+
+def describe_handshake_error(error: ssl.SSLError) -> str:
+    """Return why a client's handshake failed, with the remedy if one is known."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        problem = f"the client certificate was rejected ({error.verify_message})"
+        if error.verify_code == _NOT_YET_VALID:
+            return f"{problem}; check the clocks of this node and the machine that issued it"
+        if error.verify_code == _EXPIRED:
+            return f"{problem}; renew it with `dkvctl certs renew` or your external CA"
+        if error.verify_code == _INVALID_PURPOSE:
+            return f"{problem}; use a user's certificate, not a node's"
+        if error.verify_code in _UNTRUSTED_ISSUER:
+            return f"{problem}; use one from the CA in this node's etcd-ca.crt or --etcd-client-ca"
+        return problem
+    reason = _describe_error(error)
+    if "alert" in reason and ("certificate" in reason or "unknown ca" in reason):
+        return (
+            f"the client rejected this node's certificate ({reason}); check the client's --cacert "
+            "and clock, and that the certificate has not expired and lists the endpoint's host"
+        )
+    if reason in ("wrong version number", "http request"):
+        return "the client is not using TLS; use an https:// endpoint"
+    return reason
 
 
 @lru_cache(maxsize=2)  # A CA bundle can be large, and `expiries` is called every few seconds.

@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING
 
 from dkv.host.clock import now_ms
 from dkv.host.extras import missing_extra
-from dkv.security.certificate import Certificate
+from dkv.security.certificate import CLIENT_ROLES, Certificate
 from dkv.security.dates import format_date
 from dkv.security.errors import CertificateError
 from dkv.security.issuing.directory import (
     ADMIN,
+    SERVER,
     CertificateDirectory,
     GetPassphrase,
     IssueResult,
@@ -60,6 +61,7 @@ def renew_certificates(
     *,
     new_key: bool,
     get_new_passphrase: GetPassphrase,
+    report_note: Callable[[str], None],
 ) -> Iterator[str]:
     """Renew certificates of both kinds, yielding a status line for each.
 
@@ -69,6 +71,7 @@ def renew_certificates(
         days: The new lifetime, or None to keep the previous lifetime.
         new_key: Whether to replace the keys too. X.509 keys are always replaced.
         get_new_passphrase: Returns the passphrase for a key that replaces an encrypted one.
+        report_note: Receives reminders to rebuild the bundles that are now out of date.
 
     Raises:
         CertificateError: A name has no certificate of either kind, or a renewal failed.
@@ -101,6 +104,19 @@ def renew_certificates(
         yield describe_result(directory, result)
     if has_x509:
         yield from create_x509_issuer(directory).renew(names, days)
+    for certificate in certificates:
+        name = certificate.name
+        if certificate.role in CLIENT_ROLES:
+            report_note(
+                f"Existing bundles for {name} still hold the old certificate. Rebuild them with "
+                f"`dkvctl certs client {name} --role {certificate.role} --dir {directory.path} "
+                "--bundle FILE`."
+            )
+        elif certificate.role == SERVER:
+            report_note(
+                "All existing bundles still hold the old server certificate. To rebuild a bundle, "
+                "rerun the `dkvctl certs client` command that created it."
+            )
 
 
 def create_x509_issuer(directory: CertificateDirectory) -> "X509Issuer":

@@ -153,6 +153,9 @@ def test_certificate_needs_trusted_issuer_and_valid_user(
     ):
         with secured.tls_grpc(pair) as etcd, secured.tls_json(pair) as gateway:
             assert expect_error(etcd) == json_put(gateway) == DENIED
+    secured.wait_for_log("n1", "create it with `dkvctl access user unregistered --role ROLE`")
+    secured.wait_for_log("n1", "the name belongs to a cluster member")
+    secured.wait_for_log("n1", "is not a valid user name")
     with secured.tls_grpc(secured.certify(name), token="stale") as etcd:
         assert expect_error(etcd) == BAD_TOKEN
     unknown = ExternalAuthority(secured.directory, "unknown").issue(name)
@@ -267,6 +270,7 @@ def test_certificate_expiry_applies_to_open_connection(
                 continue
             with watch:
                 assert expect_error(watch) == expect_error(etcd) == DENIED
+            secured.wait_for_log("n1", "it has expired; issue a new one")
             return
     pytest.fail("every certificate expired before the watch was open")
 

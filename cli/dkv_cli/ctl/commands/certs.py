@@ -144,6 +144,7 @@ def cluster(
             _print_issued(ca, result)
         if etcd:
             click.echo(create_x509_issuer(ca).ensure_all([ADMIN], nodes, hosts, days))
+            _print_user_reminder(ADMIN)
 
 
 @certs.command()
@@ -362,6 +363,8 @@ def etcd_files(
         raise click.UsageError("--host requires --node NAME")
     with _open_ca(directory) as ca:
         click.echo(create_x509_issuer(ca).ensure_all(users, nodes, hosts, days))
+    for user in users:
+        _print_user_reminder(user)
 
 
 @certs.command()
@@ -393,7 +396,12 @@ def renew(names: tuple[str, ...], directory: Path, days: int | None, new_key: bo
         if not names:
             _print_authority(ca, ca.ensure_authority())
         for line in renew_certificates(
-            ca, names, days, new_key=new_key, get_new_passphrase=_prompt_replacement_passphrase
+            ca,
+            names,
+            days,
+            new_key=new_key,
+            get_new_passphrase=_prompt_replacement_passphrase,
+            report_note=lambda note: click.echo(note, err=True),
         ):
             click.echo(line)
 
@@ -488,6 +496,15 @@ def _print_authority(directory: CertificateDirectory, action: str) -> None:
         click.echo(f"{key}  CA private key; keep it secret and do not copy it to any node")
         action = "created"
     click.echo(f"{trust}  {action or 'unchanged'}: trust file; every node and client needs a copy")
+
+
+def _print_user_reminder(name: str) -> None:
+    role = "admin" if name == ADMIN else "ROLE"
+    click.echo(
+        f"{name}.etcd.crt works only if the user {name} exists. Once the cluster is running, "
+        f"create the user with `dkvctl access user {name} --role {role}`.",
+        err=True,
+    )
 
 
 def _print_issued(directory: CertificateDirectory, result: IssueResult) -> None:

@@ -34,6 +34,7 @@ def test_old_certificate_counts_for_a_minute_after_its_last_connection_closes(
     for _ in range(round(60 / REPORT_INTERVAL_S)):
         certificates.refresh([])
         assert certificates.earliest == {"client": old.not_after}
+    assert certificates.take_warning(renewed.not_after).endswith("`dkvctl certs renew web`")
     certificates.refresh([])
     assert certificates.earliest == {"client": renewed.not_after}
 
@@ -43,7 +44,8 @@ def test_each_expiring_certificate_is_logged_every_six_hours() -> None:
     expiring = [ClientExpiry(NOW_S + DAY_S, f"web{number}") for number in range(12)]
     certificates.refresh([*expiring, ClientExpiry(NOW_S + 31 * DAY_S, "web-renewed")])
     warnings = [certificates.take_warning(NOW_S + delay_s) for delay_s in (0, 5, 10, 6 * 3_600)]
-    assert [warning.count("web") for warning in warnings] == [10, 2, 0, 10]
+    assert [warning.count('"web') for warning in warnings] == [10, 2, 0, 10]
+    assert "`dkvctl certs renew web0` or your external CA" in warnings[0]
 
 
 @pytest.mark.parametrize("character", ["\\", '"', "\n", "\U0001f600"])

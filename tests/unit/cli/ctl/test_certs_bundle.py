@@ -19,6 +19,7 @@ from dkv.client.caller_identity import load_caller_identity
 from dkv.client.contexts import Context
 from dkv.client.credentials import CredentialFiles
 from dkv.client.target import VARIABLES
+from dkv.security.identity import load_certificate
 from dkv.security.secrets import derive_encryption_key
 from dkv_cli.ctl.options import GlobalOptions
 from dkv_cli.exit_codes import Exit
@@ -209,6 +210,24 @@ def test_expiry_error_includes_renewal_command(
     with pytest.raises(CertificateError, match=command) as caught:
         bundle_credentials(BUNDLE).load(now() + 2 * 86_400)
     assert caught.value.code is Code.CERTIFICATE_EXPIRED
+
+
+def test_ca_that_is_not_yet_valid_points_to_the_clock(certs: CertsCli) -> None:
+    certs.run_ok(*WRITE_BUNDLE)
+    bundle = load_bundle(BUNDLE)
+    trust = bundle.trust._replace(not_before=now() + 86_400)
+    message = "not valid before [^;]*; check the clocks [^;]*$"
+    with pytest.raises(CertificateError, match=message):
+        bundle._replace(trust=trust).check(now())
+    with pytest.raises(CertificateError, match=message):
+        load_certificate(certs.path / "web.cert", trust, now(), ("writer",))
+
+
+def test_renewal_mentions_outdated_bundles(certs: CertsCli) -> None:
+    certs.run_ok(*WRITE_BUNDLE, "--role=reader")
+    assert "`dkvctl certs client web --role reader " in certs.run("renew", "web").stderr
+    assert "All existing bundles" in certs.run("renew", "server").stderr
+    assert not certs.run("renew").stderr
 
 
 def test_corrupt_bundle_is_rejected(certs: CertsCli) -> None:

@@ -55,6 +55,11 @@ def test_keys_are_private_and_ca_has_no_separate_key_file(
     assert modes == {f"{name}.etcd.key": 0o600 for name in ("n1", "n2", "admin")}
 
 
+def test_output_explains_how_to_create_the_user(certs: CertsCli) -> None:
+    assert "`dkvctl access user admin --role admin`" in certs.run("cluster", "n1", "--etcd").stderr
+    assert "`dkvctl access user web --role ROLE`" in certs.run("etcd", "web").stderr
+
+
 def test_node_keeps_its_hosts_until_new_ones_are_given(certs: CertsCli) -> None:
     local = {"n1", "localhost", "127.0.0.1", "::1"}
     assert subject_alt_names(certs, "n1") == {*local, "store.example", "10.0.0.1"}

@@ -15,7 +15,7 @@ pytest.importorskip("cryptography", reason="cryptography is not installed")
 
 from click.testing import CliRunner
 
-from dkv.etcd.transport.tls import ServerTls
+from dkv.etcd.transport.tls import ServerTls, describe_handshake_error
 from dkv.security.errors import CertificateError
 from dkv_cli.ctl.main import cli
 from tests.support.x509_authority import ExternalAuthority
@@ -69,6 +69,25 @@ def test_certificate_chains_from_external_ca_are_accepted(tmp_path: Path, is_rsa
     assert handshake(ServerTls(*server_files, None), root.file, web) == ("port", "")
     with pytest.raises(ssl.SSLError):
         handshake(ServerTls(*server_files, intermediate.file), root.file, root.issue("beside"))
+
+
+def test_rejected_client_certificate_is_explained(tmp_path: Path) -> None:
+    ca = ExternalAuthority(tmp_path, "root")
+    tls = ServerTls(*ca.issue("port"), ca.file)
+    for files, expected in (
+        (ca.issue("old", valid_s=-1), "(certificate has expired); renew it"),
+        (ExternalAuthority(tmp_path, "other").issue("web"), "use one from the CA in"),
+    ):
+        with pytest.raises(ssl.SSLError) as caught:
+            handshake(tls, ca.file, files)
+        assert expected in describe_handshake_error(caught.value)
+
+
+@pytest.mark.parametrize("reason", ["SSLV3_ALERT_BAD_CERTIFICATE", "TLSV1_ALERT_UNKNOWN_CA"])
+def test_alert_from_client_points_to_its_ca_file(reason: str) -> None:
+    error = ssl.SSLError()
+    error.reason = reason
+    assert "check the client's --cacert" in describe_handshake_error(error)
 
 
 def test_changed_files_are_loaded_only_when_all_are_valid(
