@@ -52,7 +52,7 @@ _ALTERNATIVES = {
     "Maintenance.Snapshot": "use `dkvctl snapshot save`",
     "Maintenance.MoveLeader": "use `dkvctl leader transfer`",
     "Maintenance.Downgrade": "to allow a downgrade, set --feature-level-max before you upgrade",
-    "Auth.AuthEnable": "authentication is on unless the node runs with --etcd-open or --insecure",
+    "Auth.AuthEnable": "to require authentication, run `dkv` without --etcd-open and --insecure",
     "Auth.AuthDisable": "use `dkv --etcd-open`",
     "Auth.UserAdd": _USERS_HINT,
     "Auth.UserDelete": _USERS_HINT,

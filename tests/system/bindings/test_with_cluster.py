@@ -60,5 +60,5 @@ def test_a_command_does_not_outlive_its_cluster() -> None:
     os.kill(_find_supervisor(run), signal.SIGTERM)
     # This returns only once the command has exited, because the command holds the pipes open.
     _stdout, stderr = run.communicate(timeout=2 * WAIT_TIMEOUT_S)
-    assert "the cluster ended before sh did" in stderr
+    assert "the test cluster exited while sh was still running" in stderr
     assert run.returncode == 1

@@ -174,7 +174,7 @@ def test_certificate_can_be_read_from_a_pipe(shell: Shell) -> None:
     assert shell.run("dkvctl", "certs", "node", "n1").returncode == 0
     text = (shell.directory / "certs" / "n1.cert").read_bytes()
     result = shell.run("dkvctl", "certs", "verify", "-", "--cacert=certs/trust", input_data=text)
-    assert b"good, node n1" in result.stdout
+    assert b"OK, name n1, role node" in result.stdout
 
 
 def test_descriptor_of_a_closed_standard_stream_is_not_reused(shell: Shell) -> None:

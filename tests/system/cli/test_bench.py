@@ -111,7 +111,7 @@ def test_errors_have_the_usual_exit_codes(cluster: Cluster, tmp_path: Path) -> N
     as_reader = (f"--cert={certs}/reader.cert", f"--key={certs}/reader.key")
     code, output = ctl.run("bench", "put", *as_reader)
     assert code == Exit.DENIED, output
-    assert "role reader" in output
+    assert "has the reader role" in output
     code, output = ctl.run("bench", "get", f"--key={certs}/writer.key")
     assert code == Exit.USAGE, output
     code, output = ctl.run("bench", "put", "--value-size=2000000", "--outstanding=1")

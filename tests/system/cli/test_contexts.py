@@ -86,4 +86,4 @@ def test_options_override_variables_and_variables_override_contexts(
     certificates = {"DKVCTL_CERT": "a", "DKVCTL_KEY": "b", "DKVCTL_CACERT": "c"}
     assert shell.ctl("put", "k", "v", "--insecure", env=certificates).returncode == Exit.DONE
     result = shell.ctl("put", "k", "v", "--cert=none", env={"DKVCTL_INSECURE": "1"})
-    assert b"--key, --cacert missing" in result.stderr
+    assert b"missing client credentials (--key, --cacert)" in result.stderr

@@ -108,7 +108,7 @@ def test_remaining_data_of_rejected_request_keeps_connection_open(node: EtcdClus
     [
         (RANGE_HEADERS, b"\1" + RANGE_BODY[1:], "12", "compression"),
         (RANGE_HEADERS, RANGE_BODY[:-1], "3", "truncated"),
-        (RANGE_HEADERS, b"", "3", "no request"),
+        (RANGE_HEADERS, b"", "3", "request message is missing"),
         (RANGE_HEADERS, b"\0\0\0\0\1\xff", "3", "invalid RangeRequest"),
         (WATCH_HEADERS, b"\0\0\0\0\1\xff", "3", "invalid WatchRequest"),
         (

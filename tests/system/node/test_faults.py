@@ -121,7 +121,7 @@ def test_inspect_detects_corruption_and_modifies_nothing(node: Cluster) -> None:
     before = {path.name: path.read_bytes() for path in directory.iterdir()}
     intact_result = inspect(directory)
     assert intact_result.returncode == 0, intact_result.stdout
-    assert "a node would start on it" in intact_result.stdout
+    assert "Data directory OK" in intact_result.stdout
     assert {path.name: path.read_bytes() for path in directory.iterdir()} == before
     log = bytearray(before["log.db"])
     offset = log.index(b"v" * 1_000)
