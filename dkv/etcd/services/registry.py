@@ -51,7 +51,7 @@ _ALTERNATIVES = {
     "Cluster.MemberPromote": "use `dkvctl member promote`",
     "Maintenance.Snapshot": "use `dkvctl snapshot save`",
     "Maintenance.MoveLeader": "use `dkvctl leader transfer`",
-    "Maintenance.Downgrade": "to allow a downgrade, set --feature-level-max before you upgrade",
+    "Maintenance.Downgrade": "to allow a downgrade, use `dkv --feature-level-max` when upgrading",
     "Auth.AuthEnable": "to require authentication, run `dkv` without --etcd-open and --insecure",
     "Auth.AuthDisable": "use `dkv --etcd-open`",
     "Auth.UserAdd": _USERS_HINT,
