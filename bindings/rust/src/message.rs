@@ -236,7 +236,9 @@ impl Message {
     pub fn describe_timeout(&self) -> String {
         match self.timeout {
             Some(timeout) => {
-                format!("request timed out after {}s", (timeout + self.wait).as_secs_f64())
+                // A list passes on its remaining time, which is rarely a round number.
+                let milliseconds = ((timeout + self.wait).as_secs_f64() * 1e3).round();
+                format!("request timed out after {}s", milliseconds / 1e3)
             }
             None => "request timed out".into(),
         }

@@ -175,7 +175,9 @@ module Dkv
 
     # Returns the start of the error message for a missed deadline.
     def describe_timeout
-      @timeout ? format("request timed out after %gs", @timeout + wait) : "request timed out"
+      return "request timed out" unless @timeout
+
+      format("request timed out after %gs", (@timeout + wait).round(3))
     end
 
     # Fails all remaining calls, with `applied` adjusted to account for all attempts.
