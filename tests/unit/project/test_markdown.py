@@ -1,6 +1,5 @@
 """Checks every Markdown file for broken tables, links, images and references to source files."""
 
-import os
 import re
 from collections import Counter
 from collections.abc import Iterator
@@ -12,12 +11,9 @@ from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
 
 import pytest
-from markdown_it import MarkdownIt
 from markdown_it.token import Token
 
-ROOT = Path(__file__).resolve().parents[3]
-IGNORED_DIRECTORIES = {"build", "dist", "target", "vendor", "venv"}
-MARKDOWN = MarkdownIt("commonmark").enable("table")
+from tests.support.markdown import MARKDOWN, ROOT, find_documents, parse
 
 CELL_BORDER = re.compile(r"(?<!\\)\|")
 # Table or link syntax that is left in plain text because the parser did not recognise it.
@@ -55,19 +51,6 @@ class Tags(HTMLParser):
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         self.targets += [value or "" for name, value in attrs if name in ("href", "src")]
         self.ids += [value or "" for name, value in attrs if name in ("id", "name")]
-
-
-def find_documents() -> Iterator[Path]:
-    for directory, directories, names in os.walk(ROOT):
-        directories[:] = sorted(
-            name for name in directories if name not in IGNORED_DIRECTORIES and name[0] != "."
-        )
-        yield from (Path(directory, name) for name in sorted(names) if name.endswith(".md"))
-
-
-@cache
-def parse(path: Path) -> list[Token]:
-    return MARKDOWN.parse(path.read_text())
 
 
 def extract_tags(*tokens: Token) -> Tags:

@@ -1,0 +1,26 @@
+"""Finds and parses the project's Markdown files."""
+
+import os
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+
+from markdown_it import MarkdownIt
+from markdown_it.token import Token
+
+ROOT = Path(__file__).resolve().parents[2]
+IGNORED_DIRECTORIES = {"build", "dist", "target", "vendor", "venv"}
+MARKDOWN = MarkdownIt("commonmark").enable("table")
+
+
+def find_documents() -> Iterator[Path]:
+    for directory, directories, names in os.walk(ROOT):
+        directories[:] = sorted(
+            name for name in directories if name not in IGNORED_DIRECTORIES and name[0] != "."
+        )
+        yield from (Path(directory, name) for name in sorted(names) if name.endswith(".md"))
+
+
+@cache
+def parse(path: Path) -> list[Token]:
+    return MARKDOWN.parse(path.read_text())
