@@ -37,7 +37,10 @@ INVALID_CALLS: list[tuple[str, Callable[[Any], object]]] = [
     ("`on_lost` must be callable", lambda memory: memory.client().lock("l", on_lost="f")),
     ("`cursor` must be a bytes", lambda memory: memory.client().watch("k", cursor="abc")),
     ("`revision` must be an int", lambda memory: memory.client().revert_prefix("k", "3")),
-    ("no lease to keep", lambda memory: memory.client().put("k", "v", keep_lease=True)),
+    (
+        "cannot keep the current lease",
+        lambda memory: memory.client().put("k", "v", keep_lease=True),
+    ),
     ("`seconds` must be a number", lambda memory: memory.advance("5")),
     ("`count` must be", lambda memory: memory.lose_responses("1")),
     ("does not belong to this", lambda memory: memory.disconnect(object())),

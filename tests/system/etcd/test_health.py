@@ -103,7 +103,7 @@ def node(module_node: StallableNode) -> Iterator[StallableNode]:
     [
         ("/state.db", "state", "state.db"),
         # The component that writes the Raft log also records the log's position in this file.
-        ("/watermark", "log", "watermark"),
+        ("/watermark", "log", "Raft log"),
         pytest.param("statvfs", "log", "free space", marks=pytest.mark.long),
         pytest.param("stderr", "output", "log output", marks=pytest.mark.long),
     ],
