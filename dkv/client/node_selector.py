@@ -98,15 +98,16 @@ class NodeSelector:
     def choose(self, group: CallGroup, now_us: int) -> int | None:
         """Return the id of the endpoint for a group's message, or None if none is connected.
 
-        Writes go to the leader if it is known. So does a single linearizable `get` operation, for
-        which a follower would need a round trip to the leader. Other reads are distributed
-        round-robin. Endpoints that have recently failed are used only if there is no alternative.
+        Writes go to the leader if it is known. So does a single linearizable read of keys, for
+        which a follower would need a round trip to the leader, and a watch, because the leader
+        learns of a commit first. Other reads are distributed round-robin. Endpoints that have
+        recently failed are used only if there is no alternative.
         """
         if group.pinned_endpoint is not None:
             endpoint = self.endpoints.get(group.pinned_endpoint)
             return group.pinned_endpoint if endpoint and endpoint.connected else None
         prefers_leader = group.is_write or (
-            group.pending_count == 1 and group.calls[0].is_linearizable_get
+            group.pending_count == 1 and group.calls[0].prefers_leader
         )
         # `avoid_endpoint` is where the group's previous attempt failed, if there was one.
         if prefers_leader and group.avoid_endpoint == NO_ENDPOINT:

@@ -745,7 +745,8 @@ class RetryEngine:
         return message_id <= self._last_id_before_reload or self.reload_certificate()
 
     def _back_off(self, group: CallGroup, endpoint: int, error: RequestError) -> None:
-        if error.retry == "other":
+        # Any node can take over a read from a busy one, but a write always needs the leader.
+        if error.retry == "other" or (error.code is Code.BUSY and not group.is_write):
             group.avoid_endpoint = endpoint
         # FORMING means that the cluster is still bootstrapping.
         if error.retry == "other" or error.code in (Code.FORMING, Code.NO_LEADER):

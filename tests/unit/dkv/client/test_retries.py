@@ -28,6 +28,7 @@ from dkv.errors import (
 )
 from dkv.limits import CLIENT_WINDOW_BYTES, KIB, MIB, MS, SECOND, SEQUENCE_WINDOW
 from dkv.packing import pack
+from dkv.protocol import ops
 from tests.support.client_harness import NODES, ClientHarness, build_error, build_reply
 
 
@@ -481,6 +482,40 @@ def test_leader_hint_redirects_writes() -> None:
         sent = client.put()
         assert NODES[sent.endpoint] == "n2"
         client.respond(sent)
+
+
+def _client_with_leader_n2() -> ClientHarness:
+    client = ClientHarness()
+    client.retries.nodes.leader = "n2"
+    return client
+
+
+@pytest.mark.parametrize(
+    ("op", "endpoints"),
+    [
+        (ops.List(), {1}),
+        (ops.Read(b""), {1}),
+        (ops.Watch(revision=1), {1}),
+        (ops.List(serializable=True), {0, 1, 2}),
+        (ops.Read(b"", serializable=True), {0, 1, 2}),
+    ],
+)
+def test_lone_reads_go_to_the_leader_unless_serializable(
+    op: ops.Operation, endpoints: set[int]
+) -> None:
+    client = _client_with_leader_n2()
+    for _ in range(3):
+        client.retries.start(op.to_wire(), lambda *_: None, SECOND)
+        client.flush()
+    assert {sent.endpoint for sent in client.sent} == endpoints
+
+
+def test_watch_leaves_a_busy_leader() -> None:
+    client = _client_with_leader_n2()
+    client.start("watch")
+    client.reject(client.take(), Code.BUSY, leader="n2")
+    client.wait(SECOND)
+    assert client.take("watch").endpoint != 1
 
 
 def test_reads_are_spread_over_the_nodes() -> None:
