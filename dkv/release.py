@@ -20,6 +20,8 @@ Level 3 (0.4.0):
     * Permission grants, certificate revocations and user accounts. Requests record their caller.
     * The operations `withdraw` (cancel a watch) and `begin` (move an empty store to revision 1).
 Level 4 (0.5.0; may change until that release):
+    * The peer message `WatchHint`, with which followers tell the leader what is watched, and the
+      argument `lazy` of `watch`.
     * Keys for signing auth tokens. A request with a superseded password is denied.
     * A restored cluster skips ahead to a revision that is derived from its bootstrap time.
       Transactions and compaction take the skipped revisions into account.

@@ -8,4 +8,5 @@ bootstrap_guard             keeps a wiped node from bootstrapping a second clust
 catch_up                    when a node's copy of the permissions is recent enough to use
 leader_notifier             informs the gateway, which serves clients, of the current leader
 state_hashes                detects replicas whose state has diverged
+watch_hints                 tells the leader which keys are watched on the other members
 """

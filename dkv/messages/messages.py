@@ -29,7 +29,7 @@ from zlib import crc32
 
 from msgspec import Meta, Struct
 
-from dkv.limits import INT_MAX, KIB, MIB
+from dkv.limits import INT_MAX, KIB, MAX_SUMMARY_BOUND_BYTES, MAX_SUMMARY_RANGES, MIB
 from dkv.messages.entries import Caller, Entry, LogPosition
 from dkv.release import BOOTSTRAP_LEVEL
 
@@ -43,6 +43,8 @@ _T = TypeVar("_T")
 # Input from other nodes is untrusted, so peer messages use these bounded types.
 Uint = Annotated[int, Meta(ge=0, le=INT_MAX)]
 Array = Annotated[tuple[_T, ...], Meta(max_length=MAX_ARRAY_ITEMS)]
+_Bound = Annotated[bytes, Meta(max_length=MAX_SUMMARY_BOUND_BYTES)]
+_SummaryRanges = Annotated[tuple[tuple[_Bound, _Bound], ...], Meta(max_length=MAX_SUMMARY_RANGES)]
 
 
 class Message(Struct, frozen=True, array_like=True, gc=False):
@@ -399,6 +401,13 @@ class CatchUpTo(LocalMessage, frozen=True):
     index: int
 
 
+class MemberWatches(LocalMessage, frozen=True):
+    """Send `Expedite` after each change in `ranges`. Supersedes the member's previous ranges."""
+
+    member: str
+    ranges: _SummaryRanges
+
+
 class ReadChunk(LocalMessage, frozen=True):
     """Read a snapshot chunk for `member`.
 
@@ -450,6 +459,22 @@ class StateHashed(PeerMessage, frozen=True, tag=63):
 
     index: Uint
     state_hash: Uint
+
+
+class WatchHint(PeerMessage, frozen=True, tag=64):
+    """The (start, end) pairs of key ranges that cover what this node's clients watch.
+
+    From feature level 4, consensus forwards it to the leader (see `dkv.cluster.watch_hints`). Each
+    message supersedes the previous one.
+    """
+
+    ranges: _SummaryRanges
+
+
+class Expedite(LocalMessage, frozen=True):
+    """A client of `member` waits for a committed entry, so the leader must stop delaying it."""
+
+    member: str
 
 
 class ChunkRead(LocalMessage, frozen=True):

@@ -442,6 +442,7 @@ class Watch(Operation, frozen=True):
         previous: Include each key's previous value.
         access: If not 0, the version of the access rules that the client knows. The result then
             includes the current version.
+        lazy: Do not make the leader expedite the changes in this range to a follower.
     """
 
     kind = replace(
@@ -462,6 +463,7 @@ class Watch(Operation, frozen=True):
     only: Annotated[str, Rules(0, 16)] = ""
     previous: _TxnLevelFlag = False
     access: Annotated[int, Rules(level=FEATURE_LEVEL_3)] = 0
+    lazy: Annotated[bool, Rules(level=FEATURE_LEVEL_4)] = False
 
 
 @register

@@ -19,6 +19,7 @@ from dkv.messages.messages import (
     Commit,
     DiskSpaceChanged,
     Durable,
+    Expedite,
     Fetched,
     Heartbeat,
     HeartbeatResponse,
@@ -89,6 +90,7 @@ _FAST_PATH_TYPES = frozenset(
         AppendAccepted,
         Persisted,
         Commit,
+        Expedite,
         ReadIndex,
         Heartbeat,
         HeartbeatResponse,
@@ -289,6 +291,7 @@ _ROUTES: dict[type[Message], _Route] = {
     DiskSpaceChanged: _Route(Role, _handle_health_report),
     StallChanged: _Route(Role, _handle_health_report),
     Durable: _Route(Role, _handle_state_machine_report),
+    Expedite: _Route(Leader, replication.handle_expedite),
     NextExpiry: _Route(Role, _handle_state_machine_report),
 }
 

@@ -6,6 +6,8 @@ A commit needs only a majority, so the leader saves CPU by batching its messages
   previous majority. These are the preferred members.
 - A member with active clients is sent entries at once, because it must apply them before it can
   respond. It is also sent the commit index at once if one of its clients is waiting for it.
+- A member is sent everything that is committed as soon as the leader's state machine reports that
+  a watch on that member is waiting for it (`dkv.cluster.watch_hints`).
 - All other updates are delayed by a few milliseconds, and then sent together.
 
 If a preferred member fails, another member completes the majority after that delay, and is
@@ -26,6 +28,7 @@ from dkv.messages.messages import (
     AppendRejected,
     Commit,
     DiskAck,
+    Expedite,
     Fetch,
     Fetched,
     Heartbeat,
@@ -65,7 +68,8 @@ def _send_updates(raft: Raft, leader: Leader, progress: Progress, is_delay_over:
 
     if progress.next_index <= raft.tail.last.index:
         is_urgent = priority.in_write_quorum or raft.now.us < priority.has_clients_until_us
-        if is_urgent or progress.next_index <= leader.send_schedule.released_index:
+        due_index = max(leader.send_schedule.released_index, priority.awaited_index)
+        if is_urgent or progress.next_index <= due_index:
             _send_entries(raft, progress)
         else:
             is_delayed = True
@@ -83,6 +87,13 @@ def _send_updates(raft: Raft, leader: Leader, progress: Progress, is_delay_over:
         else:
             is_delayed = True
     return is_delayed
+
+
+def handle_expedite(raft: Raft, leader: Leader, _sender: Peer, msg: Expedite) -> None:
+    """Have `replicate` bring a member up to the commit index at the end of this turn."""
+    progress = leader.progress.get(msg.member)
+    if progress is not None:
+        progress.expedite(raft.commit_index)
 
 
 # -- Entries -------------------------------------------------------------------------------------

@@ -23,6 +23,7 @@ from dkv.cluster.key_rotation import SerialReader, no_serial
 from dkv.cluster.leader_notifier import LeaderNotifier
 from dkv.cluster.peer_filter import PeerFilter
 from dkv.cluster.state_hashes import StateHashChecker
+from dkv.cluster.watch_hints import WatchHints
 from dkv.kv.access import unpack_access
 from dkv.messages.address import Instant, Local, Outbox, Peer, PeerConnection
 from dkv.messages.codec import MAX_MESSAGES_PER_FRAME, encode_frame
@@ -43,6 +44,7 @@ from dkv.messages.messages import (
     StateHashed,
     Stop,
     Stopped,
+    WatchHint,
 )
 from dkv.raft import handlers, transfer, turn
 from dkv.raft.configuration import Configuration
@@ -51,7 +53,7 @@ from dkv.raft.log_writer import WriteRequest
 from dkv.raft.roles import Leader
 
 NON_RAFT_MESSAGES = frozenset(
-    {AccessChanged, AdminCall, AdminResponse, StateHashed, PeerList, Stop}
+    {AccessChanged, AdminCall, AdminResponse, StateHashed, WatchHint, PeerList, Stop}
 )
 
 # To bound the size of a frame, it contains at most one of these messages.
@@ -98,6 +100,7 @@ class Consensus:
         self._leader_notifier = LeaderNotifier(raft, self._peer_filter.last_contact_us)
         # Decides how much of the log this node must apply before its permissions are up to date.
         self._catch_up = CatchUp(raft)
+        self._watch_hints = WatchHints(raft)
 
         self._is_started = False
         # During shutdown, leadership may be transferred until this time. Otherwise 0.
@@ -180,6 +183,8 @@ class Consensus:
                 self._address_book.update_revocations(unpack_access(msg.access))
             case StateHashed():
                 self._hash_checker.handle_report(sender, msg)
+            case WatchHint():
+                self._watch_hints.handle_hint(sender, msg)
             case PeerList():
                 self._reload_peer_list(msg)
 
@@ -208,6 +213,7 @@ class Consensus:
         self._process_raft_events()
         self._leader_notifier.update()
         self._catch_up.update()
+        self._watch_hints.update()
         self._envelope_cache.clear()
         self._publish_peer_list(outbox)
 

@@ -4,6 +4,7 @@ state_machine      the actor: routes messages to the components below
 entry_queue        applies committed log entries
 read_queue         queues and serves reads
 watches            holds watch requests until they have events
+watch_hints        finds the changes that watches on other members wait for
 job_runner         runs long work in short steps
 commit_scheduler   decides when to commit state.db
 compactor          requests compactions and paces the deletion of old versions

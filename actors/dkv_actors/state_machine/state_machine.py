@@ -40,6 +40,7 @@ from dkv.messages.messages import (
     Durable,
     Installed,
     InstallSnapshot,
+    MemberWatches,
     Read,
     ReadChunk,
     StateCommitted,
@@ -275,6 +276,8 @@ class StateMachine:
                     self._runner.start(RECEIVE_JOB, partial(self._install_snapshot, meta))
             case CatchUpTo():
                 self._catch_up_index = msg.index
+            case MemberWatches():
+                self._watches.watch_for_member(msg)
             case AwaitApplied():
                 self._awaited_index = msg.index
             case Backpressure():

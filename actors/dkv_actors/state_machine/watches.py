@@ -28,11 +28,12 @@ from dkv.kv.state import ChangedKey, State
 from dkv.kv.steps import OPERATION_US, STEP_US
 from dkv.limits import MAX_SUB_REVISIONS, MS, NEVER_US, WATCH_MARGIN_MS, WATCH_RESPONSE_BYTES
 from dkv.messages.address import Local
-from dkv.messages.messages import AwaitChanges, ReadResponse
+from dkv.messages.messages import AwaitChanges, MemberWatches, ReadResponse
 from dkv.packing import unpack_fast
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv_actors.state_machine.job_runner import Job, JobRunner
+from dkv_actors.state_machine.watch_hints import HintMatcher, HintReporter
 
 # A client sends its next poll as soon as it gets a response, so this cost covers both. It limits
 # the responses per turn to what the gateway can handle. Otherwise the new polls would pile up in
@@ -119,6 +120,8 @@ class Watches:
         self._recent_after_id = 0
         self._had_poll_since_trim = False
         self._segment_cache: deque[_Segment] = deque(maxlen=_MAX_CACHED_SEGMENTS)
+        self._hint_reporter = HintReporter(runner, self._list_hinted_ranges)
+        self._hint_matcher = HintMatcher(runner)
 
     def __len__(self) -> int:
         return len(self._polls)
@@ -143,6 +146,8 @@ class Watches:
         if state.recorded_changes is None:
             self._begin_recording(state)
         self._had_poll_since_trim = True
+        if not poll.op.lazy:
+            self._hint_reporter.add(poll.range)
         # If the range index is full, wake the poll on every change. Rejecting the poll would let a
         # client that fills the index break the watches of other clients.
         if poll.range not in self._groups and not self._ranges.add(poll.range):
@@ -192,6 +197,16 @@ class Watches:
         msg = ReadResponse(batch=batch, indexes=(0,), responses=(response,))
         self._runner.outbox.append((Local.GATEWAY, msg))
 
+    # -- watch hints -----------------------------------------------------------------------------
+    def watch_for_member(self, msg: MemberWatches) -> None:
+        """Look out for the changes that the clients of another member watch."""
+        self._hint_matcher.update(msg)
+        if self._runner.state.recorded_changes is None:
+            self._begin_recording(self._runner.state)
+
+    def _list_hinted_ranges(self) -> list[KeyRange]:
+        return [poll.range for poll in self._polls.values() if not poll.op.lazy]
+
     # -- authorization ---------------------------------------------------------------------------
     def check_access(self) -> None:
         """Start reauthorizing all polls, and notifying those that also watch the access rules."""
@@ -228,6 +243,7 @@ class Watches:
         if not changes:
             return
         state.start_recording()
+        self._hint_matcher.match(changes)
         if self._groups:
             keys = sorted([change.key for change in changes])
             for key_range in dict.fromkeys(self._ranges.containing(keys)):
@@ -240,7 +256,7 @@ class Watches:
         self._recent_after_id = self._recent[-_MIN_RECENT_CHANGES - 1].version_id
         del self._recent[:-_MIN_RECENT_CHANGES]
         # Writes should not pay for recording while no client watches.
-        if not self._polls and not self._had_poll_since_trim:
+        if not self._polls and not self._had_poll_since_trim and not self._hint_matcher.summaries:
             state.stop_recording()
             self._recent = []
         self._had_poll_since_trim = False

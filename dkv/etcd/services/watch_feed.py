@@ -29,6 +29,7 @@ from dkv.etcd.services.range_tree import (
     insert_range,
     remove_range,
 )
+from dkv.etcd.services.watch_announcer import WatchAnnouncer
 from dkv.etcd.services.watch_history import (
     Batch,
     KeyChange,
@@ -37,6 +38,7 @@ from dkv.etcd.services.watch_history import (
     read_changes,
     read_current_position,
 )
+from dkv.release import FEATURE_LEVEL_4
 
 _LONG_POLL_MS = 10_000
 # The feed serves all users, so these limits bound what one user may cost it per batch. Beyond
@@ -125,6 +127,9 @@ class Feed:
         # behind afterwards. It gets the events that it has missed from these recent batches.
         self._recent: deque[_RecentBatch] = deque()
         self._recent_bytes = 0
+        self._announcer = WatchAnnouncer(
+            node, lambda: [watch.keys for watch in self._watches], lambda: self.position.revision
+        )
 
     def add(self, watch: Watcher, current: WatchPosition) -> bool:
         """Register a new, unsynced watch. Return False if there are too many watches."""
@@ -136,6 +141,7 @@ class Feed:
         self._weight += weight
         watch.budget.watches += weight
         self._watches.add(watch)
+        self._announcer.add(watch.keys)
         if self._task is None:
             self.position = current
             # A shared task does not count against any one user's CPU time.
@@ -151,6 +157,7 @@ class Feed:
         if not self._watches and self._task is not None:
             self._task.cancel()
             self._task = None
+            self._announcer.stop()
             self._reset()
 
     def try_sync(self, watch: Watcher) -> bool:
@@ -220,6 +227,8 @@ class Feed:
 
     async def _poll(self) -> None:
         send = self._node.kv.request
+        # Only the ranges that `_announcer` names are urgent. Level 3 lacks the argument.
+        lazy = True if self._node.cluster_info.get("level", 0) >= FEATURE_LEVEL_4 else None
         try:
             batch = await read_changes(
                 send,
@@ -227,6 +236,7 @@ class Feed:
                 self.limits.revision_bytes,
                 previous=True,  # Include each key's previous value, like etcd's `prev_kv`.
                 wait_ms=_LONG_POLL_MS,
+                lazy=lazy,
             )
         except (Compacted, RevisionTooLargeError):
             # The feed cannot read the next revision, so it skips to the current one. All watches

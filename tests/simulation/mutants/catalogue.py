@@ -46,6 +46,7 @@ from tests.simulation.mutants.lost_revisions import LOST_REVISIONS
 from tests.simulation.mutants.permissions import PERMISSIONS
 from tests.simulation.mutants.recreated_cluster import RECREATED_CLUSTER
 from tests.simulation.mutants.space import SPACE
+from tests.simulation.mutants.watch_hints import WATCH_HINTS
 from tests.simulation.scenarios import test_reads
 from tests.support.simulator import fault_profiles
 
@@ -965,6 +966,7 @@ CATALOGUE = (
     # Further mutants, from one module per feature.
     *DATA_MODEL,
     *HEALTH,
+    *WATCH_HINTS,
     *RECREATED_CLUSTER,
     *LOST_REVISIONS,
     *PERMISSIONS,

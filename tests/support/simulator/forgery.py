@@ -50,6 +50,7 @@ from dkv.messages.messages import (
     StateHashed,
     TimeoutNow,
     VoteResponse,
+    WatchHint,
 )
 from dkv.raft.configuration import MemberRecord
 from tests.support.simulator.admin import fake_key
@@ -104,6 +105,7 @@ def forge_messages(raft: Any, stolen_identity: MemberRecord, rng: Random) -> lis
         ReadIndex(1),
         AdminCall(1, 5_000, _HUGE, removal),
         StateHashed(last.index, 7),
+        WatchHint(((b"", b""),)),
         ReadIndexResponse(batch, 0),
         Refused(batch, 0),
         AdminResponse(batch, 0, b"\x80", "yes"),

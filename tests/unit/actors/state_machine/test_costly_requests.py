@@ -29,7 +29,7 @@ from dkv.limits import (
     SECOND,
     WATCH_RESPONSE_BYTES,
 )
-from dkv.messages.address import Instant
+from dkv.messages.address import GATEWAY, Instant
 from dkv.messages.entries import (
     TRUSTED_CALLER,
     Caller,
@@ -214,7 +214,7 @@ class WatchHarness:
         self.runner.outbox = []
         self.watches.wake()
         self.runner.run()
-        return {msg.batch: msg.responses[0] for _destination, msg in self.runner.outbox}
+        return {msg.batch: msg.responses[0] for to, msg in self.runner.outbox if to is GATEWAY}
 
 
 @pytest.mark.parametrize("end", [b"z", b""], ids=["one range", "separate ranges"])

@@ -11,7 +11,8 @@ import pytest
 
 from dkv.kv.reads.range_index import KeyRange
 from dkv.kv.response import unpack_response
-from dkv.limits import MAX_SUB_REVISIONS, MS
+from dkv.limits import MAX_SUB_REVISIONS, MS, WATCH_HINT_RETENTION_US
+from dkv.messages.address import GATEWAY
 from dkv.messages.entries import Caller
 from dkv.messages.messages import AwaitChanges
 from dkv.packing import pack
@@ -110,8 +111,14 @@ def test_each_poll_receives_exactly_the_changes_in_its_range(seed: int) -> None:
         runner.now_us += 50 * MS
         for _ in range(10):
             runner.run()
-        for _destination, msg in runner.outbox:
+        for destination, msg in runner.outbox:
+            if destination is not GATEWAY:
+                continue
             (response,) = msg.responses
             check_response(response, polls.pop(msg.batch), history)
         runner.outbox.clear()
+    # The jobs that maintain the watch hint end some time after the last poll.
+    for _ in range(4):
+        runner.now_us += WATCH_HINT_RETENTION_US
+        runner.run()
     assert (polls, len(watches), len(runner), watches._groups) == ({}, 0, 0, {})

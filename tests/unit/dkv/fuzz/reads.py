@@ -4,6 +4,7 @@ The state machine executes a long read in small steps, and serves watches as bac
 `JobRunner`.
 """
 
+from dkv.messages.address import GATEWAY
 from dkv.messages.entries import Caller
 from dkv.messages.messages import AwaitChanges
 from dkv.packing import pack
@@ -34,7 +35,7 @@ def _poll_watch(replica: Replica, op: RawOp) -> bytes:
     runner = JobRunner(replica.state)
     request = AwaitChanges(batch=1, wait_ms=0, read=pack((op,)), caller=Caller(""), ttl_ms=60_000)
     Watches(runner).add(request)
-    while not runner.outbox:
+    while GATEWAY not in dict(runner.outbox):
         runner.run()
-    _destination, msg = runner.outbox[0]
+    msg = dict(runner.outbox)[GATEWAY]
     return msg.responses[0]

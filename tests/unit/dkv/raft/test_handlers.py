@@ -16,6 +16,7 @@ from dkv.messages.messages import (
     DiskReplaced,
     DiskSpaceChanged,
     Durable,
+    Expedite,
     Fetched,
     FromPeer,
     Hello,
@@ -43,6 +44,7 @@ LOCAL_RAFT_MESSAGES = {
     StallChanged,
     Durable,
     NextExpiry,
+    Expedite,
     ChunkRead,
     Installed,
 }
@@ -63,6 +65,7 @@ OTHER_MESSAGE_NAMES = {
     "DeclareDataLost",
     "Apply",
     "ReadChunk",
+    "MemberWatches",
     "Read",
     "CancelReads",
     "ReadResponse",
