@@ -23,6 +23,7 @@ Level 4 (0.5.0; may change until that release):
     * The peer message `WatchHint`, with which followers tell the leader what is watched, and the
       argument `lazy` of `watch`.
     * Keys for signing auth tokens. A request with a superseded password is denied.
+    * The operation `lock_queue`, which finds a lock's holder and a waiter's predecessor.
     * A restored cluster skips ahead to a revision that is derived from its bootstrap time.
       Transactions and compaction take the skipped revisions into account.
     * Admins can revoke certificates and open sessions even when the maximum number of either has

@@ -15,16 +15,18 @@ import asyncio
 import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import Any, NamedTuple
+from functools import partial
+from typing import Any
 
 from dkv.client import calls
-from dkv.client.calls import LINEARIZABLE, Key, as_bytes, as_seconds
+from dkv.client.calls import Key, as_bytes, as_seconds
 from dkv.client.deprecation import DeprecatedAlias
 from dkv.client.lease import AsyncLease, HeldLeases
 from dkv.client.lock_contenders import QueuePosition, contender_key, sort_contenders
+from dkv.client.lock_queue import LockQueue
 from dkv.client.loop_client import LoopClient
-from dkv.client.results import Item, Page
-from dkv.client.txn import Compare, Do
+from dkv.client.results import Item
+from dkv.client.txn import Compare, Do, Outcome
 from dkv.client.watch import RETRY_DELAY_S, AsyncWatch, SharedPolls, start_task
 from dkv.errors import (
     Code,
@@ -49,13 +51,6 @@ _NOT_FIRST = (
     "an earlier holder or waiter has regained the lock, probably because the cluster was restored "
     "from a backup"
 )
-
-
-class _Queue(NamedTuple):
-    """A lock's contenders, oldest first, and the revision at which they were read."""
-
-    contenders: list[Item]
-    revision: int
 
 
 class _Contender:
@@ -83,6 +78,7 @@ class _Contender:
         # The long polls that the client's watches share.
         self._polls = polls
         self._prefix = self._name + b"/"
+        self._queue = LockQueue(kv, self._name)
         # The lease is set from acquisition until release.
         self._lease: AsyncLease | None = None
         # The previous lease, whose revocation may still be in flight.
@@ -138,39 +134,31 @@ class _Contender:
             )
         return lease
 
-    async def _read_queue(
-        self, page: Page | None = None, own_position: QueuePosition | None = None
-    ) -> _Queue:
-        """Read the lock's queue.
+    async def _find_predecessor(
+        self, position: QueuePosition, outcome: Outcome | None = None
+    ) -> QueuePosition | None:
+        """Return the contender just ahead of this one, or None if this one is first.
 
         Args:
-            page: The first page of the lock's keys, if the caller has already read it.
-            own_position: A position to verify and to update.
+            position: This contender's position, which is verified and updated.
+            outcome: The transaction that has just joined the queue, or None to read the queue now.
 
         Raises:
-            LeaseLost: `own_position` is no longer in the queue.
+            LeaseLost: `position` is no longer in the queue.
         """
-        kv = self._kv
-        prefix = self._prefix
-        if page is None:
-            when = [] if own_position is None else [own_position]
-            # `Do.list` builds a `list` operation, and `full=True` includes all key metadata.
-            outcome = await kv.txn(when, [Do.list(prefix, full=True)], consistency=LINEARIZABLE)
+        if outcome is None:
+            outcome = await self._queue.read([position], [Do.get(position.key)], position.token)
             if not outcome:
                 raise LeaseLost(_OUT_OF_QUEUE)
-            page = outcome.results[0]
-        items = [*page.items]
-        if page.token:  # A pagination token, unrelated to the fencing token.
-            rest = kv.list(prefix, full=True, token=page.token, consistency=LINEARIZABLE)
-            items += [item async for item in rest]
-        if own_position is not None:
+            own_item, _queue = outcome.results
             # Assign the version directly: `QueuePosition.confirm` never decreases it, but the key's
             # version may have gone back if the cluster was restored from a backup.
-            own_position.version = next(
-                item.version for item in items if item.key == own_position.key
-            )
-            own_position.revision = page.revision
-        return _Queue(sort_contenders(self._name, items), page.revision)
+            position.version = own_item.version
+        queue = await self._queue.summarise(outcome, position.token)
+        position.revision = outcome.revision
+        if not queue.predecessor:
+            return None
+        return QueuePosition(self._name, queue.predecessor, token=0, revision=outcome.revision)
 
     async def _wait_until_dequeued(self, position: QueuePosition) -> None:
         """Return when a contender has left the queue."""
@@ -205,7 +193,7 @@ class _Contender:
             # The key of a previously lost lock may still be at the head of the queue.
             await self._release()
             self._clear_lost()
-            if timeout == 0 and (await self._read_queue()).contenders:
+            if timeout == 0 and not await self._queue.is_empty():
                 return 0
             # Raise `Unavailable` only if this object has never reached the cluster. Retry through
             # later outages, including an outage that has just cost it the lock.
@@ -241,12 +229,10 @@ class _Contender:
         try:
             put = Do.put(key, value, lease=lease)
             # Grant the lease, put the key and read the queue in one transaction.
-            outcome = await lease._grant(put, Do.list(self._prefix, full=True))
+            outcome = await self._queue.transact(partial(lease._grant, put))
             token = outcome.revision
-            _ttl, _put_count, first_page = outcome.results
-            item = Item(key, None, key_revision=token, created=token, version=1, lease=lease.id)
-            position = QueuePosition(item, token)
-            if not await self._wait_for_turn(lease, position, first_page, deadline):
+            position = QueuePosition(self._name, lease.id, token, revision=token)
+            if not await self._wait_for_turn(lease, position, outcome, deadline):
                 return 0
             # Set the position first: another thread that sees the lease reads the position next.
             self._position = position
@@ -259,7 +245,7 @@ class _Contender:
                 await lease._wait_for_revoke(_REVOKE_TIMEOUT_S)
 
     async def _wait_for_turn(
-        self, lease: AsyncLease, position: QueuePosition, page: Page | None, deadline: float
+        self, lease: AsyncLease, position: QueuePosition, joined: Outcome | None, deadline: float
     ) -> bool:
         """Return whether `position` reaches the head of the queue before the deadline.
 
@@ -269,14 +255,12 @@ class _Contender:
         clock = self._kv._clock
         while True:
             try:
-                queue, revision = await self._read_queue(page, position)
+                predecessor = await self._find_predecessor(position, joined)
                 lease.check()
-                ahead = [item for item in queue if item.created < position.token]
-                if not ahead:
+                if predecessor is None:
                     return True
-                # The predecessor may be a waiter that gives up, so the queue must be read again
-                # after it leaves.
-                predecessor = QueuePosition(ahead[-1], revision)
+                # The queue must be read again after the predecessor leaves. It may be a waiter that
+                # gives up, and this contender may lose its own key or lease in the meantime.
                 if clock() < deadline:
                     await _wait_for_first(
                         deadline - clock(),
@@ -287,7 +271,7 @@ class _Contender:
                 await asyncio.sleep(RETRY_DELAY_S)
             if clock() >= deadline:
                 return False
-            page = None
+            joined = None
 
     # -- holding ---------------------------------------------------------------------------------
     async def _watch_own_key(self, lease: AsyncLease, position: QueuePosition) -> None:
@@ -306,8 +290,8 @@ class _Contender:
                         break
                     # Compaction has removed some events, so verify the position directly.
                     async with self._version_lock:
-                        queue, _revision = await self._read_queue(own_position=position)
-                    if any(item.created < position.token for item in queue):
+                        predecessor = await self._find_predecessor(position)
+                    if predecessor is not None:
                         reason = _NOT_FIRST
                         break
                 except RequestError as error:
@@ -468,11 +452,7 @@ class AsyncElection(_Contender):
             The leader's item, or None if there is no leader. Its `value` is the published value,
             and its `created` is the fencing token.
         """
-        while True:
-            # Retry if a compaction happens between two pages.
-            with suppress(Compacted):
-                queue = await self._read_queue()
-                return queue.contenders[0] if queue.contenders else None
+        return await self._queue.first()
 
     async def observe(self) -> AsyncIterator[Item | None]:
         """Follow changes of the leader and of its value.

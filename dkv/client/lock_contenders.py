@@ -47,16 +47,17 @@ class QueuePosition(Compare):
     Attributes:
         key: The contender's key.
         lease: The id of its lease.
-        token: The key's creation revision, which is the fencing token.
+        token: The key's creation revision, which is the fencing token. It is 0 for another
+            client's position, which is only watched.
         version: The key's version up to which it is confirmed to have stayed in the queue.
         revision: The store revision up to which the same is confirmed.
     """
 
-    def __init__(self, item: Item, revision: int) -> None:
-        self.key = item.key
-        self.lease = item.lease
-        self.token = item.created
-        self.version = item.version
+    def __init__(self, name: bytes, lease: int, token: int, revision: int) -> None:
+        self.key = contender_key(name, lease)
+        self.lease = lease
+        self.token = token
+        self.version = 1
         self.revision = revision
 
     def _parts(self) -> tuple[ProtocolCompare, ...]:

@@ -79,6 +79,20 @@ class Difference(NamedTuple):
     new: Item | None
 
 
+class QueueSummary(NamedTuple):
+    """The result of the `lock_queue` operation.
+
+    Attributes:
+        length: The number of the lock's contenders.
+        first: The lease id of the holder, or 0.
+        predecessor: The lease id of the contender ahead of the given one, or 0.
+    """
+
+    length: int
+    first: int
+    predecessor: int
+
+
 class Page(NamedTuple):
     """One page of a key range.
 

@@ -79,6 +79,7 @@ class FakeKeys:
         compacted: The oldest revision that can still be watched.
         max_page_size: The maximum number of items per `list` or `watch` result, which simulates a
             real node's size limit.
+        has_lock_queue: Whether the operation `lock_queue` is supported, as from feature level 4.
         keys: The current version of each key.
         leases: The TTL of each lease in milliseconds, by id.
         history: All committed changes, in order.
@@ -89,6 +90,7 @@ class FakeKeys:
         self.revision = 0
         self.compacted = 0
         self.max_page_size = 10_000
+        self.has_lock_queue = True
         self.keys: dict[bytes, KeyVersion] = {}
         self.leases: dict[int, int] = {}
         self.history: list[Change] = []
@@ -104,7 +106,7 @@ class FakeKeys:
         self._changes = []
         name = op[0]
         if name not in ("txn", "read"):  # `read` is a read-only transaction.
-            result = self._apply(op)
+            result = self._apply(op, self.keys)
             self._commit()
             returns_revision = name in ("put", "delete") and result
             return self.revision if returns_revision else result
@@ -124,7 +126,7 @@ class FakeKeys:
             self.revision += 1
         self.history += self._changes
 
-    def _apply(self, op: RawOp) -> Any:
+    def _apply(self, op: RawOp, before: dict[bytes, KeyVersion]) -> Any:
         """Apply an operation without committing, and return its result as within a transaction."""
         arguments = named_arguments(op)
         match op[0]:
@@ -133,6 +135,9 @@ class FakeKeys:
                 return stored and stored.fields
             case "list":
                 return self._list(arguments)
+            case "lock_queue" if self.has_lock_queue:
+                # This read sees the keys from before its transaction.
+                return _lock_queue(before, arguments["name"], arguments["before"])
             case "watch":
                 return self._watch(arguments)
             case "put" | "delete":
@@ -187,7 +192,7 @@ class FakeKeys:
         compares, then, otherwise = msgpack.unpackb(body, use_list=False)
         succeeded = all(_evaluate_compare(before, *compare) for compare in compares)
         return succeeded, [
-            self._txn(op[1], before) if op[0] == "txn" else self._apply(op)
+            self._txn(op[1], before) if op[0] == "txn" else self._apply(op, before)
             for op in (then if succeeded else otherwise)
         ]
 
@@ -247,6 +252,21 @@ class FakeKeys:
         events = [(c.key, *c.after.fields, c.sub, None) for c in matches[:limit]]
         # The third field is the last revision that the watch has covered completely.
         return events, cursor.pack(), cursor.through, cursor.is_at_revision_end
+
+
+def _lock_queue(keys: dict[bytes, KeyVersion], name: bytes, before: int) -> tuple[int, int, int]:
+    contenders = [
+        stored
+        for key, stored in sorted(keys.items())
+        if stored.lease and key == b"%b/%x" % (name, stored.lease)
+    ]
+    contenders.sort(key=lambda stored: stored.created)
+    ahead = [stored for stored in contenders if not before or stored.created < before]
+    return (
+        len(contenders),
+        contenders[0].lease if contenders else 0,
+        ahead[-1].lease if ahead else 0,
+    )
 
 
 def _evaluate_compare(

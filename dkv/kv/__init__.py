@@ -15,6 +15,7 @@ Storage and indexes:
     records          the mutable state, such as sessions and leases, in serialized form
     store            the storage interface
     key_index, keys  in-memory indexes, built on `sorted_set`
+    lock_queues      the contenders of each lock, in order
     version_cache    caches data derived from a key's latest version
     retention        decides when to compact the history
     compaction       deletes compacted versions

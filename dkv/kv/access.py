@@ -652,6 +652,8 @@ def _key_range(op: Any, argument: str, scope: Scope) -> tuple[bytes, bytes]:
         return start, op.end
     if scope in (Scope.PREFIX, Scope.SOURCE):
         return start, end_of_prefix(start)
+    if scope is Scope.LOCK:
+        return start + b"/", end_of_prefix(start + b"/")
     return b"", b""
 
 

@@ -21,6 +21,7 @@ from itertools import groupby, islice, takewhile
 
 from dkv.kv.key_index import ABSENT, KeyIndex, is_live, latest_id, pack_latest
 from dkv.kv.leases import LeasedKeys
+from dkv.kv.lock_queues import LockQueues
 from dkv.kv.sorted_set import SortedSet, register_block
 from dkv.kv.steps import KEYS_PER_STEP, Steps
 from dkv.kv.store import SUM_MASK
@@ -69,6 +70,7 @@ class Keys:
         index: The id, create revision and version count of each key's latest version, packed into
             one integer that is called `latest`.
         leased: The lease of each live key.
+        lock_queues: The leased keys that contend for locks.
         live: The keys that exist.
         deleted: The keys whose latest version is a tombstone.
         creations: The versions that created a key.
@@ -81,6 +83,7 @@ class Keys:
     def __init__(self) -> None:
         self.index = KeyIndex()
         self.leased = LeasedKeys()
+        self.lock_queues = LockQueues()
         self.live = SortedSet(b"")
         self.deleted = SortedSet(b"")
         self.creations = KeyLog()
@@ -107,9 +110,8 @@ class Keys:
                     f"stored key version {version.id} has an invalid reference to the key's "
                     "previous version"
                 )
-            self.index[key] = pack_latest(version.id, version.created, version.version)
-            if version.lease or key in self.leased.lease_by_key:
-                self.leased.attach(key, version.lease if version.version else 0)
+            latest = pack_latest(version.id, version.created, version.version)
+            self.set_latest(key, latest, version.lease if version.version else 0)
             self.last_loaded_id = version.id
             self.id_sum += version.id
             if version.version == 0:
@@ -145,6 +147,17 @@ class Keys:
                 yield
         while self.index.drop(KEYS_PER_STEP):
             yield
+
+    def set_latest(self, key: bytes, latest: int, lease: int) -> None:
+        """Record a key's new version and its lease, which is 0 for a deleted key."""
+        old_lease = self.leased.lease_by_key.get(key, 0)
+        if old_lease:
+            self.lock_queues.remove(key, old_lease, self.index[key])
+        if lease:
+            self.lock_queues.add(key, lease, latest)
+        if lease != old_lease:
+            self.leased.attach(key, lease)
+        self.index[key] = latest
 
     def create(self, key: bytes, version_id: int, *, was_deleted: bool) -> None:
         """Record the creation of a key. Pass `was_deleted` if the key still has a tombstone."""

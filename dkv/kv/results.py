@@ -6,7 +6,7 @@ requests the next page and is empty on the last page.
 """
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec import Struct
 
@@ -100,6 +100,14 @@ class ListResultWithTotal(ListResult):
 
     total: int
     current_revision: int
+
+
+class LockQueueResult(NamedTuple):
+    """The number of a lock's contenders, and the lease ids of two of them, or 0 for none."""
+
+    length: int
+    first: int
+    predecessor: int
 
 
 class LeaseRow(Result):

@@ -504,6 +504,20 @@ class Leases(Operation, frozen=True):
 
 
 @register
+class LockQueue(Operation, frozen=True):
+    """Find the holder of the lock `name`, and the last contender created before a revision.
+
+    Both are identified by their lease ids. If `before` is 0, the latter is the last contender.
+    """
+
+    kind = replace(_READ, returns="[length int, first int, predecessor int]", level=FEATURE_LEVEL_4)
+
+    name: Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.LOCK)]
+    before: int = 0
+    serializable: bool = False
+
+
+@register
 class Hash(Operation, frozen=True):
     """Read the state hash at a log index, or the latest hash if `index` is 0.
 

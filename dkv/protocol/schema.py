@@ -47,6 +47,7 @@ class Scope(Enum):
     RANGE = "the keys from this argument up to the argument `end`"
     PREFIX = "the keys with this prefix"
     SOURCE = "the keys with this prefix, which are only read unless the argument `move` is true"
+    LOCK = "the keys of the lock with this name, which start with the name and a slash"
     LEASE = "this lease"
     BODY = "everything that the compares and both branches of this transaction access"
     ALL = "all keys"

@@ -42,7 +42,7 @@ TARGETS: dict[str, Any] = {
 }
 RELATIONS = ("=", "!=", "<", ">")
 
-READS = frozenset(("get", "list"))
+READS = frozenset(("get", "list", "lock_queue"))
 # The operations that a transaction may contain.
 _ALLOWED = READS | {"put", "add", "copy", "delete", "delete_range", "grant", "revoke", "txn"}
 _MAX_ARRAYS = 1_024  # The number of msgpack arrays that one body may contain.
@@ -153,7 +153,8 @@ def classify_txn(txn: TxnBody) -> WriteFlags:
         if isinstance(part, Compare):
             is_heavy |= part.end is not None
         elif part.kind.name in READS:
-            reads = True
+            # The result of `lock_queue` is small, and is computed when the transaction is applied.
+            reads |= type(part) is not ops.LockQueue
         else:
             writes = True
             needs_space |= part.kind.needs_space

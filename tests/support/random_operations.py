@@ -59,7 +59,7 @@ class RandomOperations:
 
     def _body(self, changes: tuple[str, ...], depth: int) -> bytes:
         """Return a packed transaction whose branches have reads and the writes in `changes`."""
-        names = (*changes, "get", "list")
+        names = (*changes, "get", "list", "lock_queue")
         branches = [[self.op(names, depth) for _ in range(self.rng.randrange(4))] for _ in range(2)]
         return pack(([self._compare() for _ in range(self.rng.randrange(3))], *branches))
 

@@ -134,6 +134,7 @@ Dequeue = Callable[[Harness, KeyVersion], None]
 @client_case("C120", needs="lock")
 def unrelated_keys_are_ignored(harness: Harness) -> None:
     """Check that only keys named after their own lease count as contenders."""
+    harness.store.has_lock_queue = False  # The client must select the contenders itself.
     harness.store.execute("grant", _HOLDER, _LONG_TIMEOUT_MS)
     harness.store.execute("put", _key(_WAITER), b"without a lease")
     harness.store.execute("put", _key(7), b"with another lease", None, _HOLDER)
@@ -144,7 +145,8 @@ def unrelated_keys_are_ignored(harness: Harness) -> None:
 
 @client_case("C120", needs="lock")
 def holder_on_last_page(harness: Harness) -> None:
-    """Check that the client reads every page of the queue."""
+    """Check that the client reads every page of the queue if the cluster lacks `lock_queue`."""
+    harness.store.has_lock_queue = False
     harness.store.max_page_size = 1
     _enqueue(harness, _HOLDER)
     call_id = _start_lock(harness)

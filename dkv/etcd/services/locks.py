@@ -11,12 +11,14 @@ node.
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Coroutine
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import aclosing, suppress
 from copy import copy
 from typing import Any, NamedTuple
 
-from dkv.client import Compacted, Item, RequestError, Unavailable
+from dkv.client import Compacted, Item, RequestError, Response, Unavailable
+from dkv.client.results import QueueSummary, parse_record
+from dkv.errors import Code
 from dkv.etcd.budgets import RequestKind
 from dkv.etcd.call import Call
 from dkv.etcd.errors import UNAVAILABLE, UNKNOWN, EtcdError
@@ -49,7 +51,16 @@ class _QueuePosition(NamedTuple):
     """A contender's key and the next older key, at `revision`. Either may be missing."""
 
     item: Item | None
-    predecessor: Item | None
+    predecessor: bytes | None
+    revision: int
+
+
+class _IndexedQueue(NamedTuple):
+    """The oldest key, a contender's predecessor, and the results of other reads, at `revision`."""
+
+    first: bytes | None
+    predecessor: bytes | None
+    other_results: list[Any]
     revision: int
 
 
@@ -238,7 +249,7 @@ async def _acquire(
                 has_waited = True
                 # Check again after the deletion: the predecessor may be a waiter that gave up.
                 async with call.kv.watch(
-                    position.predecessor.key, revision=position.revision + 1, only="deletes"
+                    position.predecessor, revision=position.revision + 1, only="deletes"
                 ) as deletions:
                     await anext(deletions)
             except (Unavailable, Compacted):  # A contender keeps its position during an outage.
@@ -294,10 +305,58 @@ async def _dequeue(
                 await call.kv.request("txn", body=txn)
 
 
+async def _look_up_queue(
+    request: Callable[..., Awaitable[Response]], prefix: bytes, *reads: ops.List, before: int = 0
+) -> _IndexedQueue | None:
+    """Read a queue from the node's index of locks, instead of listing its keys.
+
+    Args:
+        request: Sends an operation to the node.
+        prefix: The prefix of all contenders' keys.
+        *reads: Other reads to execute at the same revision.
+        before: The create revision of the contender whose predecessor is wanted.
+
+    Returns:
+        The queue, or None if its keys must be listed. That is the case below feature level 4, and
+        if the prefix has keys other than NAME/LEASE: etcd queues them too, but the index does not.
+    """
+    look_up = ops.LockQueue(prefix.removesuffix(b"/"), before)
+    count = ops.List(start=prefix, end=end_of_prefix(prefix), count_only=True)
+    try:
+        reply = await request("read", body=TxnBody(then=(look_up, count, *reads)))
+    except RequestError as error:
+        if error.code is Code.UNSUPPORTED:
+            return None
+        raise
+    result = TxnResult(*reply.result)
+    raw_queue, raw_count, *other_results = result.results
+    queue = parse_record(QueueSummary, raw_queue)
+    if queue.length != ListResult(*raw_count).key_count:
+        return None
+    first = b"%b%x" % (prefix, queue.first) if queue.first else None
+    predecessor = b"%b%x" % (prefix, queue.predecessor) if queue.predecessor else None
+    return _IndexedQueue(first, predecessor, other_results, result.revision)
+
+
 async def _read_position(
     call: Call, prefix: bytes, key: bytes, create_revision: int
 ) -> _QueuePosition:
     """Find a contender's key and its predecessor, without reading values."""
+    read_own_key = ops.List(start=key, end=end_of_prefix(key), limit=1, keys_only=True)
+    queue = await _look_up_queue(call.kv.request, prefix, read_own_key, before=create_revision)
+    if queue is None:
+        return await _list_position(call, prefix, key, create_revision)
+    (page,) = queue.other_results
+    for item in map(parse_item, ListResult(*page).rows):
+        if item.key == key and item.created == create_revision:
+            return _QueuePosition(item, queue.predecessor, queue.revision)
+    return _QueuePosition(None, queue.predecessor, queue.revision)
+
+
+async def _list_position(
+    call: Call, prefix: bytes, key: bytes, create_revision: int
+) -> _QueuePosition:
+    """Like `_read_position`, but by listing all keys under the prefix."""
     own_item = None
     predecessor = None
     token = b""
@@ -309,7 +368,7 @@ async def _read_position(
             elif (predecessor.created if predecessor else 0) < item.created < create_revision:
                 predecessor = item
         if not (token := page.token):
-            return _QueuePosition(own_item, predecessor, page.revision)
+            return _QueuePosition(own_item, predecessor.key if predecessor else None, page.revision)
 
 
 async def _read_leader(call: Call, prefix: bytes) -> tuple[Item | None, int]:
@@ -324,6 +383,12 @@ async def _read_leader(call: Call, prefix: bytes) -> tuple[Item | None, int]:
 
 
 async def _find_oldest_key(call: Call, prefix: bytes) -> tuple[bytes | None, int]:
+    charged_bytes = call.account.response_bytes
+    queue = await _look_up_queue(call.request, prefix)
+    # The reply is not part of the response, and an observer may wait for long before it sends one.
+    call.account.resize_response(charged_bytes)
+    if queue is not None:
+        return queue.first, queue.revision
     oldest: Item | None = None
     token = b""
     while True:

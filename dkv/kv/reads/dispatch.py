@@ -115,7 +115,12 @@ def _read_state_hash(state: State, op: ops.Hash) -> bytes:
     return pack_response(state.revision, [HashResult(index, f"{state_hash:016x}")])
 
 
+def _read_lock_queue(state: State, op: ops.LockQueue) -> bytes:
+    return pack_response(state.revision, [state.lock_queue(op.name, op.before)])
+
+
 _SINGLE_STEP_READS: dict[type, Callable[[State, Any], bytes]] = {
+    ops.LockQueue: _read_lock_queue,
     ops.Hash: _read_state_hash,
     ops.Watch: watch_from_now,
     ops.Snapshot: read_backup_part,

@@ -42,6 +42,7 @@ from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.mutants.data_model import DATA_MODEL, EXPIRY_FORGOTTEN
 from tests.simulation.mutants.health import HEALTH
 from tests.simulation.mutants.joining import JOINING
+from tests.simulation.mutants.lock_queues import LOCK_QUEUES
 from tests.simulation.mutants.lost_revisions import LOST_REVISIONS
 from tests.simulation.mutants.permissions import PERMISSIONS
 from tests.simulation.mutants.recreated_cluster import RECREATED_CLUSTER
@@ -965,6 +966,7 @@ CATALOGUE = (
     ),
     # Further mutants, from one module per feature.
     *DATA_MODEL,
+    *LOCK_QUEUES,
     *HEALTH,
     *WATCH_HINTS,
     *RECREATED_CLUSTER,

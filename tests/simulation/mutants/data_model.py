@@ -252,8 +252,8 @@ DATA_MODEL = (
                 _Contender,
                 "_wait_for_turn",
                 "self._wait_until_dequeued(predecessor)",
-                "AsyncWatch(self._kv, self._polls, predecessor.key, revision=revision + 1, "
-                'only="deletes").next()',
+                "AsyncWatch(self._kv, self._polls, predecessor.key, "
+                'revision=predecessor.revision + 1, only="deletes").next()',
             ),
         ),
     ),

@@ -184,6 +184,12 @@ def test_history_requires_read_permission(world: AuthenticatedWorld) -> None:
     assert_rejected(world, ("history", SECRET_KEY))
 
 
+def test_lock_queue_requires_read_permission_on_its_keys(world: AuthenticatedWorld) -> None:
+    assert world.call_as(WEB, ("lock_queue", b"web")).ok  # Its keys are under "web/".
+    for name in b"", b"we", b"web0", SECRET_KEY:
+        assert_rejected(world, ("lock_queue", name))
+
+
 def test_historical_reads_use_current_grants(world: AuthenticatedWorld) -> None:
     """`dkvctl diff` consists of such reads."""
     world.execute_all(("access_remove", "web", b"web/", True))

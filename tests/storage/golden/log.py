@@ -81,6 +81,7 @@ def generate_records() -> list[dict[str, Any]]:
     _use_grants(log)
     _revoke_certificates(log)
     _add_users(log)
+    _queue_for_lock(log)
     return log.records
 
 
@@ -461,6 +462,13 @@ def _add_users(log: _LogBuilder) -> None:
         put,
     )
     log.write("a user is removed", _request_from(ADMIN, add[:2], add[:2]))
+
+
+def _queue_for_lock(log: _LogBuilder) -> None:
+    for lease in 0x93, 0x91, 0x92:
+        put = ("put", b"lock/%x" % lease, b"", None, lease)
+        body = pack(((), (("grant", lease, 9_000), put, ("lock_queue", b"lock")), ()))
+        log.write("a contender finds its predecessor", _request_from(ADMIN, ("txn", body)))
 
 
 def _revoke_certificates(log: _LogBuilder) -> None:

@@ -239,6 +239,13 @@ class Interpreter:
         item = self._as_of(revision).get(key)
         return Read(item and item[1:], len(self.changes))  # A get omits the key.
 
+    def _lock_queue(self, name: bytes, before: int, **_consistency: bool) -> tuple[int, int, int]:
+        """Like a compare, this read sees the store as it was before the transaction."""
+        items = sorted(self._before.values(), key=lambda item: (item.created, item.key))
+        queue = [item for item in items if item.lease and item.key == b"%b/%x" % (name, item.lease)]
+        ahead = [item for item in queue if not before or item.created < before]
+        return len(queue), queue[0].lease if queue else 0, ahead[-1].lease if ahead else 0
+
     def _list(self, start: bytes, end: bytes, limit: int, revision: int, **flags: Any) -> "Read":
         items = items_within(self._as_of(revision), start, end)
         if flags["count_only"]:

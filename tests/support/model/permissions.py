@@ -19,7 +19,10 @@ from tests.support.model.store import ModelStore
 from tests.support.simulator.admin import fake_key
 
 _ROLES = ("reader", "writer", "admin")
-_READER_OPS = ("get", "list", "read", "watch", "history", "leases", "space", "hash", "access")
+_READER_OPS = (
+    *("get", "list", "read", "watch", "history", "lock_queue"),
+    *("leases", "space", "hash", "access"),
+)
 _WRITER_OPS = (
     *("put", "add", "delete", "delete_range", "copy", "txn"),
     *("grant", "renew", "revoke", "open_session"),
@@ -121,6 +124,8 @@ class Rules(NamedTuple):
                 yield self.can_access_range(caller, fields["start"], fields["end"])
             case "space":
                 yield self.can_access_prefix(caller, fields["prefix"])
+            case "lock_queue":
+                yield self.can_access_prefix(caller, fields["name"] + b"/")
             case "hash":
                 yield self.can_access_prefix(caller, b"")
             case "put":

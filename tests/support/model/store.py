@@ -7,9 +7,18 @@ cluster version.
 
 from typing import Any
 
+import msgpack
+
 from dkv.messages.entries import Entry
 from dkv.protocol.ops import named_arguments
 from tests.support.model.interpreter import Interpreter, Item, RejectedError, reject_if
+
+
+def _needs_level_4(op: tuple[Any, ...]) -> bool:
+    if op[0] != "txn":
+        return op[0] in ("access_unrevoke", "lock_queue")
+    _compares, then, otherwise = msgpack.unpackb(named_arguments(op)["body"], use_list=False)
+    return any(map(_needs_level_4, then + otherwise))
 
 
 class ModelStore:
@@ -35,8 +44,7 @@ class ModelStore:
     def write(self, op: tuple[Any, ...], author: str, entry: Entry) -> Any:
         """Execute a write, and return its result or a `RejectedError`."""
         try:
-            # This operation, which undoes a certificate revocation, was added in feature level 4.
-            reject_if(self.level < 4 and op[0] == "access_unrevoke", "unsupported")
+            reject_if(self.level < 4 and _needs_level_4(op), "unsupported")
             if op[0] == "compact":
                 return self._compact(**named_arguments(op))
             if op[0] == "renew":

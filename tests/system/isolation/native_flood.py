@@ -95,7 +95,7 @@ def _sample_argument(kind: OperationKind, argument: Argument, prefix: bytes) -> 
         return end_of_prefix(data)
     if argument.name == "revision" and kind.is_long_poll:
         return 1  # the whole history
-    if argument.scope in (Scope.KEY, Scope.RANGE, Scope.PREFIX, Scope.SOURCE):
+    if argument.scope in (Scope.KEY, Scope.RANGE, Scope.PREFIX, Scope.SOURCE, Scope.LOCK):
         return data
     if not argument.required:
         return None

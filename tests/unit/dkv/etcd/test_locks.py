@@ -8,6 +8,7 @@ the port, and `node` is the state that all calls share. A call's `account` track
 import asyncio
 from contextlib import aclosing
 from typing import Any
+from unittest.mock import patch
 
 from google.protobuf.message import Message
 
@@ -153,6 +154,21 @@ async def test_oldest_key_is_found_on_any_page(port: PortFixture) -> None:
     await port.kv.delete_prefix("a/x")
     await port.kv.delete_range("a/y")
     assert (await waiter).key == b"a/1"
+
+
+@with_port
+async def test_handover_does_not_read_the_other_waiters(port: PortFixture) -> None:
+    await (await contend(port.call, 1))
+    successor = await contend(port.call, 2)
+    await port.wait_for_watches(1)
+    others = range(3, 60)
+    await port.kv.txn(then=[Do.grant(lease, 60) for lease in others])
+    await port.kv.txn(then=[Do.put(f"a/{lease:x}", "", lease=lease) for lease in others])
+    with patch.object(locks, "parse_item", wraps=locks.parse_item) as parse_item:
+        await locks.unlock(port.call, pb.UnlockRequest(key=b"a/1"))
+        await successor
+        assert (await locks.leader(port.call, pb.LeaderRequest(name=b"a"))).kv.key == b"a/2"
+    assert parse_item.call_count == 2
 
 
 @with_port

@@ -21,7 +21,7 @@ _UNSCOPED_ARGUMENTS = {
     # This only affects how soon a response arrives.
     "lazy",
     # These select within the operation's range, which has a scope.
-    *("token", "cursor", "limit", "depth"),
+    *("token", "cursor", "limit", "depth", "before"),
     *("revision", "index", "serializable", "wait_ms"),
     # These only select which details or kinds of events the response includes.
     *("keys_only", "count_only", "full", "total", "only", "previous", "access"),
