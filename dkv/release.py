@@ -29,6 +29,7 @@ Level 4 (0.5.0; may change until that release):
     * Admins can revoke certificates and open sessions even when the maximum number of either has
       been reached. They can also undo a revocation.
     * Limits on the responses that a user's sessions cache, and on the keys that a request deletes.
+    * The argument `credit` of `watch`, with which a node pushes several responses to one request.
 
 A released level never changes. `tests/storage/golden` contains files written at each such level.
 """

@@ -23,7 +23,7 @@ from dkv.client import calls
 from dkv.client.async_methods import AsyncMethods
 from dkv.client.calls import CallSpec, HasId
 from dkv.client.engine import Engine, lease_clock
-from dkv.client.grouping import Call, CallResult
+from dkv.client.grouping import Call, CallResult, DoneCallback, PushCallback
 from dkv.client.node_socket import NodeSocket
 from dkv.errors import Code, Rejected, RequestError
 
@@ -73,10 +73,13 @@ class LoopClient(AsyncMethods):
         try:
             return request.parse(await future)
         except asyncio.CancelledError:
-            self._engine.cancel(call)
-            # Cancelling a watch's long poll queues a request to withdraw it from the node.
-            self._flush_soon()
+            self._cancel_call(call)
             raise
+
+    def _cancel_call(self, call: Call) -> None:
+        self._engine.cancel(call)
+        # Cancelling a watch's long poll queues a request to withdraw it from the node.
+        self._flush_soon()
 
     async def _call_batch(self, requests: Sequence[CallSpec[T]]) -> Sequence[T]:
         return await asyncio.gather(*map(self._call, requests))
@@ -95,8 +98,6 @@ class LoopClient(AsyncMethods):
 
     def _begin(self, request: CallSpec[Any]) -> tuple[Call, asyncio.Future[CallResult]]:
         loop = asyncio.get_running_loop()
-        if loop is not self._loop:
-            self._bind_loop(loop)
         future: asyncio.Future[CallResult] = loop.create_future()
 
         def done(response: CallResult | None, error: RequestError | None) -> None:
@@ -109,12 +110,22 @@ class LoopClient(AsyncMethods):
                 assert response is not None
                 future.set_result(response)
 
+        return self._start_call(request, done), future
+
+    def _start_call(
+        self, request: CallSpec[Any], done: DoneCallback, on_push: PushCallback | None = None
+    ) -> Call:
+        """Queue a call for the next flush. See `Call` for the callbacks."""
+        loop = asyncio.get_running_loop()
+        if loop is not self._loop:
+            self._bind_loop(loop)
         engine = self._engine
         call = engine.call(request, self.timeout, done)
+        call.on_push = on_push
         engine.begin(call)
         if not self._is_flush_scheduled:
             self._flush_soon()
-        return call, future
+        return call
 
     def _bind_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Let this loop drive the engine from now on."""

@@ -402,6 +402,10 @@ class RetryEngine:
         for group in self.ready:
             if not group.pending_count:
                 continue
+            if group.has_pushed:
+                # Resending the request would repeat events. The watch resumes from its cursor.
+                self._fail_group(group, partial(Unavailable, Code.LOST, "watch interrupted"))
+                continue
             if group.needs_session and not self._assign_sequences(group):
                 group.location = QUEUED
                 self._wake_at(group, group.deadline_us)
@@ -514,6 +518,7 @@ class RetryEngine:
         if response is None:
             return
         cluster = response.result
+        self.nodes.feature_level = cluster.get("level", 0)
         if endpoint in self.nodes.endpoints:
             self.nodes.endpoints[endpoint].node = cluster["node"]
         self.nodes.leader = cluster["leader"] or self.nodes.leader
@@ -594,8 +599,12 @@ class RetryEngine:
                 continue
             if index in rejections:
                 self._handle_call_error(group, call, message_id, rejections[index])
-            else:
-                self._complete_call(group, call, CallResult(result, reply.revision, node), None)
+                continue
+            response = CallResult(result, reply.revision, node)
+            if call.on_push is not None and call.on_push(response):
+                group.has_pushed = True
+                return
+            self._complete_call(group, call, response, None)
         if not group.pending_count:
             self._remove_group(group)
         elif message_id == group.message_ids[-1]:

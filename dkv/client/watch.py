@@ -1,8 +1,9 @@
 """`AsyncWatch`: delivers every change of a key or prefix exactly once, in order.
 
 A watch long-polls any node with a cursor, so it survives reconnects, node failures and leader
-changes. It starts a poll only when the application waits for an event, so a slow consumer causes no
-unbounded buffering.
+changes. The node may push a limited amount of further events in response to the same poll
+(`watch_stream.py`). A watch starts a poll only when the application waits for an event, so a slow
+consumer causes no unbounded buffering.
 
 A cursor holds the cluster id and a version id. A version id identifies one change: it is the
 revision times MAX_SUB_REVISIONS, plus the index of the change within that revision.
@@ -14,15 +15,18 @@ initial keys, and of each later revision.
 """
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from functools import partial
 from typing import Any, NamedTuple, Self
 
-from dkv.client.async_methods import AsyncMethods
 from dkv.client.calls import LINEARIZABLE, Key, as_bytes, as_seconds
 from dkv.client.forks import keep_for_parent
+from dkv.client.grouping import CallResult
+from dkv.client.loop_client import LoopClient
 from dkv.client.results import Event, Item, parse_event, parse_record
+from dkv.client.watch_stream import DEFAULT_CREDIT_BYTES, WatchStream
 from dkv.errors import Code, Compacted, Invalid, Rejected, Unavailable
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.cursor import Cursor, read_cursor
@@ -35,7 +39,7 @@ RETRY_DELAY_S = 0.1
 _WAIT_MS = 20_000
 _PROGRESS_WAIT_MS = 5_000
 _PARTIAL_WAIT_MS = 10
-# A watch may share a poll that started at most this many version ids before its own position.
+# A watch may share a poll that is at most this many version ids before its own position.
 _MAX_SHARED_POLL_LAG = 1_000 * MAX_SUB_REVISIONS
 # This cursor matches no cluster. Every node rejects it as compacted, which forces a reset.
 RESET_CURSOR = Cursor(b"reset", MAX_SUB_REVISIONS - 1).pack()
@@ -93,67 +97,138 @@ class _PollResult(NamedTuple):
     cursor: Cursor
 
 
-class _Fetch:
-    """A task that fetches events for one or more watches.
+def _parse_poll(result: tuple[Any, ...]) -> _PollResult:
+    rows, cursor, *_ = result
+    changes = [parse_record(_WireChange, row) for row in rows]
+    entries = []
+    for next_index, change in enumerate(changes, 1):
+        previous = parse_record(Item, change.previous) if change.previous else None
+        is_last = next_index == len(changes) or changes[next_index].revision != change.revision
+        version_id = change.revision * MAX_SUB_REVISIONS + change.sub_revision
+        entries.append(_BufferedEvent(version_id - 1, parse_event(change, previous, is_last)))
+    return _PollResult(entries, read_cursor(cursor))
+
+
+class _Fetch(ABC):
+    """Work in progress that fills the buffers of one or more watches.
 
     This is the hot path for events. Watches therefore wait on plain futures, which need no extra
     task and few event loop iterations.
 
     Attributes:
-        cursor: For a shared poll, the position at which it started.
-        unshare: For a shared poll, a callback that removes it from `SharedPolls`.
-        watch_count: The number of watches that want the result.
-        waiters: The futures to resolve when the task finishes, each with its watch.
+        loop: The event loop in which the work runs.
+        watches: An ordered set of the watches that want the events.
+        waiters: The futures to resolve when events arrive or the work ends, each with its watch.
+        is_done: Whether the work has ended.
+        error: Why it has failed, or None.
     """
 
-    def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
-        self.task = asyncio.create_task(coroutine)
-        self.task.add_done_callback(self._on_done)
-        self.cursor: Cursor | None = None
-        self.unshare: Callable[[_Fetch], None] | None = None
-        self.watch_count = 0
-        self.waiters: dict[asyncio.Future[None], AsyncWatch] = {}
+    def __init__(self) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.watches: dict[AsyncWatch, None] = {}
+        self.waiters: dict[asyncio.Future[bool], AsyncWatch] = {}
+        self.is_done = False
+        self.error: BaseException | None = None
 
-    def _on_done(self, task: asyncio.Task[Any]) -> None:
-        if not task.cancelled():
-            # Retrieve the exception, or asyncio would log it if no watch is waiting.
-            task.exception()
-        if self.unshare is not None:
-            self.unshare(self)
+    @abstractmethod
+    def cancel(self) -> None:
+        """Stop the work, which has not ended yet."""
+
+    def _finish(self, error: BaseException | None) -> None:
+        self.is_done = True
+        self.error = error
+        self.watches.clear()
+        if not self.loop.is_closed():
+            self._wake_waiters()
+
+    def _wake_waiters(self) -> None:
         for wakeup in self.waiters:
             _wake(wakeup)
+
+
+class _TaskFetch(_Fetch):
+    """An occasional step of a single watch, such as reading the initial keys."""
+
+    def __init__(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        super().__init__()
+        self._task = asyncio.create_task(coroutine)
+        self._task.add_done_callback(self._on_done)
+
+    def cancel(self) -> None:
+        self._task.cancel()
+
+    def _on_done(self, task: asyncio.Task[None]) -> None:
+        self._finish(None if task.cancelled() else task.exception())
+
+
+class _SharedPoll(_Fetch):
+    """A poll whose responses are parsed once, and go straight to the buffers of its watches.
+
+    Attributes:
+        cursor: The position at which the next response begins.
+        unshare: A callback that removes the poll from `SharedPolls`.
+    """
+
+    def __init__(self, kv: LoopClient, spec: WatchSpec, cursor: Cursor, credit_bytes: int) -> None:
+        super().__init__()
+        self.cursor = cursor
+        self.unshare: Callable[[_SharedPoll], None] | None = None
+        # Watches that began together must not all poll again at the same moment.
+        wait_ms = int(spec.wait_ms * kv._rng.uniform(0.6, 1))
+        arguments = spec._asdict() | {"cursor": cursor.pack(), "wait_ms": wait_ms}
+        self._stream: WatchStream | None = WatchStream(
+            kv, arguments, credit_bytes, self._deliver, self._finish
+        )
+
+    def cancel(self) -> None:
+        assert self._stream is not None
+        self._stream.cancel()
+        self._finish(None)
+
+    def _deliver(self, response: CallResult) -> None:
+        result = _parse_poll(response.result)
+        self.cursor = result.cursor
+        for watch in self.watches:
+            watch._receive(result)
+        self._wake_waiters()
+
+    def _finish(self, error: BaseException | None) -> None:
+        # The stream refers back to this poll, and that cycle would delay freeing the client.
+        self._stream = None
+        if self.unshare is not None:
+            self.unshare(self)
+            self.unshare = None
+        super()._finish(error)
 
 
 class SharedPolls:
     """A client's in-flight polls, which watches of the same keys can share."""
 
     def __init__(self) -> None:
-        self._polls: dict[WatchSpec, list[_Fetch]] = {}
+        self._polls: dict[WatchSpec, list[_SharedPoll]] = {}
 
-    def find(self, spec: WatchSpec, position: Cursor) -> _Fetch | None:
-        """Return a running poll that began at this position or shortly before it."""
+    def find(self, spec: WatchSpec, position: Cursor) -> _SharedPoll | None:
+        """Return a running poll that continues at this position or shortly before it."""
         oldest_start = Cursor(position.cluster, position.version_id - _MAX_SHARED_POLL_LAG)
         for poll in self._polls.get(spec, ()):
-            is_near = poll.cursor is not None and oldest_start <= poll.cursor <= position
-            is_running = not poll.task.done() and poll.task.get_loop() is asyncio.get_running_loop()
-            if is_near and poll.watch_count and is_running:
+            if oldest_start <= poll.cursor <= position and poll.loop is asyncio.get_running_loop():
                 return poll
         return None
 
-    def add(self, spec: WatchSpec, position: Cursor, poll: _Fetch) -> None:
-        """Offer a poll that started at `position` to other watches, until it finishes."""
-        poll.cursor = position
-        poll.unshare = partial(_unshare, self._polls, spec)
-        self._polls.setdefault(spec, []).append(poll)
+    def add(self, spec: WatchSpec, poll: _SharedPoll) -> None:
+        """Offer a poll to other watches, until it finishes."""
+        if not poll.is_done:
+            poll.unshare = partial(_unshare, self._polls, spec)
+            self._polls.setdefault(spec, []).append(poll)
 
     def after_fork(self) -> None:
         """Discard the parent's polls in a forked child."""
-        # Keep the tasks alive, because their finalizers would disturb the parent process.
+        # Keep the waiting tasks alive, because their finalizers would disturb the parent process.
         keep_for_parent(self._polls)
         self._polls = {}
 
 
-def _unshare(polls: dict[WatchSpec, list[_Fetch]], spec: WatchSpec, poll: _Fetch) -> None:
+def _unshare(polls: dict[WatchSpec, list[_SharedPoll]], spec: WatchSpec, poll: _SharedPoll) -> None:
     polls[spec].remove(poll)
     if not polls[spec]:
         del polls[spec]
@@ -167,7 +242,7 @@ class AsyncWatch:
 
     def __init__(
         self,
-        kv: AsyncMethods,
+        kv: LoopClient,
         polls: SharedPolls,
         key: Key | None = None,
         *,
@@ -288,7 +363,7 @@ class AsyncWatch:
         """Stop the iteration, even in another task, and cancel the poll on the node."""
         self._is_closed = True
         fetch = self._fetch
-        if fetch is not None and fetch.task.get_loop() is asyncio.get_running_loop():
+        if fetch is not None and fetch.loop is asyncio.get_running_loop():
             self._leave(fetch)
             for wakeup, watch in fetch.waiters.items():
                 if watch is self:
@@ -313,78 +388,77 @@ class AsyncWatch:
         deadline = None if timeout is None else loop.time() + as_seconds("timeout", timeout)
         while not self._events and not self._is_closed:
             fetch = self._fetch
-            if fetch is None or fetch.task.get_loop() is not loop:
+            if fetch is None or fetch.loop is not loop:
                 fetch = self._join(self._next_fetch())
-            if not fetch.task.done():
-                wakeup = loop.create_future()
-                fetch.waiters[wakeup] = self
-                timer = None if deadline is None else loop.call_at(deadline, _wake, wakeup)
-                try:
-                    await wakeup
-                finally:
-                    del fetch.waiters[wakeup]
-                    if timer is not None:
-                        timer.cancel()
-                if not fetch.task.done():
-                    return
-            # Another task that reads this watch may already have handled the result.
-            if self._fetch is fetch:
+            if fetch.is_done:
                 self._leave(fetch)
-                self._handle_fetch_result(fetch)
+                if fetch.error is not None:
+                    self._recover(fetch, fetch.error)
+                continue
+            wakeup: asyncio.Future[bool] = loop.create_future()
+            fetch.waiters[wakeup] = self
+            timer = None if deadline is None else loop.call_at(deadline, _time_out, wakeup)
+            try:
+                if not await wakeup:
+                    return
+            finally:
+                del fetch.waiters[wakeup]
+                if timer is not None:
+                    timer.cancel()
 
     # -- polls -----------------------------------------------------------------------------------
     def _next_fetch(self) -> _Fetch:
-        """Return a poll that begins shortly before this watch's position, or start one."""
+        """Return a poll that continues shortly before this watch's position, or start one."""
         position = self._position
         if position is None:
-            return _Fetch(self._start())
+            return _TaskFetch(self._start())
         if self._partial:
-            return _Fetch(self._poll(wait_ms=_PARTIAL_WAIT_MS, cursor=position.pack()))
+            return _TaskFetch(self._read_rest_of_revision(position))
         if poll := self._polls.find(self._spec, position):
             return poll
-        # Watches that began together must not all poll again at the same moment.
-        wait_ms = int(self._spec.wait_ms * self._kv._rng.uniform(0.6, 1))
-        poll = _Fetch(self._poll(cursor=position.pack(), wait_ms=wait_ms))
-        self._polls.add(self._spec, position, poll)
+        # Many watches wait for just one event. Their poll should end with that event, because
+        # withdrawing it would take another request.
+        credit_bytes = DEFAULT_CREDIT_BYTES if self._has_delivered else 0
+        poll = _SharedPoll(self._kv, self._spec, position, credit_bytes)
+        self._polls.add(self._spec, poll)
         return poll
 
     def _join(self, fetch: _Fetch) -> _Fetch:
         self._fetch = fetch
-        fetch.watch_count += 1
+        fetch.watches[self] = None
         return fetch
 
     def _leave(self, fetch: _Fetch) -> None:
         """Detach from a fetch, and cancel it if no other watch needs it."""
         self._fetch = None
-        fetch.watch_count -= 1
-        if not fetch.watch_count:
-            fetch.task.cancel()
+        fetch.watches.pop(self, None)
+        if not fetch.watches and not fetch.is_done:
+            fetch.cancel()
 
-    def _handle_fetch_result(self, fetch: _Fetch) -> None:
-        """Process a finished fetch. `Unavailable` is raised only if the watch has not started."""
-        position = self._position
-        if fetch.task.cancelled():
+    def _recover(self, fetch: _Fetch, error: BaseException) -> None:
+        """Arrange to continue after a fetch has failed, or raise its error."""
+        is_compacted = isinstance(error, Compacted)
+        if is_compacted and isinstance(fetch, _SharedPoll) and fetch.cursor != self._position:
+            # The shared poll started earlier, so this watch's own position may still be valid.
             return
-        try:
-            result: _PollResult | None = fetch.task.result()
-        except Compacted:
-            if fetch.cursor not in (None, position):
-                # The shared poll started earlier, so this watch's own position may still be valid.
-                return
-            if not self._initial:
-                raise
-            self._join(_Fetch(self._reset()))
-        except Unavailable:
-            if position is None:
-                raise
-            self._join(_Fetch(asyncio.sleep(RETRY_DELAY_S)))
+        if is_compacted and self._initial:
+            self._join(_TaskFetch(self._reset()))
+        elif isinstance(error, Unavailable) and self._position is not None:
+            self._join(_TaskFetch(asyncio.sleep(RETRY_DELAY_S)))
         else:
-            if result and position and result.cursor.version_id >= position.version_id:
-                # A shared poll may include events that this watch has already received.
-                entries = [
-                    entry for entry in result.events if entry.resume_id >= position.version_id
-                ]
-                self._buffer(entries, result.cursor)
+            raise error
+
+    def _receive(self, result: _PollResult) -> None:
+        """Buffer a response that begins at or before this watch's position."""
+        assert self._position is not None
+        version_id = self._position.version_id
+        if result.cursor.version_id >= version_id:
+            # A shared poll may include events that this watch has already received.
+            entries = [entry for entry in result.events if entry.resume_id >= version_id]
+            self._buffer(entries, result.cursor)
+
+    async def _read_rest_of_revision(self, position: Cursor) -> None:
+        self._receive(await self._poll(wait_ms=_PARTIAL_WAIT_MS, cursor=position.pack()))
 
     async def _start(self) -> None:
         if self._initial and not self._start_cursor:
@@ -403,15 +477,7 @@ class AsyncWatch:
         await self._read_initial_keys([Event("reset", last=False)])
 
     async def _poll(self, **fields: Any) -> _PollResult:
-        rows, cursor, *_ = await self._kv.execute("watch", **self._spec._asdict() | fields)
-        changes = [parse_record(_WireChange, row) for row in rows]
-        entries = []
-        for next_index, change in enumerate(changes, 1):
-            previous = parse_record(Item, change.previous) if change.previous else None
-            is_last = next_index == len(changes) or changes[next_index].revision != change.revision
-            version_id = change.revision * MAX_SUB_REVISIONS + change.sub_revision
-            entries.append(_BufferedEvent(version_id - 1, parse_event(change, previous, is_last)))
-        return _PollResult(entries, read_cursor(cursor))
+        return _parse_poll(await self._kv.execute("watch", **self._spec._asdict() | fields))
 
     def _buffer(self, entries: list[_BufferedEvent], cursor: Cursor) -> None:
         """Queue the events of complete revisions for delivery, and keep the rest in `_partial`."""
@@ -473,9 +539,14 @@ class AsyncWatch:
         return [item async for item in items]
 
 
-def _wake(wakeup: asyncio.Future[None]) -> None:
+def _wake(wakeup: asyncio.Future[bool]) -> None:
     if not wakeup.done():
-        wakeup.set_result(None)
+        wakeup.set_result(True)
+
+
+def _time_out(wakeup: asyncio.Future[bool]) -> None:
+    if not wakeup.done():
+        wakeup.set_result(False)
 
 
 def start_task(coroutine: Any) -> asyncio.Task[Any]:

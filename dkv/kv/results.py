@@ -150,3 +150,15 @@ class WatchResultWithAccess(WatchResult):
     """A watch result for a client that also tracks the version of the access rules."""
 
     access_version: int
+
+
+class WatchResultWithCredit(WatchResultWithAccess):
+    """One of the results for a client that accepts pushes.
+
+    Attributes:
+        start_cursor: The position before the events, by which the client detects a lost response.
+        has_more: Whether another response to the same request follows.
+    """
+
+    start_cursor: bytes
+    has_more: bool

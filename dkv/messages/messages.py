@@ -562,6 +562,13 @@ class AwaitChanges(LocalMessage, frozen=True):
     ttl_ms: int
 
 
+class WatchPush(LocalMessage, frozen=True):
+    """A packed response to the `AwaitChanges` with this batch number, which stays pending."""
+
+    batch: int
+    response: bytes
+
+
 class ReadResponse(LocalMessage, frozen=True):
     """The responses to some of the reads in a batch.
 

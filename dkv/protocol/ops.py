@@ -34,6 +34,7 @@ from dkv.limits import (
     MAX_SPACE_DEPTH,
     MAX_TAIL_ENTRIES,
     MAX_TAIL_WAIT_MS,
+    MAX_WATCH_CREDIT_BYTES,
     MAX_WATCH_EVENTS,
     MAX_WATCH_WAIT_MS,
 )
@@ -443,6 +444,7 @@ class Watch(Operation, frozen=True):
         access: If not 0, the version of the access rules that the client knows. The result then
             includes the current version.
         lazy: Do not make the leader expedite the changes in this range to a follower.
+        credit: How many bytes the node may push in responses that leave the request pending.
     """
 
     kind = replace(
@@ -464,6 +466,7 @@ class Watch(Operation, frozen=True):
     previous: _TxnLevelFlag = False
     access: Annotated[int, Rules(level=FEATURE_LEVEL_3)] = 0
     lazy: Annotated[bool, Rules(level=FEATURE_LEVEL_4)] = False
+    credit: Annotated[int, Rules(0, MAX_WATCH_CREDIT_BYTES, level=FEATURE_LEVEL_4)] = 0
 
 
 @register

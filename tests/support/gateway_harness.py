@@ -100,6 +100,7 @@ class GatewayHarness:
             fake_member_key,
         )
         self.now_us = 1_000_000
+        self.wall_ms = 1_700_000_000
         self.actor_messages: list[Any] = []  # Sent to the other actors.
         self.log_lines: list[LogLine] = []
         self.responses: list[ClientResponse] = []
@@ -111,7 +112,7 @@ class GatewayHarness:
 
     def handle(self, *messages: Any) -> None:
         for destination, msg in self.gateway.handle(
-            list(messages), Instant(self.now_us, 1_700_000_000)
+            list(messages), Instant(self.now_us, self.wall_ms)
         ):
             if isinstance(destination, ClientConnection):
                 self.frames.append((destination.routing_id, msg))

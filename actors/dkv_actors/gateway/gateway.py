@@ -52,6 +52,7 @@ from dkv.messages.messages import (
     Stop,
     Stopped,
     TailResponse,
+    WatchPush,
 )
 from dkv.protocol import ops
 from dkv.protocol.schema import Role
@@ -180,6 +181,7 @@ class Gateway:
             FromClient: self._intake.receive,
             Applied: self._writes.handle_applied,
             ReadResponse: self._reads.handle_read_response,
+            WatchPush: self._watches.handle_push,
             ReadIndexResponse: self._reads.handle_read_index,
             AdminResponse: self._leader_requests.handle_admin_response,
             ClusterIdAssigned: self._local_requests.handle_identified,

@@ -141,6 +141,7 @@ class PendingRequest:
         has_passed_barrier: Whether a read barrier for this request has completed.
         was_denied: Whether this is a watch that has been denied once already, based on this node's
             copy of the permissions, which may have been stale.
+        has_pushed: Whether this is a watch that has been sent events and is still pending.
     """
 
     def __init__(
@@ -214,6 +215,7 @@ class PendingRequest:
         self.blocked_request: PendingRequest | None = None
         self.has_passed_barrier = False
         self.was_denied = False
+        self.has_pushed = False
 
     @property
     def is_retryable(self) -> bool:

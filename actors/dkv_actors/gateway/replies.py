@@ -112,6 +112,11 @@ class ReplySender:
             reply = append_lag(reply, lag_ms)
         self._replies_by_client[request.client].append(reply)
 
+    def push(self, request: PendingRequest, response: bytes) -> None:
+        """Send a successful response to a request that stays pending."""
+        reply = pack_reply(request.reply_to.message_id, request.reply_to.op_index, response)
+        self._replies_by_client[request.client].append(reply)
+
     def _reply_with_errors(self, request: PendingRequest, packed_response: bytes) -> None:
         response = unpack_response(packed_response)
         if response.errors[0].op_index is None:

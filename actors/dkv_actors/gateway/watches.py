@@ -3,10 +3,12 @@
 A watch is a sequence of long polls. Polls wait for a long time, so they have their own limits and
 do not count as requests in flight. They fail when this node has had no leader for a few seconds, or
 lags that far behind. Such a node would stay silent while keys change, so the client must fail over.
+A poll with a credit may get several responses. All but the last are called pushes.
 
 A poll is not linearizable, so this node may not yet know a permission that the client has just been
 granted. A denied poll is therefore retried once, after a read barrier: a linearizable read that
-brings this node's permissions up to date.
+brings this node's permissions up to date. After a push, a retry would repeat events, so it is left
+to the client, which has the current cursor.
 """
 
 from collections.abc import Callable
@@ -24,7 +26,7 @@ from dkv.limits import (
     WATCH_MARGIN_MS,
 )
 from dkv.messages.address import Local
-from dkv.messages.messages import AwaitChanges, CancelReads, LeaderAlive, ReadResponse
+from dkv.messages.messages import AwaitChanges, CancelReads, LeaderAlive, ReadResponse, WatchPush
 from dkv.protocol import ops
 from dkv_actors.client_limiter import ClientLimiter
 from dkv_actors.gateway.context import GatewayContext
@@ -36,6 +38,9 @@ _MAX_CANCELLATIONS_PER_CALL = 256
 _NODE_IS_STALE = Rejection(
     Code.NO_LEADER,
     "this node has lost contact with the leader or fallen behind; resume the watch on another node",
+)
+_CERTIFICATE_EXPIRED = Rejection(
+    Code.CERTIFICATE_NEEDED, "the certificate expired during the watch"
 )
 
 
@@ -128,6 +133,19 @@ class ClientWatches:
         )
         self._context.outbox.append((Local.STATE_MACHINE, msg))
 
+    def handle_push(self, msg: WatchPush) -> None:
+        """Relay a response after which the poll stays pending, unless it must end here."""
+        request = self.polls.get(msg.batch)
+        if request is None:
+            return
+        if self._unsent.is_full(request.client):
+            self._cancel(msg.batch, Rejection(Code.BUSY, SLOW_CLIENT_MESSAGE))
+        elif request.principal.not_after < self._context.now.wall_ms // 1000:
+            self._cancel(msg.batch, _CERTIFICATE_EXPIRED)
+        else:
+            request.has_pushed = True
+            self._replies.push(request, msg.response)
+
     def handle_read_response(self, msg: ReadResponse) -> None:
         """Relay the response to a poll. Responses to other batches are ignored."""
         if msg.batch not in self.polls:
@@ -138,7 +156,7 @@ class ClientWatches:
         if self._unsent.is_full(request.client):
             # A slow client loses no events, because it can poll again with the same cursor.
             self._replies.reject(request, Code.BUSY, SLOW_CLIENT_MESSAGE)
-        elif is_denied and not request.was_denied:
+        elif is_denied and not request.was_denied and not request.has_pushed:
             request.was_denied = True
             self._dispatch(request)
         else:

@@ -4,7 +4,8 @@ Polls come from the gateway, the actor that serves clients, which identifies eac
 A poll's position in the history is a version id, which combines revision and sub-revision. As in
 etcd, a poll is *synced* if it has seen every change so far. A change in its range makes the poll
 *unsynced*. A background job then searches for its events, until the poll gets a response or is
-synced again. Changes that arrive in the meantime are included in that response.
+synced again. Changes that arrive in the meantime are included in that response. If the poll
+has enough credit, the response is *pushed*: the poll stays here, synced again, for further events.
 
 Each principal has its own job, so that one principal's watches cannot starve those of another.
 
@@ -20,6 +21,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from dkv.errors import Code
+from dkv.kv.reads.event_cache import EventCache
 from dkv.kv.reads.range_index import ALL_KEYS, KeyRange, RangeIndex, contains_any
 from dkv.kv.reads.watch_poll import MAX_DIRECT_LOOKUPS, WatchPoll
 from dkv.kv.response import OperationRejectedError, pack_rejection
@@ -28,7 +30,7 @@ from dkv.kv.state import ChangedKey, State
 from dkv.kv.steps import OPERATION_US, STEP_US
 from dkv.limits import MAX_SUB_REVISIONS, MS, NEVER_US, WATCH_MARGIN_MS, WATCH_RESPONSE_BYTES
 from dkv.messages.address import Local
-from dkv.messages.messages import AwaitChanges, MemberWatches, ReadResponse
+from dkv.messages.messages import AwaitChanges, MemberWatches, ReadResponse, WatchPush
 from dkv.packing import unpack_fast
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
@@ -39,6 +41,7 @@ from dkv_actors.state_machine.watch_hints import HintMatcher, HintReporter
 # the responses per turn to what the gateway can handle. Otherwise the new polls would pile up in
 # the gateway and delay write requests.
 _RESPONSE_US = 200
+_PUSH_US = 100  # No new poll follows a push.
 # How many bytes can be read, and how many keys compared, per microsecond of the budget.
 _BYTES_PER_US = 32
 _COMPARISONS_PER_US = 8
@@ -119,6 +122,7 @@ class Watches:
         self._recent: list[ChangedKey] = []
         self._recent_after_id = 0
         self._had_poll_since_trim = False
+        self._event_cache = EventCache()
         self._segment_cache: deque[_Segment] = deque(maxlen=_MAX_CACHED_SEGMENTS)
         self._hint_reporter = HintReporter(runner, self._list_hinted_ranges)
         self._hint_matcher = HintMatcher(runner)
@@ -339,13 +343,20 @@ class Watches:
                 poll.batch, pack_rejection(Code.BUSY, state.revision, _OVERLOADED_MESSAGE)
             )
             return
-        events, size = poll.read(state, ids, through_id)
+        events, size = poll.read(state, ids, through_id, self._event_cache)
         state.budget.charge(size // _BYTES_PER_US)
         is_synced = poll.position >= state.last_id
         grace_us = 0 if is_synced else _CATCH_UP_GRACE_US
-        if events or now_us >= poll.wait_until_us + grace_us:
+        has_expired = now_us >= poll.wait_until_us + grace_us
+        # A poll that is still catching up gets no pushes, so that its client sets the pace.
+        if events and is_synced and not has_expired and poll.spend_credit(events):
+            state.budget.charge(_PUSH_US)
+            push = WatchPush(poll.batch, poll.pack_response(state, events, has_more=True))
+            self._runner.outbox.append((Local.GATEWAY, push))
+        elif events or has_expired:
             self._respond(poll.batch, poll.pack_response(state, events))
-        elif is_synced:
+            return
+        if is_synced:
             self._remove_unsynced(poll, group)
             self._add_synced(poll, group)
 

@@ -1,4 +1,4 @@
-"""The feed: a single long poll of all keys, whose events are fanned out to all etcd watches.
+"""The feed: a single dkv watch of all keys, whose events are fanned out to all etcd watches.
 
 As in etcd, a watch is either *synced* and gets its events from the feed, or *unsynced*: its stream
 then reads from history, as the watch's user, until the watch has caught up. A watch becomes
@@ -33,7 +33,9 @@ from dkv.etcd.services.watch_announcer import WatchAnnouncer
 from dkv.etcd.services.watch_history import (
     Batch,
     KeyChange,
+    PushedPolls,
     RevisionTooLargeError,
+    SendRequest,
     WatchPosition,
     read_changes,
     read_current_position,
@@ -215,18 +217,20 @@ class Feed:
         self._recent.clear()
 
     async def _poll_forever(self) -> None:
+        polls = PushedPolls(self._node)
         try:
             while True:
-                await self._poll()
+                await self._poll(polls.request)
                 for event in self.progress_waiters:
                     event.set()
                 self.progress_waiters.clear()
         except Exception as error:  # The dkv client has already retried until its timeout.
             for watch in [*self._watches]:
                 watch.fail(error)
+        finally:
+            polls.close()
 
-    async def _poll(self) -> None:
-        send = self._node.kv.request
+    async def _poll(self, send: SendRequest) -> None:
         # Only the ranges that `_announcer` names are urgent. Level 3 lacks the argument.
         lazy = True if self._node.cluster_info.get("level", 0) >= FEATURE_LEVEL_4 else None
         try:

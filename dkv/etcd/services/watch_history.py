@@ -1,9 +1,14 @@
 """Reads complete revisions from the node's history, and converts their changes to etcd events."""
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple
 
-from dkv.client import Item, Response
+from dkv.client import Item, RequestError, Response
+from dkv.client.grouping import CallResult
+from dkv.client.results import parse_record
+from dkv.client.watch_stream import DEFAULT_CREDIT_BYTES, WatchStream
+from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.results import UNKNOWN_ACCESS_VERSION, WatchResult, parse_item, to_key_value
 from dkv.etcd.services.range_tree import KeyRange
@@ -74,6 +79,54 @@ class RevisionTooLargeError(Exception):
     """The changes of the next revision exceed the reader's size limit."""
 
 
+class PushedPolls:
+    """Serves a reader's consecutive polls from the responses that the node pushes.
+
+    Its method `request` takes the place of `AsyncClient.request` for `read_changes`.
+    """
+
+    def __init__(self, node: NodeView) -> None:
+        self._node = node
+        self._stream: WatchStream | None = None
+        # The stream's unread responses, followed by its error or None. Its credit bounds them.
+        self._outcomes = asyncio.Queue[CallResult | RequestError | None]()
+        # The arguments of the poll that the stream's next response answers.
+        self._expected: dict[str, Any] = {}
+
+    async def request(self, op: str, **arguments: Any) -> Response:
+        """Return the response to a `watch` operation, which may have arrived already.
+
+        Raises:
+            RequestError: The request failed.
+        """
+        if arguments != self._expected:
+            self.close()
+        if "cursor" not in arguments:
+            return await self._node.kv.request(op, **arguments)
+        if not self._outcomes.empty():
+            # Let other tasks run between the responses of a backlog.
+            await asyncio.sleep(0)
+        while True:
+            if self._stream is None:
+                self._outcomes = asyncio.Queue()
+                put = self._outcomes.put_nowait
+                self._stream = WatchStream(self._node.kv, arguments, DEFAULT_CREDIT_BYTES, put, put)
+            outcome = await self._outcomes.get()
+            if isinstance(outcome, CallResult):
+                cursor = parse_record(WatchResult, outcome.result).cursor
+                self._expected = arguments | {"cursor": cursor}
+                return Response(outcome.result, outcome.revision)
+            self._stream = None
+            if outcome is not None:
+                raise outcome
+
+    def close(self) -> None:
+        """Withdraw the pending request, if there is one."""
+        if self._stream is not None:
+            self._stream.cancel()
+            self._stream = None
+
+
 async def read_current_position(send: SendRequest, keys: KeyRange = _ALL_KEYS) -> WatchPosition:
     """Return the store's position, using a linearizable read.
 
@@ -122,7 +175,7 @@ async def read_changes(
     size = 0
     while True:
         reply = await send("watch", access=after.access_version, **origin, **arguments)
-        result = WatchResult(*reply.result)
+        result = parse_record(WatchResult, reply.result)
         new_changes = [KeyChange(event) for event in result.events]
         changes += new_changes
         size += sum(change.size() for change in new_changes)

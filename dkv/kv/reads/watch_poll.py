@@ -4,20 +4,26 @@ A watch is a series of polls. The node keeps no state between them: each respons
 which the next poll can continue on any node. Events and progress travel in the same response, so a
 progress notification can never overtake an event.
 
+A poll with a credit stays pending after a response, which is then called a *push*. Each push uses
+up some of the credit, so a client that stops reading is sent only a bounded amount.
+
 A cursor holds the cluster id and a position in the history. Every change to a key is stored as a
 version, whose id combines its revision and sub-revision. The position is such a version id.
 """
 
 from itertools import islice
 
+from msgspec import Raw
+
 from dkv.errors import Code
 from dkv.kv.key_index import latest_id
+from dkv.kv.reads.event_cache import EventCache
 from dkv.kv.reads.range_index import KeyRange
 from dkv.kv.response import OperationRejectedError, pack_response
-from dkv.kv.results import WatchResult, WatchResultWithAccess
+from dkv.kv.results import WatchResult, WatchResultWithAccess, WatchResultWithCredit
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US
-from dkv.kv.version import Version, last_id_in, version_bytes
+from dkv.kv.version import last_id_in
 from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, WATCH_RESPONSE_BYTES
 from dkv.protocol import ops
 from dkv.protocol.cursor import Cursor, read_cursor
@@ -27,9 +33,8 @@ from dkv.protocol.ranges import check_range
 # Searching up to this many keys or changes in memory is cheaper than scanning the store.
 MAX_DIRECT_LOOKUPS = 256
 _EVENT_FILTERS = ("", "puts", "deletes")
-
-# An event as an array of the client protocol.
-WireEvent = tuple[object, ...]
+# What a push costs in addition to its events. This covers its cursors and other fields.
+_PUSH_OVERHEAD_BYTES = 128
 
 
 class WatchPoll:
@@ -72,6 +77,8 @@ class WatchPoll:
             if self.is_compacted(state, self.position + 1):
                 raise self.compacted_error(state)
             self._check_not_lost(state, op.revision)
+        self._credit = op.credit
+        self._reported_position = self.position  # Where the next response begins.
 
     def _check_not_lost(self, state: State, start: int) -> None:
         """Reject a client that has seen writes which were lost in a restore.
@@ -150,54 +157,55 @@ class WatchPoll:
                 ids.append(previous_id)
         return sorted(ids)
 
-    def read(self, state: State, ids: list[int], through_id: int) -> tuple[list[WireEvent], int]:
+    def read(
+        self, state: State, ids: list[int], through_id: int, cache: EventCache
+    ) -> tuple[list[Raw], int]:
         """Read events, and advance to `through_id` or until the response is full.
 
         Args:
             state: The state to read.
             ids: The sorted ids of all changes in the range between `position` and `through_id`.
             through_id: The version id up to which `ids` is complete.
+            cache: Encodes the events.
 
         Returns:
             The events that pass the filter, and the number of bytes read from the store.
         """
-        events: list[WireEvent] = []
+        events: list[Raw] = []
         size = 0
         for version_id in ids:
             if len(events) >= self.op.limit or size >= WATCH_RESPONSE_BYTES:
                 through_id = version_id - 1
                 break
-            version = state.store.version(version_id)
-            size += version_bytes(version)
-            if self.op.only in ("", "deletes" if version.value is None else "puts"):
-                previous = None
-                # The field `version` is etcd's per-key counter, which is 1 for a new key.
-                if self.op.previous and version.version != 1:
-                    previous = state.store.version(version.previous_id)
-                    size += version_bytes(previous)
-                events.append(_to_event(version, previous))
+            event = cache.get(state, version_id, self.op.previous)
+            size += event.size
+            if self.op.only in ("", "deletes" if event.is_deletion else "puts"):
+                events.append(event.packed)
         self.advance(through_id)
         return events, size
 
-    def pack_response(self, state: State, events: list[WireEvent]) -> bytes:
-        """Serialize a response with the given events and a cursor at `position`."""
-        cursor = Cursor(state.incarnation.cluster_id, self.position)
+    def spend_credit(self, events: list[Raw]) -> bool:
+        """Charge a push of these events to the credit, and return whether it was sufficient."""
+        self._credit -= _PUSH_OVERHEAD_BYTES + sum(map(len, events))
+        return self._credit >= 0
+
+    def pack_response(self, state: State, events: list[Raw], has_more: bool = False) -> bytes:
+        """Serialize the next response, with a cursor at `position`. `has_more` marks a push."""
+        cluster_id = state.incarnation.cluster_id
+        cursor = Cursor(cluster_id, self.position)
         # `through` is the last revision whose changes have all been delivered.
-        result = WatchResult(events, cursor.pack(), cursor.through, cursor.is_at_revision_end)
-        if self.op.access:
-            result = WatchResultWithAccess(
-                events,
-                result.cursor,
-                result.through,
-                result.is_at_revision_end,
-                state.access.version,
-            )
+        fields = (events, cursor.pack(), cursor.through, cursor.is_at_revision_end)
+        access_version = state.access.version if self.op.access else 0
+        result: WatchResult
+        if self.op.credit:
+            start_cursor = Cursor(cluster_id, self._reported_position).pack()
+            result = WatchResultWithCredit(*fields, access_version, start_cursor, has_more)
+        elif self.op.access:
+            result = WatchResultWithAccess(*fields, access_version)
+        else:
+            result = WatchResult(*fields)
+        self._reported_position = self.position
         return pack_response(state.revision, [result])
-
-
-def _to_event(version: Version, previous: Version | None) -> WireEvent:
-    sub_revision = version.id % MAX_SUB_REVISIONS
-    return (*version.to_item(), sub_revision, previous.to_item() if previous else None)
 
 
 def watch_from_now(state: State, op: ops.Watch) -> bytes:

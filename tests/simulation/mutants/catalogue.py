@@ -45,6 +45,7 @@ from tests.simulation.mutants.joining import JOINING
 from tests.simulation.mutants.lock_queues import LOCK_QUEUES
 from tests.simulation.mutants.lost_revisions import LOST_REVISIONS
 from tests.simulation.mutants.permissions import PERMISSIONS
+from tests.simulation.mutants.pushes import PUSHES
 from tests.simulation.mutants.recreated_cluster import RECREATED_CLUSTER
 from tests.simulation.mutants.space import SPACE
 from tests.simulation.mutants.watch_hints import WATCH_HINTS
@@ -970,6 +971,7 @@ CATALOGUE = (
     *HEALTH,
     *WATCH_HINTS,
     *RECREATED_CLUSTER,
+    *PUSHES,
     *LOST_REVISIONS,
     *PERMISSIONS,
     *JOINING,

@@ -39,7 +39,8 @@ class SimulatedEngine:
 
     Requests are lost while `can_send` is false, and replies while `can_receive` is false. A
     connection that has lost a frame is reset once both are true again. `request_us` and `reply_us`
-    are the one-way latencies.
+    are the one-way latencies. With the probability `reply_loss`, a reply is dropped although its
+    connection stays open, as when the node's send queue is full.
     """
 
     sockets_changed = False
@@ -57,6 +58,7 @@ class SimulatedEngine:
         self.can_receive = True
         self.request_us = 200
         self.reply_us = 200
+        self.reply_loss = 0.0
         self.on_activity: Any = None  # Notifies the client that there may be requests to flush.
         # The incarnation (restart counter) of each endpoint's node, or 0 while disconnected.
         self._incarnations: dict[int, int] = {}
@@ -146,7 +148,7 @@ class SimulatedEngine:
     def _on_reply(self, endpoint: int, frame: bytes) -> None:
         if not self.can_receive:
             self._broken.add(endpoint)
-        else:
+        elif not self.reply_loss or self._world.rng.random() >= self.reply_loss:
             arrival_us = self._next_arrival_us(endpoint, is_reply=True)
             self._world.at(arrival_us, self._call_in_loop, self.retries.received, endpoint, frame)
 

@@ -62,6 +62,7 @@ _REVOCATION = (
 )
 # The position from which a watch resumes: a cluster id, and the end of revision 9.
 _CURSOR = bytes(range(16)) + (10 * 4_096 - 1).to_bytes(8)
+_EARLIER_CURSOR = bytes(range(16)) + (8 * 4_096 - 1).to_bytes(8)
 _SAMPLE_RESULTS: dict[str, Any] = {
     "nil": None,
     "bool": True,
@@ -98,6 +99,7 @@ def sample_messages() -> Iterator[tuple[str, Any]]:
         "a get as of a revision": ("get", b"a", None, 7),
         "a full list with its total": ("list", *[None] * 8, True, True),
         "a watch with a cursor": ("watch", b"a", b"a\0", None, _CURSOR, 4_000),
+        "a watch with a credit": ("watch", b"a", b"a\0", None, _CURSOR, 4_000, *[None] * 5, 65_536),
     }.items():
         yield name, (PROTOCOL_VERSION, 1, 0, 0, 0, 5_000, (op,))
 
@@ -130,6 +132,15 @@ def _txn_lease_and_watch_replies() -> Iterator[tuple[str, Any]]:
         "a get with a lease": _KEY_VERSION[1:],
         "a full list with its total": ((_KEY_VERSION,), 1, b"", 1, 9),
         "events of a watch": (((*_EXPIRY_TOMBSTONE, 0, _KEY_VERSION),), _CURSOR, 9, True),
+        "pushed events": (
+            ((*_EXPIRY_TOMBSTONE, 0, None),),
+            _CURSOR,
+            9,
+            True,
+            0,
+            _EARLIER_CURSOR,
+            True,
+        ),
         "versions of a key": ((_EXPIRY_TOMBSTONE, _KEY_VERSION), b""),
         "rows of leases": (((9, 10_000, 7_500, "app", 1, (b"a",)),), b""),
     }.items():

@@ -27,7 +27,9 @@ MUST_OCCUR = (
 MUST_BE_CHECKED = {
     **dict.fromkeys(("transactions", "events", "renewals", "locks"), 0.9),
     **dict.fromkeys(("transactions_rejected", "expiries", "locks_awaited", "client_faults"), 0.5),
-    **dict.fromkeys(("revisions_split", "watches_resumed", "leases_lost"), 0.3),
+    **dict.fromkeys(
+        ("pushes", "pushes_lost", "revisions_split", "watches_resumed", "leases_lost"), 0.3
+    ),
     **dict.fromkeys(
         ("watches_compacted", "watches_reset", "writes_fenced", "upgrades"), MIN_FRACTION
     ),

@@ -4,11 +4,11 @@ import asyncio
 import tracemalloc
 from typing import TypeVar
 
-from dkv.client import SpaceRow
+from dkv.client import AsyncClient, SpaceRow
 from dkv.client.calls import CallSpec
 from dkv.client.grouping import CallResult
 from dkv.client.sync_methods import SyncMethods
-from dkv.client.watch import SharedPolls, WatchSpec, _Fetch
+from dkv.client.watch import SharedPolls, WatchSpec, _SharedPoll
 from dkv.limits import MAX_SUB_REVISIONS, MIB
 from dkv.protocol.cursor import Cursor
 
@@ -47,12 +47,11 @@ def test_watch_does_not_join_poll_more_than_1000_revisions_behind() -> None:
     async def joins_poll(lag: int) -> bool:
         polls = SharedPolls()
         spec = WatchSpec(b"", b"", None, previous=False, wait_ms=1)
-        # A `_Fetch` is a poll in flight. A cursor is a position in the history, which advances by
-        # MAX_SUB_REVISIONS per revision.
-        poll = _Fetch(asyncio.Event().wait())
-        poll.watch_count = 1
-        polls.add(spec, Cursor(b"cluster", MAX_SUB_REVISIONS), poll)
-        return polls.find(spec, Cursor(b"cluster", (1 + lag) * MAX_SUB_REVISIONS)) is poll
+        async with AsyncClient("127.0.0.1:1", insecure=True) as kv:
+            # A cursor is a position in the history. It advances by MAX_SUB_REVISIONS per revision.
+            poll = _SharedPoll(kv, spec, Cursor(b"cluster", MAX_SUB_REVISIONS), credit_bytes=0)
+            polls.add(spec, poll)
+            return polls.find(spec, Cursor(b"cluster", (1 + lag) * MAX_SUB_REVISIONS)) is poll
 
     assert [asyncio.run(joins_poll(revisions)) for revisions in (-1, 0, 1_000, 1_001)] == [
         False,

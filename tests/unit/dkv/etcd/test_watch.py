@@ -14,6 +14,7 @@ import asyncio
 import pytest
 
 from dkv.client import Do
+from dkv.client.watch_stream import DEFAULT_CREDIT_BYTES
 from dkv.etcd.call import Call
 from dkv.etcd.errors import UNAVAILABLE, EtcdError
 from dkv.etcd.proto import etcd_pb2 as pb
@@ -247,6 +248,19 @@ async def test_watch_from_revision_lost_in_restore_is_cancelled_as_compacted(
 
 
 @with_watch_port
+async def test_feed_receives_pushes_instead_of_polling(port: WatchFixture) -> None:
+    stream = port.stream()
+    await stream.create(b"k")
+    pending_polls = port.cluster._node._machine._watches._polls
+    batch_numbers = []
+    for revision in range(2, 6):
+        await port.kv.put("k", "v")
+        assert event_revisions([await stream.read()]) == [(b"k", revision)]
+        batch_numbers.append([*pending_polls])
+    assert batch_numbers[-2] == batch_numbers[-1] != []
+
+
+@with_watch_port
 async def test_recreated_cluster_cancels_watches(port: WatchFixture) -> None:
     stream = port.stream()
     await stream.create(b"k", prev_kv=True)
@@ -257,7 +271,8 @@ async def test_recreated_cluster_cancels_watches(port: WatchFixture) -> None:
             old = port.node.kv
             port.node.kv = kv
             stream.call.kv = kv
-            await old.put("other", "v")  # Completes the pending poll at the old cluster.
+            # Use up the credit, which completes the pending poll at the old cluster.
+            await old.put("other", bytes(DEFAULT_CREDIT_BYTES))
             cancelled = {"revision": 0, "watch_id": 0, "canceled": True, "compact_revision": 1}
             assert await stream.read() == cancelled
             assert (await stream.create(b"k"))["revision"] == 5

@@ -69,6 +69,7 @@ OTHER_MESSAGE_NAMES = {
     "Read",
     "CancelReads",
     "ReadResponse",
+    "WatchPush",
     "Applied",
     "Probe",
     "CheckDisk",

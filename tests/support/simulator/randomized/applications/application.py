@@ -8,13 +8,17 @@ A process's `engine` is its simulated connection, with the latencies `request_us
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 from random import Random
 from typing import Any
 
 from dkv.client import AsyncClient
 from dkv.client.calls import CallSpec
+from dkv.client.grouping import Call, CallResult, DoneCallback, PushCallback
+from dkv.client.watch_stream import StreamResult
 from dkv.errors import RequestError, Unavailable, Uncertain
-from dkv.limits import MS
+from dkv.limits import KIB, MS
+from dkv.protocol.ops import explicit_arguments, operation
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.randomized.checks.oracle import Oracle
 
@@ -22,20 +26,53 @@ from tests.support.simulator.randomized.checks.oracle import Oracle
 OUTAGE_ERRORS = Unavailable, Uncertain
 # "block" stops the event loop, and "suspend" also stops the loop's clock.
 _PROCESS_FAULTS = ("block", "suspend", "partition", "drop_replies", "delay_then_partition", "kill")
+_PUSH_COPIES = (0, 1, 1, 1, 1, 2)  # How often a push arrives if the client `loses_pushes`.
 
 
 class CheckedClient(AsyncClient):
     """A client that reports every call and its result to the `Oracle`."""
 
     oracle: Oracle
+    loses_pushes = False
 
-    async def execute(self, op: str, *args: Any, **kwargs: Any) -> Any:
+    def _start_call(
+        self, request: CallSpec[Any], done: DoneCallback, on_push: PushCallback | None = None
+    ) -> Call:
+        if request.op[0] != "watch":
+            return super()._start_call(request, done, on_push)
+        arguments = explicit_arguments(request.op)
         # Small limits make some watch responses end in the middle of a revision.
-        if op == "watch":
-            kwargs["limit"] = self._rng.choice((None, None, None, 1, 3))
-        return await super().execute(op, *args, **kwargs)
+        arguments["limit"] = self._rng.choice((None, None, None, 1, 3))
+        if "credit" in arguments:
+            arguments["credit"] = self._rng.choice((arguments["credit"], KIB))
+        request = request._replace(op=operation("watch", **arguments))
+        oracle = self.oracle
+        report = partial(oracle.world.at, 0, oracle.check_result, oracle.record_call(request.op))
+
+        def check_outcome(response: CallResult | None, error: RequestError | None) -> None:
+            report(response.result if response else error)
+            done(response, error)
+
+        def check_push(response: CallResult) -> bool:
+            """Report a push, and sometimes lose or duplicate it."""
+            assert on_push is not None
+            if not StreamResult(*response.result).has_more:
+                return on_push(response)
+            report(response.result)
+            copies = self._rng.choice(_PUSH_COPIES) if self.loses_pushes else 1
+            oracle.counts["pushes" if copies else "pushes_lost"] += 1
+            for _ in range(copies):
+                if call.done is not None:
+                    on_push(response)
+            return True
+
+        call = super()._start_call(request, check_outcome, check_push if on_push else None)
+        return call
 
     async def _call(self, request: CallSpec[Any]) -> Any:
+        if request.op[0] == "watch":
+            # `_start_call` reports watches, which may have several responses.
+            return await super()._call(request)
         oracle = self.oracle
         call = self.oracle.record_call(request.op)
         # Run the checks as simulator events, because the library may swallow an exception that is

@@ -80,6 +80,7 @@ class Watcher(Application):
             while check.position is None or (
                 check.next_change() if self.is_finishing else clock() < deadline
             ):
+                self.kv.loses_pushes = not self.is_finishing
                 if event := await watch.next(timeout=0.5):
                     check.check_event(event, watch.cursor)
                     self.counts["events"] += event.kind in ("put", "delete")

@@ -66,6 +66,10 @@ def check_poll(model: ModelStore, call: CallRecord, result: Any, counts: Counter
         counts["watches_compacted"] += 1
     if isinstance(result, RequestError):
         return
+    if fields["credit"]:
+        # Each response must be correct for the position at which it claims to begin.
+        *result, _access_version, start_cursor, _has_more = result
+        after_id = read_cursor(start_cursor).version_id
     # `through` is the last revision whose events have all been delivered.
     events, next_cursor, through, is_revision_complete = result
     end_id = read_cursor(next_cursor).version_id

@@ -1,0 +1,117 @@
+"""`WatchStream`: one `watch` request, to which the node may push several responses.
+
+The request grants the node a credit in bytes (docs/protocol.md, "Pushed events"). The stream ends
+when the credit or the wait is used up, and its owner then opens another. An owner that is slow
+simply does so later, which bounds the memory on both sides.
+
+A stream never repairs anything. If a response is missing or the node fails, the stream ends, and
+the next one resumes from the last cursor.
+"""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from dkv.client import calls
+from dkv.client.grouping import CallResult
+from dkv.client.loop_client import LoopClient
+from dkv.client.results import parse_record
+from dkv.errors import Code, RequestError
+from dkv.limits import KIB
+from dkv.release import FEATURE_LEVEL_4
+
+# This is enough for over a hundred small events, which makes the cost of the request negligible.
+DEFAULT_CREDIT_BYTES = 64 * KIB
+
+
+class StreamResult(NamedTuple):
+    """The result of a `watch` operation with a credit.
+
+    Attributes:
+        events: The changes, in wire format.
+        cursor: The position after these events.
+        through: The last revision whose events have all been sent.
+        is_at_revision_end: False if the events stop in the middle of a revision.
+        access_version: The version of the access rules if the request tracks it, otherwise 0.
+        start_cursor: The position before these events.
+        has_more: Whether another response to the same request follows.
+    """
+
+    events: tuple[Any, ...]
+    cursor: bytes
+    through: int
+    is_at_revision_end: bool
+    access_version: int
+    start_cursor: bytes
+    has_more: bool
+
+
+class WatchStream:
+    """Sends a `watch` request, and passes on its responses for as long as they are consecutive.
+
+    The callbacks run while the client reads its sockets, so they must not start other calls.
+
+    Args:
+        kv: The client.
+        arguments: The arguments of the operation, which must include `cursor`.
+        credit_bytes: How much the node may push. With 0, or if the cluster does not support pushes,
+            the request is a plain long poll with one response.
+        on_response: Receives each response.
+        on_end: Is called last, with the error if the request failed before its first response. If
+            the client is closed, this happens before the constructor returns.
+    """
+
+    def __init__(
+        self,
+        kv: LoopClient,
+        arguments: dict[str, Any],
+        credit_bytes: int,
+        on_response: Callable[[CallResult], None],
+        on_end: Callable[[RequestError | None], None],
+    ) -> None:
+        self._kv = kv
+        self._on_response = on_response
+        self._on_end = on_end
+        self._cursor: bytes = arguments["cursor"]
+        self._has_response = False
+        self._nodes = kv._engine.retries.nodes
+        self._has_credit = credit_bytes > 0 and self._nodes.feature_level >= FEATURE_LEVEL_4
+        if self._has_credit:
+            arguments = arguments | {"credit": credit_bytes}
+        request = calls.execute("watch", (), arguments)
+        on_push = self._handle_push if self._has_credit else None
+        self._call = kv._start_call(request, self._handle_outcome, on_push)
+
+    def cancel(self) -> None:
+        """Withdraw the request if it is still pending. No callback runs afterwards."""
+        self._kv._cancel_call(self._call)
+
+    def _handle_push(self, response: CallResult) -> bool:
+        result = parse_record(StreamResult, response.result)
+        if result.has_more and not self._deliver_if_consecutive(response, result):
+            self.cancel()
+            self._on_end(None)
+        return result.has_more
+
+    def _deliver_if_consecutive(self, response: CallResult, result: StreamResult) -> bool:
+        # A node drops replies when a connection's queue is full, and two nodes may both respond to
+        # a request that was retried.
+        if result.start_cursor != self._cursor:
+            return False
+        self._cursor = result.cursor
+        self._has_response = True
+        self._on_response(response)
+        return True
+
+    def _handle_outcome(self, response: CallResult | None, error: RequestError | None) -> None:
+        if response is not None and self._has_credit:
+            self._deliver_if_consecutive(response, parse_record(StreamResult, response.result))
+        elif response is not None:
+            self._on_response(response)
+        elif self._has_credit and error is not None and error.code is Code.UNSUPPORTED:
+            # This node has not reached the level that another reported. Fall back to long polls
+            # until the next member list.
+            self._nodes.feature_level = 0
+            error = None
+        # After a response, an error may concern the request's outdated cursor. If it still applies
+        # to the current cursor, the next stream reports it.
+        self._on_end(None if self._has_response else error)
