@@ -19,7 +19,7 @@ from dkv.kv.revision_gaps import genesis_gaps
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_SIZES, StepSizes
 from dkv.kv.store import Stores
-from dkv.limits import INT_MAX, ClusterLimits
+from dkv.limits import INT_MAX, READ_CACHE_BYTES, ClusterLimits
 from dkv.messages.entries import CONFIGURATION_KINDS, genesis, is_intact
 from dkv.messages.messages import PeerList
 from dkv.protocol.errors import InvalidRequestError
@@ -63,6 +63,7 @@ class NodeSpec(NamedTuple):
         verify_member: Verifies a member's certificate and returns its key.
         read_serial: Returns the serial number of a member's certificate.
         sizes: How much work the state machine does in one step of a long job.
+        cache_bytes: The capacity of the state machine's read cache.
     """
 
     settings: Settings
@@ -74,6 +75,7 @@ class NodeSpec(NamedTuple):
     verify_member: MemberVerifier = no_certificates
     read_serial: SerialReader = no_serial
     sizes: StepSizes = STEP_SIZES
+    cache_bytes: int = READ_CACHE_BYTES
 
 
 class Actors(NamedTuple):
@@ -167,7 +169,9 @@ def _assemble(
         Counters(),
     )
     # The gaps are the ranges of revisions that a cluster skips when it is restored from a backup.
-    state = State(store, limits, cluster_id, gaps=genesis_gaps(recovered.seed))
+    state = State(
+        store, limits, cluster_id, gaps=genesis_gaps(recovered.seed), cache_bytes=spec.cache_bytes
+    )
     # `settings.policy` configures auto-compaction and the storage quota.
     machine = StateMachine(
         state, stores, settings.name, boot_id, Counters(), settings.policy, spec.sizes

@@ -32,6 +32,7 @@ from dkv.client.results import (
     Written,
     parse_event,
     parse_record,
+    parse_records,
 )
 from dkv.errors import Code, ConditionFailed, Invalid
 from dkv.host.text import quote_key
@@ -223,7 +224,7 @@ def parse_item(key: bytes, response: CallResult) -> Item | None:
 def parse_page(response: CallResult) -> Page:
     """Parse the result of a `list` operation."""
     rows, count, token, *optional_fields = response.result
-    items = tuple(parse_record(Item, row) for row in rows)
+    items = parse_records(Item, rows)
     total = next(iter(optional_fields), None)
     return Page(items, count, response.revision, token, total)
 

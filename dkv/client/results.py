@@ -5,6 +5,8 @@ dictionaries, which also keep any keys that a newer node adds.
 """
 
 from collections.abc import Sequence
+from itertools import starmap
+from operator import itemgetter
 from typing import Any, NamedTuple, NotRequired, TypedDict, TypeVar
 
 RecordT = TypeVar("RecordT", bound=NamedTuple)
@@ -395,6 +397,12 @@ class TailPage(TypedDict):
 def parse_record(record_type: type[RecordT], fields: Sequence[Any]) -> RecordT:
     """Convert a protocol array to a named tuple, ignoring fields that a newer node has appended."""
     return record_type(*fields[: len(record_type._fields)])
+
+
+def parse_records(record_type: type[RecordT], rows: Sequence[Sequence[Any]]) -> tuple[RecordT, ...]:
+    """Convert many arrays like `parse_record`, without the cost of calling it for each."""
+    known_fields = itemgetter(slice(len(record_type._fields)))
+    return tuple(starmap(record_type, map(known_fields, rows)))
 
 
 def parse_event(fields: Sequence[Any], previous: Item | None = None, last: bool = True) -> Event:

@@ -8,6 +8,7 @@ Applying entries:
     leases           lease deadlines and attached keys
     access           permissions, users and revoked certificates
     results          the result types of operations
+    packed_item      a version, serialized for the responses to reads
     response         the serialized response to a request
 
 Storage and indexes:
@@ -16,7 +17,8 @@ Storage and indexes:
     store            the storage interface
     key_index, keys  in-memory indexes, built on `sorted_set`
     lock_queues      the contenders of each lock, in order
-    version_cache    caches data derived from a key's latest version
+    read_cache       caches current values for reads
+    version_cache    caches the parts of values that writes compare
     retention        decides when to compact the history
     compaction       deletes compacted versions
     snapshot_format  the state as it is sent to a lagging member

@@ -94,7 +94,7 @@ def pack_response(
 
 
 def pack_result(result: object) -> bytes:
-    """Serialize one result, so that it can be cached and passed to `pack_get_response`."""
+    """Serialize one result, so that it can be passed to `pack_get_response`."""
     return encode(result)
 
 

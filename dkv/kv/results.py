@@ -8,7 +8,7 @@ requests the next page and is empty on the last page.
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from msgspec import Struct
+from msgspec import Raw, Struct
 
 
 class Result(Struct, array_like=True, gc=False):
@@ -88,9 +88,10 @@ class ListResult(Result):
     """One page from the `list` operation.
 
     `count` is the number of keys on the page, or in the whole range if only a count was requested.
+    Each item is a serialized `ListItem` or `FullListItem`.
     """
 
-    items: list[ListItem]
+    items: list[Raw]
     count: int
     token: bytes
 

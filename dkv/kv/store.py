@@ -116,6 +116,24 @@ class Store(Protocol):
             FatalError: The version is missing or corrupt.
         """
 
+    def version_with_neighbours(
+        self, version_id: int, key: bytes, last_key: bytes
+    ) -> tuple[Version, list[Version]]:
+        """Read a key's latest version, and other versions that need no further disk access.
+
+        Args:
+            version_id: The id of the latest version of `key`.
+            key: The key.
+            last_key: The highest key whose versions are of interest. It is at least `key`.
+
+        Returns:
+            The version, and any versions of the keys after `key`, up to and including `last_key`,
+            that were read from disk with it. These need not be the latest versions of their keys.
+
+        Raises:
+            FatalError: The version is missing or corrupt.
+        """
+
     def scan(self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX) -> list[Version]:
         """Read consecutive versions.
 

@@ -9,8 +9,9 @@ msgpack array with one element per field of `Version`: the array of that field's
 value if all versions agree. Readers reject extra fields, so adding a field changes the format.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import repeat, starmap
+from typing import Any
 from zlib import crc32
 
 from msgspec import Struct
@@ -61,11 +62,8 @@ class Version(Struct, frozen=True, gc=False):
 
     def to_item(self) -> tuple[object, ...]:
         """Return the array that represents this version in the client protocol, called an item."""
-        return (self.key, *self.to_get_result())
-
-    def to_get_result(self) -> tuple[object, ...]:
-        """Return the result array of a `get` operation, which is an item without its key."""
         return (
+            self.key,
             self.value,
             self.revision,
             self.created,
@@ -138,15 +136,39 @@ def unpack_versions(packed: bytes) -> list[Version]:
         ValueError: The data is not msgpack, or has the wrong number or length of columns.
         TypeError: The data is not an array of columns.
     """
-    columns = unpack_fast(packed, use_list=False)
-    if len(columns) != len(Version.__struct_fields__):
-        raise ValueError(
-            f"stored key versions have {len(columns)} columns, expected "
-            f"{len(Version.__struct_fields__)}"
-        )
+    columns = _unpack_columns(packed)
     ids = columns[0]
     if type(ids) is int:
         # Ids are unique, so their column collapses only if there is a single version.
         return [Version(*columns)]
     columns = [column if type(column) is tuple else repeat(column, len(ids)) for column in columns]
     return list(starmap(Version, zip(*columns, strict=True)))
+
+
+def unpack_newest_versions(packed: bytes, first_key: bytes, last_key: bytes) -> list[Version]:
+    """Like `unpack_versions`, but return only the last version of each key in an inclusive range.
+
+    Creating the `Version` objects is most of the work, so this is faster if few keys match.
+    """
+    columns = _unpack_columns(packed)
+    _ids, keys, *_others = columns
+    if type(keys) is tuple:
+        row_by_key = {key: row for row, key in enumerate(keys) if first_key <= key <= last_key}
+    else:
+        # The column is collapsed, so all versions have this key, and the last row is the newest.
+        row_by_key = {keys: -1} if first_key <= keys <= last_key else {}
+    versions = []
+    for row in row_by_key.values():
+        fields: list[Any] = [column[row] if type(column) is tuple else column for column in columns]
+        versions.append(Version(*fields))
+    return versions
+
+
+def _unpack_columns(packed: bytes) -> Sequence[Any]:
+    columns: Sequence[Any] = unpack_fast(packed, use_list=False)
+    if len(columns) != len(Version.__struct_fields__):
+        raise ValueError(
+            f"stored key versions have {len(columns)} columns, expected "
+            f"{len(Version.__struct_fields__)}"
+        )
+    return columns

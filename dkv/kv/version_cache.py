@@ -1,4 +1,6 @@
-"""A cache of bytes derived from the latest version of a key, such as a serialized `get` result.
+"""A cache of bytes derived from the latest version of a key, for use while applying entries.
+
+Reads have a separate cache (`dkv.kv.read_cache`), so that they cannot influence a write.
 
 Each entry is tagged with a number that identifies the version. A lookup passes the tag of the key's
 current version, so outdated entries never match and writes do not need to invalidate anything.

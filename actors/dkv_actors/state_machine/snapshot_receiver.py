@@ -221,7 +221,14 @@ class SnapshotReceiver:
         self._reset(None)
         # The snapshot comes from the same cluster, so the new state keeps the old `incarnation`:
         # the identity that the cluster got when it was bootstrapped or restored.
-        return State(store, old.limits, old.incarnation.bootstrap_id, keys, old.incarnation.gaps)
+        return State(
+            store,
+            old.limits,
+            old.incarnation.bootstrap_id,
+            keys,
+            old.incarnation.gaps,
+            old.read_cache.capacity_bytes,
+        )
 
     def discard(self) -> None:
         """Abort the transfer and delete the staging store."""

@@ -319,6 +319,7 @@ class StateMachine:
         runner.replace_state(state)
         self._publish_access(state)
         runner.start("free old keys", lambda _state: runner.charge_steps(old.keys.free()))
+        runner.start("free old cache", lambda _state: runner.charge_steps(old.read_cache.free()))
         msg = Installed(
             index=meta.applied_index,
             term=meta.term,

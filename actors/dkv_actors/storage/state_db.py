@@ -33,7 +33,7 @@ from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
 from dkv.kv.records import record_checksum
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.store import SLICE_BYTES, Meta
-from dkv.kv.version import Version, unpack_versions, version_bytes
+from dkv.kv.version import Version, unpack_newest_versions, unpack_versions, version_bytes
 from dkv.limits import INT_MAX
 from dkv.packing import pack, unpack
 from dkv_actors.storage.chunks import (
@@ -195,9 +195,23 @@ class SqliteStateStore:
         index = bisect_left(versions, version_id, key=attrgetter("id"))
         if index < len(versions) and versions[index].id == version_id:
             return versions[index]
-        raise self._corruption_error(
-            f"the block of key history that should contain version {version_id}"
-        )
+        raise self._missing_version_error(version_id)
+
+    def version_with_neighbours(
+        self, version_id: int, key: bytes, last_key: bytes
+    ) -> tuple[Version, list[Version]]:
+        """Return a key's latest version, and versions of the following keys from its chunk."""
+        chunk = self._find_chunk(version_id)
+        chunk_id = _chunk_id(chunk)
+        for changes in (self._new, self._in_flight):
+            if version_id in changes.versions or chunk_id in changes.chunks:
+                return self.version(version_id), []
+        versions = unpack_newest_versions(self._read_body(chunk), key, last_key)
+        for version in versions:
+            if version.id == version_id:
+                versions.remove(version)
+                return version, versions
+        raise self._missing_version_error(version_id)
 
     def _find_chunk(self, version_id: int) -> _ChunkRef:
         """Return the only chunk that can contain this version, or 0."""
@@ -212,18 +226,21 @@ class SqliteStateStore:
     def _read_chunk(self, chunk: _ChunkRef) -> list[Version]:
         """Return the versions in a chunk, taking uncommitted changes into account."""
         chunk_id = _chunk_id(chunk)
-        checksum = chunk & _CHECKSUM_MASK
         for changes in (self._new, self._in_flight):
             if chunk_id in changes.chunks:
                 return changes.chunks[chunk_id]
-        if not chunk:
-            return []
+        return unpack_versions(self._read_body(chunk)) if chunk else []
+
+    def _read_body(self, chunk: _ChunkRef) -> bytes:
+        """Read a chunk's serialized versions from the file, and verify their checksum."""
+        chunk_id = _chunk_id(chunk)
+        checksum = chunk & _CHECKSUM_MASK
         (body,) = self._read(_SELECT_CHUNK, (chunk_id,)).fetchone() or (None,)
         if type(body) is not bytes or chunk_checksum(chunk_id, body) != checksum:
             raise self._corruption_error(
                 f"the block of key history that starts at version {chunk_id}"
             )
-        return unpack_versions(body)
+        return body
 
     def scan(self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX) -> list[Version]:
         """Return about `size` bytes of the versions with `after < id <= through`, in order."""
@@ -398,6 +415,11 @@ class SqliteStateStore:
             ExitCode.STORAGE_FAULT,
             f"{self._db.path}: {subject} is corrupt, and the disk may be failing. "
             f"{REPLACE_MEMBER_ADVICE}",
+        )
+
+    def _missing_version_error(self, version_id: int) -> FatalError:
+        return self._corruption_error(
+            f"the block of key history that should contain version {version_id}"
         )
 
     @property

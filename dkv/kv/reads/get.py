@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from dkv.errors import Code
 from dkv.kv.key_index import is_live, latest_id
+from dkv.kv.packed_item import PackedItem, pack_item
 from dkv.kv.response import OperationFailure, pack_get_response, pack_result
 from dkv.kv.state import State
 from dkv.limits import MAX_DETAILED_ERRORS
@@ -49,7 +50,8 @@ def get(state: State, ops: Sequence[Get], caller: Caller, limit_us: int) -> tupl
             # `latest` encodes the id of the key's newest version and whether the key exists. It
             # changes with every write to the key, which invalidates the cached result.
             latest = state.key_index.get(op.key)
-            result = state.get_cache.get(op.key, latest) or _load_result(state, op.key, latest)
+            item = state.read_cache.get(op.key, latest) or _load_item(state, op.key, latest)
+            result = item.to_get_result() if item else _NO_RESULT
         results.append(result)
         budget.charge(1 + len(result) // RESPONSE_BYTES_PER_US)
         if budget.spent_us >= limit_us:
@@ -57,10 +59,10 @@ def get(state: State, ops: Sequence[Get], caller: Caller, limit_us: int) -> tupl
     return pack_get_response(state.revision, results, errors), len(ops) - len(results)
 
 
-def _load_result(state: State, key: bytes, latest: int) -> bytes:
+def _load_item(state: State, key: bytes, latest: int) -> PackedItem | None:
     """Read, serialize and cache a key's latest version. `latest` is its value in the key index."""
     if not is_live(latest):
-        return _NO_RESULT
-    result = pack_result(state.version(latest_id(latest)).to_get_result())
-    state.get_cache.put(key, latest, result)
-    return result
+        return None
+    item = pack_item(state.version(latest_id(latest)))
+    state.read_cache.put(key, latest, item, was_read=True)
+    return item

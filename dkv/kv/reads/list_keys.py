@@ -7,6 +7,10 @@ sub-revision, so an id marks a point in history. The read ignores all versions a
 The read is a generator that runs in steps. It adds its estimated CPU time to `state.budget`, and
 yields to other work after every `STEP_US` microseconds.
 
+The latest version of a key comes from the read cache. The store groups versions into chunks in
+write order, so a page may need the same chunk for keys that are far apart. A cache miss therefore
+also caches the chunk's versions for the rest of the page. Older versions are not cached.
+
 No database cursor stays open between steps, and every step checks the compacted revision. A
 concurrent compaction therefore fails the read instead of silently shortening the page.
 """
@@ -16,14 +20,18 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import NamedTuple
 
+from msgspec import Raw
+from msgspec.msgpack import encode
+
 from dkv.errors import Code
-from dkv.kv.key_index import unpack_latest
+from dkv.kv.key_index import is_live, latest_id, unpack_latest
+from dkv.kv.packed_item import PackedItem, pack_item
 from dkv.kv.response import pack_response
-from dkv.kv.results import FullListItem, ListItem, ListResult, ListResultWithTotal
+from dkv.kv.results import ListItem, ListResult, ListResultWithTotal
 from dkv.kv.state import State
 from dkv.kv.steps import KEYS_PER_STEP, OPERATION_US, STEP_US, Steps
 from dkv.kv.version import VERSION_OVERHEAD_BYTES, id_at, last_id_in
-from dkv.limits import INT_MAX, MAX_LIST_BYTES, MAX_SUB_REVISIONS
+from dkv.limits import INT_MAX, KIB, MAX_LIST_BYTES, MAX_SUB_REVISIONS
 from dkv.packing import pack, unpack
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
@@ -31,6 +39,9 @@ from dkv.protocol.ranges import check_range
 
 _KEYS_PER_SEEK = STEP_US // OPERATION_US
 _KEY_LOOKUP_US = 2
+_CHUNK_READ_US = 2 * OPERATION_US
+_NEIGHBOUR_US = 5
+_SKIPPED_KEYS_PER_US = 10
 _LAST_SUB_REVISION = MAX_SUB_REVISIONS - 1
 
 
@@ -97,45 +108,9 @@ def read_page(state: State, op: ops.List, snapshot_id: int, remaining_bytes: int
             f"revision {revision} does not exist yet (the current revision is {state.revision})",
         )
 
-    yield_at_us = _begin_step(state, snapshot_id)
-    items: list[ListItem] = []
-    next_token = b""
-    keys = () if op.count_only else _candidate_keys(state, start, end, snapshot_id)
-    for key in keys:
-        if len(items) >= op.limit or remaining_bytes <= 0:
-            next_token = _pack_token(snapshot_id, key, state.incarnation.nonce)
-            break
-        # `created` and `put_count` are etcd's create_revision and version.
-        version_id, created, put_count = unpack_latest(state.key_index.get(key))
-        is_leased = key in state.leased_keys.lease_by_key
-        # Walk back to the visible version. Versions are immutable, so writes cannot interfere.
-        while version_id > snapshot_id:
-            successor = state.version(version_id)
-            version_id = successor.previous_id
-            if version_id <= snapshot_id and successor.version == 1:
-                # The key did not exist. Do not read its tombstone, which may have been purged.
-                put_count = 0
-            elif version_id <= snapshot_id:
-                version = state.version(version_id)
-                created = version.created
-                put_count = version.version
-                is_leased = version.lease > 0
-            elif state.budget.spent_us >= yield_at_us:
-                yield
-                yield_at_us = _begin_step(state, snapshot_id)
-        if put_count:
-            value = None if op.keys_only else state.version(version_id).value
-            if is_leased or op.full:
-                item: ListItem = _read_full_item(state, version_id, value)
-            else:
-                item = ListItem(key, value, version_id // MAX_SUB_REVISIONS, created, put_count)
-            items.append(item)
-            remaining_bytes -= len(key) + len(value or b"") + VERSION_OVERHEAD_BYTES
-        state.budget.charge(_KEY_LOOKUP_US)
-        if state.budget.spent_us >= yield_at_us:
-            yield
-            yield_at_us = _begin_step(state, snapshot_id)
-
+    reader = _PageReader(state, op, snapshot_id, remaining_bytes)
+    next_token = b"" if op.count_only else (yield from reader.read_items(start))
+    items = reader.items
     total = len(items)
     if op.count_only or (op.total and next_token):
         total = yield from _count_keys(state, start, end, snapshot_id)
@@ -144,21 +119,105 @@ def read_page(state: State, op: ops.List, snapshot_id: int, remaining_bytes: int
         result: ListResult = ListResultWithTotal(items, count, next_token, total, state.revision)
     else:
         result = ListResult(items, count, next_token)
-    return Page(revision, result, remaining_bytes)
+    return Page(revision, result, reader.remaining_bytes)
 
 
-def _read_full_item(state: State, version_id: int, value: bytes | None) -> FullListItem:
-    version = state.version(version_id)
-    return FullListItem(
-        key=version.key,
-        value=value,
-        revision=version.revision,
-        created=version.created,
-        version=version.version,
-        author=version.author,
-        wall_ms=version.wall_ms,
-        lease=version.lease,
-    )
+class _PageReader:
+    """Collects the items of one page. The arguments and exceptions are as in `read_page`.
+
+    Attributes:
+        items: The serialized items so far.
+        remaining_bytes: The unused part of the size limit.
+    """
+
+    def __init__(self, state: State, op: ops.List, snapshot_id: int, remaining_bytes: int) -> None:
+        self.items: list[Raw] = []
+        self.remaining_bytes = remaining_bytes
+        self._state = state
+        self._op = op
+        self._snapshot_id = snapshot_id
+        self._yield_at_us = _begin_step(state, snapshot_id)
+        # The last key that the page may reach. It is only determined after a cache miss.
+        self._last_key = b""
+
+    def read_items(self, start: bytes) -> Steps[bytes]:
+        """Fill the page from the key `start`, and return the next page's token, or b""."""
+        state = self._state
+        op = self._op
+        for key in _candidate_keys(state, start, op.end, self._snapshot_id):
+            if len(self.items) >= op.limit or self.remaining_bytes <= 0:
+                return _pack_token(self._snapshot_id, key, state.incarnation.nonce)
+            latest = state.key_index.get(key)
+            packed = None
+            if not (op.keys_only and self._add_from_index(key, latest)):
+                packed = state.read_cache.get(key, latest)
+                if packed is None or packed.version_id > self._snapshot_id:
+                    packed = yield from self._read_from_store(key, latest)
+            if packed and op.keys_only:
+                self._add_key(key, packed.to_list_item_without_value(op.full))
+            elif packed:
+                self.items.append(packed.to_list_item(op.full))
+                self.remaining_bytes -= packed.size_bytes
+            state.budget.charge(_KEY_LOOKUP_US + (packed.size_bytes // KIB if packed else 0))
+            if state.budget.spent_us >= self._yield_at_us:
+                yield from self._pause()
+        return b""
+
+    def _pause(self) -> Steps[None]:
+        yield
+        self._yield_at_us = _begin_step(self._state, self._snapshot_id)
+
+    def _add_from_index(self, key: bytes, latest: int) -> bool:
+        """Add a key without its value, or return False if the key index lacks the fields."""
+        # `created` and `put_count` are etcd's create_revision and version.
+        version_id, created, put_count = unpack_latest(latest)
+        needs_metadata = self._op.full or key in self._state.leased_keys.lease_by_key
+        if needs_metadata or not put_count or version_id > self._snapshot_id:
+            return False
+        item = ListItem(key, None, version_id // MAX_SUB_REVISIONS, created, put_count)
+        self._add_key(key, Raw(encode(item)))
+        return True
+
+    def _add_key(self, key: bytes, item: Raw) -> None:
+        self.items.append(item)
+        self.remaining_bytes -= len(key) + VERSION_OVERHEAD_BYTES
+
+    def _read_from_store(self, key: bytes, latest: int) -> Steps[PackedItem | None]:
+        """Return a key's version at the snapshot, or None if the key did not exist then."""
+        state = self._state
+        version_id = latest_id(latest)
+        if version_id <= self._snapshot_id:
+            return self._load(key, latest) if is_live(latest) else None
+        # Walk back to the visible version. Versions are immutable, so writes cannot interfere.
+        successor = state.version(version_id)
+        while successor.previous_id > self._snapshot_id:
+            if state.budget.spent_us >= self._yield_at_us:
+                yield from self._pause()
+            successor = state.version(successor.previous_id)
+        if successor.version == 1:
+            # The key did not exist. Do not read its tombstone, which may have been purged.
+            return None
+        return pack_item(state.version(successor.previous_id))
+
+    def _load(self, key: bytes, latest: int) -> PackedItem:
+        """Read and cache a live key's latest version, and those of later keys in its chunk."""
+        state = self._state
+        if key > self._last_key:
+            keys = list(islice(state.keys.between(key, self._op.end, INT_MAX), self._op.limit))
+            self._last_key = keys[-1]
+            state.budget.charge(len(keys) // _SKIPPED_KEYS_PER_US)
+        version, neighbours = state.store.version_with_neighbours(
+            latest_id(latest), key, self._last_key
+        )
+        state.budget.charge(_CHUNK_READ_US + len(neighbours) * _NEIGHBOUR_US)
+        packed = pack_item(version)
+        state.read_cache.put(key, latest, packed, was_read=True)
+        for neighbour in neighbours:
+            neighbour_latest = state.key_index.get(neighbour.key)
+            if neighbour.id == latest_id(neighbour_latest) and is_live(neighbour_latest):
+                item = pack_item(neighbour)
+                state.read_cache.put(neighbour.key, neighbour_latest, item, was_read=False)
+        return packed
 
 
 def _lost_revision_error(state: State, revision: int) -> InvalidRequestError:

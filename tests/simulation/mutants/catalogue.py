@@ -46,6 +46,7 @@ from tests.simulation.mutants.lock_queues import LOCK_QUEUES
 from tests.simulation.mutants.lost_revisions import LOST_REVISIONS
 from tests.simulation.mutants.permissions import PERMISSIONS
 from tests.simulation.mutants.pushes import PUSHES
+from tests.simulation.mutants.read_cache import READ_CACHE
 from tests.simulation.mutants.recreated_cluster import RECREATED_CLUSTER
 from tests.simulation.mutants.space import SPACE
 from tests.simulation.mutants.watch_hints import WATCH_HINTS
@@ -937,10 +938,10 @@ CATALOGUE = (
             Edit(
                 listing,
                 "read_page",
-                "    yield_at_us = _begin_step(state, snapshot_id)\n    items",
-                "    yield_at_us = 0\n"
-                "    end = end if snapshot_id >= state.compacted_id else start + bytes(1)\n"
-                "    _begin_step = lambda state, _row: state.budget.spent_us + STEP_US\n    items",
+                "    reader = ",
+                "    if snapshot_id < state.compacted_id:\n"
+                "        return Page(revision, ListResult([], 0, b''), remaining_bytes)\n"
+                "    reader = ",
             ),
         ),
     ),
@@ -970,6 +971,7 @@ CATALOGUE = (
     *LOCK_QUEUES,
     *HEALTH,
     *WATCH_HINTS,
+    *READ_CACHE,
     *RECREATED_CLUSTER,
     *PUSHES,
     *LOST_REVISIONS,

@@ -31,7 +31,16 @@ from typing import Any, NamedTuple
 from dkv.errors import DkvError, FatalError, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.kv.steps import STEP_SIZES, StepSizes
-from dkv.limits import MS, NEVER_US, RETENTION, SECOND, ClusterLimits, LogRetention, Timing
+from dkv.limits import (
+    MS,
+    NEVER_US,
+    READ_CACHE_BYTES,
+    RETENTION,
+    SECOND,
+    ClusterLimits,
+    LogRetention,
+    Timing,
+)
 from dkv.messages.address import ClientConnection, Instant, Local, PeerConnection
 from dkv.messages.codec import decode_batch, decode_frame, encode_batch, encode_frame
 from dkv.messages.messages import (
@@ -182,6 +191,7 @@ class World(AdminMixin, Network):
         retention: LogRetention = RETENTION,
         token: str = "",
         sizes: StepSizes = STEP_SIZES,
+        cache_bytes: int = READ_CACHE_BYTES,
         append_bytes: int = MAX_APPEND_BYTES,
         traced: bool = True,
     ) -> None:
@@ -203,6 +213,7 @@ class World(AdminMixin, Network):
                     peer_list,
                     read_serial=parse_serial,
                     sizes=sizes,
+                    cache_bytes=cache_bytes,
                 )
             )
             for name in self.names

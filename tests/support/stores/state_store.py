@@ -26,6 +26,8 @@ from tests.support.stores.fault_injector import DiskError
 
 _META = CorruptItem(STATE, "meta")
 _MAX_VERSIONS_PER_SCAN = 500
+_CHUNK_VERSIONS = 8
+_LARGE_VALUE_BYTES = 8_192
 
 # Commits are asynchronous. A scheduler receives a function that finishes the commit, and calls it
 # later. That call does nothing if the store has already waited for the commit.
@@ -102,6 +104,18 @@ class MemoryStateStore(MemoryStoreBase):
         if not version or _compute_checksum(version) != checksum:
             raise self._corruption_error(f"version {version_id}")
         return version
+
+    def version_with_neighbours(
+        self, version_id: int, key: bytes, last_key: bytes
+    ) -> tuple[Version, list[Version]]:
+        """Pretend that each few consecutive versions share a chunk, unless they are large."""
+        version = self.version(version_id)
+        if len(version.value or b"") > _LARGE_VALUE_BYTES:
+            return version, []
+        start = self._version_ids.bisect_left(version_id) // _CHUNK_VERSIONS * _CHUNK_VERSIONS
+        ids = self._version_ids[start : start + _CHUNK_VERSIONS]
+        others = [self.version(other_id) for other_id in ids if other_id != version_id]
+        return version, [other for other in others if key < other.key <= last_key]
 
     # -- commits ---------------------------------------------------------------------------------
     def commit(

@@ -16,12 +16,14 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, NamedTuple
 
-from dkv.limits import RETENTION, ClusterLimits, LogRetention
+from dkv.limits import READ_CACHE_BYTES, RETENTION, ClusterLimits, LogRetention
 from dkv.messages.messages import CHUNK_BYTES
 from tests.support.simulator.randomized.faults import CORRUPTION_KINDS, LEADER
 
 # In these tuples, a value is repeated to make it more likely.
 CLUSTER_SIZES = (*[3] * 12, *[5] * 3, *[7] * 2, 2, 1)
+# The small read caches hold about two and eight keys, so they evict all the time.
+CACHE_SIZES = (1_600, 6_000, READ_CACHE_BYTES)
 SECONDS = 30
 MIN_STEPS = 8
 CHURN_PROBABILITY = 0.3
@@ -55,6 +57,7 @@ class Plan(NamedTuple):
     upgrades: bool = False  # Whether the cluster starts at feature level 3 (dkv 0.4).
     seconds: int = SECONDS  # The duration of the fault phase.
     applications: tuple[str, ...] = APPLICATIONS
+    cache_bytes: int = READ_CACHE_BYTES  # The capacity of each node's read cache.
 
 
 def generate_plan(seed: int, seconds: int = SECONDS) -> Plan:
@@ -86,6 +89,7 @@ def generate_plan(seed: int, seconds: int = SECONDS) -> Plan:
         churns=churns,
         upgrades=Random(f"upgrade {seed}").random() < UPGRADE_PROBABILITY,
         seconds=seconds,
+        cache_bytes=Random(f"cache {seed}").choice(CACHE_SIZES),
     )
     extra_steps = _generate_rollbacks_and_attacks(Random(f"thieves {seed}"), size, seconds * 1_000)
     extra_steps += _generate_stalls(Random(f"stalls {seed}"), size, seconds * 1_000)

@@ -62,6 +62,7 @@ class SeedRun:
             limits=plan.limits,
             retention=plan.retention,
             sizes=StepSizes(chunk_bytes=plan.chunk_bytes),
+            cache_bytes=plan.cache_bytes,
             traced=traced,
         )
         # Whether messages for an unreachable node are delivered later instead of being dropped.

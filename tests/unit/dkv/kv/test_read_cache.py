@@ -1,0 +1,156 @@
+"""The read cache on a real state.db: which reads reach the disk, and how much memory it takes."""
+
+import tracemalloc
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from dkv.kv.key_index import pack_latest
+from dkv.kv.packed_item import pack_item
+from dkv.kv.read_cache import MAX_ENTRY_BYTES, ReadCache
+from dkv.kv.state import State
+from dkv.kv.version import Version
+from dkv.limits import KIB
+from dkv.messages.entries import EntryKind, pack_bootstrapped
+from dkv.protocol.ops import operation
+from dkv.release import CURRENT_RELEASE
+from dkv_actors.storage.state_db import SqliteStateStore
+from tests.support.replica import Replica
+from tests.support.requests import txn
+
+# The cache has room for about 280 of the keys.
+CACHE_BYTES = 256 * KIB
+KEYS = [b"%04d" % number for number in range(1_000)]
+
+
+class RecordingStore(SqliteStateStore):
+    def __init__(self, path: Path) -> None:
+        super().__init__(path, disk_id=1)
+        self.chunk_reads: list[int] = []
+
+    def _read_body(self, chunk: int) -> bytes:
+        self.chunk_reads.append(chunk)
+        return super()._read_body(chunk)
+
+
+class DiskReplica(Replica):
+    """A replica whose keys were written in random order."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__()
+        self.store = RecordingStore(path)
+        self.state = State(self.store, self.limits, cache_bytes=CACHE_BYTES)
+        self.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
+        self.request(*[("put", key, key * 64) for key in Random(1).sample(KEYS, len(KEYS))])
+        self.commit()
+
+    def commit(self) -> None:
+        self.state.commit()
+        self.store.poll_commit(wait=True)
+
+    def list_page(self, first: int, count: int = 100) -> list[int]:
+        """List and verify `count` keys from `KEYS[first]`, and return the chunks that were read."""
+        self.store.chunk_reads = []
+        items, *_ = self.read("list", start=KEYS[first], limit=count).result
+        expected = [(key, key * 64) for key in KEYS[first : first + count]]
+        assert [(key, value) for key, value, *_ in items] == expected
+        return self.store.chunk_reads
+
+
+@pytest.fixture
+def replica(tmp_path: Path) -> Iterator[DiskReplica]:
+    replica = DiskReplica(tmp_path / "state.db")
+    yield replica
+    replica.store.close()
+
+
+def test_page_reads_each_chunk_at_most_once(replica: DiskReplica) -> None:
+    for first in range(0, len(KEYS), 200):
+        chunks = replica.list_page(first, 200)
+        assert 0 < len(chunks) == len(set(chunks))
+
+
+def test_gets_lists_and_transactions_share_cache(replica: DiskReplica) -> None:
+    for key in KEYS[:50]:
+        replica.value(key)
+    replica.list_page(50, 50)
+    assert not replica.list_page(0)
+    assert replica.value(KEYS[70]) == KEYS[70] * 64
+    _name, body = txn(("get", KEYS[1]), operation("list", limit=100, full=True))
+    assert replica.read("read", body=body).result
+    assert not replica.store.chunk_reads
+
+
+def test_scans_do_not_evict_hot_keys_even_if_they_were_rewritten(replica: DiskReplica) -> None:
+    replica.list_page(0)
+    replica.list_page(0)
+    replica.put(KEYS[0], KEYS[0] * 64)
+    replica.commit()
+    assert replica.list_page(0)
+    for first in [*range(100, len(KEYS), 100)] * 2:
+        assert replica.list_page(first)
+    assert not replica.list_page(0)
+
+
+def test_new_working_set_displaces_formerly_hot_keys(replica: DiskReplica) -> None:
+    for first in range(0, len(KEYS), 100):
+        assert replica.list_page(first)
+        assert not replica.list_page(first)
+
+
+def test_huge_value_does_not_displace_other_keys(replica: DiskReplica) -> None:
+    replica.list_page(0, 200)
+    replica.put(b"huge", bytes(MAX_ENTRY_BYTES))
+    assert replica.value(b"huge") == bytes(MAX_ENTRY_BYTES)
+    assert not replica.list_page(0, 200)
+
+
+def test_writes_never_use_cache(replica: DiskReplica) -> None:
+    del replica.state.read_cache
+    revision = replica.state.revision
+    replica.request(
+        txn(("get", KEYS[0]), ("put", b"n", b"1"), when=(("value", ">", b"", KEYS[0]),)),
+        ("add", b"n"),
+        operation("copy", prefix=b"000", to=b"copy"),
+        ("delete", KEYS[0]),
+    )
+    assert replica.state.revision == revision + 4
+
+
+@pytest.mark.parametrize("key_count", [1, 30])
+def test_lists_match_model_while_chunks_change(replica: DiskReplica, key_count: int) -> None:
+    """Chunks hold several versions of a key and tombstones, and compaction rewrites them."""
+    rng = Random(key_count)
+    model = {key: key * 64 for key in KEYS[:key_count]}
+    for _ in range(60):
+        for key in rng.choices(KEYS[:key_count], k=5):
+            model[key] = rng.randbytes(8)
+            replica.put(key, model[key])
+            if rng.random() < 0.2:
+                del model[key]
+                replica.execute("delete", key=key)
+        if rng.random() < 0.7:
+            replica.commit()
+        if rng.random() < 0.3:
+            replica.execute("compact", keep=0)
+            replica.run_compaction()
+        items, *_ = replica.read("list", end=KEYS[key_count]).result
+        assert {key: value for key, value, *_ in items} == model
+
+
+@pytest.mark.parametrize(("key_bytes", "value_bytes"), [(8, 0), (8, 256), (4_000, 0), (8, 9_000)])
+def test_capacity_bounds_allocated_memory(key_bytes: int, value_bytes: int) -> None:
+    cache = ReadCache(CACHE_BYTES)
+    tracemalloc.start()
+    try:
+        for number in range(2**40, 2**40 + 1_500):
+            key = number.to_bytes(key_bytes)
+            version = Version(number, key, bytes(value_bytes), number, 1, 0, "anna", 0, number)
+            cache.put(key, pack_latest(number, number, 1), pack_item(version), was_read=True)
+        allocated_bytes, _peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    # The last version and its key are still referenced here.
+    assert CACHE_BYTES / 2 < allocated_bytes - key_bytes - value_bytes < CACHE_BYTES
