@@ -7,7 +7,7 @@ acknowledged renewal, and relies on only 90 % of the TTL, to allow for clock dri
 
 import asyncio
 import os
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from typing import Any, Self
 
@@ -67,6 +67,8 @@ class AsyncLease:
         self._renewed_at = 0.0
         # The background tasks. The list is empty unless the lease is held.
         self._tasks: list[asyncio.Task[None]] = []
+        # The timers that start further tasks.
+        self._timers: list[asyncio.TimerHandle] = []
         self._not_held_reason = "it has not been granted yet; use `await` or `async with`"
         # The key of the lock that this lease backs, if any. Revoking the lease normally deletes the
         # key, but someone may have overwritten it with a `put` that has no lease. The lock would
@@ -184,7 +186,12 @@ class AsyncLease:
         self._not_held_reason = "it was not renewed in time"
         self._held_leases[self] = None
         self._run_while_held(self._renew())
-        self._run_while_held(self._wait_for_expiry())
+        self._run_later(RETRY_DELAY_S, self._wait_for_expiry)
+
+    def _run_later(self, delay_s: float, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Call `_run_while_held` after a delay, which spares a briefly held lock the task."""
+        loop = asyncio.get_running_loop()
+        self._timers.append(loop.call_later(delay_s, lambda: self._run_while_held(work())))
 
     def _run_while_held(self, coroutine: Any) -> None:
         """Run a coroutine in a task. If the task finishes for any reason, the lease is lost."""
@@ -231,6 +238,8 @@ class AsyncLease:
         tasks = self._tasks
         self._tasks = []
         self._held_leases.pop(self, None)
+        while self._timers:
+            self._timers.pop().cancel()
         for task in tasks:
             self._not_held_reason = reason
             task.cancel()

@@ -237,7 +237,7 @@ class _Contender:
             # Set the position first: another thread that sees the lease reads the position next.
             self._position = position
             self._lease = lease
-            lease._run_while_held(self._watch_own_key(lease, position))
+            lease._run_later(_OWN_KEY_WATCH_DELAY_S, partial(self._watch_own_key, lease, position))
             return token
         finally:
             if self._lease is not lease:
@@ -280,7 +280,6 @@ class _Contender:
         An operator may delete or overwrite the key, for example. The lock is also lost if the
         client may no longer read the key, because it could not detect such a change.
         """
-        await asyncio.sleep(_OWN_KEY_WATCH_DELAY_S)
         reason = _OUT_OF_QUEUE
         with suppress(LeaseLost):
             while True:

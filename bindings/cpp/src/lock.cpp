@@ -30,6 +30,20 @@ std::vector<Item> read_queue(Client& kv, const std::string& name, Listing page) 
   return std::move(page.items);
 }
 
+// Executes `txn` with the operation `lock_queue` appended. Clusters below feature level 4 lack that
+// operation, so there the lock's keys are listed in its place.
+TxnResult txn_with_queue(Client& kv, const std::string& name, Txn txn, Do lock_queue) {
+  const auto range = lock_range(name);
+  txn.then.push_back(std::move(lock_queue));
+  try {
+    return kv.txn(txn);
+  } catch (const Rejected& error) {
+    if (error.code() != "unsupported") throw;
+  }
+  txn.then.back() = Do::list(range);
+  return kv.txn(std::move(txn));
+}
+
 }  // namespace
 
 // One attempt to acquire a lock, with its own lease and key. A failed attempt removes its key.
@@ -48,23 +62,19 @@ class Client::Contender {
 
   // Returns std::nullopt on timeout or cancellation. Throws LeaseLost if the key left the queue.
   std::optional<Lock> contend(const LockOptions& options) {
-    std::optional page = enqueue(options);
-    for (;; page.reset()) {
+    std::optional read = enqueue(options);
+    for (;; read.reset()) {
       try {
-        if (!page) page = list_fenced();
-        const auto queue = read_queue(kv_, name_, *page);
-        const auto own_item = std::ranges::find(queue, lease_.keeper().key, &Item::key);
-        if (own_item == queue.end())
-          throw LeaseLost("the lock's key was deleted or detached from the lease");
-        entry_->version = own_item->version;
+        if (!read) read = read_fenced();
+        const auto predecessor = predecessor_lease(read->results.back());
         lease_.check();
-        if (own_item == queue.begin()) {
-          entry_->start_monitoring(page->revision);
+        if (!predecessor) {
+          entry_->start_monitoring(read->revision);
           return Lock(std::move(lease_), entry_);
         }
         // Reread the queue afterwards: the predecessor may be a waiter that gave up, not the
         // holder.
-        if (!should_give_up()) wait_until_gone(std::prev(own_item)->key, page->revision);
+        if (!should_give_up()) wait_until_gone(contender_key(name_, predecessor), read->revision);
       } catch (const Rejected& error) {
         if (!error.is_outage() && error.code() != "compacted") throw;
         std::this_thread::sleep_for(retry_delay);
@@ -77,24 +87,36 @@ class Client::Contender {
   bool should_give_up() const { return stop_.stop_requested() || Clock::now() >= deadline_; }
 
  private:
-  Listing enqueue(const LockOptions& options) {
+  TxnResult enqueue(const LockOptions& options) {
     auto& keeper = lease_.keeper();
     keeper.key = contender_key(name_, keeper.id);
     TxnResult result;
     keeper.begin(kv_, [&] {
-      result = kv_.txn(
-          {.then = {Do::grant(keeper.id, options.ttl),
-                    Do::put(keeper.key, options.value, keeper.id), Do::list(lock_range(name_))}});
+      const Txn join{.then = {Do::grant(keeper.id, options.ttl),
+                              Do::put(keeper.key, options.value, keeper.id)}};
+      result = txn_with_queue(kv_, name_, join, Do::lock_queue(name_, 0));
       return result.results.at(0).number();
     });
     entry_ = std::make_shared<QueueEntry>(kv_.engine_, lease_.keeper_, name_, result.revision);
-    return result.results.at(2).listing();
+    return result;
   }
 
-  Listing list_fenced() {
-    const auto result = kv_.txn({.when = {entry_->fence()}, .then = {Do::list(lock_range(name_))}});
-    if (!result.succeeded) throw LeaseLost("the lock's key was deleted or detached from the lease");
-    return result.results[0].listing();
+  TxnResult read_fenced() {
+    const Txn confirm{.when = {entry_->fence()}, .then = {Do::get(lease_.keeper().key)}};
+    auto result = txn_with_queue(kv_, name_, confirm, Do::lock_queue(name_, entry_->token));
+    if (!result.succeeded || !result.results.front().item())
+      throw LeaseLost("the lock's key was deleted or detached from the lease");
+    entry_->version = result.results.front().item()->version;
+    return result;
+  }
+
+  // Takes the last result of `txn_with_queue`. Returns 0 if this contender is first.
+  std::int64_t predecessor_lease(const Result& queue) {
+    if (!std::holds_alternative<Listing>(queue.value())) return queue.number();
+    std::int64_t lease = 0;
+    for (const auto& item : read_queue(kv_, name_, queue.listing()))
+      if (item.created < entry_->token) lease = item.lease;
+    return lease;
   }
 
   void wait_until_gone(const std::string& predecessor, std::int64_t after) {
@@ -150,10 +172,14 @@ std::optional<Lock> Client::try_lock(const std::string& name, const LockOptions&
 std::optional<Item> Client::holder(const std::string& name) {
   for (;;) {
     try {
-      auto queue = read_queue(*this, name, list(lock_range(name), {.full = true}));
+      const auto read = txn_with_queue(*this, name, {}, Do::lock_queue(name, std::nullopt));
+      const auto& result = read.results.back();
+      if (const auto* lease = std::get_if<std::int64_t>(&result.value()))
+        return *lease ? get(contender_key(name, *lease), {.revision = read.revision}) : std::nullopt;
+      auto queue = read_queue(*this, name, result.listing());
       return queue.empty() ? std::nullopt : std::optional(std::move(queue.front()));
     } catch (const Compacted&) {
-      // The revision was compacted between two pages, so start over.
+      // The revision was compacted between two reads, so start over.
     }
   }
 }

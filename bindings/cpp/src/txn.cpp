@@ -48,6 +48,15 @@ Do Do::grant(std::int64_t lease, Milliseconds ttl) {
   return Do(pack({Text{"grant"}, lease, ttl.count()}));
 }
 
+Do Do::lock_queue(std::string name, std::optional<std::int64_t> before) {
+  return {pack({Text{"lock_queue"}, std::move(name), before.value_or(0)}), false,
+          [before](const msgpack::object& result, std::int64_t) {
+            const auto [length, first, predecessor] =
+                elements<std::int64_t, std::int64_t, std::int64_t>(result);
+            return Result(before ? predecessor : first);
+          }};
+}
+
 Do Do::get(std::string key) {
   return {pack({Text{"get"}, key}), false, [key](const msgpack::object& result, std::int64_t) {
             return Result(read_get_result(key, result));

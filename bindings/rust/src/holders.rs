@@ -61,7 +61,7 @@ impl Holders {
     /// Applies the next revision's changes to `contenders`. The first call reads the current queue.
     fn advance(&mut self) -> Result<()> {
         let Some(changes) = &mut self.changes else {
-            let listing = self.queue.read(None)?;
+            let listing = self.queue.list()?;
             let watch = self.queue.client.watch_prefix(&self.queue.keys.start);
             let watch = watch.start_lazily(Some(listing.revision), self.stop.clone());
             self.changes = Some(watch.with_cursor()?);

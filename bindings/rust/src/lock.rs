@@ -94,7 +94,7 @@ impl Lock {
     /// Like [`acquire`](Self::acquire), but leaves the queue and returns `None` after `timeout`.
     /// During an outage it can return late, by up to the client's timeout.
     pub fn acquire_timeout(&self, timeout: Duration) -> Result<Option<LockGuard>> {
-        if self.queue.keys.start == b"/" {
+        if self.queue.name.is_empty() {
             return Err(Error::rejected("bad_request", "lock name must not be empty"));
         }
         let started_at = Instant::now();
@@ -118,10 +118,10 @@ impl Lock {
     /// `denied` without read permission, and `timeout` if no node responds.
     pub fn holder(&self) -> Result<Option<Holder>> {
         loop {
-            match self.queue.read(None) {
-                // The revision was compacted between two pages, so start over.
+            match self.queue.first() {
+                // The revision was compacted between two reads, so start over.
                 Err(error) if error.is_compacted() => {}
-                read => return Ok(read?.items.first().map(|(_, item)| Holder::from_item(item))),
+                read => return Ok(read?.as_ref().map(Holder::from_item)),
             }
         }
     }
@@ -143,12 +143,14 @@ impl Lock {
     /// Queues with a new lease. If that fails in any way, the lease is revoked, so no key stays.
     fn attempt(&self, time_left: &dyn Fn() -> Duration) -> Result<Option<LockGuard>> {
         let queue = &self.queue;
-        let enqueue = |grant: Txn, id| {
-            let put = Op::put_with_lease(queue.key_of(id), &self.value, id);
-            grant.then(put).then(Op::list(&queue.keys))
+        let enqueue = |read_queue| {
+            let extend = |grant: Txn, id| {
+                grant.then(Op::put_with_lease(queue.key_of(id), &self.value, id)).then(read_queue)
+            };
+            Lease::grant(&queue.client, self.ttl, |id| Some(queue.key_of(id)), extend)
         };
         let (mut lease, enqueued) =
-            Lease::grant(&queue.client, self.ttl, |id| Some(queue.key_of(id)), enqueue)?;
+            queue.send_or_list(Op::lock_predecessor(&queue.name, 0), enqueue)?;
         self.has_reached_cluster.store(true, Relaxed);
         let entry = QueueEntry::new(queue.key_of(lease.id()), lease.id(), enqueued.revision);
         match self.wait_until_first(&lease, &entry, enqueued, time_left) {
@@ -170,20 +172,20 @@ impl Lock {
         time_left: &dyn Fn() -> Duration,
     ) -> Result<Option<u64>> {
         let lost_latch = &lease.state.lost_latch;
-        let mut read = self.queue.contenders(enqueued, Some(entry));
+        let mut read = self.queue.position(enqueued, entry);
         loop {
             lease.check()?;
             let waited = match read {
-                Ok(queue) => match queue.items.iter().rfind(|(_, it)| it.created < entry.token) {
-                    None => return Ok(Some(queue.revision)),
+                Ok(position) => match position.predecessor {
+                    None => return Ok(Some(position.revision)),
                     Some(_) if time_left().is_zero() => return Ok(None),
                     // Reread the queue afterwards: the predecessor may be a waiter that gave up,
                     // not the holder.
-                    Some((key, item)) => {
-                        let predecessor = QueueEntry::new(key.clone(), item.lease, item.created);
+                    Some(id) => {
+                        let predecessor = QueueEntry::new(self.queue.key_of(id), id, 0);
                         self.queue.wait_until_removed(
                             &predecessor,
-                            queue.revision,
+                            position.revision,
                             lost_latch,
                             time_left().min(QUEUE_REFRESH_INTERVAL),
                         )
@@ -201,7 +203,7 @@ impl Lock {
                 return Ok(None);
             }
             lease.check()?;
-            read = self.queue.read(Some(entry));
+            read = self.queue.read_position(entry);
         }
     }
 }
@@ -347,8 +349,7 @@ impl HeldLock {
     /// Rereads the queue. Returns the read revision, or `None` if this entry is no longer first.
     fn read(&self) -> Result<Option<u64>> {
         let _guard = lock(&self.key_mutex);
-        let queue = self.queue.read(Some(&self.entry))?;
-        let is_first = queue.items.iter().all(|(_, item)| item.created >= self.entry.token);
-        Ok(is_first.then_some(queue.revision))
+        let position = self.queue.read_position(&self.entry)?;
+        Ok(position.predecessor.is_none().then_some(position.revision))
     }
 }

@@ -21,13 +21,21 @@ pub(crate) const OUT_OF_QUEUE: &str = "the lock's key was deleted or detached fr
 #[derive(Clone, Debug)]
 pub(crate) struct Queue {
     pub client: Client,
+    pub name: Vec<u8>,
     pub keys: Keys,
+}
+
+/// Where a contender stands in the queue at a revision.
+pub(crate) struct Position {
+    /// The lease of the contender just ahead, or `None` for the holder.
+    pub predecessor: Option<u64>,
+    pub revision: u64,
 }
 
 impl Queue {
     pub fn new(client: &Client, name: &[u8]) -> Self {
         let keys = Keys { full: true, ..Keys::prefix([name, b"/"].concat()) };
-        Queue { client: client.clone(), keys }
+        Queue { client: client.clone(), name: name.into(), keys }
     }
 
     pub fn key_of(&self, lease: u64) -> Vec<u8> {
@@ -40,34 +48,70 @@ impl Queue {
         item.lease != 0 && key == self.key_of(item.lease)
     }
 
-    /// Reads the contenders, oldest first. Fails with `lease_lost` if `own_entry` is no longer
-    /// valid.
-    pub fn read(&self, own_entry: Option<&QueueEntry>) -> Result<Listing> {
-        let mut read = Txn::new().then(Op::list(&self.keys));
-        if let Some(own_entry) = own_entry {
-            read = read.when(own_entry.fence());
+    /// Calls `send` with the operation `lock_queue`. Clusters below feature level 4 lack it, so
+    /// there `send` is called again, with an operation that lists the lock's keys.
+    pub fn send_or_list<T>(&self, lock_queue: Op, send: impl Fn(Op) -> Result<T>) -> Result<T> {
+        match send(lock_queue) {
+            Err(error @ Error::Rejected(_)) if error.code() == "unsupported" => {
+                send(Op::list(&self.keys))
+            }
+            sent => sent,
         }
-        self.contenders(self.client.txn(read).wait()?, own_entry)
     }
 
-    /// Like `read`, but uses the result of a transaction whose last operation listed the keys.
-    pub fn contenders(
-        &self,
-        mut outcome: Outcome,
-        own_entry: Option<&QueueEntry>,
-    ) -> Result<Listing> {
-        let Some(OpResult::List(page)) = outcome.results.pop() else {
-            return Err(Error::lease_lost(format!("lock lost: {OUT_OF_QUEUE}")));
+    /// Reads all contenders, oldest first.
+    pub fn list(&self) -> Result<Listing> {
+        self.contenders(self.client.list(&self.keys)?)
+    }
+
+    /// Reads the oldest contender.
+    pub fn first(&self) -> Result<Option<Item>> {
+        let send = |read| self.client.txn(Txn::new().then(read)).wait();
+        let mut outcome = self.send_or_list(Op::lock_holder(&self.name), send)?;
+        match outcome.results.pop() {
+            Some(OpResult::Add(lease @ 1..)) => {
+                let serializable = false;
+                let get = self.client.get(self.key_of(lease.unsigned_abs()));
+                get.with(serializable).with(outcome.revision).wait()
+            }
+            Some(OpResult::List(page)) => {
+                Ok(self.contenders(page)?.items.into_iter().next().map(|(_, item)| item))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Reads the position of `entry`. Fails with `lease_lost` if the entry is no longer valid.
+    pub fn read_position(&self, entry: &QueueEntry) -> Result<Position> {
+        let confirm = Txn::new().when(entry.fence()).then(Op::get(&entry.key));
+        let send = |read| self.client.txn(confirm.clone().then(read)).wait();
+        let outcome = self.send_or_list(Op::lock_predecessor(&self.name, entry.token), send)?;
+        if let Some(OpResult::Get(Some(item))) = outcome.results.first() {
+            // After a restore, the version can go down.
+            entry.version.store(item.version, SeqCst);
+        }
+        self.position(outcome, entry)
+    }
+
+    /// Like `read_position`, but uses a transaction whose last operation has read the queue.
+    pub fn position(&self, mut outcome: Outcome, entry: &QueueEntry) -> Result<Position> {
+        let predecessor = match outcome.results.pop() {
+            Some(OpResult::Add(0)) => None,
+            Some(OpResult::Add(lease)) => Some(lease.unsigned_abs()),
+            Some(OpResult::List(page)) => {
+                let items = self.contenders(page)?.items;
+                items.iter().rfind(|(_, it)| it.created < entry.token).map(|(_, it)| it.lease)
+            }
+            _ => return Err(Error::lease_lost(format!("lock lost: {OUT_OF_QUEUE}"))),
         };
+        Ok(Position { predecessor, revision: outcome.revision })
+    }
+
+    /// Reads the pages that follow `page`, and returns the contenders, oldest first.
+    fn contenders(&self, page: Listing) -> Result<Listing> {
         let mut listing = self.client.list_rest(&self.keys, page)?;
         listing.items.retain(|(key, item)| self.is_contender(key, item));
         listing.items.sort_by_key(|(_, item)| item.created);
-        for (key, item) in &listing.items {
-            if let Some(own_entry) = own_entry.filter(|it| it.key == *key) {
-                // After a restore, the version can go down.
-                own_entry.version.store(item.version, SeqCst);
-            }
-        }
         Ok(listing)
     }
 
@@ -99,7 +143,7 @@ impl Queue {
 pub(crate) struct QueueEntry {
     pub key: Vec<u8>,
     pub lease: u64,
-    /// The revision at which the key was created.
+    /// The revision at which the key was created. It is 0 for a predecessor, which is only watched.
     pub token: u64,
     /// The latest key version at which the entry is known to be valid.
     version: AtomicU64,

@@ -278,6 +278,16 @@ impl Op {
         Self::new(Kind::Txn(branches), "txn", [body.into()])
     }
 
+    /// Finds a lock's holder. The result is `Add` with its lease ID, or with 0 if there is none.
+    pub(crate) fn lock_holder(name: &[u8]) -> Self {
+        Self::new(Kind::LockHolder, "lock_queue", [name.into()])
+    }
+
+    /// Like `lock_holder`, for the last contender created before this revision; 0 means any.
+    pub(crate) fn lock_predecessor(name: &[u8], before: u64) -> Self {
+        Self::new(Kind::LockPredecessor, "lock_queue", [name.into(), before.into()])
+    }
+
     pub(crate) fn grant(lease: u64, ttl: Duration) -> Self {
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         // The granted TTL is an integer, so it is decoded like the result of `add`.
@@ -323,6 +333,8 @@ enum Kind {
     Add,
     Get,
     List,
+    LockHolder,
+    LockPredecessor,
     Txn(Branches),
 }
 
@@ -335,7 +347,7 @@ pub(crate) struct Branches {
 impl Branches {
     pub fn writes(&self) -> bool {
         self.then.iter().chain(&self.otherwise).any(|kind| match kind {
-            Kind::Get | Kind::List => false,
+            Kind::Get | Kind::List | Kind::LockHolder | Kind::LockPredecessor => false,
             Kind::Txn(nested) => nested.writes(),
             Kind::Put | Kind::Delete | Kind::Add => true,
         })
@@ -359,6 +371,13 @@ impl Branches {
                 Kind::Add => OpResult::Add(result.as_i64()?),
                 Kind::Get => OpResult::Get(Item::decode_optional(result)?),
                 Kind::List => OpResult::List(Listing::decode_page(result, revision, None)?),
+                Kind::LockHolder | Kind::LockPredecessor => {
+                    let [_length, holder, predecessor, ..] = &result.as_array()?[..] else {
+                        return None;
+                    };
+                    let lease = if matches!(kind, Kind::LockHolder) { holder } else { predecessor };
+                    OpResult::Add(lease.as_i64()?)
+                }
                 Kind::Txn(nested) => OpResult::Txn(nested.outcome_at(result, revision)?),
             })
         });

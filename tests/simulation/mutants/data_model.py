@@ -112,7 +112,14 @@ DATA_MODEL = (
         "plain_put_keeps_the_lease",
         "A put without a lease leaves its key attached, so the key is deleted with the old lease.",
         fault_profiles.LEASES,
-        (Edit(State, "add_version", "self.leased_keys.lease_by_key", "not put_count"),),
+        (
+            Edit(
+                State,
+                "add_version",
+                "lease if put_count",
+                "(lease or self.leased_keys.lease_by_key.get(key, 0)) if put_count",
+            ),
+        ),
     ),
     Mutant(
         "ttl_counted_from_response",

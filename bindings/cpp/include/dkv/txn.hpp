@@ -116,6 +116,9 @@ class Do {
   using Decoder = std::function<Result(const msgpack::object&, std::int64_t revision)>;
 
   static Do grant(std::int64_t lease, Milliseconds ttl);
+  /// Reads a lock's queue. `Result::number()` is the lease of the last contender created before the
+  /// revision `before` (0 for any), or of the holder if `before` is empty. It is 0 if there is none.
+  static Do lock_queue(std::string name, std::optional<std::int64_t> before);
   explicit Do(std::string packed);
   Do(std::string packed, bool writes, Decoder decode);
 

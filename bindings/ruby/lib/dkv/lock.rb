@@ -62,7 +62,9 @@ module Dkv
         @watch&.close
         @lease.start_revoking if @waiting # This also removes the waiter when the client closes.
       end
-      joined = @lease.grant(@key) { |it| it.put(@key, value, lease: @lease).list(@queue.keys) }
+      joined = @queue.read do |read_queue|
+        @lease.grant(@key) { |it| read_queue.call(it.put(@key, value, lease: @lease)) }
+      end
       @token = joined.revision
       return false unless wait_until_first(joined, deadline)
 
@@ -76,30 +78,41 @@ module Dkv
 
     # Rereads the queue after each wait: the predecessor may be a waiter that gave up, not the
     # holder.
-    def wait_until_first(listed, deadline)
-      until (predecessor = find_predecessor(listed)).nil?
-        return false if deadline.passed? || !watch_until_removed(predecessor.key, deadline)
+    def wait_until_first(joined, deadline)
+      until (predecessor = find_predecessor(joined)).nil?
+        return false if deadline.passed? || !watch_until_removed(predecessor, deadline)
 
-        listed = nil
+        joined = nil
       end
       true
     rescue Compacted, Unavailable
-      listed = nil
+      joined = nil
       retry unless deadline.passed? || wait(Engine::RETRY_DELAY)
       check!
       false
     end
 
-    # Returns the previous contender, or nil if this one is first. Reads the queue unless `listed`
-    # already holds it, and checks that this lock's key is still valid.
-    def find_predecessor(listed = nil)
-      listed ||= @client.transaction { |t| fence(t).then.list(@queue.keys) }
-      abandon(OUT_OF_QUEUE) unless listed.succeeded?
+    # Returns the previous contender's key, or nil if this one is first. Reads the queue unless
+    # `joined` already holds it.
+    def find_predecessor(joined = nil)
+      outcome = joined || read_fenced
       check!
-      contenders = @queue.contenders(listed)
-      @version = contenders.find { |it| it.key == @key }.version
-      @revision = listed.revision
-      contenders.take_while { |it| it.key != @key }.last
+      predecessor = @queue.summarise(outcome, token).predecessor
+      @revision = outcome.revision
+      predecessor
+    end
+
+    # Reads the queue, and abandons the lock if its key is no longer valid.
+    def read_fenced
+      outcome = @queue.read(token) do |read_queue|
+        @client.transaction { |t| read_queue.call(fence(t).then.get(@key)) }
+      end
+      if outcome.succeeded?
+        @version = outcome.results.first.version
+      else
+        abandon(OUT_OF_QUEUE)
+      end
+      outcome
     end
 
     # Yields the changes of a key until it leaves the queue. Returns false on timeout.

@@ -129,6 +129,7 @@ module Dkv
 
       # The methods below are internal to the library.
       def writes? = @writes
+      def lock_queue(name, before) = append("lock_queue", name.b, before)
 
       def decode_results(results, revision)
         @decoders.zip(results).map { |decoder, it| decoder ? decoder.call(it, revision) : it }
