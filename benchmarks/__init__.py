@@ -1,6 +1,6 @@
 """Benchmarks of dkv. See docs/benchmarks.md for the method and the results.
 
-The modules at this level are the commands behind the Makefile's targets:
+These modules are the commands behind the Makefile's targets:
 
     compare    `make bench`: dkv against etcd and ZooKeeper
     check      `make bench-check`: CPU regression check against an earlier commit
@@ -8,6 +8,7 @@ The modules at this level are the commands behind the Makefile's targets:
     tail       `make bench-tail`: tail latency
     plots      `make bench-plots`: charts of the results
 
-They use `harness` to generate load and `systems` to run the clusters. `scenarios` contains
-standalone measurements of single features.
+`compare` prints two tables. `clients` measures what a Python program gets from the client
+libraries. `raw` measures the servers with the minimal load generators in `systems`. `harness` has
+the code that they share, and `scenarios` contains standalone measurements of single features.
 """

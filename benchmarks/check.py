@@ -15,12 +15,12 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from benchmarks.compare import measure_run
 from benchmarks.harness import cleanup, machine, results
 from benchmarks.harness.closed_loop import RunFailedError
 from benchmarks.harness.machine import SetupError
 from benchmarks.harness.processes import StartupError
 from benchmarks.harness.workloads import Workload
+from benchmarks.raw import measure_run
 from benchmarks.systems.dkv import Dkv
 
 WORKLOADS = (
@@ -95,13 +95,7 @@ class Comparison:
                 print(f"  {number + 1}  {workload.name:<8} {costs}", flush=True)
 
     def _cost_us(self, tree: str, workload: Workload) -> float:
-        nodes = self._trees[tree]
-        record = measure_run(nodes, "python", workload, self._seconds)
-        if record["errors"]:
-            raise RunFailedError(
-                f"{record['errors']} requests failed in workload {workload.name} ({tree} tree)"
-            )
-        return float(record["cpu_us"])
+        return measure_run(self._trees[tree], "python", workload, self._seconds).cpu_us
 
 
 def relative_change(samples: list[Sample]) -> float:

@@ -1,224 +1,183 @@
-"""`make bench`: compare dkv, natively and through its etcd port, with etcd and ZooKeeper.
+"""`make bench`: compare dkv with etcd, through the client libraries and with raw requests.
 
-    python -m benchmarks.compare [--rounds 5] [--seconds 2] [--works put@64 ...]
-        [--wait-rounds 20] [--wait-seconds 0.25] [--only dkv port etcd zookeeper]
+    python -m benchmarks.compare [--tables clients raw] [--rows list put@64 ...]
+        [--rounds N] [--seconds S] [--only dkv port etcd zookeeper]
 
-All systems run with the same durability guarantees, and only one is under load at a time. Each
-round runs every workload on every system, in an order that changes between rounds. A machine's
-speed varies from second to second, so single-client latency is measured in many short rounds.
-Throughput needs long rounds that include the systems' periodic background work.
+All systems run with the same durability guarantees, and only one is under load at a time. The
+tables are printed and saved as Markdown, next to a JSON report with the result of every round. A
+failure ends its table, is reported below the rows measured so far, and makes the exit code 1.
 """
 
 import argparse
 import sys
 import time
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
-from benchmarks.harness import cleanup, machine, results
+from benchmarks import raw
+from benchmarks.clients import table as clients
+from benchmarks.clients.workloads import CLIENT_WORKLOADS
+from benchmarks.harness import cleanup, idle, machine, results
 from benchmarks.harness.closed_loop import RunFailedError
-from benchmarks.harness.costs import measure_costs
 from benchmarks.harness.machine import SetupError
 from benchmarks.harness.processes import StartupError
-from benchmarks.harness.workloads import (
-    KEY_COUNT,
-    OPTIONAL_WORKLOADS,
-    VALUE_BYTES,
-    WORKLOADS,
-    RunResult,
-    Workload,
-)
-from benchmarks.systems.dkv import Dkv
-from benchmarks.systems.etcd import Etcd, EtcdPort
-from benchmarks.systems.zookeeper import ZooKeeper
+from benchmarks.harness.results import Row
+from benchmarks.harness.rounds import Settings
+from benchmarks.harness.workloads import OPTIONAL_WORKLOADS, WORKLOADS
+from tests.support.privileges import drop_capabilities
+
+_TABLES = ("clients", "raw")
+_RAW_WORKLOADS = (*WORKLOADS, *OPTIONAL_WORKLOADS)
+_FAILURES = (idle.NotIdleError, RunFailedError, StartupError, ValueError, OSError)
 
 
-class System(Protocol):
-    """A three-node cluster under test, with its data in `directory`."""
+@dataclass
+class Report:
+    """The results of a benchmark. The field names appear in the JSON report."""
 
-    name: str
-    directory: Path
+    when: str
+    commit: str
+    machine: dict[str, Any]
+    settings: dict[str, Any]
+    kind: str = "compare"
+    versions: dict[str, str] = field(default_factory=dict)
+    tables: dict[str, list[Row]] = field(default_factory=lambda: {name: [] for name in _TABLES})
+    failures: list[str] = field(default_factory=list)
 
-    @property
-    def pids(self) -> list[int]: ...
-
-    def clients(self, workload: Workload, /) -> list[str]:
-        """Return the names of the load generators that can run this workload."""
-
-    def version(self) -> str:
-        """Return the system's version or commit."""
-
-    def start(self) -> None:
-        """Start the nodes and write all keys."""
-
-    def run(self, client: str, workload: Workload, seconds: float, /) -> RunResult:
-        """Run a workload with the load generator named `client`."""
-
-    def close(self) -> None:
-        """Kill the nodes."""
-
-
-SYSTEMS: dict[str, Any] = {
-    system_class.name: system_class for system_class in (Dkv, EtcdPort, Etcd, ZooKeeper)
-}
-
-
-def measure_run(system: System, client: str, workload: Workload, seconds: float) -> results.Metrics:
-    return measure_costs(
-        system.pids, system.directory, lambda: system.run(client, workload, seconds)
-    )
-
-
-class Comparison:
-    """Runs rounds of workloads on several systems and collects the results."""
-
-    def __init__(self, systems: list[System]) -> None:
-        self._systems = systems
-        self.rounds: list[results.Round] = []
-        self.failures: list[str] = []
-
-    def run(self, workloads: list[Workload], rounds: int, seconds: float) -> None:
-        for number in range(rounds if workloads else 0):
-            first = number % len(self._systems)
-            order = self._systems[first:] + self._systems[:first]
-            if number % 2 and len(order) > 2:  # Vary which system runs before which.
-                order.reverse()
-            self.rounds.append(
-                {
-                    workload.name: self._run_workload(order, workload, seconds)
-                    for workload in workloads
-                }
-            )
-            print(f"round {number + 1} of {rounds}: {' '.join(self.rounds[-1])}", flush=True)
-
-    def _run_workload(
-        self, order: list[System], workload: Workload, seconds: float
-    ) -> dict[str, results.Metrics]:
-        runs = {}
-        for system in order:
-            for client in system.clients(workload):
-                name = f"{system.name}/{client}"
-                try:
-                    runs[name] = measure_run(system, client, workload, seconds)
-                except (RunFailedError, ValueError, OSError) as error:
-                    self.failures.append(f"{workload.name}, {name}: {error}")
-                    print(self.failures[-1], file=sys.stderr)
-        return runs
-
-
-def start_systems(names: list[str], directory: Path, stack: ExitStack) -> list[System]:
-    """Start the systems that are installed, and print what is missing."""
-    systems: list[System] = []
-    for name in names:
-        system_class = SYSTEMS[name]
-        missing = system_class.missing_packages()
-        if missing:
-            suffix = "" if system_class.can_run() else f"; skipping {name}"
-            print(f"missing packages (install with `apt-get install {' '.join(missing)}`){suffix}")
-        if not system_class.can_run():
-            continue
-        system: System = system_class(directory / name)
-        stack.callback(system.close)
+    def collect(self, table: str, rows: Iterator[Row]) -> None:
+        """Add the rows of a table while they are being measured, until one fails."""
+        print(f"starting the clusters for the {table} table", flush=True)
         try:
-            system.start()
-        except (StartupError, RunFailedError, OSError) as error:
-            print(f"skipping {name}, which failed to start: {error}", file=sys.stderr)
-            system.close()
-            continue
-        print(f"{name} {system.version()} is up", flush=True)
-        systems.append(system)
-    return systems
+            with closing(rows):
+                for row in rows:
+                    self.tables[table].append(row)
+                    print(_format_progress(row), flush=True)
+        except _FAILURES as error:
+            self.failures.append(f"the {table} table is incomplete: {error}")
+            print(self.failures[-1], file=sys.stderr)
 
 
-def build_report(comparison: Comparison, metadata: dict[str, Any]) -> dict[str, Any]:
-    medians = results.compute_medians(comparison.rounds)
-    baselines = [name for name in metadata["versions"] if name not in results.DKV_SYSTEMS]
-    return metadata | {
-        "kind": "compare",
-        "unsynced": results.find_unsynced_systems(medians),
-        "medians": medians,
-        "ratios": {
-            baseline: results.compute_ratios(comparison.rounds, baseline) for baseline in baselines
-        },
-        "failures": comparison.failures,
-        "rounds": comparison.rounds,
-    }
+def _format_progress(row: Row) -> str:
+    values = "".join(
+        f"  {system} {results.format_number(summary.value):>6}"
+        for system, summary in row.systems.items()
+    )
+    return f"{row.name:<20}{values} {row.metric:<10} idle CPU {_max_idle_cpu_percent([row]):.1f}%"
 
 
-def print_report(report: dict[str, Any]) -> None:
-    print("\n" + results.format_medians(report["medians"]) + "\n")
-    if not report["machine"]["flushes_counted"]:
-        print("this disk has no flush counter, so durability was not verified")
-    for name in report["unsynced"]:
-        print(f"{name} is excluded: it acknowledges puts before they are on disk")
-    for failure in report["failures"]:
-        print(f"failed: {failure}")
-    for baseline, ratios in report["ratios"].items():
-        print(results.format_ratios(ratios, baseline))
-        print("Lower is better for latency and p99. Higher is better for throughput.")
+def _max_idle_cpu_percent(rows: list[Row]) -> float:
+    return max(summary.idle_cpu_percent for row in rows for summary in row.systems.values())
+
+
+def format_report(report: Report) -> str:
+    """Format the report as Markdown, with the tables of docs/benchmarks.md."""
+    host = report.machine
+    versions = ", ".join(
+        f"{results.SYSTEM_LABELS[system]} {version}" for system, version in report.versions.items()
+    )
+    paragraphs = [
+        f"Measured at {report.when} with {versions} and Python {host['python']}, on "
+        f"{host['cores']} cores ({host['cpu']}).",
+        "A cost ratio below 1 means that dkv is faster, also for throughput. Losses are in bold. "
+        f"p99 is omitted if all rounds together have fewer than {results.MIN_P99_SAMPLES} samples.",
+    ]
+    sections = [
+        ("Client libraries", "clients", "dkv", "etcd"),
+        ("Raw requests", "raw", "dkv", "etcd"),
+        ("etcd API performance", "raw", "port", "etcd"),
+    ]
+    if "zookeeper" in report.versions:
+        sections.append(("Raw requests, compared with ZooKeeper", "raw", "dkv", "zookeeper"))
+    for title, table, system, baseline in sections:
+        if rows := [row for row in report.tables[table] if system in row.systems]:
+            paragraphs += [
+                f"### {title}",
+                results.format_comparison(rows, system, baseline),
+                f"No idle system used more than {_max_idle_cpu_percent(rows):.1f}% of a core "
+                "during any of these runs.",
+            ]
+    if not host["flushes_counted"]:
+        paragraphs.append("This disk has no flush counter, so durability was not verified.")
+    paragraphs += [f"**FAILED:** {failure}" for failure in report.failures]
+    return "\n\n".join(paragraphs) + "\n"
 
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.compare")
-    parser.add_argument("--rounds", type=int, default=5, help="number of throughput rounds")
+    parser.add_argument("--tables", nargs="+", choices=_TABLES, default=_TABLES)
     parser.add_argument(
-        "--seconds", type=float, default=2.0, help="duration of each throughput run, in seconds"
+        "--rows",
+        nargs="+",
+        choices=[workload.name for workload in (*CLIENT_WORKLOADS, *_RAW_WORKLOADS)],
+        default=[workload.name for workload in (*CLIENT_WORKLOADS, *WORKLOADS)],
+        metavar="ROW",
+        help="any of: %(choices)s",
     )
-    parser.add_argument("--wait-rounds", type=int, default=20, help="number of latency rounds")
+    parser.add_argument("--rounds", type=int, help="number of rounds (default: depends on the row)")
     parser.add_argument(
-        "--wait-seconds", type=float, default=0.25, help="duration of each latency run, in seconds"
+        "--seconds", type=float, help="duration of each run (default: depends on the row)"
+    )
+    parser.add_argument("--only", nargs="+", choices=raw.SYSTEMS, default=["dkv", "port", "etcd"])
+    parser.add_argument(
+        "--max-idle-cpu",
+        type=float,
+        default=idle.DEFAULT_LIMIT_PERCENT,
+        metavar="PERCENT",
+        help="share of one core that a system may use without load (default: %(default)g)",
     )
     parser.add_argument(
-        "--only", nargs="+", choices=SYSTEMS, default=[*results.DKV_SYSTEMS, "etcd"]
+        "--out",
+        type=Path,
+        default=machine.ROOT / "build" / "bench.json",
+        help="the JSON report; the tables are saved next to it, with the suffix .md",
     )
-    names = [workload.name for workload in (*WORKLOADS, *OPTIONAL_WORKLOADS)]
-    parser.add_argument("--works", nargs="+", choices=names, default=names[: len(WORKLOADS)])
-    parser.add_argument("--out", type=Path, default=machine.ROOT / "build" / "bench.json")
     args = parser.parse_args()
-    if min(args.rounds, args.seconds, args.wait_rounds, args.wait_seconds) <= 0:
-        parser.error("rounds and seconds must be positive")
+    if any(value is not None and value <= 0 for value in (args.rounds, args.seconds)):
+        parser.error("--rounds and --seconds must be positive")
     return args
+
+
+def measure(args: argparse.Namespace, directory: Path) -> Report:
+    """Measure the selected tables. Each stops its clusters before the next one starts."""
+    settings = Settings(args.only, args.rounds, args.seconds, args.max_idle_cpu)
+    report = Report(
+        when=time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
+        commit=machine.commit(),
+        machine=machine.describe(directory),
+        settings=settings._asdict(),
+    )
+    for table, measure_table, workloads in (
+        ("clients", clients.measure_table, CLIENT_WORKLOADS),
+        ("raw", raw.measure_table, _RAW_WORKLOADS),
+    ):
+        selected = [workload for workload in workloads if workload.name in args.rows]
+        if selected and table in args.tables:
+            rows = measure_table(selected, settings, directory / table, report.versions)
+            report.collect(table, rows)
+    return report
 
 
 def main() -> None:
     args = parse_arguments()
-    workloads = [
-        workload for workload in (*WORKLOADS, *OPTIONAL_WORKLOADS) if workload.name in args.works
-    ]
-    latency_workloads = [
-        workload for workload in workloads if results.is_latency_workload(workload.name)
-    ]
+    machine.raise_open_file_limit()
+    drop_capabilities()
     try:
         with ExitStack() as stack:
-            directory = cleanup.create_scratch_directory(stack)
-            metadata: dict[str, Any] = {
-                "when": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
-                "commit": machine.commit(),
-                "machine": machine.describe(directory),
-                "settings": {
-                    "rounds": args.rounds,
-                    "seconds": args.seconds,
-                    "wait_rounds": args.wait_rounds,
-                    "wait_seconds": args.wait_seconds,
-                    "keys": KEY_COUNT,
-                    "value_bytes": VALUE_BYTES,
-                },
-            }
-            systems = start_systems(args.only, directory, stack)
-            if not systems:
-                raise SetupError("none of the systems to benchmark could be started")
-            metadata["versions"] = {s.name: s.version() for s in systems}
-            comparison = Comparison(systems)
-            comparison.run(latency_workloads, args.wait_rounds, args.wait_seconds)
-            comparison.run(
-                [w for w in workloads if w not in latency_workloads], args.rounds, args.seconds
-            )
-            report = build_report(comparison, metadata)
+            report = measure(args, cleanup.create_scratch_directory(stack))
     except SetupError as error:
         sys.exit(str(error))
-    machine.save(args.out, report)
-    print_report(report)
+    if not any(report.tables.values()):
+        sys.exit(1 if report.failures else "nothing to measure; check --tables, --rows and --only")
+    text = format_report(report)
+    print(f"\n{text}")
+    machine.save(args.out, asdict(report))
+    args.out.with_suffix(".md").write_text(text)
+    print(f"saved {args.out} and {args.out.with_suffix('.md')}")
+    if report.failures:
+        sys.exit(1)
 
 
 if __name__ == "__main__":

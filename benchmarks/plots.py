@@ -14,12 +14,14 @@ from pathlib import Path
 from typing import Any
 
 import matplotlib
+import msgspec
 
 matplotlib.use("svg")
 from matplotlib import pyplot
 from matplotlib.axes import Axes
 
-from benchmarks.harness import machine, results
+from benchmarks.harness import machine
+from benchmarks.harness.results import Metric, Row
 
 _OUTPUT_DIRECTORY = machine.ROOT / "docs" / "plots"
 _COLOURS = {
@@ -39,49 +41,64 @@ Report = dict[str, Any]
 
 
 def plot_comparison(report: Report) -> list[Path]:
-    return [
-        _bar_chart(
-            report, "throughput", "operations per second", "per_second", single_client=False
-        ),
-        _bar_chart(report, "wait", "median latency, one client (ms)", "p50_ms", single_client=True),
-        _bar_chart(
-            report, "cpu", "CPU per operation, all nodes (µs)", "cpu_us", single_client=False
-        ),
-    ]
+    tables = msgspec.convert(report["tables"], dict[str, list[Row]])
+    paths = []
+    if rows := [row for row in tables["clients"] if {"dkv", "etcd"} <= row.systems.keys()]:
+        paths.append(_ratio_chart(report, rows))
+    if rows := [row for row in tables["raw"] if row.metric is Metric.MEDIAN_MS]:
+        paths.append(_bar_chart(report, rows, "wait", "median latency, one client (ms)"))
+    if rows := [row for row in tables["raw"] if row.metric is Metric.PER_SECOND]:
+        paths.append(_bar_chart(report, rows, "throughput", "operations per second"))
+        paths.append(_bar_chart(report, rows, "cpu", "CPU per operation, all nodes (µs)", cpu=True))
+    return paths
+
+
+def _ratio_chart(report: Report, rows: list[Row]) -> Path:
+    """Plot each cost ratio as a bar that starts at 1, in the colour of the faster system."""
+    axes = _create_axes(7.5, 1.2 + 0.22 * len(rows))
+    ratios = [row.cost_ratio("dkv", "etcd") for row in rows]
+    bars = axes.barh(
+        [row.name for row in rows],
+        [ratio - 1 for ratio in ratios],
+        left=1,
+        color=[_COLOURS["etcd" if ratio > 1 else "dkv"] for ratio in ratios],
+    )
+    axes.bar_label(bars, [f"{ratio:.2f}" for ratio in ratios], padding=3, fontsize=8)
+    axes.axvline(1, color="black", linewidth=0.8)
+    axes.set_xscale("log", base=2)
+    axes.set_xlim(min(1, *ratios) / 1.5, max(1, *ratios) * 1.5)
+    axes.xaxis.set_major_formatter("{x:g}")
+    axes.invert_yaxis()
+    axes.set_xlabel(f"cost relative to etcd {report['versions']['etcd']} (below 1, dkv is faster)")
+    return _save(report, "compare-clients")
 
 
 def _bar_chart(
-    report: Report, name: str, axis_label: str, metric: str, *, single_client: bool
+    report: Report, rows: list[Row], name: str, axis_label: str, *, cpu: bool = False
 ) -> Path:
-    """Plot one bar per system for each latency (`single_client`) or throughput workload."""
-    medians = report["medians"]
-    workloads = [w for w in medians if results.is_latency_workload(w) == single_client]
-    systems = [s for s in _COLOURS if any(results.best_client(medians, s, w) for w in workloads)]
+    """Plot one bar per system and row: its CPU time, or its result with the range of the rounds."""
+    systems = [system for system in _COLOURS if any(system in row.systems for row in rows)]
     axes = _create_axes(7.5, 3.5)
-    width = 0.8 / max(len(systems), 1)
+    width = 0.8 / len(systems)
     for index, system in enumerate(systems):
-        clients = [
-            (x, results.best_client(medians, system, workload))
-            for x, workload in enumerate(workloads)
-        ]
-        bars = [
-            (x + index * width, medians[workloads[x]][client]) for x, client in clients if client
-        ]
-        ranges = None
-        if metric == "per_second":
-            below = [run[metric] - run["range"][0] for _, run in bars]
-            ranges = [below, [run["range"][1] - run[metric] for _, run in bars]]
+        bars = {
+            x + index * width: row.systems[system]
+            for x, row in enumerate(rows)
+            if system in row.systems
+        }
+        below = [summary.value - min(summary.values) for summary in bars.values()]
+        above = [max(summary.values) - summary.value for summary in bars.values()]
         axes.bar(
-            [x for x, _ in bars],
-            [run[metric] for _, run in bars],
+            list(bars),
+            [summary.cpu_us if cpu else summary.value for summary in bars.values()],
             width,
-            yerr=ranges,
+            yerr=None if cpu else [below, above],
             label=_LEGEND_LABELS.get(system) or f"{system} {report['versions'][system]}",
             color=_COLOURS[system],
             error_kw={"linewidth": 0.8},
         )
     middle_of_group = 0.4 - width / 2
-    axes.set_xticks([x + middle_of_group for x in range(len(workloads))], workloads)
+    axes.set_xticks([x + middle_of_group for x in range(len(rows))], [row.name for row in rows])
     axes.set_ylabel(axis_label)
     axes.legend(frameon=False, ncols=4, loc="lower left", bbox_to_anchor=(0, 1))
     return _save(report, f"compare-{name}")

@@ -1,29 +1,33 @@
 """`make bench-scale`: measure how cost varies with keys, value size, nodes and connections.
 
     python -m benchmarks.scale [--rounds 3] [--seconds 4] [--max-keys 1000000]
-        [--series keys values nodes connections]
+        [--series keys values nodes connections memory]
 
 Each series varies one parameter and uses fresh clusters. If a data point fails, the failure is
-recorded and the benchmark continues.
+recorded and the benchmark continues. `memory` compares one node of dkv with one of etcd.
 """
 
 import argparse
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from statistics import median
 from typing import Any
 
+import grpc
 import zmq
 
+from benchmarks.clients.drivers import preload
+from benchmarks.clients.interface import KeyRange, Store, require
+from benchmarks.clients.table import find_stores
 from benchmarks.harness import cleanup, machine, results
 from benchmarks.harness.closed_loop import RunFailedError
 from benchmarks.harness.costs import measure_costs
 from benchmarks.harness.machine import SetupError
 from benchmarks.harness.processes import StartupError
-from benchmarks.harness.workloads import KEY_COUNT, VALUE_BYTES, Workload
+from benchmarks.harness.workloads import KEY_COUNT, VALUE_BYTES, Workload, percentile
 from benchmarks.systems.dkv import Dkv, Load
 from dkv.errors import DkvError
 
@@ -35,7 +39,15 @@ NODE_COUNTS = (1, 3, 5, 7)
 CONNECTION_COUNTS = (1, 10, 100, 1_000)
 _MAX_IN_FLIGHT_BYTES = 4 * 2**20
 _MAX_STORED_BYTES = 64 * 2**20
-_FAILURES = (RunFailedError, StartupError, DkvError, zmq.ZMQError, ValueError, OSError)
+_FAILURES = (
+    RunFailedError,
+    StartupError,
+    DkvError,
+    grpc.RpcError,
+    zmq.ZMQError,
+    ValueError,
+    OSError,
+)
 Metrics = dict[str, Any]
 
 
@@ -84,6 +96,15 @@ class ScaleBenchmark:
                     load = Load(Workload(operation, max(64, count), connections=count))
                     self._measure_point(nodes, "connections", count, load)
 
+    def compare_memory(self, key_count: int) -> None:
+        for name, store_class in find_stores(["dkv", "etcd"]).items():
+            try:
+                with closing(store_class(self._directory / name, size=1)) as store:
+                    store.start()
+                    self._record_point("memory", key_count, name, _measure_memory(store, key_count))
+            except _FAILURES as error:
+                self._record_failure(f"memory of {name}", error)
+
     @contextmanager
     def _cluster(self, size: int = 3) -> Iterator[Dkv]:
         """Start a cluster. A failure in the `with` block is recorded instead of raised."""
@@ -122,11 +143,29 @@ class ScaleBenchmark:
 
 
 def _run(nodes: Dkv, load: Load, seconds: float) -> dict[str, float]:
-    result = measure_costs(nodes.pids, nodes.directory, lambda: nodes.load(load, seconds))
-    metrics = {
-        name: result[name] for name in ("per_second", "p50_ms", "p99_ms", "cpu_us", "errors")
+    result, costs = measure_costs(nodes.pids, nodes.directory, lambda: nodes.load(load, seconds))
+    return {
+        "per_second": result.per_second,
+        "p50_ms": percentile(result.latencies_ms, 0.5),
+        "p99_ms": percentile(result.latencies_ms, 0.99),
+        "cpu_us": costs.cpu_us,
+        "errors": result.errors,
+        "mib_per_second": result.per_second * load.value_bytes / 2**20,
     }
-    return metrics | {"mib_per_second": round(result["per_second"] * load.value_bytes / 2**20, 3)}
+
+
+def _measure_memory(store: Store, key_count: int) -> Metrics:
+    """Return the memory use of a single node after writing all keys, and after reading them."""
+    keys = KeyRange(b"k/", key_count, VALUE_BYTES)
+    (pid,) = store.pids.values()
+    with store.connect() as client:
+        preload(client, keys.all_keys(), VALUE_BYTES)
+        written_mib = machine.anonymous_memory_mib(pid)
+        require(client.read_range(keys) == keys.total_bytes, "the list is incomplete")
+    return {
+        "after_writing_mib": written_mib,
+        "after_reading_mib": machine.anonymous_memory_mib(pid),
+    }
 
 
 def _measure_footprint(nodes: Dkv) -> Metrics:
@@ -145,7 +184,7 @@ def _measure_footprint(nodes: Dkv) -> Metrics:
 
 
 def main() -> None:
-    series = ("keys", "values", "nodes", "connections")
+    series = ("keys", "values", "nodes", "connections", "memory")
     parser = argparse.ArgumentParser(prog="python -m benchmarks.scale")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument(
@@ -174,6 +213,7 @@ def main() -> None:
             "values": benchmark.vary_value_size,
             "nodes": benchmark.vary_nodes,
             "connections": benchmark.vary_connections,
+            "memory": lambda: benchmark.compare_memory(args.max_keys),
         }
         for name in args.series:
             print(name)
@@ -194,7 +234,8 @@ def main() -> None:
     machine.save(args.out, report)
     if not benchmark.points:
         sys.exit("all benchmark runs failed")
-    print(format_summary(benchmark.points))
+    if any("per_second" in point for point in benchmark.points):
+        print(format_summary(benchmark.points))
 
 
 def format_summary(points: list[Metrics]) -> str:

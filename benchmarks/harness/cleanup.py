@@ -9,7 +9,7 @@ from pathlib import Path
 
 from benchmarks.harness import machine
 
-_EXIT_INTERRUPTED = 128 + signal.SIGINT
+_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def create_scratch_directory(stack: ExitStack) -> Path:
@@ -23,11 +23,16 @@ def create_scratch_directory(stack: ExitStack) -> Path:
     return directory
 
 
+def _exit_on_signal(signal_number: int, _frame: object) -> None:
+    # A second Ctrl-C must not interrupt the cleanup.
+    for number in _STOP_SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
+    sys.exit(128 + signal_number)
+
+
 def run(main: Callable[[], None]) -> None:
-    """Run `main` so that Ctrl-C and SIGTERM both unwind its context managers."""
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
-    try:
-        main()
-    except KeyboardInterrupt:
-        print("interrupted", file=sys.stderr)
-        sys.exit(_EXIT_INTERRUPTED)
+    """Run `main` so that Ctrl-C, SIGTERM and a closed terminal all unwind its context managers."""
+    for number in _STOP_SIGNALS:
+        if signal.getsignal(number) is not signal.SIG_IGN:  # For example, under `nohup`.
+            signal.signal(number, _exit_on_signal)
+    main()

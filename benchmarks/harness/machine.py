@@ -1,15 +1,20 @@
 """Describes this machine, and reads the kernel's counters of disks and processes."""
 
+import ctypes
+import glob
 import json
 import os
 import platform
+import resource
 import subprocess
+import time
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
-_CLK_TCK = os.sysconf("SC_CLK_TCK")
+_LIBC = ctypes.CDLL(None)
 _FLUSHES_COLUMN = 18  # Completed flush requests in /proc/diskstats (Linux 5.5 and newer).
 _MEMORY_FILESYSTEMS = ("tmpfs", "ramfs")
 
@@ -99,21 +104,51 @@ def flushes(directory: Path) -> int | None:
     return None
 
 
-def cpu_s(pid: int) -> float:
-    """Return the CPU time of a process and its exited children, or 0 if the process is gone."""
+def cpu_s(*pids: int) -> float:
+    """Return the total CPU time of these processes. A process that is gone counts as 0."""
+    total_s = 0.0
+    # The counters in /proc advance in steps of 10 ms, which is too coarse for short runs.
+    clock = ctypes.c_int()
+    for pid in pids:
+        if _LIBC.clock_getcpuclockid(pid, ctypes.byref(clock)) == 0:
+            with suppress(OSError):
+                total_s += time.clock_gettime(clock.value)
+    return total_s
+
+
+def with_descendants(pids: Iterable[int]) -> set[int]:
+    """Return these processes, their children, and so on."""
+    found = set()
+    for pid in pids:
+        found.add(pid)
+        for thread in glob.glob(f"/proc/{pid}/task/*"):
+            with suppress(FileNotFoundError, ProcessLookupError):  # The thread has just exited.
+                found |= with_descendants(map(int, Path(thread, "children").read_text().split()))
+    return found
+
+
+def is_running(pid: int) -> bool:
+    """Return whether a process exists and is not a zombie."""
     try:
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        return not _read_status(pid, "State").startswith("Z")
     except OSError:
-        return 0.0
-    # These fields are utime, stime, cutime and cstime; see proc(5).
-    return sum(map(int, fields[11:15])) / _CLK_TCK
+        return False
 
 
-def busy_s() -> float:
-    """Return the CPU time of all cores together. Waiting for a disk counts as idle."""
-    fields = [int(f) for f in Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:9]]
-    idle, iowait = fields[3:5]
-    return (sum(fields) - idle - iowait) / _CLK_TCK
+def anonymous_memory_mib(pid: int) -> float:
+    """Return a process's resident memory (MiB) without mapped files, which the kernel can evict."""
+    return round(int(_read_status(pid, "RssAnon").removesuffix("kB")) / 1024, 1)
+
+
+def _read_status(pid: int, name: str) -> str:
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    return dict(line.split(":", 1) for line in lines)[name].strip()
+
+
+def raise_open_file_limit() -> None:
+    """Allow this process and its future children as many connections as possible."""
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
 def memory_mib(pids: Iterable[int]) -> list[float]:

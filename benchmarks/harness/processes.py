@@ -60,12 +60,14 @@ class Processes:
             logs = "; ".join(f"{name}: {self._tail(name)}" for name in self._running)
             raise StartupError(f"{error}. {logs}") from error
 
-    def kill(self) -> None:
-        for process in self._running.values():
-            process.kill()
-        for process in self._running.values():
-            process.wait()
-        self._running.clear()
+    def pid(self, name: str) -> int:
+        return self._running[name].pid
+
+    def kill(self, *names: str) -> None:
+        """Kill these processes, or all of them."""
+        for name in names or list(self._running):
+            self._running[name].kill()
+            self._running.pop(name).wait()
 
     def _log_path(self, name: str) -> Path:
         return self.directory / f"{name}.out"

@@ -1,178 +1,168 @@
 """Aggregation of benchmark runs into medians, ratios and tables.
 
-A run is labelled "system/client", for example "etcd/h2load". Ratios are computed within each round
-before taking the median, so that a temporary slowdown of the machine cancels out.
+Ratios are computed within each round before taking the median, so that a temporary slowdown of the
+machine cancels out. Every ratio is a cost: above 1 is worse than the baseline, also for throughput.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
 from statistics import median
-from typing import Any
+from typing import NamedTuple
 
-# Values by metric name, as in the JSON report. See `costs.measure_costs`.
-Metrics = dict[str, Any]
-# Metrics by workload name and run label.
-Round = Mapping[str, Mapping[str, Metrics]]
-# Ratios by workload name and system name. See `compute_ratios`.
-Ratios = dict[str, dict[str, Metrics]]
+from benchmarks.harness.workloads import percentile
 
-DKV_SYSTEMS = ("dkv", "port")  # "port" is dkv through its etcd port.
-# Sequential puts cannot share a disk flush, so a durable system needs at least this many.
-MIN_FLUSHES_PER_PUT = 1.0
+# With fewer samples, less than five of them would be above the 99th percentile.
+MIN_P99_SAMPLES = 500
+SYSTEM_LABELS = {"dkv": "dkv", "port": "etcd port", "etcd": "etcd", "zookeeper": "ZooKeeper"}
 
 
-def system_name(label: str) -> str:
-    return label.partition("/")[0]
+class Metric(StrEnum):
+    """What a row compares. The value is the unit in the table."""
+
+    MEDIAN_MS = "ms"
+    MEAN_MS = "ms (mean)"
+    PER_SECOND = "ops/s"
+    CPU_PERCENT = "% CPU"
 
 
-def is_latency_workload(workload: str) -> bool:
-    """Return whether a workload sends one request at a time and is compared by latency."""
-    return workload.partition("/")[0].endswith("@1")
+class Run(NamedTuple):
+    """One system's result in one round.
 
-
-def compute_medians(rounds: Sequence[Round]) -> dict[str, dict[str, Metrics]]:
-    """Return the median of each metric, by workload name and run label.
-
-    Three values are not medians: "rounds" is the number of runs, "range" is the lowest and highest
-    throughput, and "errors" is the total.
+    Attributes:
+        value: The value of the row's metric.
+        latencies_ms: The latency of each operation.
+        cpu_us: The CPU time of all nodes per operation, if it was measured.
+        client_cpu_us: The same for the client.
     """
-    history: dict[str, dict[str, list[Metrics]]] = {}
-    for round_results in rounds:
-        for workload, runs in round_results.items():
-            for label, run in runs.items():
-                history.setdefault(workload, {}).setdefault(label, []).append(run)
-    return {
-        workload: {label: _aggregate(runs) for label, runs in runs_by_label.items()}
-        for workload, runs_by_label in history.items()
-    }
+
+    value: float
+    latencies_ms: Sequence[float] = ()
+    cpu_us: float | None = None
+    client_cpu_us: float | None = None
 
 
-def _aggregate(runs: Sequence[Metrics]) -> Metrics:
-    aggregate: Metrics = {}
-    for name in runs[0]:
-        values = [run[name] for run in runs if run.get(name) is not None]
-        aggregate[name] = median(values) if values else None
-    rates = [run["per_second"] for run in runs]
-    errors = sum(run["errors"] for run in runs)
-    return aggregate | {"rounds": len(runs), "range": [min(rates), max(rates)], "errors": errors}
+@dataclass
+class Series:
+    """The runs of one system with one client, and the highest CPU use of an idle system in them."""
+
+    system: str
+    client: str
+    runs: list[Run] = field(default_factory=list)
+    idle_cpu_percent: float = 0.0
+
+    def add(self, run: Run, idle_cpu_percent: float) -> None:
+        self.runs.append(run)
+        self.idle_cpu_percent = max(self.idle_cpu_percent, idle_cpu_percent)
 
 
-def find_unsynced_systems(medians: Round) -> list[str]:
-    """Return the systems that flush the disk less than once per sequential put.
+@dataclass(frozen=True)
+class Summary:
+    """One system's results in a row. The field names appear in the JSON report.
 
-    Such a system acknowledges writes before they are durable, so a comparison would be unfair. The
-    result is empty if the disk has no flush counter.
+    Attributes:
+        client: The system's fastest client.
+        values: The value of the row's metric in each round.
+        samples: The number of latencies in all rounds together.
+        p99_ms: The 99th percentile of those latencies, or None if there are too few.
+        cpu_us: The median CPU time of all nodes per operation.
+        client_cpu_us: The same for the client.
+        idle_cpu_percent: The highest CPU use of another system during any of the runs.
     """
-    flushes = {label: run.get("flushes") for label, run in medians.get("put@1", {}).items()}
-    unsynced = (
-        label
-        for label, count in flushes.items()
-        if count is not None and count < MIN_FLUSHES_PER_PUT
+
+    client: str
+    values: list[float]
+    samples: int
+    p99_ms: float | None
+    cpu_us: float | None
+    client_cpu_us: float | None
+    idle_cpu_percent: float
+
+    @property
+    def value(self) -> float:
+        return median(self.values)
+
+
+@dataclass(frozen=True)
+class Row:
+    """The results of one workload, by system. The field names appear in the JSON report."""
+
+    name: str
+    description: str
+    metric: Metric
+    systems: dict[str, Summary]
+
+    def cost_ratio(self, system: str, baseline: str) -> float:
+        """Return the median over the rounds of the cost of `system` relative to `baseline`."""
+        pairs = zip(self.systems[system].values, self.systems[baseline].values, strict=True)
+        return median(_cost(self.metric, own) / _cost(self.metric, other) for own, other in pairs)
+
+
+def _cost(metric: Metric, value: float) -> float:
+    return 1 / value if metric is Metric.PER_SECOND else value
+
+
+def build_row(name: str, description: str, metric: Metric, all_series: Iterable[Series]) -> Row:
+    """Summarise a workload's runs. A system with several clients is judged by its fastest."""
+    systems: dict[str, Summary] = {}
+    for series in all_series:
+        summary = _summarize(series)
+        best = systems.get(series.system)
+        if best is None or _cost(metric, summary.value) < _cost(metric, best.value):
+            systems[series.system] = summary
+    return Row(name, description, metric, systems)
+
+
+def _summarize(series: Series) -> Summary:
+    # The samples are pooled, because a median of each round's p99 would hide rare stalls.
+    latencies_ms = sorted(latency for run in series.runs for latency in run.latencies_ms)
+    return Summary(
+        client=series.client,
+        values=[run.value for run in series.runs],
+        samples=len(latencies_ms),
+        p99_ms=percentile(latencies_ms, 0.99) if len(latencies_ms) >= MIN_P99_SAMPLES else None,
+        cpu_us=_median_if_measured([run.cpu_us for run in series.runs]),
+        client_cpu_us=_median_if_measured([run.client_cpu_us for run in series.runs]),
+        idle_cpu_percent=series.idle_cpu_percent,
     )
-    return sorted(set(map(system_name, unsynced)))
 
 
-def best_client(medians: Round, system: str, workload: str) -> str | None:
-    """Return the label of the system's run with the lowest latency or highest throughput."""
-    runs = {
-        label: run
-        for label, run in medians.get(workload, {}).items()
-        if system_name(label) == system
-    }
-    if is_latency_workload(workload):
-        return min(runs, key=lambda label: runs[label]["p50_ms"], default=None)
-    return max(runs, key=lambda label: runs[label]["per_second"], default=None)
+def _median_if_measured(values: list[float | None]) -> float | None:
+    return None if None in values else median(values)
 
 
-def compute_ratios(rounds: Sequence[Round], baseline: str) -> Ratios:
-    """Return dkv's results divided by those of the system `baseline`.
-
-    In each result, "figure" is the ratio of the workload's main metric (median latency or
-    throughput), "p99" is the ratio of the 99th percentiles, and "rounds" is the sample size.
-    """
-    medians = compute_medians(rounds)
-    unsynced = find_unsynced_systems(medians)
-    ratios: Ratios = {}
-    for workload in medians:
-        main_metric = "p50_ms" if is_latency_workload(workload) else "per_second"
-        all_runs = [round_results.get(workload, {}) for round_results in rounds]
-        for system in DKV_SYSTEMS:
-            dkv_label = best_client(medians, system, workload)
-            baseline_label = best_client(medians, baseline, workload)
-            pairs = [
-                (runs[dkv_label], runs[baseline_label])
-                for runs in all_runs
-                if dkv_label in runs and baseline_label in runs
-            ]
-            if not pairs or system in unsynced or baseline in unsynced:
-                continue
-            ratios.setdefault(workload, {})[system] = {
-                "figure": _median_ratio(pairs, main_metric),
-                "p99": _median_ratio(pairs, "p99_ms"),
-                "rounds": len(pairs),
-            }
-    return ratios
-
-
-def _median_ratio(pairs: Sequence[tuple[Metrics, Metrics]], metric: str) -> float:
-    return round(median(run[metric] / baseline[metric] for run, baseline in pairs), 3)
-
-
-def format_ratios(ratios: Ratios, baseline: str) -> str:
-    rows = [[f"ratio to {baseline}", "", "dkv", "p99", "port", "p99", "rounds"]]
-    for workload, systems in ratios.items():
-        cells = [
-            f"{systems[system][name]:.2f}" if system in systems else "-"
-            for system in DKV_SYSTEMS
-            for name in ("figure", "p99")
-        ]
-        rounds = min(ratio["rounds"] for ratio in systems.values())
-        rows.append(
+def format_comparison(rows: Iterable[Row], system: str, baseline: str) -> str:
+    """Format the rows that `system` has run as a Markdown table, with its losses in bold."""
+    labels = [SYSTEM_LABELS[system], SYSTEM_LABELS[baseline]]
+    header = ["Workload", "Unit", *labels, "Cost ratio", *(f"{label} p99 (ms)" for label in labels)]
+    lines = [header, ["---", "---", *["--:"] * 5]]
+    for row in rows:
+        if system not in row.systems:
+            continue
+        own = row.systems[system]
+        other = row.systems.get(baseline)
+        ratio = round(row.cost_ratio(system, baseline), 2) if other else None
+        lines.append(
             [
-                workload,
-                "latency" if is_latency_workload(workload) else "throughput",
-                *cells,
-                str(rounds),
+                f"`{row.name}`: {row.description}",
+                row.metric,
+                format_number(own.value),
+                format_number(other.value if other else None),
+                f"**{format_number(ratio)}**" if ratio and ratio > 1 else format_number(ratio),
+                format_number(own.p99_ms),
+                format_number(other.p99_ms if other else None),
             ]
         )
-    return format_table(rows, left_aligned=2)
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 
 
-_COLUMNS = (
-    "workload",
-    "system/client",
-    "ops/s",
-    "min..max",
-    "p50 ms",
-    "p99 ms",
-    "max ms",
-    "CPU us/op",
-    "client",
-    "flushes/op",
-    "errors",
-    "rounds",
-)
-
-
-def format_medians(medians: Round) -> str:
-    rows = [
-        (
-            workload,
-            label,
-            f"{run['per_second']:,.0f}",
-            f"{run['range'][0]:,.0f}..{run['range'][1]:,.0f}",
-            f"{run['p50_ms']:.2f}",
-            f"{run['p99_ms']:.2f}",
-            f"{run['max_ms']:.1f}",
-            f"{run['cpu_us']:.0f}",
-            f"{run['client_cpu_us']:.0f}",
-            "-" if run["flushes"] is None else f"{run['flushes']:.2f}",
-            f"{run['errors']}",
-            f"{run['rounds']}",
-        )
-        for workload, runs in medians.items()
-        for label, run in runs.items()
-    ]
-    return format_table((_COLUMNS, *rows), left_aligned=2)
+def format_number(value: float | None) -> str:
+    """Format a result with about three significant digits, or a missing one as a dash."""
+    if value is None:
+        return "–"
+    if value >= 100:
+        return f"{value:,.0f}"
+    return f"{value:.1f}" if value >= 10 else f"{value:.2f}"
 
 
 def format_table(rows: Sequence[Sequence[str]], left_aligned: int = 1) -> str:

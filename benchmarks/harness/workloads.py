@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Iterable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 KEY_COUNT = 10_000
 VALUE = b"dkv bench value " * 16
@@ -44,6 +44,14 @@ class Workload(NamedTuple):
         return "/".join(parts)
 
     @property
+    def description(self) -> str:
+        """What the name does not say, for the table."""
+        node = "a follower" if self.at_follower else "the leader"
+        if self.outstanding == 1:
+            return f"one at a time, via {node}"
+        return f"{self.outstanding} in flight on {self.connection_count} connections to {node}"
+
+    @property
     def connection_count(self) -> int:
         """The number of connections."""
         return self.connections or (1 if self.outstanding < _CONNECTIONS else _CONNECTIONS)
@@ -75,28 +83,24 @@ def warmup_s(seconds: float) -> float:
 
 
 class RunResult(NamedTuple):
-    """The throughput and latency of one run. The field names appear in the JSON report.
+    """The throughput and latency of one run.
 
-    `operations` counts the successful operations in the measured period, whereas `responses` counts
-    all responses, including those during the warm-up.
+    `latencies_ms` is sorted, and covers the successful operations in the measured period, whereas
+    `responses` counts all responses, including those during the warm-up.
     """
 
-    operations: int
+    latencies_ms: list[float]
     seconds: float
-    p50_ms: float
-    p90_ms: float
-    p99_ms: float
-    max_ms: float
     errors: int
     responses: int
 
     @property
+    def operations(self) -> int:
+        return len(self.latencies_ms)
+
+    @property
     def per_second(self) -> float:
         return self.operations / self.seconds
-
-    def to_dict(self) -> dict[str, Any]:
-        metrics = {name: round(value, 4) for name, value in self._asdict().items()}
-        return metrics | {"per_second": round(self.per_second, 1)}
 
 
 def summarize_run(
@@ -106,8 +110,7 @@ def summarize_run(
     latencies_ms = sorted(latency * 1000 for latency in latencies_s)
     if not latencies_ms:
         raise ValueError(f"{client}: no request succeeded in {seconds:.1f} s ({errors} errors)")
-    p50, p90, p99 = (percentile(latencies_ms, fraction) for fraction in (0.5, 0.9, 0.99))
-    return RunResult(len(latencies_ms), seconds, p50, p90, p99, latencies_ms[-1], errors, responses)
+    return RunResult(latencies_ms, seconds, errors, responses)
 
 
 def percentile(ordered: list[float], fraction: float) -> float:

@@ -1,16 +1,13 @@
 """Cluster setup, load generation and output that several scenarios share."""
 
 import asyncio
-import multiprocessing
-import resource
 import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from multiprocessing.connection import Connection
 from pathlib import Path
 
-from benchmarks.harness.machine import cpu_s
+from benchmarks.harness.machine import raise_open_file_limit
 from dkv.client import AsyncClient
 from tests.support.processes.cluster import Cluster
 
@@ -21,8 +18,7 @@ _KEYS = [b"key-%05d" % i for i in range(10_000)]
 @contextmanager
 def running_cluster() -> Iterator[Cluster]:
     """Start a three-node cluster with security enabled and wait until it serves clients."""
-    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    raise_open_file_limit()
     with (
         tempfile.TemporaryDirectory(prefix="dkv-bench-") as directory,
         Cluster(Path(directory)) as cluster,
@@ -31,20 +27,6 @@ def running_cluster() -> Iterator[Cluster]:
         cluster.start()
         cluster.wait_serving()
         yield cluster
-
-
-@contextmanager
-def forked(target: Callable[..., None], *args: object) -> Iterator[Connection]:
-    """Run `target(pipe, *args)` in a child process, and yield the parent's end of the pipe."""
-    parent_end, child_end = multiprocessing.Pipe()
-    child = multiprocessing.get_context("fork").Process(target=target, args=(child_end, *args))
-    child.start()
-    child_end.close()
-    try:
-        yield parent_end
-    finally:
-        child.kill()
-        child.join()
 
 
 def put(client: AsyncClient, number: int) -> Awaitable[object]:
@@ -70,10 +52,6 @@ async def run_load(
     start = time.perf_counter()
     await asyncio.gather(*[worker() for _ in range(outstanding)])
     return len(latencies) / (time.perf_counter() - start), sorted(latencies)
-
-
-def nodes_cpu_s(cluster: Cluster) -> float:
-    return sum(cpu_s(process.pid) for process in cluster.processes.values())
 
 
 def print_result(label: str, value: str, goal: str = "") -> None:

@@ -60,7 +60,7 @@ class SourceTreeCluster(Cluster):
 
 
 class Dkv:
-    """dkv over its native protocol. Implements `benchmarks.compare.System`."""
+    """dkv over its native protocol. Implements `benchmarks.raw.System`."""
 
     name = "dkv"
 
@@ -120,12 +120,14 @@ class Dkv:
         if result.fatal_error or not latencies.count:
             reason = f"{result.fatal_error or result.errors} {result.down_reason}"
             raise RunFailedError(f"dkv failed in workload {load.workload.name}: {reason}")
-        p50, p90, p99, maximum = (
-            latencies.percentile_us(fraction) / 1000 for fraction in (0.5, 0.9, 0.99, 1)
-        )
+        latencies_ms = [
+            (bucket.end_us - 1) / 1000
+            for bucket in latencies.buckets()
+            for _ in range(bucket.operations)
+        ]
         errors = sum(result.errors.values())
         responses = result.total_puts + result.total_gets
-        return RunResult(latencies.count, result.seconds, p50, p90, p99, maximum, errors, responses)
+        return RunResult(latencies_ms, result.seconds, errors, responses)
 
     def _generator(self, load: Load) -> LoadGenerator:
         cluster = self.cluster

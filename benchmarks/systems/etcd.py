@@ -26,8 +26,24 @@ _NODES = 3
 _QUOTA_BYTES = 8 * 2**30
 
 
+def installed_version() -> str:
+    output = subprocess.run(["etcd", "--version"], capture_output=True, text=True).stdout
+    return output.split("\n", 1)[0].rpartition(" ")[2]
+
+
+def node_command(name: str, client_url: str, peer_urls: dict[str, str]) -> list[str]:
+    """Return the command for the member `name`, which keeps its data in the working directory."""
+    members = ",".join(f"{member}={url}" for member, url in peer_urls.items())
+    return [
+        "etcd", "--name", name, "--data-dir", name, "--initial-cluster", members,
+        "--listen-client-urls", client_url, "--advertise-client-urls", client_url,
+        "--listen-peer-urls", peer_urls[name], "--initial-advertise-peer-urls", peer_urls[name],
+        "--quota-backend-bytes", str(_QUOTA_BYTES), "--logger", "zap", "--log-level", "warn",
+    ]  # fmt: skip
+
+
 class Etcd:
-    """An etcd cluster. Implements `benchmarks.compare.System`."""
+    """An etcd cluster. Implements `benchmarks.raw.System`."""
 
     name = "etcd"
 
@@ -67,21 +83,13 @@ class Etcd:
         return self._processes.pids
 
     def version(self) -> str:
-        output = subprocess.run(["etcd", "--version"], capture_output=True, text=True).stdout
-        return output.split("\n", 1)[0].rpartition(" ")[2]
+        return installed_version()
 
     def start(self) -> None:
         """Start the nodes and put all keys."""
-        members = [f"n{i}={_url(port)}" for i, port in enumerate(self._peer_ports)]
-        for i, (client, peer) in enumerate(zip(self._client_ports, self._peer_ports, strict=True)):
-            self._processes.start(f"n{i}", [
-                "etcd", "--name", f"n{i}", "--data-dir", str(self.directory / f"n{i}"),
-                "--listen-client-urls", _url(client), "--advertise-client-urls", _url(client),
-                "--listen-peer-urls", _url(peer), "--initial-advertise-peer-urls", _url(peer),
-                "--initial-cluster", ",".join(members), "--initial-cluster-state", "new",
-                "--quota-backend-bytes", str(_QUOTA_BYTES),
-                "--logger", "zap", "--log-level", "warn",
-            ])  # fmt: skip
+        peer_urls = {f"n{i}": _url(port) for i, port in enumerate(self._peer_ports)}
+        for name, port in zip(peer_urls, self._client_ports, strict=True):
+            self._processes.start(name, node_command(name, _url(port), peer_urls))
         self._processes.wait_until(self._all_have_leader, "etcd leader")
         self._fill()
 

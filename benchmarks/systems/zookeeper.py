@@ -31,7 +31,7 @@ _REPLY_HEADER_BYTES = 16  # xid, zxid, error
 
 
 class ZooKeeper:
-    """A ZooKeeper cluster. Implements `benchmarks.compare.System`."""
+    """A ZooKeeper cluster. Implements `benchmarks.raw.System`."""
 
     name = "zookeeper"
 

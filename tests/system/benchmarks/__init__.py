@@ -1,0 +1,1 @@
+"""Tests of `make bench` with real processes."""

@@ -1,0 +1,1 @@
+"""Tests of the calculations behind `make bench`."""
