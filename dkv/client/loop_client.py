@@ -171,10 +171,16 @@ class LoopClient(AsyncMethods):
 
         The replies wake tasks, which often start their next calls at once. A flush that is
         scheduled now runs right after those tasks, and sends their calls. If the tasks had to
-        schedule it, it would run one loop iteration later.
+        schedule it, it would run one loop iteration later. Pushed events complete no request, and
+        are rarely followed by a call, so they do not cause a flush.
         """
+        retries = self._engine.retries
+        pending_groups = retries.group_count
         self._engine.read(endpoint_id)
-        self._flush_soon()
+        if retries.group_count == pending_groups:
+            self._schedule()
+        else:
+            self._flush_soon()
 
     def _read_monitor(self, endpoint_id: int) -> None:
         self._engine.read_monitor(endpoint_id)

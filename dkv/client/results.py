@@ -405,12 +405,11 @@ def parse_records(record_type: type[RecordT], rows: Sequence[Sequence[Any]]) -> 
     return tuple(starmap(record_type, map(known_fields, rows)))
 
 
-def parse_event(fields: Sequence[Any], previous: Item | None = None, last: bool = True) -> Event:
+def parse_event(fields: Sequence[Any], last: bool = True) -> Event:
     """Build a put or delete event.
 
     Args:
         fields: An array that starts with the fields of an `Item`. A delete has the value None.
-        previous: See `Event`.
         last: See `Event`.
     """
     item = parse_record(Item, fields)
@@ -424,6 +423,5 @@ def parse_event(fields: Sequence[Any], previous: Item | None = None, last: bool 
         author=item.author,
         wall=item.wall,
         lease=item.lease,
-        previous=previous,
         last=last,
     )

@@ -173,6 +173,11 @@ class RetryEngine:
         self._members_requested_us = 0
         self.now_us = 0
 
+    @property
+    def group_count(self) -> int:
+        """The number of groups that have pending calls."""
+        return len(self._groups)
+
     def add_endpoint(self, address: str) -> int:
         """Add an endpoint and return its id."""
         return self.nodes.add(address)

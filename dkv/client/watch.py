@@ -21,6 +21,8 @@ from collections.abc import Callable, Coroutine, Generator
 from functools import partial
 from typing import Any, NamedTuple, Self
 
+from msgspec import Struct
+
 from dkv.client.calls import LINEARIZABLE, Key, as_bytes, as_seconds
 from dkv.client.forks import keep_for_parent
 from dkv.client.grouping import CallResult
@@ -55,30 +57,7 @@ class WatchSpec(NamedTuple):
     wait_ms: int
 
 
-class _WireChange(NamedTuple):
-    """A change as a node sends it: the fields of an `Item`, and two more.
-
-    Attributes:
-        created: The revision that created the key.
-        author: The certificate name of the client that made the change.
-        wall: The wall-clock time of the change, in Unix milliseconds.
-        sub_revision: The index of the change within its revision.
-        previous: The fields of the previous item, if it was requested and exists.
-    """
-
-    key: bytes
-    value: bytes | None
-    revision: int
-    created: int
-    version: int
-    author: str
-    wall: int
-    lease: int
-    sub_revision: int
-    previous: tuple[Any, ...] | None
-
-
-class _BufferedEvent(NamedTuple):
+class _BufferedEvent(Struct, frozen=True, gc=False):
     """An event that the application has not consumed yet.
 
     Attributes:
@@ -90,7 +69,7 @@ class _BufferedEvent(NamedTuple):
     event: Event
 
 
-class _PollResult(NamedTuple):
+class _PollResult(Struct, frozen=True):
     """The events that one poll returned, and the cursor after them."""
 
     events: list[_BufferedEvent]
@@ -98,14 +77,22 @@ class _PollResult(NamedTuple):
 
 
 def _parse_poll(result: tuple[Any, ...]) -> _PollResult:
+    """Parse the result of a `watch` operation. docs/protocol.md lists the fields of an event."""
     rows, cursor, *_ = result
-    changes = [parse_record(_WireChange, row) for row in rows]
     entries = []
-    for next_index, change in enumerate(changes, 1):
-        previous = parse_record(Item, change.previous) if change.previous else None
-        is_last = next_index == len(changes) or changes[next_index].revision != change.revision
-        version_id = change.revision * MAX_SUB_REVISIONS + change.sub_revision
-        entries.append(_BufferedEvent(version_id - 1, parse_event(change, previous, is_last)))
+    next_revision = 0
+    # An event is the last of its revision if the next event has another, so work backwards.
+    for row in reversed(rows):
+        key, value, revision, created, version, author, wall, lease, sub, replaced, *_ = row
+        kind = "delete" if value is None else "put"
+        previous = parse_record(Item, replaced) if replaced else None
+        is_last = revision != next_revision
+        event = Event(
+            kind, key, value, revision, created, version, author, wall, lease, previous, is_last
+        )
+        entries.append(_BufferedEvent(revision * MAX_SUB_REVISIONS + sub - 1, event))
+        next_revision = revision
+    entries.reverse()
     return _PollResult(entries, read_cursor(cursor))
 
 
@@ -481,12 +468,17 @@ class AsyncWatch:
 
     def _buffer(self, entries: list[_BufferedEvent], cursor: Cursor) -> None:
         """Queue the events of complete revisions for delivery, and keep the rest in `_partial`."""
+        if entries and cursor.is_at_revision_end and not self._partial:
+            # This is the common case, in which no revision is split.
+            self._events += entries
+            self._position = cursor
+            return
         # This is the last revision whose changes have all been received.
         complete_revision = cursor.through
         if self._partial and entries:
             tail = self._partial[-1]
             if tail.event.revision == entries[0].event.revision:
-                self._partial[-1] = tail._replace(event=tail.event._replace(last=False))
+                self._partial[-1] = _BufferedEvent(tail.resume_id, tail.event._replace(last=False))
         entries = self._partial + entries
         # Report progress only at the end of a revision. A watch that resumes in the middle of
         # revision 8 has completed only revision 7. But the application has already seen events of

@@ -39,9 +39,9 @@ from dkv_actors.state_machine.watch_hints import HintMatcher, HintReporter
 
 # A client sends its next poll as soon as it gets a response, so this cost covers both. It limits
 # the responses per turn to what the gateway can handle. Otherwise the new polls would pile up in
-# the gateway and delay write requests.
+# the gateway and delay write requests. A push costs the same, so that the first clients of a large
+# fan-out already process their events while the node serves the others.
 _RESPONSE_US = 200
-_PUSH_US = 100  # No new poll follows a push.
 # How many bytes can be read, and how many keys compared, per microsecond of the budget.
 _BYTES_PER_US = 32
 _COMPARISONS_PER_US = 8
@@ -350,7 +350,7 @@ class Watches:
         has_expired = now_us >= poll.wait_until_us + grace_us
         # A poll that is still catching up gets no pushes, so that its client sets the pace.
         if events and is_synced and not has_expired and poll.spend_credit(events):
-            state.budget.charge(_PUSH_US)
+            state.budget.charge(_RESPONSE_US)
             push = WatchPush(poll.batch, poll.pack_response(state, events, has_more=True))
             self._runner.outbox.append((Local.GATEWAY, push))
         elif events or has_expired:
