@@ -31,8 +31,8 @@ from dkv.client.results import (
     User,
     Written,
     parse_event,
+    parse_items,
     parse_record,
-    parse_records,
 )
 from dkv.errors import Code, ConditionFailed, Invalid
 from dkv.host.text import quote_key
@@ -224,7 +224,7 @@ def parse_item(key: bytes, response: CallResult) -> Item | None:
 def parse_page(response: CallResult) -> Page:
     """Parse the result of a `list` operation."""
     rows, count, token, *optional_fields = response.result
-    items = parse_records(Item, rows)
+    items = parse_items(rows)
     total = next(iter(optional_fields), None)
     return Page(items, count, response.revision, token, total)
 

@@ -5,9 +5,9 @@ dictionaries, which also keep any keys that a newer node adds.
 """
 
 from collections.abc import Sequence
-from itertools import starmap
-from operator import itemgetter
 from typing import Any, NamedTuple, NotRequired, TypedDict, TypeVar
+
+from msgspec import ValidationError, convert
 
 RecordT = TypeVar("RecordT", bound=NamedTuple)
 
@@ -399,10 +399,12 @@ def parse_record(record_type: type[RecordT], fields: Sequence[Any]) -> RecordT:
     return record_type(*fields[: len(record_type._fields)])
 
 
-def parse_records(record_type: type[RecordT], rows: Sequence[Sequence[Any]]) -> tuple[RecordT, ...]:
-    """Convert many arrays like `parse_record`, without the cost of calling it for each."""
-    known_fields = itemgetter(slice(len(record_type._fields)))
-    return tuple(starmap(record_type, map(known_fields, rows)))
+def parse_items(rows: Sequence[Sequence[Any]]) -> tuple[Item, ...]:
+    """Convert protocol arrays to items, several times faster than `parse_record` does."""
+    try:
+        return convert(rows, tuple[Item, ...], builtin_types=(bytes,))
+    except ValidationError:  # A newer node has appended fields.
+        return tuple(parse_record(Item, row) for row in rows)
 
 
 def parse_event(fields: Sequence[Any], last: bool = True) -> Event:

@@ -1,7 +1,7 @@
 """A key's version, serialized once for all the responses in which it may appear.
 
 A msgpack array is a header followed by its elements. A `get` result and both forms of a `list` item
-have most elements in common, so each of them is a concatenation of the same few parts.
+have most elements in common, so each of them is assembled from the same bytes.
 """
 
 from msgspec import Raw, Struct
@@ -11,7 +11,6 @@ from dkv.kv.results import FullListItem, ListItem
 from dkv.kv.version import Version, version_bytes
 from dkv.packing import pack_array_header
 
-_ITEM_HEADER = pack_array_header(len(ListItem.__struct_fields__))
 _FULL_ITEM_HEADER = pack_array_header(len(FullListItem.__struct_fields__))
 _GET_RESULT_HEADER = pack_array_header(len(FullListItem.__struct_fields__) - 1)
 # The header of an array with at most 15 elements.
@@ -25,28 +24,27 @@ class PackedItem(Struct, frozen=True, gc=False):
         version_id: The id of the version.
         size_bytes: How much the item, with its value, counts towards the size limit of a page.
         is_leased: Whether the key has a lease.
-        packed_key: The key.
-        packed_fields: The other fields of a `ListItem`.
-        packed_metadata: The fields that `FullListItem` adds.
+        list_item: The serialized `ListItem`.
+        value_offset: Where the key ends and the value begins in `list_item`.
+        metadata: The serialized fields that `FullListItem` adds, without an array header.
     """
 
     version_id: int
     size_bytes: int
     is_leased: bool
-    packed_key: bytes
-    packed_fields: bytes
-    packed_metadata: bytes
+    list_item: bytes
+    value_offset: int
+    metadata: bytes
 
     def to_get_result(self) -> bytes:
         """Return the serialized result of a `get`, which is a `FullListItem` without its key."""
-        return b"".join((_GET_RESULT_HEADER, self.packed_fields, self.packed_metadata))
+        return b"".join((_GET_RESULT_HEADER, self.list_item[self.value_offset :], self.metadata))
 
     def to_list_item(self, full: bool) -> Raw:
         """Return a serialized `FullListItem` on request or for a leased key, else a `ListItem`."""
         if full or self.is_leased:
-            parts = _FULL_ITEM_HEADER, self.packed_key, self.packed_fields, self.packed_metadata
-            return Raw(b"".join(parts))
-        return Raw(_ITEM_HEADER + self.packed_key + self.packed_fields)
+            return Raw(b"".join((_FULL_ITEM_HEADER, self.list_item[_HEADER_BYTES:], self.metadata)))
+        return Raw(self.list_item)
 
     def to_list_item_without_value(self, full: bool) -> Raw:
         """Like `to_list_item`, but with None in place of the value."""
@@ -56,14 +54,14 @@ class PackedItem(Struct, frozen=True, gc=False):
 
 def pack_item(version: Version) -> PackedItem:
     """Serialize a version that is not a tombstone."""
-    fields = version.value, version.revision, version.created, version.version
+    item = ListItem(version.key, version.value, version.revision, version.created, version.version)
     metadata = version.author, version.wall_ms, version.lease
-    # Slicing also drops the spare capacity with which `encode` allocates its result.
     return PackedItem(
         version_id=version.id,
         size_bytes=version_bytes(version),
         is_leased=version.lease > 0,
-        packed_key=encode((version.key,))[_HEADER_BYTES:],
-        packed_fields=encode(fields)[_HEADER_BYTES:],
-        packed_metadata=encode(metadata)[_HEADER_BYTES:],
+        # `encode` allocates up to 50 % more than it needs, so keep a copy of the exact size.
+        list_item=bytes(memoryview(encode(item))),
+        value_offset=_HEADER_BYTES + len(encode(version.key)),
+        metadata=encode(metadata)[_HEADER_BYTES:],
     )

@@ -80,6 +80,21 @@ class ReadCache:
             return None
         return entry.item if entry.latest == latest else None
 
+    def get_protected(self, keys: list[bytes], latest_values: list[int]) -> list[PackedItem]:
+        """Like `get` for each key, but stop at the first that is not a protected, current entry.
+
+        No key is promoted, so the caller may ask for more items than it turns out to need.
+        """
+        entries = self._protected.entries
+        items = []
+        for key, latest in zip(keys, latest_values, strict=True):
+            entry = entries.get(key)
+            if entry is None or entry.latest != latest:
+                break
+            entries.move_to_end(key)
+            items.append(entry.item)
+        return items
+
     def put(self, key: bytes, latest: int, item: PackedItem, *, was_read: bool) -> None:
         """Cache a key's latest version, unless it is too large. A protected key stays protected.
 
@@ -93,8 +108,7 @@ class ReadCache:
         segment = self._protected if key in self._protected.entries else self._probationary
         if key in segment.entries:
             was_read |= segment.remove(key).was_read
-        packed_bytes = len(item.packed_key) + len(item.packed_fields) + len(item.packed_metadata)
-        size = len(key) + packed_bytes + _ENTRY_OVERHEAD_BYTES
+        size = len(key) + len(item.list_item) + len(item.metadata) + _ENTRY_OVERHEAD_BYTES
         if size <= MAX_ENTRY_BYTES:
             segment.add(_Entry(key, latest, item, size, was_read))
             self._enforce_limits()

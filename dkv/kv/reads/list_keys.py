@@ -143,25 +143,53 @@ class _PageReader:
     def read_items(self, start: bytes) -> Steps[bytes]:
         """Fill the page from the key `start`, and return the next page's token, or b""."""
         state = self._state
-        op = self._op
-        for key in _candidate_keys(state, start, op.end, self._snapshot_id):
-            if len(self.items) >= op.limit or self.remaining_bytes <= 0:
-                return _pack_token(self._snapshot_id, key, state.incarnation.nonce)
-            latest = state.key_index.get(key)
-            packed = None
-            if not (op.keys_only and self._add_from_index(key, latest)):
-                packed = state.read_cache.get(key, latest)
-                if packed is None or packed.version_id > self._snapshot_id:
-                    packed = yield from self._read_from_store(key, latest)
-            if packed and op.keys_only:
-                self._add_key(key, packed.to_list_item_without_value(op.full))
-            elif packed:
-                self.items.append(packed.to_list_item(op.full))
-                self.remaining_bytes -= packed.size_bytes
-            state.budget.charge(_KEY_LOOKUP_US + (packed.size_bytes // KIB if packed else 0))
+        for keys in _candidate_keys(state, start, self._op.end, self._snapshot_id):
+            hot_count = 0 if self._op.keys_only else self._add_hot_keys(keys)
+            for key in keys[hot_count:]:
+                if len(self.items) >= self._op.limit or self.remaining_bytes <= 0:
+                    return _pack_token(self._snapshot_id, key, state.incarnation.nonce)
+                if state.budget.spent_us >= self._yield_at_us:
+                    yield from self._pause()
+                state.budget.charge(_KEY_LOOKUP_US)
+                latest = state.key_index.get(key)
+                if not (self._op.keys_only and self._add_from_index(key, latest)):
+                    yield from self._add_from_cache_or_store(key, latest)
             if state.budget.spent_us >= self._yield_at_us:
                 yield from self._pause()
         return b""
+
+    def _add_hot_keys(self, keys: list[bytes]) -> int:
+        """Add keys for as long as they are protected in the cache and fit, and return how many.
+
+        This is only a shortcut, which saves several function calls per key.
+        """
+        state = self._state
+        keys = keys[: self._op.limit - len(self.items)]
+        items = []
+        size_bytes = 0
+        for packed in state.read_cache.get_protected(keys, state.key_index.get_many(keys)):
+            if packed.version_id > self._snapshot_id or size_bytes >= self.remaining_bytes:
+                break
+            items.append(packed.to_list_item(self._op.full))
+            size_bytes += packed.size_bytes
+        self.items += items
+        self.remaining_bytes -= size_bytes
+        state.budget.charge(len(keys) + size_bytes // KIB)
+        return len(items)
+
+    def _add_from_cache_or_store(self, key: bytes, latest: int) -> Steps[None]:
+        """Add a key's item, if the key existed at the snapshot."""
+        packed = self._state.read_cache.get(key, latest)
+        if packed is None or packed.version_id > self._snapshot_id:
+            packed = yield from self._read_from_store(key, latest)
+        if packed is None:
+            return
+        self._state.budget.charge(packed.size_bytes // KIB)
+        if self._op.keys_only:
+            self._add_key(key, packed.to_list_item_without_value(self._op.full))
+        else:
+            self.items.append(packed.to_list_item(self._op.full))
+            self.remaining_bytes -= packed.size_bytes
 
     def _pause(self) -> Steps[None]:
         yield
@@ -244,8 +272,10 @@ def _begin_step(state: State, snapshot_id: int) -> int:
     return state.budget.spent_us + STEP_US
 
 
-def _candidate_keys(state: State, start: bytes, end: bytes, snapshot_id: int) -> Iterator[bytes]:
-    """Yield the keys in a range that may exist at the snapshot. The state may change meanwhile."""
+def _candidate_keys(
+    state: State, start: bytes, end: bytes, snapshot_id: int
+) -> Iterator[list[bytes]]:
+    """Yield batches of the keys that may exist at the snapshot. The state may change meanwhile."""
     while True:
         # Keys that were deleted after the snapshot must be listed too, so each seek (`between`) may
         # scan those deletions. Charge a microsecond for every eight of them.
@@ -253,7 +283,7 @@ def _candidate_keys(state: State, start: bytes, end: bytes, snapshot_id: int) ->
         deletion_count = len(deletion_ids) - bisect_right(deletion_ids, snapshot_id)
         state.budget.charge(min(deletion_count, KEYS_PER_STEP) // 8)
         keys = list(islice(state.keys.between(start, end, snapshot_id), _KEYS_PER_SEEK))
-        yield from keys
+        yield keys
         if len(keys) < _KEYS_PER_SEEK:
             return
         start = keys[-1] + b"\0"

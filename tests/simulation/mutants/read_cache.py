@@ -20,7 +20,26 @@ READ_CACHE = (
         "cache_serves_past_revision",
         "A read at a past revision returns the current value from the cache.",
         fault_profiles.TRANSACTIONS,
-        (Edit(_PageReader, "read_items", "packed.version_id > self._snapshot_id", "False"),),
+        (
+            Edit(
+                _PageReader,
+                "_add_from_cache_or_store",
+                "packed.version_id > self._snapshot_id",
+                "False",
+            ),
+        ),
+    ),
+    Mutant(
+        "hot_keys_serve_overwritten_value",
+        "The shortcut for frequently listed keys returns values that have been overwritten.",
+        fault_profiles.TRANSACTIONS,
+        (Edit(ReadCache, "get_protected", "entry.latest != latest", "False"),),
+    ),
+    Mutant(
+        "hot_keys_serve_past_revision",
+        "The shortcut for frequently listed keys ignores the revision of the read.",
+        fault_profiles.TRANSACTIONS,
+        (Edit(_PageReader, "_add_hot_keys", "packed.version_id > self._snapshot_id", "False"),),
     ),
     Mutant(
         "read_ahead_caches_old_version",

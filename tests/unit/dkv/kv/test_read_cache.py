@@ -4,6 +4,7 @@ import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
+from typing import Any
 
 import pytest
 
@@ -17,8 +18,8 @@ from dkv.messages.entries import EntryKind, pack_bootstrapped
 from dkv.protocol.ops import operation
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.storage.state_db import SqliteStateStore
-from tests.support.replica import Replica
-from tests.support.requests import txn
+from tests.support.replica import Replica, create_bootstrapped_replica
+from tests.support.requests import leased_put, txn
 
 # The cache has room for about 280 of the keys.
 CACHE_BYTES = 256 * KIB
@@ -105,6 +106,22 @@ def test_huge_value_does_not_displace_other_keys(replica: DiskReplica) -> None:
     replica.put(b"huge", bytes(MAX_ENTRY_BYTES))
     assert replica.value(b"huge") == bytes(MAX_ENTRY_BYTES)
     assert not replica.list_page(0, 200)
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"limit": 3}, {"full": True}, {"keys_only": True, "full": True}]
+)
+def test_page_is_the_same_whether_cold_or_hot(options: dict[str, Any]) -> None:
+    """The values exceed the size limit of a page. The third read finds protected entries."""
+    replica = create_bootstrapped_replica()
+    replica.request(("grant", 1, 60_000), leased_put(KEYS[0], 1))
+    for key in KEYS[1:20]:
+        replica.put(key, bytes(100 * KIB))
+    cold_page = replica.read("list", **options)
+    for _ in range(2):
+        assert replica.read("list", **options) == cold_page
+        for key in KEYS[:20] * 2:
+            replica.value(key)
 
 
 def test_writes_never_use_cache(replica: DiskReplica) -> None:
