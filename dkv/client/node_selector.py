@@ -25,6 +25,9 @@ class Endpoint:
 
     Attributes:
         node: The node's name, or an empty string until the node has reported it.
+        term: The Raft term in which the node last reported a leader on this connection, or 0.
+        last_reply_us: When the node last sent anything.
+        is_deposed: Whether the node was replaced as the leader, and has sent nothing since.
         present_message_id: The id of the last `present` message on this connection, or 0.
         next_present_us: From this time on, a `present` precedes the next message.
         avoid_until_us: Until this time, other endpoints are preferred.
@@ -36,6 +39,9 @@ class Endpoint:
         self.address = address
         self.connected = False
         self.node = ""
+        self.term = 0
+        self.last_reply_us = 0
+        self.is_deposed = False
         self.present_message_id = 0
         self.next_present_us = 0
         self.avoid_until_us = 0
@@ -77,21 +83,74 @@ class NodeSelector:
         endpoint = self.endpoints[endpoint_id]
         endpoint.connected = True
         endpoint.node = ""
+        endpoint.term = 0
+        endpoint.is_deposed = False
         endpoint.present_message_id = 0
         endpoint.next_present_us = 0
         endpoint.avoid_until_us = 0
+
+    def record_reply(self, endpoint_id: int, now_us: int) -> None:
+        """Record that a frame has arrived from an endpoint."""
+        endpoint = self.endpoints[endpoint_id]
+        endpoint.last_reply_us = now_us
+        endpoint.is_deposed = False
+
+    def record_members(self, endpoint_id: int, node: str, leader: str, term: int) -> bool:
+        """Record the fields of an endpoint's `members` result. Return whether the leader changed.
+
+        A lagging node may name the leader of an earlier term, which is ignored. Terms are kept per
+        connection, because they start over if the cluster is recreated.
+        """
+        self.endpoints[endpoint_id].node = node
+        if not leader or any(self.endpoints[i].term > term for i in self.connected()):
+            return False
+        self.endpoints[endpoint_id].term = term
+        return self._set_leader(leader, endpoint_id)
+
+    def record_leader_hint(self, endpoint_id: int, leader: str, now_us: int) -> bool:
+        """Record the leader that an endpoint named in an error. Return whether the leader changed.
+
+        An error has no term, so it cannot replace a known leader with a node that has just failed.
+        """
+        has_failed = any(
+            endpoint.node == leader and (endpoint.is_deposed or endpoint.avoid_until_us > now_us)
+            for endpoint in self.endpoints.values()
+        )
+        if not leader or (self.leader and has_failed):
+            return False
+        return self._set_leader(leader, endpoint_id)
+
+    def _set_leader(self, leader: str, reporter_id: int) -> bool:
+        if leader == self.leader:
+            return False
+        for endpoint_id, endpoint in self.endpoints.items():
+            if endpoint.node == leader:
+                endpoint.is_deposed = False
+            elif self.is_leader(endpoint_id) and endpoint_id != reporter_id:
+                endpoint.is_deposed = True
+        self.leader = leader
+        return True
+
+    def is_leader(self, endpoint_id: int) -> bool:
+        """Return whether an endpoint belongs to the leader, as far as the client knows."""
+        return self.endpoints[endpoint_id].node == self.leader != ""
 
     def forget_if_leader(self, endpoint_id: int) -> None:
         """Forget the leader if this endpoint, which has just failed a request, belongs to it.
 
         Otherwise a failed leader would delay every call until another leader is reported.
         """
-        if self.endpoints[endpoint_id].node == self.leader:
+        if self.is_leader(endpoint_id):
             self.leader = ""
 
     def avoid(self, endpoint_id: int, now_us: int) -> None:
         """Prefer other endpoints for a while, even if this node is still reported as the leader."""
         self.endpoints[endpoint_id].avoid_until_us = now_us + _AVOID_US
+
+    def abandon(self, endpoint_id: int, now_us: int) -> None:
+        """Avoid a deposed leader. Its requests move only once for each leader change."""
+        self.endpoints[endpoint_id].is_deposed = False
+        self.avoid(endpoint_id, now_us)
 
     def connected(self) -> list[int]:
         """Return the ids of the connected endpoints."""

@@ -44,6 +44,7 @@ from dkv.client.grouping import (
     DoneCallback,
     ErrorFields,
 )
+from dkv.client.leader_probe import SILENCE_US, LeaderProbe
 from dkv.client.node_selector import NodeSelector
 from dkv.client.session import SessionSequence
 from dkv.errors import (
@@ -145,6 +146,7 @@ class RetryEngine:
         may_list_members: bool = True,
     ) -> None:
         self.nodes = NodeSelector(addresses, rng)
+        self._probe = LeaderProbe(self.nodes, rng)
         self._transport = transport
         self._rng = rng
         self._certificate = certificate
@@ -475,6 +477,9 @@ class RetryEngine:
         group.avoid_endpoint = NO_ENDPOINT
         self._in_flight_bytes += len(frame) - group.sent_bytes
         group.sent_bytes = len(frame)
+        group.sent_us = self.now_us
+        if self._probe.due_us == NEVER_US and not group.calls[0].wait_us:
+            self._schedule_probe(self.now_us + SILENCE_US)
         wait_us = _ATTEMPT_TIMEOUT_US
         if group.attempt_count > _ATTEMPTS_WITH_SHORT_TIMEOUT:
             wait_us *= 2
@@ -524,9 +529,10 @@ class RetryEngine:
             return
         cluster = response.result
         self.nodes.feature_level = cluster.get("level", 0)
-        if endpoint in self.nodes.endpoints:
-            self.nodes.endpoints[endpoint].node = cluster["node"]
-        self.nodes.leader = cluster["leader"] or self.nodes.leader
+        if endpoint in self.nodes.endpoints and self.nodes.record_members(
+            endpoint, cluster["node"], cluster["leader"], cluster["term"]
+        ):
+            self._schedule_probe(self.now_us)
         self.discovered_addresses = [member["client_address"] for member in cluster["members"]]
 
     def _refresh_members(self) -> None:
@@ -539,17 +545,40 @@ class RetryEngine:
             unnamed = [i for i in connected if not self.nodes.endpoints[i].node]
             self._request_members(self._rng.choice(unnamed or connected))
 
+    def _schedule_probe(self, when_us: int) -> None:
+        self._probe.schedule(when_us)
+        self._next_timer_us = min(self._next_timer_us, when_us)
+
+    def _run_probe(self) -> None:
+        """Ask who leads if the leader is silent, and move its requests once it is replaced."""
+        actions = self._probe.check(self._groups, self.now_us)
+        for endpoint in actions.ask:
+            self._request_members(endpoint)
+        for endpoint in actions.abandon:
+            self.nodes.abandon(endpoint, self.now_us)
+            for group in list(self._groups):
+                # A group that cannot move keeps waiting, because the node may yet respond.
+                can_move = group.is_retry_safe and group.pinned_endpoint is None
+                if group.location == endpoint and can_move:
+                    self._handle_lost_attempt(group)
+
     # -- connection events -----------------------------------------------------------------------
     def connected(self, endpoint: int) -> None:
         """Handle a new connection to an endpoint, and resume the paused groups."""
         self.nodes.connect(endpoint)
         self._request_members(endpoint)
+        self._resume_paused_groups()
+
+    def _resume_paused_groups(self) -> None:
         for group in self._groups:
             if group.location == PAUSED:
                 self._make_ready(group)
 
     def disconnected(self, endpoint: int, reason: str) -> None:
         """Handle a lost connection. The messages sent on it may or may not have arrived."""
+        if self.nodes.endpoints[endpoint].connected:
+            # A closed socket refuses messages even before its monitor reports the disconnect.
+            self._resume_paused_groups()
         self.nodes.endpoints[endpoint].connected = False
         self.nodes.endpoints[endpoint].failure_reason = reason
         for group in list(self._groups):
@@ -575,6 +604,7 @@ class RetryEngine:
 
     def received(self, endpoint: int, frame: bytes) -> None:
         """Handle a frame from an endpoint. Malformed and unexpected replies are ignored."""
+        self.nodes.record_reply(endpoint, self.now_us)
         for reply in read_replies(frame):
             rejections = {} if reply.errors is None else _parse_rejections(reply)
             attempt = self._attempts.get(reply.id)
@@ -700,7 +730,8 @@ class RetryEngine:
         endpoint = group.location
         del self._attempts[group.message_ids.pop()]
         error = parse_error(rejection)
-        self.nodes.leader = error.leader or self.nodes.leader
+        if self.nodes.record_leader_hint(endpoint, error.leader, self.now_us):
+            self._schedule_probe(self.now_us)
         group.maybe_applied |= error.applied != "no"
         if error.code is Code.CERTIFICATE_NEEDED:
             node = self.nodes.endpoints[endpoint]
@@ -783,10 +814,12 @@ class RetryEngine:
             self._next_timer_us = when_us
 
     def run_timers(self) -> None:
-        """Handle the deadlines, attempt timeouts and backoff pauses that have expired."""
+        """Handle the deadlines, attempt timeouts, backoff pauses and probes that are due."""
         if self.now_us < self._next_timer_us:
             return
-        self._next_timer_us = NEVER_US
+        if self._probe.due_us <= self.now_us:
+            self._run_probe()
+        self._next_timer_us = self._probe.due_us
         for group in list(self._groups):
             if group.wake_us <= self.now_us:
                 self._handle_timer(group)

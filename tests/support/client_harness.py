@@ -110,7 +110,12 @@ class ClientHarness:
             requests = self._members_requests
             self._members_requests = []
             for sent in requests:
-                result = {"node": NODES[sent.endpoint], "leader": self.leader, "members": ()}
+                result = {
+                    "node": NODES[sent.endpoint],
+                    "leader": self.leader,
+                    "term": 1,
+                    "members": (),
+                }
                 self.retries.received(sent.endpoint, pack_replies(build_reply(sent, result)))
 
     # -- the application -------------------------------------------------------------------------

@@ -48,6 +48,7 @@ from tests.simulation.mutants.permissions import PERMISSIONS
 from tests.simulation.mutants.pushes import PUSHES
 from tests.simulation.mutants.read_cache import READ_CACHE
 from tests.simulation.mutants.recreated_cluster import RECREATED_CLUSTER
+from tests.simulation.mutants.silent_leader import SILENT_LEADER
 from tests.simulation.mutants.space import SPACE
 from tests.simulation.mutants.watch_hints import WATCH_HINTS
 from tests.simulation.scenarios import test_reads
@@ -975,6 +976,7 @@ CATALOGUE = (
     *RECREATED_CLUSTER,
     *PUSHES,
     *LOST_REVISIONS,
+    *SILENT_LEADER,
     *PERMISSIONS,
     *JOINING,
     *SPACE,

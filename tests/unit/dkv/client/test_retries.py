@@ -581,22 +581,26 @@ def test_new_connection_requests_member_list() -> None:
     client = ClientHarness(nodes=2, silent=True)
     assert [(op.name, op.endpoint) for op in client.sent] == [("members", 0), ("members", 1)]
     members = [{"name": n, "client_address": f"{n}:3000"} for n in NODES]
-    client.respond(client.take("members"), {"node": "n1", "leader": "n2", "members": members})
+    client.respond(
+        client.take("members"), {"node": "n1", "leader": "n2", "term": 1, "members": members}
+    )
     assert client.retries.nodes.leader == "n2"
     assert client.retries.discovered_addresses == ["n1:3000", "n2:3000", "n3:3000"]
-    client.respond(client.take("members"), {"node": "n2", "leader": "n2", "members": members})
+    client.respond(
+        client.take("members"), {"node": "n2", "leader": "n2", "term": 1, "members": members}
+    )
     assert [client.put().endpoint for _ in range(4)] == [1] * 4
 
 
 def test_node_name_is_rediscovered_after_reconnect() -> None:
     client = ClientHarness(nodes=1, silent=True)
-    client.respond(client.take("members"), {"node": "n1", "leader": "", "members": ()})
+    client.respond(client.take("members"), {"node": "n1", "leader": "", "term": 1, "members": ()})
     client.respond(client.put())
     client.disconnect(0)
     client.connect(0)
     request = client.take("members")
     client.respond(client.put())
-    client.respond(request, {"node": "n9", "leader": "", "members": ()})
+    client.respond(request, {"node": "n9", "leader": "", "term": 1, "members": ()})
     client.respond(client.put())
     assert [response and response.node for response, _error in client.outcomes] == ["n1", "", "n9"]
 
@@ -606,7 +610,7 @@ def test_member_list_refresh_prefers_node_with_unknown_name() -> None:
     for _ in range(3):
         request = client.take("members")
         if request.endpoint != 1:
-            fields = {"node": NODES[request.endpoint], "leader": "", "members": ()}
+            fields = {"node": NODES[request.endpoint], "leader": "", "term": 1, "members": ()}
             client.respond(request, fields)
     for _ in range(5):
         client.wait(6 * SECOND)
