@@ -119,7 +119,7 @@ class EtcdClient:
 
     def read_range(self, keys: KeyRange) -> int:
         # Each page is a range of its own. With `limit`, etcd would walk its index to the end of the
-        # whole range for every page, which makes a long list several times slower.
+        # whole range for every page, which makes a long list much slower.
         total_bytes = 0
         for first in range(0, keys.key_count, PAGE_KEYS):
             request = pb.RangeRequest(key=keys.key(first), range_end=keys.key(first + PAGE_KEYS))
