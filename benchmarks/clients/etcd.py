@@ -185,8 +185,10 @@ class AsyncEtcdClient:
         lease_ids = [lease.ID for lease in leases]
         async with in_background([self._keep_alive(lease_ids)]):
             yield
+        # So many revocations can time out on a slow machine. Those leases expire by themselves.
         await asyncio.gather(
-            *[self._stubs.revoke(pb.LeaseRevokeRequest(ID=lease_id)) for lease_id in lease_ids]
+            *[self._stubs.revoke(pb.LeaseRevokeRequest(ID=lease_id)) for lease_id in lease_ids],
+            return_exceptions=True,
         )
 
     async def _keep_alive(self, lease_ids: list[int]) -> None:
