@@ -18,7 +18,7 @@ find_path(DKV_MSGPACK_INCLUDE msgpack.hpp REQUIRED)
 
 add_library(dkv
   src/client.cpp src/connection.cpp src/credential_source.cpp src/credentials.cpp
-  src/engine.cpp src/event_buffer.cpp src/lease.cpp
+  src/engine.cpp src/event_buffer.cpp src/leader_probe.cpp src/lease.cpp
   src/lock.cpp src/message.cpp src/nodes.cpp src/queue_entry.cpp src/poller.cpp src/lease_keeper.cpp
   src/results.cpp src/resolver.cpp src/txn.cpp src/watch.cpp src/wire.cpp)
 add_library(dkv::dkv ALIAS dkv)

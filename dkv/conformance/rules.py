@@ -44,7 +44,10 @@ RULES: dict[str, str] = {
         "An error without an operation index (the `place` field) applies to every "
         "operation in the message."
     ),
-    "C21": "The client must wait at least one second for a reply before retrying.",
+    "C21": (
+        "The client must wait at least one second for a reply before retrying, unless the "
+        "node has been replaced as the leader."
+    ),
     "C22": "The client must accept frames that contain replies to several messages.",
     "C23": "An error with an operation index (the `place` field) applies only to that operation.",
     "C24": "A `denied` error for one operation must not affect other operations.",
@@ -68,6 +71,10 @@ RULES: dict[str, str] = {
     "C42": "If a connection is lost, the client must retry the request on another node.",
     "C43": "The client should send writes directly to the leader (recommended).",
     "C44": "The client should discover other nodes from the member list (recommended).",
+    "C45": (
+        "While the leader is silent, the client should ask another node who leads, and "
+        "retry as soon as a new leader is reported (recommended)."
+    ),
     # errors and retries
     "C50": "The client must not retry after an error with `retry: never`.",
     "C51": (
@@ -169,6 +176,6 @@ RULES: dict[str, str] = {
 }
 
 # A client that violates one of these recommendations is inefficient, but still correct.
-ADVISORY_RULES = frozenset(("C43", "C44", "C71", "C81"))
+ADVISORY_RULES = frozenset(("C43", "C44", "C45", "C71", "C81"))
 # Every message of every test case is checked against these rules.
 WIRE_RULES = ("C1", "C2", "C3", "C4", "C5", "C6", "C7")

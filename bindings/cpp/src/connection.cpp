@@ -160,8 +160,8 @@ std::string Connection::describe_failure() const {
            ": handshake failed (this client has no credentials, so it can only connect to a "
            "node that runs with --insecure)";
   return address +
-         ": handshake failed (check that the bundle or trust file is up to date and from this "
-         "cluster's CA, and that this is the client port)";
+         ": handshake failed (check that the bundle or trust file is up to date, that the node "
+         "and the client use the same CA, and that this is the client port)";
 }
 
 }  // namespace dkv

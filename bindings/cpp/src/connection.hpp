@@ -12,6 +12,14 @@
 
 namespace dkv {
 
+// What a connection has shown of its node's liveness and leadership. A new connection resets it.
+struct Liveness {
+  std::int64_t term = 0;      // The Raft term in which the node last reported a leader.
+  TimePoint replied_at = {};  // When the node last sent anything.
+  bool is_deposed = false;    // The node was replaced as the leader, and has sent nothing since.
+  std::optional<TimePoint> asked_at = {};  // Since when a `members` response has been awaited.
+};
+
 class Connection {
  public:
   enum class Change { none, up, down, handshake_failed };
@@ -44,6 +52,7 @@ class Connection {
   std::optional<Failure> certificate_error;  // Set if the node rejected the certificate.
   // After a failure, other nodes are preferred until this time.
   TimePoint avoid_until = {};
+  Liveness liveness = {};
 
  private:
   enum class Phase { closed, connecting, handshaking, ready };

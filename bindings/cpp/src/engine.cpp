@@ -18,7 +18,8 @@ constexpr Milliseconds idle_wait{1000};
 constexpr Milliseconds attempt_timeout{1500};
 // A node reports a timeout at the deadline, so wait a little longer for that response.
 constexpr Milliseconds deadline_grace{250};
-constexpr Milliseconds avoid_duration{2000};
+// This outlasts the heartbeat timeout, after which a frozen node is disconnected.
+constexpr Milliseconds avoid_duration{5000};
 constexpr Milliseconds members_interval{1000};
 constexpr Milliseconds certificate_retry_interval{1000};
 constexpr Milliseconds untracked_timeout{5000};
@@ -113,6 +114,7 @@ void Engine::run() {
     receive();
     run_timers();
     accept_submitted();
+    if (probe_.is_due(now_)) probe_leader();
     for (std::size_t i = 0; i < active_.size(); ++i) advance(MessageRef(active_[i]));
     std::erase_if(active_, [](const auto& message) { return message->unsettled == 0; });
   }
@@ -128,7 +130,10 @@ void Engine::wait() {
     return message->current_attempt &&
            now_ + idle_wait < std::min(message->sent_at + message->poll_wait, message->deadline);
   };
-  auto timeout = std::ranges::all_of(active_, is_long_polling) ? idle_wait : poll_interval;
+  const auto is_deposed = [](const auto& node) { return node->liveness.is_deposed; };
+  const bool is_idle = std::ranges::all_of(active_, is_long_polling) &&
+                       std::ranges::none_of(nodes_->all(), is_deposed);
+  auto timeout = is_idle ? idle_wait : poll_interval;
   if (const std::lock_guard lock(mutex_); !timers_.empty())
     timeout = std::clamp(std::chrono::ceil<Milliseconds>(timers_.begin()->first - Clock::now()),
                          Milliseconds(0), timeout);
@@ -146,6 +151,8 @@ void Engine::receive() {
   for (std::size_t i = 0; i < nodes_->all().size(); ++i) {
     auto& node = *nodes_->all()[i];
     while (node.receive(frame)) {
+      node.liveness.replied_at = now_;
+      node.liveness.is_deposed = false;
       for (auto& reply : read_replies(frame.to_string_view())) {
         check_credentials(reply);
         handle_reply(node, reply);
@@ -184,6 +191,31 @@ void Engine::accept_submitted() {
   if (!stopping_ || closing_) return;
   lock.unlock();
   close();
+}
+
+// Asks who leads if the leader is silent, and moves its requests once it is replaced.
+void Engine::probe_leader() {
+  LeaderProbe::Awaited awaited;
+  for (const auto& [id, attempt] : attempts_) {
+    const auto& message = *attempt.message;
+    // A healthy node does not respond to a long poll either, until it has an event.
+    if (message.current_attempt != id || message.poll_wait > Milliseconds(0)) continue;
+    auto& since = awaited.try_emplace(attempt.node, attempt.sent_at).first->second;
+    since = std::min(since, attempt.sent_at);
+  }
+  const auto actions = probe_.check(*nodes_, awaited, now_, random_);
+  for (auto* node : actions.ask) request_members(*node);
+  for (auto* node : actions.abandon) {
+    node->liveness.is_deposed = false;  // Its requests move only once for each leader change.
+    node->avoid_until = now_ + avoid_duration;
+    for (const auto& [id, attempt] : attempts_) {
+      auto& message = *attempt.message;
+      // A write that cannot be repeated keeps waiting, because the node may yet respond.
+      if (attempt.node == node && message.current_attempt == id &&
+          message.kind != Kind::sessionless_write)
+        abandon_attempt(message, "timeout", "no response from the node");
+    }
+  }
 }
 
 // Handles a message's timeouts, and sends it if an attempt is due.
@@ -305,6 +337,7 @@ void Engine::present_certificate(Connection& node) {
 
 void Engine::request_members(Connection& node) {
   node.members_id = send_untracked(node, "members", {});
+  if (!node.liveness.asked_at) node.liveness.asked_at = now_;
 }
 
 // Sends a request once, without retries or a callback, and returns its ID.
@@ -358,12 +391,13 @@ void Engine::switch_credentials() {
 }
 
 void Engine::handle_reply(Connection& node, const Reply& reply) {
+  if (reply.id == node.members_id) node.liveness.asked_at.reset();
   if (reply.id == node.present_id && !reply.errors.empty()) {
     if (reply.errors[0].failure.retry == "never") node.certificate_error = reply.errors[0].failure;
   } else if (reply.id == node.members_id && !reply.responses.empty()) {
     const auto& members = reply.responses[0].result;
     node.name = field<std::string>(members, "node").value_or("");
-    nodes_->update_members(members);
+    nodes_->update_members(node, members);
     const auto limits = field<msgpack::object>(members, "limits").value_or(msgpack::object());
     operation_bytes_max_ = field<std::size_t>(limits, "request_bytes_max").value_or(1);
   }
@@ -384,7 +418,7 @@ void Engine::handle_reply(Connection& node, const Reply& reply) {
 void Engine::handle_failure(const Attempt& attempt, std::uint64_t id, Failure failure) {
   auto& [message, node, sent_at] = attempt;
   attempts_.erase(id);
-  if (!failure.leader.empty()) nodes_->leader = failure.leader;
+  nodes_->update_leader(*node, failure, now_);
   if (failure.code == "certificate_needed" && credentials_ && id > reloaded_after_) {
     if (node->certificate_error && now_ < node->presented_at + certificate_retry_interval)
       failure = *node->certificate_error;  // Report why the node rejected the certificate.
@@ -402,6 +436,7 @@ void Engine::handle_failure(const Attempt& attempt, std::uint64_t id, Failure fa
 
 void Engine::handle_disconnect(Connection& connection) {
   connection.name.clear();  // A different node may be at this address after reconnecting.
+  connection.liveness = {};
   for (const auto& [id, attempt] : std::unordered_map(attempts_)) {
     if (attempt.node != &connection) continue;
     attempts_.erase(id);

@@ -13,6 +13,7 @@
 #include <unordered_map>
 
 #include "credential_source.hpp"
+#include "leader_probe.hpp"
 #include "nodes.hpp"
 
 namespace dkv {
@@ -56,6 +57,7 @@ class Engine {
   void receive();
   void run_timers();
   void accept_submitted();
+  void probe_leader();
 
   // Sending requests.
   void advance(const MessageRef& message);
@@ -97,6 +99,7 @@ class Engine {
   int wake_read_ = -1;
   int wake_write_ = -1;
 
+  LeaderProbe probe_;
   TimePoint now_;
   TimePoint refresh_members_at_ = {};
   // The request size limit, or 0 until the first `members` response.

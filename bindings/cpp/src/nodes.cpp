@@ -15,7 +15,7 @@ Connection* Nodes::choose(bool is_write, TimePoint now) {
   const auto is_healthy = [&](Connection* node) {
     return node && node->ready() && now >= node->avoid_until;
   };
-  if (auto* node = find(&Connection::name, leader); is_write && is_healthy(node)) return node;
+  if (auto* node = find(&Connection::name, leader_); is_write && is_healthy(node)) return node;
   if (is_healthy(preferred_)) return preferred_;
   preferred_ = nullptr;
   for (const auto& node : connections_)
@@ -24,10 +24,11 @@ Connection* Nodes::choose(bool is_write, TimePoint now) {
   return preferred_;
 }
 
-void Nodes::update_members(const msgpack::object& result) {
+void Nodes::update_members(Connection& from, const msgpack::object& result) {
   const auto members = field<std::vector<msgpack::object>>(result, "members");
   if (!members) return;
-  leader = field<std::string>(result, "leader").value_or("");
+  record_leader(from, field<std::string>(result, "leader").value_or(""),
+                field<std::int64_t>(result, "term").value_or(0));
   // A node may be configured under an address other than the one it advertises. To avoid duplicate
   // connections, add nodes only once every connected node has reported its name.
   const bool may_add = std::ranges::none_of(
@@ -41,6 +42,36 @@ void Nodes::update_members(const msgpack::object& result) {
              !find(&Connection::name, field<std::string>(member, "name").value_or("")))
       connections_.push_back(std::make_unique<Connection>(context_, address, credentials_, false));
   }
+}
+
+// An error has no term, so it cannot replace a known leader with a node that has just failed.
+void Nodes::update_leader(const Connection& from, const Failure& failure, TimePoint now) {
+  const auto* named = find(&Connection::name, failure.leader);
+  const bool has_failed = named && (named->liveness.is_deposed || now < named->avoid_until);
+  if (!failure.leader.empty() && (leader_.empty() || !has_failed)) set_leader(from, failure.leader);
+}
+
+// A lagging node may name the leader of an earlier term, which is ignored. Terms are kept per
+// connection, because they start over if the cluster is recreated.
+void Nodes::record_leader(Connection& from, const std::string& leader, std::int64_t term) {
+  if (leader.empty()) {
+    if (is_leader(from)) leader_.clear();
+    return;
+  }
+  const auto is_newer = [&](const auto& node) { return node->liveness.term > term; };
+  if (std::ranges::any_of(connections_, is_newer)) return;
+  from.liveness.term = term;
+  set_leader(from, leader);
+}
+
+void Nodes::set_leader(const Connection& from, const std::string& leader) {
+  for (const auto& node : connections_) {
+    if (node->name == leader)
+      node->liveness.is_deposed = false;
+    else if (is_leader(*node) && node.get() != &from)
+      node->liveness.is_deposed = true;
+  }
+  leader_ = leader;
 }
 
 std::string Nodes::describe_failure() const {

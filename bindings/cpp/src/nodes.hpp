@@ -9,8 +9,6 @@ namespace dkv {
 
 class Nodes {
  public:
-  std::string leader;  // The leader's name, or empty if it is unknown.
-
   Nodes(std::vector<std::string> endpoints, const Credentials* credentials,
         std::minstd_rand& random);
 
@@ -19,7 +17,10 @@ class Nodes {
   // back in time.
   Connection* choose(bool is_write, TimePoint now);
   // Updates the pool from a `members` response.
-  void update_members(const msgpack::object& members);
+  void update_members(Connection& from, const msgpack::object& members);
+  // Records the leader hint of an error response.
+  void update_leader(const Connection& from, const Failure& failure, TimePoint now);
+  bool is_leader(const Connection& node) const { return !leader_.empty() && node.name == leader_; }
   // Explains why no node is responding, for use in error messages.
   std::string describe_failure() const;
 
@@ -27,12 +28,15 @@ class Nodes {
   const std::vector<std::unique_ptr<Connection>>& all() const { return connections_; }
 
  private:
+  void record_leader(Connection& from, const std::string& leader, std::int64_t term);
+  void set_leader(const Connection& from, const std::string& leader);
   Connection* find(const std::string Connection::* attribute, const std::string& value) const;
 
   zmq::context_t context_;
   const Credentials* credentials_;
   std::vector<std::unique_ptr<Connection>> connections_;
   Connection* preferred_ = nullptr;
+  std::string leader_;  // The leader's name, or empty if it is unknown.
 };
 
 }  // namespace dkv

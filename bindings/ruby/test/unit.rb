@@ -386,14 +386,16 @@ class ConnectionTest < Minitest::Test
 end
 
 class NodesTest < Minitest::Test
-  Node = Struct.new(:name, :avoid_until, :ready?)
+  Node = Struct.new(:name, :avoid_until, :ready?) do
+    def liveness = @liveness ||= Dkv::Liveness.unknown
+  end
 
   def test_unresponsive_nodes_are_chosen_last
     one, two, three, disconnected = nodes = [Node.new("n1", 0, true), Node.new("n2", 0, true),
                                      Node.new("n3", 9, true), Node.new("n4", 0, false)]
     cluster = Dkv::Nodes.allocate
     cluster.instance_variable_set(:@all, nodes)
-    cluster.update_leader(Dkv::Failure.of("not_leader", "", leader: "n2"))
+    cluster.update_leader(one, Dkv::Failure.of("not_leader", "", leader: "n2"), 5)
     assert_equal [two], Array.new(20) { cluster.choose(true, nil, 5) }.uniq
     assert_equal [one], Array.new(20) { cluster.choose(false, one, 5) }.uniq
     [nil, three, disconnected].each do |preferred|

@@ -20,7 +20,7 @@ const UNREACHABLE: &str =
 const NO_RESPONSE: &str = "connected, but no response (the node may be overloaded, or the \
     cluster may have lost quorum: check `dkvctl status`)";
 const UNTRUSTED_SERVER: &str = "handshake failed (check that the bundle or trust file is up to \
-    date and from this cluster's CA, and that this is the client port)";
+    date, that the node and the client use the same CA, and that this is the client port)";
 const NO_CREDENTIALS: &str = "handshake failed (this client has no credentials, so it can only \
     connect to a node that runs with --insecure)";
 
@@ -56,6 +56,24 @@ impl Drop for Sockets {
     }
 }
 
+/// What a connection has shown of its node's liveness and leadership. A new connection resets it.
+pub(crate) struct Liveness {
+    /// The Raft term in which the node last reported a leader.
+    pub term: u64,
+    /// When the node last sent anything.
+    pub replied_at: Instant,
+    /// Whether the node was replaced as the leader, and has sent nothing since.
+    pub is_deposed: bool,
+    /// Since when a `members` response has been awaited.
+    pub asked_at: Option<Instant>,
+}
+
+impl Liveness {
+    fn new(now: Instant) -> Self {
+        Liveness { term: 0, replied_at: now, is_deposed: false, asked_at: None }
+    }
+}
+
 pub(crate) struct Connection {
     pub id: u64,
     pub address: String,
@@ -73,6 +91,7 @@ pub(crate) struct Connection {
     pub connected_at: Instant,
     /// After a failure, other nodes are preferred until this time.
     pub avoid_until: Instant,
+    pub liveness: Liveness,
     /// A handshake has failed, and the engine has not reacted yet.
     pub handshake_failed: bool,
     resolver: Resolver,
@@ -100,6 +119,7 @@ impl Connection {
             members_request: None,
             connected_at: now,
             avoid_until: now,
+            liveness: Liveness::new(now),
             handshake_failed: false,
             resolver,
             sockets: None,
@@ -217,6 +237,7 @@ impl Connection {
             HANDSHAKE_SUCCEEDED => {
                 self.phase = Phase::Ready;
                 self.connected_at = now;
+                self.liveness = Liveness::new(now);
                 self.failures = 0;
                 self.certificate_error = None;
             }

@@ -15,6 +15,7 @@ use rmpv::Value;
 use zmq::Socket;
 
 use crate::error::{Applied, Failure, Retry};
+use crate::leader_probe::LeaderProbe;
 use crate::message::{Attempt, Message, Repeat};
 use crate::nodes::Nodes;
 use crate::pending::{self, Pending, Response};
@@ -41,6 +42,7 @@ pub(crate) struct Engine {
     calls: Receiver<Message>,
     wake_receiver: Socket,
     nodes: Nodes,
+    probe: LeaderProbe,
     messages: BTreeMap<u64, Message>,
     /// Maps the request ID of each attempt to its key in `messages`.
     attempts: HashMap<u64, u64>,
@@ -67,6 +69,7 @@ impl Engine {
             calls,
             wake_receiver,
             nodes,
+            probe: LeaderProbe::new(now),
             messages: BTreeMap::new(),
             attempts: HashMap::new(),
             last_id: 0,
@@ -93,6 +96,9 @@ impl Engine {
             self.now = Instant::now();
             self.finish_opening_session();
             self.switch_credentials();
+            if self.probe.is_due(self.now) {
+                self.probe_leader();
+            }
             let in_flight =
                 self.messages.values().filter(|it| it.in_flight.is_some() && !it.is_poll());
             self.send_budget = IN_FLIGHT_MAX.saturating_sub(in_flight.map(Message::count).sum());
@@ -107,8 +113,9 @@ impl Engine {
         let is_long_polling = |it: &Message| {
             it.in_flight.is_some_and(|attempt| self.now + IDLE_WAIT < attempt.sent + it.wait)
         };
-        let wait =
-            if self.messages.values().all(is_long_polling) { IDLE_WAIT } else { POLL_INTERVAL };
+        let is_idle = self.messages.values().all(is_long_polling)
+            && !self.nodes.ready().any(|it| it.liveness.is_deposed);
+        let wait = if is_idle { IDLE_WAIT } else { POLL_INTERVAL };
         let mut items = vec![self.wake_receiver.as_poll_item(zmq::POLLIN)];
         items.extend(self.nodes.poll_items());
         // An interruption by a signal only shortens the wait, so errors are ignored.
@@ -201,6 +208,29 @@ impl Engine {
 
     fn message_ids(&self) -> Vec<u64> {
         self.messages.keys().copied().collect()
+    }
+
+    /// Asks who leads if the leader is silent, and moves its requests once it is replaced.
+    fn probe_leader(&mut self) {
+        // A healthy node does not respond to a long poll either, until it has an event.
+        let prompt = self.messages.values().filter(|it| !it.is_poll());
+        let awaited: Vec<_> = prompt.filter_map(|it| it.in_flight).collect();
+        let actions = self.probe.check(&self.nodes, &awaited, self.now);
+        for node in actions.ask {
+            self.request_members(node);
+        }
+        for node in actions.abandon {
+            self.nodes.abandon(node, self.now);
+            // A write that cannot be repeated keeps waiting, because the node may yet respond.
+            let movable = self.messages.values_mut().filter(|it| it.repeat != Repeat::AfterRefusal);
+            for message in movable {
+                if let Some(attempt) = message.in_flight.filter(|it| it.node == node) {
+                    let failure = Failure::new("timeout", Retry::Same, "no response from the node");
+                    let failure = Failure { applied: Applied::Unknown, ..failure };
+                    message.record_failure(attempt.id, failure, self.now);
+                }
+            }
+        }
     }
 
     /// Handles a message's cancellation and timeouts, and sends it if an attempt is due.

@@ -32,6 +32,7 @@ mod credentials;
 mod engine;
 mod error;
 mod holders;
+mod leader_probe;
 mod lease;
 mod list;
 mod lock;

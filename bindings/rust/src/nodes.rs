@@ -12,7 +12,8 @@ use crate::wire::text;
 
 // The limit on discovered nodes. Configured endpoints do not count.
 const CONNECTIONS_MAX: usize = 16;
-const AVOID_DURATION: Duration = Duration::from_secs(2);
+/// This outlasts the heartbeat timeout, after which a frozen node is disconnected.
+const AVOID_DURATION: Duration = Duration::from_secs(5);
 
 pub(crate) struct Nodes {
     context: Context,
@@ -50,6 +51,10 @@ impl Nodes {
         self.connections.iter_mut().find(|it| it.id == id)
     }
 
+    pub fn ready(&self) -> impl Iterator<Item = &Connection> {
+        self.connections.iter().filter(|it| it.is_ready())
+    }
+
     pub fn poll_items(&self) -> impl Iterator<Item = PollItem<'_>> {
         self.connections.iter().flat_map(Connection::poll_items)
     }
@@ -68,12 +73,12 @@ impl Nodes {
     /// Selects a node. Writes go to the leader if it is known and healthy, and reads go
     /// round-robin.
     pub fn choose(&mut self, write: bool, preferred: Option<u64>, now: Instant) -> Option<u64> {
+        let is_healthy = |it: &&Connection| it.is_ready() && now >= it.avoid_until;
         let preferred =
-            self.connections.iter().find(|it| Some(it.id) == preferred && it.is_ready());
+            self.connections.iter().find(|it| Some(it.id) == preferred && is_healthy(it));
         if let Some(preferred) = preferred {
             return Some(preferred.id);
         }
-        let is_healthy = |it: &&Connection| it.is_ready() && now >= it.avoid_until;
         if let Some(leader) = self.by_name(&self.leader).filter(|it| write && is_healthy(it)) {
             return Some(leader.id);
         }
@@ -91,20 +96,67 @@ impl Nodes {
         }
     }
 
-    /// Records the leader hint of an error response.
-    pub fn update_leader(&mut self, failure: &Failure) {
-        if !failure.leader.is_empty() || matches!(failure.code.as_str(), "not_leader" | "no_leader")
-        {
-            self.leader.clone_from(&failure.leader);
+    /// Avoids a deposed leader. Its requests move only once for each leader change.
+    pub fn abandon(&mut self, id: u64, now: Instant) {
+        self.avoid(id, now);
+        if let Some(connection) = self.get(id) {
+            connection.liveness.is_deposed = false;
         }
+    }
+
+    pub fn is_leader(&self, id: u64) -> bool {
+        !self.leader.is_empty() && self.ready().any(|it| it.id == id && it.name == self.leader)
+    }
+
+    /// Records the leader hint of an error response.
+    pub fn update_leader(&mut self, from: u64, failure: &Failure, now: Instant) {
+        if failure.leader.is_empty() {
+            if self.is_leader(from) && matches!(failure.code.as_str(), "not_leader" | "no_leader") {
+                self.leader.clear();
+            }
+            return;
+        }
+        // An error has no term, so it cannot replace a known leader with a node that has just
+        // failed.
+        let named = self.by_name(&failure.leader);
+        let has_failed = named.is_some_and(|it| it.liveness.is_deposed || now < it.avoid_until);
+        if self.leader.is_empty() || !has_failed {
+            self.set_leader(from, &failure.leader);
+        }
+    }
+
+    /// A lagging node may name the leader of an earlier term, which is ignored. Terms are kept per
+    /// connection, because they start over if the cluster is recreated.
+    fn record_leader(&mut self, from: u64, leader: &str, term: u64) {
+        if leader.is_empty() {
+            if self.is_leader(from) {
+                self.leader.clear();
+            }
+        } else if self.ready().all(|it| it.liveness.term <= term) {
+            if let Some(connection) = self.get(from) {
+                connection.liveness.term = term;
+            }
+            self.set_leader(from, leader);
+        }
+    }
+
+    fn set_leader(&mut self, from: u64, leader: &str) {
+        for node in &mut self.connections {
+            if node.name == leader {
+                node.liveness.is_deposed = false;
+            } else if !self.leader.is_empty() && node.name == self.leader && node.id != from {
+                node.liveness.is_deposed = true;
+            }
+        }
+        self.leader = leader.into();
     }
 
     /// Applies a `members` response: connects to new members and disconnects from removed ones.
     pub fn update_members(&mut self, from: u64, result: &Value) {
-        self.leader = text(&result["leader"]);
         if let Some(connection) = self.get(from) {
             connection.name = text(&result["node"]);
         }
+        self.record_leader(from, &text(&result["leader"]), result["term"].as_u64().unwrap_or(0));
         let members = result["members"].as_array().into_iter().flatten();
         let known: Vec<_> = members
             .map(|it| (text(&it["name"]), text(&it["client_address"])))

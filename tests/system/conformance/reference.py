@@ -51,6 +51,9 @@ Op = tuple[Any, ...]
 Error = dict[str, Any]
 ATTEMPT_TIMEOUT_S = 1.2
 REPLY_GRACE_S = 0.25
+SILENCE_S = 0.25
+PROBE_INTERVAL_S = 0.05
+AVOID_S = 5.0
 RECONNECT_DELAY_S = 0.3
 MAX_BATCH_CALLS = 64
 MAX_BATCH_BYTES = 128 * 1024
@@ -168,6 +171,8 @@ class Connection:
         self.credentials = credentials
         self._context = context
         self.node = ""
+        self.term = 0
+        self.avoid_until = 0.0
         self.is_up = False
         self.down_reason = "connection refused"
         self._key_index = 0
@@ -258,6 +263,7 @@ class Message:
         self.connection: Connection | None = None
         self.avoid: Connection | None = None
         self.id = 0
+        self.sent_at = 0.0
         self.retry_at = 0.0
         self.outcome_unknown = False
         for call in calls:
@@ -377,10 +383,12 @@ class Client:
 
     def flush(self) -> None:
         now = time.monotonic()
-        if self.calls and now - self.members_requested_at > 1.0:
+        silent = {message.connection for message in self._overdue_at_leader()}
+        if self.calls and now - self.members_requested_at > (PROBE_INTERVAL_S if silent else 1.0):
             self.members_requested_at = now
             for connection in self.connections:
-                self._request_members(connection)
+                if connection not in silent:
+                    self._request_members(connection)
         self._batch_calls()
         self.messages = [message for message in self.messages if message.pending_calls]
         for message in self.messages:
@@ -392,6 +400,30 @@ class Client:
                 message.connection = self._choose_connection(message)
                 if message.connection is not None:
                     self._send_attempt(message, message.connection, now)
+
+    def _overdue_at_leader(self) -> list[Message]:
+        """Return the messages to which the leader should have replied by now."""
+        return [
+            message
+            for message in self.messages
+            if message.connection is not None
+            and message.connection.node == self.leader != ""
+            and time.monotonic() - message.sent_at > SILENCE_S
+            and any(call.op[0] != "watch" for call in message.pending_calls)
+        ]
+
+    def _learn_leader(self, connection: Connection, leader: str, term: int) -> None:
+        """Record a node's report, and move the overdue messages if the leader has changed."""
+        is_stale = any(other.is_up and other.term > term for other in self.connections)
+        if not leader or (is_stale and not has_fault("ignores_terms")):
+            return
+        connection.term = term
+        if leader != self.leader and not has_fault("waits_for_deposed_leader"):
+            for message in self._overdue_at_leader():
+                if message.connection and not has_fault("reads_from_deposed_leader"):
+                    message.connection.avoid_until = time.monotonic() + AVOID_S
+                self._handle_lost_attempt(message, "timeout")
+        self.leader = leader
 
     def _request_members(self, connection: Connection) -> None:
         """Ask a node for its name, the leader, and the addresses of other members."""
@@ -410,6 +442,7 @@ class Client:
                 return pinned_connection
             return self.connections[0] if self.connections[0] in up else None
         others = [connection for connection in up if connection is not message.avoid] or up
+        others = [other for other in others if other.avoid_until <= time.monotonic()] or others
         if not others:
             return None
         self.round_robin += 1
@@ -422,6 +455,7 @@ class Client:
     def _send_attempt(self, message: Message, connection: Connection, now: float) -> None:
         message_id = next(self.ids) % (2 if has_fault("reuses_ids") else 2**63)
         message.id = message_id
+        message.sent_at = now
         aggregate = min if has_fault("uses_shortest_deadline") else max
         remaining_s = aggregate(call.deadline for call in message.pending_calls) - now
         ttl_ms: Any = max(int(remaining_s * 1_000), 1)
@@ -473,6 +507,7 @@ class Client:
         event, _value = struct.unpack("=hi", connection.monitor.recv_multipart()[0])
         if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
             connection.is_up = True
+            connection.term = 0
             connection.down_reason = "no reply"
             connection.reconnect_at = 0.0
             if not has_fault("never_authenticates"):
@@ -564,7 +599,7 @@ class Client:
         fields: Any = {}
         if name == "members":
             connection.node = result["node"]
-            self.leader = result["leader"] or self.leader
+            self._learn_leader(connection, result["leader"], result["term"])
             known = {connection.address for connection in self.connections}
             for member in result["members"] if not has_fault("ignores_discovered_members") else ():
                 if member["client_address"] not in known:

@@ -4,6 +4,20 @@ require "ffi-rzmq"
 require_relative "resolver"
 
 module Dkv
+  # What a connection has shown of its node's liveness and leadership. A new connection resets it.
+  #
+  # - `term` is the Raft term in which the node last reported a leader.
+  # - `replied_at` is when the node last sent anything.
+  # - `deposed` is whether the node was replaced as the leader, and has sent nothing since.
+  Liveness = Struct.new(:term, :replied_at, :deposed) do
+    def self.unknown = new(0, 0, false)
+
+    def record_reply(now)
+      self.replied_at = now
+      self.deposed = false
+    end
+  end
+
   # The connection to one node: a DEALER socket and its ZeroMQ monitor.
   #
   # The socket is replaced after a failed handshake, because libzmq does not retry some of those and
@@ -12,8 +26,9 @@ module Dkv
     UNREACHABLE = "cannot connect (check that the node is running and the address is correct)"
     NO_RESPONSE = "connected, but no response (the node may be overloaded, or the cluster may " \
                   "have lost quorum: check `dkvctl status`)"
-    UNTRUSTED_SERVER = "handshake failed (check that the bundle or trust file is up to date and " \
-                       "from this cluster's CA, and that this is the client port)"
+    UNTRUSTED_SERVER = "handshake failed (check that the bundle or trust file is up to date, " \
+                       "that the node and the client use the same CA, and that this is the " \
+                       "client port)"
     NO_CREDENTIALS = "handshake failed (this client has no credentials, so it can only connect " \
                      "to a node that runs with --insecure)"
 
@@ -34,7 +49,7 @@ module Dkv
     REOPEN_DELAY = 0.25..0.5 # seconds until the next socket
 
     attr_reader :address
-    attr_accessor :name, :certificate_error, :presented_at, :avoid_until
+    attr_accessor :name, :certificate_error, :presented_at, :avoid_until, :liveness
 
     # `credentials`: a CredentialSource, or nil for a cluster without encryption. `poller`: where
     # the sockets are registered while they are open.
@@ -49,6 +64,7 @@ module Dkv
       @open_at = 0
       @presented_at = 0
       @avoid_until = 0
+      @liveness = Liveness.unknown
       @server_key_index = 0
     end
 

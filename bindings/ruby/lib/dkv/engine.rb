@@ -2,6 +2,7 @@
 
 require_relative "future"
 require_relative "interrupts"
+require_relative "leader_probe"
 require_relative "message"
 require_relative "nodes"
 require_relative "wire"
@@ -19,7 +20,8 @@ module Dkv
     ATTEMPT_TIMEOUT = 1.5 # An attempt without a response for this long is retried on another node.
     # A node reports a timeout at the deadline, so wait a little longer for that response.
     DEADLINE_GRACE = 0.25
-    AVOID_DURATION = 2.0
+    # This outlasts the heartbeat timeout, after which a frozen node is disconnected.
+    AVOID_DURATION = 5.0
     MEMBERS_INTERVAL = 3.0 # The member list is refreshed only while requests are pending.
     MEMBERS_TIMEOUT = 2.0
     # The request ID reserved for `present`, which sends the client certificate.
@@ -37,6 +39,7 @@ module Dkv
       @reloaded_after = PRESENT_ID # attempts up to this id were sent with earlier credentials
       @poller = ZMQ::Poller.new
       @nodes = Nodes.new(endpoints, credentials, @poller)
+      @probe = LeaderProbe.new(@nodes)
       @mutex = Mutex.new # Guards the next four variables.
       @submitted = []
       @cancelled = []
@@ -138,6 +141,7 @@ module Dkv
     def run_once
       idle_until = Engine.now + IDLE_WAIT
       idle = !@stopping && @messages.all? { |it| it.held_until?(idle_until) }
+      idle &&= @nodes.deposed.empty?
       @poller.poll(((idle ? IDLE_WAIT : POLL_INTERVAL) * 1000).to_i)
       @wake_reader.read_nonblock(64, exception: false)
       @now = Engine.now
@@ -145,6 +149,7 @@ module Dkv
       accept_submitted
       @now = Engine.now # a call may have begun meanwhile: `ttl_ms` must not exceed its timeout
       request_members if @now >= @refresh_members_at && @messages.any?
+      probe_leader if @probe.due?(@now)
       @messages.each { |it| advance(it) unless it.settled? }
       @messages.reject!(&:settled?)
     end
@@ -155,6 +160,7 @@ module Dkv
       before = @credentials&.current
       @nodes.all.each do |connection|
         while (frame = connection.receive)
+          connection.liveness.record_reply(@now)
           Wire.replies(frame).each { |reply| handle_reply(connection, reply) }
         end
       end
@@ -227,6 +233,19 @@ module Dkv
       @messages.last
     end
 
+    # Asks who leads if the leader is silent, and moves its requests once it is replaced.
+    def probe_leader
+      actions = @probe.check(@messages, @now)
+      actions.ask.each { |node| request_members(node) }
+      actions.abandon.each do |node|
+        node.liveness.deposed = false # Its requests move only once for each leader change.
+        node.avoid_until = @now + AVOID_DURATION
+        # A write that cannot be repeated keeps waiting, because the node may yet respond.
+        movable = @messages.select { |it| it.connection.equal?(node) && it.kind != :once }
+        movable.each { |it| abandon_attempt(it, "timeout", "no response from the node") }
+      end
+    end
+
     # Handles a message's timeouts, and sends it if an attempt is due.
     def advance(message)
       grace = message.current_attempt ? DEADLINE_GRACE : 0
@@ -234,7 +253,7 @@ module Dkv
 
       if message.current_attempt && message.kind != :once &&
          @now >= message.sent_at + message.wait + ATTEMPT_TIMEOUT
-        message.attempts[message.current_attempt].avoid_until = @now + AVOID_DURATION
+        message.connection.avoid_until = @now + AVOID_DURATION
         abandon_attempt(message, "timeout", "no response from the node")
       end
       dispatch(message) if !message.current_attempt && @now >= message.retry_at
@@ -321,7 +340,7 @@ module Dkv
       response.from.name = members["node"]
       @operation_bytes_max =
         [REQUEST_BYTES_GUARANTEED, members["limits"]["request_bytes_max"].to_i].max
-      @nodes.update_members(members).each do |removed|
+      @nodes.update_members(response.from, members).each do |removed|
         handle_disconnect(removed)
         removed.close
       end
@@ -344,7 +363,7 @@ module Dkv
 
     def handle_failure(node, message, id, failure)
       @sent.delete(id)
-      @nodes.update_leader(failure)
+      @nodes.update_leader(node, failure, @now)
       if failure.code == "certificate_needed" && id > @reloaded_after
         failure = handle_certificate_needed(node, message, failure)
       end
@@ -365,8 +384,9 @@ module Dkv
     end
 
     def handle_disconnect(connection)
+      connection.liveness = Liveness.unknown
       @messages.each do |it|
-        next unless it.current_attempt && it.attempts[it.current_attempt].equal?(connection)
+        next unless it.connection.equal?(connection)
 
         abandon_attempt(it, "lost", "connection closed before the response arrived")
       end

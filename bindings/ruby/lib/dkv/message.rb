@@ -101,6 +101,9 @@ module Dkv
 
     def settled? = @calls.none?
 
+    # Returns the connection on which a response is awaited, if any.
+    def connection = settled? ? nil : attempts[current_attempt]
+
     # Returns whether this message contains the call of `future`.
     def for?(future) = @calls.any? { |it| it&.future.equal?(future) }
 

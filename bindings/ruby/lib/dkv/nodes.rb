@@ -19,20 +19,30 @@ module Dkv
     # Selects a healthy node: the preferred one, the leader for writes, or else a random one.
     # Returns nil if no node is connected.
     def choose(write, preferred, now)
-      ready = @all.select(&:ready?)
-      healthy = ready.select { |it| now >= it.avoid_until }
-      preferred ||= healthy.find { |it| it.name == @leader } if write
-      healthy.include?(preferred) ? preferred : healthy.sample || ready.min_by(&:avoid_until)
+      usable = healthy(now)
+      preferred ||= usable.find { |it| leader?(it) } if write
+      usable.include?(preferred) ? preferred : usable.sample || ready.min_by(&:avoid_until)
     end
 
+    def ready = @all.select(&:ready?)
+    def healthy(now) = ready.select { |it| now >= it.avoid_until }
+    def deposed = ready.select { |it| it.liveness.deposed }
+    def leader?(node) = !@leader.nil? && node.name == @leader
+
     # Records the leader hint of an error response.
-    def update_leader(failure)
-      @leader = failure.leader unless failure.leader.to_s.empty?
+    def update_leader(from, failure, now)
+      return if failure.leader.to_s.empty?
+
+      # An error has no term, so it cannot replace a known leader with a node that has just failed.
+      failed = @all.select { |it| it.liveness.deposed || now < it.avoid_until }
+      return if @leader && failed.any? { |it| it.name == failure.leader }
+
+      change_leader(from, failure.leader)
     end
 
     # Applies a `members` response. Returns the connections that are no longer needed.
-    def update_members(result)
-      @leader = result["leader"]
+    def update_members(from, result)
+      record_leader(from, result["leader"].to_s, result["term"].to_i)
       addresses = @configured | result["members"].map { |it| it["client_address"] }.grep_v("")
       kept, removed = @all.partition { |it| addresses.include?(it.address) }
       @all = kept + (addresses - kept.map(&:address)).map(&@new_connection)
@@ -45,6 +55,27 @@ module Dkv
     def close
       @all.each(&:close)
       @context.terminate
+    end
+
+    private
+
+    # A lagging node may name the leader of an earlier term, which is ignored. Terms are kept per
+    # connection, because they start over if the cluster is recreated.
+    def record_leader(from, leader, term)
+      if leader.empty?
+        @leader = nil if leader?(from)
+      elsif ready.none? { |it| it.liveness.term > term }
+        from.liveness.term = term
+        change_leader(from, leader)
+      end
+    end
+
+    def change_leader(from, leader)
+      @all.each do |node|
+        node.liveness.deposed = true if leader?(node) && !node.equal?(from)
+        node.liveness.deposed = false if node.name == leader
+      end
+      @leader = leader
     end
   end
 end

@@ -39,6 +39,8 @@ impl Engine {
         let Some(connection) = self.nodes.get(node) else {
             return;
         };
+        connection.liveness.replied_at = self.now;
+        connection.liveness.is_deposed = false;
         let id = reply.id;
         if connection.certificate_request.is_some_and(|(request_id, _)| request_id == id) {
             let refusal = reply.into_single_result().and_then(Result::err);
@@ -46,6 +48,7 @@ impl Engine {
             return;
         }
         if connection.members_request == Some(id) {
+            connection.liveness.asked_at = None;
             if let Some(Ok(result)) = reply.into_single_result() {
                 self.handle_members(node, &result);
             }
@@ -66,7 +69,7 @@ impl Engine {
     fn handle_failure(&mut self, message_id: u64, id: u64, node: u64, failure: Failure) {
         self.attempts.remove(&id);
         let failure = self.handle_certificate_error(node, id, failure);
-        self.nodes.update_leader(&failure);
+        self.nodes.update_leader(node, &failure, self.now);
         let message = self.messages.get_mut(&message_id).expect("attempt should have a message");
         if failure.retry == Retry::Other || (message.is_poll() && failure.code == "no_leader") {
             self.nodes.avoid(node, self.now);
@@ -118,10 +121,11 @@ impl Engine {
         refusal.unwrap_or(failure)
     }
 
-    fn request_members(&mut self, node: u64) {
+    pub(super) fn request_members(&mut self, node: u64) {
         let members = self.send_untracked(node, vec!["members".into()]);
         if let Some(connection) = self.nodes.get(node) {
             connection.members_request = members;
+            connection.liveness.asked_at.get_or_insert(self.now);
         }
     }
 
