@@ -76,6 +76,7 @@ _MAX_BACKOFF_US = 500 * MS
 _MAX_ATTEMPTS = {Code.DISK_LOW: 5, Code.QUOTA: 5, Code.SESSIONS_FULL: 1}
 # How often an active client refreshes the member list and the leader's name.
 _MEMBERS_INTERVAL_US = 5_000 * MS
+_MEMBERS_INTERVAL_WITHOUT_LEADER_US = 300 * MS
 # Opening a session times out this much earlier than the write that needs it. The write then fails
 # with the reason why no session could be opened, instead of with a plain timeout.
 _SESSION_MARGIN_US = 50 * MS
@@ -402,7 +403,10 @@ class RetryEngine:
         """Send the groups that are ready, and return the ids of the endpoints used."""
         if not self.ready:
             return ()
-        if self.now_us - self._members_requested_us >= _MEMBERS_INTERVAL_US:
+        interval_us = (
+            _MEMBERS_INTERVAL_US if self.nodes.leader else _MEMBERS_INTERVAL_WITHOUT_LEADER_US
+        )
+        if self.now_us - self._members_requested_us >= interval_us:
             self._refresh_members()
         endpoints: set[int] = set()
         # The list grows during the loop if a session must be opened.

@@ -156,3 +156,14 @@ def test_write_refused_by_a_closed_socket_moves_without_backoff() -> None:
     client.full = False
     client.disconnect(N1)
     assert client.take("put").endpoint != N1
+
+
+def test_client_soon_finds_the_successor_of_a_crashed_leader() -> None:
+    client = client_of_n1()
+    client.put()
+    client.disconnect(N1)
+    client.respond(client.take("put"))
+    client.wait(500 * MS)
+    client.respond(client.put())
+    report(client, client.take("members"), "n3", 6)
+    assert {client.put().endpoint for _ in NODES} == {N3}
