@@ -60,9 +60,9 @@ mutants: $(INSTALLED)-dev  ## Search for a seed that detects each mutant: NAMES=
 sim: $(INSTALLED)-dev  ## Simulate SEEDS clusters, starting at seed FROM, on all cores.
 	@nice $(BIN)/python -m tests.simulation.random --seeds $(SEEDS) --from $(FROM)
 
-RUNS ?= 5
+RUNS ?= 6
 SECONDS ?= 30
-chaos: $(INSTALLED)-dev  ## Inject faults into real processes: RUNS=5 SECONDS=30 SEED=… KIND=… (needs root).
+chaos: $(INSTALLED)-dev  ## Inject faults into real processes: RUNS=6 SECONDS=30 SEED=… KIND=… (needs root).
 	@$(BIN)/python -m tests.system.chaos --runs $(RUNS) --seconds $(SECONDS) \
 		$(if $(SEED),--seed $(SEED)) $(if $(KIND),--kind $(KIND))
 

@@ -38,7 +38,7 @@ class Announcer:
             if name != raft.name:
                 # An old configuration may list the id of a data directory that has since been
                 # replaced. The member would drop a message that is addressed to that id.
-                peer = Peer(name, UNKNOWN, UNKNOWN) if is_replaying else raft.peer(name)
+                peer = Peer(name, UNKNOWN, UNKNOWN) if is_replaying else raft.peer_in_any_run(name)
                 raft.send(peer, hello)
 
     def maybe_update_own_record(self) -> None:

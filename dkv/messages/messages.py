@@ -164,11 +164,38 @@ class SessionRecord(NamedTuple):
 class FromPeer(LocalMessage, frozen=True):
     """A frame from the peer port, or from this node's own log actor.
 
-    `key` is the sender's CURVE key. It is empty for the node's own frames and in insecure mode.
+    Attributes:
+        key: The sender's CURVE key. It is empty for the node's own frames and in insecure mode.
+        frame: The encoded envelope and messages.
+        connection: The ZeroMQ routing id of the connection. It is empty for the node's own frames.
     """
 
     key: bytes
     frame: bytes
+    connection: bytes = b""
+
+
+class PeerDisconnected(LocalMessage, frozen=True):
+    """The other side or the network has closed the peer connection with this routing id."""
+
+    connection: bytes
+
+
+class ProbePeer(LocalMessage, frozen=True):
+    """Make the event loop test the peer port of a member whose `connection` has closed.
+
+    If the port refuses a new connection, the response is `PeerDown`. Otherwise there is none. Each
+    message supersedes the previous one.
+    """
+
+    member: str
+    connection: bytes
+
+
+class PeerDown(LocalMessage, frozen=True):
+    """The response to a `ProbePeer`: the process that had opened `connection` has exited."""
+
+    connection: bytes
 
 
 class FromClient(LocalMessage, frozen=True):
@@ -722,6 +749,7 @@ Reason = Literal[
     "disk_replaced",  # a member restarted with an empty or different data directory
     "disk_stalled",  # this node gave up leadership, because one of its components is stalled
     "disowned",  # the cluster no longer accepts this node's data, so the node restarts to rejoin
+    "election",  # this node starts an election; the message gives the cause
     "ended",  # the process exited; in text logs, this line starts with `dkv:` instead
     "etcd",  # an event at the etcd port, such as its start, its exit or a security warning
     "file_damaged",  # a nonessential file was corrupt and has been renamed

@@ -18,6 +18,7 @@ State lives in classes, and changes only through their methods:
 
     core                    the state that all roles share, and role changes
     roles                   the state of a follower, a candidate and a leader
+    failover                the ranking of candidates after the leader has exited
     leader_state            pending reads, delayed sends and leadership transfer
     lease_timer             the replicated clock, and lease expiry
     progress                the leader's view of one member

@@ -3,7 +3,8 @@
     Follower ──election timeout──▶ PreCandidate ──pre-votes──▶ Candidate ──votes──▶ Leader
 
 A pre-candidate asks whether it would win before it increments its term, so that a partitioned node
-does not disrupt the cluster when it returns.
+does not disrupt the cluster when it returns. If the leader is known to have exited, its followers
+skip the election timeout; see `dkv.raft.failover`.
 
 Voters and candidates are identified by disk id, the random id of their data directory. A wiped node
 has forgotten its vote, but it also has a new disk id, so it cannot vote twice as the same member. A
@@ -15,21 +16,37 @@ this, each node remembers the highest committed index that each disk id has ackn
 candidate whose log ends before its acknowledged index has lost entries, and is refused the vote.
 """
 
-from dkv.messages.address import Peer
+from dkv.limits import MS
+from dkv.messages.address import Local, Peer
 from dkv.messages.entries import EntryKind
-from dkv.messages.messages import PreVote, PreVoteResponse, RequestVote, TimeoutNow, VoteResponse
+from dkv.messages.messages import LogLine, PreVote, PreVoteResponse, RequestVote, TimeoutNow, VoteResponse
 from dkv.raft import bootstrap, proposals, replication
 from dkv.raft.core import NO_VOTE, Raft
+from dkv.raft.failover import Failover, Rank
 from dkv.raft.roles import Candidate, Follower, Leader, PreCandidate, Role
 
 
 # -- Campaigning ---------------------------------------------------------------------------------
+def start_failover(raft: Raft, leader: Peer) -> None:
+    """Stop following a leader whose process has exited, and campaign at the end of this turn."""
+    if _may_campaign(raft):
+        _log_election(raft, f"leader {leader.name} disconnected and refuses new connections")
+    raft.begin_failover()
+
+
 def pre_campaign(raft: Raft) -> None:
     """Ask the voters whether they would elect this node. Called on an election timeout."""
     if not _may_campaign(raft):
         raft.become_follower(raft.term)
         return
+    role = raft.role
+    if isinstance(role, Follower) and role.leader is not None:
+        silence_ms = (raft.now.us - role.last_contact_us) // MS
+        _log_election(raft, f"leader {role.leader.name} has been silent for {silence_ms} ms")
     pre_candidate = raft.become_pre_candidate()
+    if raft.failover is not None:
+        # Voters refuse until they, too, have given up on the leader.
+        pre_candidate.reschedule_election(raft.now.us + raft.failover.retry_interval_us)
     # `raft.tail` is the in-memory end of the log.
     request = PreVote(
         term=raft.term + 1,
@@ -38,7 +55,7 @@ def pre_campaign(raft: Raft) -> None:
         acknowledged=raft.member_acks,
     )
     for peer in _other_voters(raft):
-        raft.send(peer, request)
+        raft.send(raft.peer_in_any_run(peer.name), request)
     if pre_candidate.record_vote(raft.config, raft.me, granted=True):
         campaign(raft)
 
@@ -98,7 +115,13 @@ def handle_timeout_now(raft: Raft, follower: Follower, sender: Peer, _msg: Timeo
         return
     if raft.config.has_initial_config and raft.config.is_voter(raft.name, raft.disk_id):
         raft.counters.add("takeovers")
+        _log_election(raft, f"leader {sender.name} is transferring leadership to this node")
         campaign(raft, is_transfer=True)
+
+
+def _log_election(raft: Raft, cause: str) -> None:
+    message = f"starting an election, because {cause} (term {raft.term})"
+    raft.send(Local.EVENT_LOOP, LogLine(severity="info", reason="election", message=message))
 
 
 def _may_campaign(raft: Raft) -> bool:
@@ -125,18 +148,22 @@ def handle_pre_vote(raft: Raft, role: Role, sender: Peer, msg: PreVote) -> None:
     """Respond whether this node would vote for the sender, without changing its term or vote."""
     has_leader = isinstance(role, Leader) or has_active_leader(raft)
     can_vote = msg.term > raft.term and not has_leader and _may_vote(raft)
+    granted = can_vote and _is_log_up_to_date(raft, sender, msg)
 
     # The sender may lack the last leader's newest entries, and so may be unable to win. If this
     # node has a newer log, it campaigns at once instead of waiting for its own election timeout.
-    # That shortens the failover.
     is_ahead = (raft.tail.last.term, raft.tail.last.index) > (msg.last_term, msg.last_index)
-    if isinstance(role, Follower) and can_vote and is_ahead and _may_campaign(raft):
+    if raft.failover is not None:
+        if granted:
+            granted = _support_if_best(raft, raft.failover, _rank(sender, msg))
+        is_ahead = _own_rank(raft, msg.term) > max(_rank(sender, msg), raft.failover.best_rank)
+    if not isinstance(role, Candidate) and can_vote and is_ahead and _may_campaign(raft):
         role.reschedule_election(raft.now.us)
 
     response = PreVoteResponse(
         term=raft.term,
         requested_term=msg.term,
-        granted=can_vote and _is_log_up_to_date(raft, sender, msg),
+        granted=granted,
         acknowledged=raft.member_acks,
     )
     raft.send(sender, response)
@@ -158,6 +185,28 @@ def handle_request_vote(raft: Raft, role: Role, sender: Peer, msg: RequestVote) 
         raft.persist(send_after_sync=((sender, VoteResponse(raft.term, granted=True)),))
     else:
         raft.send(sender, VoteResponse(raft.term, granted=False))
+
+    # Two candidates in one term may split the vote. In a failover, the better one tries again soon.
+    failover = raft.failover
+    if failover and isinstance(role, Candidate) and _own_rank(raft, msg.term) > _rank(sender, msg):
+        role.reschedule_election(raft.now.us + failover.retry_interval_us)
+
+
+def _support_if_best(raft: Raft, failover: Failover, rank: Rank) -> bool:
+    """Return whether no better candidate is known. If so, this node stops its own campaign."""
+    failover.record_candidate(rank)
+    if rank < failover.best_rank or (_may_campaign(raft) and rank < _own_rank(raft, rank.term)):
+        return False
+    raft.become_follower(raft.term)
+    return True
+
+
+def _rank(candidate: Peer, msg: PreVote | RequestVote) -> Rank:
+    return Rank(msg.term, msg.last_term, msg.last_index, candidate.name)
+
+
+def _own_rank(raft: Raft, term: int) -> Rank:
+    return Rank(term, raft.tail.last.term, raft.tail.last.index, raft.name)
 
 
 def has_active_leader(raft: Raft) -> bool:

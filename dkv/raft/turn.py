@@ -62,6 +62,7 @@ def run_maintenance(raft: Raft) -> None:
     Raises:
         EvictedError: This node was removed from the cluster.
     """
+    raft.maybe_end_failover()
     role = raft.role
     if isinstance(role, Leader):
         _run_leader_maintenance(raft, role)

@@ -20,6 +20,7 @@ from dkv.cluster.announcer import Announcer
 from dkv.cluster.catch_up import CatchUp
 from dkv.cluster.identity import ClusterIdentity
 from dkv.cluster.key_rotation import SerialReader, no_serial
+from dkv.cluster.leader_monitor import LeaderMonitor
 from dkv.cluster.leader_notifier import LeaderNotifier
 from dkv.cluster.peer_filter import PeerFilter
 from dkv.cluster.state_hashes import StateHashChecker
@@ -38,6 +39,8 @@ from dkv.messages.messages import (
     LogLine,
     Message,
     OutgoingFrame,
+    PeerDisconnected,
+    PeerDown,
     PeerList,
     Persist,
     Propose,
@@ -53,7 +56,7 @@ from dkv.raft.log_writer import WriteRequest
 from dkv.raft.roles import Leader
 
 NON_RAFT_MESSAGES = frozenset(
-    {AccessChanged, AdminCall, AdminResponse, StateHashed, WatchHint, PeerList, Stop}
+    {AccessChanged, AdminCall, AdminResponse, StateHashed, WatchHint, PeerDisconnected, PeerDown, PeerList, Stop}
 )
 
 # To bound the size of a frame, it contains at most one of these messages.
@@ -98,6 +101,7 @@ class Consensus:
         self._announcer = Announcer(raft, self._address_book, self._admin)
         # Tells the gateway, the actor that serves clients, who the leader is.
         self._leader_notifier = LeaderNotifier(raft, self._peer_filter.last_contact_us)
+        self._leader_monitor = LeaderMonitor(raft)
         # Decides how much of the log this node must apply before its permissions are up to date.
         self._catch_up = CatchUp(raft)
         self._watch_hints = WatchHints(raft)
@@ -132,9 +136,7 @@ class Consensus:
         for msg in batch:
             if isinstance(msg, FromPeer):
                 # Frames are authenticated one by one, because each may change the member list.
-                sender, peer_messages = self._peer_filter.receive(msg.key, msg.frame)
-                for peer_message in peer_messages:
-                    self._dispatch(sender, peer_message)
+                self._handle_frame(msg)
             else:
                 self._dispatch(raft.me, msg)
 
@@ -162,6 +164,15 @@ class Consensus:
         self._announcer.broadcast_hello()
         self._publish_peer_list(outbox)
 
+    def _handle_frame(self, msg: FromPeer) -> None:
+        if msg.connection == self._leader_monitor.dead_connection:
+            return
+        sender, peer_messages = self._peer_filter.receive(msg.key, msg.frame)
+        if peer_messages:
+            self._leader_monitor.record_frame(sender, msg.connection)
+        for peer_message in peer_messages:
+            self._dispatch(sender, peer_message)
+
     def _dispatch(self, sender: Peer, msg: Message) -> None:
         if type(msg) not in NON_RAFT_MESSAGES:
             handlers.receive(self._raft, sender, msg)
@@ -185,6 +196,10 @@ class Consensus:
                 self._hash_checker.handle_report(sender, msg)
             case WatchHint():
                 self._watch_hints.handle_hint(sender, msg)
+            case PeerDisconnected():
+                self._leader_monitor.handle_disconnected(msg)
+            case PeerDown():
+                self._leader_monitor.handle_down(msg)
             case PeerList():
                 self._reload_peer_list(msg)
 

@@ -245,7 +245,7 @@ class ZapHandler(threading.Thread):
                     if not connections.add(descriptor, _now_us()):
                         self._record_rejection()
                 elif event == zmq.EVENT_DISCONNECTED:
-                    connections.remove(descriptor)
+                    connections.note_disconnect(descriptor)
                 elif event == zmq.EVENT_CLOSED and endpoint:
                     # The listener has closed, and libzmq drops its connections without reporting
                     # them. A listener that failed to bind also closes, but has no endpoint.

@@ -132,6 +132,7 @@ class Connections:
 
     Attributes:
         on_close: Called with the routing id when a connection closes, if it has sent a message.
+        on_disconnect: Like `on_close`, but not called for connections that this node closes itself.
         by_id: The authenticated connections, by routing id.
         to_close: The connections that the ZAP handler must close.
         orphaned_frames: The number of orphaned frames read, by User-Id ("" if unauthenticated).
@@ -149,6 +150,7 @@ class Connections:
         self.monitor_endpoint = monitor_endpoint
         self.limits = limits
         self.on_close: Callable[[bytes], None] | None = None
+        self.on_disconnect: Callable[[bytes], None] | None = None
         self.by_id: dict[bytes, Connection] = {}
         self.to_close: deque[Connection] = deque()
         self.orphaned_frames: dict[str, int] = {}
@@ -304,6 +306,13 @@ class Connections:
             # Notify last, when the port already ignores the connection's remaining messages.
             if connection.id and self.on_close is not None:
                 self.on_close(connection.id)
+
+    def note_disconnect(self, descriptor: int) -> None:
+        """Remove a connection that libzmq has lost, unless this node has already removed it."""
+        connection = self._open.get(descriptor)
+        self.remove(descriptor)
+        if connection is not None and connection.id and self.on_disconnect is not None:
+            self.on_disconnect(connection.id)
 
     def generate_id(self) -> bytes:
         """Return a new routing id. Call `add` for all connections accepted so far first."""

@@ -13,23 +13,31 @@ be delivered.
 
 import time
 from collections.abc import Callable
+from typing import NamedTuple
 
 from zmq.utils import z85
 
 from dkv.counters import Counters
 from dkv.host.resolver import Resolver
 from dkv.limits import MS, NEVER_US, SECOND
-from dkv.messages.messages import LogLine, PeerList
+from dkv.messages.messages import LogLine, PeerDown, PeerList, ProbePeer
 from dkv_actors.net.mailbox import Context
+from dkv_actors.net.port_probe import PortProbe, ProbeResult
 from dkv_actors.net.sockets import KeyProvider, Link, LinkTarget
 
 _POLL_US = 10 * MS  # How often to poll a DNS lookup in progress.
+_PROBE_POLL_US = 1 * MS  # How often to poll a probe in progress, which a failover may wait for.
 _CHECK_US = 100 * MS  # How often to check whether the links are up.
 _REMOVAL_GRACE_US = 1 * SECOND  # The grace period before a removed member's link is distrusted.
 
 
 def _now_us() -> int:
     return time.monotonic_ns() // 1_000
+
+
+class _PendingProbe(NamedTuple):
+    request: ProbePeer
+    probe: PortProbe
 
 
 class PeerLinks:
@@ -76,6 +84,7 @@ class PeerLinks:
         self._without_key: set[str] = set()  # Members whose certificate this node does not have.
         self._removed: tuple[str, ...] = ()  # Former members, which are expected to be offline.
         self._trust_until_us: dict[str, int] = {}  # When each removed member's grace period ends.
+        self._pending_probe: _PendingProbe | None = None
 
     def update_members(self, peer_list: PeerList) -> None:
         """Open and close links to match `peer_list`, skipping members whose key is unknown."""
@@ -143,10 +152,37 @@ class PeerLinks:
                     )
                 )
 
-    def poll(self) -> None:
+    def start_probe(self, request: ProbePeer) -> None:
+        """Start testing whether a member's process has exited. `poll` returns the result."""
+        self._close_probe()
+        link = self._links.get(request.member)
+        if link is not None and link.ip:
+            self._pending_probe = _PendingProbe(request, PortProbe(link.ip, _now_us()))
+            self.due_us = 0
+
+    def _poll_probe(self, now_us: int) -> PeerDown | None:
+        if self._pending_probe is None:
+            return None
+        request, probe = self._pending_probe
+        result = probe.poll(now_us)
+        if result is ProbeResult.PENDING:
+            self.due_us = now_us + _PROBE_POLL_US
+            return None
+        self._close_probe()
+        return PeerDown(request.connection) if result is ProbeResult.REFUSED else None
+
+    def _close_probe(self) -> None:
+        if self._pending_probe is not None:
+            self._pending_probe.probe.close()
+            self._pending_probe = None
+
+    def poll(self) -> PeerDown | None:
         """Reconnect links that are down, and distrust removed members after their grace period.
 
         A removed member's address is only looked up while this node tries to send to it.
+
+        Returns:
+            The message for the consensus actor, if a probe has just been refused.
         """
         now_us = _now_us()
         for name, until_us in list(self._trust_until_us.items()):
@@ -167,6 +203,7 @@ class PeerLinks:
                 self.due_us = now_us + _POLL_US
         if is_due:
             self._log_unreachable()
+        return self._poll_probe(now_us)
 
     def unreachable(self) -> dict[str, str]:
         """Return the address and failure reason of each unreachable member, by name."""
@@ -188,6 +225,7 @@ class PeerLinks:
 
     def close(self) -> None:
         """Close all links."""
+        self._close_probe()
         for link in self._links.values():
             link.close()
         self._links.clear()

@@ -342,7 +342,8 @@ class PeerPort(Port):
                     continue
                 connection, frame = message
                 size += len(frame)
-                batch.append(FromPeer(key=_decode_key(connection.user_id), frame=frame))
+                key = _decode_key(connection.user_id)
+                batch.append(FromPeer(key=key, frame=frame, connection=connection.id))
                 if size > limit.bytes or not has_more(self.socket):
                     break
         except zmq.Again:
@@ -463,6 +464,9 @@ class Link:
         is_distrusted: Whether the member was removed, and may be hostile. Nothing reads from this
             socket, so the member could exhaust memory by sending frames back. To prevent that,
             the socket queues only the newest frame in each direction.
+
+    Attributes:
+        ip: The `ip:port` that the link connects to, or "" until the address has been resolved.
     """
 
     def __init__(
@@ -497,7 +501,7 @@ class Link:
         """Replace the socket. If `ip` is empty or opening fails, `poll` tries again later."""
         self.close()
         self._socket_error = ""
-        self._ip = ip
+        self.ip = ip
         if ip:
             try:
                 self._socket = self._context.socket(zmq.DEALER)
@@ -580,7 +584,7 @@ class Link:
         is_eager = now_us < self._eager_until_us
         if self.is_up:
             self._next_lookup_us = now_us + _LOOKUP_INTERVAL_US
-            if is_eager and self._incoming_ip not in ("", self._ip):
+            if is_eager and self._incoming_ip not in ("", self.ip):
                 self._start_lookup(keep_current=True)
         elif now_us >= self._next_lookup_us and not self.is_resolving:
             self._next_lookup_us = now_us + _LOOKUP_INTERVAL_US
@@ -607,13 +611,13 @@ class Link:
         if self.is_up:
             # The name server may be stale, so only leave a working address for the one from which
             # the member has connected.
-            ip = ip if ip == self._incoming_ip else self._ip
+            ip = ip if ip == self._incoming_ip else self.ip
         elif (
             self._incoming_ip
             and _LOOKUP_INTERVAL_US <= now_us - self._incoming_us < _EAGER_LOOKUP_US
         ):
             ip = self._incoming_ip
-        if ip != self._ip or self._socket is None:
+        if ip != self.ip or self._socket is None:
             self._connect(ip)
         if self._is_probing:
             reason = self._socket_error or route.error or _NO_HANDSHAKE_REASON

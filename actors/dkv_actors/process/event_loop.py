@@ -41,7 +41,9 @@ from dkv.messages.messages import (
     CloseConnections,
     FromPeer,
     Message,
+    PeerDisconnected,
     PeerList,
+    ProbePeer,
     StallChanged,
     Stopped,
 )
@@ -123,6 +125,7 @@ class EventLoop:
         self._log_may_be_slow = actors.log.may_be_slow
         self._background_batches: SimpleQueue[list[Message] | None] = SimpleQueue()
         self._background_results: deque[Outbox] = deque()
+        self._disconnects: deque[PeerDisconnected] = deque()
         self._reported_stall = ""
         self._watchdog_due_us = 0
         self.watchdog = Watchdog()
@@ -132,6 +135,11 @@ class EventLoop:
     def send(self, to: Local, msg: Message) -> None:
         """Send a message to an actor. Any thread may call this."""
         self._slots[to].mailbox.send([msg])
+        self._waker.wake()
+
+    def notify_peer_disconnected(self, routing_id: bytes) -> None:
+        """Tell consensus that a peer connection was lost. Safe on any thread, and after `close`."""
+        self._disconnects.append(PeerDisconnected(routing_id))
         self._waker.wake()
 
     def run(self) -> None:
@@ -164,12 +172,14 @@ class EventLoop:
                 else:
                     self._handle_wakeup()
             now_us = self._run_due_actors()
-            if self._links.due_us <= now_us:
-                self._links.poll()
+            if self._links.due_us <= now_us and (peer_down := self._links.poll()):
+                self._consensus.from_port.append(peer_down)
             timeout_ms = self._compute_timeout_ms(now_us)
 
     def _handle_wakeup(self) -> None:
         self._waker.clear()
+        while self._disconnects:
+            self._consensus.from_port.append(self._disconnects.popleft())
         if self._background_results:
             self._dispatch(self._background_results.popleft())
             self._log.is_in_background = False
@@ -280,11 +290,16 @@ class EventLoop:
         if isinstance(msg, CloseConnections):
             self._clients.close_connections(msg.user_ids)
             return
+        if isinstance(msg, ProbePeer):
+            self._links.start_probe(msg)
+            return
         if isinstance(msg, PeerList):
-            self._links.update_members(msg)
             # A peer list is also sent after a reload, which may have changed this node's keys.
             self._peers.reload_keys()
             self._clients.reload_keys()
+            # New keys also replace the links. That must wait until the peer port listens again,
+            # because a closed connection and a closed port make followers replace their leader.
+            self._links.update_members(msg)
         elif isinstance(msg, Stopped) and msg.actor != GATEWAY.value:
             # The gateway keeps running after it has stopped, in order to reject new requests.
             self._slots[Local(msg.actor)].has_stopped = True

@@ -33,7 +33,8 @@ _RATE_LIMIT_INTERVAL_S = 1.0
 # second "leader" line were dropped, the log would name the wrong leader. Audit lines ("denied" and
 # "admin") and lines from the etcd API's process are already limited by the code that emits them.
 # A change in a peer's reachability is logged only once, so that line must not be dropped either.
-_UNLIMITED_REASONS = ("leader", "denied", "admin", "etcd", "unreachable", "reached")
+# The same goes for the cause of an election.
+_UNLIMITED_REASONS = ("leader", "election", "denied", "admin", "etcd", "unreachable", "reached")
 
 _logger = logging.getLogger("dkv_actors")
 

@@ -106,6 +106,7 @@ class Network:
         self.loop = EventLoop(
             settings.name, context, actors, peer_port, client_port, self.links, report
         )
+        connections[PEER_DOMAIN].on_disconnect = self.loop.notify_peer_disconnected
         self._ports = peer_port, client_port
 
     def close(self) -> None:

@@ -22,7 +22,8 @@ class Waker:
 
     def wake(self) -> None:
         """Make the descriptor readable, without blocking. Any thread may call this."""
-        with suppress(BlockingIOError):  # If the buffer is full, the descriptor is readable anyway.
+        # If the buffer is full, the descriptor is readable anyway. After `close`, nobody waits.
+        with suppress(OSError):
             self._writer.send(b"\0")
 
     def clear(self) -> None:

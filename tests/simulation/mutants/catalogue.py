@@ -40,6 +40,7 @@ from dkv_actors.state_machine.entry_queue import EntryQueue
 from dkv_actors.storage import start_checks
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.mutants.data_model import DATA_MODEL, EXPIRY_FORGOTTEN
+from tests.simulation.mutants.failover import FAILOVER
 from tests.simulation.mutants.health import HEALTH
 from tests.simulation.mutants.joining import JOINING
 from tests.simulation.mutants.lock_queues import LOCK_QUEUES
@@ -970,6 +971,7 @@ CATALOGUE = (
     # Further mutants, from one module per feature.
     *DATA_MODEL,
     *LOCK_QUEUES,
+    *FAILOVER,
     *HEALTH,
     *WATCH_HINTS,
     *READ_CACHE,

@@ -21,6 +21,12 @@ def run_privileged(*command: str) -> None:
         raise OSError(f"{' '.join(command)}: {result.stderr.strip()}")
 
 
+def reset_connections(ports: Iterable[int], launcher: Iterable[str] = ()) -> None:
+    """Reset all TCP connections from or to these ports. `launcher` selects a network namespace."""
+    condition = " or ".join(f"sport = :{port} or dport = :{port}" for port in ports)
+    run_privileged(*launcher, "ss", "--kill", "--tcp", "state", "established", f"( {condition} )")
+
+
 class Network:
     """The network of the nodes `names`. Create at most one per enclosing network namespace."""
 

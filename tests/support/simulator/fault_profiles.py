@@ -160,6 +160,7 @@ INTRUDERS = Focus((), ("attack",), size=1, seconds=4)
 UPGRADE = Focus((), seconds=0, upgrades=True)
 LEASES = Focus(("registrant",) * 3, size=1)
 NEW_LEADERS = Focus(("transactor", "registrant"), ("reelect_leader",))
+FLAPPING = Focus(("transactor",), ("reset_connections",))
 WATCHES = Focus(("transactor", "registrant", "watcher", "watcher"), size=1, compacts=True)
 WATCHES_WITH_SNAPSHOTS = Focus(
     ("transactor", "transactor", "watcher"), ("partition",), retention=LogRetention(2, 4, 1)

@@ -11,6 +11,8 @@
   candidacy before announcing it.
 - Monotonicity: term, commit index and applied index never decrease while a node runs. The durable
   term and applied index of a disk never decrease.
+- Leader stickiness: a follower gives up on a running leader only after an election timeout of
+  silence or for a later term, and never because a connection has closed.
 - Rollback detection: members gossip the highest index that each disk has acknowledged. Such a
   report never exceeds what the disk holds.
 
@@ -41,6 +43,7 @@ from dkv.messages.messages import (
     VoteResponse,
 )
 from dkv.raft.configuration import Configuration, apply_entry, initial_configuration
+from dkv.raft.roles import Follower
 from tests.support.simulator.forgery import ATTACKER
 
 _MESSAGES_WITH_ACKS = (Heartbeat, PreVote, PreVoteResponse, RequestVote)
@@ -102,8 +105,13 @@ class Invariants:
             raft = node.raft
             # A node's `incarnation` changes at every start and crash.
             current = node.incarnation, raft.term, raft.commit_index, getattr(raft, "role", None)
-            if current != self._last_checked.get(name):
+            previous = self._last_checked.get(name)
+            if current != previous:
                 self._last_checked[name] = current
+                if previous is not None:
+                    incarnation, term, _commit_index, role = previous
+                    if (incarnation, term) == (node.incarnation, raft.term):
+                        self._check_leader_stickiness(node, role)
                 self._check_monotonic((name, node.incarnation, "term"), raft.term)
                 self._check_monotonic((name, node.incarnation, "commit"), raft.commit_index)
                 if node.is_leader:
@@ -122,6 +130,20 @@ class Invariants:
         elif not node.disk.state.committing:
             self._check_monotonic(
                 (name, node.actors.disk_id, "durable applied"), node.disk.meta.applied_index
+            )
+
+    def _check_leader_stickiness(self, node: Any, old_role: object) -> None:
+        """Check that, within a term, only silence makes a follower give up on a running leader."""
+        raft = node.raft
+        if not isinstance(old_role, Follower) or old_role is raft.role or old_role.leader is None:
+            return
+        leader = self._nodes.get(old_role.leader.name)
+        if leader is not None and leader.is_leader and leader.raft.me == old_role.leader:
+            silence_us = raft.now.us - old_role.last_contact_us
+            # A script can make the election timer expire early.
+            self._require(
+                silence_us >= raft.timing.election_us_min or raft.now.us >= old_role.deadline,
+                f"{node.name} gave up on the running leader {leader.name} after {silence_us} us",
             )
 
     def _check_new_leader(self, node: Any) -> None:

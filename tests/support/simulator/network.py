@@ -1,16 +1,37 @@
 """The simulated network, and the event queue that drives the simulation.
 
 Time is virtual: it jumps from one event to the next.
+
+Each node sends to each other node on a connection of its own. When a connection is closed, its
+receiver is notified, unless the link is blocked. A power failure or a partition closes nothing.
 """
 
 import heapq
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from random import Random
 from typing import NamedTuple
 
+from dkv.limits import MS
 from dkv_actors.net.sockets import PEER_HWM
 
 Link = tuple[str, str]  # (sender, receiver)
+RECONNECT_US = (100 * MS, 200 * MS)  # ZeroMQ's reconnect interval, with jitter and the handshake.
+
+
+@dataclass(slots=True)
+class PeerConnectionState:
+    """A connection from one node to another.
+
+    Attributes:
+        id: The routing id by which the receiver knows the connection.
+        established_us: Frames that are sent before this time are dropped.
+        is_reset: Whether the frames in flight are lost.
+    """
+
+    id: bytes
+    established_us: int
+    is_reset: bool = False
 
 
 class Event(NamedTuple):
@@ -33,6 +54,8 @@ class Network:
         delay_us: The minimum and maximum latency of a frame.
         queues_frames: Whether frames for a blocked link or a stopped node are delivered later,
             as ZeroMQ does, instead of being dropped.
+        notice_delay_us: The minimum and maximum time, on top of the latency, until a node notices
+            that a connection has closed.
     """
 
     def __init__(self, seed: int, names: Iterable[str]) -> None:
@@ -47,7 +70,10 @@ class Network:
         self.duplication = 0.0
         self.delay_us = (30, 300)
         self.queues_frames = False
-        self._queued: dict[Link, list[bytes]] = {}
+        self.notice_delay_us = (0, 3 * MS)
+        self._queued: dict[Link, list[tuple[bytes, PeerConnectionState]]] = {}
+        self._peer_connections: dict[Link, PeerConnectionState] = {}
+        self._connection_count = 0
 
     # -- events ----------------------------------------------------------------------------------
     def at(self, when_us: int, callback: Callable[..., object], *args: object) -> None:
@@ -77,8 +103,12 @@ class Network:
         return low + int(self.rng.random() * (high - low + 1))
 
     # -- frames ----------------------------------------------------------------------------------
-    def receive(self, sender: str, receiver: str, frame: bytes) -> None:
+    def receive(self, sender: str, receiver: str, frame: bytes, connection: bytes = b"") -> None:
         """Pass a frame that has arrived to its node."""
+        raise NotImplementedError
+
+    def notify_disconnected(self, receiver: str, connection: bytes) -> None:
+        """Tell a node that a connection to it has closed."""
         raise NotImplementedError
 
     def is_running(self, name: str) -> bool:
@@ -88,30 +118,63 @@ class Network:
         self, sender: str, receiver: str, frame: bytes, *, at_most_once: bool = False
     ) -> None:
         """Send a frame, subject to loss and delay, and to duplication unless `at_most_once`."""
+        link = sender, receiver
+        connection = self._peer_connections.get(link) or self._connect(link, self.now_us)
+        if self.now_us < connection.established_us:
+            return
         copies = 1 + (self.rng.random() < self.duplication and not at_most_once)
         for _ in range(copies):
             if self.rng.random() >= self.loss:
                 arrival_us = self.now_us + self.random_int(*self.delay_us)
-                self.at(arrival_us, self._arrive, sender, receiver, frame)
+                self.at(arrival_us, self._arrive, link, frame, connection)
 
-    def _arrive(self, sender: str, receiver: str, frame: bytes) -> None:
-        link = sender, receiver
+    def _arrive(self, link: Link, frame: bytes, connection: PeerConnectionState) -> None:
+        if connection.is_reset:
+            return
+        sender, receiver = link
         if link not in self.blocked and self.is_running(receiver):
-            self.receive(sender, receiver, frame)
+            self.receive(sender, receiver, frame, connection.id)
         elif self.queues_frames:
             queue = self._queued.setdefault(link, [])
             # ZeroMQ drops frames once the queue reaches its high-water mark (HWM).
             if len(queue) < PEER_HWM:
-                queue.append(frame)
+                queue.append((frame, connection))
 
     def flush(self) -> None:
         """Deliver, in order, the queued frames of nodes that can receive again."""
         for link in [
             link for link in self._queued if link not in self.blocked and self.is_running(link[1])
         ]:
-            for index, frame in enumerate(self._queued.pop(link)):
+            for index, (frame, connection) in enumerate(self._queued.pop(link)):
                 arrival_us = self.now_us + self.delay_us[0] + index * 10
-                self.at(arrival_us, self._arrive, *link, frame)
+                self.at(arrival_us, self._arrive, link, frame, connection)
+
+    # -- connections -----------------------------------------------------------------------------
+    def reset_connections(self, links: Iterable[Link]) -> None:
+        """Reset the established connections on these links. Their senders reconnect."""
+        for link in sorted(links):
+            connection = self._peer_connections.get(link)
+            if connection is not None and connection.established_us <= self.now_us:
+                connection.is_reset = True
+                self._announce_close(link, connection)
+                self._connect(link, self.now_us + self.random_int(*RECONNECT_US))
+
+    def _drop_connections(self, sender: str) -> dict[Link, PeerConnectionState]:
+        """Remove and return the connections of a process. Its frames in flight still arrive."""
+        links = [(name, receiver) for name, receiver in self._peer_connections if name == sender]
+        return {link: self._peer_connections.pop(link) for link in links}
+
+    def _connect(self, link: Link, established_us: int) -> PeerConnectionState:
+        self._connection_count += 1
+        connection = PeerConnectionState(b"%d" % self._connection_count, established_us)
+        self._peer_connections[link] = connection
+        return connection
+
+    def _announce_close(self, link: Link, connection: PeerConnectionState) -> None:
+        _sender, receiver = link
+        if link not in self.blocked and self.is_running(receiver):
+            delay_us = self.random_int(*self.delay_us) + self.random_int(*self.notice_delay_us)
+            self.at(self.now_us + delay_us, self.notify_disconnected, receiver, connection.id)
 
     # -- partitions --------------------------------------------------------------------------------
     def partition(self, *names: str) -> None:

@@ -52,8 +52,11 @@ from dkv.messages.messages import (
     LogLine,
     MemberAddress,
     MemberCertificate,
+    PeerDisconnected,
+    PeerDown,
     PeerList,
     Persist,
+    ProbePeer,
     Propose,
     StateCommitted,
     Stop,
@@ -133,6 +136,7 @@ class Node:
         self.exit_error: DkvError | None = None
         self.stopped: set[str] = set()  # The actors that have shut down cleanly.
         self.paused = False
+        self.refuses_connections = False  # Whether the process has exited, but its host is up.
         self.log_lines: list[LogLine] = []
         self.peer_addresses: dict[str, str] = {}  # The address that it dials for each member.
         self.clock_rate = 1.0  # See `World.set_clock_rate`.
@@ -279,6 +283,7 @@ class World(AdminMixin, Network):
         node.plan = plan or node.plan
         node.incarnation += 1
         node.exit_error = None
+        node.refuses_connections = False
         node.stopped = set()
         node.log_lines = []
         disk = node.disk
@@ -334,11 +339,20 @@ class World(AdminMixin, Network):
         node.actors = None
         node.runners = {}
         node.paused = False
+        node.refuses_connections = False
         node.disk.lose_unsynced(self.rng)
+        self._drop_connections(name)
+
+    def kill(self, name: str) -> None:
+        """Like `crash`, but the host stays up, and closes the process's connections and port."""
+        for link, connection in self._drop_connections(name).items():
+            self._announce_close(link, connection)
+        self.crash(name)
+        self.nodes[name].refuses_connections = True
 
     def _exit(self, name: str, error: FatalError | Misconfigured) -> None:
         """Terminate a node that has raised a fatal error."""
-        self.crash(name)
+        self.kill(name)
         self.nodes[name].exit_error = error
         self.exits.append((name, error.exit_code.name.lower()))
 
@@ -385,7 +399,7 @@ class World(AdminMixin, Network):
         for address in (Local.GATEWAY, Local.CONSENSUS, Local.STATE_MACHINE, Local.LOG):
             self.deliver(name, address, Stop())
             self.run_until(lambda address=address: address.value in self.nodes[name].stopped)
-        self.crash(name)
+        self.kill(name)
 
     # -- turns -----------------------------------------------------------------------------------
     def deliver(self, name: str, address: Local, msg: Any) -> None:
@@ -549,6 +563,8 @@ class World(AdminMixin, Network):
                 node.stopped.add(msg.actor)
             elif isinstance(msg, LogLine):
                 node.log_lines.append(msg)
+            elif isinstance(msg, ProbePeer):
+                self.after(self.random_int(*self.delay_us), partial(self._probe, node.name, msg))
             elif isinstance(msg, PeerList):
                 node.peer_addresses = {name: peer for name, peer, *_ in msg.members}
 
@@ -576,9 +592,19 @@ class World(AdminMixin, Network):
         """Return whether the node runs. A member that was only added may not exist yet."""
         return name in self.nodes and self.nodes[name].actors is not None
 
-    def receive(self, sender: str, receiver: str, frame: bytes) -> None:
+    def receive(self, sender: str, receiver: str, frame: bytes, connection: bytes = b"") -> None:
         key = b"" if sender == receiver else self.nodes[sender].key
-        self.deliver(receiver, _CONSENSUS, FromPeer(key, frame))
+        self.deliver(receiver, _CONSENSUS, FromPeer(key, frame, connection))
+
+    def notify_disconnected(self, receiver: str, connection: bytes) -> None:
+        self.deliver(receiver, _CONSENSUS, PeerDisconnected(connection))
+
+    def _probe(self, sender: str, msg: ProbePeer) -> None:
+        """Let a test connection arrive at a member's host, and send back any refusal."""
+        is_reachable = self.blocked.isdisjoint({(sender, msg.member), (msg.member, sender)})
+        if is_reachable and self.nodes[msg.member].refuses_connections:
+            arrival_us = self.now_us + self.random_int(*self.delay_us)
+            self.at(arrival_us, self.deliver, sender, _CONSENSUS, PeerDown(msg.connection))
 
     def _send(self, node: Node, receiver: str, frame: bytes) -> None:
         """Check a peer frame against the invariants, filter it, and transmit it."""

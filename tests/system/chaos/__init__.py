@@ -8,7 +8,7 @@ Modules:
     cluster: A cluster in which each node has its own network namespace and file system.
     load: The client workload.
     history: The format in which the workload records operations.
-    faults: Kills, pauses and partitions nodes, and fills and corrupts their disks.
+    faults: Kills, pauses and partitions nodes, resets connections, and fills and corrupts disks.
     reconciliation: Compares the history with the Raft log.
     verification: The checks at the end of a run.
 """

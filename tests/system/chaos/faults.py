@@ -9,11 +9,12 @@ from collections.abc import Awaitable, Callable
 from random import Random
 
 from tests.support.processes.disk import STORES
+from tests.support.processes.network import reset_connections
 from tests.system.chaos.cluster import ChaosCluster
 from tests.system.chaos.load import Load, now_us
 
-FAULT_KINDS = ("kill", "pause", "partition", "disk", "corruption")
-_MIXED_KINDS = ("kill", "pause", "partition", "disk")
+FAULT_KINDS = ("kill", "pause", "partition", "reset", "disk", "corruption")
+_MIXED_KINDS = ("kill", "pause", "partition", "reset", "disk")
 
 
 class FaultInjector:
@@ -37,6 +38,7 @@ class FaultInjector:
             "kill": self._kill,
             "pause": self._pause,
             "partition": self._partition,
+            "reset": self._reset_connections,
             "disk": self._fill_disks,
             "corruption": self._corrupt,
         }
@@ -122,6 +124,19 @@ class FaultInjector:
         for name in victims:
             self._cluster.resume(name)
         return f"{' '.join(victims)} paused for {duration_s:.1f} s"
+
+    async def _reset_connections(self) -> str:
+        """Repeatedly reset all peer connections of a node, and sometimes its clients' too."""
+        name = await self._choose_victim()
+        ports = list(self._cluster.peer_ports.values())
+        includes_clients = self._rng.random() < 0.5
+        if includes_clients:
+            ports.append(self._cluster.client_ports[name])
+        count = self._rng.randint(1, 5)
+        for _ in range(count):
+            reset_connections(ports, self._cluster.network.launcher(name))
+            await self._sleep_randomly(0.1, 0.8)
+        return f"{'all' if includes_clients else 'peer'} connections of {name} reset {count} times"
 
     async def _partition(self) -> str:
         partition_methods = (

@@ -188,7 +188,7 @@ class LinkHarness:
         self.poll_until(poll)
 
     def first_frame_reaches(self, n2: "zmq.Socket[bytes]", host: str) -> bool:
-        self.poll_until(lambda: self.link._ip.startswith(host) and self.link.is_up)
+        self.poll_until(lambda: self.link.ip.startswith(host) and self.link.is_up)
         self.links.send("n2", b"vote")
         return bool(n2.poll(int(WAIT_TIMEOUT_S * 1_000)))
 
@@ -219,7 +219,7 @@ def test_connected_link_switches_when_peer_connects_from_new_address(
     with harness.listen_as_n2(OLD_IP) as old_socket, harness.listen_as_n2(NEW_IP) as n2:
         assert harness.first_frame_reaches(old_socket, OLD_IP)
         harness.hosts = [NEW_IP]
-        harness.report_incoming(NEW_IP, until=lambda: harness.link._ip.startswith(NEW_IP))
+        harness.report_incoming(NEW_IP, until=lambda: harness.link.ip.startswith(NEW_IP))
         assert harness.first_frame_reaches(n2, NEW_IP)
 
 

@@ -73,6 +73,14 @@ class Faults:
         self._schedule(down_ms, lambda: self.start(name))
         return running
 
+    def kill(self, target: int, down_ms: int) -> bool:
+        """Kill a process. Unlike a crash of its host, this closes its connections."""
+        name = self._resolve(target)
+        was_running = self.world.is_running(name)
+        self.world.kill(name)
+        self._schedule(down_ms, lambda: self.start(name))
+        return was_running
+
     def power_cut(self, down_ms: int) -> bool:
         for index, name in enumerate(self.world.names):
             self.world.crash(name)
@@ -144,6 +152,17 @@ class Faults:
                 if (sender in side) == (direction == 1)
             }
         self._block_links(links, ms)
+        return bool(links)
+
+    def reset_connections(self, target: int, share: float, times: int, interval_ms: int) -> bool:
+        """Repeatedly reset each connection from or to a node, with the probability `share`."""
+        links = sorted(self._crossing_links({self._resolve(target)}))
+
+        def reset() -> None:
+            self.world.reset_connections(link for link in links if self.rng.random() < share)
+
+        for number in range(times):
+            self._schedule(number * interval_ms, reset)
         return bool(links)
 
     def reelect_leader(self, ms: int) -> bool:

@@ -93,6 +93,7 @@ def generate_plan(seed: int, seconds: int = SECONDS) -> Plan:
     )
     extra_steps = _generate_rollbacks_and_attacks(Random(f"thieves {seed}"), size, seconds * 1_000)
     extra_steps += _generate_stalls(Random(f"stalls {seed}"), size, seconds * 1_000)
+    extra_steps += _generate_disconnects(Random(f"disconnects {seed}"), size, seconds * 1_000)
     if retention != RETENTION:
         extra_steps += _generate_outages(log_rng, size, seconds * 1_000)
         # With a limit of one byte, the log retains no applied entries.
@@ -138,6 +139,13 @@ def _generate_stalls(rng: Random, size: int, duration_ms: int) -> list[Step]:
     ]
 
 
+def _generate_disconnects(rng: Random, size: int, duration_ms: int) -> list[Step]:
+    """Generate killed processes and flapping connections."""
+    times_ms = [rng.randint(0, duration_ms) for _ in range(rng.choice((0, 3, 6)))]
+    names = rng.choices(list(_DISCONNECT_FACTORIES), k=len(times_ms))
+    return generate_faults(rng, size, times_ms, names)
+
+
 def _generate_outages(rng: Random, size: int, duration_ms: int) -> list[Step]:
     """Generate outages that are long enough for the node to need a snapshot."""
     generator = _ArgumentGenerator(rng, size)
@@ -165,8 +173,8 @@ def _generate_fault_mix(rng: Random, size: int, duration_ms: int) -> list[Step]:
 def generate_faults(rng: Random, size: int, times_ms: list[int], names: list[str]) -> list[Step]:
     """Generate random arguments for the named faults."""
     generator = _ArgumentGenerator(rng, size)
-    # Attacks are not part of the random mix, because plans schedule them separately.
-    factories = _ARGUMENT_FACTORIES | {"attack": lambda _gen: ()}
+    # Plans schedule disconnects and attacks separately from the random mix.
+    factories = _ARGUMENT_FACTORIES | _DISCONNECT_FACTORIES | {"attack": lambda _gen: ()}
     return [
         Step(at_ms, name, factories[name](generator))
         for at_ms, name in zip(times_ms, names, strict=True)
@@ -266,4 +274,13 @@ _ARGUMENT_FACTORIES: dict[str, Callable[[_ArgumentGenerator], tuple[Any, ...]]] 
     ),
     "corrupt": lambda gen: (gen.target(), gen.rng.choice(CORRUPTION_KINDS), gen.rng.random() < 0.5),
     "wipe": lambda gen: (gen.target(),),
+}
+_DISCONNECT_FACTORIES: dict[str, Callable[[_ArgumentGenerator], tuple[Any, ...]]] = {
+    "kill": lambda gen: (gen.target(), gen.duration_ms(1, 4_000)),
+    "reset_connections": lambda gen: (
+        gen.target(),
+        gen.rng.choice((0.3, 0.6, 1.0)),
+        gen.rng.choice((1, 3, 10)),
+        gen.duration_ms(50, 1_000),
+    ),
 }

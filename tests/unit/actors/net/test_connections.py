@@ -36,6 +36,18 @@ def test_routing_id_maps_to_connection_open_when_it_was_generated() -> None:
     assert (connection.id, connection.user_id, connection.is_open) == (routing_id, "anna", True)
 
 
+def test_connection_that_the_node_closes_itself_is_not_a_disconnect() -> None:
+    connections = Connections()
+    disconnects: list[bytes] = []
+    connections.on_disconnect = disconnects.append
+    open_connection(connections, 7).id = b"closed"
+    open_connection(connections, 8).id = b"lost"
+    connections.remove(7)
+    connections.note_disconnect(7)
+    connections.note_disconnect(8)
+    assert disconnects == [b"lost"]
+
+
 def test_late_message_is_not_attributed_to_reused_descriptor() -> None:
     connections = Connections()
     connections.add(7, 0)

@@ -30,7 +30,7 @@ from dkv.messages.address import (
     PeerConnection,
 )
 from dkv.messages.codec import decode_batch
-from dkv.messages.messages import Backpressure, LogLine, Message, Stop, Stopped
+from dkv.messages.messages import Backpressure, LogLine, Message, PeerList, Stop, Stopped
 from dkv_actors.net.mailbox import Context, Mailbox, ReadLimit
 from dkv_actors.process.event_loop import ActorFailed, EventLoop
 from dkv_actors.unsent import UnsentResponses
@@ -128,6 +128,21 @@ def harness(context: Context) -> Iterator[Harness]:
     harness.loop.close()
     harness.peers.close()
     harness.clients.close()
+
+
+def test_key_rotation_reopens_peer_port_before_it_closes_links(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In the other order, followers would conclude that their leader has exited."""
+    record = harness.events.put
+    monkeypatch.setattr(harness.peers, "reload_keys", lambda: record("port"), raising=False)
+    monkeypatch.setattr(harness.clients, "reload_keys", lambda: None, raising=False)
+    monkeypatch.setattr(
+        harness.loop._links, "update_members", lambda _peers: record("links"), raising=False
+    )
+    harness.on(CONSENSUS, "reload", lambda: [(Local.EVENT_LOOP, PeerList(()))])
+    harness.loop.send(CONSENSUS, message("reload"))
+    assert harness.next_events(3) == ["reload", "port", "links"]
 
 
 @pytest.mark.parametrize("receiver", [CONSENSUS, LOG, STATE_MACHINE, GATEWAY])

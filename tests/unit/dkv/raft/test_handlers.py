@@ -72,6 +72,7 @@ OTHER_MESSAGE_NAMES = {
     "WatchPush",
     "Applied",
     "Probe",
+    "ProbePeer",
     "CheckDisk",
     "Stopped",
     "LogLine",

@@ -1,0 +1,51 @@
+"""Real followers distinguish a leader that has exited from one whose connections were reset."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.processes.cluster import Cluster
+from tests.support.processes.namespaces import sandbox_skip_reason
+from tests.support.processes.network import reset_connections
+from tests.support.waiting import wait_until
+
+HOUR_MS = "3600000"
+FOLLOWERS = ("n2", "n3")
+
+
+@pytest.fixture(params=[True, False], ids=["secure", "insecure"])
+def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster]:
+    """A cluster that n1 leads, and in which no timeout can change the leader."""
+    with Cluster(tmp_path, secure=request.param) as cluster:
+        cluster.start(*FOLLOWERS, election_timeout_ms=HOUR_MS, step_down_timeout_ms=HOUR_MS)
+        cluster.start("n1", step_down_timeout_ms=HOUR_MS)
+        cluster.wait_serving()
+        yield cluster
+
+
+def count_leader_disconnects(cluster: Cluster, name: str) -> int:
+    with cluster.client(name) as kv:
+        return int(kv.status()["consensus"]["counters"].get("leader_disconnects", 0))
+
+
+def test_killed_leader_is_replaced_without_election_timeout(cluster: Cluster) -> None:
+    cluster.kill("n1")
+    cluster.wait_serving(*FOLLOWERS)
+    cluster.wait_for_log("n2", "starting an election, because leader n1 disconnected")
+
+
+def test_resetting_all_connections_does_not_depose_leader(cluster: Cluster) -> None:
+    if skip_reason := sandbox_skip_reason():
+        pytest.skip(skip_reason)
+    for resets in range(1, 4):
+        reset_connections(cluster.peer_ports.values())
+        wait_until(
+            lambda resets=resets: all(
+                count_leader_disconnects(cluster, name) >= resets for name in FOLLOWERS
+            ),
+            "the followers notice the reset",
+        )
+        cluster.wait_serving()
+    assert cluster.leader() == "n1"
+    assert not any("starting an election" in cluster.read_log(name) for name in FOLLOWERS)
