@@ -19,7 +19,14 @@ candidate whose log ends before its acknowledged index has lost entries, and is 
 from dkv.limits import MS
 from dkv.messages.address import Local, Peer
 from dkv.messages.entries import EntryKind
-from dkv.messages.messages import LogLine, PreVote, PreVoteResponse, RequestVote, TimeoutNow, VoteResponse
+from dkv.messages.messages import (
+    LogLine,
+    PreVote,
+    PreVoteResponse,
+    RequestVote,
+    TimeoutNow,
+    VoteResponse,
+)
 from dkv.raft import bootstrap, proposals, replication
 from dkv.raft.core import NO_VOTE, Raft
 from dkv.raft.failover import Failover, Rank

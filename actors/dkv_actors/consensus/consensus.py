@@ -56,7 +56,17 @@ from dkv.raft.log_writer import WriteRequest
 from dkv.raft.roles import Leader
 
 NON_RAFT_MESSAGES = frozenset(
-    {AccessChanged, AdminCall, AdminResponse, StateHashed, WatchHint, PeerDisconnected, PeerDown, PeerList, Stop}
+    {
+        AccessChanged,
+        AdminCall,
+        AdminResponse,
+        StateHashed,
+        WatchHint,
+        PeerDisconnected,
+        PeerDown,
+        PeerList,
+        Stop,
+    }
 )
 
 # To bound the size of a frame, it contains at most one of these messages.
