@@ -26,7 +26,7 @@ from dkv.client.lock_contenders import QueuePosition, contender_key, sort_conten
 from dkv.client.lock_queue import LockQueue
 from dkv.client.loop_client import LoopClient
 from dkv.client.results import Item
-from dkv.client.txn import Compare, Do, Outcome
+from dkv.client.txn import Compare, Do, If, Outcome
 from dkv.client.watch import RETRY_DELAY_S, AsyncWatch, SharedPolls, start_task
 from dkv.errors import (
     Code,
@@ -43,6 +43,9 @@ from dkv.host.text import quote_key
 _REVOKE_TIMEOUT_S = 1.0
 # A waiter reads the queue again at least this often.
 _QUEUE_REFRESH_S = 600.0
+# How long the request that starts a waiter's watch waits for an event. Most waiters then need no
+# second request.
+_FIRST_POLL_WAIT_MS = 2_000
 # A holder starts to watch its own key after this delay, so briefly held locks need no watch.
 _OWN_KEY_WATCH_DELAY_S = 0.25
 _OUTAGE_ERRORS: tuple[type[Exception], ...] = LeaseLost, Uncertain, Unavailable
@@ -147,22 +150,34 @@ class _Contender:
             LeaseLost: `position` is no longer in the queue.
         """
         if outcome is None:
-            outcome = await self._queue.read([position], [Do.get(position.key)], position.token)
-            if not outcome:
-                raise LeaseLost(_OUT_OF_QUEUE)
-            own_item, _queue = outcome.results
-            # Assign the version directly: `QueuePosition.confirm` never decreases it, but the key's
-            # version may have gone back if the cluster was restored from a backup.
-            position.version = own_item.version
+            outcome = await self._confirm(position)
         queue = await self._queue.summarise(outcome, position.token)
         position.revision = outcome.revision
         if not queue.predecessor:
             return None
         return QueuePosition(self._name, queue.predecessor, token=0, revision=outcome.revision)
 
-    async def _wait_until_dequeued(self, position: QueuePosition) -> None:
-        """Return when a contender has left the queue."""
+    async def _confirm(self, position: QueuePosition) -> Outcome:
+        """Read the queue, and raise `LeaseLost` unless this contender has never left it."""
+        # Usually nobody has written the key since it was created with its lease. One comparison
+        # proves that, and keeps the read that every handover waits for as cheap as possible.
+        if position.version == 1:
+            is_untouched = If.revision(position.key) == position.token
+            if outcome := await self._queue.read([is_untouched], before=position.token):
+                return outcome
+        outcome = await self._queue.read([position], [Do.get(position.key)], position.token)
+        if not outcome:
+            raise LeaseLost(_OUT_OF_QUEUE)
+        own_item, _queue = outcome.results
+        # Assign the version directly: `QueuePosition.confirm` never decreases it, but the key's
+        # version may have gone back if the cluster was restored from a backup.
+        position.version = own_item.version
+        return outcome
+
+    async def _wait_until_dequeued(self, position: QueuePosition, wait_ms: int = 0) -> None:
+        """Return when a contender has left the queue. `wait_ms` applies to the first poll."""
         events = AsyncWatch(self._kv, self._polls, position.key, revision=position.revision + 1)
+        await events._start(wait_ms)
         async with events:
             async for event in events:
                 if not position.survives(event):
@@ -264,7 +279,7 @@ class _Contender:
                 if clock() < deadline:
                     await _wait_for_first(
                         deadline - clock(),
-                        self._wait_until_dequeued(predecessor),
+                        self._wait_until_dequeued(predecessor, _FIRST_POLL_WAIT_MS),
                         lease.lost.wait(),
                     )
             except (Unavailable, Compacted):

@@ -7,8 +7,6 @@ of their keys. Without this index, finding a contender's predecessor would mean 
 The index is derived from the keys and never stored, so it does not matter which client wrote them.
 """
 
-from collections import Counter
-
 from dkv.kv.key_index import unpack_latest
 from dkv.kv.results import LockQueueResult
 from dkv.kv.sorted_set import SortedSet
@@ -20,7 +18,7 @@ class LockQueues:
 
     def __init__(self) -> None:
         self._entries = SortedSet(b"")
-        self._length_by_name: Counter[bytes] = Counter()
+        self._length_by_name: dict[bytes, int] = {}
 
     def add(self, key: bytes, lease: int, latest: int) -> None:
         """Index a live key if it is a contender.
@@ -32,7 +30,7 @@ class LockQueues:
         """
         if (name := _lock_name(key, lease)) is not None:
             self._entries.add(_entry(name, lease, latest))
-            self._length_by_name[name] += 1
+            self._length_by_name[name] = self._length_by_name.get(name, 0) + 1
 
     def remove(self, key: bytes, lease: int, latest: int) -> None:
         """Undo the call of `add` that had the same arguments."""
@@ -50,7 +48,7 @@ class LockQueues:
             before: The predecessor is the last contender created before this revision. With 0, it
                 is the last of all.
         """
-        length = self._length_by_name[name]
+        length = self._length_by_name.get(name, 0)
         if not length:
             return LockQueueResult(length=0, first=0, predecessor=0)
         first = next(self._entries.iter_from(_entry_prefix(name, 0)))

@@ -258,7 +258,7 @@ DATA_MODEL = (
             Edit(
                 _Contender,
                 "_wait_for_turn",
-                "self._wait_until_dequeued(predecessor)",
+                "self._wait_until_dequeued(predecessor, _FIRST_POLL_WAIT_MS)",
                 "AsyncWatch(self._kv, self._polls, predecessor.key, "
                 'revision=predecessor.revision + 1, only="deletes").next()',
             ),

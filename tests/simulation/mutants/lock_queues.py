@@ -30,14 +30,6 @@ LOCK_QUEUES = (
         "waiter_does_not_confirm_its_key",
         "A waiter takes the lock once nobody is ahead, although its own key has left the queue.",
         fault_profiles.LOCK_TAMPERING,
-        (
-            Edit(
-                _Contender,
-                "_find_predecessor",
-                "raise LeaseLost(_OUT_OF_QUEUE)",
-                "outcome = await self._queue.read(before=position.token)\n"
-                "            return await self._find_predecessor(position, outcome)",
-            ),
-        ),
+        (Edit(_Contender, "_confirm", "[is_untouched]", "[]"),),
     ),
 )
