@@ -134,12 +134,11 @@ def test_split_vote_is_repeated_without_election_timeout(seed: int) -> None:
 def test_best_candidate_that_cannot_win_does_not_block_election(seed: int) -> None:
     world, leader, (*others, best) = start_cluster(seed, size=5)
     world.blocked = {(name, best) for name in others}
-    for name in others:
-        world.pause(name)
+    # Hold the other campaigns back until every node supports the best candidate.
+    world.peer_filter = lambda sender, _to, _msg: sender == best
     world.kill(leader)
-    world.run(10 * MS)
-    for name in others:
-        world.resume(name)
+    world.run(FAILOVER_US)
+    world.peer_filter = accept_all
     world.run_until(lambda: world.is_serving(*others), 3 * SECOND)
 
 
