@@ -39,10 +39,10 @@ class KeyIndex:
         """Return the key's `latest` value, or `ABSENT`."""
         return self._shards[hash(key) % _SHARD_COUNT].get(key, ABSENT)
 
-    def get_many(self, keys: list[bytes]) -> list[int]:
-        """Return the result of `get` for each key."""
-        shards = self._shards
-        return [shards[hash(key) % _SHARD_COUNT].get(key, ABSENT) for key in keys]
+    def get_many(self, keys: list[bytes]) -> Iterator[int]:
+        """Yield the result of `get` for each key."""
+        for key in keys:
+            yield self._shards[hash(key) % _SHARD_COUNT].get(key, ABSENT)
 
     def __getitem__(self, key: bytes) -> int:
         return self._shards[hash(key) % _SHARD_COUNT][key]

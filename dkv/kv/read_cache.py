@@ -12,6 +12,7 @@ a new working set stays long enough to be read again.
 """
 
 from collections import OrderedDict
+from collections.abc import Iterable
 
 from msgspec import Struct
 
@@ -80,7 +81,7 @@ class ReadCache:
             return None
         return entry.item if entry.latest == latest else None
 
-    def get_protected(self, keys: list[bytes], latest_values: list[int]) -> list[PackedItem]:
+    def get_protected(self, keys: list[bytes], latest_values: Iterable[int]) -> list[PackedItem]:
         """Like `get` for each key, but stop at the first that is not a protected, current entry.
 
         No key is promoted, so the caller may ask for more items than it turns out to need.
@@ -94,6 +95,15 @@ class ReadCache:
             entries.move_to_end(key)
             items.append(entry.item)
         return items
+
+    def has(self, key: bytes, latest: int) -> bool:
+        """Return whether `get` would return an item, without recording a read."""
+        entry = self._protected.entries.get(key) or self._probationary.entries.get(key)
+        return entry is not None and entry.latest == latest
+
+    def could_hold(self, count: int, item_bytes: int) -> bool:
+        """Return whether the capacity suffices for `count` items of this size."""
+        return count * (item_bytes + _ENTRY_OVERHEAD_BYTES) <= self.capacity_bytes
 
     def put(self, key: bytes, latest: int, item: PackedItem, *, was_read: bool) -> None:
         """Cache a key's latest version, unless it is too large. A protected key stays protected.

@@ -88,10 +88,10 @@ class ListResult(Result):
     """One page from the `list` operation.
 
     `count` is the number of keys on the page, or in the whole range if only a count was requested.
-    Each item is a serialized `ListItem` or `FullListItem`.
+    An item may be serialized already.
     """
 
-    items: list[Raw]
+    items: list[ListItem | Raw]
     count: int
     token: bytes
 

@@ -116,9 +116,11 @@ class SortedSet(Generic[T]):
 
     def floor(self, value: T) -> T | None:
         """Return the highest value <= `value`, or None."""
-        for index in range(self._find_block(value), -1, -1):
+        index = self._find_block(value)
+        while index >= 0:
             block = self._blocks[index]
             offset = bisect_right(block, value)
             if offset:
                 return block[offset - 1]
+            index -= 1
         return None

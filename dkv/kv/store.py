@@ -23,6 +23,8 @@ from dkv.release import BOOTSTRAP_LEVEL
 
 # The amount of data that one step of a long scan reads.
 SLICE_BYTES = 64 * KIB
+# The number of versions after which one call of `Store.read_ahead` stops.
+READ_AHEAD_VERSIONS = 256
 # Raft lets the state machine have at most WINDOW_BYTES of entries that are not durable yet.
 # Committing at half that size lets one half be written while the other half is being applied.
 STATE_COMMIT_BYTES = WINDOW_BYTES // 2
@@ -116,22 +118,22 @@ class Store(Protocol):
             FatalError: The version is missing or corrupt.
         """
 
-    def version_with_neighbours(
-        self, version_id: int, key: bytes, last_key: bytes
-    ) -> tuple[Version, list[Version]]:
-        """Read a key's latest version, and other versions that need no further disk access.
+    def read_ahead(self, ids: list[int], first_key: bytes, last_key: bytes) -> list[Version]:
+        """Read many versions at once, along with others that are stored next to them.
+
+        This is only an optimisation. A store omits the versions that `version` reads as cheaply,
+        such as large ones, and stops early once it has `READ_AHEAD_VERSIONS` or more.
 
         Args:
-            version_id: The id of the latest version of `key`.
-            key: The key.
-            last_key: The highest key whose versions are of interest. It is at least `key`.
+            ids: The ids of the latest versions of up to a few hundred keys.
+            first_key: The lowest key of interest.
+            last_key: The highest key of interest.
 
         Returns:
-            The version, and any versions of the keys after `key`, up to and including `last_key`,
-            that were read from disk with it. These need not be the latest versions of their keys.
+            Versions of keys of interest, in any order. They may be superseded, or tombstones.
 
         Raises:
-            FatalError: The version is missing or corrupt.
+            FatalError: A version is corrupt.
         """
 
     def scan(self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX) -> list[Version]:

@@ -74,6 +74,9 @@ class Version(Struct, frozen=True, gc=False):
         )
 
 
+_KEY_COLUMN = Version.__struct_fields__.index("key")
+
+
 def id_at(revision: int, sub_revision: int) -> int:
     """Return the version id for a revision and sub-revision. Ids ascend in write order."""
     return revision * MAX_SUB_REVISIONS + sub_revision
@@ -151,7 +154,7 @@ def unpack_newest_versions(packed: bytes, first_key: bytes, last_key: bytes) -> 
     Creating the `Version` objects is most of the work, so this is faster if few keys match.
     """
     columns = _unpack_columns(packed)
-    _ids, keys, *_others = columns
+    keys = columns[_KEY_COLUMN]
     if type(keys) is tuple:
         row_by_key = {key: row for row, key in enumerate(keys) if first_key <= key <= last_key}
     else:

@@ -44,11 +44,9 @@ class DictStore:
         """Return the version with this id."""
         return self._versions[version_id]
 
-    def version_with_neighbours(
-        self, version_id: int, _key: bytes, _last_key: bytes
-    ) -> tuple[Version, list[Version]]:
-        """Return the version with this id, and no others, because there is no disk to read."""
-        return self._versions[version_id], []
+    def read_ahead(self, _ids: list[int], _first_key: bytes, _last_key: bytes) -> list[Version]:
+        """Return nothing, because there is no disk access to save."""
+        return []
 
     def scan(self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX) -> list[Version]:
         """Return about `size` bytes of versions, with ids above `after` and up to `through`."""

@@ -32,7 +32,7 @@ from dkv.counters import Histogram
 from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
 from dkv.kv.records import record_checksum
 from dkv.kv.sorted_set import SortedSet
-from dkv.kv.store import SLICE_BYTES, Meta
+from dkv.kv.store import READ_AHEAD_VERSIONS, SLICE_BYTES, Meta
 from dkv.kv.version import Version, unpack_newest_versions, unpack_versions, version_bytes
 from dkv.limits import INT_MAX
 from dkv.packing import pack, unpack
@@ -55,6 +55,8 @@ CREATE TABLE sessions (id INTEGER PRIMARY KEY, state BLOB NOT NULL, chk INTEGER 
 CREATE TABLE meta (id INTEGER PRIMARY KEY CHECK (id = 1), state BLOB NOT NULL, chk INTEGER NOT NULL)
 """
 _SELECT_CHUNK = "SELECT body FROM chunks WHERE id = ?"
+# SQLite knows the length of a body without reading it, so skipping large chunks is cheap.
+_SELECT_SMALL_CHUNKS = "SELECT id, body FROM chunks WHERE id IN ({}) AND length(body) <= 16384"
 _SELECT_CHUNKS_AFTER = "SELECT id, body, chk FROM chunks WHERE id > ? ORDER BY id"
 
 # SQLite clears the read-only connection's page cache after each commit. The cache is kept small,
@@ -195,23 +197,31 @@ class SqliteStateStore:
         index = bisect_left(versions, version_id, key=attrgetter("id"))
         if index < len(versions) and versions[index].id == version_id:
             return versions[index]
-        raise self._missing_version_error(version_id)
+        raise self._corruption_error(
+            f"the block of key history that should contain version {version_id}"
+        )
 
-    def version_with_neighbours(
-        self, version_id: int, key: bytes, last_key: bytes
-    ) -> tuple[Version, list[Version]]:
-        """Return a key's latest version, and versions of the following keys from its chunk."""
-        chunk = self._find_chunk(version_id)
-        chunk_id = _chunk_id(chunk)
-        for changes in (self._new, self._in_flight):
-            if version_id in changes.versions or chunk_id in changes.chunks:
-                return self.version(version_id), []
-        versions = unpack_newest_versions(self._read_body(chunk), key, last_key)
-        for version in versions:
-            if version.id == version_id:
-                versions.remove(version)
-                return version, versions
-        raise self._missing_version_error(version_id)
+    def read_ahead(self, ids: list[int], first_key: bytes, last_key: bytes) -> list[Version]:
+        """Read the small, unmodified chunks that hold these versions, with a single query."""
+        new = self._new
+        in_flight = self._in_flight
+        chunk_by_id = {}
+        for version_id in ids:
+            if version_id not in new.versions and version_id not in in_flight.versions:
+                chunk = self._find_chunk(version_id)
+                chunk_id = _chunk_id(chunk)
+                if chunk_id not in new.chunks and chunk_id not in in_flight.chunks:
+                    chunk_by_id[chunk_id] = chunk
+        query = _SELECT_SMALL_CHUNKS.format(",".join("?" * len(chunk_by_id)))
+        versions: list[Version] = []
+        with closing(self._read(query, tuple(chunk_by_id))) as cursor:
+            for chunk_id, body in cursor:
+                # A corrupt file may return a row that was not asked for, which fails this check.
+                verified_body = self._verify(chunk_by_id.get(chunk_id, 0), body)
+                versions += unpack_newest_versions(verified_body, first_key, last_key)
+                if len(versions) >= READ_AHEAD_VERSIONS:
+                    break
+        return versions
 
     def _find_chunk(self, version_id: int) -> _ChunkRef:
         """Return the only chunk that can contain this version, or 0."""
@@ -229,13 +239,15 @@ class SqliteStateStore:
         for changes in (self._new, self._in_flight):
             if chunk_id in changes.chunks:
                 return changes.chunks[chunk_id]
-        return unpack_versions(self._read_body(chunk)) if chunk else []
+        if not chunk:
+            return []
+        (body,) = self._read(_SELECT_CHUNK, (chunk_id,)).fetchone() or (None,)
+        return unpack_versions(self._verify(chunk, body))
 
-    def _read_body(self, chunk: _ChunkRef) -> bytes:
-        """Read a chunk's serialized versions from the file, and verify their checksum."""
+    def _verify(self, chunk: _ChunkRef, body: object) -> bytes:
+        """Return a body that was read from the file, provided that it has the chunk's checksum."""
         chunk_id = _chunk_id(chunk)
         checksum = chunk & _CHECKSUM_MASK
-        (body,) = self._read(_SELECT_CHUNK, (chunk_id,)).fetchone() or (None,)
         if type(body) is not bytes or chunk_checksum(chunk_id, body) != checksum:
             raise self._corruption_error(
                 f"the block of key history that starts at version {chunk_id}"
@@ -415,11 +427,6 @@ class SqliteStateStore:
             ExitCode.STORAGE_FAULT,
             f"{self._db.path}: {subject} is corrupt, and the disk may be failing. "
             f"{REPLACE_MEMBER_ADVICE}",
-        )
-
-    def _missing_version_error(self, version_id: int) -> FatalError:
-        return self._corruption_error(
-            f"the block of key history that should contain version {version_id}"
         )
 
     @property

@@ -50,7 +50,7 @@ def get(state: State, ops: Sequence[Get], caller: Caller, limit_us: int) -> tupl
             # `latest` encodes the id of the key's newest version and whether the key exists. It
             # changes with every write to the key, which invalidates the cached result.
             latest = state.key_index.get(op.key)
-            item = state.read_cache.get(op.key, latest) or _load_item(state, op.key, latest)
+            item = state.read_cache.get(op.key, latest) or load_item(state, op.key, latest)
             result = item.to_get_result() if item else _NO_RESULT
         results.append(result)
         budget.charge(1 + len(result) // RESPONSE_BYTES_PER_US)
@@ -59,7 +59,7 @@ def get(state: State, ops: Sequence[Get], caller: Caller, limit_us: int) -> tupl
     return pack_get_response(state.revision, results, errors), len(ops) - len(results)
 
 
-def _load_item(state: State, key: bytes, latest: int) -> PackedItem | None:
+def load_item(state: State, key: bytes, latest: int) -> PackedItem | None:
     """Read, serialize and cache a key's latest version. `latest` is its value in the key index."""
     if not is_live(latest):
         return None

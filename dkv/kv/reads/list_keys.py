@@ -9,7 +9,8 @@ yields to other work after every `STEP_US` microseconds.
 
 The latest version of a key comes from the read cache. The store groups versions into chunks in
 write order, so a page may need the same chunk for keys that are far apart. A cache miss therefore
-also caches the chunk's versions for the rest of the page. Older versions are not cached.
+also caches the chunk's versions for the rest of the page. Older versions are not cached, and nor
+are the later pages of a range that exceeds the cache, which would be evicted before their next use.
 
 No database cursor stays open between steps, and every step checks the compacted revision. A
 concurrent compaction therefore fails the read instead of silently shortening the page.
@@ -21,16 +22,17 @@ from itertools import islice
 from typing import NamedTuple
 
 from msgspec import Raw
-from msgspec.msgpack import encode
 
 from dkv.errors import Code
 from dkv.kv.key_index import is_live, latest_id, unpack_latest
 from dkv.kv.packed_item import PackedItem, pack_item
+from dkv.kv.reads.get import load_item
 from dkv.kv.response import pack_response
 from dkv.kv.results import ListItem, ListResult, ListResultWithTotal
 from dkv.kv.state import State
 from dkv.kv.steps import KEYS_PER_STEP, OPERATION_US, STEP_US, Steps
-from dkv.kv.version import VERSION_OVERHEAD_BYTES, id_at, last_id_in
+from dkv.kv.store import READ_AHEAD_VERSIONS
+from dkv.kv.version import VERSION_OVERHEAD_BYTES, Version, id_at, last_id_in, version_bytes
 from dkv.limits import INT_MAX, KIB, MAX_LIST_BYTES, MAX_SUB_REVISIONS
 from dkv.packing import pack, unpack
 from dkv.protocol import ops
@@ -39,9 +41,9 @@ from dkv.protocol.ranges import check_range
 
 _KEYS_PER_SEEK = STEP_US // OPERATION_US
 _KEY_LOOKUP_US = 2
-_CHUNK_READ_US = 2 * OPERATION_US
-_NEIGHBOUR_US = 5
+_CACHE_PUT_US = 5
 _SKIPPED_KEYS_PER_US = 10
+_COUNTED_KEYS_PER_US = 1_000
 _LAST_SUB_REVISION = MAX_SUB_REVISIONS - 1
 
 
@@ -126,12 +128,12 @@ class _PageReader:
     """Collects the items of one page. The arguments and exceptions are as in `read_page`.
 
     Attributes:
-        items: The serialized items so far.
+        items: The items so far.
         remaining_bytes: The unused part of the size limit.
     """
 
     def __init__(self, state: State, op: ops.List, snapshot_id: int, remaining_bytes: int) -> None:
-        self.items: list[Raw] = []
+        self.items: list[ListItem | Raw] = []
         self.remaining_bytes = remaining_bytes
         self._state = state
         self._op = op
@@ -139,15 +141,22 @@ class _PageReader:
         self._yield_at_us = _begin_step(state, snapshot_id)
         # The last key that the page may reach. It is only determined after a cache miss.
         self._last_key = b""
+        # The number of keys in the whole range. It is only counted when needed.
+        self._range_key_count: int | None = None
 
     def read_items(self, start: bytes) -> Steps[bytes]:
         """Fill the page from the key `start`, and return the next page's token, or b""."""
         state = self._state
         for keys in _candidate_keys(state, start, self._op.end, self._snapshot_id):
             hot_count = 0 if self._op.keys_only else self._add_hot_keys(keys)
-            for key in keys[hot_count:]:
+            cold_keys = keys[hot_count:]
+            uncached = yield from self._read_ahead(cold_keys[: self._op.limit - len(self.items)])
+            for key in cold_keys:
                 if len(self.items) >= self._op.limit or self.remaining_bytes <= 0:
                     return _pack_token(self._snapshot_id, key, state.incarnation.nonce)
+                if version := uncached.get(key):
+                    self._add_version(version)
+                    continue
                 if state.budget.spent_us >= self._yield_at_us:
                     yield from self._pause()
                 state.budget.charge(_KEY_LOOKUP_US)
@@ -182,8 +191,21 @@ class _PageReader:
         packed = self._state.read_cache.get(key, latest)
         if packed is None or packed.version_id > self._snapshot_id:
             packed = yield from self._read_from_store(key, latest)
-        if packed is None:
-            return
+        if packed is not None:
+            self._add_packed(key, packed)
+
+    def _add_version(self, version: Version) -> None:
+        if self._op.keys_only or self._op.full or version.lease:
+            self._add_packed(version.key, pack_item(version))
+        else:
+            self.items.append(
+                ListItem(
+                    version.key, version.value, version.revision, version.created, version.version
+                )
+            )
+            self.remaining_bytes -= version_bytes(version)
+
+    def _add_packed(self, key: bytes, packed: PackedItem) -> None:
         self._state.budget.charge(packed.size_bytes // KIB)
         if self._op.keys_only:
             self._add_key(key, packed.to_list_item_without_value(self._op.full))
@@ -203,10 +225,10 @@ class _PageReader:
         if needs_metadata or not put_count or version_id > self._snapshot_id:
             return False
         item = ListItem(key, None, version_id // MAX_SUB_REVISIONS, created, put_count)
-        self._add_key(key, Raw(encode(item)))
+        self._add_key(key, item)
         return True
 
-    def _add_key(self, key: bytes, item: Raw) -> None:
+    def _add_key(self, key: bytes, item: ListItem | Raw) -> None:
         self.items.append(item)
         self.remaining_bytes -= len(key) + VERSION_OVERHEAD_BYTES
 
@@ -215,7 +237,7 @@ class _PageReader:
         state = self._state
         version_id = latest_id(latest)
         if version_id <= self._snapshot_id:
-            return self._load(key, latest) if is_live(latest) else None
+            return load_item(state, key, latest)
         # Walk back to the visible version. Versions are immutable, so writes cannot interfere.
         successor = state.version(version_id)
         while successor.previous_id > self._snapshot_id:
@@ -227,25 +249,73 @@ class _PageReader:
             return None
         return pack_item(state.version(successor.previous_id))
 
-    def _load(self, key: bytes, latest: int) -> PackedItem:
-        """Read and cache a live key's latest version, and those of later keys in its chunk."""
+    def _read_ahead(self, keys: list[bytes]) -> Steps[dict[bytes, Version]]:
+        """Load the missing latest versions of these keys, and those of later keys in their chunks.
+
+        Returns:
+            Those versions of `keys` that bypass the cache. All other versions are in the cache.
+        """
         state = self._state
-        if key > self._last_key:
-            keys = list(islice(state.keys.between(key, self._op.end, INT_MAX), self._op.limit))
-            self._last_key = keys[-1]
-            state.budget.charge(len(keys) // _SKIPPED_KEYS_PER_US)
-        version, neighbours = state.store.version_with_neighbours(
-            latest_id(latest), key, self._last_key
-        )
-        state.budget.charge(_CHUNK_READ_US + len(neighbours) * _NEIGHBOUR_US)
-        packed = pack_item(version)
-        state.read_cache.put(key, latest, packed, was_read=True)
-        for neighbour in neighbours:
-            neighbour_latest = state.key_index.get(neighbour.key)
-            if neighbour.id == latest_id(neighbour_latest) and is_live(neighbour_latest):
-                item = pack_item(neighbour)
-                state.read_cache.put(neighbour.key, neighbour_latest, item, was_read=False)
-        return packed
+        uncached: dict[bytes, Version] = {}
+        missing = self._find_missing(keys)
+        while missing:
+            missing_count = len(missing)
+            first_key = min(missing.values())
+            versions = state.store.read_ahead(sorted(missing), first_key, self._find_last_key(keys))
+            size_bytes = sum(map(version_bytes, versions))
+            state.budget.charge(len(versions) * OPERATION_US + size_bytes // KIB)
+            bypasses_cache = bool(versions) and self._is_large_scan(size_bytes // len(versions))
+            for version in versions:
+                if missing.pop(version.id, None) is not None and bypasses_cache:
+                    uncached[version.key] = version
+                else:
+                    self._cache_if_latest(version)
+            if len(versions) < READ_AHEAD_VERSIONS or len(missing) == missing_count:
+                break  # The store has omitted the rest, which will be read one by one.
+            yield from self._pause()
+            # Writes may have superseded some versions, and the store reads only latest ones ahead.
+            missing = self._find_missing(list(missing.values()))
+        return uncached
+
+    def _find_missing(self, keys: list[bytes]) -> dict[int, bytes]:
+        """Return, by version id, the keys whose latest version is needed but not cached."""
+        state = self._state
+        if self.remaining_bytes <= 0:
+            return {}
+        if self._op.keys_only and not self._op.full:
+            keys = [key for key in keys if key in state.leased_keys.lease_by_key]
+        return {
+            version_id: key
+            for key, latest in zip(keys, state.key_index.get_many(keys), strict=True)
+            if (version_id := latest_id(latest)) <= self._snapshot_id
+            and is_live(latest)
+            and not state.read_cache.has(key, latest)
+        }
+
+    def _find_last_key(self, next_keys: list[bytes]) -> bytes:
+        """Return how far the page may reach, which is at least to the end of `next_keys`."""
+        if next_keys[-1] > self._last_key:
+            live_keys = self._state.keys.between(next_keys[0], self._op.end, INT_MAX)
+            keys = list(islice(live_keys, self._op.limit - len(self.items)))
+            self._last_key = max(keys[-1:] + next_keys[-1:])
+            self._state.budget.charge(len(keys) // _SKIPPED_KEYS_PER_US)
+        return self._last_key
+
+    def _is_large_scan(self, average_item_bytes: int) -> bool:
+        """Return whether the client is paging through a range that is larger than the cache."""
+        state = self._state
+        if not self._op.token:
+            return False
+        if self._range_key_count is None:
+            self._range_key_count = state.keys.live.count(self._op.start, self._op.end or None)
+            state.budget.charge(self._range_key_count // _COUNTED_KEYS_PER_US)
+        return not state.read_cache.could_hold(self._range_key_count, average_item_bytes)
+
+    def _cache_if_latest(self, version: Version) -> None:
+        latest = self._state.key_index.get(version.key)
+        if version.id == latest_id(latest) and is_live(latest):
+            self._state.read_cache.put(version.key, latest, pack_item(version), was_read=False)
+            self._state.budget.charge(_CACHE_PUT_US)
 
 
 def _lost_revision_error(state: State, revision: int) -> InvalidRequestError:
@@ -291,8 +361,7 @@ def _candidate_keys(
 
 def _count_keys(state: State, start: bytes, end: bytes, snapshot_id: int) -> Steps[int]:
     steps = state.keys.count(start, end, snapshot_id)
-    # Counting the live keys takes about a microsecond per thousand keys.
-    state.budget.charge(len(state.key_index) // 1_000)
+    state.budget.charge(len(state.key_index) // _COUNTED_KEYS_PER_US)
     try:
         while True:
             next(steps)

@@ -17,7 +17,7 @@ Reads can take long, so they run as generators (`Steps`). They add their estimat
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from msgspec.msgpack import decode
+from msgspec.msgpack import decode, encode
 
 from dkv.errors import Code
 from dkv.kv.reads.list_keys import Page, read_page
@@ -180,5 +180,6 @@ def _to_get_result(page: Page) -> list[object] | None:
     """Convert a single-key page to the result of a `get`, which is the item without its key."""
     if not page.result.items:
         return None
-    _key, *fields = decode(page.result.items[0], type=list)
+    # `encode` passes on an item that is already serialized.
+    _key, *fields = decode(encode(page.result.items[0]), type=list)
     return fields

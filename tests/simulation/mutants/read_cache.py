@@ -45,6 +45,6 @@ READ_CACHE = (
         "read_ahead_caches_old_version",
         "A list caches the other versions in a chunk as current, even if they are superseded.",
         fault_profiles.TRANSACTIONS,
-        (Edit(_PageReader, "_load", "neighbour.id == latest_id(neighbour_latest)", "True"),),
+        (Edit(_PageReader, "_cache_if_latest", "version.id == latest_id(latest)", "True"),),
     ),
 )

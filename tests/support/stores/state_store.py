@@ -105,17 +105,17 @@ class MemoryStateStore(MemoryStoreBase):
             raise self._corruption_error(f"version {version_id}")
         return version
 
-    def version_with_neighbours(
-        self, version_id: int, key: bytes, last_key: bytes
-    ) -> tuple[Version, list[Version]]:
-        """Pretend that each few consecutive versions share a chunk, unless they are large."""
-        version = self.version(version_id)
-        if len(version.value or b"") > _LARGE_VALUE_BYTES:
-            return version, []
-        start = self._version_ids.bisect_left(version_id) // _CHUNK_VERSIONS * _CHUNK_VERSIONS
-        ids = self._version_ids[start : start + _CHUNK_VERSIONS]
-        others = [self.version(other_id) for other_id in ids if other_id != version_id]
-        return version, [other for other in others if key < other.key <= last_key]
+    def read_ahead(self, ids: list[int], first_key: bytes, last_key: bytes) -> list[Version]:
+        """Pretend that each few consecutive versions share a chunk, and omit large versions."""
+        chunks = {self._version_ids.bisect_left(each) // _CHUNK_VERSIONS for each in ids}
+        versions = []
+        for chunk in sorted(chunks):
+            start = chunk * _CHUNK_VERSIONS
+            for version_id in self._version_ids[start : start + _CHUNK_VERSIONS]:
+                stored, _checksum = self.file.versions.get(version_id, (None, 0))
+                if stored and len(stored.value or b"") <= _LARGE_VALUE_BYTES:
+                    versions.append(self.version(version_id))
+        return [version for version in versions if first_key <= version.key <= last_key]
 
     # -- commits ---------------------------------------------------------------------------------
     def commit(

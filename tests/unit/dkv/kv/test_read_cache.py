@@ -13,12 +13,17 @@ from dkv.kv.packed_item import pack_item
 from dkv.kv.read_cache import MAX_ENTRY_BYTES, ReadCache
 from dkv.kv.state import State
 from dkv.kv.version import Version
-from dkv.limits import KIB
+from dkv.limits import KIB, READ_CACHE_BYTES
 from dkv.messages.entries import EntryKind, pack_bootstrapped
 from dkv.protocol.ops import operation
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.storage.state_db import SqliteStateStore
-from tests.support.replica import Replica, create_bootstrapped_replica
+from tests.support.replica import (
+    Replica,
+    SteppedRead,
+    create_bootstrapped_replica,
+    unpack_op_responses,
+)
 from tests.support.requests import leased_put, txn
 
 # The cache has room for about 280 of the keys.
@@ -31,9 +36,9 @@ class RecordingStore(SqliteStateStore):
         super().__init__(path, disk_id=1)
         self.chunk_reads: list[int] = []
 
-    def _read_body(self, chunk: int) -> bytes:
+    def _verify(self, chunk: int, body: object) -> bytes:
         self.chunk_reads.append(chunk)
-        return super()._read_body(chunk)
+        return super()._verify(chunk, body)
 
 
 class DiskReplica(Replica):
@@ -99,6 +104,36 @@ def test_new_working_set_displaces_formerly_hot_keys(replica: DiskReplica) -> No
     for first in range(0, len(KEYS), 100):
         assert replica.list_page(first)
         assert not replica.list_page(first)
+
+
+@pytest.mark.parametrize("full", [False, True])
+def test_paging_through_large_range_bypasses_cache(replica: DiskReplica, full: bool) -> None:
+    """Keys that were read only once are not protected, but they survive this scan too."""
+    token = b""
+    for first in range(0, len(KEYS), 50):
+        items, _count, token = replica.read("list", limit=50, token=token, full=full).result
+        expected = [(key, key * 64) for key in KEYS[first : first + 50]]
+        assert [(key, value) for key, value, *_ in items] == expected
+        assert {len(item) for item in items} == {8 if full else 5}
+        if first == 100:
+            replica.value(KEYS[100])
+    assert not replica.list_page(100, 1)
+
+
+def test_reading_ahead_of_tiny_values_takes_short_steps(replica: DiskReplica) -> None:
+    """The chunks of the first few keys hold the whole page."""
+    keys = [b"tiny%04d" % number for number in range(3_000)]
+    replica.request(*[("put", key, b"") for key in Random(2).sample(keys, len(keys))])
+    replica.commit()
+    replica.state.read_cache = ReadCache(READ_CACHE_BYTES)
+    read = SteppedRead(replica.state, (operation("list", start=b"tiny", limit=len(keys)),))
+    assert read.step() is None
+    assert 0 < len(replica.store.chunk_reads) < 5
+    while (response := read.step()) is None:
+        pass
+    items, *_ = unpack_op_responses(response)[0].result
+    assert [key for key, *_ in items] == keys
+    assert len(replica.store.chunk_reads) == len(set(replica.store.chunk_reads))
 
 
 def test_huge_value_does_not_displace_other_keys(replica: DiskReplica) -> None:
