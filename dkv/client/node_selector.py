@@ -12,6 +12,9 @@ from dkv.limits import NEVER_US, SECOND
 # How long an endpoint is avoided after a timeout. A leader that has stopped making progress, for
 # example because its disk hangs, has this long to notice that and transfer its leadership.
 _AVOID_US = 5 * SECOND
+# How long watches are spread over all nodes after one was busy. This outlasts a few long polls, so
+# that even idle watches leave the leader.
+_SPREAD_WATCHES_US = 60 * SECOND
 _NO_RESPONSE = (
     "connected, but no response (the node may be overloaded, or the cluster may have lost quorum: "
     "check `dkvctl status`)"
@@ -71,6 +74,7 @@ class NodeSelector:
         self.feature_level = 0
         self._round_robin = rng.randrange(len(addresses))
         self._leader_endpoint = 0
+        self._spread_watches_until_us = 0
 
     def add(self, address: str) -> int:
         """Add an endpoint and return its id."""
@@ -152,6 +156,14 @@ class NodeSelector:
         self.endpoints[endpoint_id].is_deposed = False
         self.avoid(endpoint_id, now_us)
 
+    def spread_watches(self, now_us: int) -> None:
+        """Stop preferring the leader for watches for a while, because a node had no room for one.
+
+        Otherwise each poll would first be rejected by a full leader. The leader would also stay
+        full, which shuts out the clients that can use no other node.
+        """
+        self._spread_watches_until_us = now_us + _SPREAD_WATCHES_US
+
     def connected(self) -> list[int]:
         """Return the ids of the connected endpoints."""
         return [i for i, endpoint in self.endpoints.items() if endpoint.connected]
@@ -170,6 +182,8 @@ class NodeSelector:
         prefers_leader = group.is_write or (
             group.pending_count == 1 and group.calls[0].prefers_leader
         )
+        if now_us < self._spread_watches_until_us and group.calls[0].name == "watch":
+            prefers_leader = False
         # `avoid_endpoint` is where the group's previous attempt failed, if there was one.
         if prefers_leader and group.avoid_endpoint == NO_ENDPOINT:
             # Fast path: the leader has usually not changed since the last message.

@@ -227,6 +227,7 @@ class RetryEngine:
         if call.done is None:
             return
         call.done = None
+        call.on_push = None
         group = call.group
         if group is not None:
             group.pending_count -= 1
@@ -272,6 +273,7 @@ class RetryEngine:
             call.done(response, error)
             # `fail_all` relies on the callback being cleared only after it has run.
             call.done = None
+            call.on_push = None
             group.pending_count -= 1
 
     def _fail_group(self, group: CallGroup, make_error: Callable[[], RequestError]) -> None:
@@ -797,6 +799,8 @@ class RetryEngine:
         # Any node can take over a read from a busy one, but a write always needs the leader.
         if error.retry == "other" or (error.code is Code.BUSY and not group.is_write):
             group.avoid_endpoint = endpoint
+        if error.code is Code.BUSY and group.calls[0].name == "watch":
+            self.nodes.spread_watches(self.now_us)
         # FORMING means that the cluster is still bootstrapping.
         if error.retry == "other" or error.code in (Code.FORMING, Code.NO_LEADER):
             self.nodes.forget_if_leader(endpoint)

@@ -31,6 +31,7 @@ from dkv.protocol import ops
 from dkv_actors.client_limiter import ClientLimiter
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.pending import PendingRequest, Rejection, RequestTracker
+from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL
 from dkv_actors.gateway.replies import SLOW_CLIENT_MESSAGE, ReplySender
 from dkv_actors.unsent import UnsentResponses
 
@@ -113,8 +114,7 @@ class ClientWatches:
         if now_us >= self._stale_at_us:
             self._replies.reject(request, _NODE_IS_STALE.code, _NODE_IS_STALE.message)
             return
-        # `charged_principal` is the user or certificate name whose limits the poll counts against.
-        if reason := self._limiter.rejection_reason(request.client, request.charged_principal):
+        if reason := self._find_exceeded_limit(request):
             self._replies.reject(request, Code.BUSY, reason)
             return
         batch = self._tracker.next_batch_number()
@@ -132,6 +132,16 @@ class ClientWatches:
             ttl_ms=ttl_ms,
         )
         self._context.outbox.append((Local.STATE_MACHINE, msg))
+
+    def _find_exceeded_limit(self, request: PendingRequest) -> str:
+        """Return an error message if there is no room for a poll, and "" otherwise."""
+        # This is the user or certificate name whose limits the poll counts against.
+        name = request.charged_principal
+        # The etcd port cannot move to another node, and all its watches depend on a single poll.
+        is_etcd_port = request.principal is ETCD_PORT_PRINCIPAL
+        if is_etcd_port and self._limiter.fits_reserve(request.client, name, _poll_cost(request)):
+            return ""
+        return self._limiter.rejection_reason(request.client, name)
 
     def handle_push(self, msg: WatchPush) -> None:
         """Relay a response after which the poll stays pending, unless it must end here."""

@@ -147,7 +147,9 @@ class Port:
         # of them. The backlog is therefore limited to `margin`, the number of connections by which
         # the port may briefly exceed its capacity.
         self.socket.set(zmq.BACKLOG, min(512, connections.limits.margin))
-        self.socket.set(zmq.SNDHWM, MAX_REQUESTS_PER_CONNECTION)  # One response per request.
+        # This fits one response per request. Pushed events can exceed it if a client stops reading.
+        # Frames are then dropped, and the client resumes its watches and retries its requests.
+        self.socket.set(zmq.SNDHWM, MAX_REQUESTS_PER_CONNECTION)
         # The receive queue is unbounded, because libzmq aborts the process (`!_io_error`) if it
         # reads a heartbeat from a connection that closed while its queue was full. The limit would
         # not count the parts of a multipart message anyway. Instead, `unread_limit.py` bounds

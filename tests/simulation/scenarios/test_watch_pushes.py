@@ -4,7 +4,10 @@
 serves clients. It accepts watches only while `LeaderAlive` messages show contact with a leader.
 """
 
+import gc
+import weakref
 from cProfile import Profile
+from unittest.mock import patch
 
 import pytest
 
@@ -103,6 +106,25 @@ def test_stream_fails_over_although_its_start_is_compacted() -> None:
         assert read_values(anna, watch) == [b"c"]
 
 
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_ended_stream_is_freed_without_the_garbage_collector(is_cancelled: bool) -> None:
+    world = World(6, ["n1"])
+    world.serve()
+    with ClientProcess(world, "anna") as anna:
+        watch = open_stream(anna)
+        # As long as the stream exists, it keeps this poll, the client and its sockets alive.
+        shared_poll = weakref.ref(watch._fetch)
+        gc.disable()
+        try:
+            if not is_cancelled:
+                world.put("n1", b"k", bytes(DEFAULT_CREDIT_BYTES))
+                assert read_values(anna, watch)
+            anna.run(watch.close())
+            assert shared_poll() is None
+        finally:
+            gc.enable()
+
+
 def test_event_is_encoded_once_for_all_watches() -> None:
     world = World(5, ["n1"])
     world.serve()
@@ -124,6 +146,17 @@ def test_full_connection_gets_no_more_pushes() -> None:
     harness.handle(push, push)
     assert harness.codes() == ["busy"]
     assert CancelReads(poll=push.batch) in harness.actor_messages
+
+
+@patch("dkv_actors.gateway.watches.MAX_WATCHES", 4)
+def test_etcd_port_has_a_bounded_reserve_on_a_full_node() -> None:
+    harness = GatewayHarness(secure=True)
+    harness.handle(LeaderAlive(1))
+    for name, accepted in (("web", 4), ("etcd port", 1)):
+        harness.present(name, "admin", user=name)
+        for _ in range(accepted + 1):
+            harness.send(operation("watch", revision=1), user=name)
+        assert harness.codes() == ["busy"]
 
 
 def test_expired_certificate_gets_no_more_pushes() -> None:

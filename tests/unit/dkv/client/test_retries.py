@@ -518,6 +518,28 @@ def test_watch_leaves_a_busy_leader() -> None:
     assert client.take("watch").endpoint != 1
 
 
+def test_watches_are_spread_for_a_while_after_the_leader_was_busy() -> None:
+    client = _client_with_leader_n2()
+
+    def route(name: str) -> set[int]:
+        endpoints = set()
+        for _ in NODES:
+            client.start(name)
+            sent = client.take(name)
+            client.respond(sent)
+            endpoints.add(sent.endpoint)
+        return endpoints
+
+    client.start("watch")
+    client.reject(client.take(), Code.BUSY, leader="n2")
+    assert route("watch") == {0, 1, 2}
+    assert route("list") == {1}
+    client.wait(SECOND)
+    client.respond(client.take("watch"))
+    client.wait(600 * SECOND)
+    assert route("watch") == {1}
+
+
 def test_reads_are_spread_over_the_nodes() -> None:
     client = ClientHarness()
     for _ in range(6):
