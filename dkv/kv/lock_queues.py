@@ -5,7 +5,11 @@ id LEASE. Contenders queue in the order of their create revisions, which is unre
 of their keys. Without this index, finding a contender's predecessor would mean reading all of them.
 
 The index is derived from the keys and never stored, so it does not matter which client wrote them.
+It identifies a lock by a hash of its name, because copies of long names would triple the memory
+that their keys need.
 """
+
+from hashlib import sha256
 
 from dkv.kv.key_index import unpack_latest
 from dkv.kv.results import LockQueueResult
@@ -14,11 +18,11 @@ from dkv.limits import INT_MAX
 
 
 class LockQueues:
-    """The contenders of all locks, ordered by lock name, create revision and key."""
+    """The contenders of all locks, ordered by lock id, create revision and key."""
 
     def __init__(self) -> None:
         self._entries = SortedSet(b"")
-        self._length_by_name: dict[bytes, int] = {}
+        self._length_by_lock: dict[bytes, int] = {}
 
     def add(self, key: bytes, lease: int, latest: int) -> None:
         """Index a live key if it is a contender.
@@ -28,17 +32,17 @@ class LockQueues:
             lease: The id of its lease.
             latest: Its value in the key index, which includes its create revision.
         """
-        if (name := _lock_name(key, lease)) is not None:
-            self._entries.add(_entry(name, lease, latest))
-            self._length_by_name[name] = self._length_by_name.get(name, 0) + 1
+        if (lock_id := _contended_lock(key, lease)) is not None:
+            self._entries.add(_entry(lock_id, lease, latest))
+            self._length_by_lock[lock_id] = self._length_by_lock.get(lock_id, 0) + 1
 
     def remove(self, key: bytes, lease: int, latest: int) -> None:
         """Undo the call of `add` that had the same arguments."""
-        if (name := _lock_name(key, lease)) is not None:
-            self._entries.remove(_entry(name, lease, latest))
-            self._length_by_name[name] -= 1
-            if not self._length_by_name[name]:
-                del self._length_by_name[name]
+        if (lock_id := _contended_lock(key, lease)) is not None:
+            self._entries.remove(_entry(lock_id, lease, latest))
+            self._length_by_lock[lock_id] -= 1
+            if not self._length_by_lock[lock_id]:
+                del self._length_by_lock[lock_id]
 
     def look_up(self, name: bytes, before: int) -> LockQueueResult:
         """Summarise a lock's queue, in logarithmic time.
@@ -48,30 +52,34 @@ class LockQueues:
             before: The predecessor is the last contender created before this revision. With 0, it
                 is the last of all.
         """
-        length = self._length_by_name.get(name, 0)
+        lock_id = _lock_id(name)
+        length = self._length_by_lock.get(lock_id, 0)
         if not length:
             return LockQueueResult(length=0, first=0, predecessor=0)
-        first = next(self._entries.iter_from(_entry_prefix(name, 0)))
-        previous = self._entries.floor(_entry_prefix(name, before or INT_MAX))
+        first = next(self._entries.iter_from(_entry_prefix(lock_id, 0)))
+        previous = self._entries.floor(_entry_prefix(lock_id, before or INT_MAX))
         # The entries before `first` belong to other locks.
         predecessor = _lease_of(previous) if previous and previous >= first else 0
         return LockQueueResult(length, _lease_of(first), predecessor)
 
 
-def _lock_name(key: bytes, lease: int) -> bytes | None:
-    """Return the name of the lock for which a leased key contends, or None."""
+def _lock_id(name: bytes) -> bytes:
+    return sha256(name).digest()
+
+
+def _contended_lock(key: bytes, lease: int) -> bytes | None:
+    """Return the id of the lock for which a leased key contends, or None."""
     suffix = b"/%x" % lease
-    return key.removesuffix(suffix) if key.endswith(suffix) else None
+    return _lock_id(key.removesuffix(suffix)) if key.endswith(suffix) else None
 
 
-def _entry_prefix(name: bytes, created: int) -> bytes:
-    # The length keeps a lock's entries adjacent, even if its name is a prefix of another name.
-    return b"%x/%b/%016x/" % (len(name), name, created)
+def _entry_prefix(lock_id: bytes, created: int) -> bytes:
+    return b"%b%016x/" % (lock_id, created)
 
 
-def _entry(name: bytes, lease: int, latest: int) -> bytes:
+def _entry(lock_id: bytes, lease: int, latest: int) -> bytes:
     _version_id, created, _version = unpack_latest(latest)
-    return b"%b%x" % (_entry_prefix(name, created), lease)
+    return b"%b%x" % (_entry_prefix(lock_id, created), lease)
 
 
 def _lease_of(entry: bytes) -> int:

@@ -1,11 +1,14 @@
 """Compares the index of lock queues with the reference model, through restarts and compactions."""
 
+import tracemalloc
 from random import Random
 
+from dkv.kv.key_index import pack_latest
+from dkv.kv.lock_queues import LockQueues
 from tests.support.model.interpreter import Interpreter, Item
 from tests.support.replica import create_bootstrapped_replica
 
-# Some names are nested, and one resembles the index's own encoding of a revision.
+# Some names are nested.
 NAMES = (b"", b"a", b"a/", b"a/1", b"a/0000000000000009", b"b")
 LEASES = (1, 2, 0x10, 2**62 - 1)
 
@@ -35,3 +38,17 @@ def test_index_agrees_with_listed_keys() -> None:
             assert result == model.execute(("lock_queue", name, before))
             longest = max(longest, result[0])
     assert longest == len(LEASES)
+
+
+def test_memory_does_not_depend_on_length_of_names() -> None:
+    lease = max(LEASES)
+    keys = [b"%04000d/%x" % (number, lease) for number in range(500)]
+    queues = LockQueues()
+    tracemalloc.start()
+    try:
+        for key in keys:
+            queues.add(key, lease, pack_latest(1, 1, 1))
+        allocated_bytes, _peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert allocated_bytes < 250 * len(keys)  # As docs/operations/tuning.md says.
