@@ -96,10 +96,10 @@ class ReadCache:
             items.append(entry.item)
         return items
 
-    def has(self, key: bytes, latest: int) -> bool:
-        """Return whether `get` would return an item, without recording a read."""
+    def peek(self, key: bytes, latest: int) -> PackedItem | None:
+        """Like `get`, but without recording a read."""
         entry = self._protected.entries.get(key) or self._probationary.entries.get(key)
-        return entry is not None and entry.latest == latest
+        return entry.item if entry is not None and entry.latest == latest else None
 
     def could_hold(self, count: int, item_bytes: int) -> bool:
         """Return whether the capacity suffices for `count` items of this size."""

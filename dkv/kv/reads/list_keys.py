@@ -9,8 +9,8 @@ yields to other work after every `STEP_US` microseconds.
 
 The latest version of a key comes from the read cache. The store groups versions into chunks in
 write order, so a page may need the same chunk for keys that are far apart. A cache miss therefore
-also caches the chunk's versions for the rest of the page. Older versions are not cached, and nor
-are the later pages of a range that exceeds the cache, which would be evicted before their next use.
+also caches the chunk's versions for the rest of the page. Older versions are not cached. The later
+pages of a range that exceeds the cache mostly bypass it, as they would be evicted before any reuse.
 
 No database cursor stays open between steps, and every step checks the compacted revision. A
 concurrent compaction therefore fails the read instead of silently shortening the page.
@@ -188,7 +188,11 @@ class _PageReader:
 
     def _add_from_cache_or_store(self, key: bytes, latest: int) -> Steps[None]:
         """Add a key's item, if the key existed at the snapshot."""
-        packed = self._state.read_cache.get(key, latest)
+        cache = self._state.read_cache
+        packed = cache.peek(key, latest)
+        # A large scan records no reads, or two simultaneous scans would make all their keys hot.
+        if packed is None or not self._is_large_scan(packed.size_bytes):
+            packed = cache.get(key, latest)
         if packed is None or packed.version_id > self._snapshot_id:
             packed = yield from self._read_from_store(key, latest)
         if packed is not None:
@@ -289,7 +293,7 @@ class _PageReader:
             for key, latest in zip(keys, state.key_index.get_many(keys), strict=True)
             if (version_id := latest_id(latest)) <= self._snapshot_id
             and is_live(latest)
-            and not state.read_cache.has(key, latest)
+            and not state.read_cache.peek(key, latest)
         }
 
     def _find_last_key(self, next_keys: list[bytes]) -> bytes:
@@ -301,7 +305,7 @@ class _PageReader:
             self._state.budget.charge(len(keys) // _SKIPPED_KEYS_PER_US)
         return self._last_key
 
-    def _is_large_scan(self, average_item_bytes: int) -> bool:
+    def _is_large_scan(self, typical_item_bytes: int) -> bool:
         """Return whether the client is paging through a range that is larger than the cache."""
         state = self._state
         if not self._op.token:
@@ -309,7 +313,7 @@ class _PageReader:
         if self._range_key_count is None:
             self._range_key_count = state.keys.live.count(self._op.start, self._op.end or None)
             state.budget.charge(self._range_key_count // _COUNTED_KEYS_PER_US)
-        return not state.read_cache.could_hold(self._range_key_count, average_item_bytes)
+        return not state.read_cache.could_hold(self._range_key_count, typical_item_bytes)
 
     def _cache_if_latest(self, version: Version) -> None:
         latest = self._state.key_index.get(version.key)

@@ -100,6 +100,20 @@ def test_scans_do_not_evict_hot_keys_even_if_they_were_rewritten(replica: DiskRe
     assert not replica.list_page(0)
 
 
+def test_simultaneous_scans_do_not_evict_hot_keys(replica: DiskReplica) -> None:
+    """The second scan finds the values that the first one has cached."""
+    replica.request(*[("put", b"large%02d" % number, bytes(20 * KIB)) for number in range(30)])
+    replica.commit()
+    replica.list_page(0)
+    replica.list_page(0)
+    token = b""
+    for _ in range(30):
+        page = replica.read("list", start=b"large", limit=1, token=token).result
+        assert replica.read("list", start=b"large", limit=1, token=token).result == page
+        _items, _count, token = page
+    assert not replica.list_page(0)
+
+
 def test_new_working_set_displaces_formerly_hot_keys(replica: DiskReplica) -> None:
     for first in range(0, len(KEYS), 100):
         assert replica.list_page(first)
