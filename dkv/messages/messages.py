@@ -184,8 +184,8 @@ class PeerDisconnected(LocalMessage, frozen=True):
 class ProbePeer(LocalMessage, frozen=True):
     """Make the event loop test the peer port of a member whose `connection` has closed.
 
-    If the port refuses a new connection, the response is `PeerDown`. Otherwise there is none. Each
-    message supersedes the previous one.
+    If the port refuses a new connection while another member is reachable, the response is
+    `PeerDown`. Otherwise there is none. Each message supersedes the previous one.
     """
 
     member: str

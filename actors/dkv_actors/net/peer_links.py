@@ -164,6 +164,11 @@ class PeerLinks:
         if self._pending_probe is None:
             return None
         request, probe = self._pending_probe
+        if not any(link.is_up for name, link in self._links.items() if name != request.member):
+            # If all members are unreachable, a refusal probably comes from a proxy or a firewall.
+            # No election could succeed now anyway, so the test starts over when a link is back.
+            probe.close()
+            return None
         result = probe.poll(now_us)
         if result is ProbeResult.PENDING:
             self.due_us = now_us + _PROBE_POLL_US

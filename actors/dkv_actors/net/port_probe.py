@@ -50,7 +50,7 @@ class PortProbe:
             return ProbeResult.PENDING if now_us < self._deadline_us else ProbeResult.NOT_REFUSED
         except OSError:
             greeting = b""
-        if greeting or self._attempts == _MAX_ATTEMPTS:
+        if greeting or self._attempts >= _MAX_ATTEMPTS:
             return ProbeResult.NOT_REFUSED
         self.close()
         return ProbeResult.PENDING
@@ -68,7 +68,7 @@ class PortProbe:
         return self._socket
 
     def close(self) -> None:
-        """Close the connection, if there is one."""
+        """Close the connection, if there is one. Another `poll` would open a new one."""
         if self._socket is not None:
             self._socket.close()
             self._socket = None

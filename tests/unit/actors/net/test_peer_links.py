@@ -1,13 +1,18 @@
-"""Log lines about peers to which no link can be opened."""
+"""Log lines about peers to which no link can be opened, and probes of a peer's port."""
 
+import socket
+from contextlib import closing
 from unittest.mock import Mock
 
+import pytest
 import zmq
 
 from dkv.counters import Counters
-from dkv.messages.messages import LogLine, MemberAddress, PeerList
+from dkv.messages.messages import LogLine, MemberAddress, PeerDown, PeerList, ProbePeer
+from dkv_actors.net import peer_links
 from dkv_actors.net.peer_links import PeerLinks
 from dkv_actors.net.sockets import KeyPair
+from tests.support.waiting import wait_until
 
 
 def test_missing_peer_certificate_is_logged_once() -> None:
@@ -19,3 +24,32 @@ def test_missing_peer_certificate_is_logged_once() -> None:
         links.send(name, b"frame")
     (line,) = lines
     assert "copy n2.cert" in line.message
+
+
+@pytest.mark.parametrize("is_leader_alive", [True, False])
+def test_refusal_counts_only_while_another_member_is_reachable(
+    is_leader_alive: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """While a proxy between all members restarts, it refuses connections to a healthy leader."""
+    links = PeerLinks(Mock(), "n1", lambda: None, 1_024, Counters(), {}, Mock(), print)
+    with closing(links), socket.socket() as leader_port:
+        leader_port.bind(("127.0.0.1", 0))
+        host, port = leader_port.getsockname()
+        leader = Mock(is_up=False, ip=f"{host}:{port}")
+        follower = Mock(is_up=True)
+        monkeypatch.setattr(peer_links, "Link", Mock(side_effect=[leader, follower]))
+        monkeypatch.setattr(peer_links, "_now_us", lambda: 0)
+        members = tuple(MemberAddress(name, "", b"", "") for name in ("leader", "follower"))
+        links.update_members(PeerList(members))
+        links.start_probe(ProbePeer(member="leader", connection=b"closed"))
+        assert links.poll() is None  # This starts a connection, which is refused.
+
+        follower.is_up = False
+        assert not any(links.poll() for _ in range(10))
+
+        follower.is_up = True
+        if is_leader_alive:
+            leader_port.listen()
+            assert not any(links.poll() for _ in range(10))
+        else:
+            assert wait_until(links.poll, "the probe is refused") == PeerDown(b"closed")
