@@ -122,16 +122,14 @@ def test_new_working_set_displaces_formerly_hot_keys(replica: DiskReplica) -> No
 
 @pytest.mark.parametrize("full", [False, True])
 def test_paging_through_large_range_bypasses_cache(replica: DiskReplica, full: bool) -> None:
-    """Keys that were read only once are not protected, but they survive this scan too."""
+    """The first page is cached but not protected, and the later pages do not evict it."""
     token = b""
-    for first in range(0, len(KEYS), 50):
-        items, _count, token = replica.read("list", limit=50, token=token, full=full).result
-        expected = [(key, key * 64) for key in KEYS[first : first + 50]]
+    for first in range(0, len(KEYS), 10):
+        items, _count, token = replica.read("list", limit=10, token=token, full=full).result
+        expected = [(key, key * 64) for key in KEYS[first : first + 10]]
         assert [(key, value) for key, value, *_ in items] == expected
         assert {len(item) for item in items} == {8 if full else 5}
-        if first == 100:
-            replica.value(KEYS[100])
-    assert not replica.list_page(100, 1)
+    assert not replica.list_page(0, 10)
 
 
 def test_reading_ahead_of_tiny_values_takes_short_steps(replica: DiskReplica) -> None:
