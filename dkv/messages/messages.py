@@ -1019,7 +1019,7 @@ class Commit(PeerMessage, frozen=True, tag=115):
     """Announces a new commit index.
 
     A follower with waiting clients receives it immediately. Other followers receive it only if no
-    `AppendEntries` or `Heartbeat` has carried the index within 10 ms.
+    `AppendEntries` or `Heartbeat` has carried the index by the time that delayed updates are due.
     """
 
     term: Uint

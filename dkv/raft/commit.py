@@ -6,7 +6,7 @@ was wiped has a new id, so it is not credited with the entries that it has lost.
 
 from dkv.messages.address import Peer
 from dkv.messages.messages import AppendAccepted
-from dkv.raft import reads
+from dkv.raft import reads, replication
 from dkv.raft.core import Raft
 from dkv.raft.quorum import majority_value
 from dkv.raft.roles import Leader
@@ -55,6 +55,7 @@ def _maybe_commit(raft: Raft, leader: Leader) -> None:
     is_first_commit_of_term = raft.commit_index < leader.first_index
     raft.commit_to(index)
     leader.record_commit(index, raft.now.us, raft.commit_latency)
+    replication.postpone_delayed_updates(raft, leader)
     if is_first_commit_of_term:
         # ReadIndex requests had to wait until the leader committed an entry of its own term.
         reads.release_confirmed_reads(raft, leader)

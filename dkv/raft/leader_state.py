@@ -4,7 +4,7 @@ from collections import deque
 
 from msgspec import Struct
 
-from dkv.limits import NEVER_US
+from dkv.limits import NEVER_US, Timing
 from dkv.messages.address import Destination
 
 
@@ -77,6 +77,7 @@ class SendSchedule:
         self.released_index = first_index
         self.release_deadline_us = NEVER_US
         self.race_index = first_index
+        self._latest_release_us = NEVER_US
 
     def release_delayed(self, last_index: int) -> None:
         """Stop delaying the entries through `last_index`."""
@@ -87,10 +88,16 @@ class SendSchedule:
         self.release_delayed(last_index)
         self.race_index = last_index + 1
 
-    def schedule_release(self, deadline_us: int) -> None:
+    def schedule_release(self, now_us: int, timing: Timing) -> None:
         """Start the delay timer, unless it is running already."""
         if self.release_deadline_us == NEVER_US:
-            self.release_deadline_us = deadline_us
+            self.release_deadline_us = now_us + timing.append_delay_us
+            self._latest_release_us = now_us + timing.append_delay_us_max
+
+    def postpone_release(self, now_us: int, timing: Timing) -> None:
+        """Restart the delay timer if it is running, without exceeding the maximum delay."""
+        if self.release_deadline_us != NEVER_US:
+            self.release_deadline_us = min(now_us + timing.append_delay_us, self._latest_release_us)
 
     def cancel_release(self) -> None:
         """Stop the delay timer, because no update is delayed."""

@@ -8,9 +8,10 @@ A commit needs only a majority, so the leader saves CPU by batching its messages
   respond. It is also sent the commit index at once if one of its clients is waiting for it.
 - A member is sent everything that is committed as soon as the leader's state machine reports that
   a watch on that member is waiting for it (`dkv.cluster.watch_hints`).
-- All other updates are delayed by a few milliseconds, and then sent together.
+- All other updates are delayed by `append_delay_us`, and then sent together. Each commit shows that
+  the preferred members suffice, and restarts that delay, up to `append_delay_us_max` in total.
 
-If a preferred member fails, another member completes the majority after that delay, and is
+If a preferred member fails, another member completes the majority after the delay, and is
 preferred from then on. After each periodic heartbeat, all members are sent the next entry at once,
 so that the fastest majority wins. Entries are not delayed while Raft has housekeeping pending
 (`raft.needs_maintenance`), as it does during a membership change or a leadership transfer.
@@ -40,6 +41,7 @@ from dkv.raft import member_health, reads, snapshots
 from dkv.raft.core import HeartbeatEvent, Raft
 from dkv.raft.progress import Progress
 from dkv.raft.roles import Leader
+from dkv.release import FEATURE_LEVEL_4
 
 
 def replicate(raft: Raft, leader: Leader) -> None:
@@ -56,7 +58,7 @@ def replicate(raft: Raft, leader: Leader) -> None:
     for progress in leader.followers:
         has_delayed_updates |= _send_updates(raft, leader, progress, is_delay_over)
     if has_delayed_updates:
-        schedule.schedule_release(raft.now.us + raft.timing.append_delay_us)
+        schedule.schedule_release(raft.now.us, raft.timing)
     else:
         schedule.cancel_release()
 
@@ -87,6 +89,34 @@ def _send_updates(raft: Raft, leader: Leader, progress: Progress, is_delay_over:
         else:
             is_delayed = True
     return is_delayed
+
+
+def postpone_delayed_updates(raft: Raft, leader: Leader) -> None:
+    """Let the batch of delayed updates grow, because an entry was committed without them."""
+    # A pending read may need a delayed heartbeat, if its own preferred member has failed.
+    if _is_demand_known(raft) and not leader.reads.required_round:
+        leader.send_schedule.postpone_release(raft.now.us, raft.timing)
+
+
+def _is_demand_known(raft: Raft) -> bool:
+    """Return whether the leader knows of everything on the followers that waits for a commit."""
+    # Below level 4, followers do not report their watches.
+    return raft.config.feature_level >= FEATURE_LEVEL_4 and not raft.needs_maintenance
+
+
+def _choose_commit_index(raft: Raft, progress: Progress) -> int:
+    """Return the commit index to send along with entries.
+
+    A preferred member gets entries one at a time. If each brought a new commit index, the member
+    would also apply them one at a time, which costs more CPU than applying a batch.
+    """
+    priority = progress.priority
+    is_awaited = progress.sent_commit_index < priority.awaited_index
+    # A member that has just started takes its first commit index as the point to catch up to.
+    is_first = not progress.sent_commit_index
+    if priority.in_write_quorum and not is_awaited and not is_first and _is_demand_known(raft):
+        return progress.sent_commit_index
+    return raft.commit_index
 
 
 def handle_expedite(raft: Raft, leader: Leader, _sender: Peer, msg: Expedite) -> None:
@@ -153,14 +183,14 @@ def _send_append(
         prev_term=raft.tail.term_at(prev_index),
         prev_checksum=prev_checksum,
         entries=tuple(map(ReplicatedEntry.from_entry, entries)),
-        commit_index=raft.commit_index,
+        commit_index=_choose_commit_index(raft, progress),
         # The member has acknowledged this index, so it has lost data if its log is shorter.
         match_index=progress.required_index,
         # Every member has the log through this index, so it may be trimmed up to here.
         min_match_index=raft.min_match_index,
     )
     raft.send(progress.peer, msg)
-    progress.record_commit_sent(raft.commit_index)
+    progress.record_commit_sent(msg.commit_index)
     progress.restart_resend_timer(raft.now.us)
     if entries:
         progress.record_sent(prev_index + len(entries), size, raft.now.us)

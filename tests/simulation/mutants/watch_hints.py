@@ -6,9 +6,10 @@ edits of the form (module or class, function, old source, new source).
 
 from dkv.cluster.watch_hints import WatchHints
 from dkv.raft import replication
+from dkv.raft.leader_state import SendSchedule
 from dkv_actors.state_machine.watch_hints import HintMatcher, HintReporter
 from tests.simulation.mutants import Edit, Mutant
-from tests.simulation.scenarios import test_watch_hints
+from tests.simulation.scenarios import test_delayed_replication, test_watch_hints
 
 WATCH_HINTS = (
     Mutant(
@@ -53,5 +54,23 @@ WATCH_HINTS = (
         "A follower sends a message that dkv 0.4 cannot decode.",
         test_watch_hints.no_hint_is_sent_while_a_member_runs_0_4,
         (Edit(WatchHints, "_send_own_hint", "FEATURE_LEVEL_4", "3"),),
+    ),
+    Mutant(
+        "long_batches_without_hints",
+        "The leader prolongs its batches although followers cannot report their watches.",
+        test_delayed_replication.batches_stay_short_at_level_3,
+        (Edit(replication, "_is_demand_known", "FEATURE_LEVEL_4", "3"),),
+    ),
+    Mutant(
+        "batch_is_postponed_without_limit",
+        "While writes keep coming, followers learn of them only with heartbeats.",
+        test_delayed_replication.followers_apply_steady_writes_in_batches,
+        (Edit(SendSchedule, "postpone_release", "self._latest_release_us", "NEVER_US"),),
+    ),
+    Mutant(
+        "follower_applies_entries_singly",
+        "The preferred follower applies each entry separately, although nobody waits for it.",
+        test_delayed_replication.followers_apply_steady_writes_in_batches,
+        (Edit(replication, "_choose_commit_index", "priority.in_write_quorum", "False"),),
     ),
 )

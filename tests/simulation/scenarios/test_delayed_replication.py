@@ -1,7 +1,7 @@
 """Tests delayed replication to followers that are not needed for a quorum.
 
 The leader sends immediately only to the fastest majority and to followers with waiting clients. The
-other followers get batches every `append_delay_us`. This must save work without adding latency. All
+other followers get batches after a delay. This must save work without adding latency. All
 durations are in simulated time.
 
 `world` is a simulated cluster that runs in virtual time. Messages between nodes are held back if
@@ -9,6 +9,7 @@ its `peer_filter` returns False. Messages to a node's actors (its internal compo
 if `message_filter` returns False.
 """
 
+from collections.abc import Callable
 from itertools import pairwise
 from typing import Any
 
@@ -16,7 +17,8 @@ import pytest
 
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
-from dkv.messages.messages import AppendEntries, Commit, Heartbeat, LeaderAlive
+from dkv.messages.messages import AppendEntries, Apply, Commit, Heartbeat, LeaderAlive
+from dkv.release import FEATURE_LEVEL_3, Release
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 
@@ -105,6 +107,47 @@ def test_every_member_applies_write_within_append_delay(seed: int) -> None:
             == world.nodes[other].state.applied_index
             == index
         )
+
+
+def measure_apply_intervals(world: World, leader: str) -> list[int]:
+    """Write without a pause, and return the microseconds between each follower's applies."""
+    times_us = {name: [world.now_us] for name in world.names if name != leader}
+
+    def record(name: str, _actor: Local, msg: Any) -> bool:
+        if name != leader and isinstance(msg, Apply):
+            times_us[name].append(world.now_us)
+        return True
+
+    world.message_filter = record
+    end_us = world.now_us + 200 * MS
+    while world.now_us < end_us:
+        measure_latency(world, leader, "put")
+    return [later - earlier for times in times_us.values() for earlier, later in pairwise(times)]
+
+
+def followers_apply_steady_writes_in_batches(seed: int) -> None:
+    world, leader, _follower, _other = start_idle_cluster(seed)
+    intervals_us = measure_apply_intervals(world, leader)
+    assert len(intervals_us) < 25
+    assert max(intervals_us) < world.timing.append_delay_us_max + 4 * MS
+
+
+def batches_stay_short_at_level_3(seed: int) -> None:
+    """The leader cannot know whether a watch on a follower waits for the batch."""
+    world = World(seed, traced=False)
+    for name in world.names:
+        world.install(name, Release(FEATURE_LEVEL_3, "0.4.0"))
+    leader = world.serve()
+    use_fast_disks(world)
+    world.run(200 * MS)
+    assert max(measure_apply_intervals(world, leader)) < world.timing.append_delay_us + 4 * MS
+
+
+@pytest.mark.parametrize(
+    "scenario", [followers_apply_steady_writes_in_batches, batches_stay_short_at_level_3]
+)
+def test_batch_duration(scenario: Callable[[int], None]) -> None:
+    scenario(1)
 
 
 @pytest.mark.parametrize("op", ["put", "get"])

@@ -18,8 +18,8 @@ _UNSCOPED_ARGUMENTS = {
     *("value", "by", "ttl_ms", "session", "id", "certificate"),
     # These apply to the operation's key, which has a scope. `stamp` appends a unique suffix to it.
     *("expected", "keep_lease", "keep_value", "stamp"),
-    # This only affects how soon a response arrives.
-    "lazy",
+    # These only affect when responses arrive.
+    *("lazy", "credit"),
     # These select within the operation's range, which has a scope.
     *("token", "cursor", "limit", "depth", "before"),
     *("revision", "index", "serializable", "wait_ms"),
