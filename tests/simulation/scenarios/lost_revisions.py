@@ -100,6 +100,8 @@ def check_lost_revisions(seed: int) -> None:
             world.restart(node)
             world.run_until(world.is_serving)
         assert world.get(node, b"k").ok
+        # A node that has just started accepts watches only after its first heartbeat.
+        world.run(2 * world.timing.heartbeat_us)
         for revision in seen_revisions:
             if revision in history:
                 assert world.call(node, "list", revision=revision).ok

@@ -214,6 +214,8 @@ def read_of_a_later_term(seed: int) -> None:
     assert world.put(old_leader, b"k", b"old").ok
     new_leader = depose_leader(world, old_leader)
     reader = next(name for name in world.names if name not in (old_leader, new_leader))
+    # The reader must have applied the old leader's commit index, or it would wait in any case.
+    world.run(world.timing.heartbeat_us)
     world.peer_filter = lambda _sender, _receiver, msg: (
         not isinstance(msg, Commit | Heartbeat | ReadIndex)
     )
