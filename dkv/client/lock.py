@@ -13,7 +13,7 @@ left.
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any
@@ -271,22 +271,28 @@ class _Contender:
         while True:
             try:
                 predecessor = await self._find_predecessor(position, joined)
-                lease.check()
-                if predecessor is None:
-                    return True
-                # The queue must be read again after the predecessor leaves. It may be a waiter that
-                # gives up, and this contender may lose its own key or lease in the meantime.
-                if clock() < deadline:
-                    await _wait_for_first(
-                        deadline - clock(),
-                        self._wait_until_dequeued(predecessor, _FIRST_POLL_WAIT_MS),
-                        lease.lost.wait(),
+                is_first = predecessor is None
+                if not is_first and clock() < deadline:
+                    is_first = await _completes_while_held(
+                        self._wait_until_first(position, predecessor), lease, deadline - clock()
                     )
+                lease.check()
+                if is_first:
+                    return True
             except (Unavailable, Compacted):
                 await asyncio.sleep(RETRY_DELAY_S)
             if clock() >= deadline:
                 return False
             joined = None
+
+    async def _wait_until_first(
+        self, position: QueuePosition, predecessor: QueuePosition | None
+    ) -> None:
+        while predecessor is not None:
+            await self._wait_until_dequeued(predecessor, _FIRST_POLL_WAIT_MS)
+            # The queue must be read again. The predecessor may have been a waiter that gave up,
+            # and this contender may have lost its own key or lease in the meantime.
+            predecessor = await self._find_predecessor(position)
 
     # -- holding ---------------------------------------------------------------------------------
     async def _watch_own_key(self, lease: AsyncLease, position: QueuePosition) -> None:
@@ -336,18 +342,23 @@ class _Contender:
             await self._released_lease._wait_for_revoke()
 
 
-async def _wait_for_first(seconds: float, *coroutines: Any) -> None:
-    """Wait until any of the coroutines finishes or the timeout expires, and cancel the rest."""
-    tasks = [start_task(coroutine) for coroutine in coroutines]
+async def _completes_while_held(work: Awaitable[None], lease: AsyncLease, seconds: float) -> bool:
+    """Return whether `work` ends before a timeout or the loss of the lease. If not, cancel it."""
+    work_task = start_task(work)
+    loss_task = start_task(lease.lost.wait())
     try:
         done, _pending = await asyncio.wait(
-            tasks, timeout=min(seconds, _QUEUE_REFRESH_S), return_when=asyncio.FIRST_COMPLETED
+            (work_task, loss_task),
+            timeout=min(seconds, _QUEUE_REFRESH_S),
+            return_when=asyncio.FIRST_COMPLETED,
         )
     finally:
-        for task in tasks:
-            task.cancel()
-    for task in done:
-        task.result()
+        work_task.cancel()
+        loss_task.cancel()
+    if work_task not in done:
+        return False
+    work_task.result()  # Raises if the work has failed.
+    return True
 
 
 class AsyncLock(_Contender):

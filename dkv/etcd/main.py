@@ -25,8 +25,9 @@ from dkv.etcd.scheduler import FairLoop
 from dkv.etcd.settings import PortSettings
 from dkv.etcd.transport.port import Port
 from dkv.etcd.transport.tls import ServerTls
-from dkv.host.heap import keep_large_blocks_off_heap
+from dkv.host.heap import configure_heap
 from dkv.host.tcp_port import listen
+from dkv.limits import KIB
 from dkv.security.errors import CertificateError
 
 logger = logging.getLogger("dkv.etcd.main")  # `__name__` may be "__main__".
@@ -43,7 +44,7 @@ def main() -> int:
     if not line:
         return 0
     # Make malloc use mmap for large blocks, which would otherwise fragment the heap.
-    keep_large_blocks_off_heap()
+    configure_heap(large_block_bytes=512 * KIB)
     # `FairLoop` shares the event loop's time fairly between users.
     with asyncio.Runner(loop_factory=FairLoop) as runner:
         return runner.run(_serve(PortSettings.from_line(line)))

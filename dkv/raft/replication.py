@@ -78,7 +78,7 @@ def _send_updates(raft: Raft, leader: Leader, progress: Progress, is_delay_over:
 
     if progress.sent_round < leader.reads.required_round:
         if is_delay_over or priority.in_read_quorum:
-            _send_heartbeat(raft, leader, progress, acknowledged=())
+            _send_heartbeat(raft, leader, progress, _choose_commit_index(raft, progress))
         else:
             is_delayed = True
 
@@ -105,7 +105,7 @@ def _is_demand_known(raft: Raft) -> bool:
 
 
 def _choose_commit_index(raft: Raft, progress: Progress) -> int:
-    """Return the commit index to send along with entries.
+    """Return the commit index to send along with entries, or with the heartbeat for a read.
 
     A preferred member gets entries one at a time. If each brought a new commit index, the member
     would also apply them one at a time, which costs more CPU than applying a batch.
@@ -253,7 +253,7 @@ def broadcast_heartbeat(raft: Raft, leader: Leader) -> None:
     timing = raft.timing
     for progress in leader.followers:
         progress.prioritize_writes()
-        _send_heartbeat(raft, leader, progress, raft.member_acks)
+        _send_heartbeat(raft, leader, progress, raft.commit_index, raft.member_acks)
         member_health.track_replication(raft, progress)
         resend_after_us = timing.heartbeat_us if progress.has_inflight else timing.election_us_min
         if raft.now.us - progress.last_sent_us >= resend_after_us:
@@ -275,18 +275,22 @@ def _start_round(raft: Raft, leader: Leader) -> None:
 
 
 def _send_heartbeat(
-    raft: Raft, leader: Leader, progress: Progress, acknowledged: tuple[DiskAck, ...]
+    raft: Raft,
+    leader: Leader,
+    progress: Progress,
+    commit_index: int,
+    acknowledged: tuple[DiskAck, ...] = (),
 ) -> None:
     msg = Heartbeat(
         term=raft.term,
         round=leader.round,
-        commit_index=raft.commit_index,
+        commit_index=commit_index,
         match_index=progress.required_index,
         min_match_index=raft.min_match_index,
         acknowledged=acknowledged,
     )
     raft.send(progress.peer, msg)
-    progress.record_heartbeat_sent(leader.round, raft.commit_index)
+    progress.record_heartbeat_sent(leader.round, commit_index)
 
 
 def handle_heartbeat_response(

@@ -25,7 +25,9 @@ from typing import TYPE_CHECKING, Any
 
 from dkv import health
 from dkv.errors import DkvError, EvictedError, ExitCode, FatalError
+from dkv.host.heap import configure_heap
 from dkv.host.tcp_port import listen
+from dkv.limits import MAX_LIST_BYTES
 from dkv.messages.address import Local
 from dkv.messages.messages import CheckDisk, LogLine, PeerList, Probe, StateCommitted, Stop, Stopped
 from dkv.security.expiry_report import REPORT_INTERVAL_S
@@ -333,6 +335,8 @@ class Node:
         self._member_addresses.save()
         self._log_certificate_warnings()
         self._gc.apply()
+        # The buffers for a page of keys stay on the heap, although encoders allocate extra space.
+        configure_heap(large_block_bytes=2 * MAX_LIST_BYTES)
         metrics_suffix = f", metrics on {settings.metrics}" if settings.metrics else ""
         log_event(
             "info",

@@ -200,10 +200,9 @@ DATA_MODEL = (
         (
             Edit(
                 _Contender,
-                "_wait_for_turn",
-                "        except (Unavailable, Compacted):",
-                "                lease.check()\n                return clock() < deadline\n"
-                "        except (Unavailable, Compacted):",
+                "_wait_until_first",
+                "await self._find_predecessor(position)",
+                "None",
             ),
         ),
     ),
@@ -257,7 +256,7 @@ DATA_MODEL = (
         (
             Edit(
                 _Contender,
-                "_wait_for_turn",
+                "_wait_until_first",
                 "self._wait_until_dequeued(predecessor, _FIRST_POLL_WAIT_MS)",
                 "AsyncWatch(self._kv, self._polls, predecessor.key, "
                 'revision=predecessor.revision + 1, only="deletes").next()',
