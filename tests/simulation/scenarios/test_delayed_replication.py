@@ -76,7 +76,11 @@ def start_idle_cluster(seed: int) -> tuple[World, str, str, str]:
 
 @pytest.mark.parametrize("op", ["put", "get"])
 def test_request_at_leader_contacts_only_one_follower(op: str) -> None:
-    world, leader, _follower, _other = start_idle_cluster(11)
+    world, leader, *followers = start_idle_cluster(11)
+    # Followers whose clients have moved on to the leader are no longer favoured.
+    for follower in followers:
+        measure_latency(world, follower, op)
+    world.run(200 * MS)
     messages: list[Any] = []
 
     def record(sender: str, _receiver: str, msg: Any) -> bool:
