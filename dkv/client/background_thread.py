@@ -118,6 +118,15 @@ class BackgroundRunner:
                 job.finished.wait(_CLEANUP_GRACE_S)
             raise
 
+    def refresh_leader(self) -> None:
+        """Have the thread ask who leads, without waiting for the result.
+
+        The thread has its own connections. If it only waits for events, it cannot tell a frozen
+        leader from keys that do not change.
+        """
+        if thread := self._thread:
+            thread.call_soon(self.kv._refresh_members)
+
     def close(self) -> None:
         """Close the background client, and wait for the thread to exit."""
         with self._mutex:

@@ -81,6 +81,11 @@ class LoopClient(AsyncMethods):
         # Cancelling a watch's long poll queues a request to withdraw it from the node.
         self._flush_soon()
 
+    def _refresh_members(self) -> None:
+        self._engine.run_timers()  # Updates the engine's clock.
+        self._engine.retries.refresh_members()
+        self._flush_soon()
+
     async def _call_batch(self, requests: Sequence[CallSpec[T]]) -> Sequence[T]:
         return await asyncio.gather(*map(self._call, requests))
 

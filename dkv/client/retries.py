@@ -409,7 +409,7 @@ class RetryEngine:
             _MEMBERS_INTERVAL_US if self.nodes.leader else _MEMBERS_INTERVAL_WITHOUT_LEADER_US
         )
         if self.now_us - self._members_requested_us >= interval_us:
-            self._refresh_members()
+            self.refresh_members()
         endpoints: set[int] = set()
         # The list grows during the loop if a session must be opened.
         for group in self.ready:
@@ -541,7 +541,7 @@ class RetryEngine:
             self._schedule_probe(self.now_us)
         self.discovered_addresses = [member["client_address"] for member in cluster["members"]]
 
-    def _refresh_members(self) -> None:
+    def refresh_members(self) -> None:
         """Request the member list, so that a leader change is noticed even if no call fails.
 
         Endpoints whose node name is still unknown are preferred.

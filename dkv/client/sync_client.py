@@ -101,6 +101,7 @@ class Client(SyncMethods):
         # created on first use. Racing threads may each append one, but all of them then use the
         # first in the list, so no lock is needed.
         self._backgrounds: list[BackgroundRunner] = []
+        self._last_leader = ""
 
     def __enter__(self) -> Self:
         return self
@@ -262,7 +263,13 @@ class Client(SyncMethods):
         return background
 
     def _call(self, request: CallSpec[T]) -> T:
-        return request.parse(self._driver.call(request, self.timeout))
+        response = self._driver.call(request, self.timeout)
+        leader = self._engine.retries.nodes.leader
+        if leader and leader != self._last_leader:
+            self._last_leader = leader
+            for background in self._backgrounds:
+                background.refresh_leader()
+        return request.parse(response)
 
     def _call_batch(self, requests: Sequence[CallSpec[T]]) -> Sequence[T]:
         with self.pipeline() as pipeline:

@@ -56,6 +56,7 @@ class Outcome(NamedTuple):
     def item(self) -> Any:
         """The `GetResult` of a successful get, or None if the key does not exist."""
         assert self.ok, self.error
+        assert not isinstance(self.result, int), "a get has received the result of a write"
         return self.result and GetResult(*self.result)
 
 

@@ -49,3 +49,15 @@ def test_resetting_all_connections_does_not_depose_leader(cluster: Cluster) -> N
         cluster.wait_serving()
     assert cluster.leader() == "n1"
     assert not any("starting an election" in cluster.read_log(name) for name in FOLLOWERS)
+
+
+def test_sync_client_tells_its_background_thread_of_a_new_leader(cluster: Cluster) -> None:
+    """The thread's watches would otherwise wait for a frozen leader's connection to time out."""
+    with cluster.client() as kv:
+        kv.watch("k").close()
+        nodes = kv._background.kv._engine.retries.nodes
+        wait_until(lambda: kv.put("k", "") and nodes.leader == "n1", "the thread knows the leader")
+        cluster.kill("n1")
+        wait_until(
+            lambda: kv.put("k", "") and nodes.leader in FOLLOWERS, "the thread knows the successor"
+        )
