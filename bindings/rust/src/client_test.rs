@@ -93,8 +93,8 @@ fn a_watch_does_not_wait_without_a_cursor() {
 fn an_observer_gets_a_cursor_before_yielding_a_holder() {
     let (node, kv) = fake_node();
     let first = std::thread::spawn(move || kv.lock("l").observe().next());
-    let page = Value::Array(vec![Value::Array(vec![]), 0.into(), Value::Binary(vec![])]);
-    expect_request(&node, "read", Some(vec![true.into(), vec![page].into(), 5.into()]));
+    let page = vec![Value::Array(vec![]), 0.into(), Value::Binary(vec![])];
+    expect_request(&node, "list", Some(page));
     expect_request(
         &node,
         "watch",
