@@ -21,6 +21,7 @@ from disk. Those through `raft.tail.base` are compacted, so a member that needs 
 snapshot instead.
 """
 
+from dkv.ids import UNKNOWN
 from dkv.limits import take_within_size
 from dkv.messages.address import GATEWAY, LOG, Peer
 from dkv.messages.entries import Entry, entry_bytes
@@ -112,7 +113,7 @@ def _choose_commit_index(raft: Raft, progress: Progress) -> int:
     """
     priority = progress.priority
     is_awaited = progress.sent_commit_index < priority.awaited_index
-    # A member that has just started takes its first commit index as the point to catch up to.
+    # A member takes the first commit index from a leader as the point to catch up to.
     is_first = not progress.sent_commit_index
     if priority.in_write_quorum and not is_awaited and not is_first and _is_demand_known(raft):
         return progress.sent_commit_index
@@ -265,6 +266,19 @@ def broadcast_heartbeat(raft: Raft, leader: Leader) -> None:
     raft.emit(HeartbeatEvent(is_caught_up=True))
     # The gateway, the actor that serves clients, tracks the last contact with a leader.
     raft.send(GATEWAY, LeaderAlive(raft.commit_index))
+
+
+def refresh_peer(raft: Raft, leader: Leader, progress: Progress) -> None:
+    """Address a member's current run, and send it a heartbeat first if it has restarted.
+
+    The member needs the true commit index to catch up. It also needs a recent heartbeat round,
+    without which the leader would refuse its forwarded writes as too old.
+    """
+    peer = raft.peer(progress.name)
+    has_restarted = progress.peer.boot_id not in (UNKNOWN, peer.boot_id)
+    progress.update_peer(peer)
+    if has_restarted:
+        _send_heartbeat(raft, leader, progress, raft.commit_index, raft.member_acks)
 
 
 def _start_round(raft: Raft, leader: Leader) -> None:

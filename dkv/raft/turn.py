@@ -95,7 +95,7 @@ def _run_leader_maintenance(raft: Raft, leader: Leader) -> None:
     # A `Peer` identifies one run of a node, so it changes when the node restarts. Refresh each
     # follower's `Peer`, so that messages are addressed to the run that is current.
     for progress in leader.followers:
-        progress.update_peer(raft.peer(progress.name))
+        replication.refresh_peer(raft, leader, progress)
     if _must_step_down(raft, leader):
         raft.become_follower(raft.term)
         return

@@ -34,6 +34,7 @@ def test_failed_disk_write_exits_node_without_data_loss(kind: str, victim: str) 
     )
     for number in range(10):  # These writes stay in state.db's open transaction.
         assert world.put(leader, b"%d" % number, b"").ok
+    world.run(world.timing.append_delay_us_max)  # Followers apply them in a batch.
     # The simulated disk has undo records only for uncommitted writes, so the transaction is open.
     assert world.nodes[name].disk.state_undo
     fail_next(world, name, kind)
