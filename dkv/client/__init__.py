@@ -73,6 +73,7 @@ from dkv.security.errors import CertificateError
 
 if TYPE_CHECKING:
     from dkv.client.async_client import AsyncClient
+    from dkv.client.background_thread import BackgroundRunner
     from dkv.client.lease import AsyncLease
     from dkv.client.lock import AsyncElection, AsyncLock
     from dkv.client.watch import AsyncWatch
@@ -85,6 +86,7 @@ __all__ = [
     "AsyncLease",
     "AsyncLock",
     "AsyncWatch",
+    "BackgroundRunner",
     "CertificateError",
     "Client",
     "ClusterInfo",
@@ -136,9 +138,9 @@ if not TYPE_CHECKING:
         """Import the async classes lazily, because asyncio loads slowly."""
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from dkv.client import async_client
+        from dkv.client import async_client, background_thread
 
-        return getattr(async_client, name)
+        return getattr(background_thread if name == "BackgroundRunner" else async_client, name)
 
     def __dir__() -> list[str]:
         """Show the asynchronous classes to `help` and to completion."""

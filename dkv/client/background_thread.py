@@ -8,6 +8,7 @@ first use, and is a real OS thread even under gevent (`gevent_compat.py`).
 import asyncio
 import selectors
 import sys
+import threading
 import weakref
 from _thread import RLock
 from collections import deque
@@ -21,6 +22,7 @@ from dkv.client.forks import keep_for_parent, register_fork_handler
 from dkv.client.gevent_compat import (
     MAX_SLEEP_S,
     SharedEvent,
+    callback_starter,
     keep_hub_alive_until,
     start_thread,
     thread_id,
@@ -40,10 +42,13 @@ _IN_FINALISER = (
 
 
 class BackgroundRunner:
-    """Runs coroutines on the background thread for blocking callers.
+    """Runs coroutines on a blocking client's background thread. See `Client.background`.
+
+    The same thread renews the client's leases, so a coroutine must never block it.
 
     Attributes:
-        kv: The client that the coroutines use.
+        kv: The `AsyncClient` for these coroutines. It has the settings of the blocking client, and
+            is closed with it.
     """
 
     def __init__(self, kv: AsyncClient) -> None:
@@ -55,7 +60,10 @@ class BackgroundRunner:
         register_fork_handler(self)
 
     def after_fork(self) -> None:
-        """Forget the parent's thread, which does not exist in a forked child."""
+        """Forget the parent's thread, which does not exist in a forked child.
+
+        :meta private:
+        """
         if self._thread is not None:
             self._thread.finalizer.detach()
             # Greenlets survive the fork, and some may be waiting for the thread.
@@ -69,6 +77,13 @@ class BackgroundRunner:
         """Run a coroutine function and return its result.
 
         If the caller is interrupted, this cancels the coroutine and waits for it to clean up.
+
+        Args:
+            work: The coroutine function.
+            *args: Its arguments.
+
+        Returns:
+            Its result. Its exception is raised in the caller.
 
         Raises:
             Rejected: The client is closed, or the caller is a finalizer on the background thread.
@@ -100,6 +115,9 @@ class BackgroundRunner:
 
         If the caller is interrupted, the cleanup continues in the background. It must be
         idempotent, because it may then run twice.
+
+        Args:
+            work: The coroutine function. If it raises `Rejected`, the error is ignored.
         """
         try:
             if (thread := self._thread) and thread.id == thread_id():
@@ -118,17 +136,44 @@ class BackgroundRunner:
                 job.finished.wait(_CLEANUP_GRACE_S)
             raise
 
+    def create_event(self) -> threading.Event:
+        """Create an event that a coroutine can set to wake the application.
+
+        Returns:
+            An event that, unlike the standard one, never blocks the background thread, and also
+            wakes gevent's greenlets.
+        """
+        return SharedEvent()
+
+    def callback_starter(self, *, daemon: bool = False) -> Callable[[Callable[[], object]], object]:
+        """Prepare to run application code outside the background thread.
+
+        Call this from the application's thread, and the result from a coroutine.
+
+        Args:
+            daemon: Whether the program may exit while a callback is running.
+
+        Returns:
+            A function that starts its argument on a new thread, or under gevent in a new greenlet.
+        """
+        return callback_starter(daemon=daemon)
+
     def refresh_leader(self) -> None:
         """Have the thread ask who leads, without waiting for the result.
 
         The thread has its own connections. If it only waits for events, it cannot tell a frozen
         leader from keys that do not change.
+
+        :meta private:
         """
         if thread := self._thread:
             thread.call_soon(self.kv._refresh_members)
 
     def close(self) -> None:
-        """Close the background client, and wait for the thread to exit."""
+        """Close the background client, and wait for the thread to exit.
+
+        :meta private:
+        """
         with self._mutex:
             self._is_closed = True
             thread = self._thread

@@ -86,24 +86,24 @@ def keep_hub_alive_until(event: "SharedEvent") -> None:
         gevent.spawn(event.wait)
 
 
-def callback_starter() -> Callable[[Callable[[], object]], object]:
+def callback_starter(*, daemon: bool = False) -> Callable[[Callable[[], object]], object]:
     """Return a thread-safe function that starts an application callback.
 
     The callback runs in a new greenlet if the caller of `callback_starter` runs on gevent's main
-    hub, and otherwise on a new thread.
+    hub, and otherwise on a new thread. With `daemon`, that thread does not delay the exit.
     """
     gevent = _gevent()
     # Use only the main hub, because another thread's hub may never run again.
     if gevent and (hub := gevent.get_hub()).main_hub:
         return partial(hub.loop.run_callback_threadsafe, gevent.spawn)
-    return _start_callback
+    return partial(_start_callback, daemon=daemon)
 
 
-def _start_callback(work: Callable[[], object]) -> None:
+def _start_callback(work: Callable[[], object], *, daemon: bool) -> None:
     if _gevent():
         start_thread(work)
     else:
-        threading.Thread(target=work, name="dkv on_lost", daemon=False).start()
+        threading.Thread(target=work, name="dkv callback", daemon=daemon).start()
 
 
 # -- waiting -------------------------------------------------------------------------------------

@@ -152,7 +152,7 @@ class Client(SyncMethods):
             Invalid: The arguments contradict each other.
             Unavailable: No node responded. Once started, a watch waits through outages.
         """
-        background = self._background
+        background = self.background
         inner = background.kv.watch(
             key,
             prefix=prefix,
@@ -186,9 +186,9 @@ class Client(SyncMethods):
             Invalid: `ttl` is out of range.
             LeaseLost: The lease `existing` no longer exists.
         """
-        kv = self._background.kv
+        kv = self.background.kv
         return Lease(
-            self._background,
+            self.background,
             lambda callback: kv.lease(ttl, on_lost=callback, existing=existing),
             on_lost,
         )._begin()
@@ -209,9 +209,9 @@ class Client(SyncMethods):
         Raises:
             Invalid: `name` is empty, or `ttl` is out of range.
         """
-        kv = self._background.kv
+        kv = self.background.kv
         return Lock(
-            self._background, lambda callback: kv.lock(name, ttl=ttl, on_lost=callback), on_lost
+            self.background, lambda callback: kv.lock(name, ttl=ttl, on_lost=callback), on_lost
         )
 
     def election(
@@ -230,9 +230,9 @@ class Client(SyncMethods):
         Raises:
             Invalid: `name` is empty, or `ttl` is out of range.
         """
-        kv = self._background.kv
+        kv = self.background.kv
         return Election(
-            self._background, lambda callback: kv.election(name, ttl=ttl, on_lost=callback), on_lost
+            self.background, lambda callback: kv.election(name, ttl=ttl, on_lost=callback), on_lost
         )
 
     def close(self) -> None:
@@ -248,7 +248,12 @@ class Client(SyncMethods):
                 background.close()
 
     @property
-    def _background(self) -> "BackgroundRunner":
+    def background(self) -> "BackgroundRunner":
+        """The runner for coroutines on the client's background thread, for writing recipes.
+
+        Raises:
+            Rejected: The client is closed.
+        """
         if not self._backgrounds:
             # Import lazily, because asyncio takes longer to load than the rest of the client.
             from dkv.client.async_client import AsyncClient

@@ -15,6 +15,7 @@ subtrees:
       - file: docs/watches
       - file: docs/transactions
       - file: docs/python
+      - file: docs/recipes
       - file: docs/testing
       - file: bindings/README
         entries:
@@ -66,6 +67,7 @@ subtrees:
       - file: docs/reference/client
         entries:
           - file: docs/reference/async-client
+          - file: docs/reference/recipes
           - file: docs/reference/errors
           - file: docs/reference/testing
       - file: docs/operations/reference

@@ -14,6 +14,7 @@ from typing import Any, get_args
 import click
 
 import dkv.client
+import dkv.recipes
 import dkv.testing
 from dkv.errors import RULES, Code, DkvError, ExitCode
 from dkv.messages.messages import Reason
@@ -91,8 +92,8 @@ def describe_protocol() -> Iterator[str]:
 
 
 def describe_python_client() -> Iterator[str]:
-    """Yield the exports of `dkv.client` and `dkv.testing`, with parameters, fields and bases."""
-    modules = dkv.client, dkv.testing
+    """Yield the exports of the public packages, with parameters, fields and bases."""
+    modules = dkv.client, dkv.recipes, dkv.testing
     exports = {name: getattr(module, name) for module in modules for name in module.__all__}
     for name, cls in exports.items():
         yield name
@@ -104,16 +105,22 @@ def describe_python_client() -> Iterator[str]:
             if name not in ("NodeStatus", "TailPage"):  # Diagnostics may change in any release.
                 yield from (f"{name} key {key}" for key in cls.__annotations__)
         elif cls is not Code:
-            if name in ("Client", "AsyncClient"):  # Only these constructors are public.
+            # Only the constructors of clients and recipes are public.
+            if name in ("Client", "AsyncClient") or _is_recipe(cls):
                 yield from _describe_signature(name, cls)
             for method, value in inspect.getmembers(cls):
-                # `after_fork` has no underscore, but only the library itself calls it.
-                if not method.startswith("_") and method != "after_fork":
+                is_internal = ":meta private:" in (value.__doc__ or "")
+                if not method.startswith("_") and not is_internal:
                     yield f"{name}.{method}"
                     if callable(value):
                         yield from _describe_signature(f"{name}.{method}", value)
     error = dkv.client.RequestError(Code.BUSY, "")
     yield from (f"RequestError has {attribute}" for attribute in vars(error))
+
+
+def _is_recipe(cls: type) -> bool:
+    """Return whether applications create this class of `dkv.recipes`, by passing it a client."""
+    return cls.__name__ in dkv.recipes.__all__ and "kv" in inspect.signature(cls).parameters
 
 
 def _describe_signature(name: str, function: Any) -> Iterator[str]:

@@ -6,7 +6,10 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import dkv.client
+
 TESTS = Path(__file__).parents[2]
+RECIPES = sorted((TESTS.parent / "dkv" / "recipes").glob("*.py"))
 
 
 def test_importing_the_client_loads_no_server_or_cli_code() -> None:
@@ -43,3 +46,27 @@ def test_only_mutants_import_test_modules() -> None:
         if name.startswith("tests.") and (".test_" in name or ".conftest" in name)
     ]
     assert not violations, "move the shared code to tests/support"
+
+
+def test_recipes_import_only_the_public_api() -> None:
+    public_names = {f"dkv.client.{name}" for name in dkv.client.__all__}
+    imports = {name for path in RECIPES for name in find_imports(path) if name.startswith("dkv")}
+    assert imports & public_names
+    assert not [
+        name
+        for name in imports - public_names
+        if not name.startswith(("dkv.recipes.", "dkv.errors."))
+    ]
+
+
+def test_recipes_use_private_attributes_only_of_themselves() -> None:
+    assert not [
+        f"{path.name}:{node.lineno} uses {ast.unparse(node)}"
+        for path in RECIPES
+        for node in ast.walk(ast.parse(path.read_bytes()))
+        if isinstance(node, ast.Attribute)
+        and node.attr.startswith("_")
+        and not node.attr.endswith("__")
+        # `_inner` is the asynchronous recipe to which a blocking one delegates.
+        and ast.unparse(node.value) not in ("self", "cls", "super()", "self._inner")
+    ]

@@ -1,0 +1,16 @@
+"""Common coordination patterns, built on the public API of the client.
+
+    from dkv import Client
+    from dkv.recipes import Cache
+
+    with Client() as kv, Cache(kv, "config/") as config:
+        print(config["web"])
+
+Each recipe is implemented once, as a class `AsyncX` that takes an `AsyncClient`. The class `X`
+takes a `Client`, and runs `AsyncX` on that client's background thread. Recipes log to the logger
+`dkv.recipes`. docs/recipes.md lists their guarantees.
+
+Only the names that this module exports are public.
+"""
+
+__all__: list[str] = []

@@ -1,0 +1,187 @@
+"""What the asynchronous recipes share: argument checks, and the life cycle of a background task."""
+
+import asyncio
+import inspect
+import logging
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Any, Self
+
+from dkv.client import AsyncClient, Code, Invalid, Rejected, Unavailable, Uncertain
+
+logger = logging.getLogger("dkv.recipes")
+
+Key = str | bytes
+# The errors of an outage, after which a recipe tries again. Any other error stops it.
+TRANSIENT_ERRORS = (Unavailable, Uncertain)
+# The client has already retried a failed call with backoff, so a short pause is enough.
+RETRY_DELAY_S = 0.1
+
+
+def require_async_client(kv: object, recipe: object) -> None:
+    """Raise `TypeError` unless `kv` is an `AsyncClient`."""
+    if not isinstance(kv, AsyncClient):
+        name = type(recipe).__name__
+        raise TypeError(
+            f"{name} requires an AsyncClient, not {type(kv).__name__}; "
+            f"with a Client, use {name.removeprefix('Async')}"
+        )
+
+
+def to_bytes(key: Key) -> bytes:
+    """Encode a key or value. This is the inverse of `to_text`."""
+    if not isinstance(key, str | bytes):
+        raise TypeError(f"expected str or bytes, not {type(key).__name__}; encode it first")
+    return key.encode(errors="surrogateescape") if isinstance(key, str) else key
+
+
+def to_text(key: bytes) -> str:
+    """Decode a key. Bytes that are not UTF-8 become surrogates, as in file names (PEP 383)."""
+    return key.decode(errors="surrogateescape")
+
+
+def name_prefix(name: Key) -> bytes:
+    """Return `name/`, the prefix of a recipe's keys. Raise `Invalid` if the name is empty."""
+    if not (encoded := to_bytes(name).removesuffix(b"/")):
+        raise Invalid(Code.BAD_REQUEST, "the name is empty; pass a name such as 'jobs/cleanup'")
+    return encoded + b"/"
+
+
+async def invoke(function: Callable[..., Any], *args: object) -> Any:
+    """Call a function or a coroutine function, and return its result."""
+    result = function(*args)
+    return await result if inspect.isawaitable(result) else result
+
+
+class AsyncBackgroundRecipe(ABC):
+    """A recipe that runs a task from `start` until it fails, or it or its client is closed.
+
+    Args:
+        kv: The client.
+        description: Names the recipe in log and error messages, such as "cache 'config/'".
+    """
+
+    def __init__(self, kv: AsyncClient, description: str) -> None:
+        require_async_client(kv, self)
+        self._kv = kv
+        self._description = description
+        self._task: asyncio.Task[None] | None = None
+        self._pid = 0
+        self._is_ready = False
+        self._is_closed = False
+        self._error: BaseException | None = None
+        self._changed = asyncio.Event()
+
+    @abstractmethod
+    async def _run(self) -> None:
+        """Work until cancelled. Call `_set_ready` to let `start` return."""
+
+    @property
+    def running(self) -> bool:
+        """Whether the recipe has started and not stopped. In a forked child, it has stopped."""
+        return self._task is not None and not self._task.done() and self._pid == os.getpid()
+
+    @property
+    def error(self) -> BaseException | None:
+        """The error that stopped the recipe, such as `Denied`, or None."""
+        return self._error
+
+    async def start(self) -> Self:
+        """Start the recipe and wait until it is ready, as `async with` does.
+
+        If this fails or is cancelled, nothing keeps running, and you can call it again.
+
+        Returns:
+            The recipe.
+
+        Raises:
+            Invalid: The recipe is already running.
+            RequestError: The first requests failed, or the client is closed.
+        """
+        if self.running:
+            raise Invalid(
+                Code.BAD_REQUEST, f"{self._description} is already running; start it only once"
+            )
+        self._pid = os.getpid()
+        self._is_ready = False
+        self._is_closed = False
+        self._error = None
+        self._changed = asyncio.Event()
+        self._task = self._kv.create_task(self._run_and_record_error())
+        self._task.add_done_callback(lambda _task: self._notify())
+        try:
+            await self._wait_until(lambda: self._is_ready)
+        except asyncio.CancelledError:
+            await self.close()
+            raise
+        return self
+
+    async def close(self) -> None:
+        """Stop the recipe and wait for its cleanup, which continues if the caller is cancelled."""
+        if self._task is None or not self.running:
+            return
+        # A second cancellation would interrupt the cleanup.
+        if not self._is_closed:
+            self._is_closed = True
+            self._task.cancel()
+        if self._task is not asyncio.current_task():
+            await asyncio.wait([self._task])
+
+    async def wait_closed(self) -> None:
+        """Wait until the recipe stops.
+
+        Raises:
+            Exception: The error that stopped it, if any.
+        """
+        await self._wait_until(lambda: not self.running)
+        if self._error is not None:
+            raise self._error
+
+    async def __aenter__(self) -> Self:
+        return await self.start()
+
+    async def __aexit__(self, error_type: object, *_error: object) -> None:
+        await self.close()
+        if error_type is None and self._error is not None:
+            raise self._error
+
+    async def _run_and_record_error(self) -> None:
+        try:
+            await self._run()
+        except Exception as error:
+            self._error = error
+            # Until the recipe is ready, `start` raises the error instead.
+            if self._is_ready:
+                logger.exception("%s has stopped", self._description)
+
+    def _set_ready(self) -> None:
+        self._is_ready = True
+        self._notify()
+
+    def _notify(self) -> None:
+        """Make the callers of `_wait_until` check their conditions again."""
+        self._changed.set()
+        self._changed.clear()
+
+    async def _wait_until(
+        self, condition: Callable[[], object], timeout: float | None = None
+    ) -> bool:
+        """Return whether a condition came true in time. Raise if the recipe stops first."""
+        try:
+            async with asyncio.timeout(timeout):
+                while not condition() and self.running:
+                    await self._changed.wait()
+        except TimeoutError:
+            return False
+        if not condition():
+            self._check_running()
+        return True
+
+    def _check_running(self) -> None:
+        if not self.running:
+            # LOST is the code for failures that the client detects itself.
+            raise self._error or Rejected(
+                Code.LOST,
+                f"{self._description} is not running; start it, and keep its client open",
+            )
