@@ -5,12 +5,13 @@ stdout, as docs/protocol.md specifies. A driver that deviates from this fails th
 """
 
 import contextlib
-import fcntl
 import json
 import os
 import subprocess
 from collections.abc import Sequence
 from typing import Any
+
+from dkv.host.resources import request_pipe_size
 
 READY_TIMEOUT_S = 10.0
 _MAX_LINE_BYTES = 64 * 1024 * 1024
@@ -50,9 +51,7 @@ class DriverProcess:
         for descriptor in (self.stdout_fd, self.stderr_fd):
             os.set_blocking(descriptor, False)
         # With the default pipe size, a line of several megabytes would need one poll per 64 KiB.
-        if hasattr(fcntl, "F_SETPIPE_SZ"):
-            with contextlib.suppress(OSError):
-                fcntl.fcntl(self.stdout_fd, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+        request_pipe_size(self.stdout_fd, _PIPE_BYTES)
         self._buffer = bytearray()
         self.stdout_closed = False
         self._is_ready = False  # Whether the driver has written its first JSON line.

@@ -4,26 +4,25 @@ This module sets up the process and then runs MODULE. The node cannot do the set
 and `exec`, because a multithreaded process must not run Python code there.
 """
 
-import ctypes
+import os
 import runpy
 import signal
 import sys
 from contextlib import suppress
 from pathlib import Path
 
+from dkv.host.parent_death import die_with_parent
+
 # The child writes this byte to its output at this interval, to show that it is not hung.
 HEARTBEAT = b"\x06"
 HEARTBEAT_S = 1.0
-
-_PR_SET_PDEATHSIG = 1
 
 
 def main(module: str) -> None:
     """Set up this process as a child of the node, then run `module` as `__main__`."""
     # Without a parent-death signal, a hung child would outlive a killed node and keep its port.
     # If the node died before this call, the child sees EOF on its standard input instead.
-    with suppress(OSError, AttributeError):
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    die_with_parent(os.getppid())
     # Make the OOM killer prefer the child to the node.
     with suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text("1000")

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import IO
 
 from dkv.errors import Misconfigured
+from dkv.host.disk import sync_file
 from dkv.redaction import SECRET_KEY_ERROR, contains_secret_key
 
 _STREAMS = {"/dev/stdin": 0, "/dev/stdout": 1, "/dev/stderr": 2}
@@ -62,7 +63,7 @@ def sync_directory(directory: str | Path) -> None:
     """Fsync a directory, which makes the creation, renaming and deletion of its files durable."""
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(fd)
+        sync_file(fd)
     finally:
         os.close(fd)
 

@@ -10,7 +10,6 @@ Standard output (`-`), pipes and devices are written directly.
 """
 
 import errno
-import fcntl
 import os
 import stat
 import sys
@@ -19,6 +18,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
+from dkv.host.disk import sync_file
+from dkv.host.file_lock import lock_file
 from dkv.host.files import FileError, inherited_descriptor, is_same_file, sync_directory
 
 _TEMP_SUFFIX = ".partial"
@@ -106,7 +107,7 @@ def _write_atomically(target: str, replace: bool, mode: int) -> Iterator[IO[byte
             yield stream
             stream.flush()
             _copy_permissions(fd, target)
-            os.fsync(fd)
+            sync_file(fd)
             # Move the file while it is locked, so that no other process deletes it.
             _move_into_place(temp_path, target, replace)
     except BaseException:
@@ -128,7 +129,7 @@ def _create_temp_file(temp_path: str, mode: int) -> int:
         # The lock keeps `remove_abandoned_temp_files` from deleting the file. A file system without
         # locks is safe too, because that function deletes only files that it can lock.
         with suppress(OSError):
-            fcntl.flock(fd, fcntl.LOCK_EX)
+            lock_file(fd, wait=True)
         if is_same_file(fd, temp_path):
             return fd
         os.close(fd)  # Another process deleted the file as abandoned before it was locked.
@@ -151,7 +152,7 @@ def remove_abandoned_temp_files(directory: str, matches: Callable[[str], object]
         with suppress(OSError):  # The file is still locked, or has just been renamed.
             fd = os.open(f"{directory}/{file_name}", os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
             try:
-                fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                lock_file(fd)
                 os.unlink(f"{directory}/{file_name}")
             finally:
                 os.close(fd)

@@ -39,3 +39,14 @@ def listen(address: Address, purpose: str, option: str) -> socket.socket:
             f"{option}"
         )
         raise FatalError(ExitCode.PORT_TAKEN, message) from error
+
+
+def drop_stalled_clients(listener: socket.socket, timeout_s: float) -> None:
+    """Have Linux hold back connections that send nothing, and drop those that read nothing.
+
+    Other systems lack these options, so the server needs timeouts of its own too.
+    """
+    if hasattr(socket, "TCP_DEFER_ACCEPT"):
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, int(timeout_s))
+    if hasattr(socket, "TCP_USER_TIMEOUT"):
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(timeout_s * 1_000))

@@ -3,8 +3,6 @@
 The nodes are ordinary `dkv` processes. Their certificates and data are kept in one directory.
 """
 
-import ctypes
-import fcntl
 import os
 import signal
 import subprocess
@@ -21,6 +19,8 @@ from dkv.client import Client
 from dkv.client.contexts import Context
 from dkv.client.target import TargetOptions
 from dkv.errors import DkvError, ExitCode, FatalError
+from dkv.host.file_lock import lock_file
+from dkv.host.parent_death import ParentWatchdog, die_with_parent
 from dkv.host.tcp_port import listen
 from dkv.ids import Address
 from dkv.security.errors import CertificateError
@@ -40,7 +40,6 @@ _STARTUP_PERIOD_S = 30.0
 _MAX_FAILED_STARTS = 3
 # Users stop nodes on purpose to try out failover, so these exit codes do not indicate a crash.
 _STOPPED_EXIT_CODES = frozenset((0, -signal.SIGTERM, -signal.SIGKILL))
-_PR_SET_PDEATHSIG = 1
 
 
 def _lock_directory(directory: Path) -> None:
@@ -51,7 +50,7 @@ def _lock_directory(directory: Path) -> None:
     directory.mkdir(parents=True, exist_ok=True)
     lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock_file(lock)
     except BlockingIOError:
         message = (
             f"`dkv local` is already running in {directory}; to start a second cluster, "
@@ -151,6 +150,7 @@ class LocalCluster:
             name: f"127.0.0.1:{client_port + i}" for i, name in enumerate(_NODE_NAMES)
         }
         self._nodes: dict[str, subprocess.Popen[bytes]] = {}
+        self._watchdogs: dict[str, ParentWatchdog] = {}
         # When to start each node next, in monotonic seconds. Removed members have no entry.
         self._start_at: dict[str, float] = dict.fromkeys(_NODE_NAMES, 0.0)
         self._started_at: dict[str, float] = {}
@@ -200,6 +200,7 @@ class LocalCluster:
             if code is None:
                 continue
             del self._nodes[name]
+            self._watchdogs.pop(name).close()
             if code == ExitCode.REMOVED:
                 self._console.warn(f"{name} was removed from the cluster and will not be restarted")
                 del self._start_at[name]
@@ -219,6 +220,7 @@ class LocalCluster:
         for name, start_time in self._start_at.items():
             if name not in self._nodes and start_time <= time.monotonic():
                 self._nodes[name] = self._start_node(name)
+                self._watchdogs[name] = ParentWatchdog(self._nodes[name].pid)
                 self._started_at[name] = time.monotonic()
                 if start_time:
                     self._console.warn(f"{name} restarted (pid {self._nodes[name].pid})")
@@ -262,7 +264,7 @@ class LocalCluster:
             [*self._node_command, *flags],
             stdin=subprocess.DEVNULL,
             start_new_session=True,
-            preexec_fn=partial(_die_with_parent, os.getpid()),
+            preexec_fn=partial(die_with_parent, os.getpid()),
             env={k: v for k, v in os.environ.items() if not k.startswith("DKV_")},
         )
 
@@ -318,18 +320,7 @@ class LocalCluster:
                 self._console.warn(f"{name} did not stop within {_STOP_TIMEOUT_S:.0f}s; killing it")
                 node.kill()
                 node.wait()
-
-
-def _die_with_parent(parent: int) -> None:
-    """Have Linux kill the calling child process when its parent dies.
-
-    This runs between `fork` and `exec`, where the child still has the parent's SIGTERM handler.
-    That handler would not end the child, so the signal is SIGKILL.
-    """
-    with suppress(OSError, AttributeError):
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parent:  # The parent died before the prctl call.
-        os._exit(1)
+            self._watchdogs.pop(name).close()
 
 
 def _describe_exit(code: int) -> str:

@@ -21,9 +21,7 @@ reads last. The handler therefore replies only after libzmq's I/O thread has rea
 neither deliver nor free the messages of the second.
 """
 
-import ctypes
-import os
-import resource
+import mmap
 import struct
 import threading
 import time
@@ -36,6 +34,8 @@ from zmq.utils import z85
 
 from dkv.counters import Counters
 from dkv.host.heap import trim_heap
+from dkv.host.resources import count_page_faults
+from dkv.host.tcp_traffic import is_traffic_counted, read_traffic
 from dkv.limits import MIB
 from dkv.messages.messages import LogLine
 from dkv.security.certificate import PUBLIC_KEY_BYTES
@@ -45,8 +45,6 @@ from dkv_actors.net.descriptors import (
     SocketHandle,
     capacity_advice,
     compute_connection_limits,
-    is_traffic_counted,
-    read_traffic,
 )
 from dkv_actors.net.mailbox import Context, has_more
 from dkv_actors.net.rejection_counter import RejectionCounter
@@ -59,7 +57,7 @@ from dkv_actors.net.unread_limit import select_connections_to_close
 # connection, and is followed by a pause 20 times as long.
 _CHECK_PAUSE_FACTOR = 20
 # The pause ends early if the process touches this many new pages of memory.
-_CHECK_PAGES = 16 * MIB // resource.getpagesize()
+_CHECK_PAGES = 16 * MIB // mmap.PAGESIZE
 _BUSY_POLL_MS = 10  # The poll timeout directly after a check.
 _IDLE_POLL_MS = 50
 _NO_TRAFFIC_COUNTERS_WARNING = (
@@ -78,11 +76,6 @@ class _ZapReply(NamedTuple):
     status: bytes
     text: bytes
     user_id: bytes = b""
-
-
-def randomize_routing_ids() -> None:
-    """Randomize libzmq's own routing ids. Call this before creating the first context."""
-    ctypes.CDLL(None).srand(int.from_bytes(os.urandom(4), "big"))
 
 
 class _Barrier:
@@ -204,7 +197,7 @@ class ZapHandler(threading.Thread):
             while True:
                 is_due = (
                     time.process_time() >= self._next_check_cpu_s
-                    or _count_page_faults() >= self._next_check_faults
+                    or count_page_faults() >= self._next_check_faults
                 )
                 if is_due:
                     self._enforce_unread_limits()
@@ -276,7 +269,7 @@ class ZapHandler(threading.Thread):
     def _enforce_unread_limits(self) -> None:
         """Close connections whose unread messages use too much memory."""
         start_s = time.thread_time()
-        self._next_check_faults = _count_page_faults() + _CHECK_PAGES
+        self._next_check_faults = count_page_faults() + _CHECK_PAGES
         to_close = [
             (connections, connection)
             for connections in self.connections.values()
@@ -375,11 +368,6 @@ def _connect_monitor(context: Context, address: str) -> "zmq.Socket[bytes]":
     monitor.set(zmq.RCVHWM, 0)
     monitor.connect(address)
     return monitor
-
-
-def _count_page_faults() -> int:
-    """Return the process's minor page faults, a cheap measure of newly used memory."""
-    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt
 
 
 def _now_us() -> int:

@@ -37,10 +37,11 @@ from hmac import compare_digest
 from itertools import count
 from typing import NamedTuple
 
+from dkv.host.tcp_traffic import Traffic, read_traffic
 from dkv.limits import KIB, MAX_ORPHANED_FRAMES, MS, SECOND
 from dkv_actors.client_limiter import ClientLimiter
 from dkv_actors.gateway.principal import KeyHolder
-from dkv_actors.net.descriptors import ConnectionLimits, Traffic, read_traffic
+from dkv_actors.net.descriptors import ConnectionLimits
 
 _NUMBER_BYTES = 6
 _MAC_BYTES = 10

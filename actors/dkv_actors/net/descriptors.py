@@ -4,12 +4,11 @@ When no descriptor is free, libzmq retries `accept` in a busy loop and every att
 fails. The ports' connection limits therefore stay well below the process's open file limit.
 """
 
-import ctypes
 import os
-import resource
 import socket
 from typing import NamedTuple
 
+from dkv.host.resources import request_open_files
 from dkv.ids import Address
 from dkv.limits import MAX_CONNECTIONS, MAX_PEER_CONNECTIONS
 
@@ -21,18 +20,6 @@ _MIN_PEER_CONNECTIONS = 16
 _MIN_CLIENT_CONNECTIONS = 8
 _PEER_DIVISOR = 8  # The peer port gets an eighth of the descriptors.
 _MARGIN_DIVISOR = 8  # Each port keeps an eighth of its descriptors as a margin.
-# `PyDLL` does not release the GIL. Reacquiring it from a busy thread could take 5 ms per call.
-_getsockopt = ctypes.PyDLL(None).getsockopt
-
-
-class _TcpInfo(ctypes.Structure):
-    """The start of Linux's `struct tcp_info`."""
-
-    _fields_ = (
-        ("unused", ctypes.c_uint64 * 15),
-        ("bytes_acked", ctypes.c_uint64),
-        ("bytes_received", ctypes.c_uint64),
-    )
 
 
 class ConnectionLimits(NamedTuple):
@@ -49,13 +36,8 @@ class ConnectionLimits(NamedTuple):
 
 def raise_open_file_limit() -> int:
     """Raise the soft open file limit as far as is allowed and useful, and return the new limit."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     max_needed = _NODE_DESCRIPTORS + _LINK_DESCRIPTORS + MAX_PEER_CONNECTIONS + MAX_CONNECTIONS
-    new_limit = max_needed if hard == resource.RLIM_INFINITY else min(hard, max_needed)
-    if soft != resource.RLIM_INFINITY and soft < new_limit:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard))
-        return new_limit
-    return max_needed if soft == resource.RLIM_INFINITY else soft
+    return request_open_files(max_needed)
 
 
 def compute_connection_limits(limit: int) -> tuple[ConnectionLimits, ConnectionLimits]:
@@ -85,42 +67,6 @@ def capacity_advice(limit: int) -> str:
 def _split_margin(count: int) -> ConnectionLimits:
     margin = count // _MARGIN_DIVISOR + 1
     return ConnectionLimits(count - margin, margin)
-
-
-class Traffic(NamedTuple):
-    """The kernel's byte counters for a TCP connection.
-
-    Attributes:
-        acked: Bytes sent and acknowledged by the other side.
-        received: Bytes received.
-    """
-
-    acked: int
-    received: int
-
-
-def read_traffic(descriptor: int) -> Traffic:
-    """Return a connection's byte counters, or zeros if the descriptor is not a TCP socket."""
-    info = _TcpInfo()
-    size = ctypes.c_uint32(ctypes.sizeof(_TcpInfo))
-    _getsockopt(
-        descriptor, socket.IPPROTO_TCP, socket.TCP_INFO, ctypes.byref(info), ctypes.byref(size)
-    )
-    return Traffic(info.bytes_acked, info.bytes_received)
-
-
-def is_traffic_counted() -> bool:
-    """Test on loopback whether `read_traffic` works. It may not in sandboxes that emulate Linux."""
-    try:
-        with (
-            socket.create_server(("127.0.0.1", 0)) as server,
-            socket.create_connection(server.getsockname(), 1) as connection,
-            server.accept()[0] as server_side,
-        ):
-            server_side.sendall(b"?")
-            return connection.recv(1) == b"?" and read_traffic(connection.fileno()).received > 0
-    except OSError:
-        return False
 
 
 class SocketHandle:

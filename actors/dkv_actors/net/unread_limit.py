@@ -13,6 +13,7 @@ privileges.
 from collections import Counter
 from collections.abc import Callable
 
+from dkv.host.tcp_traffic import Traffic
 from dkv.limits import (
     KIB,
     MAX_UNAUTHENTICATED_UNREAD_BYTES,
@@ -22,7 +23,6 @@ from dkv.limits import (
 )
 from dkv_actors.gateway.principal import KeyHolder
 from dkv_actors.net.connections import BacklogSample, Connection, Connections
-from dkv_actors.net.descriptors import Traffic
 
 _FRAME_OVERHEAD_BYTES = 128  # libzmq's queue slot and allocation header for each frame.
 # The estimated frame size is updated after this many frames or bytes, whichever comes first.

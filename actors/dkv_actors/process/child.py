@@ -21,6 +21,7 @@ from typing import NamedTuple
 import msgspec
 
 from dkv.host.child_start import HEARTBEAT, HEARTBEAT_S
+from dkv.host.parent_death import ParentWatchdog
 from dkv.ids import Address
 from dkv.limits import SECOND
 from dkv.messages.messages import LogLine, Stopped
@@ -127,6 +128,7 @@ class ChildSupervisor(threading.Thread):
             )
         except OSError as error:
             return f"failed to start ({error.strerror})"
+        watchdog = ParentWatchdog(process.pid)
         assert process.stdin is not None
         self._is_output_open = True
         reader = threading.Thread(
@@ -144,6 +146,7 @@ class ChildSupervisor(threading.Thread):
             self._warn(f"{_PROCESS_NAME} did not exit within {_GRACE_S:g}s; killing it")
             process.kill()
             code = process.wait()
+        watchdog.close()
         reader.join()
         return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
 

@@ -29,7 +29,7 @@ from io import BytesIO
 from typing import NamedTuple
 
 from dkv.health import PARTS, PROBE_CACHE_S, VITAL_PARTS
-from dkv.host.tcp_port import listen
+from dkv.host.tcp_port import drop_stalled_clients, listen
 from dkv.ids import Address
 from dkv.limits import KIB
 from dkv_actors.process.health_check import HealthCheck, StartupHealthCheck
@@ -132,10 +132,8 @@ class HttpServer(threading.Thread):
         self._exchanges: list[_Exchange] = []  # Oldest first.
         self._socket = listen(address, "metrics", "--metrics-address")
         self._socket.setblocking(False)
-        # Accepted sockets inherit these options. The kernel holds a connection back until it has
-        # sent data, and drops a connection that does not read its response.
-        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, int(_TIMEOUT_S))
-        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(_TIMEOUT_S * 1e3))
+        # Accepted sockets inherit these options.
+        drop_stalled_clients(self._socket, _TIMEOUT_S)
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
 
     def run(self) -> None:

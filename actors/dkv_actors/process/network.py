@@ -6,10 +6,11 @@ from typing import Any
 
 import zmq
 
+from dkv.host.c_random import seed_c_random
 from dkv.limits import client_frame_bytes_max
 from dkv.messages.codec import max_peer_frame_bytes
 from dkv_actors.assembly import Actors
-from dkv_actors.net.authenticator import ZapHandler, randomize_routing_ids
+from dkv_actors.net.authenticator import ZapHandler
 from dkv_actors.net.client_certificates import ClientCertificates
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.net.descriptors import raise_open_file_limit
@@ -51,7 +52,7 @@ class Network:
         actors: Actors,
         report: Callable[[Any], None],
     ) -> None:
-        randomize_routing_ids()
+        seed_c_random()  # Makes libzmq's own routing ids unpredictable.
         context: Context = zmq.Context(io_threads=2)
         self._context = context
         self.zap_handler = ZapHandler(

@@ -13,7 +13,6 @@ The directory may contain:
     former/            old files, set aside when the node rejoined as a new member (`archive`)
 """
 
-import fcntl
 import os
 import time
 from collections.abc import Callable
@@ -22,6 +21,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError, Misconfigured
+from dkv.host.file_lock import lock_file
 from dkv.host.files import sync_directory
 from dkv.messages.messages import LogLine
 from dkv_actors.storage.disk_space import FileDiskSpace, has_free_space
@@ -167,7 +167,7 @@ class DataDirectory:
 
     def _acquire_lock(self) -> None:
         try:
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(self._lock)
         except BlockingIOError as error:
             holder = os.pread(self._lock, 32, 0).decode("ascii", "replace").strip()
             owner = f" (pid {holder})" if holder else ""

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from dkv.host.disk import allocate
 from dkv.limits import LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES, MIB
 from dkv.messages.messages import DiskPressure, LogLine
 
@@ -136,7 +137,7 @@ class FileDiskSpace:
         try:
             fd = os.open(self._reserve_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
-                os.posix_fallocate(fd, 0, self._reserve_bytes)
+                allocate(fd, self._reserve_bytes)
             finally:
                 os.close(fd)
             self._has_reserve = True

@@ -3,7 +3,6 @@
 SQLite may write to its WAL even when only reading, so all work is done on a temporary copy.
 """
 
-import fcntl
 import os
 import shutil
 import tempfile
@@ -13,6 +12,7 @@ from pathlib import Path
 
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.formatting.json_values import JsonObject
+from dkv.host.file_lock import lock_file
 from dkv.kv.access_summary import access_summary
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.records import ACCESS_RECORD, NONCE_RECORD, Records
@@ -50,7 +50,7 @@ def _check_not_in_use(directory: Path) -> None:
     except FileNotFoundError:
         return
     try:
-        fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        lock_file(lock, shared=True)
     except BlockingIOError:
         message = (
             f"{directory} is in use by a running node; stop the node first, or query it with "

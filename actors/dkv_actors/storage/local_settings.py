@@ -118,6 +118,7 @@ def _open(path: Path) -> SqliteDict:
             outer_stack=False,  # Do not record the caller's stack trace for each statement.
             timeout=_TIMEOUT_S,
         )
+        file.conn.execute("PRAGMA fullfsync=ON")  # Makes syncs durable on macOS.
         file.conn.execute("PRAGMA synchronous=FULL")
         assert file.conn.select_one("PRAGMA synchronous") == (2,)
         file.conn.execute("PRAGMA locking_mode=EXCLUSIVE")

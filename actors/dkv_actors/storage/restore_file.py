@@ -152,6 +152,7 @@ def wait_for_input(file: Path, until: datetime) -> bool:
     fd = inherited_descriptor(file, 0)
     if fd is None:
         return True
-    poller = select.poll()
-    poller.register(fd, select.POLLIN)
-    return bool(poller.poll(max((until - datetime.now(UTC)).total_seconds(), 0) * 1_000))
+    timeout_s = max((until - datetime.now(UTC)).total_seconds(), 0)
+    # On macOS, `poll` does not work on terminals.
+    readable, _, _ = select.select([fd], [], [], timeout_s)
+    return bool(readable)

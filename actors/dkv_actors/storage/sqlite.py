@@ -6,6 +6,7 @@ truncates or removes a database or its WAL. It avoids these pitfalls:
 * Before SQLite 3.51.3, two connections that write or checkpoint can corrupt a WAL database. So only
   one connection does. A second connection may read.
 * With synchronous=NORMAL, a power failure loses acknowledged commits. So FULL is used.
+* On macOS, a sync is only durable with fullfsync=ON (see `dkv.host.disk`). Linux ignores it.
 * locking_mode=EXCLUSIVE keeps other processes out and avoids the -shm file. With two connections,
   the `unix-excl` VFS does the same. Both use POSIX locks, which a process loses by closing *any*
   descriptor of the file. So this module's own descriptor is opened before SQLite's and closed after
@@ -25,6 +26,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
+from dkv.host.disk import sync_file
 from dkv.host.files import sync_directory
 from dkv_actors.storage.file_guard import FileGuard
 
@@ -49,6 +51,8 @@ class _Pragma(NamedTuple):
 _EXCLUSIVE = _Pragma("locking_mode", "EXCLUSIVE", "exclusive")
 _SHARED = _Pragma("locking_mode", "NORMAL", "normal")
 _PRAGMAS = (
+    _Pragma("fullfsync", "ON", 1),
+    _Pragma("checkpoint_fullfsync", "ON", 1),
     _Pragma("page_size", "4096", 4096),
     _Pragma("auto_vacuum", "INCREMENTAL", 2),
     _Pragma("journal_mode", "WAL", "wal"),
@@ -60,6 +64,7 @@ _PRAGMAS = (
     _Pragma("secure_delete", "FAST", 2),  # By default, some builds write freed pages to the WAL.
     _Pragma("temp_store", "MEMORY", 2),
 )
+_READER_PRAGMAS = ("query_only=ON", "cell_size_check=ON", "fullfsync=ON")
 
 
 class Database:
@@ -104,13 +109,13 @@ class Database:
         self._file = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         exit_stack.callback(os.close, self._file)
         self._check_header()
-        os.fsync(self._file)
+        sync_file(self._file)
         self.connection = self._connect(exit_stack)
         self.execute = self.connection.execute
         self._configure(cache_kib)
         if self._shared:
             self.reader = self._connect(exit_stack)
-            for pragma in ("query_only=ON", "cell_size_check=ON", f"cache_size=-{cache_kib}"):
+            for pragma in (*_READER_PRAGMAS, f"cache_size=-{cache_kib}"):
                 self.reader.execute(f"PRAGMA {pragma}")
         self.was_empty = self.is_empty()  # This first read also creates the WAL.
         self._wal = os.open(self._wal_path, os.O_RDWR | os.O_CLOEXEC)
@@ -143,7 +148,7 @@ class Database:
             return
         wal = os.open(self._wal_path, os.O_RDWR | os.O_CLOEXEC)
         try:
-            os.fsync(wal)
+            sync_file(wal)
             self._has_wal = os.fstat(wal).st_size > _WAL_HEADER_BYTES
         finally:
             os.close(wal)
@@ -262,7 +267,7 @@ class Database:
         self.execute("INSERT INTO filler VALUES (zeroblob(?))", (filler_bytes,))
         self.execute("ROLLBACK")
         self.execute(f"PRAGMA cache_size={cache}")
-        os.fsync(self._wal)
+        sync_file(self._wal)
         self._record_lengths()
 
     def vacuum(self, pages: int, *, max_wal_bytes: int = -1) -> None:
@@ -318,6 +323,7 @@ def find_corruption(path: Path) -> str:
         return ""
     try:
         with closing(sqlite3.connect(path)) as file:
+            file.execute("PRAGMA fullfsync=ON")  # The first read may roll back a transaction.
             (result,) = file.execute("PRAGMA integrity_check(1)").fetchone()
     except (sqlite3.Error, UnicodeDecodeError) as error:
         return str(error) if storage_error(path, error).exit_code is ExitCode.STORAGE_FAULT else ""

@@ -23,6 +23,7 @@ from errno import ENOSPC
 from hashlib import blake2b
 from pathlib import Path
 
+from dkv.host.disk import sync_data, sync_file
 from dkv.host.files import is_same_file, sync_directory
 from dkv.messages.entries import CHECKSUM_BYTES
 from dkv.messages.messages import DiskAck
@@ -53,7 +54,7 @@ class FileWatermarkStore:
         self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         if is_new:
             os.pwrite(self._file, bytes(2 * SLOT_BYTES), 0)
-        os.fsync(self._file)  # A killed process may have left an unsynced write.
+        sync_file(self._file)  # A killed process may have left an unsynced write.
         if is_new:
             sync_directory(self._path.parent)
 
@@ -98,7 +99,7 @@ class FileWatermarkStore:
                 self._open()
             if os.pwrite(self._file, slot, self._sequence % 2 * SLOT_BYTES) < len(slot):
                 raise OSError(ENOSPC, os.strerror(ENOSPC))
-            os.fdatasync(self._file)
+            sync_data(self._file)
         except OSError as error:
             raise storage_error(self._path, error) from error
 

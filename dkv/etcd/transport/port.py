@@ -1,7 +1,6 @@
 """Accepts etcd client connections, and passes them to the gRPC server or the JSON gateway."""
 
 import asyncio
-import resource
 import socket
 from ssl import SSLContext
 from typing import Any
@@ -11,6 +10,7 @@ from dkv.etcd.logging_config import throttled_logger
 from dkv.etcd.transport.connection import Connection, Connections
 from dkv.etcd.transport.grpc_server import GrpcConnection
 from dkv.etcd.transport.json_gateway import JsonGateway
+from dkv.host.resources import request_open_files
 from dkv.limits import (
     ETCD_LOGIN_CONNECTIONS,
     ETCD_MAX_CONNECTIONS,
@@ -109,11 +109,7 @@ class Port:
 
 def _raise_connection_limit() -> int:
     """Raise the open file limit, and return how many connections it allows."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     # ETCD_LOGIN_CONNECTIONS are additional slots for clients that have not authenticated yet.
     files = ETCD_MAX_CONNECTIONS + ETCD_LOGIN_CONNECTIONS + _RESERVED_FILES
-    if hard != resource.RLIM_INFINITY:
-        files = min(files, hard)
-    if soft != resource.RLIM_INFINITY and soft < files:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (files, hard))
+    files = min(files, request_open_files(files))
     return max(files - _RESERVED_FILES, files // 2)

@@ -17,7 +17,6 @@ Keys are never overwritten. A renewal keeps the key, so only the new certificate
 distributed. A revoked key is never certified again: it is renamed and a new key is generated.
 """
 
-import fcntl
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -25,6 +24,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import NamedTuple
 
+from dkv.host.file_lock import lock_file
 from dkv.ids import check_name
 from dkv.security.certificate import Certificate, read_certificate
 from dkv.security.dates import EXPIRY_WARNING_S, format_date
@@ -102,7 +102,7 @@ class CertificateDirectory:
                 f"cannot open CA directory {self.path}: {error.strerror}"
             ) from error
         with suppress(OSError):  # Some network file systems do not support locks.
-            fcntl.flock(self._lock_fd, fcntl.LOCK_EX)
+            lock_file(self._lock_fd, wait=True)
         return self
 
     def __exit__(

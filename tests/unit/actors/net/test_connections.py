@@ -13,10 +13,11 @@ connections per principal (the quota).
 
 import pytest
 
+from dkv.host.tcp_traffic import Traffic
 from dkv.limits import MS, SECOND
 from dkv_actors.gateway.principal import KeyHolder
 from dkv_actors.net.connections import Connection, Connections
-from dkv_actors.net.descriptors import ConnectionLimits, Traffic
+from dkv_actors.net.descriptors import ConnectionLimits
 
 
 def open_connection(connections: Connections, descriptor: int) -> Connection:

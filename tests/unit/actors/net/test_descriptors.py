@@ -5,13 +5,12 @@ import socket
 
 import pytest
 
+from dkv.host.tcp_traffic import is_traffic_counted, read_traffic
 from dkv.limits import MAX_CONNECTIONS, MAX_PEER_CONNECTIONS
 from dkv_actors.net.descriptors import (
     SocketHandle,
     capacity_advice,
     compute_connection_limits,
-    is_traffic_counted,
-    read_traffic,
 )
 
 

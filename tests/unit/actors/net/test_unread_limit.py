@@ -10,6 +10,7 @@ well-behaved peer or client sends without an acknowledgement.
 
 import pytest
 
+from dkv.host.tcp_traffic import Traffic
 from dkv.limits import (
     CLIENT_WINDOW_BYTES,
     KIB,
@@ -26,7 +27,6 @@ from dkv.messages.codec import max_peer_frame_bytes
 from dkv.messages.entries import WINDOW_BYTES
 from dkv_actors.gateway.principal import KeyHolder
 from dkv_actors.net.connections import Connections
-from dkv_actors.net.descriptors import Traffic
 from dkv_actors.net.unread_limit import select_connections_to_close
 
 _DAY_S = 24 * 3_600
