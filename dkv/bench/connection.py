@@ -111,7 +111,7 @@ class LoadCounts:
 
 def now_us() -> int:
     """Return the monotonic time in microseconds."""
-    return time.monotonic_ns() // 1_000
+    return time.perf_counter_ns() // 1_000
 
 
 class LoadConnection:

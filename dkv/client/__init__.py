@@ -18,6 +18,7 @@ Only the names that this module exports are public. The implementation, from top
     sync_wrappers                their blocking versions, which run on background_thread
     calls, txn, results          build operations and parse their results
     shared_engine, loop_client   drive the engine from threads, or from an event loop
+    loop_readers                 watches the sockets for any kind of event loop
     engine                       the non-blocking core: retry logic, sockets and a clock
     retries                      retries, failover and deadlines, without I/O
     grouping, node_selector      batch calls into messages, and choose a node for each message

@@ -6,7 +6,6 @@ first use, and is a real OS thread even under gevent (`gevent_compat.py`).
 """
 
 import asyncio
-import selectors
 import sys
 import threading
 import weakref
@@ -17,10 +16,10 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from dkv.client.async_client import AsyncClient
+from dkv.client.connections import open_pipe
 from dkv.client.engine import closed_error
 from dkv.client.forks import keep_for_parent, register_fork_handler
 from dkv.client.gevent_compat import (
-    MAX_SLEEP_S,
     SharedEvent,
     callback_starter,
     keep_hub_alive_until,
@@ -28,9 +27,9 @@ from dkv.client.gevent_compat import (
     thread_id,
     unpatched,
 )
-from dkv.client.shared_engine import WakePipe
 from dkv.client.watch import start_task
 from dkv.errors import Code, Rejected
+from dkv.host.polling import MAX_SLEEP_S, POLL_FUNCTION, WakePipe, create_selector
 
 T = TypeVar("T")
 # After Ctrl-C, the caller still waits this long for a cleanup, such as releasing a lock. Otherwise
@@ -184,12 +183,6 @@ class BackgroundRunner:
                 thread.finished.wait()
 
 
-class _Selector(selectors.PollSelector):
-    """A selector that bypasses gevent's monkey patching."""
-
-    _selector_cls = unpatched("select", "poll")
-
-
 class _LoopThread:
     """Runs an event loop until `stopping` is set or the owner is garbage collected."""
 
@@ -198,10 +191,10 @@ class _LoopThread:
         self.stopping = asyncio.Event()
         self.finished = SharedEvent()
         self.id = 0
-        self.loop = asyncio.SelectorEventLoop(_Selector())
+        self.loop = asyncio.SelectorEventLoop(create_selector(unpatched("select", POLL_FUNCTION)))
         self._callbacks: deque[Callable[[], None]] = deque()
         # Only the loop holds a strong reference to the pipe, so the pipe is closed with the loop.
-        pipe = WakePipe()
+        pipe = open_pipe(WakePipe)
         self._pipe = weakref.ref(pipe)
         self.loop.add_reader(pipe.descriptor, self._run_callbacks, pipe)
         self.finalizer = weakref.finalize(owner, self.call_soon, self.stopping.set)

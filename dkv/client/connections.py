@@ -9,6 +9,8 @@ import os
 import time
 import warnings
 import weakref
+from collections.abc import Callable
+from typing import TypeVar
 
 import zmq
 
@@ -18,6 +20,7 @@ from dkv.client.gevent_compat import start_thread
 from dkv.client.node_socket import CurveKeys, NodeSocket
 from dkv.host.resolver import Resolver
 
+T = TypeVar("T")
 Context = zmq.Context[zmq.Socket[bytes]]
 
 _DESCRIPTORS_PER_CONTEXT = 8
@@ -111,8 +114,8 @@ def describe_socket_error(error: zmq.ZMQError) -> str:
     )
 
 
-def open_pipe() -> tuple[int, int]:
-    """Open a pipe, and return its read and write descriptors.
+def open_pipe(create: Callable[[], T]) -> T:
+    """Return the pipe that `create` opens.
 
     Raises:
         zmq.ZMQError: Too many files are open. The error is converted so that callers need not catch
@@ -120,7 +123,7 @@ def open_pipe() -> tuple[int, int]:
             is a subclass of `OSError`, so callers would swallow it by accident.
     """
     try:
-        return os.pipe()
+        return create()
     except OSError as error:
         if error.errno in (errno.EMFILE, errno.ENFILE):
             raise zmq.ZMQError(error.errno) from error
@@ -135,7 +138,7 @@ def _check_open_files(count: int) -> None:
     descriptors: list[int] = []
     try:
         while len(descriptors) < count:
-            descriptors += open_pipe()
+            descriptors += open_pipe(os.pipe)
     finally:
         for descriptor in descriptors:
             os.close(descriptor)

@@ -1,7 +1,7 @@
 """Read saved contexts. As in kubectl, a context is a named set of endpoints and credentials.
 
-`dkvctl context` writes these files under $XDG_CONFIG_HOME/dkv or ~/.config/dkv. They contain the
-paths of key files, never the keys themselves.
+`dkvctl context` writes these files under $XDG_CONFIG_HOME/dkv, or else ~/.config/dkv (on Windows,
+%APPDATA%/dkv). They contain the paths of key files, never the keys themselves.
 
     contexts/NAME.json    one context
     current               the name of the current context
@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from dkv.client.bundle import BundleText
 from dkv.errors import Misconfigured
+from dkv.host.platforms import user_config_directory
 from dkv.host.variables import read_variable
 from dkv.ids import check_name
 
@@ -63,7 +64,7 @@ def config_directory() -> Path:
     if os.path.isabs(home):
         return Path(home, "dkv")
     try:
-        return Path.home() / ".config" / "dkv"
+        return user_config_directory() / "dkv"
     except RuntimeError:
         message = "cannot locate saved contexts because this user has no home directory"
         raise Misconfigured(f"{message}: {_REMEDY}") from None

@@ -46,7 +46,8 @@ _CLOSED = "the client is closed; create a new one"
 
 
 def _now_us() -> int:
-    return time.monotonic_ns() // 1_000
+    # On Windows before Python 3.13, `time.monotonic` advances only every 16 ms.
+    return time.perf_counter_ns() // 1_000
 
 
 def closed_error() -> Rejected:
@@ -55,11 +56,6 @@ def closed_error() -> Rejected:
     error = Rejected(Code.LOST, _CLOSED)
     error.retry = "never"
     return error
-
-
-def lease_clock() -> float:
-    """Return seconds of a monotonic clock that also runs while the machine is suspended."""
-    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 class Engine:

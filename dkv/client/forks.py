@@ -1,8 +1,9 @@
 """Notify a process's clients after a fork, so that they can reset their state in the child."""
 
-import os
 import weakref
 from typing import Protocol
+
+from dkv.host.platforms import call_after_fork
 
 
 class ForkHandler(Protocol):
@@ -31,4 +32,4 @@ def _run_handlers() -> None:
         handler.after_fork()
 
 
-os.register_at_fork(after_in_child=_run_handlers)
+call_after_fork(_run_handlers)

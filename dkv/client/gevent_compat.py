@@ -24,8 +24,7 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-# A waiting thread rechecks its condition at least this often, even without a wakeup.
-MAX_SLEEP_S = 1.0
+from dkv.host.polling import MAX_SLEEP_S, POLL_FUNCTION
 
 
 def _gevent() -> Any:
@@ -60,14 +59,13 @@ def is_hub() -> bool:
     return gevent is not None and gevent.getcurrent() is gevent.get_hub()
 
 
-def get_poll_factory() -> "Callable[[], select.poll]":
-    """Return the `select.poll` with which the caller should wait for descriptors."""
+def get_poll_function() -> Any:
+    """Return the function of `select` with which the caller should wait for descriptors."""
     if _gevent() is None:
-        return select.poll
-    factory: Callable[[], select.poll] = (
-        unpatched("select", "poll") if is_hub() else import_module("gevent.select").poll
-    )
-    return factory
+        return getattr(select, POLL_FUNCTION)
+    if is_hub():
+        return unpatched("select", POLL_FUNCTION)
+    return getattr(import_module("gevent.select"), POLL_FUNCTION)
 
 
 # -- starting ------------------------------------------------------------------------------------

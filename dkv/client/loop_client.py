@@ -22,10 +22,12 @@ import zmq
 from dkv.client import calls
 from dkv.client.async_methods import AsyncMethods
 from dkv.client.calls import CallSpec, HasId
-from dkv.client.engine import Engine, lease_clock
+from dkv.client.engine import Engine
 from dkv.client.grouping import Call, CallResult, DoneCallback, PushCallback
+from dkv.client.loop_readers import LoopReaders
 from dkv.client.node_socket import NodeSocket
 from dkv.errors import Code, Rejected, RequestError
+from dkv.host.clock import lease_clock
 
 T = TypeVar("T")
 
@@ -134,9 +136,12 @@ class LoopClient(AsyncMethods):
 
     def _bind_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Let this loop drive the engine from now on."""
-        if self._loop is not None and self._loop is not loop:
+        if self._loop is loop:
+            return
+        if self._loop is not None:
             self._unbind_loop(self._loop)
         self._loop = loop
+        self._readers = LoopReaders(loop)
 
     def _unbind_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Detach from the previous event loop, and fail the calls that were started in it."""
@@ -163,13 +168,12 @@ class LoopClient(AsyncMethods):
 
     def _listen(self, endpoint_id: int, connection: NodeSocket) -> Callable[[], None]:
         """Add a connection's descriptors to the loop, and return a function that removes them."""
-        loop = self._loop
-        assert loop is not None
         # The monitor is ZeroMQ's socket for a connection's connect and disconnect events.
         descriptors = int(connection.socket.get(zmq.FD)), int(connection.monitor.get(zmq.FD))
         for descriptor, handler in zip(descriptors, (self._read, self._read_monitor), strict=True):
-            loop.add_reader(descriptor, _call_weakly, weakref.WeakMethod(handler), endpoint_id)
-        return partial(_stop_listening, loop, descriptors)
+            callback = partial(_call_weakly, weakref.WeakMethod(handler), endpoint_id)
+            self._readers.add(descriptor, callback)
+        return partial(self._readers.remove, *descriptors)
 
     def _read(self, endpoint_id: int) -> None:
         """Read replies, and schedule a flush.
@@ -240,9 +244,3 @@ def _call_weakly(method: "weakref.WeakMethod[Callable[..., None]]", *args: int) 
     bound_method = method()
     if bound_method is not None:
         bound_method(*args)
-
-
-def _stop_listening(loop: asyncio.AbstractEventLoop, descriptors: tuple[int, ...]) -> None:
-    if not loop.is_closed():
-        for descriptor in descriptors:
-            loop.remove_reader(descriptor)

@@ -12,11 +12,8 @@ An exception from a signal handler, such as Ctrl-C, can interrupt a thread anywh
 interrupts the engine, the engine's state is unknown, so the engine is reset.
 """
 
-import os
-import select
 from collections import deque
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from copy import copy
 from functools import partial
 from typing import Any
@@ -27,9 +24,10 @@ from dkv.client.calls import CallSpec
 from dkv.client.connections import describe_socket_error, open_pipe
 from dkv.client.engine import Engine
 from dkv.client.forks import register_fork_handler
-from dkv.client.gevent_compat import Wakeup, current_thread_or_greenlet, get_poll_factory, is_hub
+from dkv.client.gevent_compat import Wakeup, current_thread_or_greenlet, get_poll_function, is_hub
 from dkv.client.grouping import CallResult, DoneCallback
 from dkv.errors import Code, RequestError, Uncertain
+from dkv.host.polling import POLLIN, WakePipe, create_poll
 
 # These are raised as `Uncertain` with the code LOST: the result cannot be delivered, so it is
 # unknown whether the call was applied.
@@ -57,8 +55,8 @@ class SharedEngine:
         self._queue: list[_Waiter] = []
         self._actions: deque[Callable[[], object]] = deque()
         self._wake_pipe: WakePipe | None = None
-        self._poll_factory = get_poll_factory()
-        self._poll = self._poll_factory()
+        self._poll_function = get_poll_function()
+        self._poll = create_poll(self._poll_function)
         # Maps each polled file descriptor to its read callback.
         self._handlers: dict[int, Callable[[], None]] = {}
 
@@ -200,7 +198,7 @@ class SharedEngine:
                 # action, but cannot lose it.
                 self._actions[0]()
                 self._actions.popleft()
-            if engine.sockets_changed or self._poll_factory is not get_poll_factory():
+            if engine.sockets_changed or self._poll_function is not get_poll_function():
                 self._register()
             while engine.retries.ready:  # The calls that are due to be sent or resent.
                 engine.flush()
@@ -229,13 +227,13 @@ class SharedEngine:
         """Register the current sockets for polling, and read what has already arrived."""
         engine = self._engine
         engine.sockets_changed = False
-        self._poll_factory = get_poll_factory()
-        self._poll = self._poll_factory()
+        self._poll_function = get_poll_function()
+        self._poll = create_poll(self._poll_function)
         self._handlers = {}
         if not engine.connections:
             self._wake_pipe = None
             return
-        self._wake_pipe = WakePipe()
+        self._wake_pipe = open_pipe(WakePipe)
         self._handlers[self._wake_pipe.descriptor] = self._wake_pipe.clear
         for endpoint_id, connection in engine.connections.items():
             self._handlers[int(connection.socket.get(zmq.FD))] = partial(engine.read, endpoint_id)
@@ -244,7 +242,7 @@ class SharedEngine:
             )
             engine.read_monitor(endpoint_id)
         for descriptor in self._handlers:
-            self._poll.register(descriptor, select.POLLIN)
+            self._poll.register(descriptor, POLLIN)
 
     def _wake_driver(self) -> None:
         """Wake the driving thread, if it sleeps in `_poll_sockets`."""
@@ -262,31 +260,3 @@ class _Waiter:
         self.is_done = is_done
         self.thread = current_thread_or_greenlet()
         self.wakeup = Wakeup()
-
-
-class WakePipe:
-    """A self-pipe with which other threads interrupt a thread that polls `descriptor`."""
-
-    # The default lets `__del__` run even if `__init__` was interrupted.
-    _descriptors: tuple[int, ...] = ()
-
-    def __init__(self) -> None:
-        self._descriptors = open_pipe()
-        self.descriptor, self._write_descriptor = self._descriptors
-        for descriptor in self._descriptors:
-            os.set_blocking(descriptor, False)
-
-    def wake(self) -> None:
-        """Make `descriptor` readable."""
-        # If the pipe is full, the polling thread will wake up anyway.
-        with suppress(BlockingIOError):
-            os.write(self._write_descriptor, b"\0")
-
-    def clear(self) -> None:
-        """Discard pending wakeups."""
-        with suppress(BlockingIOError):
-            os.read(self.descriptor, 4_096)
-
-    def __del__(self) -> None:
-        for descriptor in self._descriptors:
-            os.close(descriptor)

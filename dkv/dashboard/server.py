@@ -3,7 +3,6 @@
 import asyncio
 import ipaddress
 import os
-import signal
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from pathlib import Path
@@ -18,6 +17,7 @@ from dkv.dashboard.poller import poll_cluster
 from dkv.dashboard.routes import Routes
 from dkv.errors import Misconfigured
 from dkv.host.resolver import look_up_with_timeout
+from dkv.host.signals import add_signal_handlers, existing_signals
 from dkv.ids import Address
 
 
@@ -60,8 +60,8 @@ async def serve(
     """
     auth = Auth(options.secret, (options.listen.host, *options.allowed_hosts))
     stop_event = asyncio.Event()
-    for signal_number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(signal_number, stop_event.set)
+    stop_signals = existing_signals("SIGINT", "SIGTERM", "SIGBREAK")
+    add_signal_handlers(asyncio.get_running_loop(), stop_signals, lambda _signum: stop_event.set())
     async with AsyncClient(**client_options) as client:
         model = ClusterModel(options.cluster_name)
         routes = Routes(model, client, auth, options.allow_writes)

@@ -10,7 +10,6 @@ because gevent does not patch it (see `dkv.client.gevent_compat`).
 """
 
 import _socket
-import signal
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -18,6 +17,7 @@ from contextlib import closing
 from typing import NamedTuple, TypeVar
 
 from dkv.errors import Misconfigured
+from dkv.host.signals import call_with_signals_blocked
 from dkv.ids import Address, parse_address
 
 _LOOKUP_TIMEOUT_S = 3.0
@@ -297,11 +297,7 @@ def _start_with_signals_blocked(start: Callable[[_Task], T], task: _Task) -> T:
 
     Otherwise Ctrl-C might be delivered to the new thread and fail to wake the main thread.
     """
-    old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-    try:
-        return start(task)
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
+    return call_with_signals_blocked(lambda: start(task))
 
 
 def _try_connect(ip: str, timeout_s: float) -> str:

@@ -29,7 +29,7 @@ class _Attempt:
     """One operation, from before it is sent until its outcome is known."""
 
     def __init__(self, operation: Operation, spec: CallSpec[Any]) -> None:
-        self.operation = operation._replace(call_time=time.monotonic_ns())
+        self.operation = operation._replace(call_time=time.perf_counter_ns())
         # Send the same request, but keep the raw response, which has the store's revision.
         self.spec: CallSpec[CallResult] = CallSpec(spec.op, lambda response: response)
         self.outcome: Operation | None = None  # None if nothing is to be added to the history.
@@ -37,7 +37,7 @@ class _Attempt:
     def record_result(self, response: CallResult) -> None:
         result = response.result
         operation = self.operation._replace(
-            return_time=time.monotonic_ns(), store_revision=response.revision, node=response.node
+            return_time=time.perf_counter_ns(), store_revision=response.revision, node=response.node
         )
         if operation.op == "get":
             value, revision, *_ = result or (None, 0)
@@ -50,7 +50,7 @@ class _Attempt:
     def record_error(self, error: RequestError) -> None:
         """Record a failed condition or an unknown outcome, and ignore other rejections."""
         if isinstance(error, ConditionFailed):
-            return_time = time.monotonic_ns()
+            return_time = time.perf_counter_ns()
             self.outcome = self.operation._replace(
                 return_time=return_time, ok=False, revision=error.key_revision
             )

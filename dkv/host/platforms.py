@@ -1,0 +1,52 @@
+"""Refuse the features that Windows cannot support, and adapt to its conventions."""
+
+import os
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+from dkv.errors import Misconfigured
+
+IS_WINDOWS = sys.platform == "win32"
+DEFAULT_EDITOR = "notepad" if IS_WINDOWS else "vi"
+
+
+def require_posix(feature: str, remedy: str = "use WSL, Docker, Linux or macOS") -> None:
+    """Raise `Misconfigured` on Windows.
+
+    Args:
+        feature: What the user tried, such as "running a node".
+        remedy: What to do instead.
+    """
+    if IS_WINDOWS:
+        raise Misconfigured(f"{feature} is not supported on Windows; {remedy}")
+
+
+def call_after_fork(function: Callable[[], object]) -> None:
+    """Call a function in every forked child. Windows cannot fork."""
+    if sys.platform != "win32":
+        os.register_at_fork(after_in_child=function)
+
+
+def user_config_directory() -> Path:
+    """Return the directory for the user's settings: ~/.config, or %APPDATA% on Windows.
+
+    Raises:
+        RuntimeError: The user has no home directory.
+    """
+    if IS_WINDOWS:
+        return Path(os.environ.get("APPDATA") or Path.home() / "AppData" / "Roaming")
+    return Path.home() / ".config"
+
+
+def split_command(line: str) -> list[str]:
+    """Split a command line into words. On Windows, a backslash is an ordinary character.
+
+    Raises:
+        ValueError: A quote is not closed.
+    """
+    import shlex  # Imported lazily, because every command loads this module.
+
+    if IS_WINDOWS:
+        return [word.strip('"') for word in shlex.split(line, posix=False)]
+    return shlex.split(line)

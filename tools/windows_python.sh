@@ -1,0 +1,39 @@
+#!/bin/sh
+# Install Python for Windows, with dkv and its test dependencies, into a directory.
+# DIRECTORY/python then runs that interpreter under Wine. Used by `make windows-test`.
+#
+# Usage: windows_python.sh DIRECTORY PYTHON_VERSION UV
+set -eu
+
+for program in wine micromamba; do
+    if ! command -v "$program" >/dev/null; then
+        echo "$program is not installed; install it to test the Windows client on Linux" >&2
+        exit 2
+    fi
+done
+
+mkdir -p "$1"
+directory=$(cd "$1" && pwd)
+prefix=$directory/prefix
+packages=$prefix/Lib/site-packages
+
+rm -rf "$prefix" "$directory/python"
+micromamba create --quiet --yes --prefix "$prefix" --platform win-64 \
+    --override-channels --channel conda-forge "python=$2"
+# micromamba puts pip into lib/, which Wine would confuse with the standard library in Lib/.
+rm -rf "${prefix:?}/lib"
+# Without an activated environment, Python finds libraries only beside python.exe.
+cp "$prefix"/Library/bin/*.dll "$prefix"
+"$3" pip install --quiet --python-platform windows --python-version "$2" --target "$packages" \
+    --requirement requirements/runtime.txt --requirement requirements/test.txt --editable .
+# The editable installation lists Linux paths. Wine shows the root directory as drive Z.
+sed -i 's|^/|Z:/|' "$packages"/*dkv*.pth
+
+export WINEPREFIX="$directory/wine" WINEDEBUG=-all
+wine winecfg -v win10
+
+cat >"$directory/python" <<END
+#!/bin/sh
+WINEPREFIX="$WINEPREFIX" WINEDEBUG=-all exec wine "$prefix/python.exe" "\$@"
+END
+chmod +x "$directory/python"
