@@ -1,10 +1,39 @@
 """dkv: a replicated, strongly consistent key-value store for configuration and coordination.
 
-Applications use `dkv.client`, and `dkv.testing` in their tests. Everything else is internal.
+    from dkv import Client
+
+    with Client() as kv:
+        kv.put("greeting", "hello")
+        print(kv.get("greeting").text)
+
+This package exports the names of `dkv.client`. Applications may also use `dkv.recipes`, and
+`dkv.testing` in their tests. Everything else is internal.
 
 The core of a node (`raft`, `cluster`, `kv`, `messages` and `protocol`) has no I/O, clock, threads
 or source of randomness, so that it can be simulated deterministically. The package `dkv_actors`
 runs that core as a node, and `dkv_cli` contains the command-line programs.
 """
 
+from typing import TYPE_CHECKING
+
 __version__ = "0.5.0.dev0"
+
+# Type checkers must not see `__getattr__`, or they would accept every misspelt name.
+if TYPE_CHECKING:
+    from dkv.client import *  # noqa: F403
+else:
+
+    def __getattr__(name: str) -> object:
+        """Import the client on first use, so that nodes and the pytest plugin do not load it."""
+        # The client exports only classes. Python also asks here for submodules, as in
+        # `from dkv import limits`, and that must not import the client.
+        if name == "__all__" or name[:1].isupper():
+            from dkv import client
+
+            if name == "__all__" or name in client.__all__:
+                return getattr(client, name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+    def __dir__() -> list[str]:
+        """Show the client's names to `help` and to completion."""
+        return sorted({*globals(), *__getattr__("__all__")})

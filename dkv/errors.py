@@ -4,6 +4,7 @@
     ├── Misconfigured          invalid configuration, detected before anything runs
     ├── FatalError             the node must exit; carries an `ExitCode`
     ├── LeaseLost              a lease, and with it a lock or leadership, may have expired
+    ├── LockTimeout            a lock was not acquired in time; also a `TimeoutError`
     └── RequestError           a client request failed; carries a `Code`
         ├── Rejected           the request was not applied and never will be
         │   ├── ConditionFailed    the key was not at the expected revision
@@ -338,6 +339,10 @@ class EvictedError(FatalError):
 
 class LeaseLost(DkvError):
     """A lease is gone, or was not renewed in time and may expire at any moment."""
+
+
+class LockTimeout(DkvError, TimeoutError):
+    """A `with` statement did not acquire its lock within the lock's `timeout`."""
 
 
 class RequestError(DkvError):

@@ -1,10 +1,10 @@
 """The Python client for dkv.
 
-    from dkv.client import Client
+    from dkv import Client
 
     with Client(bundle="app.dkvkey") as kv:  # or Client(), for the cluster that dkvctl uses
         kv.put("greeting", "hello")
-        print(kv.get("greeting").value)
+        print(kv.get("greeting").text)
 
 `AsyncClient` has the same methods as coroutines. A call that fails raises `Rejected` if it had no
 effect, and `Uncertain` if it may have had one. Both are subclasses of `DkvError`.
@@ -64,6 +64,7 @@ from dkv.errors import (
     DkvError,
     Invalid,
     LeaseLost,
+    LockTimeout,
     Misconfigured,
     Rejected,
     RequestError,
@@ -110,6 +111,7 @@ __all__ = [
     "LeaseInfo",
     "LeaseLost",
     "Lock",
+    "LockTimeout",
     "MemberInfo",
     "Misconfigured",
     "NodeStatus",

@@ -52,6 +52,7 @@ CONSISTENCY_LEVELS = (LINEARIZABLE, SERIALIZABLE)
 # How long a node may hold a `tail` request while there are no new log entries. This must be shorter
 # than the time after which `retries.py` resends a request.
 TAIL_WAIT_MS = 1_000
+_MAX_TIMEOUT_S = 1e9
 
 
 class HasId(Protocol):
@@ -107,6 +108,16 @@ class CallSpec(NamedTuple, Generic[T]):
     kind: str | None = None
     wait_us: int = 0
     timeout: float | None = None
+
+    def with_timeout(self, timeout: float) -> "CallSpec[T]":
+        """Return a copy with its own timeout in seconds. Raise `Invalid` if it is out of range."""
+        if isinstance(timeout, bool) or not 0 < as_seconds("timeout", timeout) <= _MAX_TIMEOUT_S:
+            message = (
+                f"`timeout` must be greater than 0 and at most 1e9 seconds, not {timeout!r}; pass "
+                "None for the client's timeout"
+            )
+            raise Invalid(Code.BAD_REQUEST, message)
+        return self._replace(timeout=timeout)
 
 
 # -- arguments -----------------------------------------------------------------------------------

@@ -50,6 +50,7 @@ class AsyncLease:
         ttl: float,
         on_lost: Callable[["AsyncLease"], object] | None,
         lease: int = 0,
+        timeout: float | None = None,
     ) -> None:
         calls.ttl_ms(ttl)  # Raises if the TTL is invalid.
         calls.check_on_lost(on_lost)
@@ -59,6 +60,7 @@ class AsyncLease:
         self._kv = kv
         self._held_leases = held_leases
         self._on_lost = on_lost
+        self._grant_timeout = timeout
         # A nonzero `lease` is the id of an existing lease, which is renewed instead of granted.
         self._exists = bool(lease)
         self._is_owner = not lease
@@ -163,11 +165,22 @@ class AsyncLease:
                 futures, timeout=_LOST_REVOKE_TIMEOUT_S if self.lost.is_set() else timeout
             )
 
+    def _revoked_nothing(self) -> bool:
+        """Return whether the revocation found the lease, or all its keys, already gone."""
+        if not self._cleanups or not (revocation := self._cleanups[0]).done():
+            return False
+        if isinstance(error := revocation.exception(), RequestError):
+            return error.code is Code.NO_SUCH_LEASE
+        deleted_keys: int = revocation.result().result
+        return deleted_keys == 0
+
     async def _grant(self, *then: Do) -> Outcome:
         """Grant the lease in one transaction with other operations, and begin to renew it."""
         sent_at = self._kv._clock()
         # `Do` builds the operations of a transaction.
-        outcome = await self._kv.txn(then=[Do.grant(self.id, self.ttl), *then])
+        outcome = await self._kv.txn(
+            then=[Do.grant(self.id, self.ttl), *then], timeout=self._grant_timeout
+        )
         self.ttl = outcome.results[0]
         self._exists = True
         await self._start_renewing(sent_at)
@@ -178,7 +191,7 @@ class AsyncLease:
         clock = self._kv._clock
         while clock() - sent_at > self.ttl / 2:
             sent_at = clock()
-            ttl = await self._kv.renew(self.id)
+            ttl = await self._kv.renew(self.id, timeout=self._grant_timeout)
             if not ttl:
                 raise LeaseLost(f"lease {self.id:x} not found; it may have expired or been revoked")
             self.ttl = ttl

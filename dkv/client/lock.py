@@ -33,6 +33,7 @@ from dkv.errors import (
     Compacted,
     Invalid,
     LeaseLost,
+    LockTimeout,
     RequestError,
     Unavailable,
     Uncertain,
@@ -50,6 +51,7 @@ _FIRST_POLL_WAIT_MS = 2_000
 _OWN_KEY_WATCH_DELAY_S = 0.25
 _OUTAGE_ERRORS: tuple[type[Exception], ...] = LeaseLost, Uncertain, Unavailable
 _OUT_OF_QUEUE = "the lock's key was deleted or detached from the lease"
+_GONE_AT_RELEASE = "its key was deleted or overwritten, or its lease was revoked"
 _NOT_FIRST = (
     "an earlier holder or waiter has regained the lock, probably because the cluster was restored "
     "from a backup"
@@ -186,14 +188,7 @@ class _Contender:
 
     # -- acquiring -------------------------------------------------------------------------------
     async def _acquire(self, value: Key, timeout: float | None) -> int:
-        seconds = float("inf") if timeout is None else as_seconds("timeout", timeout)
-        # Reject True and -1, which would mean "wait forever" to `threading.Lock.acquire`.
-        if isinstance(timeout, bool) or not seconds >= 0:
-            message = (
-                "`timeout` must be a non-negative number of seconds or None (no timeout), not "
-                f"{timeout!r}"
-            )
-            raise Invalid(Code.BAD_REQUEST, message)
+        seconds = _wait_seconds(timeout)
         if self.remaining or self._waiting_pid == os.getpid():
             message = (
                 f"this object already holds or is waiting for {quote_key(self._name)}; locks and "
@@ -342,6 +337,19 @@ class _Contender:
             await self._released_lease._wait_for_revoke()
 
 
+def _wait_seconds(timeout: float | None) -> float:
+    """Validate how long to wait for a lock, and convert None to infinity."""
+    seconds = float("inf") if timeout is None else as_seconds("timeout", timeout)
+    # Reject True and -1, which would mean "wait forever" to `threading.Lock.acquire`.
+    if isinstance(timeout, bool) or not seconds >= 0:
+        message = (
+            "`timeout` must be a non-negative number of seconds or None (no timeout), not "
+            f"{timeout!r}"
+        )
+        raise Invalid(Code.BAD_REQUEST, message)
+    return seconds
+
+
 async def _completes_while_held(work: Awaitable[None], lease: AsyncLease, seconds: float) -> bool:
     """Return whether `work` ends before a timeout or the loss of the lease. If not, cancel it."""
     work_task = start_task(work)
@@ -368,11 +376,28 @@ class AsyncLock(_Contender):
         lost: An `asyncio.Event` that is set when the lock is lost.
     """
 
+    def __init__(
+        self,
+        kv: LoopClient,
+        leases: HeldLeases,
+        polls: SharedPolls,
+        name: Key,
+        ttl: float,
+        on_lost: Callable[[Any], object] | None,
+        timeout: float | None,
+        value: Key | None,
+    ) -> None:
+        super().__init__(kv, leases, polls, name, ttl, on_lost)
+        self._timeout = _wait_seconds(timeout)
+        self._value = None if value is None else as_bytes(value)
+        # Why the lock was lost, if `_leave_block` has found that it was.
+        self._loss_reason = ""
+
     async def acquire(self, timeout: float | None = None) -> int:
         """Wait for the lock.
 
         Args:
-            timeout: Seconds to wait. None waits forever, and 0 tries once.
+            timeout: Seconds to wait, where 0 tries once. Default: the lock's `timeout`, or forever.
 
         Returns:
             The fencing token, or 0 if the timeout expired.
@@ -382,7 +407,10 @@ class AsyncLock(_Contender):
                 lock. In all other outages the method keeps waiting.
             Invalid: This object is already holding or waiting, or `timeout` is negative.
         """
-        return await self._acquire(b"", timeout)
+        # The default is computed now, because the process may have forked since `__init__`.
+        value = self._kv.default_lock_value() if self._value is None else self._value
+        self._loss_reason = ""
+        return await self._acquire(value, self._timeout if timeout is None else timeout)
 
     async def release(self) -> None:
         """Release the lock, if it was acquired.
@@ -392,11 +420,84 @@ class AsyncLock(_Contender):
         """
         await self._release()
 
-    async def __aenter__(self) -> int:
-        return await self.acquire()
+    async def locked(self, *, timeout: float | None = None) -> bool:
+        """Ask the cluster whether anyone holds the lock.
 
-    async def __aexit__(self, *_error: object) -> None:
-        await self.release()
+        To find out whether this object holds it, use `token` or `check`.
+
+        Args:
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            Whether the lock has a holder, in this process or any other.
+        """
+        return not await self._queue._replace(timeout=timeout).is_empty()
+
+    async def holder(self, *, timeout: float | None = None) -> Item | None:
+        """Ask the cluster who holds the lock.
+
+        Args:
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            The holder's item, or None if the lock is free. Its `text` describes the holder, and
+            its `created` is the fencing token.
+        """
+        return await self._queue._replace(timeout=timeout).first()
+
+    async def __aenter__(self) -> int:
+        if token := await self.acquire():
+            return token
+        raise LockTimeout(
+            f"could not acquire lock {quote_key(self._name)} within {self._timeout:g}s; try again "
+            "later, or increase `timeout`"
+        )
+
+    async def __aexit__(
+        self, _type: object, error: BaseException | None, _traceback: object
+    ) -> None:
+        await self._leave_block()
+        self._report_loss(error)
+
+    def _known_loss(self) -> str:
+        """Return why this process has lost the lock, or "" if it holds or has released it."""
+        lease = self._lease
+        if lease is None or lease.remaining or lease._pid != os.getpid():
+            return ""
+        return lease._not_held_reason
+
+    async def _leave_block(self) -> None:
+        """Release the lock, and record in `_loss_reason` whether it was held until now."""
+        clock = self._kv._clock
+        lease = self._lease
+        safe_until = clock() + self.remaining
+        reason = self._known_loss()
+        await self._release()
+        # If an outage has delayed the release, the lease may have expired after the block had
+        # finished, which is harmless.
+        if lease is not None and clock() < safe_until and lease._revoked_nothing():
+            reason = _GONE_AT_RELEASE
+        self._loss_reason = reason
+        is_reused = self._lease is not None or self._waiting_pid
+        if reason and not self.lost.is_set() and not is_reused:
+            self.lost.set()
+            if self._on_lost is not None:
+                # Called directly, a failing callback would replace the exception in flight.
+                asyncio.get_running_loop().call_soon(self._on_lost, self)
+
+    def _report_loss(self, error: BaseException | None) -> None:
+        """Raise `LeaseLost` if the lock was lost, or add a note to the `error` in flight."""
+        # A `Client` that was closed inside the block could not run `_leave_block`.
+        reason = self._loss_reason or self._known_loss()
+        if not reason:
+            return
+        message = (
+            f"lock {quote_key(self._name)} was lost before its block finished: {reason}; another "
+            "client may have held it, so check the work that it protected"
+        )
+        if error is None:
+            raise LeaseLost(message)
+        error.add_note(message)
 
 
 class AsyncElection(_Contender):
@@ -431,6 +532,9 @@ class AsyncElection(_Contender):
     async def lead(self, value: Key) -> AsyncIterator[int]:
         """Return a context manager that calls `campaign` on entry and `resign` on exit.
 
+        Unlike with a lock, leaving the block raises nothing if the leadership was lost, because
+        that is how a leader's work normally stops. Call `check` in the block if you need an error.
+
         Args:
             value: The value to publish as the leader.
 
@@ -443,11 +547,12 @@ class AsyncElection(_Contender):
         finally:
             await self.resign()
 
-    async def proclaim(self, value: Key) -> None:
+    async def proclaim(self, value: Key, *, timeout: float | None = None) -> None:
         """Publish a new value without giving up the leadership.
 
         Args:
             value: The new value.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Raises:
             LeaseLost: This candidate is not the leader.
@@ -462,7 +567,7 @@ class AsyncElection(_Contender):
             async with self._version_lock:
                 lease.check()
                 version = position.version
-                if await self._kv.txn([position], [put]):
+                if await self._kv.txn([position], [put], timeout=timeout):
                     position.confirm(version + 1)
                     return
             # Someone else has changed the key. Wait until `_watch_own_key` either confirms the new
@@ -470,14 +575,17 @@ class AsyncElection(_Contender):
             while lease.remaining and position.version == version:
                 await asyncio.sleep(RETRY_DELAY_S)
 
-    async def leader(self) -> Item | None:
+    async def leader(self, *, timeout: float | None = None) -> Item | None:
         """Look up the current leader.
+
+        Args:
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
             The leader's item, or None if there is no leader. Its `value` is the published value,
             and its `created` is the fencing token.
         """
-        return await self._queue.first()
+        return await self._queue._replace(timeout=timeout).first()
 
     async def observe(self) -> AsyncIterator[Item | None]:
         """Follow changes of the leader and of its value.

@@ -21,10 +21,14 @@ _UNSUPPORTED_RETRY_S = 60.0
 
 
 class LockQueue(NamedTuple):
-    """Reads the queue of the lock `name` through the client `kv`."""
+    """Reads the queue of the lock `name` through the client `kv`.
+
+    `timeout` applies to each read, in seconds. None selects the client's timeout.
+    """
 
     kv: LoopClient
     name: bytes
+    timeout: float | None = None
 
     async def transact(self, send: Callable[[Do], Awaitable[Outcome]], before: int = 0) -> Outcome:
         """Run a transaction that ends by reading the queue.
@@ -54,7 +58,10 @@ class LockQueue(NamedTuple):
     ) -> Outcome:
         """Like `transact`, for a linearizable transaction with these conditions and other reads."""
         return await self.transact(
-            lambda read: self.kv.txn(when, [*then, read], consistency=LINEARIZABLE), before
+            lambda read: self.kv.txn(
+                when, [*then, read], consistency=LINEARIZABLE, timeout=self.timeout
+            ),
+            before,
         )
 
     async def summarise(self, outcome: Outcome, before: int = 0) -> QueueSummary:
@@ -73,7 +80,11 @@ class LockQueue(NamedTuple):
         items = [*result.items]
         if result.token:  # A pagination token, unrelated to the fencing token.
             rest = self.kv.list(
-                self.name + b"/", keys_only=True, token=result.token, consistency=LINEARIZABLE
+                self.name + b"/",
+                keys_only=True,
+                token=result.token,
+                consistency=LINEARIZABLE,
+                timeout=self.timeout,
             )
             items += [item async for item in rest]
         contenders = sort_contenders(self.name, items)
@@ -96,4 +107,6 @@ class LockQueue(NamedTuple):
                 if not (lease := (await self.summarise(outcome)).first):
                     return None
                 key = contender_key(self.name, lease)
-                return await self.kv.get(key, revision=outcome.revision, consistency=LINEARIZABLE)
+                return await self.kv.get(
+                    key, revision=outcome.revision, consistency=LINEARIZABLE, timeout=self.timeout
+                )

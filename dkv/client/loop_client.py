@@ -53,11 +53,12 @@ class LoopClient(AsyncMethods):
         # An ordered set of the in-flight calls from `_start_cleanup`.
         self._cleanups: dict[asyncio.Future[CallResult], None] = {}
 
-    async def revoke(self, lease: HasId | int) -> int:
+    async def revoke(self, lease: HasId | int, *, timeout: float | None = None) -> int:
         """Revoke a lease and delete its keys. This continues even if the caller is cancelled.
 
         Args:
             lease: The lease or its id.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             The number of deleted keys.
@@ -66,11 +67,15 @@ class LoopClient(AsyncMethods):
             Rejected: The lease does not exist (code `NO_SUCH_LEASE`).
         """
         request = calls.revoke(lease)
+        if timeout is not None:
+            request = request.with_timeout(timeout)
         future = self._start_cleanup(request)
         await asyncio.wait([future])
         return request.parse(future.result())
 
-    async def _call(self, request: CallSpec[T]) -> T:
+    async def _call(self, request: CallSpec[T], timeout: float | None = None) -> T:
+        if timeout is not None:
+            request = request.with_timeout(timeout)
         call, future = self._begin(request)
         try:
             return request.parse(await future)
@@ -88,8 +93,10 @@ class LoopClient(AsyncMethods):
         self._engine.retries.refresh_members()
         self._flush_soon()
 
-    async def _call_batch(self, requests: Sequence[CallSpec[T]]) -> Sequence[T]:
-        return await asyncio.gather(*map(self._call, requests))
+    async def _call_batch(
+        self, requests: Sequence[CallSpec[T]], timeout: float | None
+    ) -> Sequence[T]:
+        return await asyncio.gather(*(self._call(request, timeout) for request in requests))
 
     def _start_cleanup(self, request: CallSpec[Any]) -> asyncio.Future[CallResult]:
         """Start a call that belongs to no task, so that cancelling a task does not abort it.

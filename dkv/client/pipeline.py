@@ -94,46 +94,55 @@ class Pipeline:
         if exc_type is None:
             self.wait()
 
-    def put(self, key: Key, value: Key, *, expected: int | None = None) -> PendingResult[Written]:
+    def put(
+        self, key: Key, value: Key, *, expected: int | None = None, timeout: float | None = None
+    ) -> PendingResult[Written]:
         """Start a `Client.put`.
 
         Args:
             key: The key.
             value: The new value.
             expected: Write only if the key is at this revision, or with 0, if it does not exist.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             The pending result.
         """
-        return self._start(calls.put(key, value, expected))
+        return self._start(calls.put(key, value, expected), timeout)
 
     @deprecated_keyword("level", "consistency")
-    def get(self, key: Key, *, consistency: str | None = None) -> PendingResult[Item | None]:
+    def get(
+        self, key: Key, *, consistency: str | None = None, timeout: float | None = None
+    ) -> PendingResult[Item | None]:
         """Start a `Client.get`.
 
         Args:
             key: The key.
             consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             The pending item, which is None if the key does not exist.
         """
-        return self._start(calls.get(key, consistency or self._consistency))
+        return self._start(calls.get(key, consistency or self._consistency), timeout)
 
-    def delete(self, key: Key, *, expected: int | None = None) -> PendingResult[Deleted]:
+    def delete(
+        self, key: Key, *, expected: int | None = None, timeout: float | None = None
+    ) -> PendingResult[Deleted]:
         """Start a `Client.delete`.
 
         Args:
             key: The key.
             expected: Delete only if the key is at this revision.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             The pending result.
         """
-        return self._start(calls.delete(key, expected))
+        return self._start(calls.delete(key, expected), timeout)
 
     def delete_range(
-        self, start: Key, end: Key = b"", *, limit: int | None = None
+        self, start: Key, end: Key = b"", *, limit: int | None = None, timeout: float | None = None
     ) -> PendingResult[Deleted]:
         """Start a `Client.delete_range`.
 
@@ -141,26 +150,33 @@ class Pipeline:
             start: The first key of the range.
             end: The exclusive end of the range. If empty, the range has no upper bound.
             limit: The maximum number of keys to delete.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             The pending result.
         """
-        return self._start(calls.delete_range(start, end, limit))
+        return self._start(calls.delete_range(start, end, limit), timeout)
 
-    def add(self, key: Key, by: int = 1) -> PendingResult[int]:
+    def add(self, key: Key, by: int = 1, *, timeout: float | None = None) -> PendingResult[int]:
         """Start a `Client.add`.
 
         Args:
             key: The counter's key.
             by: The amount to add, which may be negative.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             The pending new value.
         """
-        return self._start(calls.add(key, by))
+        return self._start(calls.add(key, by), timeout)
 
     def txn(
-        self, when: Iterable[Compare] = (), then: Iterable[Do] = (), otherwise: Iterable[Do] = ()
+        self,
+        when: Iterable[Compare] = (),
+        then: Iterable[Do] = (),
+        otherwise: Iterable[Do] = (),
+        *,
+        timeout: float | None = None,
     ) -> PendingResult[Outcome]:
         """Start a `Client.txn`.
 
@@ -168,11 +184,12 @@ class Pipeline:
             when: The conditions, built with `If`.
             then: The operations to execute if all conditions hold, built with `Do`.
             otherwise: The operations to execute if any condition fails.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             The pending outcome.
         """
-        return self._start(transact(Do.txn(when, then, otherwise), self._consistency))
+        return self._start(transact(Do.txn(when, then, otherwise), self._consistency), timeout)
 
     def wait(self) -> None:
         """Wait until every call has a result or error."""
@@ -188,7 +205,9 @@ class Pipeline:
         self.wait()
         return [pending._error or pending.result() for pending in self._results]
 
-    def _start(self, request: CallSpec[T]) -> PendingResult[T]:
+    def _start(self, request: CallSpec[T], timeout: float | None) -> PendingResult[T]:
+        if timeout is not None:
+            request = request.with_timeout(timeout)
         pending = PendingResult(request, self._run)
 
         def done(response: CallResult | None, error: RequestError | None) -> None:

@@ -4,6 +4,7 @@ Most results are named tuples. The results that describe nodes and the cluster a
 dictionaries, which also keep any keys that a newer node adds.
 """
 
+import json
 from collections.abc import Sequence
 from typing import Any, NamedTuple, NotRequired, TypedDict, TypeVar
 
@@ -67,6 +68,28 @@ class Item(NamedTuple):
     author: str = ""
     wall: int = 0
     lease: int = 0
+
+    @property
+    def text(self) -> str:
+        """The value, decoded as UTF-8.
+
+        Raises:
+            ValueError: The value is not valid UTF-8, or only keys were requested.
+        """
+        if self.value is None:
+            raise ValueError("the item has no value; read it without `keys_only`")
+        return self.value.decode()
+
+    def json(self) -> Any:
+        """Parse the value as JSON.
+
+        Returns:
+            The result of `json.loads`.
+
+        Raises:
+            ValueError: The value is not valid JSON, or only keys were requested.
+        """
+        return json.loads(self.text)
 
 
 class Difference(NamedTuple):
@@ -277,6 +300,27 @@ class Event(NamedTuple):
     lease: int = 0
     previous: Item | None = None
     last: bool = True
+
+    @property
+    def text(self) -> str | None:
+        """The new value, decoded as UTF-8, or None if the event is not a put.
+
+        Raises:
+            ValueError: The value is not valid UTF-8.
+        """
+        return None if self.value is None else self.value.decode()
+
+    def json(self) -> Any:
+        """Parse the new value as JSON.
+
+        Returns:
+            The result of `json.loads`, or None if the event is not a put.
+
+        Raises:
+            ValueError: The value is not valid JSON.
+        """
+        text = self.text
+        return None if text is None else json.loads(text)
 
 
 class MemberInfo(TypedDict):

@@ -57,7 +57,8 @@ class Client(SyncMethods):
         key: The path of the certificate's secret key.
         cacert: The path of the trust file, which identifies the cluster's servers.
         insecure: Connect without certificates, to a cluster that runs without security.
-        timeout: The timeout of each call, including retries, in seconds.
+        timeout: Seconds allowed for each request, including retries. A method's own `timeout`
+            overrides it.
         consistency: The default for reads: "linearizable", or "serializable", which lets any node
             respond from its own, possibly stale, state.
         pin: Use only the given endpoints. Otherwise the client discovers all members, sends
@@ -128,6 +129,7 @@ class Client(SyncMethods):
         previous: bool = False,
         only: str | None = None,
         progress: bool = False,
+        timeout: float | None = None,
     ) -> Watch:
         """Watch a key or a prefix. Every later change is delivered exactly once, in order.
 
@@ -143,6 +145,8 @@ class Client(SyncMethods):
             previous: Include the key's previous item in each event.
             only: Deliver only "puts" or only "deletes".
             progress: Deliver a "progress" event at the start, and after up to 5 s without changes.
+            timeout: Seconds allowed for each request that starts the watch. Default: the client's.
+                To limit the wait for an event, use the watch's `next` method.
 
         Returns:
             An iterator of events. Close it, or use it in a `with` block.
@@ -162,6 +166,7 @@ class Client(SyncMethods):
             previous=previous,
             only=only,
             progress=progress,
+            timeout=timeout,
         )
         return Watch(background, inner)
 
@@ -171,6 +176,7 @@ class Client(SyncMethods):
         *,
         on_lost: Callable[[Lease], object] | None = None,
         existing: int = 0,
+        timeout: float | None = None,
     ) -> Lease:
         """Grant a lease, and renew it until it is revoked or the client is closed.
 
@@ -178,6 +184,7 @@ class Client(SyncMethods):
             ttl: The time to live, in seconds. A value below 2 is increased to 2.
             on_lost: Called once with the lease, on a separate thread, if the lease is lost.
             existing: The id of a lease to renew instead of granting a new lease.
+            timeout: Seconds allowed for the request that grants the lease. Default: the client's.
 
         Returns:
             The lease.
@@ -189,29 +196,40 @@ class Client(SyncMethods):
         kv = self.background.kv
         return Lease(
             self.background,
-            lambda callback: kv.lease(ttl, on_lost=callback, existing=existing),
+            lambda callback: kv.lease(ttl, on_lost=callback, existing=existing, timeout=timeout),
             on_lost,
         )._begin()
 
     def lock(
-        self, name: Key, *, ttl: float = 10.0, on_lost: Callable[[Lock], object] | None = None
+        self,
+        name: Key,
+        *,
+        ttl: float = 10.0,
+        timeout: float | None = None,
+        value: Key | None = None,
+        on_lost: Callable[[Lock], object] | None = None,
     ) -> Lock:
         """Create a distributed lock.
 
         Args:
             name: The lock's name. Its keys are stored under `name/`.
             ttl: Seconds after which the lock is released if its holder dies.
+            timeout: Seconds to wait for the lock, after which a `with` statement raises
+                `LockTimeout` and `acquire` returns 0. None waits forever, and 0 tries once.
+            value: Tells others who holds the lock. Default: this host's name and the process id.
             on_lost: Called with the lock, on a separate thread, if the lock is lost.
 
         Returns:
             The lock, which is not acquired yet.
 
         Raises:
-            Invalid: `name` is empty, or `ttl` is out of range.
+            Invalid: `name` is empty, or `ttl` or `timeout` is out of range.
         """
         kv = self.background.kv
         return Lock(
-            self.background, lambda callback: kv.lock(name, ttl=ttl, on_lost=callback), on_lost
+            self.background,
+            lambda callback: kv.lock(name, ttl=ttl, timeout=timeout, value=value, on_lost=callback),
+            on_lost,
         )
 
     def election(
@@ -267,7 +285,9 @@ class Client(SyncMethods):
         background.kv.consistency = self.consistency
         return background
 
-    def _call(self, request: CallSpec[T]) -> T:
+    def _call(self, request: CallSpec[T], timeout: float | None = None) -> T:
+        if timeout is not None:
+            request = request.with_timeout(timeout)
         response = self._driver.call(request, self.timeout)
         leader = self._engine.retries.nodes.leader
         if leader and leader != self._last_leader:
@@ -276,9 +296,9 @@ class Client(SyncMethods):
                 background.refresh_leader()
         return request.parse(response)
 
-    def _call_batch(self, requests: Sequence[CallSpec[T]]) -> Sequence[T]:
+    def _call_batch(self, requests: Sequence[CallSpec[T]], timeout: float | None) -> Sequence[T]:
         with self.pipeline() as pipeline:
-            pending = [pipeline._start(request) for request in requests]
+            pending = [pipeline._start(request, timeout) for request in requests]
         return [result.result() for result in pending]
 
     def _begin(self, request: CallSpec[Any], done: DoneCallback) -> int:

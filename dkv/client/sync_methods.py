@@ -2,6 +2,8 @@
 
 # ruff: noqa: I001, UP028
 
+import os
+import socket
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Callable, Iterable, Sequence
 from functools import partial
@@ -63,6 +65,14 @@ class SyncMethods(ABC):
     ask = DeprecatedAlias("execute")
     read_level = DeprecatedWritableAlias("consistency")
 
+    def default_lock_value(self) -> str:
+        """Describe this process for people who want to know who holds a lock.
+
+        Returns:
+            The host name and process id, such as "web-1 (pid 42)". The format may change.
+        """
+        return f"{socket.gethostname()} (pid {os.getpid()})"
+
     # -- keys ------------------------------------------------------------------------------------
     def put(
         self,
@@ -73,6 +83,7 @@ class SyncMethods(ABC):
         lease: HasId | int | None = None,
         ttl: float | None = None,
         keep_lease: bool = False,
+        timeout: float | None = None,
     ) -> Written:
         """Set a key.
 
@@ -86,6 +97,7 @@ class SyncMethods(ABC):
             lease: A lease or lease id. The key is deleted when the lease expires or is revoked.
             ttl: Delete the key after this many seconds, using a new lease that is not renewed.
             keep_lease: Keep the key attached to its current lease.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             The revision of the put and of the store.
@@ -94,11 +106,16 @@ class SyncMethods(ABC):
             ConditionFailed: The key is not at the revision `expected`.
             Rejected: The lease does not exist, or the cluster is out of space.
         """
-        return self._call(txn.put(key, value, expected, lease, ttl, keep_lease, self._rng))
+        return self._call(txn.put(key, value, expected, lease, ttl, keep_lease, self._rng), timeout)
 
     @deprecated_keyword("level", "consistency")
     def get(
-        self, key: Key, *, consistency: str | None = None, revision: int | None = None
+        self,
+        key: Key,
+        *,
+        consistency: str | None = None,
+        revision: int | None = None,
+        timeout: float | None = None,
     ) -> Item | None:
         """Read one key.
 
@@ -106,6 +123,7 @@ class SyncMethods(ABC):
             key: The key. Text is encoded as UTF-8.
             consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
             revision: Read as of this revision. Default: the latest.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             The item, or None if the key does not exist.
@@ -113,14 +131,17 @@ class SyncMethods(ABC):
         Raises:
             Compacted: The revision has been compacted.
         """
-        return self._call(calls.get(key, consistency or self.consistency, revision))
+        return self._call(calls.get(key, consistency or self.consistency, revision), timeout)
 
-    def delete(self, key: Key, *, expected: int | None = None) -> Deleted:
+    def delete(
+        self, key: Key, *, expected: int | None = None, timeout: float | None = None
+    ) -> Deleted:
         """Delete a key if it exists.
 
         Args:
             key: The key.
             expected: Delete only if the key is at this revision.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             A result whose `count` is 1, or 0 if the key did not exist.
@@ -128,33 +149,37 @@ class SyncMethods(ABC):
         Raises:
             ConditionFailed: The key is not at the revision `expected`.
         """
-        return self._call(calls.delete(key, expected))
+        return self._call(calls.delete(key, expected), timeout)
 
-    def delete_range(self, start: Key, end: Key = b"", *, limit: int | None = None) -> Deleted:
+    def delete_range(
+        self, start: Key, end: Key = b"", *, limit: int | None = None, timeout: float | None = None
+    ) -> Deleted:
         """Delete a range of keys in one revision.
 
         Args:
             start: The first key of the range.
             end: The exclusive end of the range. If empty, the range has no upper bound.
             limit: The maximum number of keys to delete. The cluster also has a limit of its own.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             The number of deleted keys, and in `more` whether keys remain because of a limit.
         """
-        return self._call(calls.delete_range(start, end, limit))
+        return self._call(calls.delete_range(start, end, limit), timeout)
 
-    def delete_prefix(self, prefix: Key) -> int:
+    def delete_prefix(self, prefix: Key, *, timeout: float | None = None) -> int:
         """Delete all keys under a prefix. Many keys take several steps, so this is not atomic.
 
         Args:
             prefix: The prefix.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
             The number of deleted keys.
         """
         count = 0
         while True:
-            result = self._call(calls.delete_prefix(prefix))
+            result = self._call(calls.delete_prefix(prefix), timeout)
             count += result.count
             if not result.more:
                 return count
@@ -165,6 +190,7 @@ class SyncMethods(ABC):
         prefix: Key | None = None,
         *,
         consistency: str | None = None,
+        timeout: float | None = None,
         **options: Unpack[PageOptions],
     ) -> Page:
         """Read one page of the keys under a prefix or in a range.
@@ -172,6 +198,7 @@ class SyncMethods(ABC):
         Args:
             prefix: The prefix. It cannot be combined with `start` or `end`.
             consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
             **options: The keyword arguments below.
 
         Keyword Args:
@@ -191,14 +218,21 @@ class SyncMethods(ABC):
         Raises:
             Compacted: The requested revision, or the token's revision, has been compacted.
         """
-        return self._call(calls.page(prefix, consistency or self.consistency, options))
+        return self._call(calls.page(prefix, consistency or self.consistency, options), timeout)
 
     @deprecated_keyword("level", "consistency")
-    def list(self, prefix: Key | None = None, **options: Unpack[ListOptions]) -> Iterator[Item]:
+    def list(
+        self,
+        prefix: Key | None = None,
+        *,
+        timeout: float | None = None,
+        **options: Unpack[ListOptions],
+    ) -> Iterator[Item]:
         """Iterate over all keys under a prefix or in a range, fetching pages as needed.
 
         Args:
             prefix: The prefix.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
             **options: The keyword arguments of `page`. `limit` sets the page size.
 
         Yields:
@@ -208,7 +242,7 @@ class SyncMethods(ABC):
             Compacted: That revision was compacted before the last page was read.
         """
         while True:
-            page = self.page(prefix, **options)
+            page = self.page(prefix, timeout=timeout, **options)
             for item in page.items:
                 yield item
             if not page.token:
@@ -216,11 +250,18 @@ class SyncMethods(ABC):
             options["token"] = page.token
 
     @deprecated_keyword("level", "consistency")
-    def count(self, prefix: Key | None = None, **options: Unpack[ListOptions]) -> int:
+    def count(
+        self,
+        prefix: Key | None = None,
+        *,
+        timeout: float | None = None,
+        **options: Unpack[ListOptions],
+    ) -> int:
         """Count the keys under a prefix or in a range.
 
         Args:
             prefix: The prefix.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
             **options: The keyword arguments of `page`.
 
         Returns:
@@ -230,7 +271,7 @@ class SyncMethods(ABC):
             Compacted: The requested revision has been compacted.
         """
         options["count_only"] = True
-        page = self.page(prefix, **options)
+        page = self.page(prefix, timeout=timeout, **options)
         return page.count
 
     # -- transactions -----------------------------------------------------------------------------
@@ -242,6 +283,7 @@ class SyncMethods(ABC):
         otherwise: Iterable[Do] = (),
         *,
         consistency: str | None = None,
+        timeout: float | None = None,
     ) -> Outcome:
         """Execute a transaction atomically, in one revision.
 
@@ -250,6 +292,7 @@ class SyncMethods(ABC):
             then: The operations to execute if all conditions hold, built with `Do`.
             otherwise: The operations to execute if any condition fails.
             consistency: As for `get`. It applies only if neither branch writes.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             The outcome, which is true if the conditions held.
@@ -259,15 +302,16 @@ class SyncMethods(ABC):
                 changed twice, or more than 4,096 keys would be changed.
         """
         return self._call(
-            txn.transact(Do.txn(when, then, otherwise), consistency or self.consistency)
+            txn.transact(Do.txn(when, then, otherwise), consistency or self.consistency), timeout
         )
 
-    def add(self, key: Key, by: int = 1) -> int:
+    def add(self, key: Key, by: int = 1, *, timeout: float | None = None) -> int:
         """Atomically add to a counter that is stored as a decimal integer.
 
         Args:
             key: The counter's key. A missing key counts as 0.
             by: The amount to add, which may be negative.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             The new value.
@@ -275,9 +319,11 @@ class SyncMethods(ABC):
         Raises:
             ConditionFailed: The old or the new value is not a 64-bit integer.
         """
-        return self._call(calls.add(key, by))
+        return self._call(calls.add(key, by), timeout)
 
-    def copy(self, prefix: Key, to: Key, *, move: bool = False) -> int:
+    def copy(
+        self, prefix: Key, to: Key, *, move: bool = False, timeout: float | None = None
+    ) -> int:
         """Copy or move all keys under a prefix, in one revision.
 
         Unlike `Do.copy`, this first checks that no overwritten key would lose its lease.
@@ -286,6 +332,7 @@ class SyncMethods(ABC):
             prefix: The source prefix.
             to: The destination prefix.
             move: Delete the source keys. Moved keys keep their leases, but copies have none.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
             The number of keys copied or moved.
@@ -301,7 +348,7 @@ class SyncMethods(ABC):
         leases: dict[bytes, int] = {}
         page = None
         while page is None or (page.token and len(leases) <= MAX_TXN_KEYS):
-            page = self._call(calls.keys_after(page, prefix, end_of_prefix(prefix)))
+            page = self._call(calls.keys_after(page, prefix, end_of_prefix(prefix)), timeout)
             for item in page.items:
                 leases[to + item.key.removeprefix(prefix)] = item.lease if move else 0
         # With too many keys the check is skipped, because the cluster rejects the copy anyway.
@@ -310,15 +357,20 @@ class SyncMethods(ABC):
             # The range must include the last destination key. The usual exclusive end, that key
             # plus a zero byte, could exceed the maximum key length.
             end = end_of_prefix(max(leases))
-            page = self._call(calls.keys_after(page, min(leases), end))
+            page = self._call(calls.keys_after(page, min(leases), end), timeout)
             for item in page.items:
                 if item.lease and item.lease != leases.get(item.key, item.lease):
                     alternative = "overwrite it with a `copy` operation in a transaction"
                     raise calls.lease_error(item, alternative)
-        return self._call(request)
+        return self._call(request, timeout)
 
     def update(
-        self, key: Key, change: Callable[[bytes | None], Key | None], *, tries: int = 100
+        self,
+        key: Key,
+        change: Callable[[bytes | None], Key | None],
+        *,
+        tries: int = 100,
+        timeout: float | None = None,
     ) -> Written:
         """Read, modify and write a key with compare-and-swap. The key keeps its lease.
 
@@ -327,6 +379,7 @@ class SyncMethods(ABC):
             change: Maps the old value to the new value, where None means that the key does not
                 exist. It is called again if another client changes the key first.
             tries: The maximum number of attempts.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
             The revision of the write and of the store.
@@ -335,10 +388,10 @@ class SyncMethods(ABC):
             ConditionFailed: Every attempt conflicted with another write.
         """
         for _ in range(tries):
-            item = self.get(key, consistency=LINEARIZABLE)
+            item = self.get(key, consistency=LINEARIZABLE, timeout=timeout)
             value = change(item.value if item else None)
             lease = item.lease if item else 0
-            if result := self._call(txn.compare_and_swap(key, item, value, lease)):
+            if result := self._call(txn.compare_and_swap(key, item, value, lease), timeout):
                 return result
         message = (
             f"cannot update key {quote_key(key)}: another client modified it during each of "
@@ -348,25 +401,31 @@ class SyncMethods(ABC):
 
     # -- history ----------------------------------------------------------------------------------
     @deprecated_keyword("level", "consistency")
-    def history(self, key: Key, *, consistency: str | None = None) -> Iterator[Event]:
+    def history(
+        self, key: Key, *, consistency: str | None = None, timeout: float | None = None
+    ) -> Iterator[Event]:
         """Iterate over the changes of a key that have not been compacted.
 
         Args:
             key: The key.
             consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
             An iterator of put and delete events, newest first.
         """
-        return self._paginate(partial(calls.history, key, consistency or self.consistency))
+        return self._paginate(partial(calls.history, key, consistency or self.consistency), timeout)
 
-    def diff(self, prefix: Key, first: int, second: int = 0) -> Iterator[Difference]:
+    def diff(
+        self, prefix: Key, first: int, second: int = 0, *, timeout: float | None = None
+    ) -> Iterator[Difference]:
         """Compare the keys under a prefix at two revisions.
 
         Args:
             prefix: The prefix.
             first: The first revision.
             second: The second revision, or 0 for the latest.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
             An iterator with the old and new item of each key whose value or lease differs.
@@ -374,13 +433,15 @@ class SyncMethods(ABC):
         Raises:
             Compacted: One of the revisions has been compacted.
         """
-        return self._diff(prefix, first, second, self.consistency)
+        return self._diff(prefix, first, second, self.consistency, timeout)
 
-    def _diff(self, prefix: Key, first: int, second: int, consistency: str) -> Iterator[Difference]:
+    def _diff(
+        self, prefix: Key, first: int, second: int, consistency: str, timeout: float | None
+    ) -> Iterator[Difference]:
         """Merge the sorted keys of both revisions, keeping only one page of each in memory."""
         calls.check_revision(first)
-        old_items = self._list_at(prefix, first, consistency)
-        new_items = self._list_at(prefix, second, consistency)
+        old_items = self._list_at(prefix, first, consistency, timeout)
+        new_items = self._list_at(prefix, second, consistency, timeout)
         old = next(old_items, None)
         new = next(new_items, None)
         while old or new:
@@ -396,22 +457,29 @@ class SyncMethods(ABC):
                 yield Difference(None, new)
                 new = next(new_items, None)
 
-    def _list_at(self, prefix: Key, revision: int, consistency: str) -> Iterator[Item]:
+    def _list_at(
+        self, prefix: Key, revision: int, consistency: str, timeout: float | None
+    ) -> Iterator[Item]:
         """Yield the items under a prefix as of a revision, with all their metadata."""
-        page = self.page(prefix, revision=revision, full=True, consistency=consistency)
+        page = self.page(
+            prefix, revision=revision, full=True, consistency=consistency, timeout=timeout
+        )
         while True:
             for item in page.items:
                 yield item
             if not page.token:
                 return
-            page = self.page(prefix, token=page.token, full=True, consistency=consistency)
+            page = self.page(
+                prefix, token=page.token, full=True, consistency=consistency, timeout=timeout
+            )
 
-    def revert(self, key: Key, revision: int) -> Written:
+    def revert(self, key: Key, revision: int, *, timeout: float | None = None) -> Written:
         """Restore a key to its state at an earlier revision, with a new put or delete.
 
         Args:
             key: The key.
             revision: The revision to restore.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
             The revision of the new write and of the store.
@@ -422,15 +490,15 @@ class SyncMethods(ABC):
             Rejected: The lease that the key had at that revision no longer exists.
         """
         calls.check_revision(revision)
-        old = self.get(key, consistency=LINEARIZABLE, revision=revision)
-        item = self.get(key, consistency=LINEARIZABLE)
+        old = self.get(key, consistency=LINEARIZABLE, revision=revision, timeout=timeout)
+        item = self.get(key, consistency=LINEARIZABLE, timeout=timeout)
         value = old.value if old else None
         lease = old.lease if old else 0
         if old and item and item.lease not in (0, lease):
             raise calls.lease_error(
                 item, f"read its value at revision {revision} and write it back with put()"
             )
-        if result := self._call(txn.compare_and_swap(key, item, value, lease)):
+        if result := self._call(txn.compare_and_swap(key, item, value, lease), timeout):
             return result
         raise ConditionFailed(
             Code.CONDITION_FAILED,
@@ -438,7 +506,7 @@ class SyncMethods(ABC):
             "check its value and retry",
         )
 
-    def revert_prefix(self, prefix: Key, revision: int) -> int:
+    def revert_prefix(self, prefix: Key, revision: int, *, timeout: float | None = None) -> int:
         """Restore the keys under a prefix to their state at an earlier revision.
 
         Keys that had or have a lease are skipped. The keys are written in atomic batches of up to
@@ -447,6 +515,7 @@ class SyncMethods(ABC):
         Args:
             prefix: The prefix.
             revision: The revision to restore.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
             The number of changed keys.
@@ -457,12 +526,12 @@ class SyncMethods(ABC):
         """
         changes = [
             change
-            for change in self._diff(prefix, revision, 0, LINEARIZABLE)
+            for change in self._diff(prefix, revision, 0, LINEARIZABLE, timeout)
             if not any(item and item.lease for item in (change.old, change.new))
         ]
         count = 0
         while count < len(changes):
-            outcome = self._call(txn.revert(changes, start=count))
+            outcome = self._call(txn.revert(changes, start=count), timeout)
             if not outcome:
                 message = (
                     f"reverted only {count} of {len(changes)} keys under {quote_key(prefix)} "
@@ -474,11 +543,12 @@ class SyncMethods(ABC):
         return count
 
     # -- leases without automatic renewal --------------------------------------------------------
-    def grant(self, ttl: float) -> int:
+    def grant(self, ttl: float, *, timeout: float | None = None) -> int:
         """Grant a lease. Unlike the client's `lease` method, this does not renew it automatically.
 
         Args:
             ttl: The time to live, in seconds. The cluster raises it to at least 2.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             The lease id.
@@ -486,24 +556,26 @@ class SyncMethods(ABC):
         Raises:
             Invalid: `ttl` is out of range.
         """
-        return self._call(calls.grant(txn.generate_lease_id(self._rng), ttl))
+        return self._call(calls.grant(txn.generate_lease_id(self._rng), ttl), timeout)
 
-    def renew(self, lease: HasId | int) -> float:
+    def renew(self, lease: HasId | int, *, timeout: float | None = None) -> float:
         """Renew a lease once.
 
         Args:
             lease: The lease or its id.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             The lease's TTL in seconds, or 0 if the lease does not exist.
         """
-        return self._call(calls.renew(lease))
+        return self._call(calls.renew(lease), timeout)
 
-    def revoke(self, lease: HasId | int) -> int:
+    def revoke(self, lease: HasId | int, *, timeout: float | None = None) -> int:
         """Revoke a lease and delete its keys.
 
         Args:
             lease: The lease or its id.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             The number of deleted keys.
@@ -511,21 +583,25 @@ class SyncMethods(ABC):
         Raises:
             Rejected: The lease does not exist (code `NO_SUCH_LEASE`).
         """
-        return self._call(calls.revoke(lease))
+        return self._call(calls.revoke(lease), timeout)
 
-    def leases(self) -> Iterator[LeaseInfo]:
+    def leases(self, *, timeout: float | None = None) -> Iterator[LeaseInfo]:
         """List all leases.
+
+        Args:
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
             An iterator of leases, each with its first four keys.
         """
-        return self._paginate(partial(calls.leases, 0, self.consistency))
+        return self._paginate(partial(calls.leases, 0, self.consistency), timeout)
 
-    def lease_info(self, lease: HasId | int) -> LeaseInfo | None:
+    def lease_info(self, lease: HasId | int, *, timeout: float | None = None) -> LeaseInfo | None:
         """Look up one lease.
 
         Args:
             lease: The lease or its id.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
             The lease with all its keys, or None if it does not exist.
@@ -537,7 +613,7 @@ class SyncMethods(ABC):
         token = b""
         keys: tuple[bytes, ...] = ()
         while True:
-            page = self._call(calls.leases(lease, self.consistency, token))
+            page = self._call(calls.leases(lease, self.consistency, token), timeout)
             if not page.rows:
                 return None
             info = page.rows[0]
@@ -547,12 +623,15 @@ class SyncMethods(ABC):
             token = page.token
 
     # -- space -----------------------------------------------------------------------------------
-    def compact(self, revision: int | None = None, *, keep: int | None = None) -> int:
+    def compact(
+        self, revision: int | None = None, *, keep: int | None = None, timeout: float | None = None
+    ) -> int:
         """Delete old revisions.
 
         Args:
             revision: Delete the history before this revision.
             keep: Instead, keep this many of the newest revisions. Default: 0.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             The oldest revision that can still be read.
@@ -560,11 +639,16 @@ class SyncMethods(ABC):
         Raises:
             Denied: The client is not an admin.
         """
-        return self._call(calls.compact(revision, keep))
+        return self._call(calls.compact(revision, keep), timeout)
 
     @deprecated_keyword("level", "consistency")
     def space(
-        self, prefix: Key = b"", *, depth: int = 1, consistency: str | None = None
+        self,
+        prefix: Key = b"",
+        *,
+        depth: int = 1,
+        consistency: str | None = None,
+        timeout: float | None = None,
     ) -> tuple[SpaceRow, ...]:
         """Report storage use by key prefix, like `du`.
 
@@ -572,11 +656,14 @@ class SyncMethods(ABC):
             prefix: Include only the keys under this prefix.
             depth: Group keys by this many slash-separated components after `prefix`.
             consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
             One row per group, sorted by name.
         """
-        rows = self._paginate(partial(calls.space, prefix, depth, consistency or self.consistency))
+        rows = self._paginate(
+            partial(calls.space, prefix, depth, consistency or self.consistency), timeout
+        )
         totals: dict[bytes, SpaceRow] = {}
         # The same prefix may occur in several pages.
         for row in rows:
@@ -591,18 +678,21 @@ class SyncMethods(ABC):
 
     # -- access ----------------------------------------------------------------------------------
     @deprecated_keyword("level", "consistency")
-    def access(self, *, consistency: str | None = None) -> AccessList:
+    def access(self, *, consistency: str | None = None, timeout: float | None = None) -> AccessList:
         """Read the access control rules.
 
         Args:
             consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             All rules for an admin, and otherwise the rules for the client's own certificate name.
         """
-        return self._call(calls.access(consistency or self.consistency))
+        return self._call(calls.access(consistency or self.consistency), timeout)
 
-    def access_grant(self, name: str, *, read: Prefixes = (), write: Prefixes = ()) -> bool:
+    def access_grant(
+        self, name: str, *, read: Prefixes = (), write: Prefixes = (), timeout: float | None = None
+    ) -> bool:
         """Give a principal access to the keys under some prefixes.
 
         From its first grant on, the principal is limited to its grants. Up to 256 prefixes, or
@@ -612,6 +702,7 @@ class SyncMethods(ABC):
             name: The principal: a certificate name or a user name.
             read: One or more prefixes that it may read. An empty prefix covers all keys.
             write: One or more prefixes that it may read and write.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
             Whether anything changed.
@@ -626,10 +717,15 @@ class SyncMethods(ABC):
                 Code.BAD_REQUEST,
                 "no prefixes to grant; pass at least one in the `read` or `write` argument",
             )
-        return any(self._call_batch(changes))
+        return any(self._call_batch(changes, timeout))
 
     def access_remove(
-        self, name: str, *, read: Prefixes | None = None, write: Prefixes | None = None
+        self,
+        name: str,
+        *,
+        read: Prefixes | None = None,
+        write: Prefixes | None = None,
+        timeout: float | None = None,
     ) -> bool:
         """Remove some grants of a principal, or all if neither `read` nor `write` is given.
 
@@ -639,6 +735,7 @@ class SyncMethods(ABC):
             name: The principal.
             read: The exact prefixes of the read grants to remove.
             write: The exact prefixes of the write grants to remove.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
             Whether anything changed.
@@ -648,12 +745,16 @@ class SyncMethods(ABC):
         """
         if read is None and write is None:
             # Send no arguments after `name`. Without a prefix, all grants are removed.
-            return self._call(calls.change_access(ops.AccessRemove(name), last_field="name"))
+            return self._call(
+                calls.change_access(ops.AccessRemove(name), last_field="name"), timeout
+            )
         read = () if read is None else read
         write = () if write is None else write
-        return any(self._call_batch(calls.change_grants(ops.AccessRemove, name, read, write)))
+        return any(
+            self._call_batch(calls.change_grants(ops.AccessRemove, name, read, write), timeout)
+        )
 
-    def access_forget(self, name: str) -> bool:
+    def access_forget(self, name: str, *, timeout: float | None = None) -> bool:
         """Remove a principal from the list of grants.
 
         The principal regains the permissions of its role, unless grants are required. Its revoked
@@ -661,6 +762,7 @@ class SyncMethods(ABC):
 
         Args:
             name: The principal.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             Whether anything changed.
@@ -668,14 +770,15 @@ class SyncMethods(ABC):
         Raises:
             Denied: The client is not an admin.
         """
-        return self._call(calls.change_access(ops.AccessForget(name)))
+        return self._call(calls.change_access(ops.AccessForget(name)), timeout)
 
-    def access_require(self, on: bool) -> bool:
+    def access_require(self, on: bool, *, timeout: float | None = None) -> bool:
         """Set whether principals other than admins need grants.
 
         Args:
             on: If true, a principal without grants has no access. Otherwise it has the permissions
                 of its role.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             Whether anything changed.
@@ -683,10 +786,16 @@ class SyncMethods(ABC):
         Raises:
             Denied: The client is not an admin.
         """
-        return self._call(calls.change_access(ops.AccessRequire(on)))
+        return self._call(calls.change_access(ops.AccessRequire(on)), timeout)
 
     def access_revoke(
-        self, name: str, *, serial: int, until: int, key: bytes | None = None
+        self,
+        name: str,
+        *,
+        serial: int,
+        until: int,
+        key: bytes | None = None,
+        timeout: float | None = None,
     ) -> bool:
         """Revoke certificates.
 
@@ -697,6 +806,7 @@ class SyncMethods(ABC):
             serial: Revoke the certificates issued up to this time, in Unix milliseconds.
             until: A time by which all these certificates have expired, in Unix seconds.
             key: Also revoke all certificates for this 32-byte public key.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             Whether anything changed. This call is not deduplicated, so it may return False after
@@ -706,9 +816,16 @@ class SyncMethods(ABC):
             Denied: The client is not an admin.
         """
         op = ops.AccessRevoke(name, serial, until, calls.nullable(key))
-        return self._call(calls.change_access(op))
+        return self._call(calls.change_access(op), timeout)
 
-    def access_user(self, name: str, role: str, password_hash: str | None = None) -> bool:
+    def access_user(
+        self,
+        name: str,
+        role: str,
+        password_hash: str | None = None,
+        *,
+        timeout: float | None = None,
+    ) -> bool:
         """Create, change or remove a user of the etcd-compatible port.
 
         Args:
@@ -716,6 +833,7 @@ class SyncMethods(ABC):
             role: "admin", "writer" or "reader". An empty string removes the user.
             password_hash: A hash from `nacl.pwhash.argon2id.str`. An empty string removes the
                 password, and None leaves it unchanged.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             Whether anything changed.
@@ -723,34 +841,39 @@ class SyncMethods(ABC):
         Raises:
             Denied: The client is not an admin.
         """
-        return self._call(calls.change_access(ops.AccessUser(name, role, password_hash)))
+        return self._call(calls.change_access(ops.AccessUser(name, role, password_hash)), timeout)
 
     # -- the cluster -----------------------------------------------------------------------------
-    def members(self) -> ClusterInfo:
+    def members(self, *, timeout: float | None = None) -> ClusterInfo:
         """Describe the cluster.
+
+        Args:
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             The members, leader, term and limits, as the responding node knows them.
         """
-        return self._call(calls.members())
+        return self._call(calls.members(), timeout)
 
-    def status(self, endpoint: int | None = None) -> NodeStatus:
+    def status(self, endpoint: int | None = None, *, timeout: float | None = None) -> NodeStatus:
         """Read one node's diagnostics.
 
         Args:
             endpoint: The node's index in the client's `endpoints`. Default: any node.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             The status of each of the node's components.
         """
-        return self._call(calls.status(endpoint))
+        return self._call(calls.status(endpoint), timeout)
 
-    def execute(self, op: str, *args: Any, **kwargs: Any) -> Any:
+    def execute(self, op: str, *args: Any, timeout: float | None = None, **kwargs: Any) -> Any:
         """Execute any protocol operation, as in `execute("member_add", "n4", learner=True)`.
 
         Args:
             op: The name of an operation in docs/protocol.md.
             *args: Its arguments, by position.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
             **kwargs: Its arguments, by name.
 
         Returns:
@@ -759,7 +882,7 @@ class SyncMethods(ABC):
         Raises:
             TypeError: The operation or an argument is unknown.
         """
-        return self._call(calls.execute(op, args, kwargs))
+        return self._call(calls.execute(op, args, kwargs), timeout)
 
     def request(self, op: str, timeout: float | None = None, **kwargs: Any) -> Response:
         """Execute any protocol operation like `execute`, and also return the store's revision.
@@ -778,27 +901,31 @@ class SyncMethods(ABC):
         return self._call(txn.request(op, timeout, kwargs))
 
     @deprecated_keyword("level", "consistency")
-    def state_hash(self, index: int = 0, *, consistency: str | None = None) -> StateHash:
+    def state_hash(
+        self, index: int = 0, *, consistency: str | None = None, timeout: float | None = None
+    ) -> StateHash:
         """Read the responding node's state hash. All nodes must agree on it for a given index.
 
         Args:
             index: One of the last 4,096 applied log indexes, or 0 for the latest.
             consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
             The index, and the hash of the state after that entry.
         """
-        return self._call(calls.state_hash(index, consistency or self.consistency))
+        return self._call(calls.state_hash(index, consistency or self.consistency), timeout)
 
     @deprecated_keyword("level", "consistency")
     def snapshot_part(
-        self, *, consistency: str | None = None, **fields: int | bytes
+        self, *, consistency: str | None = None, timeout: float | None = None, **fields: int | bytes
     ) -> SnapshotPart:
         """Read one part of a backup.
 
         Args:
             consistency: With "linearizable", any node can serve the next part. With
                 "serializable", a node that is behind the backup's log index rejects the request.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
             **fields: The arguments of the `snapshot` operation in docs/protocol.md. The first
                 part needs none.
 
@@ -809,15 +936,16 @@ class SyncMethods(ABC):
             Denied: The client is not an admin.
             Compacted: History that the backup needs has been compacted.
         """
-        return self._call(calls.snapshot_part(fields, consistency or self.consistency))
+        return self._call(calls.snapshot_part(fields, consistency or self.consistency), timeout)
 
-    def tail(self, **fields: Any) -> TailPage:
+    def tail(self, *, timeout: float | None = None, **fields: Any) -> TailPage:
         """Read the log entries that the responding node has applied most recently.
 
         To follow one node, use a client with a single endpoint and `pin=True`, which keeps it from
         discovering the other members.
 
         Args:
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
             **fields: The arguments of the `tail` operation in docs/protocol.md. Keep `wait_ms` at
                 or below 1,000, because the client retries after 1.5 s without a response.
 
@@ -827,12 +955,13 @@ class SyncMethods(ABC):
         Raises:
             Denied: The client is not an admin.
         """
-        return self._call(calls.tail(fields))
+        return self._call(calls.tail(fields), timeout)
 
-    def tails(self, **fields: Any) -> Iterator[TailPage]:
+    def tails(self, *, timeout: float | None = None, **fields: Any) -> Iterator[TailPage]:
         """Follow the applied log entries by calling `tail` repeatedly.
 
         Args:
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
             **fields: As for `tail`.
 
         Yields:
@@ -843,25 +972,27 @@ class SyncMethods(ABC):
         """
         fields = {"wait_ms": calls.TAIL_WAIT_MS, **fields}
         while True:
-            page = self.tail(**fields)
+            page = self.tail(timeout=timeout, **fields)
             yield page
             fields["after"] = page["after"]
 
-    def _paginate(self, build_call: Callable[[bytes], CallSpec[RowPage[T]]]) -> Iterator[T]:
+    def _paginate(
+        self, build_call: Callable[[bytes], CallSpec[RowPage[T]]], timeout: float | None
+    ) -> Iterator[T]:
         """Yield the rows of all pages of a result. `build_call` takes a page token."""
         token = b""
         while True:
-            page = self._call(build_call(token))
+            page = self._call(build_call(token), timeout)
             for row in page.rows:
                 yield row
             if not page.token:
                 return
             token = page.token
 
-    def _call_batch(self, requests: Sequence[CallSpec[T]]) -> Sequence[T]:
+    def _call_batch(self, requests: Sequence[CallSpec[T]], timeout: float | None) -> Sequence[T]:
         """Execute several calls and return their results. Subclasses batch them into a message."""
-        return [self._call(request) for request in requests]
+        return [self._call(request, timeout) for request in requests]
 
     @abstractmethod
-    def _call(self, request: CallSpec[T]) -> T:
+    def _call(self, request: CallSpec[T], timeout: float | None = None) -> T:
         """Make one call, and return its result."""

@@ -222,12 +222,12 @@ class _Contender(_Holder[ContenderT]):
         """
         return self._inner.held
 
-    def _acquire(self, value: Key, timeout: float | None) -> int:
+    def _acquire(self, wait_for_token: Callable[[], Awaitable[int]]) -> int:
         async def acquire() -> int:
             # The background thread may still be reporting that the previous acquisition was lost.
             # Clear `lost` on that same thread, so that the old report cannot set it again.
             self.lost.clear()
-            return await self._inner._acquire(value, timeout)
+            return await wait_for_token()
 
         with self._undo_on_interrupt(self._inner._release):
             return self._run(acquire)
@@ -238,6 +238,10 @@ class Lock(_Contender["AsyncLock"]):
 
     Use it in a `with` statement, which yields the fencing token. Waiters acquire the lock in order
     of arrival. Each object is one contender, and is not reentrant.
+
+    Entering the block raises `LockTimeout` if the lock's `timeout` expires. Leaving it raises
+    `LeaseLost` if the lock was lost, unless the block has called `release`. If the block itself
+    raises an exception, that exception propagates with a note about the loss.
 
     A paused process cannot know that it has lost the lock. The protected resource must therefore
     reject any token below the highest token that it has seen.
@@ -250,7 +254,7 @@ class Lock(_Contender["AsyncLock"]):
         """Wait for the lock.
 
         Args:
-            timeout: Seconds to wait. None waits forever, and 0 tries once.
+            timeout: Seconds to wait, where 0 tries once. Default: the lock's `timeout`, or forever.
 
         Returns:
             The fencing token, or 0 if the timeout expired.
@@ -260,7 +264,7 @@ class Lock(_Contender["AsyncLock"]):
                 lock. In all other outages the method keeps waiting.
             Invalid: This object is already holding or waiting, or `timeout` is negative.
         """
-        return self._acquire(b"", timeout)
+        return self._acquire(partial(self._inner.acquire, timeout))
 
     def release(self) -> None:
         """Release the lock, if it was acquired.
@@ -269,11 +273,37 @@ class Lock(_Contender["AsyncLock"]):
         """
         self._run_cleanup(self._inner.release)
 
-    def __enter__(self) -> int:
-        return self.acquire()
+    def locked(self, *, timeout: float | None = None) -> bool:
+        """Ask the cluster whether anyone holds the lock.
 
-    def __exit__(self, *_error: object) -> None:
-        self.release()
+        To find out whether this object holds it, use `token` or `check`.
+
+        Args:
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            Whether the lock has a holder, in this process or any other.
+        """
+        return self._run(partial(self._inner.locked, timeout=timeout))
+
+    def holder(self, *, timeout: float | None = None) -> Item | None:
+        """Ask the cluster who holds the lock.
+
+        Args:
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            The holder's item, or None if the lock is free. Its `text` describes the holder, and
+            its `created` is the fencing token.
+        """
+        return self._run(partial(self._inner.holder, timeout=timeout))
+
+    def __enter__(self) -> int:
+        return self._acquire(self._inner.__aenter__)
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        self._run_cleanup(self._inner._leave_block)
+        self._inner._report_loss(error)
 
 
 class Election(_Contender["AsyncElection"]):
@@ -286,6 +316,9 @@ class Election(_Contender["AsyncElection"]):
     @contextmanager
     def lead(self, value: Key) -> Iterator[int]:
         """Return a context manager that calls `campaign` on entry and `resign` on exit.
+
+        Unlike with a lock, leaving the block raises nothing if the leadership was lost, because
+        that is how a leader's work normally stops. Call `check` in the block if you need an error.
 
         Args:
             value: The value to publish as the leader.
@@ -314,31 +347,35 @@ class Election(_Contender["AsyncElection"]):
                 leader. In all other outages the method keeps waiting.
             Invalid: This object is already leading or waiting, or `timeout` is negative.
         """
-        return self._acquire(value, timeout)
+        return self._acquire(partial(self._inner.campaign, value, timeout))
 
     def resign(self) -> None:
         """Give up the leadership. This behaves like `Lock.release`."""
         self._run_cleanup(self._inner.resign)
 
-    def proclaim(self, value: Key) -> None:
+    def proclaim(self, value: Key, *, timeout: float | None = None) -> None:
         """Publish a new value without giving up the leadership.
 
         Args:
             value: The new value.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Raises:
             LeaseLost: This candidate is not the leader.
         """
-        self._run(self._inner.proclaim, value)
+        self._run(partial(self._inner.proclaim, value, timeout=timeout))
 
-    def leader(self) -> Item | None:
+    def leader(self, *, timeout: float | None = None) -> Item | None:
         """Look up the current leader.
+
+        Args:
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
             The leader's item, or None if there is no leader. Its `value` is the published value,
             and its create revision (`created`) is the fencing token.
         """
-        return self._run(self._inner.leader)
+        return self._run(partial(self._inner.leader, timeout=timeout))
 
     def observe(self) -> Iterator[Item | None]:
         """Follow changes of the leader and of its value.

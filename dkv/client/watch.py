@@ -240,6 +240,7 @@ class AsyncWatch:
         previous: bool = False,
         only: str | None = None,
         progress: bool = False,
+        timeout: float | None = None,
     ) -> None:
         if (key is None) == (prefix is None):
             raise Invalid(
@@ -262,6 +263,7 @@ class AsyncWatch:
         self._initial = initial
         self._progress = progress
         self._start_cursor = cursor
+        self._start_timeout = timeout
         # Once the application may have cached keys, starting over requires a reset event.
         self._has_delivered = False
         # The cursor for the next poll, or None until the watch has started.
@@ -466,8 +468,14 @@ class AsyncWatch:
         self._has_delivered = True
         await self._read_initial_keys([Event("reset", last=False)])
 
+    @property
+    def _timeout(self) -> float | None:
+        """The timeout of the next request. Once the watch has started, the client's applies."""
+        return self._start_timeout if self._position is None else None
+
     async def _poll(self, **fields: Any) -> _PollResult:
-        return _parse_poll(await self._kv.execute("watch", **self._spec._asdict() | fields))
+        arguments = self._spec._asdict() | fields
+        return _parse_poll(await self._kv.execute("watch", timeout=self._timeout, **arguments))
 
     def _buffer(self, entries: list[_BufferedEvent], cursor: Cursor) -> None:
         """Queue the events of complete revisions for delivery, and keep the rest in `_partial`."""
@@ -526,10 +534,17 @@ class AsyncWatch:
         # Use `get` for a single key. `end` is one byte longer than the key, so `list` would reject
         # it if the key has the maximum length.
         if start and end == start + b"\0":
-            item = await kv.get(start, revision=revision, consistency=LINEARIZABLE)
+            item = await kv.get(
+                start, revision=revision, consistency=LINEARIZABLE, timeout=self._timeout
+            )
             return [item] if item else []
         items = kv.list(
-            start=start, end=end, revision=revision, full=True, consistency=LINEARIZABLE
+            start=start,
+            end=end,
+            revision=revision,
+            full=True,
+            consistency=LINEARIZABLE,
+            timeout=self._timeout,
         )
         return [item async for item in items]
 

@@ -73,7 +73,7 @@ class SimulatedEngine:
         return Call(
             request.op,
             done,
-            self.retries.now_us + int(timeout_s * SECOND),
+            self.retries.now_us + int((request.timeout or timeout_s) * SECOND),
             request.endpoint,
             request.kind,
             request.wait_us,
@@ -208,6 +208,8 @@ class ClientProcess:
         self.kv.timeout = 5.0
         self.kv.consistency = CONSISTENCY_LEVELS[0]  # Linearizable.
         self.kv._rng = Random(f"leases {world.seed} {name}")
+        # The real host name and process id would differ between runs of the same seed.
+        self.kv.default_lock_value = lambda: name
         self.kv._clock = lambda: world.now_us * clock_rate / SECOND
         self.engine.on_activity = self.kv._flush_soon
 

@@ -36,9 +36,9 @@ class ReportingClient(AsyncClient):
                 report("on_renewal", step._op.lease, sent_at)
         return outcome
 
-    async def renew(self, lease: Any) -> float:
+    async def renew(self, lease: Any, **kwargs: Any) -> float:
         sent_at = time.monotonic()
-        if ttl := await super().renew(lease):
+        if ttl := await super().renew(lease, **kwargs):
             report("on_renewal", lease, sent_at)
         return ttl
 

@@ -21,7 +21,7 @@ class PaginatedSpaceClient(SyncMethods):
     consistency = "linearizable"
     remaining_pages = 200
 
-    def _call(self, request: CallSpec[T]) -> T:
+    def _call(self, request: CallSpec[T], timeout: float | None = None) -> T:
         self.remaining_pages -= 1
         # Each row is a prefix with three counters, which the client adds up across pages.
         rows = [(b"%02d/" % number, 1, 2, 3) for number in range(100)]

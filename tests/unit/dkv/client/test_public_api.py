@@ -31,13 +31,15 @@ _UNTYPED_METHODS = "request execute snapshot_part status tail tails"
 UNTYPED = {
     f"{cls}.{name}" for cls in ("Client", "AsyncClient") for name in _UNTYPED_METHODS.split()
 }
-UNTYPED |= {"Outcome.results", "Pipeline.results", "Response.result"}
+UNTYPED |= {"Outcome.results", "Pipeline.results", "Response.result", "Item.json", "Event.json"}
 
 PROGRAM = """\
 from collections.abc import AsyncIterator, Iterator
 from typing import assert_type
 
-from dkv.client import *
+from dkv import *
+from dkv import Client, LockTimeout
+from dkv import Clint  # type: ignore[attr-defined]
 from dkv.client import AsyncClint  # type: ignore[attr-defined]
 from dkv.testing import *
 

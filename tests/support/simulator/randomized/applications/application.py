@@ -69,16 +69,18 @@ class CheckedClient(AsyncClient):
         call = super()._start_call(request, check_outcome, check_push if on_push else None)
         return call
 
-    async def _call(self, request: CallSpec[Any]) -> Any:
+    async def _call(self, request: CallSpec[Any], timeout: float | None = None) -> Any:
         if request.op[0] == "watch":
             # `_start_call` reports watches, which may have several responses.
-            return await super()._call(request)
+            return await super()._call(request, timeout)
         oracle = self.oracle
         call = self.oracle.record_call(request.op)
         # Run the checks as simulator events, because the library may swallow an exception that is
         # raised in one of its tasks.
         try:
-            response = await super()._call(request._replace(parse=lambda response: response))
+            response = await super()._call(
+                request._replace(parse=lambda response: response), timeout
+            )
         except RequestError as error:
             oracle.world.at(0, oracle.check_result, call, error)
             raise
