@@ -13,4 +13,18 @@ takes a `Client`, and runs `AsyncX` on that client's background thread. Recipes 
 Only the names that this module exports are public.
 """
 
-__all__: list[str] = []
+from dkv.recipes.cache import AsyncCache, Cache
+from dkv.recipes.discovery import AsyncDiscovery, Discovery
+from dkv.recipes.registration import AsyncRegistration, Registration
+from dkv.recipes.snapshot import CacheChange, CacheSnapshot
+
+__all__ = [
+    "AsyncCache",
+    "AsyncDiscovery",
+    "AsyncRegistration",
+    "Cache",
+    "CacheChange",
+    "CacheSnapshot",
+    "Discovery",
+    "Registration",
+]

@@ -5,7 +5,8 @@ import inspect
 import logging
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager
 from typing import Any, Self
 
 from dkv.client import AsyncClient, Code, Invalid, Rejected, Unavailable, Uncertain
@@ -154,6 +155,21 @@ class AsyncBackgroundRecipe(ABC):
             # Until the recipe is ready, `start` raises the error instead.
             if self._is_ready:
                 logger.exception("%s has stopped", self._description)
+
+    @asynccontextmanager
+    async def _child_task(
+        self, coroutine: Coroutine[Any, Any, None]
+    ) -> AsyncIterator[asyncio.Task[None]]:
+        """Run a task until the block is left, and then raise the task's error, if it has one."""
+        task = asyncio.create_task(coroutine)
+        task.add_done_callback(lambda _task: self._notify())
+        try:
+            yield task
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+        if not task.cancelled():
+            task.result()
 
     def _set_ready(self) -> None:
         self._is_ready = True

@@ -43,6 +43,15 @@ def undo_on_interrupt(
         raise
 
 
+def require_plain_function(function: object) -> None:
+    """Raise `TypeError` unless a thread can run this function."""
+    if not callable(function) or inspect.iscoroutinefunction(function):
+        raise TypeError(
+            f"a blocking recipe requires a plain function, not {function!r}; "
+            "for a coroutine function, use the recipe's Async class"
+        )
+
+
 def in_thread(
     background: BackgroundRunner, function: Callable[..., T]
 ) -> Callable[..., asyncio.Future[T]]:
@@ -57,11 +66,7 @@ def in_thread(
     Raises:
         TypeError: `function` is not a plain function.
     """
-    if not callable(function) or inspect.iscoroutinefunction(function):
-        raise TypeError(
-            f"a blocking recipe requires a plain function, not {function!r}; "
-            "for a coroutine function, use the recipe's Async class"
-        )
+    require_plain_function(function)
     start_callback = background.callback_starter(daemon=True)
 
     def start(*args: object) -> asyncio.Future[T]:

@@ -161,7 +161,8 @@ class MemoryCluster:
 
         Connected clients keep the leases and locks that they are still allowed to renew. All other
         leases that are due expire before this returns. Their holders' `lost` events are set by
-        then, or for an `AsyncClient`, as soon as its event loop has run.
+        then, or for an `AsyncClient`, as soon as its event loop has run. The time also counts
+        towards `stale_after` for the caches of disconnected clients.
 
         Args:
             seconds: The amount of time, from 0 to 1e9.
@@ -175,6 +176,7 @@ class MemoryCluster:
             node = self._node
             leases_by_listener = {index: _list_leases(kv) for kv, index in self._clients.items()}
             node.cluster_time_ms += round(seconds * 1_000)
+            self._advance_disconnected_clients(seconds)
             for index, leases in leases_by_listener.items():
                 if leases and index not in self._disconnected:
                     node.write(*[ops.Renew(lease.id) for lease in leases], user=self._users[index])
@@ -188,6 +190,12 @@ class MemoryCluster:
             ]
         if expired_leases:
             self._notify_holders(expired_leases)
+
+    def _advance_disconnected_clients(self, seconds: float) -> None:
+        for client, index in self._clients.items():
+            if index in self._disconnected:
+                for kv in _list_async_clients(client):
+                    kv._skipped_s += seconds
 
     def _notify_holders(self, expired_leases: list[AsyncLease]) -> None:
         """Mark leases as lost, as their holders' timers would if the time had really passed."""
@@ -365,8 +373,9 @@ def _replace_with_errors(frame: bytes, message_ids: set[int]) -> bytes:
 
 def _list_leases(client: Client | AsyncClient) -> list[AsyncLease]:
     """Return the leases that a client is renewing."""
-    # A synchronous client renews its leases through an `AsyncClient` on a background thread.
-    holders = (
-        [runner.kv for runner in client._backgrounds] if isinstance(client, Client) else [client]
-    )
-    return [lease for kv in holders for lease in kv._leases.copy()]
+    return [lease for kv in _list_async_clients(client) for lease in kv._leases.copy()]
+
+
+def _list_async_clients(client: Client | AsyncClient) -> list[AsyncClient]:
+    # A synchronous client runs its leases and recipes in an `AsyncClient` on a background thread.
+    return [runner.kv for runner in client._backgrounds] if isinstance(client, Client) else [client]

@@ -1,0 +1,493 @@
+"""`Cache`: a live, read-only copy of the keys under a prefix.
+
+A watch delivers the changes, but cannot prove that the copy is current: its node may be cut off
+from the leader, and its events may have waited in a socket while this process was paused. The cache
+therefore works in rounds. Each round notes the time, and asks for the store's revision with a
+linearizable read. Once the cache has reached that revision, it contains every write that was
+acknowledged before that time. This is the idea of ReadIndex (Raft thesis, section 6.4).
+"""
+
+import asyncio
+import inspect
+import math
+import operator
+import traceback
+from abc import abstractmethod
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    ItemsView,
+    Iterator,
+    KeysView,
+    Mapping,
+    ValuesView,
+)
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from dkv.client import AsyncClient, AsyncWatch, Client, Code, Event, Invalid, Rejected
+from dkv.recipes.base import (
+    RETRY_DELAY_S,
+    TRANSIENT_ERRORS,
+    AsyncBackgroundRecipe,
+    Key,
+    invoke,
+    logger,
+    to_bytes,
+    to_text,
+)
+from dkv.recipes.blocking import BackgroundRecipe, get_background, in_thread, require_plain_function
+from dkv.recipes.snapshot import CacheChange, CacheSnapshot, DecodeFailure, State, StateBuilder
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    T = TypeVar("T", default=bytes)
+else:
+    from typing import TypeVar
+
+    # Python supports `default` at run time only since 3.13.
+    T = TypeVar("T")
+
+# Several rounds fit into `stale_after`, so that a leader election does not make the cache stale.
+_ROUNDS_PER_PERIOD = 3
+# A large batch is decoded in chunks, between which the event loop can renew leases.
+_CHUNK_EVENTS = 500
+# asyncio's timers stop while the machine is suspended, so look at the clock at least this often.
+_MAX_SLEEP_S = 1.0
+
+
+class _Round(NamedTuple):
+    """A check that the cache is current. At `started_at`, the store was at most at `revision`."""
+
+    number: int
+    started_at: float
+    revision: int
+
+
+class _LiveMapping(Mapping[str, T]):
+    """A mapping that serves each read, including a whole iteration, from one snapshot."""
+
+    @abstractmethod
+    def snapshot(self) -> CacheSnapshot[T]:
+        """Return the current contents."""
+
+    @property
+    def revision(self) -> int:
+        """The store's revision, up to which the cache has applied all changes."""
+        return self.snapshot().revision
+
+    def __getitem__(self, key: str) -> T:
+        return self.snapshot()[key]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.snapshot())
+
+    def __len__(self) -> int:
+        return len(self.snapshot())
+
+    def keys(self) -> KeysView[str]:
+        """Return the keys of the current snapshot."""
+        return self.snapshot().keys()
+
+    def values(self) -> ValuesView[T]:
+        """Return the values of the current snapshot."""
+        return self.snapshot().values()
+
+    def items(self) -> ItemsView[str, T]:
+        """Return the keys and values of the current snapshot."""
+        return self.snapshot().items()
+
+
+class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
+    """The asynchronous version of `Cache`, which describes the arguments.
+
+    `decode` and the callbacks run in the event loop. The callbacks may be coroutine functions::
+
+        async with AsyncCache(kv, "config/", decode=Settings.model_validate_json) as config:
+            print(config["web"].workers)
+    """
+
+    def __init__(
+        self,
+        kv: AsyncClient,
+        prefix: Key,
+        *,
+        decode: Callable[[bytes], T] = bytes,  # type: ignore[assignment]
+        on_change: Callable[[CacheChange[T]], object] | None = None,
+        on_error: Callable[[str, Exception], object] | None = None,
+        on_stale: Callable[[bool], object] | None = None,
+        stale_after: float = 10.0,
+    ) -> None:
+        self._prefix = to_bytes(prefix)
+        super().__init__(kv, f"cache of {to_text(self._prefix)!r}")
+        if not 0 < stale_after < math.inf:
+            raise Invalid(
+                Code.BAD_REQUEST,
+                f"`stale_after` is {stale_after}; pass a positive number of seconds",
+            )
+        if not callable(decode) or inspect.iscoroutinefunction(decode):
+            raise TypeError("`decode` is not a plain function; pass one that takes bytes")
+        self._decode = decode
+        self._on_change = on_change
+        self._on_error = on_error
+        self._on_stale = on_stale
+        self._stale_after = stale_after
+        # Runs application code. The blocking cache replaces it with a call on another thread.
+        self._invoke: Callable[..., Awaitable[Any]] = invoke
+        self._state: State[T] | None = None
+        self._change_count = 0
+        self._watch: AsyncWatch | None = None
+        self._cursor = b""
+        self._round_count = 0
+        # The last round whose revision the cache has reached.
+        self._confirmed = _Round(number=0, started_at=-math.inf, revision=0)
+        self._is_sync_requested = False
+        self._is_reported_stale = False
+
+    @property
+    def stale(self) -> bool:
+        """Whether the cache has stopped, or may lack a write that is older than `stale_after`."""
+        return not self.running or self._age(self._confirmed) >= self._stale_after
+
+    @property
+    def errors(self) -> Mapping[str, Exception]:
+        """For each key whose stored value is invalid, the exception that `decode` raised."""
+        state = self._loaded_state()
+        return CacheSnapshot(state.errors, state.revision)
+
+    def snapshot(self) -> CacheSnapshot[T]:
+        """Get the current contents in constant time, to read several keys at one revision.
+
+        Returns:
+            A mapping that never changes.
+
+        Raises:
+            Invalid: The cache has never been started.
+        """
+        state = self._loaded_state()
+        return CacheSnapshot(state.values, state.revision)
+
+    async def sync(self, timeout: float | None = None) -> bool:
+        """Wait until all writes acknowledged before this call are applied and reported.
+
+        Args:
+            timeout: Seconds to wait, or None to wait forever.
+
+        Returns:
+            False if the timeout expired.
+
+        Raises:
+            Rejected: The cache has stopped.
+        """
+        earlier_rounds = self._round_count
+        self._is_sync_requested = True
+        if self._watch is not None:
+            await self._watch.close()
+        return await self._wait_until(lambda: self._confirmed.number > earlier_rounds, timeout)
+
+    async def wait_for_revision(self, revision: int, timeout: float | None = None) -> bool:
+        """Wait until the cache has reached a revision.
+
+        Args:
+            revision: For example, the `key_revision` of a put. A revision that changes nothing
+                under the prefix may take a third of `stale_after` to arrive.
+            timeout: Seconds to wait, or None to wait forever.
+
+        Returns:
+            False if the timeout expired.
+
+        Raises:
+            Rejected: The cache has stopped.
+        """
+        return await self._wait_until(lambda: self.revision >= revision, timeout)
+
+    async def snapshots(self) -> AsyncIterator[CacheSnapshot[T]]:
+        """Follow the contents until the cache is closed.
+
+        Yields:
+            A snapshot at once, and then after each change. A slow consumer skips to the latest.
+
+        Raises:
+            Rejected: An error has stopped the cache.
+        """
+        while True:
+            seen_count = self._change_count
+            yield self.snapshot()
+            if not await self._wait_for_change(seen_count):
+                return
+
+    async def _wait_for_change(self, seen_count: int) -> bool:
+        """Return True after a further change, or False if the cache is closed first."""
+        await self._wait_until(lambda: self._change_count != seen_count or not self.running)
+        if self._error is not None:
+            raise self._error
+        return self.running
+
+    def _loaded_state(self) -> State[T]:
+        if self._state is None:
+            raise Invalid(
+                Code.BAD_REQUEST,
+                f"{self._description} is not loaded; use it in a `with` block or call `start`",
+            )
+        return self._state
+
+    def _age(self, round_: _Round) -> float:
+        return self._kv.time() - round_.started_at
+
+    # -- following the store ---------------------------------------------------------------------
+    async def _run(self) -> None:
+        try:
+            async with self._child_task(self._monitor_staleness()):
+                while True:
+                    await self._run_round()
+        except Exception:
+            if self._is_ready:
+                self._confirmed = self._confirmed._replace(started_at=-math.inf)
+                await self._report_staleness()
+            raise
+
+    async def _run_round(self) -> None:
+        try:
+            round_ = await self._begin_round()
+            await self._follow(round_)
+            # A watch reports revisions that leave its keys alone only when it starts, and after
+            # long pauses. If it falls silent short of the round's revision, start another.
+            while self._confirmed is not round_ and self._time_left(round_) > 0:
+                await self._follow(round_)
+        except TRANSIENT_ERRORS:
+            if not self._is_ready:
+                raise
+            await asyncio.sleep(RETRY_DELAY_S)
+
+    async def _begin_round(self) -> _Round:
+        self._round_count += 1
+        self._is_sync_requested = False
+        started_at = self._kv.time()
+        # Finding a new watch's position is a linearizable read that touches no keys.
+        async with self._kv.watch(prefix=self._prefix, progress=True) as watch:
+            progress = await anext(watch)
+        return _Round(self._round_count, started_at, progress.revision)
+
+    def _time_left(self, round_: _Round) -> float:
+        return self._stale_after / _ROUNDS_PER_PERIOD - self._age(round_)
+
+    async def _follow(self, round_: _Round) -> None:
+        """Catch up with the round's revision, and then apply changes until the round ends."""
+        async with self._kv.watch(
+            prefix=self._prefix, cursor=self._cursor, initial=True, progress=True
+        ) as watch:
+            # The first batch also reveals whether the cluster was restored or recreated.
+            await self._apply_next_batch(watch, timeout=None)
+            while self.revision < round_.revision:
+                if not await self._apply_next_batch(watch, RETRY_DELAY_S):
+                    return
+            self._confirmed = round_
+            self._set_ready()
+            # From here on, `sync` may close the watch to end the round early.
+            self._watch = watch
+            while not self._is_sync_requested and (timeout := self._time_left(round_)) > 0:
+                await self._apply_next_batch(watch, timeout)
+
+    async def _apply_next_batch(self, watch: AsyncWatch, timeout: float | None) -> bool:
+        """Publish and report the next events. Return False if none arrive in time."""
+        # A batch holds whole revisions, or all keys followed by a progress event.
+        events = await watch.batch(timeout)
+        if not events:
+            return False
+        cursor = watch.cursor
+        builder = await self._decode_events(events)
+        state, change = builder.finish(events[-1].revision)
+        has_changed = self._state is None or bool(change.updated or change.deleted)
+        self._state = state
+        self._cursor = cursor
+        self._change_count += has_changed
+        self._notify()
+        for failure in builder.failures:
+            await self._report_failure(failure)
+        if has_changed:
+            await self._call_back("on_change", self._on_change, change)
+        return True
+
+    async def _decode_events(self, events: list[Event]) -> StateBuilder[T]:
+        builder = StateBuilder(self._state or State(), self._prefix, self._decode)
+        changes = [event for event in events if event.kind != "progress"]
+        for start in range(0, len(changes), _CHUNK_EVENTS):
+            await self._invoke(builder.add, changes[start : start + _CHUNK_EVENTS])
+            await asyncio.sleep(0)
+        return builder
+
+    # -- reporting -------------------------------------------------------------------------------
+    async def _monitor_staleness(self) -> None:
+        await self._wait_until(lambda: self._is_ready)
+        while True:
+            fresh_for = self._stale_after - self._age(self._confirmed)
+            timeout = None if self._is_reported_stale else min(fresh_for + 0.001, _MAX_SLEEP_S)
+            await self._wait_until(lambda: self.stale != self._is_reported_stale, timeout)
+            await self._report_staleness()
+
+    async def _report_staleness(self) -> None:
+        is_stale = self.stale
+        if is_stale == self._is_reported_stale:
+            return
+        self._is_reported_stale = is_stale
+        if is_stale:
+            logger.warning("%s is stale; it serves revision %d", self._description, self.revision)
+        else:
+            logger.info("%s is up to date again at revision %d", self._description, self.revision)
+        await self._call_back("on_stale", self._on_stale, is_stale)
+
+    async def _report_failure(self, failure: DecodeFailure) -> None:
+        # Log only the error's type, because the messages of pydantic and `int` quote their input.
+        logger.warning(
+            "%s ignores the invalid value of %r at revision %d (%s); store a valid value",
+            self._description,
+            failure.key,
+            failure.revision,
+            type(failure.error).__name__,
+        )
+        await self._call_back("on_error", self._on_error, failure.key, failure.error)
+
+    async def _call_back(
+        self, name: str, callback: Callable[..., object] | None, *args: object
+    ) -> None:
+        if callback is None:
+            return
+        try:
+            await self._invoke(callback, *args)
+        except Exception as error:
+            # This error's message may quote a value too.
+            stack = "".join(traceback.format_tb(error.__traceback__)).rstrip()
+            logger.error(
+                "%s: `%s` raised %s\n%s", self._description, name, type(error).__name__, stack
+            )
+
+
+class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
+    """A thread-safe, read-only mapping that follows the keys under a prefix.
+
+    Starting it loads all keys. Reads never contact the cluster, so they work during an outage::
+
+        with Cache(kv, "config/", decode=json.loads) as config:
+            print(config["web"]["workers"])  # From the key "config/web".
+
+    The cache applies whole revisions, in order. After a compaction or a restore it loads the keys
+    again, and replaces its contents in one step. Use `snapshot` to read several keys consistently.
+
+    `decode` and the callbacks run on separate threads. The cache applies no further changes until
+    `on_change` and `on_error` have returned, so they must not wait for it, as `sync` does. An
+    exception in a callback is logged, and the cache continues.
+
+    Args:
+        kv: The client, which needs read access to the prefix.
+        prefix: The prefix. The mapping's keys are the text after it. Bytes that are not UTF-8 are
+            represented as by the error handler "surrogateescape".
+        decode: Converts a stored value. If it raises, the key keeps its last valid value, or is
+            absent if it has none. Readers share the result, and must not modify it.
+        on_change: Called with a `CacheChange` for the initial contents, before `start` returns,
+            and then whenever they change. Revisions that arrive together cause one call.
+        on_error: Called with the key and the exception if `decode` raises.
+        on_stale: Called with True when the cache becomes stale, and with False when it recovers.
+        stale_after: The number of seconds by which the cache may lag before `stale` is true.
+
+    Raises:
+        Invalid: `stale_after` is not positive.
+    """
+
+    def __init__(
+        self,
+        kv: Client,
+        prefix: Key,
+        *,
+        decode: Callable[[bytes], T] = bytes,  # type: ignore[assignment]
+        on_change: Callable[[CacheChange[T]], object] | None = None,
+        on_error: Callable[[str, Exception], object] | None = None,
+        on_stale: Callable[[bool], object] | None = None,
+        stale_after: float = 10.0,
+    ) -> None:
+        background = get_background(kv, self)
+        for callback in filter(None, (on_change, on_error, on_stale)):
+            require_plain_function(callback)
+        inner = AsyncCache(
+            background.kv,
+            prefix,
+            decode=decode,
+            on_change=on_change,
+            on_error=on_error,
+            on_stale=on_stale,
+            stale_after=stale_after,
+        )
+        super().__init__(background, inner)
+        self._inner._invoke = in_thread(background, operator.call)
+
+    @property
+    def stale(self) -> bool:
+        """Whether the cache has stopped, or may lack a write that is older than `stale_after`."""
+        return self._inner.stale
+
+    @property
+    def errors(self) -> Mapping[str, Exception]:
+        """For each key whose stored value is invalid, the exception that `decode` raised."""
+        return self._inner.errors
+
+    def snapshot(self) -> CacheSnapshot[T]:
+        """Get the current contents in constant time, to read several keys at one revision.
+
+        Returns:
+            A mapping that never changes.
+
+        Raises:
+            Invalid: The cache has never been started.
+        """
+        return self._inner.snapshot()
+
+    def sync(self, timeout: float | None = None) -> bool:
+        """Wait until all writes acknowledged before this call are applied and reported.
+
+        Args:
+            timeout: Seconds to wait, or None to wait forever.
+
+        Returns:
+            False if the timeout expired.
+
+        Raises:
+            Rejected: The cache has stopped.
+        """
+        return self._background.run(self._inner.sync, timeout)
+
+    def wait_for_revision(self, revision: int, timeout: float | None = None) -> bool:
+        """Wait until the cache has reached a revision.
+
+        Args:
+            revision: For example, the `key_revision` of a put. A revision that changes nothing
+                under the prefix may take a third of `stale_after` to arrive.
+            timeout: Seconds to wait, or None to wait forever.
+
+        Returns:
+            False if the timeout expired.
+
+        Raises:
+            Rejected: The cache has stopped.
+        """
+        return self._background.run(self._inner.wait_for_revision, revision, timeout)
+
+    def snapshots(self) -> Iterator[CacheSnapshot[T]]:
+        """Follow the contents until the cache is closed.
+
+        Yields:
+            A snapshot at once, and then after each change. A slow consumer skips to the latest.
+
+        Raises:
+            Rejected: An error has stopped the cache.
+        """
+        is_running = True
+        while is_running:
+            seen_count = self._inner._change_count
+            yield self.snapshot()
+            is_running = False
+            # Closing the client is a normal way to stop.
+            with suppress(Rejected):
+                is_running = self._background.run(self._inner._wait_for_change, seen_count)
+        if self.error is not None:
+            raise self.error
