@@ -9,16 +9,46 @@ Plain `pytest` runs the quick suite, and `pytest --suite NAME` runs another one:
     containers  tests that need Docker or Kubernetes                       (make compose-test, ...)
 
 `pytest PATH` runs all tests under the path, but skips those of the long and etcd suites.
+
+On Windows, plain `pytest` runs the tests in `_WINDOWS_PATHS`, and skips those marked `posix`.
 """
 
 from pathlib import Path
 
 import pytest
 
+from dkv.host.platforms import IS_WINDOWS
 from tests.support.privileges import drop_capabilities
 from tests.support.sizes import IS_LONG
 
 _SYSTEM = Path(__file__).parent / "system"
+_WINDOWS_PATHS = [
+    Path(__file__).parent / path
+    for path in (
+        "system/client_api",
+        "system/portability",
+        "unit/cli/ctl",
+        "unit/cli/test_help_texts.py",
+        "unit/cli/test_output.py",
+        "unit/dkv/admin",
+        "unit/dkv/backup",
+        "unit/dkv/client",
+        "unit/dkv/host/test_output_files.py",
+        "unit/dkv/import_export",
+        "unit/dkv/recipes",
+        "unit/dkv/security",
+        "unit/dkv/testing",
+    )
+]
+
+
+def pytest_ignore_collect(collection_path: Path) -> bool | None:
+    if IS_WINDOWS and not any(
+        collection_path.is_relative_to(path) or path.is_relative_to(collection_path)
+        for path in _WINDOWS_PATHS
+    ):
+        return True
+    return None
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -31,12 +61,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     suite = config.getoption("suite")
-    if suite is None and not config.getoption("file_or_dir"):
+    if suite is None and not config.getoption("file_or_dir") and not IS_WINDOWS:
         suite = "quick"
     if suite is not None:
         config.hook.pytest_deselected(items=[item for item in items if suite not in _suites(item)])
         items[:] = [item for item in items if suite in _suites(item)]
     for item in items:
+        if IS_WINDOWS and (marker := item.get_closest_marker("posix")):
+            item.add_marker(pytest.mark.skip(reason=f"not on Windows: {marker.args[0]}"))
         if item.get_closest_marker("long") and not IS_LONG:
             item.add_marker(pytest.mark.skip(reason="needs DKV_LONG=1, which make test-long sets"))
         if item.get_closest_marker("etcd_long") and suite != "etcd":

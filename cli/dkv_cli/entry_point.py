@@ -18,6 +18,8 @@ import click
 from click.core import ParameterSource
 
 from dkv.errors import DkvError
+from dkv.host.platforms import normalise_standard_streams, require_posix
+from dkv.host.signals import existing_signals
 from dkv.host.text import printable
 from dkv.redaction import redact
 from dkv_cli.exit_codes import CommandError, Exit
@@ -48,6 +50,16 @@ class LazyCommand(click.Command):
         return self.load().make_context(*args, **kwargs)
 
 
+class PosixCommand(click.Command):
+    """A command that shows its help on Windows, but refuses to run there."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Refuse before parsing, so that the user does not correct the arguments in vain."""
+        if not ctx.resilient_parsing and set(args).isdisjoint(ctx.help_option_names):
+            require_posix(f"`{ctx.command_path}`")
+        return super().parse_args(ctx, args)
+
+
 class CommandGroup(click.Group):
     """A group whose help wraps long command summaries, which click would truncate."""
 
@@ -64,6 +76,10 @@ class CommandGroup(click.Group):
 
 class Program(CommandGroup):
     """A root command that reports expected errors as a message instead of a traceback."""
+
+    def main(self, *args: Any, **kwargs: Any) -> Any:
+        """Run the program. On Windows, click would expand `*`, `~` and `%NAME%` in values."""
+        return super().main(*args, **kwargs, windows_expand_args=False)
 
     def make_context(self, *args: Any, **kwargs: Any) -> click.Context:
         """Parse the arguments, and sanitize any usage error."""
@@ -180,7 +196,7 @@ def restore_default_signals() -> None:
 
 
 def _replace_signal_handlers(old_handler: object, new_handler: Any) -> None:
-    for signum in (signal.SIGTERM, signal.SIGHUP):
+    for signum in existing_signals("SIGTERM", "SIGHUP", "SIGBREAK"):
         # Leave other handlers alone: under `nohup`, SIGHUP must stay ignored.
         if signal.getsignal(signum) is old_handler:
             signal.signal(signum, new_handler)
@@ -194,7 +210,8 @@ def _set_up_process() -> None:
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115
-    # Treat SIGTERM and SIGHUP like Ctrl-C, so that commands can clean up.
+    normalise_standard_streams()
+    # Treat SIGTERM, SIGHUP and Ctrl-Break like Ctrl-C, so that commands can clean up.
     _replace_signal_handlers(signal.SIG_DFL, signal.default_int_handler)
     for stream in (sys.stdout, sys.stderr):
         stream.reconfigure(errors="backslashreplace")  # type: ignore[union-attr]

@@ -1,9 +1,14 @@
 """Advisory locks on whole files, which last until the file is closed."""
 
 import errno
+import os
 import sys
+from contextlib import suppress
+from pathlib import Path
 
-if sys.platform != "win32":
+if sys.platform == "win32":
+    from dkv.host import windows
+else:
     import fcntl
 
 
@@ -24,3 +29,18 @@ def lock_file(fd: int, *, wait: bool = False, shared: bool = False) -> None:
         fcntl.flock(fd, mode if wait else mode | fcntl.LOCK_NB)
     else:
         raise OSError(errno.ENOTSUP, "file locks are not supported")
+
+
+def lock_directory(path: Path) -> int:
+    """Wait for exclusive use of a directory, and return the descriptor that holds the lock.
+
+    Raises:
+        OSError: The directory cannot be opened.
+    """
+    if sys.platform == "win32":
+        fd = windows.open_lock_file(str(path / ".lock"))
+    else:
+        fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+        with suppress(OSError):  # Some network file systems do not support locks.
+            lock_file(fd, wait=True)
+    return fd

@@ -1,8 +1,9 @@
 """Helpers for opening input files and syncing directories."""
 
 import os
+import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
@@ -10,6 +11,8 @@ from dkv.errors import Misconfigured
 from dkv.host.disk import sync_file
 from dkv.redaction import SECRET_KEY_ERROR, contains_secret_key
 
+# Windows has access control lists instead, and reports the same mode for all users.
+HAS_FILE_MODES = sys.platform != "win32"
 _STREAMS = {"/dev/stdin": 0, "/dev/stdout": 1, "/dev/stderr": 2}
 _FD_DIRECTORIES = ("/dev/fd/", "/proc/self/fd/")
 
@@ -61,11 +64,12 @@ def is_same_file(fd: int, path: str | Path) -> bool:
 
 def sync_directory(directory: str | Path) -> None:
     """Fsync a directory, which makes the creation, renaming and deletion of its files durable."""
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        sync_file(fd)
-    finally:
-        os.close(fd)
+    if sys.platform != "win32":  # Windows cannot open a directory as a file.
+        fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            sync_file(fd)
+        finally:
+            os.close(fd)
 
 
 def inherited_descriptor(path: Path, dash_fd: int) -> int | None:
@@ -88,3 +92,24 @@ def inherited_descriptor(path: Path, dash_fd: int) -> int | None:
         if text.startswith(directory) and text.removeprefix(directory).isdecimal():
             return int(text.removeprefix(directory))
     return _STREAMS.get(text)
+
+
+def open_untrusted(path: str) -> int:
+    """Open a file for reading, without following a symbolic link or waiting for a named pipe.
+
+    Windows has no named pipes in directories, and only privileged users can create links there.
+    """
+    if sys.platform == "win32":
+        flags = os.O_BINARY
+    else:
+        flags = os.O_NONBLOCK | os.O_NOFOLLOW
+    return os.open(path, os.O_RDONLY | flags)
+
+
+def can_chmod(path: Path, owner: int) -> bool:
+    """Return whether this user may change the mode of a file that belongs to the UID `owner`."""
+    if sys.platform != "win32":
+        with suppress(OSError):
+            read_only = os.statvfs(path).f_flag & os.ST_RDONLY
+            return not read_only and os.geteuid() in (0, owner)
+    return True

@@ -7,9 +7,13 @@
    the next write to the same name deletes it.
 
 Standard output (`-`), pipes and devices are written directly.
+
+On Windows, an open file cannot be deleted, which takes the place of the lock. A file is private
+there if `mode` says so, whatever the permissions of the file that it replaces.
 """
 
 import errno
+import io
 import os
 import stat
 import sys
@@ -21,6 +25,9 @@ from typing import IO
 from dkv.host.disk import sync_file
 from dkv.host.file_lock import lock_file
 from dkv.host.files import FileError, inherited_descriptor, is_same_file, sync_directory
+
+if sys.platform == "win32":
+    from dkv.host import windows
 
 _TEMP_SUFFIX = ".partial"
 # These errors mean that the directory is not writable, or that the target is a bind mount.
@@ -87,7 +94,7 @@ def _open_target(path: Path, replace: bool, mode: int) -> Iterator[IO[bytes]]:
     fd = inherited_descriptor(path, 1)
     if fd is not None or _is_special_file(path):
         sys.stdout.flush()
-        with open(path if fd is None else os.dup(fd), "wb") as stream:
+        with _open_stream(path if fd is None else os.dup(fd)) as stream:
             yield stream
     else:
         with _write_atomically(os.path.realpath(path), replace, mode) as stream:
@@ -100,16 +107,13 @@ def _write_atomically(target: str, replace: bool, mode: int) -> Iterator[IO[byte
         raise FileExistsError
     directory, name = os.path.split(target)
     remove_abandoned_temp_files(directory, lambda file_name: file_name == name[:_MAX_STEM_CHARS])
-    temp_path = f"{directory}/{name[:_MAX_STEM_CHARS]}.{os.urandom(4).hex()}{_TEMP_SUFFIX}"
+    temp_name = f"{name[:_MAX_STEM_CHARS]}.{os.urandom(4).hex()}{_TEMP_SUFFIX}"
+    temp_path = os.path.join(directory, temp_name)
     try:
-        fd = _create_temp_file(temp_path, mode)
-        with open(fd, "wb") as stream:
+        with open(_create_temp_file(temp_path, mode), "wb") as stream:
             yield stream
             stream.flush()
-            _copy_permissions(fd, target)
-            sync_file(fd)
-            # Move the file while it is locked, so that no other process deletes it.
-            _move_into_place(temp_path, target, replace)
+            _commit(stream, temp_path, target, replace)
     except BaseException:
         with suppress(OSError):
             os.unlink(temp_path)
@@ -120,19 +124,6 @@ def _write_atomically(target: str, replace: bool, mode: int) -> Iterator[IO[byte
         # A directory shared between a VM and its host may not support fsync.
         if error.errno != errno.EINVAL:
             raise
-
-
-def _create_temp_file(temp_path: str, mode: int) -> int:
-    """Create and lock the temporary file, and return its descriptor."""
-    while True:
-        fd = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
-        # The lock keeps `remove_abandoned_temp_files` from deleting the file. A file system without
-        # locks is safe too, because that function deletes only files that it can lock.
-        with suppress(OSError):
-            lock_file(fd, wait=True)
-        if is_same_file(fd, temp_path):
-            return fd
-        os.close(fd)  # Another process deleted the file as abandoned before it was locked.
 
 
 def remove_abandoned_temp_files(directory: str, matches: Callable[[str], object]) -> None:
@@ -150,44 +141,7 @@ def remove_abandoned_temp_files(directory: str, matches: Callable[[str], object]
         if not file_name.endswith(_TEMP_SUFFIX) or len(random_part) != 8 or not matches(name):
             continue
         with suppress(OSError):  # The file is still locked, or has just been renamed.
-            fd = os.open(f"{directory}/{file_name}", os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
-            try:
-                lock_file(fd)
-                os.unlink(f"{directory}/{file_name}")
-            finally:
-                os.close(fd)
-
-
-def _copy_permissions(fd: int, target: str) -> None:
-    """Copy owner, group and mode from the file that will be replaced, if there is one."""
-    with suppress(FileNotFoundError):
-        old = os.stat(target)
-        for owner, group in ((old.st_uid, -1), (-1, old.st_gid)):
-            with suppress(PermissionError):
-                os.fchown(fd, owner, group)
-        same_group = os.fstat(fd).st_gid == old.st_gid
-        os.fchmod(fd, stat.S_IMODE(old.st_mode) & (0o777 if same_group else 0o707))
-
-
-def _move_into_place(temp_path: str, target: str, replace: bool) -> None:
-    """Move the temporary file to its final name.
-
-    Raises:
-        FileExistsError: The target was created in the meantime, and `replace` is false.
-    """
-    if replace:
-        os.replace(temp_path, target)
-        return
-    try:
-        os.link(temp_path, target)
-    except FileExistsError:
-        raise
-    except OSError:  # The file system has no hard links.
-        if os.path.lexists(target):
-            raise FileExistsError from None
-        os.rename(temp_path, target)
-    else:
-        os.unlink(temp_path)
+            _delete_unless_locked(os.path.join(directory, file_name))
 
 
 def _is_special_file(path: Path) -> bool:
@@ -196,3 +150,81 @@ def _is_special_file(path: Path) -> bool:
         return not stat.S_ISREG(os.stat(path).st_mode)
     except FileNotFoundError:
         return False
+
+
+if sys.platform == "win32":
+
+    def _open_stream(file: Path | int) -> IO[bytes]:
+        return io.BufferedWriter(windows.RedirectedStream(file, "w"))
+
+    def _create_temp_file(temp_path: str, mode: int) -> int:
+        return windows.create_file(temp_path, private=not mode & stat.S_IROTH)
+
+    def _delete_unless_locked(path: str) -> None:
+        os.unlink(path)
+
+    def _commit(stream: IO[bytes], temp_path: str, target: str, replace: bool) -> None:
+        sync_file(stream.fileno())
+        stream.close()  # An open file cannot be renamed.
+        windows.move_file(temp_path, target, replace=replace)
+
+else:
+
+    def _open_stream(file: Path | int) -> IO[bytes]:
+        return open(file, "wb")
+
+    def _create_temp_file(temp_path: str, mode: int) -> int:
+        """Create and lock the temporary file, and return its descriptor."""
+        while True:
+            fd = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
+            # The lock keeps `remove_abandoned_temp_files` from deleting the file. A file system
+            # without locks is safe too, because that function deletes only files that it can lock.
+            with suppress(OSError):
+                lock_file(fd, wait=True)
+            if is_same_file(fd, temp_path):
+                return fd
+            os.close(fd)  # Another process deleted the file as abandoned before it was locked.
+
+    def _delete_unless_locked(path: str) -> None:
+        fd = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
+        try:
+            lock_file(fd)
+            os.unlink(path)
+        finally:
+            os.close(fd)
+
+    def _commit(stream: IO[bytes], temp_path: str, target: str, replace: bool) -> None:
+        _copy_permissions(stream.fileno(), target)
+        sync_file(stream.fileno())
+        # Move the file while it is locked, so that no other process deletes it.
+        _move_into_place(temp_path, target, replace)
+
+    def _copy_permissions(fd: int, target: str) -> None:
+        """Copy owner, group and mode from the file that will be replaced, if there is one."""
+        with suppress(FileNotFoundError):
+            old = os.stat(target)
+            for owner, group in ((old.st_uid, -1), (-1, old.st_gid)):
+                with suppress(PermissionError):
+                    os.fchown(fd, owner, group)
+            same_group = os.fstat(fd).st_gid == old.st_gid
+            os.fchmod(fd, stat.S_IMODE(old.st_mode) & (0o777 if same_group else 0o707))
+
+    def _move_into_place(temp_path: str, target: str, replace: bool) -> None:
+        """Move the temporary file to its final name.
+
+        Raises:
+            FileExistsError: The target was created in the meantime, and `replace` is false.
+        """
+        if replace:
+            os.replace(temp_path, target)
+            return
+        try:
+            os.link(temp_path, target)
+        except FileExistsError:
+            raise
+        except OSError:  # The file system has no hard links.
+            if os.path.lexists(target):
+                raise FileExistsError from None
+            os.rename(temp_path, target)
+        else:
+            os.unlink(temp_path)

@@ -7,6 +7,9 @@ from pathlib import Path
 
 from dkv.errors import Misconfigured
 
+if sys.platform == "win32":
+    from dkv.host import windows
+
 IS_WINDOWS = sys.platform == "win32"
 DEFAULT_EDITOR = "notepad" if IS_WINDOWS else "vi"
 
@@ -50,3 +53,9 @@ def split_command(line: str) -> list[str]:
     if IS_WINDOWS:
         return [word.strip('"') for word in shlex.split(line, posix=False)]
     return shlex.split(line)
+
+
+def normalise_standard_streams() -> None:
+    """Make a command read and write the same bytes in a pipeline on every platform."""
+    if sys.platform == "win32":
+        windows.reopen_redirected_streams()

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from dkv.formatting.text import escape
+from dkv.host.files import open_untrusted
 from dkv.import_export.export_format import KeyValue, SizeLimits, SkippedItem
 
 _MAX_DISPLAYED_PATH_CHARS = 200
@@ -42,15 +43,14 @@ def _read_file(root: str, path: str, prefix: bytes, limits: SizeLimits) -> KeyVa
     relative_path = os.path.relpath(path, root)
     key = prefix + os.fsencode(relative_path).replace(os.fsencode(os.sep), b"/")
     real_path = os.path.realpath(path)
-    if os.path.commonpath((root, real_path)) != root:
+    if not Path(real_path).is_relative_to(root):
         return _skip(relative_path, "symlink points outside the directory being imported")
     if len(key) > limits.key_bytes:
         return _skip(
             relative_path, f"key is too large ({len(key)} bytes; the limit is {limits.key_bytes})"
         )
     try:
-        # The file type is checked after opening, so O_NONBLOCK keeps a named pipe from blocking.
-        fd = os.open(real_path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
+        fd = open_untrusted(real_path)
         with open(fd, "rb") as file:
             file_stat = os.fstat(fd)
             if not stat.S_ISREG(file_stat.st_mode):

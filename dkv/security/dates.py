@@ -1,6 +1,6 @@
 """Format certificate dates for messages."""
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 EXPIRY_WARNING_S = 30 * 86_400  # Warnings start this long before a certificate expires.
 _YEAR_9999_S = 253_402_300_799
@@ -8,7 +8,9 @@ _YEAR_9999_S = 253_402_300_799
 
 def format_date(unix_s: int) -> str:
     """Return the date in UTC, as in 2026-11-24."""
-    return datetime.fromtimestamp(min(unix_s, _YEAR_9999_S), UTC).strftime("%Y-%m-%d")
+    # On Windows, `datetime.fromtimestamp` fails after the year 3000.
+    date = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=min(unix_s, _YEAR_9999_S))
+    return date.strftime("%Y-%m-%d")
 
 
 def describe_expiry(not_after: int, now_s: int) -> str | None:

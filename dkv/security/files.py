@@ -4,7 +4,7 @@ import os
 import stat
 from pathlib import Path
 
-from dkv.host.files import FileError, open_input
+from dkv.host.files import HAS_FILE_MODES, FileError, can_chmod, open_input
 from dkv.security.errors import CertificateError
 
 MAX_FILE_BYTES = 4_096
@@ -19,7 +19,7 @@ def read_file(path: Path, *, private: bool = False, max_bytes: int = MAX_FILE_BY
 
     Args:
         path: The file.
-        private: Whether to reject a file that other users can access.
+        private: Whether to reject a file that other users can access. Not checked on Windows.
         max_bytes: The size limit.
 
     Raises:
@@ -31,8 +31,8 @@ def read_file(path: Path, *, private: bool = False, max_bytes: int = MAX_FILE_BY
             data = stream.read(max_bytes + 1)
     except FileError as error:
         raise CertificateError(str(error)) from error
-    if private and is_exposed(status.st_mode, status.st_uid):
-        hint = f"run `chmod 600 {path}`" if _can_chmod(path, status.st_uid) else _MOUNT_HINT
+    if private and HAS_FILE_MODES and is_exposed(status.st_mode, status.st_uid):
+        hint = f"run `chmod 600 {path}`" if can_chmod(path, status.st_uid) else _MOUNT_HINT
         raise CertificateError(
             f"{path} contains a private key but is accessible to other users "
             f"(mode {stat.S_IMODE(status.st_mode):04o}); {hint}"
@@ -52,11 +52,3 @@ def is_exposed(mode: int, owner: int) -> bool:
     """
     allowed = stat.S_IRGRP if owner == 0 else 0
     return bool(stat.S_IMODE(mode) & 0o077 & ~allowed)
-
-
-def _can_chmod(path: Path, owner: int) -> bool:
-    try:
-        read_only = os.statvfs(path).f_flag & os.ST_RDONLY
-    except OSError:
-        return True
-    return not read_only and os.geteuid() in (0, owner)

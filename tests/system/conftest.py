@@ -20,7 +20,7 @@ def reset_ignored_signals() -> Iterator[None]:
     """
     previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
     # Installing any handler is enough, because exec resets handled signals to their default.
-    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+    if hasattr(signal, "SIGHUP") and signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
         signal.signal(signal.SIGHUP, lambda *_: None)
     yield
     signal.signal(signal.SIGINT, previous_handler)

@@ -5,6 +5,7 @@ import re
 import click
 
 from dkv.formatting.text import join_sentences
+from dkv.host.platforms import require_posix
 from dkv.supervisor.programs import check_program
 from dkv_cli.ctl.options import CtlCommand
 
@@ -52,6 +53,8 @@ class WrapperCommand(CtlCommand):
     def invoke(self, ctx: click.Context) -> object:
         """Check the program first, so that a typo is reported before a long wait for a lock."""
         if command := ctx.params["command"]:
+            # Nothing could stop the command there if dkvctl were killed or lost its lock.
+            require_posix(f"`dkvctl {self.name} -- COMMAND`", "use WSL or the Python client")
             check_program(
                 command[0],
                 "check the name or use its full path. To run a shell command line, use `sh -c "

@@ -6,10 +6,11 @@ from pathlib import Path
 import click
 
 from dkv_actors.storage.inspection import copy_data_directory, inspect_directory
+from dkv_cli.entry_point import PosixCommand
 from dkv_cli.parameter_types import DIRECTORY
 
 
-@click.command()
+@click.command(cls=PosixCommand)
 @click.argument("directory", metavar="DIR", type=DIRECTORY)
 @click.option(
     "-o",

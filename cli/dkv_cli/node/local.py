@@ -9,6 +9,7 @@ import click
 from dkv.ids import check_name
 from dkv_actors.local.cluster import LocalCluster
 from dkv_actors.local.console import Console
+from dkv_cli.entry_point import PosixCommand
 from dkv_cli.parameter_types import DIRECTORY, IDENTIFIER
 from dkv_cli.prompts import prompt_passphrase
 
@@ -16,7 +17,7 @@ from dkv_cli.prompts import prompt_passphrase
 _NODE_COMMAND = (sys.executable, "-P", "-m", "dkv_cli.node.main", "--env-file=/dev/null")
 
 
-@click.command()
+@click.command(cls=PosixCommand)
 @click.option(
     "--dir",
     "directory",

@@ -16,6 +16,7 @@ import click
 from dkv import __version__
 from dkv.errors import DkvError, ExitCode, Misconfigured
 from dkv.host.files import open_input
+from dkv.host.platforms import require_posix
 from dkv.host.text import printable
 from dkv.kv.retention import RetentionPolicy
 from dkv.limits import MIB, MS, RETENTION, ClusterLimits, Timing
@@ -356,6 +357,7 @@ def dkv(ctx: click.Context, /, **params: Any) -> None:
     if ctx.invoked_subcommand is not None:
         _reject_node_options(ctx, params)
         return
+    require_posix("running a node")
     if all(ctx.get_parameter_source(name) is _FROM_DEFAULT for name in params):
         click.echo(_GETTING_STARTED, nl=False)
         return

@@ -29,6 +29,7 @@ from dkv_actors.storage.restore_file import (
     restore_from_file,
     wait_for_input,
 )
+from dkv_cli.entry_point import PosixCommand
 from dkv_cli.exclusive_options import resolve_exclusive_options
 from dkv_cli.node.addresses import parse_initial_cluster
 from dkv_cli.output import print_note
@@ -142,7 +143,7 @@ def parse_restore_options(params: dict[str, Any]) -> RestoreOptions:
     return RestoreOptions(**params)
 
 
-@click.command()
+@click.command(cls=PosixCommand)
 @click.argument("file", type=FILE)
 @click.option(
     "--data-dir",

@@ -24,7 +24,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import NamedTuple
 
-from dkv.host.file_lock import lock_file
+from dkv.host.file_lock import lock_directory
 from dkv.ids import check_name
 from dkv.security.certificate import Certificate, read_certificate
 from dkv.security.dates import EXPIRY_WARNING_S, format_date
@@ -96,13 +96,11 @@ class CertificateDirectory:
                 self.path.mkdir(mode=0o755, parents=True, exist_ok=True)
             elif not self.path.exists():
                 raise CertificateError(self._missing_authority_message())
-            self._lock_fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
+            self._lock_fd = lock_directory(self.path)
         except OSError as error:
             raise CertificateError(
                 f"cannot open CA directory {self.path}: {error.strerror}"
             ) from error
-        with suppress(OSError):  # Some network file systems do not support locks.
-            lock_file(self._lock_fd, wait=True)
         return self
 
     def __exit__(
@@ -249,7 +247,7 @@ class CertificateDirectory:
         self.authority()  # If the CA is unavailable, fail before renaming any file.
         passphrase = new_passphrase()  # Likewise if the user aborts the prompt.
         if self._cert_path(name).exists():
-            self._cert_path(name).rename(self._cert_path(f"{name}-{old.serial}"))
+            self._cert_path(name).replace(self._cert_path(f"{name}-{old.serial}"))
             self._retire_key(name, old.serial)
         # If an earlier run was interrupted between the two renames, `certify` renames the old key.
         result = self.certify(name, old.role, days or _lifetime_days(old), lambda: passphrase)
@@ -262,7 +260,7 @@ class CertificateDirectory:
         path = self.path / f"{name}.key"
         retired = self.path / f"{name}-{serial}.key"
         if path.exists() and not retired.exists():
-            path.rename(retired)
+            path.replace(retired)
 
     def revoke(self, records: Sequence[RevocationRecord]) -> None:
         """Record revocations, so that the revoked keys are never certified again."""
@@ -351,11 +349,11 @@ class CertificateDirectory:
         ).public
         for old in self._read_all_certificates():
             if old.name == name and old.curve_key == public:  # `rekey` was interrupted.
-                path.rename(self.path / f"{name}-{old.serial}.key")
+                path.replace(self.path / f"{name}-{old.serial}.key")
                 return None
         for record in read_revocations(self.path):
             if record.key == public:  # The key was revoked and its certificate deleted.
-                path.rename(self.path / f"{name}-{record.serial}.key")
+                path.replace(self.path / f"{name}-{record.serial}.key")
                 return None
         return public
 
@@ -461,4 +459,4 @@ def _is_corrupt(key: Path, kind: str) -> bool:
 def _archive_corrupt_key(key: Path) -> None:
     """Rename a corrupt key file that has no certificate, if the file exists."""
     if key.exists():
-        key.rename(key.with_suffix(".key.damaged"))
+        key.replace(key.with_suffix(".key.damaged"))

@@ -13,6 +13,7 @@ from typing import Any, Self
 
 from dkv.client import AsyncClient, Client
 from dkv.errors import DkvError
+from dkv.host.platforms import IS_WINDOWS
 from dkv.security.certificate import Certificate
 from dkv.security.identity import CURVE_KEY_KIND
 from dkv.security.issuing.authority import Authority, create_authority
@@ -170,14 +171,21 @@ class Cluster:
     def start(self, *names: str, **overrides: str) -> None:
         """Start nodes without waiting for them. `overrides` are passed to `flags`."""
         for name in names or self.names:
-            with self.log_path(name).open("ab") as log_file:
-                self.processes[name] = subprocess.Popen(
-                    [*self.launcher(name), *self.flags(name, **overrides)],
-                    stdin=subprocess.DEVNULL,
-                    stdout=log_file,
-                    stderr=log_file,
-                    env={k: v for k, v in os.environ.items() if not k.startswith("DKV_")},
-                )
+            self.processes[name] = self._start_process(name, self.flags(name, **overrides))
+
+    def _start_process(self, name: str, flags: list[str]) -> Any:
+        if IS_WINDOWS:
+            from tests.support.processes.wine import LinuxNode
+
+            return LinuxNode(flags, self.log_path(name))
+        with self.log_path(name).open("ab") as log_file:
+            return subprocess.Popen(
+                [*self.launcher(name), *flags],
+                stdin=subprocess.DEVNULL,
+                stdout=log_file,
+                stderr=log_file,
+                env={k: v for k, v in os.environ.items() if not k.startswith("DKV_")},
+            )
 
     def kill(self, name: str) -> None:
         process = self.processes.pop(name)

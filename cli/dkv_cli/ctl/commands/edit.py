@@ -7,7 +7,6 @@ not written to the cluster.
 
 import os
 import re
-import shlex
 import shutil
 import signal
 import subprocess
@@ -21,6 +20,8 @@ import click
 from dkv.client import Client, ConditionFailed, Item
 from dkv.errors import DkvError
 from dkv.formatting.text import escape, join_sentences
+from dkv.host.platforms import DEFAULT_EDITOR, split_command
+from dkv.host.signals import existing_signals
 from dkv.host.variables import read_variable
 from dkv.supervisor.programs import check_program, make_start_error
 from dkv_cli.ctl.commands.keys import check_value_size
@@ -39,8 +40,8 @@ _MAX_FILE_NAME_BYTES = 100
 def edit(global_options: GlobalOptions, key: bytes) -> None:
     """Edit the value of KEY in a text editor, creating KEY if needed.
 
-    Uses $VISUAL, $EDITOR or vi. A graphical editor must block until the file is closed, as `code
-    --wait` does. The value must be UTF-8 text.
+    Uses $VISUAL, $EDITOR or vi (Notepad on Windows). A graphical editor must block until the file
+    is closed, as `code --wait` does. The value must be UTF-8 text.
 
     The value is written only if you changed it and the key was not modified concurrently. The key
     keeps its lease. The trailing newline that editors add is removed, unless the original value had
@@ -188,10 +189,10 @@ def _find_editor() -> list[str]:
     line = read_variable("VISUAL") or read_variable("EDITOR")
     if not line and not os.isatty(0):
         raise click.UsageError(
-            "cannot start vi without a terminal; set EDITOR, or use `dkvctl put`"
+            f"cannot start {DEFAULT_EDITOR} without a terminal; set EDITOR, or use `dkvctl put`"
         )
     try:
-        program, *options = shlex.split(line or "vi")
+        program, *options = split_command(line or DEFAULT_EDITOR)
     except ValueError:
         raise click.UsageError(
             f"cannot parse the editor command {line!r}; check the VISUAL and EDITOR environment "
@@ -207,15 +208,18 @@ def _run_editor(editor: list[str], file: Path) -> None:
     SIGINT and SIGQUIT from the terminal also reach the editor, which decides whether to exit: ed,
     for example, does not. SIGTERM and SIGHUP terminate the editor.
     """
+    # Windows does not search for scripts, such as code.cmd, when it starts a program.
+    program = shutil.which(editor[0]) or editor[0]
     # If standard output is a pipe, reserve it for the result and let the editor use stderr.
     editor_stdout = None if os.isatty(1) else 2
     # Ignore both signals with a no-op handler. With SIG_IGN, the editor would ignore them too,
     # because a child process inherits that setting.
     old_handlers = {
-        signum: signal.signal(signum, lambda *_: None) for signum in (signal.SIGINT, signal.SIGQUIT)
+        signum: signal.signal(signum, lambda *_: None)
+        for signum in existing_signals("SIGINT", "SIGQUIT")
     }
     try:
-        with subprocess.Popen([*editor, file], stdout=editor_stdout) as process:
+        with subprocess.Popen([program, *editor[1:], file], stdout=editor_stdout) as process:
             try:
                 code = process.wait()
             except KeyboardInterrupt:  # dkvctl also raises this on SIGTERM and SIGHUP.
