@@ -15,16 +15,30 @@ Only the names that this module exports are public.
 
 from dkv.recipes.cache import AsyncCache, Cache
 from dkv.recipes.discovery import AsyncDiscovery, Discovery
+from dkv.recipes.leader_task import AsyncLeadership, AsyncLeaderTask, Leadership, LeaderTask
+from dkv.recipes.read_write_lock import AsyncReadWriteLock, ReadWriteLock
 from dkv.recipes.registration import AsyncRegistration, Registration
+from dkv.recipes.semaphore import AsyncSemaphore, Semaphore
+from dkv.recipes.shared_lock import AsyncSharedLock, SharedLock
 from dkv.recipes.snapshot import CacheChange, CacheSnapshot
 
 __all__ = [
     "AsyncCache",
     "AsyncDiscovery",
+    "AsyncLeaderTask",
+    "AsyncLeadership",
+    "AsyncReadWriteLock",
     "AsyncRegistration",
+    "AsyncSemaphore",
+    "AsyncSharedLock",
     "Cache",
     "CacheChange",
     "CacheSnapshot",
     "Discovery",
+    "LeaderTask",
+    "Leadership",
+    "ReadWriteLock",
     "Registration",
+    "Semaphore",
+    "SharedLock",
 ]

@@ -1,0 +1,150 @@
+"""A permit: the key and lease of one holder of a semaphore or read-write lock."""
+
+import asyncio
+import os
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from dkv.client import (
+    AsyncClient,
+    Code,
+    Compacted,
+    Compare,
+    Denied,
+    Do,
+    If,
+    LeaseLost,
+    Rejected,
+    RequestError,
+)
+from dkv.recipes.base import RETRY_DELAY_S, logger, to_text
+
+# A holder starts to watch its key after this delay, so briefly held permits need no watch.
+_WATCH_DELAY_S = 0.25
+_VERIFY_TIMEOUT_S = 1.0
+_KEY_CHANGED = "its key was deleted or overwritten, or its lease was revoked"
+
+
+class Permit:
+    """A holder's key. The permit is lost if its lease is lost, or if anyone changes the key.
+
+    Args:
+        kv: The client.
+        prefix: The start of the key, to which the lease id is appended.
+        ttl: The lease's time to live, in seconds.
+        on_lost: Called with the permit if it is lost.
+
+    Attributes:
+        token: The revision at which the key was created, or 0 until then.
+    """
+
+    def __init__(
+        self, kv: AsyncClient, prefix: bytes, ttl: float, on_lost: Callable[["Permit"], None]
+    ) -> None:
+        self.token = 0
+        self._kv = kv
+        self._on_lost = on_lost
+        self._lease = kv.lease(ttl, on_lost=lambda _lease: self._on_lease_lost())
+        self._key = b"%b%x" % (prefix, self._lease.id)
+        self._watcher: asyncio.Task[None] | None = None
+        self._loss_message = ""
+        self._pid = os.getpid()
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this process is a forked child of the holder."""
+        return self._pid != os.getpid()
+
+    @property
+    def remaining(self) -> float:
+        """Seconds for which the permit is guaranteed not to expire, or 0 if it is not held."""
+        return 0.0 if self._loss_message else self._lease.remaining
+
+    @property
+    def held(self) -> Compare:
+        """A transaction condition that the key is unchanged."""
+        return If.revision(self._key) == self.token
+
+    def check(self) -> None:
+        """Raise `LeaseLost` unless the permit is held."""
+        if self._loss_message:
+            raise LeaseLost(self._loss_message)
+        self._lease.check()
+
+    async def create(self, when: Sequence[Compare]) -> bool:
+        """Create the key if the conditions hold, and return whether it was created.
+
+        The caller must call `revoke` in any case. Revoking also settles a put whose outcome is
+        unknown: either its key is deleted, or it arrives later and fails for lack of its lease.
+        """
+        await self._lease
+        put = Do.put(self._key, self._kv.default_lock_value(), lease=self._lease)
+        try:
+            outcome = await self._kv.txn(when, [put])
+        except Rejected as error:
+            if error.code is Code.NO_SUCH_LEASE:
+                return False
+            raise
+        if outcome:
+            self.token = outcome.revision
+            self._watcher = self._kv.create_task(self._watch_key())
+        return outcome.succeeded
+
+    async def verify(self) -> None:
+        """Like `check`, but also ask the cluster for a loss that the watch has not reported yet."""
+        self.check()
+        with suppress(RequestError):
+            is_held = await self._kv.txn(
+                [self.held], consistency="linearizable", timeout=_VERIFY_TIMEOUT_S
+            )
+            if not is_held:
+                self._mark_lost(_KEY_CHANGED)
+                self.check()
+
+    async def revoke(self) -> None:
+        """Delete the key and the lease. This continues if the caller is cancelled."""
+        self._stop_watching()
+        await self._lease.revoke()
+
+    def _stop_watching(self) -> None:
+        if self._watcher is not None and not self.is_inherited:
+            self._watcher.cancel()
+
+    def _on_lease_lost(self) -> None:
+        if not self._loss_message:
+            self._stop_watching()
+            self._on_lost(self)
+
+    async def _watch_key(self) -> None:
+        await asyncio.sleep(_WATCH_DELAY_S)
+        self._mark_lost(await self._wait_for_loss())
+        await self._lease.revoke()
+
+    def _mark_lost(self, reason: str) -> None:
+        if not self._loss_message:
+            self._loss_message = f"permit {to_text(self._key)!r} is not held: {reason}"
+            logger.warning("%s", self._loss_message)
+            self._on_lost(self)
+
+    async def _wait_for_loss(self) -> str:
+        """Return the reason once the key has changed, or a change could go unnoticed."""
+        while True:
+            try:
+                outcome = await self._kv.txn([self.held], consistency="linearizable")
+                if not outcome:
+                    return _KEY_CHANGED
+                await wait_for_change(self._kv, outcome.revision, key=self._key)
+            except Denied as error:
+                return str(error)
+            except RequestError:
+                await asyncio.sleep(RETRY_DELAY_S)
+
+
+async def wait_for_change(
+    kv: AsyncClient, revision: int, *, key: bytes | None = None, prefix: bytes | None = None
+) -> None:
+    """Return when a key or prefix may have changed since `revision`, and must be read again."""
+    # A compaction or a restore may have removed the change from the history.
+    with suppress(Compacted):
+        async with kv.watch(key, prefix=prefix, revision=revision + 1) as watch:
+            await watch.next()
