@@ -11,6 +11,7 @@ from subprocess import PIPE, Popen
 import pytest
 
 from dkv.client import Client
+from dkv.recipes import WorkQueue
 from tests.support.processes.cluster import Cluster
 
 DOCS = Path(__file__).parents[3] / "docs"
@@ -101,6 +102,15 @@ def test_leader_election(examples: ExampleRunner) -> None:
         True,
     )
     assert [read_line(observer), read_line(observer)] == ["the leader is a", "the leader is b"]
+
+
+def test_work_queues(examples: ExampleRunner) -> None:
+    examples.extract("work-queues.md")
+    assert examples.run("emails.py") == ["sending to ada@example.com", "sending to grace@example.com"]
+    assert examples.run("payments.py") == ["gave up on ten", "balance: 20"]
+    worker = examples.start("worker.py")
+    WorkQueue(examples.kv, "emails").put("alan@example.com")
+    assert read_line(worker) == "sending to alan@example.com"
 
 
 def test_watches_and_transactions(examples: ExampleRunner) -> None:

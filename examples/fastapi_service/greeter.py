@@ -1,0 +1,104 @@
+"""A web service with live configuration, a job that runs on one replica, and a work queue."""
+
+import asyncio
+import logging
+import socket
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from fastapi import FastAPI, HTTPException, Request
+from fastapi.responses import JSONResponse
+from pydantic import BaseModel, Field
+
+from dkv import AsyncClient, Do, Unavailable, Uncertain
+from dkv.recipes import AsyncCache, AsyncJob, AsyncLeadership, AsyncLeaderTask, AsyncWorkQueue
+
+
+class Settings(BaseModel, extra="forbid"):
+    """The value of the key config/greeter/settings."""
+
+    greeting: str = "Hello"
+    report_interval: float = Field(default=2.0, gt=0)
+
+
+class Person(BaseModel):
+    """Someone to greet."""
+
+    name: str = Field(max_length=100)
+
+
+class Report(BaseModel):
+    """The statistics that the leader publishes."""
+
+    leader: str
+    greetings: int
+
+
+def create_app(client: AsyncClient | None = None) -> FastAPI:
+    """Create one replica. By default, it connects to the same cluster as dkvctl."""
+    logging.basicConfig(level=logging.INFO)
+    kv = client or AsyncClient()
+
+    # Live configuration. An invalid update is logged, and the last valid one stays in effect.
+    config = AsyncCache(kv, "config/greeter/", decode=Settings.model_validate_json)
+
+    def settings() -> Settings:
+        return config.get("settings", Settings())
+
+    # An elected job. The condition `held` keeps a former leader from overwriting the report.
+    async def publish_reports(leadership: AsyncLeadership) -> None:
+        while True:
+            report = Report(leader=socket.gethostname(), greetings=await kv.count("greeter/done/"))
+            await kv.txn([leadership.held], [Do.put("greeter/report", report.model_dump_json())])
+            await asyncio.sleep(settings().report_interval)
+
+    reporter = AsyncLeaderTask(kv, "greeter/reporter", publish_reports)
+
+    # A queue worker. The result is stored together with the acknowledgement, so exactly once.
+    queue = AsyncWorkQueue(kv, "greeter/queue")
+
+    async def greet(job: AsyncJob) -> None:
+        await job.ack(Do.put(f"greeter/done/{job.id}", f"{settings().greeting}, {job.text}!"))
+
+    worker = queue.worker(greet)
+
+    @asynccontextmanager
+    async def lifespan(_app: FastAPI) -> AsyncIterator[None]:
+        async with kv, config, reporter, worker:
+            yield
+
+    app = FastAPI(title="Greeter", lifespan=lifespan)
+
+    @app.get("/settings")
+    async def get_settings() -> Settings:
+        return settings()
+
+    @app.post("/greetings", status_code=202)
+    async def request_greeting(person: Person) -> dict[str, str]:
+        return {"id": await queue.put(person.name)}
+
+    @app.get("/greetings/{job_id}")
+    async def get_greeting(job_id: str) -> str:
+        if item := await kv.get(f"greeter/done/{job_id}"):
+            return item.text
+        raise HTTPException(404, "this greeting is unknown, or not ready yet")
+
+    @app.get("/report")
+    async def get_report() -> Report:
+        if item := await kv.get("greeter/report"):
+            return Report.model_validate_json(item.text)
+        raise HTTPException(404, "there is no report yet")
+
+    @app.get("/health")
+    async def get_health() -> dict[str, bool]:
+        # Recipes outlast an outage. They stop only on a fatal error, such as a revoked certificate.
+        if not (config.running and reporter.running and worker.running):
+            raise HTTPException(503, "a background task has stopped; see the log")
+        return {"leader": reporter.is_leader, "stale": config.stale}
+
+    @app.exception_handler(Unavailable)
+    @app.exception_handler(Uncertain)
+    async def handle_outage(_request: Request, _error: Exception) -> JSONResponse:
+        return JSONResponse({"detail": "dkv is unavailable; try again later"}, status_code=503)
+
+    return app

@@ -1,0 +1,399 @@
+"""The work queue on the in-memory cluster, with clients that may only access its prefix."""
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator, Iterator
+from functools import partial
+from queue import SimpleQueue
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from dkv.client import (
+    AsyncClient,
+    Client,
+    Code,
+    Denied,
+    Do,
+    Invalid,
+    LeaseLost,
+    Unavailable,
+    Uncertain,
+)
+from dkv.recipes import AsyncJob, AsyncWorkQueue, Job, WorkQueue
+from dkv.testing import MemoryCluster
+from tests.support.waiting import WAIT_TIMEOUT_S, async_wait_until, wait_until
+
+pytestmark = pytest.mark.anyio
+
+# Claims expire only when a test advances the cluster's clock.
+TTL_S = 600
+ACCESS = {"name": "app", "write": ["q/"], "timeout": 60}
+
+
+@pytest.fixture
+def anyio_backend() -> str:
+    return "asyncio"
+
+
+@pytest.fixture
+def cluster() -> Iterator[MemoryCluster]:
+    with MemoryCluster() as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def kv(cluster: MemoryCluster) -> Client:
+    return cluster.client(**ACCESS)
+
+
+@pytest.fixture
+def queue(kv: Client) -> WorkQueue:
+    return WorkQueue(kv, "q", ttl=TTL_S)
+
+
+@pytest.fixture
+async def async_kv(cluster: MemoryCluster) -> AsyncIterator[AsyncClient]:
+    async with cluster.async_client(**ACCESS) as kv:
+        yield kv
+
+
+@pytest.fixture
+def async_queue(async_kv: AsyncClient) -> AsyncWorkQueue:
+    return AsyncWorkQueue(async_kv, "q", ttl=TTL_S)
+
+
+def drain(queue: WorkQueue) -> list[str]:
+    values = []
+    while job := queue.claim(timeout=0):
+        with job:
+            values.append(job.text)
+    return values
+
+
+def expire_leases(cluster: MemoryCluster, kv: Client | AsyncClient) -> None:
+    cluster.disconnect(kv)
+    cluster.advance(TTL_S + 1)
+    cluster.reconnect(kv)
+
+
+def revoke_claim(kv: Client) -> None:
+    """End the only claim without its worker noticing."""
+    (claim,) = kv.list("q/.claims/")
+    kv.revoke(claim.lease)
+
+
+async def wait_for_idle_workers(kv: Client, count: int) -> None:
+    await async_wait_until(lambda: kv.count("q/.workers/") == count, "the workers are idle")
+
+
+def time_out_next_txn(kv: AsyncClient, *, applied: bool, meanwhile: Any = lambda: None) -> Any:
+    """Make the next conditional transaction raise `Uncertain`, after calling `meanwhile`."""
+    txn = kv.txn
+
+    async def uncertain_txn(when: Any = (), *args: Any, **options: Any) -> Any:
+        if not when:
+            return await txn(when, *args, **options)
+        kv.txn = txn
+        if applied:
+            await txn(when, *args, **options)
+        meanwhile()
+        raise Uncertain(Code.TIMEOUT, "timed out", "unknown")
+
+    kv.txn = uncertain_txn
+
+
+def test_jobs_arrive_in_order_and_leave_nothing_behind(kv: Client, queue: WorkQueue) -> None:
+    job_id = queue.put('{"n": 1}')
+    kv.txn(then=[queue.put_operation("b"), queue.put_operation("a")])
+    with queue.claim() as job:
+        assert (job.id, job.json(), job.attempt) == (job_id, {"n": 1}, 1)
+        assert queue.count() == 3
+        assert drain(queue) == ["b", "a"]
+    assert queue.claim(timeout=0.05) is None
+    assert kv.count("q/") == 0
+    wait_until(lambda: not list(kv.leases()), "all leases are revoked")
+
+
+def test_nested_queues_are_independent(kv: Client) -> None:
+    queues = [WorkQueue(kv, name) for name in ("q", "q/jobs", "q/claims")]
+    for queue in queues:
+        queue.put(queue.name)
+    assert [drain(queue) for queue in queues] == [["q"], ["q/jobs"], ["q/claims"]]
+
+
+def test_bad_arguments_are_rejected(kv: Client, queue: WorkQueue) -> None:
+    for call in (
+        partial(WorkQueue, kv, ""),
+        partial(WorkQueue, kv, "q/.jobs"),
+        partial(WorkQueue, kv, "q", ttl=-1),
+        partial(WorkQueue, kv, "q", retry_delay=float("inf")),
+        partial(queue.claim, -1),
+        partial(queue.worker, print, concurrency=0),
+    ):
+        with pytest.raises(Invalid):
+            call()
+    with pytest.raises(TypeError, match="use WorkQueue"):
+        AsyncWorkQueue(kv, "q")
+    with pytest.raises(Denied):
+        WorkQueue(kv, "forbidden").worker(print).start()
+
+
+def test_expired_claim_returns_to_the_front(
+    cluster: MemoryCluster, kv: Client, queue: WorkQueue
+) -> None:
+    queue.put("a")
+    queue.put("b")
+    job = queue.claim()
+    expire_leases(cluster, kv)
+    assert job.lost.wait(WAIT_TIMEOUT_S)
+    with pytest.raises(LeaseLost), job:
+        pass
+    assert drain(queue) == ["a", "b"]
+
+
+def test_stale_claim_cannot_affect_a_later_one(kv: Client, queue: WorkQueue) -> None:
+    queue.put("a")
+    stale = []
+    for _ in range(3):
+        stale.append(queue.claim())
+        revoke_claim(kv)
+    job = queue.claim()
+    with pytest.raises(LeaseLost):
+        stale[0].ack(Do.add("q/done"))
+    stale[1].retry()
+    stale[2].release()
+    assert job.attempt == 4
+    job.ack(Do.add("q/done"))
+    job.ack(Do.add("q/done"))
+    assert kv.get("q/done").text == "1"
+    assert queue.count() == 0
+
+
+def test_failed_job_is_delayed_and_moves_to_the_back(
+    cluster: MemoryCluster, queue: WorkQueue
+) -> None:
+    job_id = queue.put("bad")
+    queue.put("good")
+    with pytest.raises(Denied), queue.claim() as job:
+        job.ack(Do.put("forbidden", "x"))
+    good = queue.claim()
+    assert queue.claim(timeout=0) is None
+    good.release()
+    cluster.advance(6)
+    assert queue.claim().text == "good"
+    job = queue.claim()
+    assert (job.id, job.text, job.attempt) == (job_id, "bad", 2)
+    job.retry(0)
+    assert queue.claim(timeout=0).id == job_id
+
+
+def test_retry_does_not_restore_a_deleted_job(kv: Client, queue: WorkQueue) -> None:
+    queue.put("a")
+    job = queue.claim()
+    kv.delete_prefix("q/.jobs/")
+    job.retry(0)
+    assert queue.count() == 0
+
+
+def test_put_with_a_lost_response_adds_one_job(cluster: MemoryCluster, queue: WorkQueue) -> None:
+    cluster.lose_responses(1)
+    queue.put("a")
+    assert drain(queue) == ["a"]
+
+
+async def test_uncertain_claim_is_undone(
+    async_kv: AsyncClient, async_queue: AsyncWorkQueue
+) -> None:
+    await async_queue.put("a")
+    time_out_next_txn(async_kv, applied=True)
+    with pytest.raises(Unavailable):
+        await async_queue.claim(timeout=0)
+    time_out_next_txn(async_kv, applied=True)
+    assert await async_queue.claim(WAIT_TIMEOUT_S)
+
+
+@pytest.mark.parametrize(
+    ("applied", "expired", "compacted", "error"),
+    [
+        (False, False, False, None),
+        (True, False, True, None),
+        (True, True, False, None),
+        (False, True, False, LeaseLost),
+        (True, True, True, Uncertain),
+    ],
+)
+async def test_uncertain_ack_is_resolved(
+    cluster: MemoryCluster,
+    kv: Client,
+    async_kv: AsyncClient,
+    async_queue: AsyncWorkQueue,
+    applied: bool,
+    expired: bool,
+    compacted: bool,
+    error: type[Exception] | None,
+) -> None:
+    def meanwhile() -> None:
+        if expired:
+            revoke_claim(kv)
+            drain(WorkQueue(kv, "q"))
+        if compacted:
+            cluster.compact()
+
+    await async_queue.put("a")
+    job = await async_queue.claim()
+    time_out_next_txn(async_kv, applied=applied, meanwhile=meanwhile)
+    (result,) = await asyncio.gather(job.ack(Do.add("q/done")), return_exceptions=True)
+    assert isinstance(result, error or type(None))
+    assert kv.add("q/done", 0) == (0 if error is LeaseLost else 1)
+    assert kv.count("q/.") == 0
+
+
+async def test_waiter_survives_compaction(
+    cluster: MemoryCluster, queue: WorkQueue, async_kv: AsyncClient, async_queue: AsyncWorkQueue
+) -> None:
+    watch = async_kv.watch
+
+    def late_watch(**options: Any) -> Any:
+        for value in "abc":
+            queue.put(value)
+        cluster.compact()
+        return watch(**options)
+
+    async_kv.watch = late_watch
+    assert (await async_queue.claim()).text == "a"
+
+
+async def test_dead_idle_worker_stalls_the_queue_for_one_ttl(
+    cluster: MemoryCluster, kv: Client, async_queue: AsyncWorkQueue
+) -> None:
+    dead = cluster.client(**ACCESS)
+    with WorkQueue(dead, "q", ttl=TTL_S).worker(print):
+        await wait_for_idle_workers(kv, 1)
+        claim = asyncio.create_task(async_queue.claim())
+        await wait_for_idle_workers(kv, 2)
+        cluster.disconnect(dead)
+        await async_queue.put("a")
+        cluster.advance(TTL_S + 1)
+        assert (await claim).text == "a"
+        cluster.reconnect(dead)
+
+
+@pytest.mark.slow
+async def test_one_job_does_not_wake_200_workers(kv: Client, async_kv: AsyncClient) -> None:
+    queues = [AsyncWorkQueue(async_kv, "q", ttl=TTL_S) for _ in range(200)]
+    claims = [asyncio.create_task(queue.claim()) for queue in queues]
+    await wait_for_idle_workers(kv, 200)
+    with (
+        patch.object(async_kv, "page", wraps=async_kv.page) as page,
+        patch.object(async_kv, "txn", wraps=async_kv.txn) as txn,
+    ):
+        await queues[0].put("first")
+        await asyncio.wait(claims, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.sleep(0.2)
+    assert page.call_count + txn.call_count <= 10
+    # The last of these claims must skip several pages of claimed jobs.
+    await asyncio.gather(*(queue.put("more") for queue in queues[1:]))
+    assert len({job.id for job in await asyncio.gather(*claims)}) == 200
+
+
+@pytest.mark.slow
+async def test_claim_does_not_read_the_backlog(
+    async_kv: AsyncClient, async_queue: AsyncWorkQueue
+) -> None:
+    for _ in range(100):
+        await async_kv.txn(then=[async_queue.put_operation("a")] * 100)
+    read_page = async_kv.page
+    items = []
+
+    async def record_page(*args: Any, **options: Any) -> Any:
+        page = await read_page(*args, **options)
+        items.extend(page.items)
+        return page
+
+    async_kv.page = record_page
+    await async_queue.claim()
+    assert 0 < len(items) < 100
+
+
+@pytest.mark.parametrize("error", [ValueError, asyncio.CancelledError])
+async def test_worker_continues_after_a_failure(
+    async_queue: AsyncWorkQueue, queue: WorkQueue, error: type, caplog: pytest.LogCaptureFixture
+) -> None:
+    seen = []
+
+    async def handle(job: AsyncJob) -> None:
+        seen.append(job.text)
+        if job.text == "bad":
+            raise error
+
+    job_id = queue.put("bad")
+    queue.put("good")
+    async with async_queue.worker(handle):
+        await async_wait_until(lambda: len(seen) >= 2, "both jobs have started")
+    assert seen == ["bad", "good"]
+    assert job_id in caplog.text
+
+
+async def test_closing_worker_finishes_its_jobs_and_claims_no_more(
+    async_queue: AsyncWorkQueue, queue: WorkQueue
+) -> None:
+    started = []
+    finish = asyncio.Event()
+
+    async def handle(job: AsyncJob) -> None:
+        started.append(job)
+        await finish.wait()
+
+    for value in "abc":
+        queue.put(value)
+    async with async_queue.worker(handle, concurrency=2, shutdown_timeout=TTL_S):
+        await async_wait_until(lambda: len(started) == 2, "two jobs have started")
+        await asyncio.sleep(0.05)
+        asyncio.get_running_loop().call_later(0.05, finish.set)
+    assert drain(queue) == ["c"]
+
+
+async def test_handler_is_cancelled_by_expiry_and_by_shutdown(
+    cluster: MemoryCluster, async_kv: AsyncClient, async_queue: AsyncWorkQueue, queue: WorkQueue
+) -> None:
+    attempts: asyncio.Queue[int] = asyncio.Queue()
+
+    async def hang(job: AsyncJob) -> None:
+        attempts.put_nowait(job.attempt)
+        await asyncio.Event().wait()
+
+    queue.put("a")
+    async with async_queue.worker(hang, shutdown_timeout=0):
+        assert await attempts.get() == 1
+        expire_leases(cluster, async_kv)
+        assert await attempts.get() == 2
+    assert drain(queue) == ["a"]
+
+
+def test_blocking_worker_signals_its_handlers(
+    cluster: MemoryCluster, kv: Client, queue: WorkQueue
+) -> None:
+    jobs: SimpleQueue[Job] = SimpleQueue()
+    finish = threading.Semaphore(0)
+
+    def handle(job: Job) -> None:
+        if job.text == "slow":
+            jobs.put(job)
+            finish.acquire()
+
+    queue.put("quick")
+    queue.put("slow")
+    with queue.worker(handle, shutdown_timeout=0):
+        first = jobs.get()
+        expire_leases(cluster, kv)
+        assert first.lost.wait(WAIT_TIMEOUT_S)
+        # The worker does not claim the job again while its only thread is busy.
+        queue.claim(timeout=0).release()
+        finish.release()
+        second = jobs.get()
+        assert not second.lost.is_set()
+    assert second.lost.is_set()
+    finish.release()
+    assert drain(queue) == ["slow"]
