@@ -131,6 +131,7 @@ check: $(INSTALLED)-dev check-workflows  ## Check formatting, lint, types, impor
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
+	$(BIN)/mypy examples/fastapi_service
 	$(BIN)/lint-imports --no-cache
 	$(PYTEST) tests/unit/project/test_markdown.py
 	$(SITE)

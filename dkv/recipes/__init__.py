@@ -21,24 +21,34 @@ from dkv.recipes.registration import AsyncRegistration, Registration
 from dkv.recipes.semaphore import AsyncSemaphore, Semaphore
 from dkv.recipes.shared_lock import AsyncSharedLock, SharedLock
 from dkv.recipes.snapshot import CacheChange, CacheSnapshot
+from dkv.recipes.work_queue.blocking import Job, Worker, WorkQueue
+from dkv.recipes.work_queue.job import AsyncJob
+from dkv.recipes.work_queue.queue import AsyncWorkQueue
+from dkv.recipes.work_queue.worker import AsyncWorker
 
 __all__ = [
     "AsyncCache",
     "AsyncDiscovery",
+    "AsyncJob",
     "AsyncLeaderTask",
     "AsyncLeadership",
     "AsyncReadWriteLock",
     "AsyncRegistration",
     "AsyncSemaphore",
     "AsyncSharedLock",
+    "AsyncWorkQueue",
+    "AsyncWorker",
     "Cache",
     "CacheChange",
     "CacheSnapshot",
     "Discovery",
+    "Job",
     "LeaderTask",
     "Leadership",
     "ReadWriteLock",
     "Registration",
     "Semaphore",
     "SharedLock",
+    "WorkQueue",
+    "Worker",
 ]

@@ -28,7 +28,13 @@ extensions = [
     "search_index",
 ]
 
-include_patterns = ["*.md", "docs/**.md", "bindings/README.md", "bindings/*/README.md"]
+include_patterns = [
+    "*.md",
+    "docs/**.md",
+    "bindings/README.md",
+    "bindings/*/README.md",
+    "examples/*/README.md",
+]
 exclude_patterns = ["README.md", ".*", "build", "tests", "bindings/*/*/**"]
 external_toc_path = str(HERE / "contents.yml")
 

@@ -12,11 +12,13 @@ subtrees:
       - file: docs/service-discovery
       - file: docs/locks
       - file: docs/leader-election
+      - file: docs/work-queues
       - file: docs/watches
       - file: docs/transactions
       - file: docs/python
       - file: docs/recipes
       - file: docs/testing
+      - file: examples/fastapi_service/README
       - file: bindings/README
         entries:
           - file: bindings/cpp/README

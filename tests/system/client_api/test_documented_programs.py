@@ -106,7 +106,10 @@ def test_leader_election(examples: ExampleRunner) -> None:
 
 def test_work_queues(examples: ExampleRunner) -> None:
     examples.extract("work-queues.md")
-    assert examples.run("emails.py") == ["sending to ada@example.com", "sending to grace@example.com"]
+    assert examples.run("emails.py") == [
+        "sending to ada@example.com",
+        "sending to grace@example.com",
+    ]
     assert examples.run("payments.py") == ["gave up on ten", "balance: 20"]
     worker = examples.start("worker.py")
     WorkQueue(examples.kv, "emails").put("alan@example.com")

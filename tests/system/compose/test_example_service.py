@@ -46,7 +46,9 @@ def wait_for(replica: str, path: str, **fields: object) -> dict[str, Any]:
             return response if fields.items() <= response.items() else None
         return None
 
-    return wait_until(matching_response, f"{replica}{path}: {fields}", timeout_s=120, interval_s=0.2)
+    return wait_until(
+        matching_response, f"{replica}{path}: {fields}", timeout_s=120, interval_s=0.2
+    )
 
 
 @pytest.fixture(scope="module")
