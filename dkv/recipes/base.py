@@ -4,12 +4,13 @@ import asyncio
 import inspect
 import logging
 import os
+import traceback
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any, Self
 
-from dkv.client import AsyncClient, Code, Invalid, Rejected, Unavailable, Uncertain
+from dkv.client import AsyncClient, Code, DkvError, Invalid, Rejected, Unavailable, Uncertain
 
 logger = logging.getLogger("dkv.recipes")
 
@@ -47,6 +48,13 @@ def name_prefix(name: Key) -> bytes:
     if not (encoded := to_bytes(name).removesuffix(b"/")):
         raise Invalid(Code.BAD_REQUEST, "the name is empty; pass a name such as 'jobs/cleanup'")
     return encoded + b"/"
+
+
+def describe_error(error: Exception) -> str:
+    """Format an error and its stack. Omit the message of others' errors: it may quote a value."""
+    message = f": {error}" if isinstance(error, DkvError) else ""
+    stack = "".join(traceback.format_tb(error.__traceback__)).rstrip()
+    return f"{type(error).__name__}{message}\n{stack}"
 
 
 async def invoke(function: Callable[..., Any], *args: object) -> Any:

@@ -11,7 +11,6 @@ import asyncio
 import inspect
 import math
 import operator
-import traceback
 from abc import abstractmethod
 from collections.abc import (
     AsyncIterator,
@@ -32,6 +31,7 @@ from dkv.recipes.base import (
     TRANSIENT_ERRORS,
     AsyncBackgroundRecipe,
     Key,
+    describe_error,
     invoke,
     logger,
     to_bytes,
@@ -357,11 +357,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         try:
             await self._invoke(callback, *args)
         except Exception as error:
-            # This error's message may quote a value too.
-            stack = "".join(traceback.format_tb(error.__traceback__)).rstrip()
-            logger.error(
-                "%s: `%s` raised %s\n%s", self._description, name, type(error).__name__, stack
-            )
+            logger.error("%s: `%s` raised %s", self._description, name, describe_error(error))
 
 
 class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from dkv.client import AsyncClient, Code, Invalid, Rejected
-from dkv.recipes.base import AsyncBackgroundRecipe, invoke, logger
+from dkv.recipes.base import AsyncBackgroundRecipe, describe_error, invoke, logger
 from dkv.recipes.work_queue.job import AsyncJob, check_seconds
 
 if TYPE_CHECKING:
@@ -73,8 +73,8 @@ class AsyncWorker(AsyncBackgroundRecipe):
         try:
             async with job:
                 await self._handle(job)
-        except Exception:
-            logger.exception("%r failed", job)
+        except Exception as error:
+            logger.error("%r failed with %s", job, describe_error(error))
 
     async def _handle(self, job: AsyncJob) -> None:
         task = asyncio.current_task()

@@ -88,7 +88,7 @@ async def wait_for_idle_workers(kv: Client, count: int) -> None:
     await async_wait_until(lambda: kv.count("q/.workers/") == count, "the workers are idle")
 
 
-def time_out_next_txn(kv: AsyncClient, *, applied: bool, meanwhile: Any = lambda: None) -> Any:
+def time_out_next_txn(kv: AsyncClient, *, applied: bool, meanwhile: Any = lambda: None) -> None:
     """Make the next conditional transaction raise `Uncertain`, after calling `meanwhile`."""
     txn = kv.txn
 
@@ -326,7 +326,7 @@ async def test_worker_continues_after_a_failure(
     async def handle(job: AsyncJob) -> None:
         seen.append(job.text)
         if job.text == "bad":
-            raise error
+            raise error(job.text)
 
     job_id = queue.put("bad")
     queue.put("good")
@@ -334,6 +334,7 @@ async def test_worker_continues_after_a_failure(
         await async_wait_until(lambda: len(seen) >= 2, "both jobs have started")
     assert seen == ["bad", "good"]
     assert job_id in caplog.text
+    assert "bad" not in caplog.text
 
 
 async def test_closing_worker_finishes_its_jobs_and_claims_no_more(
