@@ -26,7 +26,7 @@ _WINDOWS_PATHS = [
     Path(__file__).parent / path
     for path in (
         "system/client_api",
-        "system/portability",
+        "system/windows",
         "unit/cli/ctl",
         "unit/cli/test_help_texts.py",
         "unit/cli/test_output.py",

@@ -19,7 +19,7 @@ WITHOUT_CAPABILITIES = ("setpriv", "--bounding-set=-all", "--inh-caps=-all")
 DAC_OVERRIDE = 1 << 1
 
 _ROOT = Path(__file__).parents[2]
-_LIBC = ctypes.CDLL(None, use_errno=True)
+_LIBC = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
 _CAPSET_VERSION = 0x20080522
 _PR_GET_SECUREBITS = 27
 _PR_SET_SECUREBITS = 28

@@ -14,6 +14,7 @@ import click
 from dkv.conformance.rules import RULES
 from dkv.conformance.runner import ADVICE, BROKEN, PASSED, SKIPPED, Verdict, check_client
 from dkv.formatting.text import escape
+from dkv.host.platforms import require_posix
 from dkv_cli.ctl.options import CtlCommand, CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_rows
@@ -74,6 +75,7 @@ def client(
             lambda row: {"rule": row["rule"], "description": row["words"]},
         )
         return
+    require_posix("`dkvctl conformance client`")
     if not command:
         raise click.UsageError("missing driver command; run `dkvctl conformance client -- CMD`")
     if shutil.which(command[0]) is None:

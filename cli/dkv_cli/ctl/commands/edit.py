@@ -20,7 +20,7 @@ import click
 from dkv.client import Client, ConditionFailed, Item
 from dkv.errors import DkvError
 from dkv.formatting.text import escape, join_sentences
-from dkv.host.platforms import DEFAULT_EDITOR, split_command
+from dkv.host.platforms import DEFAULT_EDITOR, IS_WINDOWS, split_command
 from dkv.host.signals import existing_signals
 from dkv.host.variables import read_variable
 from dkv.supervisor.programs import check_program, make_start_error
@@ -87,7 +87,8 @@ def _check_text(key: bytes, value: bytes) -> None:
 def _strip_added_newline(text: bytes, old_value: bytes) -> bytes:
     if old_value.endswith(b"\n"):
         return text
-    uses_crlf = b"\r\n" in old_value and text.endswith(b"\r\n") and not old_value.endswith(b"\r")
+    expects_crlf = IS_WINDOWS or b"\r\n" in old_value
+    uses_crlf = expects_crlf and text.endswith(b"\r\n") and not old_value.endswith(b"\r")
     return text.removesuffix(b"\r\n" if uses_crlf else b"\n")
 
 

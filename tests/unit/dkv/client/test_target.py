@@ -167,6 +167,7 @@ def test_context_follows_updated_bundle_unless_it_has_own_endpoints() -> None:
     assert context["bundle"] == os.path.abspath("a/full")
 
 
+@pytest.mark.posix("needs /dev/fd")
 def test_bundle_can_be_read_from_pipe() -> None:
     read_fd, write_fd = os.pipe()
     os.write(write_fd, Path("a/full").read_bytes())

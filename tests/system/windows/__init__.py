@@ -1,0 +1,1 @@
+"""What differs on Windows. These tests are skipped elsewhere; see `make windows-test`."""
