@@ -371,12 +371,16 @@ class RetryEngine:
             return
         self._is_opening_session = True
         remaining_us = group.last_deadline_us - self.now_us
-        timeout_us = max(remaining_us - _SESSION_MARGIN_US, 1)
-        call = self.start(ops.OpenSession().to_wire(), self._on_session_opened, timeout_us)
+        # The margin must not use up a short timeout.
+        timeout_us = max(remaining_us - _SESSION_MARGIN_US, remaining_us * 9 // 10, 1)
+        done = partial(self._on_session_opened, self.now_us + timeout_us)
+        call = self.start(ops.OpenSession().to_wire(), done, timeout_us)
         # An error should quote the timeout that the application has set.
         call.timeout_us = group.calls[-1].timeout_us
 
-    def _on_session_opened(self, response: CallResult | None, error: RequestError | None) -> None:
+    def _on_session_opened(
+        self, deadline_us: int, response: CallResult | None, error: RequestError | None
+    ) -> None:
         self._is_opening_session = False
         if response is not None:
             session, ttl_ms, *_ = response.result
@@ -389,9 +393,18 @@ class RetryEngine:
         message = str(error)
         groups = self._session_queue
         self._session_queue = []
-        # The queued writes were never sent, so they certainly had no effect.
+        # The request had the deadline of one write. If it timed out, writes with more time retry.
+        cutoff_us = self.now_us + _SESSION_MARGIN_US if self.now_us >= deadline_us else NEVER_US
         for group in groups:
-            self._fail_group(group, lambda: request_error(code, message, "no", leader))
+            for call in group.pending_calls():
+                if call.deadline_us <= cutoff_us:
+                    # The write was never sent, so it certainly had no effect.
+                    failure = request_error(code, message, "no", leader)
+                    self._complete_call(group, call, None, failure)
+            if group.pending_count:
+                self.ready.append(group)
+            else:
+                self._remove_group(group)
 
     def close_session(self, done: DoneCallback, timeout_us: int) -> bool:
         """Start closing the session. Return False, and never call `done`, if there is none."""

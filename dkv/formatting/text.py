@@ -53,6 +53,11 @@ def escape(value: bytes | str, keep: str = "") -> str:
     return "".join(char if char in keep else _escape_char(char) for char in text)
 
 
+def shorten(value: bytes, max_bytes: int = 100) -> bytes:
+    """Truncate a value that is shown inside a message or a table cell."""
+    return value if len(value) <= max_bytes else value[:max_bytes] + b"..."
+
+
 def _escape_char(char: str) -> str:
     code_point = ord(char)
     if char == "\\":

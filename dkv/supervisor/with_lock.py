@@ -1,6 +1,6 @@
 """Hold a lock while an external command runs, or until a signal arrives.
 
-A lock is an election with an empty value, so locks and elections both use `AsyncElection`.
+A lock is an election whose value describes its holder, so both use `AsyncElection`.
 
 `GuardedCommand` runs the command under a watchdog process, which terminates it if the lock is lost.
 """
@@ -9,8 +9,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
-from dkv.client import AsyncClient, AsyncElection, LeaseLost
-from dkv.formatting.text import escape
+from dkv.client import AsyncClient, AsyncElection, LeaseLost, RequestError
+from dkv.formatting.text import escape, shorten
 from dkv.supervisor.guard_control import GuardedCommand
 from dkv.supervisor.signals import receive_signals
 from dkv.tool_errors import AbortedError, OutcomeUnknownError, PreconditionError
@@ -20,6 +20,8 @@ from dkv.tool_errors import AbortedError, OutcomeUnknownError, PreconditionError
 # during which the cluster still keeps the lock. The command must be killed before the margin ends.
 TTL_SAFETY_MARGIN = 0.05
 _LONG_WAIT_S = 1.0
+# The holder only adds detail to a message, so an outage must not delay that message for long.
+_HOLDER_TIMEOUT_S = 2.0
 
 LockKind = Literal["lock", "leadership"]
 
@@ -30,7 +32,7 @@ class LockRequest(NamedTuple):
     Attributes:
         kind: The word for the lock in messages to the user.
         name: The name of the lock or election.
-        value: The value that observers of the election see.
+        value: The value that observers of the election see, or None for the host and process id.
         command: The program and its arguments. If empty, the lock is held until a signal arrives.
         ttl_s: The TTL of the lock's lease.
         timeout_s: How long to wait for the lock, or None for no limit.
@@ -39,7 +41,7 @@ class LockRequest(NamedTuple):
 
     kind: LockKind
     name: bytes
-    value: bytes
+    value: bytes | None
     command: list[str]
     ttl_s: float
     timeout_s: float | None
@@ -57,7 +59,7 @@ class LockRunner:
 
     Args:
         request: The lock and the command.
-        on_waiting: Called once if the lock has not been acquired after a second.
+        on_waiting: Called once with a message if the lock has not been acquired after a second.
         on_acquired: Called with the fencing token.
         log: Receives warnings.
     """
@@ -66,7 +68,7 @@ class LockRunner:
         self,
         request: LockRequest,
         *,
-        on_waiting: Callable[[], None],
+        on_waiting: Callable[[str], None],
         on_acquired: Callable[[int], None],
         log: Callable[[str], None],
     ) -> None:
@@ -96,7 +98,10 @@ class LockRunner:
             lock = client.election(
                 self._request.name, ttl=self._request.ttl_s, on_lost=self._handle_loss
             )
-            self._task = asyncio.create_task(self._hold(lock))
+            value = self._request.value
+            if value is None:
+                value = client.default_lock_value().encode()
+            self._task = asyncio.create_task(self._hold(lock, value))
             try:
                 return await self._task
             except asyncio.CancelledError:
@@ -104,9 +109,9 @@ class LockRunner:
             finally:
                 await lock.resign()
 
-    async def _hold(self, lock: AsyncElection) -> int:
+    async def _hold(self, lock: AsyncElection, value: bytes) -> int:
         request = self._request
-        token = await self._acquire(lock)
+        token = await self._acquire(lock, value)
         self._on_acquired(token)
         if not request.command:
             await lock.lost.wait()
@@ -127,19 +132,23 @@ class LockRunner:
             self._log("terminated background processes that the command left running")
         return report.exit_code
 
-    async def _acquire(self, lock: AsyncElection) -> int:
-        timer = asyncio.get_running_loop().call_later(_LONG_WAIT_S, self._on_waiting)
+    async def _acquire(self, lock: AsyncElection, value: bytes) -> int:
+        notice = asyncio.create_task(self._report_long_wait(lock))
         try:
-            token = await lock.campaign(self._request.value, self._request.timeout_s)
+            token = await lock.campaign(value, self._request.timeout_s)
         finally:
-            timer.cancel()
+            notice.cancel()
         if not token:
             hint = "try again later, or increase --timeout"
             raise PreconditionError(
                 f"could not acquire {self._request.description} within "
-                f"{self._request.timeout_s:g}s; {hint}"
+                f"{self._request.timeout_s:g}s{await _describe_holder(lock)}; {hint}"
             )
         return token
+
+    async def _report_long_wait(self, lock: AsyncElection) -> None:
+        await asyncio.sleep(_LONG_WAIT_S)
+        self._on_waiting(f"waiting for {self._request.description}{await _describe_holder(lock)}")
 
     def _handle_signal(self, signum: int) -> None:
         if self._command is not None:
@@ -162,3 +171,16 @@ class LockRunner:
         if self._command is not None:
             message += ". The command was terminated, so its work may be incomplete"
         return OutcomeUnknownError(message)
+
+
+async def _describe_holder(lock: AsyncElection) -> str:
+    """Return a clause that names the holder, or "" if the holder is unknown."""
+    try:
+        holder = await lock.leader(timeout=_HOLDER_TIMEOUT_S)
+    except RequestError:
+        return ""
+    if holder is None:
+        return ""
+    # The holder chooses the value, so it is set apart from the author, which the cluster verifies.
+    value = f' as "{escape(shorten(holder.value))}"' if holder.value else ""
+    return f", held by {escape(holder.author or 'anonymous')}{value}"

@@ -14,7 +14,7 @@ from dkv.client import AsyncClient, AsyncLease, Client
 from dkv.client.calls import as_seconds
 from dkv.client.deprecation import DeprecatedAlias, deprecated_keyword
 from dkv.client.gevent_compat import SharedEvent, start_thread, unpatched
-from dkv.errors import Code, Misconfigured
+from dkv.errors import Code, Misconfigured, Rejected
 from dkv.ids import INSECURE_PRINCIPAL
 from dkv.limits import MS
 from dkv.messages.messages import FromClient
@@ -82,16 +82,19 @@ class MemoryCluster:
         self._listeners: list[zmq.Socket[bytes]] = []
         # For each socket, the user id with which the node authenticates its messages.
         self._users: list[str] = []
+        self._addresses: list[str] = []
         # Each client's socket index, and the indexes of the disconnected clients.
         self._clients: dict[Client | AsyncClient, int] = {}
         self._disconnected: set[int] = set()
+        # The indexes of the sockets that `reset` has freed for new clients.
+        self._spare_listeners: list[int] = []
         # Replies to disconnected clients, which are delivered when they reconnect.
         self._delayed_replies: list[ReplyFrame] = []
         self._responses_to_lose = 0
         # For each connection, the ids of the messages whose responses will be lost.
         self._lost_message_ids: dict[bytes, set[int]] = {}
         self._is_closed = False
-        self.endpoint = self._listen(INSECURE_PRINCIPAL)
+        self.endpoint = self._addresses[self._listen(INSECURE_PRINCIPAL)]
         self._stopped = SharedEvent()
         start_thread(self._run)
 
@@ -263,15 +266,39 @@ class MemoryCluster:
             while self._node.state.purged_id < self._node.state.compacted_id:
                 self._node.run()
 
+    def reset(self) -> None:
+        """Delete all keys, leases and grants, and stop all faults, so that another test can start.
+
+        Clients from `client` are closed, and those from `async_client` must not be used again.
+        Clients of `endpoint` keep working, and their watches see the deletions. The revision, the
+        history and the clock are not reset.
+        """
+        self.lose_responses(0)
+        self._close_clients()
+        with self._mutex:
+            self._spare_listeners += self._clients.values()
+            self._clients.clear()
+        with Client(self.endpoint, insecure=True) as admin:
+            for lease in list(admin.leases()):
+                with suppress(Rejected):  # Its holder may have just revoked it.
+                    admin.revoke(lease.id)
+            admin.delete_prefix("")
+            admin.access_require(False)
+            for name in admin.access().names:
+                admin.access_forget(name)
+
     def close(self) -> None:
         """Stop the cluster, and close its synchronous clients."""
+        self._close_clients()
+        self._is_closed = True
+        self._stopped.wait()
+        self._context.destroy(linger=0)
+
+    def _close_clients(self) -> None:
         for client in self._clients:
             self.reconnect(client)
             if isinstance(client, Client):
                 client.close()
-        self._is_closed = True
-        self._stopped.wait()
-        self._context.destroy(linger=0)
 
     def _connect(self, client_type: type[AnyClient], options: ClientOptions) -> AnyClient:
         if self._is_closed:
@@ -284,10 +311,11 @@ class MemoryCluster:
         with self._mutex:
             user = self._node.certificates.issue(name, role)
             grants = build_grants(self._node.certificates.owners[user], read, write)
-            client = client_type(self._listen(user), insecure=True, **client_options)
+            index = self._listen(user)
+            client = client_type(self._addresses[index], insecure=True, **client_options)
             if grants:
                 self._node.write(*grants, user=INSECURE_PRINCIPAL)
-            self._clients[client] = len(self._listeners) - 1
+            self._clients[client] = index
         return client
 
     def _find_listener_index(self, client: Client | AsyncClient) -> int:
@@ -298,16 +326,21 @@ class MemoryCluster:
             )
         return self._clients[client]
 
-    def _listen(self, user: str) -> str:
-        """Open a socket whose clients are authenticated as `user`, and return its address."""
+    def _listen(self, user: str) -> int:
+        """Open a socket whose clients are authenticated as `user`, and return its index."""
         self._node.authenticate(user)
+        if self._spare_listeners:
+            index = self._spare_listeners.pop()
+            self._users[index] = user
+            return index
         self._users.append(user)
         listener = self._context.socket(zmq.ROUTER)
         listener.set(zmq.SNDHWM, 0)
         listener.bind("tcp://127.0.0.1:*")
         address = listener.get_string(zmq.LAST_ENDPOINT).removeprefix("tcp://")
+        self._addresses.append(address)
         self._listeners.append(listener)
-        return address
+        return len(self._listeners) - 1
 
     # -- the server thread -----------------------------------------------------------------------
     def _run(self) -> None:

@@ -7,13 +7,14 @@ A process's `engine` is its simulated connection to the cluster, and `reply_us` 
 replies. A lock's or lease's `remaining` is the number of seconds for which it is still safely held.
 """
 
+import asyncio
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import pytest
 
 from dkv.client import Do
-from dkv.errors import LeaseLost, Unavailable
+from dkv.errors import LeaseLost, Unavailable, Uncertain
 from dkv.limits import MS, SECOND
 from tests.support.seeds import seeds
 from tests.support.simulator.client_process import ClientProcess
@@ -174,3 +175,46 @@ def test_blocked_event_loop_loses_lease_and_reports_it(scenario: Scenario, block
     world.run(2 * SECOND)
     assert ben.run(ben.kv.get("service")) is None
     assert (loss_reports, lease.remaining) == ([lease], 0)
+
+
+async def hold_briefly(process: ClientProcess, ttl: float) -> None:
+    async with process.kv.lock("job", ttl=ttl):
+        await asyncio.sleep(1)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_block_reports_a_pause_beyond_the_ttl(scenario: Scenario, is_cancelled: bool) -> None:
+    world, anna, _ben, _carl = scenario
+    task = anna.start(hold_briefly(anna, ttl=2))
+    world.run(900 * MS)
+    anna.loop.suspend(3 * SECOND)
+    if is_cancelled:
+        task.cancel()
+    with pytest.raises(asyncio.CancelledError if is_cancelled else LeaseLost, match="was lost"):
+        anna.run(task)
+
+
+def test_expiry_during_a_delayed_release_is_not_a_loss(scenario: Scenario) -> None:
+    world, anna, _ben, _carl = scenario
+    anna.kv.timeout = 30
+    task = anna.start(hold_briefly(anna, ttl=2))
+    world.run(900 * MS)
+    anna.partition()
+    world.run(4 * SECOND)
+    assert scenario.queue() == []
+    anna.heal()
+    anna.run(task)
+
+
+def test_release_outlives_a_shorter_timeout_in_its_message(scenario: Scenario) -> None:
+    world, anna, _ben, _carl = scenario
+    lock = anna.kv.lock("job", ttl=600)
+    anna.run(lock.acquire())
+    anna.partition()
+    delete = anna.start(anna.kv.delete("other", timeout=0.1))
+    release = anna.start(lock.release())
+    world.run(500 * MS)
+    assert isinstance(delete.exception(), Uncertain)
+    anna.heal()
+    anna.run(release)
+    assert scenario.queue() == []

@@ -108,7 +108,7 @@ def acquire_locks(cluster: Cluster, stack: ExitStack) -> None:
         stack.enter_context(cluster.client(principal=principal))
         for principal in ("scheduler", "deploy", "web")
     )
-    stack.enter_context(deploy.lock("locks/db-migration", ttl=60))
+    stack.enter_context(deploy.lock("locks/db-migration", ttl=60, value="ci-2 (pid 4182)"))
     stack.enter_context(scheduler.election("elections/scheduler", ttl=30).lead("host-1:9000"))
     for address in ("host-2:9000", "host-3:9000"):
         lease = scheduler.lease(30)

@@ -49,11 +49,14 @@ def test_command_waits_for_the_lock_and_inherits_token_stdin_and_descriptors(
     os.close(writer)
     script = f"read a; echo $DKV_LOCK_TOKEN $a $(cat /dev/fd/{reader}); exit 42"
     with kv.lock("job", ttl=600), kv.watch(prefix="job/") as queue:
-        assert "could not acquire" in start(f"{LOCK} --timeout 0", "echo ran").finish(Exit.FAILED)
+        error = start(f"{LOCK} --timeout 0", "echo ran").finish(Exit.FAILED)
+        assert "could not acquire" in error
+        assert f'as "{kv.default_lock_value()}"' in error
         waiter = start(LOCK, script, stdin=reader, pass_fds=[reader])
         event = queue.next(WAIT_TIMEOUT_S)
     os.close(reader)
     assert event
+    assert "(pid " in event.text
     assert waiter.finish(42) == f"{event.revision} one two\n"
     assert [*kv.leases()] == []
 

@@ -122,13 +122,13 @@ def test_watches_and_transactions(examples: ExampleRunner) -> None:
     examples.extract("watches.md")
     examples.kv.put("config/host", "first")
     follower = examples.start("follow.py")
-    assert read_line(follower) == "put b'config/host' b'first'"
+    assert read_line(follower) == "put config/host first"
     assert examples.run("change.py") == ["moved"]
-    assert examples.run("undo.py")[1:] == ["b'a' -> b'b'", "b'1' -> b'2'", "2 keys reverted"]
+    assert examples.run("undo.py")[1:] == ["a -> b", "1 -> 2", "2 keys reverted"]
     # Each two-character string unpacks into a host and a port.
     for host, port in ("a1", "b2", "a1"):
         changes = {read_line(follower), read_line(follower)}
-        assert changes == {f"put b'config/host' b'{host}'", f"put b'config/port' b'{port}'"}
+        assert changes == {f"put config/host {host}", f"put config/port {port}"}
 
 
 def test_service_registry(examples: ExampleRunner) -> None:
@@ -145,4 +145,6 @@ def test_service_registry(examples: ExampleRunner) -> None:
 
 def test_testing(examples: ExampleRunner) -> None:
     examples.extract("testing.md")
-    assert "2 passed" in examples.run("-m", "pytest", "test_takeover.py", "test_permissions.py")[-1]
+    output = examples.run("-m", "pytest", "-p", "dkv.pytest_plugin", *sorted(examples.unused))
+    assert "4 passed" in output[-1]
+    assert examples.kv.count("") == 0  # The environment pointed at these nodes.

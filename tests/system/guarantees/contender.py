@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from dkv.client import AsyncClient, AsyncLock, Outcome
-from dkv.errors import Unavailable
+from dkv.errors import LeaseLost, Unavailable
 from dkv.protocol import ops
 from tests.system.guarantees.client_pool import read_arguments, report
 
@@ -70,7 +70,7 @@ async def main() -> None:
     async with ReportingClient(**options) as kv:
         lock = kv.lock(LOCK, ttl=TTL_S)
         while True:
-            with suppress(Unavailable):
+            with suppress(Unavailable, LeaseLost):
                 # Acquiring the lock yields its fencing token.
                 async with lock as token:
                     await write_while_locked(name, lock, token, kv.last_lease, Path(pause_file))

@@ -27,6 +27,13 @@ def test_importing_the_client_loads_no_server_or_cli_code() -> None:
     assert unwanted_modules.isdisjoint(loaded_modules)
 
 
+def test_the_package_and_the_pytest_plugin_load_the_client_lazily() -> None:
+    script = "import sys; from dkv import pytest_plugin; print(*sys.modules)"
+    loaded_modules = subprocess.check_output([sys.executable, "-c", script], text=True).split()
+    ours = {name for name in loaded_modules if name.startswith(("dkv.", "dkv_", "zmq"))}
+    assert ours == {"dkv.pytest_plugin"}
+
+
 def find_imports(path: Path) -> Iterator[str]:
     """Yield the dotted name of everything that a file imports."""
     for node in ast.walk(ast.parse(path.read_bytes())):

@@ -1,10 +1,13 @@
 """`dkvctl lease`: grant, renew, revoke and show leases."""
 
+from itertools import starmap
+
 import click
 
+from dkv.admin.lock_holders import Contender, with_contenders
 from dkv.client import LeaseInfo
 from dkv.formatting.json_values import JsonObject
-from dkv.formatting.text import escape, format_count, format_lease_id
+from dkv.formatting.text import escape, format_count, format_lease_id, shorten
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_result, print_rows
@@ -74,12 +77,20 @@ def revoke(global_options: GlobalOptions, lease_id: int) -> None:
 @lease.command(name="list")
 @click.pass_obj
 def list_leases(global_options: GlobalOptions) -> None:
-    """List all leases, each with its first four keys."""
+    """List all leases, each with its first four keys.
+
+    If a lease holds or waits for a lock or election, LOCKS shows its value. For a lock, that is
+    usually the client's host name and process ID.
+    """
+    columns = ["lease", "ttl", "left", "owner", "keys"]
+    # Scripts that read the raw format take the rest of each line as the keys.
+    if global_options.output_format != "raw":
+        columns.append("locks")
     with global_options.client() as client:
         print_rows(
             global_options.output_format,
-            map(_lease_to_json, client.leases()),
-            ("lease", "ttl", "left", "owner", "keys"),
+            starmap(_lease_to_json, with_contenders(client, client.leases())),
+            columns,
             _format_cells,
         )
 
@@ -88,20 +99,18 @@ def list_leases(global_options: GlobalOptions) -> None:
 @_lease_id_argument
 @click.pass_obj
 def show(global_options: GlobalOptions, lease_id: int) -> None:
-    """Show a lease's remaining TTL and attached keys."""
+    """Show a lease's remaining TTL, attached keys and locks."""
     with global_options.client() as client:
         info = client.lease_info(lease_id)
-    if info is None:
-        raise _make_not_found_error(lease_id)
-    record = _lease_to_json(info)
+        if info is None:
+            raise _make_not_found_error(lease_id)
+        record = _lease_to_json(*next(with_contenders(client, [info])))
     summary = escape(
         "{lease}  ttl {ttl}, {left} left, granted by {owner}".format_map(_format_cells(record))
     )
-    print_result(
-        global_options.output_format,
-        record,
-        "\n".join((f"{summary}, {format_count(info.count, 'key')}", *map(escape, info.keys))),
-    )
+    locks = [escape(_describe_lock(lock)) for lock in record["locks"]]
+    header = ", ".join((summary, format_count(info.count, "key"), *locks))
+    print_result(global_options.output_format, record, "\n".join((header, *map(escape, info.keys))))
 
 
 def _print_ttl(output_format: str, lease_id: int, ttl: float) -> None:
@@ -117,7 +126,7 @@ def _make_not_found_error(lease_id: int) -> CommandError:
     return CommandError(f"lease {format_lease_id(lease_id)} not found; {message}", Exit.NOT_FOUND)
 
 
-def _lease_to_json(info: LeaseInfo) -> JsonObject:
+def _lease_to_json(info: LeaseInfo, contenders: list[Contender]) -> JsonObject:
     # `left` is the remaining TTL.
     times = {"ttl_ms": round(info.ttl * 1_000), "left_ms": round(info.left * 1_000)}
     return {
@@ -126,7 +135,13 @@ def _lease_to_json(info: LeaseInfo) -> JsonObject:
         "owner": info.owner,
         "count": info.count,  # The number of attached keys. `keys` may list only some of them.
         "keys": info.keys,
+        "locks": [contender._asdict() for contender in contenders],
     }
+
+
+def _describe_lock(lock: JsonObject) -> bytes:
+    description = b"%b %b" % (b"holds" if lock["held"] else b"waits for", lock["name"])
+    return b'%b as "%b"' % (description, shorten(lock["value"])) if lock["value"] else description
 
 
 def _format_cells(record: JsonObject) -> JsonObject:
@@ -136,4 +151,5 @@ def _format_cells(record: JsonObject) -> JsonObject:
         "left": f"{record['left_ms'] // 1_000} s",
         "keys": b" ".join(record["keys"])
         + (b" and %d more" % omitted_count if omitted_count else b""),
+        "locks": b", ".join(map(_describe_lock, record["locks"])),
     }

@@ -57,7 +57,7 @@ def lock(global_options: GlobalOptions, /, name: bytes, **lock_options: Any) -> 
 
     COMMAND receives the fencing token in DKV_LOCK_TOKEN. dkvctl forwards signals to COMMAND and
     exits with its exit code. Any processes that COMMAND leaves behind are terminated before the
-    lock is released.
+    lock is released. `dkvctl lease list` shows the host and process ID of the holder.
 
     If the lock is lost, COMMAND and its descendants receive SIGTERM, then SIGKILL before the TTL
     expires, and dkvctl exits with code 6. They are also terminated if dkvctl is killed or stays
@@ -69,7 +69,7 @@ def lock(global_options: GlobalOptions, /, name: bytes, **lock_options: Any) -> 
     Example:
       dkvctl lock migrations --timeout 1m -- ./migrate.sh
     """
-    _hold(global_options, "lock", name, b"", **lock_options)
+    _hold(global_options, "lock", name, None, **lock_options)
 
 
 @click.command(cls=WrapperCommand)
@@ -131,7 +131,7 @@ def _hold(
     global_options: GlobalOptions,
     kind: LockKind,
     name: bytes,
-    value: bytes,
+    value: bytes | None,
     *,
     command: list[str],
     ttl: float | None,
@@ -151,9 +151,9 @@ def _hold(
         )
     request = LockRequest(kind, name, value, command, ttl_s=ttl, timeout_s=timeout, grace_s=grace)
 
-    def print_waiting() -> None:
+    def print_waiting(message: str) -> None:
         if sys.stderr.isatty():
-            print_note(f"waiting for {request.description}")
+            print_note(message)
 
     def print_token(token: int) -> None:
         if command:  # Standard output belongs to the command.

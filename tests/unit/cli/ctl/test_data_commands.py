@@ -181,6 +181,18 @@ def test_lease_lifecycle(ctl: Ctl) -> None:
         ctl.run(f"{line} {lease}", Exit.NOT_FOUND)
 
 
+def test_leases_show_who_holds_and_waits_for_a_lock(ctl: Ctl) -> None:
+    with ctl.kv.lock("job", ttl=600):
+        waiter = ctl.kv.grant(600)
+        ctl.kv.put(f"job/{waiter:x}", "\x1b[2J" + "x" * 1_000, lease=waiter)
+        table = ctl.run("lease list").stdout
+        assert f'holds job as "{ctl.kv.default_lock_value()}"' in table
+        waiting = rf'waits for job as "\x1b[2J{"x" * 96}..."'
+        assert waiting in table
+        assert ctl.lines(f"lease show {waiter:016x}")[0].endswith(waiting)
+        assert sorted(row["locks"][0]["held"] for row in ctl.json("lease list")) == [False, True]
+
+
 def test_only_put_detaches_a_key_from_its_lease_and_warns(ctl: Ctl, tmp_path: Path) -> None:
     for line in ("put to/b old", "put to/b 1 --ttl 1m", "put from/a 2", "put from/c 2"):
         assert not ctl.run(line).stderr

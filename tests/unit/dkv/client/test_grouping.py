@@ -119,6 +119,28 @@ def test_write_waiting_for_session_times_out_at_its_own_deadline() -> None:
     assert message_sizes(client) == [1, 1]
 
 
+def test_write_outlives_the_session_request_of_a_write_with_a_shorter_timeout() -> None:
+    client = ClientHarness()
+    client.start("put", timeout_us=200 * MS)
+    client.take("open_session")
+    client.start("put")
+    client.wait(600 * MS)
+    assert error_types(client) == [Unavailable]
+    client.open_session()
+    client.respond(client.take("put"))
+    assert client.outcomes[1][1] is None
+
+
+def test_short_timeout_leaves_time_to_retry_opening_a_session() -> None:
+    client = ClientHarness()
+    client.start("put", timeout_us=40 * MS)
+    client.reject(client.take("open_session"), Code.NOT_LEADER)
+    client.wait(10 * MS)
+    client.open_session()
+    client.respond(client.take("put"))
+    assert client.outcomes[0][1] is None
+
+
 def test_messages_do_not_exceed_the_session_window() -> None:
     client = create_client(nodes=1)
     sent = client.start_together(*["put"] * (SEQUENCE_WINDOW + 10))

@@ -115,6 +115,13 @@ def test_dir_includes_lazily_imported_names() -> None:
     assert set(dkv.client.__all__) <= set(dir(dkv.client))
 
 
+def test_top_level_package_exports_the_names_of_the_client() -> None:
+    for name in dkv.client.__all__:
+        assert getattr(dkv, name) is getattr(dkv.client, name)
+    assert set(dkv.client.__all__) <= set(dir(dkv))
+    assert not hasattr(dkv, "TYPO")
+
+
 def test_page_options_match_arguments_of_list_operation() -> None:
     arguments = {argument.name for argument in OPERATIONS["list"].arguments}
     assert set(PageOptions.__annotations__) == arguments - {"serializable"}
