@@ -84,6 +84,8 @@ def test_locks(examples: ExampleRunner) -> None:
     examples.extract("locks.md")
     assert examples.run("job.py") == ["running the backup"]
     assert examples.run("report.py") == ["rows written: 1", "key written: True"]
+    assert examples.run("export.py") == ["exporting"]
+    assert examples.run("index.py") == ["searching version 2"]
 
 
 def test_leader_election(examples: ExampleRunner) -> None:
@@ -102,6 +104,7 @@ def test_leader_election(examples: ExampleRunner) -> None:
         True,
     )
     assert [read_line(observer), read_line(observer)] == ["the leader is a", "the leader is b"]
+    assert read_line(examples.start("cleanup.py")) == "cleaned up"
 
 
 def test_work_queues(examples: ExampleRunner) -> None:

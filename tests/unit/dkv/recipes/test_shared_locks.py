@@ -1,0 +1,276 @@
+"""Semaphores and read-write locks admit holders fairly, and report lost permits."""
+
+import asyncio
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from queue import Queue
+from typing import Any
+
+import pytest
+
+from dkv.client import AsyncClient, AsyncWatch, Invalid, LeaseLost, LockTimeout, Uncertain
+from dkv.errors import Code
+from dkv.recipes import AsyncReadWriteLock, AsyncSemaphore, ReadWriteLock, Semaphore
+from dkv.testing import MemoryCluster
+from tests.support.memory_cluster import with_memory_cluster
+from tests.support.waiting import WAIT_TIMEOUT_S, async_wait_until
+
+HOLDERS = "app/a/.semaphore/holders/"
+WAITERS = "app/a/.semaphore/waiters/"
+
+
+async def enqueue(kv: AsyncClient, lock: Any) -> asyncio.Task[int]:
+    """Start to acquire a lock, and return once it has put a key."""
+    async with kv.watch(prefix="app/", only="puts") as watch:
+        task = asyncio.create_task(lock.acquire())
+        await watch.next()
+    return task
+
+
+@with_memory_cluster
+async def test_semaphore_admits_in_order_whoever_releases(kv: AsyncClient) -> None:
+    locks = [AsyncSemaphore(kv, "app/a", 3) for _ in range(8)]
+    tasks = [await enqueue(kv, lock) for lock in locks]
+    tasks[4].cancel()
+    await locks[1].release()
+    await tasks[3]
+    await asyncio.gather(locks[3].release(), locks[2].release())
+    assert await tasks[3] < await tasks[5] < await tasks[6]
+    assert [index for index, lock in enumerate(locks) if lock.token] == [0, 5, 6]
+    tasks[7].cancel()
+    await asyncio.wait(tasks)
+    await asyncio.gather(*(lock.release() for lock in locks))
+    assert not [lease async for lease in kv.leases()]
+
+
+@with_memory_cluster
+async def test_readers_share_but_do_not_overtake_a_writer(kv: AsyncClient) -> None:
+    lock = AsyncReadWriteLock(kv, "app/a")
+    writer = lock.write()
+    async with lock.read(), lock.read():
+        assert not await lock.read().locked()
+        writing = await enqueue(kv, writer)
+        assert not await lock.read().acquire(0)
+        reading = [await enqueue(kv, lock.read()) for _ in range(2)]
+        assert not writing.done()
+    await writing
+    assert await kv.count("app/a/.rwlock/holders/") == 1
+    await writer.release()
+    assert await writing < await reading[0] < await reading[1]
+
+
+@with_memory_cluster
+async def test_simultaneous_tries_fill_the_semaphore_exactly(kv: AsyncClient) -> None:
+    tokens = await asyncio.gather(*(AsyncSemaphore(kv, "app/a", 3).acquire(0) for _ in range(8)))
+    assert sum(map(bool, tokens)) == 3
+    with pytest.raises(LockTimeout):
+        async with AsyncSemaphore(kv, "app/a", 3, timeout=0.02):
+            pass
+    assert await kv.count("app/") == 3
+
+
+@with_memory_cluster
+async def test_other_names_and_kinds_are_independent(kv: AsyncClient) -> None:
+    for name in ("app/a/holders", "app/a", "app/a/b"):
+        assert await AsyncSemaphore(kv, name, 1).acquire(0)
+        assert await AsyncReadWriteLock(kv, name).write().acquire(0)
+        assert await kv.lock(name).acquire(0)
+
+
+@with_memory_cluster
+async def test_each_contender_applies_its_own_limit(
+    kv: AsyncClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert await AsyncSemaphore(kv, "app/a", 2).acquire()
+    assert await AsyncSemaphore(kv, "app/a", 2).acquire()
+    assert "same limit" not in caplog.text
+    assert not await AsyncSemaphore(kv, "app/a", 1).acquire(0)
+    assert await AsyncSemaphore(kv, "app/a", 3).acquire(0)
+    assert "same limit" in caplog.text
+
+
+@pytest.mark.parametrize("change", ["delete", "detach"])
+@with_memory_cluster
+async def test_changed_key_loses_the_permit(kv: AsyncClient, change: str) -> None:
+    losses: list[object] = []
+    holder = AsyncSemaphore(kv, "app/a", 1, on_lost=losses.append)
+    token = await holder.acquire()
+    waiting = await enqueue(kv, AsyncSemaphore(kv, "app/a", 1))
+    assert await kv.txn([holder.held])
+    [item] = (await kv.page(HOLDERS)).items
+    await (kv.delete(item.key) if change == "delete" else kv.put(item.key, ""))
+    assert await waiting > token
+    assert not await kv.txn([holder.held])
+    assert await async_wait_until(lambda: losses, "the loss is reported") == [holder]
+    assert holder.lost.is_set()
+    assert not holder.token
+
+
+@with_memory_cluster
+async def test_leaving_a_block_reports_a_loss(kv: AsyncClient) -> None:
+    semaphore = AsyncSemaphore(kv, "app/a", 1)
+    with pytest.raises(LeaseLost, match="before its block finished"):
+        async with semaphore:
+            await kv.delete_prefix(HOLDERS)
+    with pytest.raises(KeyError, match="before its block finished"):  # noqa: PT012
+        async with semaphore:
+            assert not semaphore.lost.is_set()
+            await kv.delete_prefix(HOLDERS)
+            raise KeyError
+
+
+@with_memory_cluster
+async def test_waiter_rejoins_after_losing_its_lease(kv: AsyncClient) -> None:
+    async with AsyncSemaphore(kv, "app/a", 1):
+        waiting = await enqueue(kv, AsyncSemaphore(kv, "app/a", 1))
+        async with kv.watch(prefix=WAITERS, only="puts") as watch:
+            await kv.revoke((await kv.page(WAITERS)).items[0].lease)
+            await watch.next()
+    assert await waiting
+
+
+@with_memory_cluster
+async def test_compaction_hides_no_release(
+    cluster: MemoryCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    holder = Semaphore(cluster.client(), "app/a", 1)
+    holder.acquire()
+    watch = kv.watch
+
+    def release_then_watch(*args: Any, **options: Any) -> AsyncWatch:
+        if options["prefix"]:
+            holder.release()
+            cluster.client().put("later", "")
+            cluster.compact()
+        return watch(*args, **options)
+
+    monkeypatch.setattr(kv, "watch", release_then_watch)
+    assert await AsyncSemaphore(kv, "app/a", 1).acquire()
+
+
+@with_memory_cluster
+async def test_uncertain_put_leaks_no_permit(
+    kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    txn = kv.txn
+
+    async def lose_response(*args: Any, **options: Any) -> Any:
+        outcome = await txn(*args, **options)
+        if await kv.count(HOLDERS):
+            monkeypatch.setattr(kv, "txn", txn)
+            raise Uncertain(Code.TIMEOUT, "no response")
+        return outcome
+
+    monkeypatch.setattr(kv, "txn", lose_response)
+    async with AsyncSemaphore(kv, "app/a", 2):
+        assert kv.txn is txn
+        assert await kv.count(HOLDERS) == 1
+
+
+@with_memory_cluster
+async def test_tasks_share_one_object(kv: AsyncClient) -> None:
+    semaphore = AsyncSemaphore(kv, "app/a", 2)
+    # Until the object is shared, one task may release what another has acquired.
+    await asyncio.create_task(semaphore.acquire())
+    await semaphore.release()
+    pair = asyncio.Barrier(2)
+
+    async def work() -> None:
+        async with semaphore as token:
+            await pair.wait()
+            assert semaphore.token == token
+            assert await kv.count(HOLDERS) <= 2
+            with pytest.raises(Invalid, match="not reentrant"):
+                await semaphore.acquire()
+
+    await asyncio.gather(*(work() for _ in range(6)))
+    assert not await kv.count("app/")
+    with pytest.raises(Invalid, match="has not acquired it"):
+        await semaphore.release()
+
+
+def test_threads_share_one_object() -> None:
+    def work(_index: int) -> bool:
+        with semaphore as token:
+            pair.wait(WAIT_TIMEOUT_S)
+            return semaphore.token == token and kv.count(HOLDERS) <= 2
+
+    with ThreadPoolExecutor(4) as pool, MemoryCluster() as cluster:
+        kv = cluster.client()
+        semaphore = Semaphore(kv, "app/a", 2)
+        pair = threading.Barrier(2)
+        assert all(pool.map(work, range(6)))
+        assert not kv.count("app/")
+
+
+def test_blocking_writer_loses_the_lock_when_cut_off() -> None:
+    losses: Queue[object] = Queue()
+    with MemoryCluster() as cluster:
+        kv = cluster.client()
+        writer = ReadWriteLock(kv, "a", on_lost=losses.put).write()
+        reader = ReadWriteLock(cluster.client(), "a", timeout=0).read()
+        with pytest.raises(LeaseLost), writer as token:  # noqa: PT012
+            with pytest.raises(LockTimeout), reader:
+                pass
+            cluster.disconnect(kv)
+            cluster.advance(60)
+            assert losses.get(timeout=WAIT_TIMEOUT_S) is writer
+            assert reader.acquire() > token
+            cluster.reconnect(kv)
+
+
+@pytest.mark.parametrize(
+    "option", [{"limit": 0}, {"limit": 1.5}, {"name": ""}, {"timeout": -1}, {"ttl": -1}]
+)
+@with_memory_cluster
+async def test_invalid_arguments_are_rejected(kv: AsyncClient, option: dict[str, Any]) -> None:
+    with pytest.raises(Invalid):
+        AsyncSemaphore(kv, **{"name": "a", "limit": 1} | option)
+
+
+@contextmanager
+def count_traffic() -> Iterator[Counter[str]]:
+    """Count the watch events that wake a task, and the requests apart from polls and renewals."""
+    counts: Counter[str] = Counter()
+    next_event = AsyncWatch._pop
+    start_call = AsyncClient._start_call
+
+    def count_event(watch: AsyncWatch) -> Any:
+        counts["events"] += 1
+        return next_event(watch)
+
+    def count_request(kv: AsyncClient, request: Any, *args: Any, **options: Any) -> Any:
+        counts["requests"] += request.op[0] not in ("watch", "renew")
+        return start_call(kv, request, *args, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(AsyncWatch, "_pop", count_event)
+        patch.setattr(AsyncClient, "_start_call", count_request)
+        yield counts
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("create", "limit"),
+    [
+        pytest.param(lambda kv: kv.lock("app/a", ttl=600), 1, id="lock"),
+        pytest.param(lambda kv: AsyncSemaphore(kv, "app/a", 20, ttl=600), 20, id="semaphore"),
+        pytest.param(lambda kv: AsyncReadWriteLock(kv, "app/a", ttl=600).write(), 1, id="writers"),
+    ],
+)
+@with_memory_cluster
+async def test_release_wakes_few_of_200_waiters(
+    kv: AsyncClient, create: Callable[[AsyncClient], Any], limit: int
+) -> None:
+    locks = [create(kv) for _ in range(limit + 200)]
+    tasks = [await enqueue(kv, lock) for lock in locks]
+    with count_traffic() as counts:
+        for index in range(limit, len(locks)):
+            assert not tasks[index].done()
+            await locks[index - 1].release()
+            await tasks[index]
+    assert 0 < counts["events"] <= 2 * 200
+    assert 0 < counts["requests"] <= 12 * 200
