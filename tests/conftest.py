@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from dkv.host.platforms import IS_WINDOWS
+from dkv.host.resources import request_open_files
 from tests.support.privileges import drop_capabilities
 from tests.support.sizes import IS_LONG
 
@@ -92,3 +93,8 @@ def _suites(item: pytest.Item) -> set[str]:
 @pytest.fixture(scope="session", autouse=True)
 def _without_capabilities() -> None:
     drop_capabilities()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _enough_open_files() -> None:
+    request_open_files(4_096)

@@ -4,7 +4,6 @@ This module sets up the process and then runs MODULE. The node cannot do the set
 and `exec`, because a multithreaded process must not run Python code there.
 """
 
-import os
 import runpy
 import signal
 import sys
@@ -22,7 +21,7 @@ def main(module: str) -> None:
     """Set up this process as a child of the node, then run `module` as `__main__`."""
     # Without a parent-death signal, a hung child would outlive a killed node and keep its port.
     # If the node died before this call, the child sees EOF on its standard input instead.
-    die_with_parent(os.getppid())
+    die_with_parent()
     # Make the OOM killer prefer the child to the node.
     with suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text("1000")

@@ -11,17 +11,26 @@ import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 
+from dkv.host.clock import lease_clock
+from dkv.host.group_signals import GroupSignalDetector
 from dkv.host.memory_file import create_memory_file
+from dkv.host.original_environment import read_original_environment
+from dkv.host.process_tree import ProcessTree
 from dkv.supervisor import guard
 from dkv.supervisor.programs import make_start_error
-from dkv.supervisor.signals import GroupSignalDetector
 from dkv.tool_errors import OutcomeUnknownError
 
 # A signal that went to the whole process group has already reached the command, and must not be
 # delivered again. But timeout(1) and systemd signal processes one by one, so the others may get the
 # signal slightly later. Wait this long before deciding whether the whole group got it.
 _FORWARD_DELAY_S = 0.05
+# The guard starts without site-packages, whose startup hooks take time and may start threads.
+_GUARD_SCRIPT = (
+    f"import sys; sys.path.append({str(Path(__file__).parents[2])!a}); "
+    "from dkv.supervisor.guard import main; main(*sys.argv[1:])"
+)
 
 
 class GuardedCommand:
@@ -46,13 +55,12 @@ class GuardedCommand:
     ) -> None:
         self._program = command[0]
         self._get_remaining_s = get_remaining_s
-        self._kills_orphans = get_remaining_s() < math.inf
-        self._unrelated_pids: list[int] = []
-        if self._kills_orphans:
+        # The processes to kill if the guard dies.
+        self._tree = ProcessTree() if get_remaining_s() < math.inf else None
+        if self._tree:
             # If a shell started this process with `exec`, the shell's background jobs are now
             # children of this process. They do not belong to the command, so never kill them.
-            self._unrelated_pids = guard.list_descendants()
-            guard.adopt_orphans()
+            self._tree.exclude_existing()
 
         guard_control_fd, self._control_fd = os.pipe()
         self._report_fd, guard_report_fd = os.pipe()
@@ -61,11 +69,11 @@ class GuardedCommand:
             os.set_inheritable(fd, True)
         guard_args = map(str, (guard_control_fd, guard_report_fd, grace_s, self._deadline()))
         stdin_fd = None if stdin is None else create_memory_file(stdin)
-        environment = guard.read_original_environment()
+        environment = read_original_environment()
         for name, value in variables.items():
             environment[os.fsencode(name)] = os.fsencode(value)
         self._guard = subprocess.Popen(
-            [sys.executable, "-P", "-S", guard.__file__, *guard_args, *command],
+            [sys.executable, "-P", "-S", "-c", _GUARD_SCRIPT, *guard_args, *command],
             stdin=stdin_fd,
             env=environment,
             close_fds=False,  # The arguments may refer to inherited descriptors, as with <(...).
@@ -110,16 +118,17 @@ class GuardedCommand:
         )
         while not read_task.done():
             self.send_deadline()
+            if self._tree:
+                self._tree.track()
             await asyncio.wait([read_task], timeout=guard.POLL_INTERVAL_S)
         for timer in self._forward_timers.values():
             timer.cancel()
-        self._detector.stop()
+        self._detector.close()
         self._guard.wait()
         os.close(self._control_fd)
         os.close(self._report_fd)
         if not read_task.result():
-            if self._kills_orphans:
-                await self._kill_orphans()
+            await self._kill_orphans()
             message = f"{self._program} was killed because its watchdog process died"
             raise OutcomeUnknownError(f"{message}; its work may be incomplete")
         report = guard.Report(*guard.REPORT_FORMAT.unpack(read_task.result()))
@@ -136,10 +145,10 @@ class GuardedCommand:
     def _deadline(self) -> float:
         # Read the clock first. If this process is paused between the two calls, the deadline then
         # comes out too early, which is safe. In the other order it would be too late.
-        return guard.now() + self._get_remaining_s()
+        return lease_clock() + self._get_remaining_s()
 
     async def _kill_orphans(self) -> None:
-        while pids := guard.list_descendants(exclude=self._unrelated_pids):
+        while self._tree and (pids := self._tree.scan()):
             guard.send_signal(signal.SIGKILL, *pids)
             await asyncio.sleep(guard.POLL_INTERVAL_S)
             for pid in pids:

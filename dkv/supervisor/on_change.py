@@ -17,7 +17,7 @@ from dkv.client import Event
 from dkv.formatting.items import watch_event_to_json
 from dkv.formatting.json_values import dump_json
 from dkv.formatting.text import escape, format_lease_id
-from dkv.supervisor import guard
+from dkv.host.clock import lease_clock
 from dkv.supervisor.guard_control import GuardedCommand
 from dkv.supervisor.signals import receive_signals
 from dkv.tool_errors import AbortedError
@@ -136,11 +136,11 @@ class WatchRunner:
             self._log(f"{program} exited with code {report.exit_code} while handling {trigger}")
 
     def _get_remaining_s(self) -> float:
-        return self._deadline - guard.now()
+        return self._deadline - lease_clock()
 
     def _handle_signal(self, signum: int) -> None:
         if self._running_command is not None:
-            self._deadline = min(self._deadline, guard.now() + _SHUTDOWN_TIMEOUT_S)
+            self._deadline = min(self._deadline, lease_clock() + _SHUTDOWN_TIMEOUT_S)
             self._running_command.forward_signal(signum)
         elif self._task is not None and not self._task.cancelling():
             self._task.cancel()

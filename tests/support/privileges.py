@@ -8,7 +8,6 @@ Linux keeps capabilities per thread. New threads and processes inherit them; see
 """
 
 import ctypes
-import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,7 +18,8 @@ WITHOUT_CAPABILITIES = ("setpriv", "--bounding-set=-all", "--inh-caps=-all")
 DAC_OVERRIDE = 1 << 1
 
 _ROOT = Path(__file__).parents[2]
-_LIBC = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
+_IS_LINUX = Path("/proc/self/status").exists()
+_LIBC = ctypes.CDLL(None, use_errno=True) if _IS_LINUX else None
 _CAPSET_VERSION = 0x20080522
 _PR_GET_SECUREBITS = 27
 _PR_SET_SECUREBITS = 28
@@ -41,7 +41,7 @@ def drop_capabilities() -> None:
 
     If the checkout belongs to another user, CAP_DAC_OVERRIDE is retained to keep it accessible.
     """
-    if sys.platform != "linux" or not (permitted := capabilities("CapPrm")):
+    if not _IS_LINUX or not (permitted := capabilities("CapPrm")):
         return
     can_regain = _prctl(_PR_SET_SECUREBITS, _SECBIT_NOROOT)
     _set_capabilities(effective=0, permitted=permitted, inheritable=0)
@@ -68,7 +68,7 @@ def _is_checkout_access_denied() -> bool:
 @contextmanager
 def privileges() -> Iterator[None]:
     """Restore the dropped capabilities for this thread and for programs started in the block."""
-    if sys.platform != "linux":
+    if not _IS_LINUX:
         yield
         return
     effective, permitted, inheritable = map(capabilities, ("CapEff", "CapPrm", "CapInh"))

@@ -10,7 +10,6 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
 from dkv.admin.bundles import write_bundle
@@ -20,7 +19,7 @@ from dkv.client.contexts import Context
 from dkv.client.target import TargetOptions
 from dkv.errors import DkvError, ExitCode, FatalError
 from dkv.host.file_lock import lock_file
-from dkv.host.parent_death import ParentWatchdog, die_with_parent
+from dkv.host.parent_death import ParentWatchdog
 from dkv.host.tcp_port import listen
 from dkv.ids import Address
 from dkv.security.errors import CertificateError
@@ -220,7 +219,6 @@ class LocalCluster:
         for name, start_time in self._start_at.items():
             if name not in self._nodes and start_time <= time.monotonic():
                 self._nodes[name] = self._start_node(name)
-                self._watchdogs[name] = ParentWatchdog(self._nodes[name].pid)
                 self._started_at[name] = time.monotonic()
                 if start_time:
                     self._console.warn(f"{name} restarted (pid {self._nodes[name].pid})")
@@ -260,11 +258,12 @@ class LocalCluster:
             **self._etcd.options(name),
         }
         flags = [f"--{option}={value}" for option, value in options.items()]
+        self._watchdogs[name] = ParentWatchdog()
         return subprocess.Popen(
             [*self._node_command, *flags],
             stdin=subprocess.DEVNULL,
             start_new_session=True,
-            preexec_fn=partial(die_with_parent, os.getpid()),
+            preexec_fn=self._watchdogs[name].register_self,
             env={k: v for k, v in os.environ.items() if not k.startswith("DKV_")},
         )
 

@@ -128,7 +128,8 @@ class ChildSupervisor(threading.Thread):
             )
         except OSError as error:
             return f"failed to start ({error.strerror})"
-        watchdog = ParentWatchdog(process.pid)
+        watchdog = ParentWatchdog()
+        watchdog.register(process.pid)
         assert process.stdin is not None
         self._is_output_open = True
         reader = threading.Thread(

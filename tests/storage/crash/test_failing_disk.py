@@ -16,7 +16,7 @@ import pytest
 from tests.storage.crash.disk import Disk
 from tests.storage.crash.recording import Event, EventKind, Recording, build_recorder
 from tests.storage.crash.replay import check_crash_image, replay_event
-from tests.support.c_compiler import find_c_compiler
+from tests.support.c_compiler import NEEDS_PRELOAD
 from tests.support.storage_workload.history import History
 from tests.support.storage_workload.marks import (
     FatalErrorRaised,
@@ -33,9 +33,7 @@ FAULTS = {
     "fail_write": (EventKind.WRITE, EventKind.FAILED_WRITE),
 }
 
-pytestmark = pytest.mark.skipif(
-    find_c_compiler() is None, reason="no C compiler to build the recorder"
-)
+pytestmark = NEEDS_PRELOAD
 
 
 @pytest.fixture(scope="module")

@@ -22,7 +22,7 @@ from dkv_actors.storage.sqlite import PAGE_BYTES
 from tests.storage.crash.disk import CRASH_MODES, Disk
 from tests.storage.crash.recording import Event, EventKind, Recording, build_recorder
 from tests.storage.crash.replay import check_crash_image, replay_event
-from tests.support.c_compiler import find_c_compiler
+from tests.support.c_compiler import NEEDS_PRELOAD
 from tests.support.scratch import scratch_directory
 from tests.support.sizes import IS_LONG
 from tests.support.storage_workload.history import History
@@ -40,9 +40,7 @@ MIN_IMAGES_PER_PREALLOCATION = 50
 # the sync call that precedes the preallocation.
 _SYNC_BEFORE_PREALLOCATION = 6
 
-pytestmark = pytest.mark.skipif(
-    find_c_compiler() is None, reason="no C compiler to build the recorder"
-)
+pytestmark = NEEDS_PRELOAD
 
 
 @pytest.fixture

@@ -49,7 +49,7 @@ pthread_sigmask(SIG_BLOCK, signals)
 {setup}
 while (signum := sigwait(signals)) != SIGUSR2:
     print(signum.name)
-while pending := sigtimedwait(signals, 0):
-    print(Signals(pending.si_signo).name)
+for signum in sigpending():
+    print(signum.name)
 """
     return shlex.join((sys.executable, "-Suc", program))

@@ -79,6 +79,6 @@ def start(memory: MemoryCluster, standalone_shell: Shell) -> Iterator[Start]:
 
     yield start_command
     for process in processes:
-        with process, suppress(ProcessLookupError):
+        with process, suppress(ProcessLookupError, PermissionError):  # macOS denies it for zombies.
             if process.poll() is None:
                 os.killpg(process.pid, signal.SIGKILL)

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from dkv.errors import ExitCode
+from tests.support.platforms import linux_only
 from tests.support.processes.local import Local
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
@@ -87,6 +88,7 @@ def test_backup_guide(local: Local) -> None:
 
 
 @pytest.mark.parametrize("node_count", [1, 2, 3])
+@linux_only("/proc")
 def test_no_node_survives_a_kill_during_startup(local: Local, node_count: int) -> None:
     """Nodes inherit the output pipe, so EOF proves that all of them have exited."""
     reader, writer = os.pipe()

@@ -30,6 +30,7 @@ import pytest
 
 from dkv.client import Client
 from dkv_cli.exit_codes import Exit
+from tests.support.platforms import linux_only
 from tests.support.processes.shell import Shell
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 from tests.system.cli.background import Start, signal_printer
@@ -125,6 +126,7 @@ def test_command_receives_a_signal_once_via_dkvctl_or_the_process_group(
     assert holder.finish(Exit.DONE, SIGUSR2) == ""
 
 
+@linux_only("/proc")
 def test_command_does_not_inherit_the_locale_coerced_by_python(
     start: Start, standalone_shell: Shell
 ) -> None:
@@ -143,6 +145,7 @@ def test_command_can_clean_up_after_the_lock_is_lost(start: Start, kv: Client) -
 
 
 @pytest.mark.parametrize("victim", ["lease", "dkvctl", "group", "guard"])
+@linux_only("adopting orphans")
 def test_no_descendant_survives(start: Start, kv: Client, victim: str) -> None:
     holder = start(LOCK, HARD_TO_KILL_SCRIPT)
     pids = {
@@ -156,6 +159,13 @@ def test_no_descendant_survives(start: Start, kv: Client, victim: str) -> None:
     else:
         os.kill(pids[victim], SIGKILL)
     holder.finish(Exit.OUTCOME_UNKNOWN if victim in ("lease", "guard") else -SIGKILL)
+
+
+def test_child_that_outlives_the_terminated_command_is_killed(start: Start, kv: Client) -> None:
+    holder = start(LOCK, "(trap '' TERM; echo; exec sleep 200) & wait")
+    holder.read_line()
+    kv.delete_prefix("job/")
+    holder.finish(Exit.OUTCOME_UNKNOWN)
 
 
 def test_command_dies_if_dkvctl_and_its_guard_are_killed_together(start: Start) -> None:

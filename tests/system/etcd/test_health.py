@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 
 from dkv_cli.exit_codes import Exit
-from tests.support.c_compiler import find_c_compiler
+from tests.support.c_compiler import NEEDS_PRELOAD, find_c_compiler
 from tests.support.etcd.secured import SecuredEtcdCluster
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.skipif(find_c_compiler() is None, reason="no C compiler is installed")
+pytestmark = NEEDS_PRELOAD
 PROBE_PATHS = ("/health", "/readyz", "/livez")
 
 

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.c_compiler import find_c_compiler
+from tests.support.c_compiler import NEEDS_PRELOAD, find_c_compiler
 from tests.support.processes.metrics_cluster import MetricsCluster
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.skipif(find_c_compiler() is None, reason="no C compiler is installed")
+pytestmark = NEEDS_PRELOAD
 
 
 class SlowSyncCluster(MetricsCluster):

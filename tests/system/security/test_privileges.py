@@ -5,12 +5,14 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.platforms import linux_only
 from tests.support.privileges import DAC_OVERRIDE, capabilities, privileges
 from tests.support.processes.cluster import Cluster
 
 pytestmark = pytest.mark.smoke
 
 
+@linux_only("capabilities")
 def test_a_node_has_no_capabilities(single_node: Cluster) -> None:
     # Regaining the capabilities temporarily must not affect later processes.
     with privileges():

@@ -12,6 +12,7 @@ from dkv.messages.messages import LogLine, MemberAddress, PeerDown, PeerList, Pr
 from dkv_actors.net import peer_links
 from dkv_actors.net.peer_links import PeerLinks
 from dkv_actors.net.sockets import KeyPair
+from tests.support.processes.ports import free_ports
 from tests.support.waiting import wait_until
 
 
@@ -33,9 +34,9 @@ def test_refusal_counts_only_while_another_member_is_reachable(
     """While a proxy between all members restarts, it refuses connections to a healthy leader."""
     links = PeerLinks(Mock(), "n1", lambda: None, 1_024, Counters(), {}, Mock(), print)
     with closing(links), socket.socket() as leader_port:
-        leader_port.bind(("127.0.0.1", 0))
-        host, port = leader_port.getsockname()
-        leader = Mock(is_up=False, ip=f"{host}:{port}")
+        # The port stays unbound for now, because macOS would drop connections, not refuse them.
+        [port] = free_ports(1)
+        leader = Mock(is_up=False, ip=f"127.0.0.1:{port}")
         follower = Mock(is_up=True)
         monkeypatch.setattr(peer_links, "Link", Mock(side_effect=[leader, follower]))
         monkeypatch.setattr(peer_links, "_now_us", lambda: 0)
@@ -49,6 +50,7 @@ def test_refusal_counts_only_while_another_member_is_reachable(
 
         follower.is_up = True
         if is_leader_alive:
+            leader_port.bind(("127.0.0.1", port))
             leader_port.listen()
             assert not any(links.poll() for _ in range(10))
         else:

@@ -19,6 +19,7 @@ from dkv_actors.process.child import (
     ChildSupervisor,
     OutputForwarder,
 )
+from tests.support.platforms import linux_only
 
 WAIT_TIMEOUT_S = 30
 
@@ -86,18 +87,23 @@ def test_child_is_isolated_from_parent_process_state(
 ) -> None:
     monkeypatch.setenv("DKV_INSECURE", "1")
     expressions = (
-        "sorted(os.listdir('/proc/self/fd'))",  # `listdir` itself opens descriptor 3.
+        "sorted(os.listdir('/dev/fd'))",  # `listdir` itself opens descriptor 3.
         "signal.pthread_sigmask(signal.SIG_BLOCK, ())",
         "os.getsid(0) == os.getpid()",
         "os.getenv('DKV_INSECURE')",
-        "open('/proc/self/oom_score_adj').read().strip()",
     )
     with open(os.devnull) as file:
         os.set_inheritable(file.fileno(), True)
         old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
         parent.start(f"print({', '.join(expressions)}); sys.stdin.read()")
         signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
-        assert parent.next_log_message() == "['0', '1', '2', '3'] set() True None 1000"
+        assert parent.next_log_message() == "['0', '1', '2', '3'] set() True None"
+
+
+@linux_only("the OOM killer")
+def test_child_is_killed_first_when_memory_runs_out(parent: Parent) -> None:
+    parent.start("print(open('/proc/self/oom_score_adj').read().strip()); sys.stdin.read()")
+    assert parent.next_log_message() == "1000"
 
 
 @pytest.mark.slow  # The child has a grace period of 3 s.
@@ -108,7 +114,8 @@ def test_unresponsive_noisy_child_is_rate_limited_and_killed(parent: Parent) -> 
     assert len(lines) == MAX_LINES_PER_PERIOD - 1
     assert "log rate limit" in rate_limit_warning
     assert "did not exit within" in killed
-    assert not Path(f"/proc/{pid}").exists()
+    with pytest.raises(ProcessLookupError):
+        os.kill(pid, 0)
 
 
 def test_output_is_converted_to_log_lines() -> None:

@@ -28,6 +28,7 @@ from dkv_actors.gateway.readiness import ReadinessProbe
 from dkv_actors.process.health_check import HealthCheck
 from dkv_actors.process.http_server import HttpServer
 from tests.support.gateway_harness import GatewayHarness
+from tests.support.platforms import IS_LINUX
 
 
 @contextmanager
@@ -156,18 +157,19 @@ def test_stalled_clients_do_not_block_other_requests(sent_bytes: bytes) -> None:
     If each of them held a connection slot for its full two seconds, `send_request` would time out.
     """
     metrics = b"#" * 1_000_000
+    clients = 200 if IS_LINUX else 100  # macOS resets connections beyond a backlog of 128.
     with serving(respond_to_probe, metrics=metrics) as port, ExitStack() as stack:
-        descriptors = len(os.listdir("/proc/self/fd"))
+        descriptors = len(os.listdir("/dev/fd"))
         threads = count_server_threads()
-        for _ in range(200):
+        for _ in range(clients):
             stack.enter_context(socket.create_connection(("127.0.0.1", port), 10)).sendall(
                 sent_bytes
             )
         for path in (b"/livez", b"/readyz"):
             assert send_request(port, b"GET %s HTTP/1.1\r\n\r\n" % path).endswith(b"\r\n\r\nok\n")
         assert send_request(port, b"GET /metrics HTTP/1.1\r\n\r\n").endswith(metrics)
-        # The clients have 200 descriptors, and the server may keep only a few connections open.
-        assert len(os.listdir("/proc/self/fd")) <= descriptors + 200 + 17
+        # Each client has a descriptor, and the server may keep only a few connections open.
+        assert len(os.listdir("/dev/fd")) <= descriptors + clients + 17
         assert count_server_threads() <= threads
 
 

@@ -16,6 +16,7 @@ from dkv.client.node_socket import ConnectionEvent, NodeSocket
 from dkv.host.resolver import Resolver
 from dkv.ids import Address
 from dkv.limits import MIB
+from tests.support.platforms import linux_only
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 
@@ -74,6 +75,7 @@ def has_connected(events: list[ConnectionEvent]) -> bool:
 
 
 # -- A single endpoint -----------------------------------------------------------------------------
+@linux_only("the loopback address 127.0.0.2")
 def test_reconnects_after_host_changes_ip_address(nodes: FakeNodes) -> None:
     """A recreated container has the same host name but a new IP address."""
     old_node = nodes.start("127.0.0.1")

@@ -15,7 +15,7 @@ from tests.support.processes.cluster import make_certificates
 
 
 def count_open_fds() -> int:
-    return len(os.listdir("/proc/self/fd"))
+    return len(os.listdir("/dev/fd"))
 
 
 def start_call(engine: Engine) -> list[str]:

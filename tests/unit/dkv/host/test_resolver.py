@@ -13,6 +13,7 @@ import pytest
 
 from dkv.host.resolver import LookUp, Resolver, Route
 from dkv.ids import Address
+from tests.support.platforms import linux_only
 from tests.support.waiting import wait_until
 
 
@@ -135,6 +136,7 @@ def test_unresponsive_dns_blocks_no_caller_and_is_queried_once() -> None:
 
 
 # -- Multiple IP addresses -------------------------------------------------------------------------
+@linux_only("the loopback address 127.0.0.2")
 def test_reachable_ip_is_preferred() -> None:
     with listen("127.0.0.2") as port:
         route = create_route(f"two.test:{port}", FakeDns(f"127.0.0.1:{port}", f"127.0.0.2:{port}"))
@@ -142,6 +144,7 @@ def test_reachable_ip_is_preferred() -> None:
         assert route.ip == f"127.0.0.2:{port}"
 
 
+@linux_only("the loopback address 127.0.0.2")
 def test_failed_ip_is_tried_last() -> None:
     """Another program may listen there and accept connections too."""
     with listen("127.0.0.1") as port, listen("127.0.0.2", port):
