@@ -12,7 +12,7 @@ PARALLEL := -n auto --maxprocesses 8 --dist worksteal
 INSTALLED := $(VENV)/.installed
 GROUPS := test docs dev plots release build
 
-.PHONY: help run test test-system test-long sim mutants chaos check certs format clean
+.PHONY: help run test test-as-macos test-system test-long sim mutants chaos check certs format clean
 .PHONY: compose-up compose-test compose-down kubernetes-yaml kubernetes-test
 .PHONY: bindings docs docs-serve docs-tables screenshots etcd-test
 .PHONY: bench bench-check bench-scale bench-tail bench-plots wheel
@@ -22,7 +22,7 @@ FROM ?= 1
 SEEDS ?= 300
 
 help:  ## List the targets.
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-16s %s\n", $$1, $$2 }'
 
 run: $(INSTALLED)-runtime  ## Start a secured three-node cluster on this machine (Ctrl-C stops it).
 	@$(BIN)/dkv local
@@ -33,6 +33,10 @@ BYTECODE := $(BIN)/python -m compileall -q -x /test_ actors cli dkv tests
 test: $(INSTALLED)-test  ## Unit tests, simulated clusters, and smoke tests with real processes (3 minutes).
 	@$(BYTECODE)
 	$(PYTEST) $(PARALLEL)
+
+test-as-macos: $(INSTALLED)-test  ## Like test, but on Linux with a simulation of what Python sees on macOS.
+	@$(BYTECODE)
+	$(BIN)/python -m tests.support.macos $(PARALLEL)
 
 # Tests with real processes get two workers on any machine, and the chaos tests use all cores by
 # themselves. One fixture runs all conformance cases of a file, so a file stays on one worker.
@@ -130,7 +134,8 @@ screenshots: $(INSTALLED)-dev  ## Retake the dashboard screenshots in docs/pictu
 check: $(INSTALLED)-dev check-workflows  ## Check formatting, lint, types, import rules, links, the site and the chart.
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
-	$(BIN)/mypy
+	$(BIN)/mypy --platform linux
+	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin
 	$(BIN)/mypy examples/fastapi_service
 	$(BIN)/lint-imports --no-cache
 	$(PYTEST) tests/unit/project/test_markdown.py

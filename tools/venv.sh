@@ -1,6 +1,6 @@
 #!/bin/sh
 # Usage: venv.sh PYTHON DIRECTORY
-# Create a virtual environment. If PYTHON is empty, try /usr/bin/python3 and then `python3`.
+# Create a virtual environment. If PYTHON is empty, try /usr/bin/python3 and then those on PATH.
 #
 # The system Python is preferred because distributions build it with profile-guided optimisation.
 # With a default pyenv build, nodes use 30 to 50 % more CPU per put.
@@ -9,6 +9,8 @@
 # prints the install command, unless another suitable Python exists.
 set -eu
 requested_python=$1 venv=$2
+# The system Python of macOS is too old, and Homebrew may install only a name with a version.
+candidates="/usr/bin/python3 python3 python3.15 python3.14 python3.13 python3.12 python3.11"
 
 is_supported() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; }
 has_venv() { "$1" -c 'import ensurepip, venv' 2>/dev/null; }
@@ -21,7 +23,7 @@ install_venv() {
 }
 
 interpreter=""
-for python in ${requested_python:-/usr/bin/python3 python3}; do
+for python in ${requested_python:-$candidates}; do
     is_supported "$python" || continue
     if has_venv "$python" || { may_install && install_venv "$python" && has_venv "$python"; }; then
         interpreter=$python
@@ -29,7 +31,7 @@ for python in ${requested_python:-/usr/bin/python3 python3}; do
     fi
 done
 if [ -z "$interpreter" ]; then
-    for python in ${requested_python:-/usr/bin/python3 python3}; do
+    for python in ${requested_python:-$candidates}; do
         is_supported "$python" || continue
         echo "$python has no venv module. Install it, then run make again:" >&2
         echo "    sudo apt-get install $(venv_package "$python")" >&2
@@ -38,6 +40,7 @@ if [ -z "$interpreter" ]; then
     python=${requested_python:-python3}
     version=$("$python" -V 2>/dev/null || echo missing)
     echo "dkv requires Python 3.11 or newer, but $python is $version." >&2
+    [ "$(uname)" != Darwin ] || echo "To install a newer one, run: brew install python" >&2
     echo "To use another interpreter, run: make PYTHON=/path/to/python3" >&2
     exit 1
 fi

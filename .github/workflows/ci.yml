@@ -26,7 +26,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14"] # all supported versions, as any one may break
+        python: ["3.11", "3.12", "3.13", "3.14", "3.15"] # all supported versions, as any one may break
     # .ci/run installs Debian packages, and the chaos tests need root to create namespaces.
     container:
       image: python:${{ matrix.python }}-bookworm
@@ -48,6 +48,45 @@ jobs:
       - run: .ci/run
         env:
           PYTHON: /usr/local/bin/python3 # make would otherwise use Debian's Python
+
+  macos:
+    name: macOS, Python ${{ matrix.python }}
+    runs-on: macos-15
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.15"] # the oldest and the newest
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: make test PYTHON=python
+      - name: Test the supervision of processes, which differs most from Linux
+        run: .venv/bin/python -m pytest tests/system/cli/test_{local,lock,watch}.py
+
+  windows:
+    name: Windows, Python ${{ matrix.python }}
+    runs-on: windows-2025
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.15"] # the oldest and the newest
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: python -m pip install -r requirements/runtime.txt -r requirements/test.txt -e .
+      - run: python -m pytest # collects only the tests of what supports Windows
 
   bindings:
     name: C++, Ruby and Rust

@@ -20,6 +20,7 @@ from dkv.client.credentials import CredentialFiles
 from dkv.client.grouping import MAX_GROUP_BYTES, MAX_GROUP_CALLS
 from dkv.errors import Misconfigured
 from dkv.formatting.text import escape
+from dkv.host.resources import request_open_files
 from dkv.limits import SECOND
 from dkv.monitoring.node_set import client_address, query_nodes
 from dkv.monitoring.rates import Status
@@ -118,6 +119,7 @@ class Benchmark:
             Misconfigured: The keys or values exceed the cluster's limits.
             RequestError: A request failed before the measurement started.
         """
+        request_open_files()
         plan = self._plan
         target = self._prepare()
         if plan.what != "put":

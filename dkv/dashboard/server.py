@@ -17,6 +17,7 @@ from dkv.dashboard.poller import poll_cluster
 from dkv.dashboard.routes import Routes
 from dkv.errors import Misconfigured
 from dkv.host.resolver import look_up_with_timeout
+from dkv.host.resources import request_open_files
 from dkv.host.signals import add_signal_handlers, existing_signals
 from dkv.ids import Address
 
@@ -58,6 +59,7 @@ async def serve(
     Raises:
         Misconfigured: The server cannot listen on the address.
     """
+    request_open_files()
     auth = Auth(options.secret, (options.listen.host, *options.allowed_hosts))
     stop_event = asyncio.Event()
     stop_signals = existing_signals("SIGINT", "SIGTERM", "SIGBREAK")

@@ -46,9 +46,13 @@ class ProcessTree:
             self._start_times = self._find_descendants(_list_processes())
         return list(self._start_times)
 
-    def track(self) -> None:
-        """Note new descendants before they can be orphaned. Call this several times a second."""
-        if not self._adopts_orphans and time.monotonic() >= self._next_scan_s:
+    def track(self, *, force: bool = False) -> None:
+        """Note new descendants before they can be orphaned. Call this several times a second.
+
+        Args:
+            force: Whether to scan even if the last scan was recent.
+        """
+        if not self._adopts_orphans and (force or time.monotonic() >= self._next_scan_s):
             self.scan()
 
     def has_orphans(self) -> bool:

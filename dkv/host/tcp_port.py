@@ -8,6 +8,7 @@ from dkv.host.resolver import look_up_with_timeout
 from dkv.ids import Address, parse_address
 
 _BACKLOG = 4_096  # Connections in the kernel's backlog do not use a file descriptor.
+_MAC_NAMES = {"TCP_KEEPIDLE": "TCP_KEEPALIVE"}
 
 
 def listen(address: Address, purpose: str, option: str) -> socket.socket:
@@ -46,7 +47,13 @@ def drop_stalled_clients(listener: socket.socket, timeout_s: float) -> None:
 
     Other systems lack these options, so the server needs timeouts of its own too.
     """
-    if hasattr(socket, "TCP_DEFER_ACCEPT"):
-        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, int(timeout_s))
-    if hasattr(socket, "TCP_USER_TIMEOUT"):
-        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(timeout_s * 1_000))
+    options = {"TCP_DEFER_ACCEPT": int(timeout_s), "TCP_USER_TIMEOUT": int(timeout_s * 1_000)}
+    set_tcp_options(listener, options)
+
+
+def set_tcp_options(sock: socket.socket, options: dict[str, int]) -> None:
+    """Set TCP options, given by their names on Linux. Skip those that this system lacks."""
+    for name, value in options.items():
+        option = getattr(socket, name, None) or getattr(socket, _MAC_NAMES.get(name, name), None)
+        if option is not None:
+            sock.setsockopt(socket.IPPROTO_TCP, option, value)

@@ -15,7 +15,7 @@ from nacl.public import PrivateKey
 from dkv.packing import unpack
 from dkv.security.armor import decode_pem
 from dkv.security.errors import CertificateError, CorruptFileError
-from dkv.security.files import read_file
+from dkv.security.files import read_file, read_unchecked
 
 KEY_BYTES = 32
 KEY_PEM_LABEL = "DKV SECRET KEY"
@@ -97,7 +97,7 @@ def decode_secret(data: bytes, path: Path | str, kind: str, passphrase: str | No
 def is_encrypted(path: Path) -> bool:
     """Return whether a key file needs a passphrase. An unreadable file counts as unencrypted."""
     try:
-        return ENCRYPTED_MARKER in path.read_bytes()
+        return ENCRYPTED_MARKER in read_unchecked(path)
     except OSError:
         return False
 

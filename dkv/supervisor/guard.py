@@ -163,6 +163,7 @@ class Guard:
                         self._forward_signal(signum, sent_to_group)
 
     def _forward_signal(self, signum: int, sent_to_group: bool) -> None:
+        self._tree.track(force=True)  # The signal may kill the command and orphan its children.
         # Some commands, such as timeout(1), leave the process group and so miss its signals.
         with suppress(ProcessLookupError):  # On macOS, a zombie has no process group.
             if not sent_to_group or os.getpgid(self._command_pid) != self._dkvctl_pgid:

@@ -8,7 +8,6 @@ three files, or as one bundle file that may also list endpoints.
 The client library is imported lazily, to keep `--help` and shell completion fast.
 """
 
-import os
 import sys
 from functools import cache
 from pathlib import Path
@@ -17,8 +16,6 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from dkv.host.files import open_input
-from dkv.host.memory_file import create_memory_file
 from dkv.host.variables import read_variable
 from dkv_cli.entry_point import CommandGroup
 from dkv_cli.output import FORMATS
@@ -32,7 +29,6 @@ if TYPE_CHECKING:
 
 _READ_LEVELS = ("linearizable", "serializable")
 _DEFAULT_TIMEOUT_S = 5.0
-_MAX_CREDENTIAL_FILE_BYTES = 64 * 1024
 
 
 class GlobalOptions:
@@ -136,16 +132,9 @@ class GlobalOptions:
 
 
 def _make_rereadable(path: str) -> str:
-    """Return a path with the same content that can be read more than once.
+    from dkv.security.files import make_rereadable
 
-    The content of a pipe, as in `--key <(pass show key)`, is copied to memory and never to disk.
-    """
-    if os.path.isfile(path):
-        return path
-    with open_input(Path(path)) as stream:
-        content = stream.read(_MAX_CREDENTIAL_FILE_BYTES)
-    # Each open() of this path starts reading at offset 0.
-    return f"/proc/{os.getpid()}/fd/{create_memory_file(content)}"
+    return make_rereadable(path)
 
 
 def _get_passphrase(key: "Path | BundleText") -> str | None:

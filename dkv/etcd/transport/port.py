@@ -11,6 +11,7 @@ from dkv.etcd.transport.connection import Connection, Connections
 from dkv.etcd.transport.grpc_server import GrpcConnection
 from dkv.etcd.transport.json_gateway import JsonGateway
 from dkv.host.resources import request_open_files
+from dkv.host.tcp_port import set_tcp_options
 from dkv.limits import (
     ETCD_LOGIN_CONNECTIONS,
     ETCD_MAX_CONNECTIONS,
@@ -65,7 +66,9 @@ class Port:
                     throttled_logger.warning("cannot accept a connection: %s", error.strerror)
                     await asyncio.sleep(0.1)
                     continue
-                task = loop.create_task(self._set_up_connection(sock, address[0]))
+                # macOS may report no address for a connection that has already been reset.
+                host = address[0] if address else ""
+                task = loop.create_task(self._set_up_connection(sock, host))
                 self._setup_tasks.add(task)
                 task.add_done_callback(self._setup_tasks.discard)
                 await asyncio.sleep(0)
@@ -95,9 +98,7 @@ class Port:
         try:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            for name, value in _TCP_OPTIONS.items():
-                if hasattr(socket, name):
-                    sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+            set_tcp_options(sock, _TCP_OPTIONS)
             await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, sock)
         except OSError:
             sock.close()

@@ -14,6 +14,7 @@ from signal import SIGCONT, SIGINT, SIGKILL, SIGSTOP, SIGTERM, SIGUSR2
 
 import pytest
 
+from tests.support.platforms import linux_only
 from dkv.client import Client, Do
 from dkv_cli.exit_codes import Exit
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
@@ -110,6 +111,7 @@ def test_command_and_its_children_exit_with_the_watch(
     watch.finish(Exit.INTERRUPTED if signum == SIGTERM else -SIGKILL, signum)
 
 
+@linux_only("adopting orphans")
 def test_children_are_killed_if_the_command_exits_first(start: Start, kv: Client) -> None:
     """Background children ignore Ctrl-C, so `dkvctl` must kill them after their parent is gone."""
     kv.put("k", "v")

@@ -34,8 +34,8 @@ def test_tutorial_passes_and_every_sync_flushes_the_drive(tmp_path: Path) -> Non
         method, path = line.split(maxsplit=1)
         files[method].add(Path(path).name)
     assert files["fsync"] == set()
-    assert files["F_FULLFSYNC"] >= {"n1", "certs", "log.db", "log.db-wal", "witness"}
-    assert files["fullfsync=ON"] >= {"log.db", "state.db", "notes.db"}
+    assert files["F_FULLFSYNC"] >= {"n1", "certs", "log.db", "log.db-wal", "watermark"}
+    assert files["fullfsync=ON"] >= {"log.db", "state.db", "local_settings.db"}
 
 
 def test_commands_are_supervised(tmp_path: Path) -> None:

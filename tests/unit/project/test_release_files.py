@@ -35,8 +35,9 @@ def test_ci_runs_every_supported_python() -> None:
     assert ".ci/run" in [step.get("run") for step in job["steps"]]
 
 
-def _read_pins(name: str) -> dict[str, str]:
-    return dict(_find(r"^([\w-]+)==(\S+)", f"requirements/{name}.txt"))
+def _read_pins(name: str) -> list[tuple[str, str]]:
+    """Return the packages and their versions. A package may have one version per platform."""
+    return _find(r"^([\w-]+)==(\S+)", f"requirements/{name}.txt")
 
 
 @pytest.mark.parametrize("name", ["runtime", *PYPROJECT["dependency-groups"]])
@@ -49,9 +50,11 @@ def test_every_requirement_is_pinned_to_a_matching_version(name: str) -> None:
             entry for entry in PYPROJECT["dependency-groups"][name] if isinstance(entry, str)
         )
     for requirement in map(Requirement, requirements):
-        pin = pins.get(canonicalize_name(requirement.name))
-        assert pin, f"{requirement} has no pin: run `make pins`"
-        assert pin in requirement.specifier, f"{requirement} is pinned to {pin}: run `make pins`"
+        package = canonicalize_name(requirement.name)
+        versions = [version for pinned, version in pins if pinned == package]
+        assert any(version in requirement.specifier for version in versions), (
+            f"{requirement} is pinned to {versions}: run `make pins`"
+        )
 
 
 def test_all_images_use_the_same_pinned_base() -> None:

@@ -21,6 +21,7 @@ from dkv.import_export.export_format import (
 )
 from dkv.import_export.importer import MAX_CONCURRENT_PUTS, Importer
 from dkv_cli.progress import ProgressBar
+from tests.support.platforms import linux_only
 
 LIMITS = SizeLimits(key_bytes=20, value_bytes=10)
 
@@ -40,6 +41,7 @@ def test_relative_paths_become_keys(tmp_path: Path) -> None:
     assert _walk(tmp_path, b"p/") == {b"p/a/b/c": b"\xff\0", b"p/.hidden": b""}
 
 
+@linux_only("file names that are not UTF-8")
 def test_file_name_that_is_not_text_is_a_valid_key(tmp_path: Path) -> None:
     Path(os.fsdecode(os.fsencode(tmp_path) + b"/\xff")).write_bytes(b"v")
     assert _walk(tmp_path) == {b"\xff": b"v"}
