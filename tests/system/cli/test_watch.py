@@ -14,9 +14,9 @@ from signal import SIGCONT, SIGINT, SIGKILL, SIGSTOP, SIGTERM, SIGUSR2
 
 import pytest
 
-from tests.support.platforms import linux_only
 from dkv.client import Client, Do
 from dkv_cli.exit_codes import Exit
+from tests.support.platforms import linux_only
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 from tests.system.cli.background import Start, signal_printer
 
