@@ -18,6 +18,7 @@ subtrees:
       - file: docs/python
       - file: docs/recipes
       - file: docs/testing
+      - file: docs/windows
       - file: examples/fastapi_service/README
       - file: bindings/README
         entries:
