@@ -14,7 +14,7 @@ GROUPS := test docs dev plots release build
 
 .PHONY: help run test test-as-macos test-system test-long sim mutants chaos check certs format clean
 .PHONY: compose-up compose-test compose-down kubernetes-yaml kubernetes-test
-.PHONY: bindings docs docs-serve docs-tables screenshots etcd-test
+.PHONY: bindings docs docs-serve docs-tables screenshots etcd-test windows-test
 .PHONY: bench bench-check bench-scale bench-tail bench-plots wheel
 .PHONY: check-workflows packages pins proto
 
@@ -112,6 +112,16 @@ etcd-test: $(INSTALLED)-dev  ## Test the etcd port with Kubernetes, Patroni, cra
 	@$(PYTEST) --suite etcd tests/system/etcd -vv -s -rsf --tb short \
 		--timeout 1800 -k "$(TESTS)"
 
+WINDOWS_PYTHON ?= 3.11
+WINDOWS := build/windows-$(WINDOWS_PYTHON)
+
+windows-test: $(INSTALLED)-test $(WINDOWS)/python  ## Test the Windows client under Wine, against Linux nodes: TESTS=word.
+	@$(BIN)/python -u -m tests.support.processes.wine $(WINDOWS)/python -k "$(TESTS)"
+
+$(WINDOWS)/python: tools/windows_python.sh pyproject.toml requirements/runtime.txt \
+		requirements/test.txt | $(INSTALLED)-release
+	@sh tools/windows_python.sh $(WINDOWS) $(WINDOWS_PYTHON) $(BIN)/uv
+
 # Build from scratch: Sphinx only warns about pages that it rereads, and keeps deleted pages.
 SITE = rm -rf build/site && $(BIN)/sphinx-build --quiet --fail-on-warning --conf-dir docs/site . build/site
 
@@ -131,11 +141,17 @@ docs-tables: $(INSTALLED)-runtime  ## Regenerate the documentation's tables of m
 screenshots: $(INSTALLED)-dev  ## Retake the dashboard screenshots in docs/pictures (6 minutes; needs Chromium).
 	@$(BIN)/python -m tests.support.dashboard.screenshots
 
+# The code that never runs on Windows: a node's I/O, and the supervision of other programs.
+POSIX_ONLY := $(addprefix dkv_actors/,local/ net/ process/ storage/) dkv/conformance/driver \
+	dkv/supervisor/guard $(addprefix dkv/host/,child_start parent_death)
+
 check: $(INSTALLED)-dev check-workflows  ## Check formatting, lint, types, import rules, links, the site and the chart.
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy --platform linux
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin
+	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent \
+		$(POSIX_ONLY:%=--exclude %)
 	$(BIN)/mypy examples/fastapi_service
 	$(BIN)/lint-imports --no-cache
 	$(PYTEST) tests/unit/project/test_markdown.py

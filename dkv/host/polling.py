@@ -6,6 +6,7 @@ connections of one client, so clients must not share a `Poll`.
 """
 
 import os
+import select
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -33,13 +34,23 @@ class Poll(Protocol):
         """Return the ready descriptors and their events. This may return before the timeout."""
 
 
+def wait_for_reader_exit(pipe: int) -> bool:
+    """Block until nobody reads a pipe. Return False at once on Windows, which cannot tell."""
+    if sys.platform != "win32":
+        poll = select.poll()
+        # macOS reports nothing unless POLLHUP is requested.
+        poll.register(pipe, select.POLLERR | select.POLLHUP)
+        poll.poll()
+    return sys.platform != "win32"
+
+
 if sys.platform == "win32":
     import _socket
     import socket
 
     class _SelectPoll:
-        def __init__(self, select: Any) -> None:
-            self._select = select
+        def __init__(self, poll_function: Any) -> None:
+            self._select = poll_function
             self._descriptors: list[int] = []
 
         def register(self, descriptor: int, _events: int, /) -> None:

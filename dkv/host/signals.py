@@ -3,12 +3,15 @@
 import signal
 import sys
 from collections.abc import Callable, Iterable
+from contextlib import suppress
+from threading import Thread
 from typing import TYPE_CHECKING, TypeVar
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
 T = TypeVar("T")
+_USER_SIGNALS = ("SIGINT", "SIGQUIT", "SIGBREAK", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2")
 
 
 def existing_signals(*names: str) -> list[signal.Signals]:
@@ -43,3 +46,27 @@ def add_signal_handlers(
             loop.add_signal_handler(signum, handler, signum)
         except NotImplementedError:
             signal.signal(signum, forward)
+
+
+def receive_signals(loop: "AbstractEventLoop", handler: Callable[[int], None]) -> None:
+    """Call `handler(signum)` on the loop for each signal from a user, until the process exits.
+
+    Must be called before any other thread is started. Ignored signals, as under `nohup`, stay
+    ignored. The other signals are blocked, and child processes inherit that mask.
+    """
+    signums = [
+        signum
+        for signum in existing_signals(*_USER_SIGNALS)
+        if signal.getsignal(signum) is not signal.SIG_IGN
+    ]
+    if sys.platform == "win32":
+        add_signal_handlers(loop, signums, handler)
+    else:
+        signal.pthread_sigmask(signal.SIG_BLOCK, signums)
+
+        def wait() -> None:
+            with suppress(RuntimeError):  # The event loop has been closed.
+                while True:
+                    loop.call_soon_threadsafe(handler, signal.sigwait(signums))
+
+        Thread(target=wait, daemon=True).start()

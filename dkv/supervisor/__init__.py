@@ -9,6 +9,5 @@ Modules:
     on_change: Runs the command for the events of a watch.
     guard: A watchdog process that kills the command and its children at a deadline.
     guard_control: Starts the guard and extends its deadline.
-    signals: Receives signals in the event loop.
     programs: Checks that a program can be executed.
 """

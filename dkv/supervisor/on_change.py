@@ -18,8 +18,8 @@ from dkv.formatting.items import watch_event_to_json
 from dkv.formatting.json_values import dump_json
 from dkv.formatting.text import escape, format_lease_id
 from dkv.host.clock import lease_clock
+from dkv.host.signals import receive_signals
 from dkv.supervisor.guard_control import GuardedCommand
-from dkv.supervisor.signals import receive_signals
 from dkv.tool_errors import AbortedError
 
 # After a signal, the command has this long to exit before it receives SIGTERM.
@@ -54,7 +54,7 @@ class WatchRunner:
             AbortedError: The process received a signal.
         """
         self._task = asyncio.current_task()
-        receive_signals(self._handle_signal)
+        receive_signals(asyncio.get_running_loop(), self._handle_signal)
         try:
             if in_batches:
                 await self._run_batches(events)

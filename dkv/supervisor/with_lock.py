@@ -11,8 +11,8 @@ from typing import Any, Literal, NamedTuple
 
 from dkv.client import AsyncClient, AsyncElection, LeaseLost, RequestError
 from dkv.formatting.text import escape, shorten
+from dkv.host.signals import receive_signals
 from dkv.supervisor.guard_control import GuardedCommand
-from dkv.supervisor.signals import receive_signals
 from dkv.tool_errors import AbortedError, OutcomeUnknownError, PreconditionError
 
 # The client considers a lock lost once 90 % of its TTL has passed without a renewal. Half of the
@@ -93,7 +93,7 @@ class LockRunner:
             OutcomeUnknownError: The lock was lost.
             AbortedError: A signal arrived while no command was running.
         """
-        receive_signals(self._handle_signal)
+        receive_signals(asyncio.get_running_loop(), self._handle_signal)
         async with AsyncClient(**client_options) as client:
             lock = client.election(
                 self._request.name, ttl=self._request.ttl_s, on_lost=self._handle_loss

@@ -8,6 +8,7 @@ Linux keeps capabilities per thread. New threads and processes inherit them; see
 """
 
 import ctypes
+import os
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,7 +19,7 @@ WITHOUT_CAPABILITIES = ("setpriv", "--bounding-set=-all", "--inh-caps=-all")
 DAC_OVERRIDE = 1 << 1
 
 _ROOT = Path(__file__).parents[2]
-_IS_LINUX = Path("/proc/self/status").exists()
+_IS_LINUX = os.name == "posix" and Path("/proc/self/status").exists()
 _LIBC = ctypes.CDLL(None, use_errno=True) if _IS_LINUX else None
 _CAPSET_VERSION = 0x20080522
 _PR_GET_SECUREBITS = 27

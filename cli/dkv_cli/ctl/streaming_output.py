@@ -1,7 +1,6 @@
 """Unbuffered output for commands that run indefinitely, such as `dkvctl watch`."""
 
 import os
-import select
 import signal
 import stat
 import sys
@@ -10,6 +9,7 @@ from contextlib import suppress
 from threading import Thread
 
 from dkv.formatting.json_values import JsonObject
+from dkv.host.polling import wait_for_reader_exit
 from dkv_cli.exit_codes import Exit
 from dkv_cli.output import Table, print_rows
 
@@ -42,7 +42,5 @@ class RowStream:
 
 
 def _exit_when_pipe_closes() -> None:
-    poll = select.poll()
-    poll.register(sys.stdout, select.POLLERR)
-    poll.poll()
-    os._exit(Exit.DONE)
+    if wait_for_reader_exit(sys.stdout.fileno()):
+        os._exit(Exit.DONE)

@@ -57,5 +57,7 @@ def test_only_abandoned_temporary_files_are_deleted(tmp_path: Path) -> None:
 def test_deletion_error_names_the_file(tmp_path: Path) -> None:
     old = Rotation(tmp_path, CLUSTER_ID, 1).path
     old.mkdir()
-    with pytest.raises(FileError, match=f"saved .*, but could not delete old backups: {old}"):
+    with pytest.raises(
+        FileError, match=f"saved .*, but could not delete old backups: .*{old.name}"
+    ):
         create_backup(tmp_path, 2).remove_old(1)

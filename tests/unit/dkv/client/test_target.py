@@ -46,7 +46,9 @@ def set_variables(monkeypatch: pytest.MonkeyPatch, pairs: str) -> None:
 
 def describe_target(target: Context) -> str:
     files = (target.bundle, target.cert, target.key, target.cacert)
-    return " ".join([*target.endpoints, *(os.path.relpath(file) for file in files if file)])
+    return " ".join(
+        [*target.endpoints, *(os.path.relpath(file) for file in files if file)]
+    ).replace(os.sep, "/")
 
 
 def describe_client(client_type: type[Client | AsyncClient] = Client, **arguments: Any) -> str:
@@ -85,11 +87,11 @@ def test_client_without_arguments_prefers_environment_over_context(
     ("variables", "message"),
     [
         ("", "no cluster configured; .*DKVCTL_BUNDLE.*dkvctl context save"),
-        ("BUNDLE=a/bare", "a/bare contains no endpoints; set DKVCTL_ENDPOINT"),
+        ("BUNDLE=a/bare", "a.bare contains no endpoints; set DKVCTL_ENDPOINT"),
         ("ENDPOINT=x:1 CERT=a/admin.cert", "missing credentials for x:1"),
         ("CONTEXT=c", r"context 'c' not found \(saved contexts: a, b"),
         ("CONTEXT=a BUNDLE=b/bare", "different CA than the cluster configured in the context a"),
-        ("CONTEXT=a CERTS=b", "b/trust is from a different CA"),
+        ("CONTEXT=a CERTS=b", "b.trust is from a different CA"),
         ("BUNDLE=a/full CERTS=a", "DKVCTL_BUNDLE cannot be combined with DKVCTL_CERTS"),
         ("BUNDLE=a/full INSECURE=1", "DKVCTL_INSECURE cannot be combined with DKVCTL_BUNDLE"),
         ("INSECURE=perhaps", "must be 1 or 0"),
@@ -119,7 +121,7 @@ def test_explicit_arguments_ignore_environment_and_context(
         ({"endpoints": ""}, "no endpoint"),
         ({"insecure": True}, "no endpoint"),
         ({"cert": "a/reader.cert", "key": "a/reader.key"}, "no endpoint"),
-        ({"bundle": "a/bare"}, "a/bare contains no endpoints"),
+        ({"bundle": "a/bare"}, "a.bare contains no endpoints"),
         ({"bundle": ""}, "cannot read"),
         ({"bundle": "a/full", "insecure": True}, "`bundle` cannot be combined"),
     ):

@@ -9,8 +9,9 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from dkv.errors import Misconfigured
-from dkv.host.files import FileError, input_name, open_input
-from dkv.host.output_files import _move_into_place, is_stdout, open_output
+from dkv.host import output_files
+from dkv.host.files import HAS_FILE_MODES, FileError, input_name, open_input
+from dkv.host.output_files import is_stdout, open_output
 
 
 def _write(path: Path, content: bytes, **options: bool) -> None:
@@ -34,7 +35,7 @@ def test_file_appears_only_when_complete(tmp_path: Path) -> None:
         file.flush()
         assert not path.exists()
     assert path.read_bytes() == b"new"
-    assert _mode(path) == 0o600
+    assert _mode(path) == 0o600 or not HAS_FILE_MODES
     assert _list_names(tmp_path) == ["a"]
 
 
@@ -58,9 +59,10 @@ def test_existing_file_is_replaced_only_on_request(tmp_path: Path) -> None:
         pytest.fail("opening must fail before anything is written")
     _write(path, b"new", replace=True)
     assert path.read_bytes() == b"new"
-    assert _mode(path) == 0o640
+    assert _mode(path) == 0o640 or not HAS_FILE_MODES
 
 
+@pytest.mark.posix("needs symbolic links")
 def test_symlink_is_followed_and_preserved(tmp_path: Path) -> None:
     (tmp_path / "disk").mkdir()
     (tmp_path / "link").symlink_to("disk/a")
@@ -71,6 +73,7 @@ def test_symlink_is_followed_and_preserved(tmp_path: Path) -> None:
     assert _list_names(tmp_path / "disk") == ["a"]
 
 
+@pytest.mark.posix("needs pathconf")
 def test_longest_file_name_can_be_written(tmp_path: Path) -> None:
     """The name of the temporary file must not exceed the limit either."""
     # The character takes two bytes. The limit varies: fuse-overlayfs allows only 251 bytes.
@@ -104,6 +107,7 @@ def test_first_writer_to_finish_wins_without_replace(tmp_path: Path) -> None:
     assert _list_names(tmp_path) == ["a"]
 
 
+@pytest.mark.posix("renaming never replaces a file there")
 def test_existing_file_is_protected_without_hard_link_support(tmp_path: Path) -> None:
     """A directory cannot be hard-linked, so it simulates a file system without hard links."""
     temporary = tmp_path / "temporary"
@@ -111,9 +115,9 @@ def test_existing_file_is_protected_without_hard_link_support(tmp_path: Path) ->
     temporary.mkdir()
     target.write_bytes(b"old")
     with pytest.raises(FileExistsError):
-        _move_into_place(str(temporary), str(target), replace=False)
+        output_files._move_into_place(str(temporary), str(target), replace=False)
     target.unlink()
-    _move_into_place(str(temporary), str(target), replace=False)
+    output_files._move_into_place(str(temporary), str(target), replace=False)
     assert _list_names(tmp_path) == ["target"]
 
 
@@ -130,6 +134,7 @@ def test_temporary_of_a_killed_run_is_removed_by_the_next(tmp_path: Path) -> Non
 
 
 # -- Streams and devices ---------------------------------------------------------------------------
+@pytest.mark.posix("needs /dev")
 def test_devices_and_pipes_are_written_directly(tmp_path: Path) -> None:
     _write(Path("/dev/null"), b"gone")
     assert Path("/dev/null").is_char_device()
@@ -144,6 +149,7 @@ def test_devices_and_pipes_are_written_directly(tmp_path: Path) -> None:
     assert _list_names(tmp_path) == ["pipe"]
 
 
+@pytest.mark.posix("needs /dev")
 def test_open_file_is_written_at_its_current_position(tmp_path: Path) -> None:
     """A shell passes such a file as /dev/fd/N. Reopening it would overwrite its beginning."""
     with (tmp_path / "a").open("wb", buffering=0) as file:
@@ -153,6 +159,7 @@ def test_open_file_is_written_at_its_current_position(tmp_path: Path) -> None:
     assert (tmp_path / "a").read_bytes() == b"before new after"
 
 
+@pytest.mark.posix("needs /dev")
 def test_standard_streams_have_several_names() -> None:
     assert all(map(is_stdout, map(Path, ("-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"))))
     assert not any(map(is_stdout, map(Path, ("/tmp/-", "/dev/stderr", "/dev/fd/x"))))
@@ -163,7 +170,7 @@ def test_standard_streams_have_several_names() -> None:
 def test_io_errors_have_descriptive_messages(tmp_path: Path) -> None:
     for path, message in (
         (tmp_path / "none", "none does not exist"),
-        (tmp_path, "cannot read .*: Is a directory"),
+        (tmp_path, "cannot read .*: (Is a directory|Permission denied)"),
     ):
         with pytest.raises(Misconfigured, match=message), open_input(path):
             pytest.fail("opening must fail")
@@ -181,6 +188,7 @@ def test_error_of_another_file_is_not_attributed_to_this_one(tmp_path: Path) -> 
         (tmp_path / "other").read_bytes()
 
 
+@pytest.mark.posix("needs file modes")
 def test_error_for_irreplaceable_file_suggests_redirection() -> None:
     """This happens if the directory belongs to another user, or the file is a bind mount."""
     with TemporaryDirectory() as directory:

@@ -42,11 +42,13 @@ def test_relative_paths_become_keys(tmp_path: Path) -> None:
 
 
 @linux_only("file names that are not UTF-8")
+@pytest.mark.posix("needs arbitrary file names")
 def test_file_name_that_is_not_text_is_a_valid_key(tmp_path: Path) -> None:
     Path(os.fsdecode(os.fsencode(tmp_path) + b"/\xff")).write_bytes(b"v")
     assert _walk(tmp_path) == {b"\xff": b"v"}
 
 
+@pytest.mark.posix("needs symbolic links")
 def test_symlinks_are_followed_only_within_the_directory(tmp_path: Path) -> None:
     (tmp_path / "secret").write_bytes(b"s")
     directory = tmp_path / "in"
@@ -65,6 +67,7 @@ def test_symlinks_are_followed_only_within_the_directory(tmp_path: Path) -> None
     assert results["out"] == results["all"] == results["sibling"] == reason
 
 
+@pytest.mark.posix("needs symbolic links")
 def test_cyclic_and_dangling_symlinks_are_skipped(tmp_path: Path) -> None:
     (tmp_path / "again").symlink_to(tmp_path)
     (tmp_path / "loop").symlink_to("loop")
@@ -72,6 +75,7 @@ def test_cyclic_and_dangling_symlinks_are_skipped(tmp_path: Path) -> None:
     assert set(_walk(tmp_path)) == {"again", "loop", "nowhere"}
 
 
+@pytest.mark.posix("needs mkfifo")
 def test_fifo_is_skipped_without_blocking(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     assert _walk(tmp_path) == {"pipe": "not a regular file"}
@@ -88,6 +92,7 @@ def test_oversized_files_are_skipped(tmp_path: Path) -> None:
     }
 
 
+@pytest.mark.posix("needs arbitrary file names")
 def test_hostile_file_name_is_printed_escaped(tmp_path: Path) -> None:
     (tmp_path / "\x1b[2J").write_bytes(b"v" * 11)
     assert list(_walk(tmp_path)) == ["\\x1b[2J"]

@@ -53,6 +53,7 @@ def create_encrypted_record(path: Path) -> KeyRecord:
     return KeyRecord(*msgpack.unpackb(blob))
 
 
+@pytest.mark.posix("needs file modes")
 def test_key_round_trips_through_private_file(path: Path) -> None:
     write_secret(path, CURVE_KEY_KIND, SECRET, None)
     assert read_secret(path, CURVE_KEY_KIND) == SECRET
@@ -76,6 +77,7 @@ def test_group_may_read_key_only_if_root_owns_it(owner: int, allowed: set[int]) 
 
 
 @pytest.mark.parametrize("mode", [0o604, 0o620, 0o602, 0o610, 0o601, 0o644, 0o444, 0o777])
+@pytest.mark.posix("needs file modes")
 def test_key_accessible_to_others_is_rejected(path: Path, mode: int) -> None:
     write_secret(path, CURVE_KEY_KIND, SECRET, None)
     path.chmod(mode)

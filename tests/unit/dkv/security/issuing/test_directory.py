@@ -6,7 +6,6 @@ milliseconds. The action "" means that a certificate was left unchanged.
 """
 
 import os
-import resource
 import shutil
 import sys
 from collections.abc import Callable, Iterator
@@ -286,6 +285,7 @@ def test_new_ca_is_not_created_next_to_existing_certificates(certs: CaFixture) -
 
 
 def test_full_disk_leaves_no_partial_file(certs: CaFixture) -> None:
+    resource = pytest.importorskip("resource")
     with certs.open() as directory:
         directory.ensure_authority()
         before = certs.files()
