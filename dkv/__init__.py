@@ -25,9 +25,9 @@ else:
 
     def __getattr__(name: str) -> object:
         """Import the client on first use, so that nodes and the pytest plugin do not load it."""
-        # The client exports only classes. Python also asks here for submodules, as in
+        # Nearly all exports are classes. Python also asks here for submodules, as in
         # `from dkv import limits`, and that must not import the client.
-        if name == "__all__" or name[:1].isupper():
+        if name in ("__all__", "background_work") or name[:1].isupper():
             from dkv import client
 
             if name == "__all__" or name in client.__all__:

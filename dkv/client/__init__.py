@@ -21,6 +21,9 @@ Only the names that this module exports are public. The implementation, from top
     loop_readers                 watches the sockets for any kind of event loop
     engine                       the non-blocking core: retry logic, sockets and a clock
     retries                      retries, failover and deadlines, without I/O
+    health_check                 judges from responses and timeouts whether the cluster is available
+    connection_state, callbacks  the connection state and the log; running listeners and handlers
+    tracing, spans               OpenTelemetry
     grouping, node_selector      batch calls into messages, and choose a node for each message
     session                      sequence numbers, with which the cluster deduplicates writes
     connections, node_socket     the ZeroMQ sockets
@@ -30,6 +33,7 @@ Only the names that this module exports are public. The implementation, from top
 
 from typing import TYPE_CHECKING
 
+from dkv.client.connection_state import ConnectionState
 from dkv.client.pipeline import PendingResult, Pipeline
 from dkv.client.results import (
     AccessList,
@@ -55,6 +59,7 @@ from dkv.client.results import (
 )
 from dkv.client.sync_client import Client
 from dkv.client.sync_wrappers import Election, Lease, Lock, Watch
+from dkv.client.tracing import background_work
 from dkv.client.txn import Compare, Do, If, Outcome
 from dkv.errors import (
     Code,
@@ -96,6 +101,7 @@ __all__ = [
     "Compacted",
     "Compare",
     "ConditionFailed",
+    "ConnectionState",
     "Deleted",
     "Denied",
     "Difference",  # One key at two revisions.
@@ -132,6 +138,7 @@ __all__ = [
     "User",
     "Watch",
     "Written",  # The result of a put.
+    "background_work",
 ]
 
 # Type checkers must not see `__getattr__`, or they would accept every misspelt name.

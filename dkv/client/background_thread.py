@@ -12,6 +12,7 @@ import weakref
 from _thread import RLock
 from collections import deque
 from collections.abc import Awaitable, Callable
+from contextvars import Context, copy_context
 from functools import partial
 from typing import Any, Generic, TypeVar
 
@@ -27,6 +28,7 @@ from dkv.client.gevent_compat import (
     thread_id,
     unpatched,
 )
+from dkv.client.tracing import TRACING_API
 from dkv.client.watch import start_task
 from dkv.errors import Code, Rejected
 from dkv.host.polling import MAX_SLEEP_S, POLL_FUNCTION, WakePipe, create_selector
@@ -240,6 +242,8 @@ class _Job(Generic[T]):
     def __init__(self, thread: _LoopThread, work: Callable[[], Awaitable[T]]) -> None:
         self._thread = thread
         self._work = work
+        # The caller's context variables include its OpenTelemetry span.
+        self._context = copy_context() if TRACING_API in sys.modules else Context()
         self._task: asyncio.Task[T] | None = None
         self.finished = SharedEvent()
         # The list holds at most one result, which may be None.
@@ -260,7 +264,7 @@ class _Job(Generic[T]):
         if self._thread.stopping.is_set():
             self._finish()
         else:
-            self._task = start_task(self._work())
+            self._task = self._context.run(start_task, self._work())
             self._task.add_done_callback(self._finish)
 
     def cancel(self) -> None:

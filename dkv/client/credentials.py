@@ -14,7 +14,7 @@ from zmq.utils import z85
 from dkv.client.bundle import BundleText, load_bundle, text_or_path
 from dkv.client.node_socket import CurveKeys
 from dkv.errors import DkvError, Misconfigured
-from dkv.security.certificate import CLIENT_ROLES
+from dkv.security.certificate import CLIENT_ROLES, Certificate
 from dkv.security.identity import load_identity
 
 FilePath = str | Path
@@ -55,6 +55,7 @@ class CredentialFiles:
     Attributes:
         endpoints: The bundle's endpoints, once it has been loaded.
         loaded: The most recent valid credentials.
+        certificates: The client's certificate and the newest server certificate, if there are any.
 
     Raises:
         Misconfigured: The arguments are incomplete or contradict each other.
@@ -92,6 +93,7 @@ class CredentialFiles:
         self._roles = roles
         self._loaded_versions: list[_FileVersion] = []
         self.loaded = Credentials(None, b"")
+        self.certificates: tuple[Certificate, ...] = ()
 
     def load(self, now_s: int) -> Credentials:
         """Read the files, and return the credentials.
@@ -127,6 +129,7 @@ class CredentialFiles:
             z85.encode(identity.pair.public), z85.encode(identity.pair.secret), servers
         )
         self.loaded = Credentials(keys, identity.text)  # `text` is the encoded certificate.
+        self.certificates = (identity.certificate, identity.trust.servers(now_s)[0])
         # The program may change its directory before the files are read again.
         self._paths = tuple(path.absolute() for path in self._paths)
         # Update the versions last. Another thread may copy this object at any time, and must not

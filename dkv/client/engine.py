@@ -25,15 +25,17 @@ import zmq
 
 from dkv.client.bundle import BundleText, text_or_path
 from dkv.client.calls import CallSpec
+from dkv.client.certificate_expiry import warn_about_expiry
+from dkv.client.connection_state import ConnectionMonitor
 from dkv.client.connections import NodeSockets, describe_socket_error
 from dkv.client.credentials import CredentialFiles, Credentials, FilePath
 from dkv.client.grouping import Call, DoneCallback
-from dkv.client.node_socket import KEY_REFUSED, SERVER_KEY_MISMATCH, CurveKeys
+from dkv.client.node_socket import KEY_REFUSED, KEY_RENEWED, SERVER_KEY_MISMATCH, CurveKeys
 from dkv.client.retries import RetryEngine
 from dkv.errors import Code, Misconfigured, Rejected
 from dkv.host.variables import read_variable
 from dkv.ids import parse_address, split_addresses
-from dkv.limits import MAX_MEMBERS, MIB, MS
+from dkv.limits import MAX_MEMBERS, MIB, MS, NEVER_US
 from dkv.packing import pack
 from dkv.security.certificate import CLIENT_ROLES
 
@@ -67,6 +69,7 @@ class Engine:
     Attributes:
         connections: The sockets. Empty until the first call.
         retries: The retry logic, which holds the pending calls.
+        monitor: The connection state and the log, which copies of the engine share.
         sockets_changed: Whether the driver must register the sockets for polling again.
         is_closed: Whether new calls are rejected.
 
@@ -129,6 +132,7 @@ class Engine:
         self.is_closed = False
         self._user = b""  # Set by `act_for`.
         self._last_call_us = 0
+        self.monitor = ConnectionMonitor(_now_us)
         self._reset_state()
 
     def __copy__(self) -> "Engine":
@@ -156,6 +160,7 @@ class Engine:
             password_id: If set, the node rejects calls once the user's password has changed.
         """
         self._user = pack(name) + pack(serial) + pack(password_id)
+        self.monitor = ConnectionMonitor(_now_us)
         self._reset_state()
 
     def __reduce__(self) -> str:
@@ -178,10 +183,12 @@ class Engine:
             may_list_members=self._may_list_members,
             pipeline=self._pipeline,
             user=self._user,
+            monitor=self.monitor,
         )
 
     def open(self) -> None:
         """Connect to the configured endpoints."""
+        warn_about_expiry(self._files, self.monitor, int(time.time()))
         self.connections.open(self, len(self._addresses))
         for endpoint_id, address in enumerate(self._addresses):
             self._connect(endpoint_id, address)
@@ -199,6 +206,7 @@ class Engine:
     def after_fork(self) -> None:
         """Discard the parent's sockets, session and calls in a forked child."""
         self.connections.leave_to_parent()
+        self.monitor.reset()
         self._reset_state()
 
     def shut_down(self) -> None:
@@ -279,6 +287,8 @@ class Engine:
         if connection is None:
             return
         for event in connection.poll_events(self.retries.now_us):
+            if event.reason != KEY_RENEWED:
+                self.monitor.record_connection(id(self), connection.address, event.reason)
             if event.is_connected:
                 self.retries.connected(endpoint_id)
             else:
@@ -295,6 +305,9 @@ class Engine:
             if connection.reconnect_at_us is not None and connection.reconnect_at_us <= now_us:
                 self.sockets_changed |= connection.maintain(now_us)
                 self.read_monitor(endpoint_id)
+        if self.retries.health.due_us <= now_us:
+            self.retries.check_health()
+            warn_about_expiry(self._files, self.monitor, int(time.time()))
         self.discover()
 
     def discover(self) -> None:
@@ -329,12 +342,12 @@ class Engine:
     def wake_us(self) -> int | None:
         """Return the latest time to call `run_timers`, or None if no timer is pending."""
         wake_us = self.retries.wake_us
+        if wake_us is None or self.retries.health.due_us < wake_us:
+            wake_us = self.retries.health.due_us
         for connection in self.connections.values():
-            if connection.reconnect_at_us is not None and (
-                wake_us is None or connection.reconnect_at_us < wake_us
-            ):
+            if connection.reconnect_at_us is not None and connection.reconnect_at_us < wake_us:
                 wake_us = connection.reconnect_at_us
-        return wake_us
+        return None if wake_us == NEVER_US else wake_us
 
     def time_until(self, wake_us: int) -> int:
         """Return the time until `wake_us`, in microseconds."""

@@ -12,8 +12,10 @@ from contextlib import suppress
 from typing import Any, Self
 
 from dkv.client import calls
+from dkv.client.callbacks import INFO, WARNING
 from dkv.client.deprecation import DeprecatedAlias
 from dkv.client.loop_client import LoopClient
+from dkv.client.tracing import background_work
 from dkv.client.txn import Do, Outcome, generate_lease_id
 from dkv.client.watch import RETRY_DELAY_S
 from dkv.errors import Code, LeaseLost, RequestError
@@ -76,6 +78,8 @@ class AsyncLease:
         # key, but someone may have overwritten it with a `put` that has no lease. The lock would
         # then never be released, so the key is also deleted explicitly.
         self._lock_key = b""
+        # What the log should name as lost with the lease, such as its lock.
+        self._purpose = ""
         # The calls that `_start_revoke` has started.
         self._cleanups: list[asyncio.Future[Any]] = []
 
@@ -208,9 +212,14 @@ class AsyncLease:
 
     def _run_while_held(self, coroutine: Any) -> None:
         """Run a coroutine in a task. If the task finishes for any reason, the lease is lost."""
-        task = asyncio.create_task(coroutine)
-        task.add_done_callback(lambda _task: self._mark_lost(self._not_held_reason))
+        with background_work():
+            task = asyncio.create_task(coroutine)
+        task.add_done_callback(self._on_task_done)
         self._tasks.append(task)
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        # An event loop cancels all tasks when the program exits, which deserves no warning.
+        self._mark_lost(self._not_held_reason, INFO if task.cancelled() else WARNING)
 
     async def _renew(self) -> None:
         clock = self._kv._clock
@@ -240,12 +249,17 @@ class AsyncLease:
         while remaining := self.remaining:
             await asyncio.sleep(min(remaining + 0.001, _MAX_SLEEP_S))
 
-    def _mark_lost(self, reason: str) -> None:
+    def _mark_lost(self, reason: str, log_level: int = WARNING) -> None:
         if self._tasks:
             self._stop(reason)
             self.lost.set()
+            subject = (
+                f"{self._purpose} (lease {self.id:x})" if self._purpose else f"lease {self.id:x}"
+            )
+            self._kv._engine.monitor.log.write(log_level, "lost %s: %s", subject, reason)
             if self._on_lost is not None:
-                asyncio.get_running_loop().call_soon(self._on_lost, self)
+                with background_work(traced=True):
+                    asyncio.get_running_loop().call_soon(self._on_lost, self)
 
     def _stop(self, reason: str) -> None:
         tasks = self._tasks

@@ -26,6 +26,7 @@ from dkv.client.lock_contenders import QueuePosition, contender_key, sort_conten
 from dkv.client.lock_queue import LockQueue
 from dkv.client.loop_client import LoopClient
 from dkv.client.results import Item
+from dkv.client.tracing import trace_acquisition
 from dkv.client.txn import Compare, Do, If, Outcome
 from dkv.client.watch import RETRY_DELAY_S, AsyncWatch, SharedPolls, start_task
 from dkv.errors import (
@@ -60,6 +61,9 @@ _NOT_FIRST = (
 
 class _Contender:
     """The common implementation of locks and elections."""
+
+    # What the holder has, for log messages.
+    _holding = "lock"
 
     def __init__(
         self,
@@ -236,6 +240,8 @@ class _Contender:
         key = contender_key(self._name, lease.id)
         # Revoking the lease then also deletes this key, even if a put has detached it.
         lease._lock_key = key
+        name = quote_key(self._name)
+        lease._purpose = f"place in the queue for {name}"
         try:
             put = Do.put(key, value, lease=lease)
             # Grant the lease, put the key and read the queue in one transaction.
@@ -247,6 +253,7 @@ class _Contender:
             # Set the position first: another thread that sees the lease reads the position next.
             self._position = position
             self._lease = lease
+            lease._purpose = f"{self._holding} {name}"
             lease._run_later(_OWN_KEY_WATCH_DELAY_S, partial(self._watch_own_key, lease, position))
             return token
         finally:
@@ -410,7 +417,8 @@ class AsyncLock(_Contender):
         # The default is computed now, because the process may have forked since `__init__`.
         value = self._kv.default_lock_value() if self._value is None else self._value
         self._loss_reason = ""
-        return await self._acquire(value, self._timeout if timeout is None else timeout)
+        timeout = self._timeout if timeout is None else timeout
+        return await trace_acquisition("lock", self._name, self._acquire(value, timeout))
 
     async def release(self) -> None:
         """Release the lock, if it was acquired.
@@ -507,6 +515,8 @@ class AsyncElection(_Contender):
         lost: An `asyncio.Event` that is set when the leadership is lost.
     """
 
+    _holding = "leadership of"
+
     async def campaign(self, value: Key, timeout: float | None = None) -> int:
         """Wait until this candidate is the leader.
 
@@ -522,7 +532,7 @@ class AsyncElection(_Contender):
                 leader. In all other outages the method keeps waiting.
             Invalid: This object is already leading or waiting, or `timeout` is negative.
         """
-        return await self._acquire(value, timeout)
+        return await trace_acquisition("campaign", self._name, self._acquire(value, timeout))
 
     async def resign(self) -> None:
         """Give up the leadership. This behaves like `AsyncLock.release`."""

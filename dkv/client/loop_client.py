@@ -12,10 +12,11 @@ closes its sockets.
 """
 
 import asyncio
+import sys
 import weakref
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import zmq
 
@@ -26,8 +27,12 @@ from dkv.client.engine import Engine
 from dkv.client.grouping import Call, CallResult, DoneCallback, PushCallback
 from dkv.client.loop_readers import LoopReaders
 from dkv.client.node_socket import NodeSocket
+from dkv.client.tracing import TRACING_API, active_spans
 from dkv.errors import Code, Rejected, RequestError
 from dkv.host.clock import lease_clock
+
+if TYPE_CHECKING:
+    from dkv.client.spans import Spans
 
 T = TypeVar("T")
 
@@ -77,11 +82,25 @@ class LoopClient(AsyncMethods):
         if timeout is not None:
             request = request.with_timeout(timeout)
         call, future = self._begin(request)
+        if TRACING_API in sys.modules and (spans := active_spans()):
+            self._trace(spans, call, future)
         try:
             return request.parse(await future)
         except asyncio.CancelledError:
             self._cancel_call(call)
             raise
+
+    def _trace(self, spans: "Spans", call: Call, future: asyncio.Future[CallResult]) -> None:
+        """Start a span that ends when the call completes or is cancelled."""
+        span = spans.start(call.name)
+
+        def end(_future: object) -> None:
+            error = asyncio.CancelledError() if future.cancelled() else future.exception()
+            if error is None:
+                spans.set_server(span, future.result(), self._engine.retries.nodes)
+            spans.end(span, error)
+
+        future.add_done_callback(end)
 
     def _cancel_call(self, call: Call) -> None:
         self._engine.cancel(call)
@@ -103,7 +122,9 @@ class LoopClient(AsyncMethods):
 
         Wait for the future only with `asyncio.wait`, which does not propagate cancellation.
         """
-        _, future = self._begin(request)
+        call, future = self._begin(request)
+        if spans := active_spans():
+            self._trace(spans, call, future)
         self._cleanups[future] = None
         future.add_done_callback(self._cleanups.pop)
         # Retrieve the exception, or asyncio would log it if nobody awaits the future.
@@ -148,6 +169,7 @@ class LoopClient(AsyncMethods):
         if self._loop is not None:
             self._unbind_loop(self._loop)
         self._loop = loop
+        self._engine.monitor.loop_engine_id = id(self._engine)
         self._readers = LoopReaders(loop)
 
     def _unbind_loop(self, loop: asyncio.AbstractEventLoop) -> None:

@@ -31,6 +31,7 @@ from functools import partial
 from random import Random
 from typing import NamedTuple, Protocol
 
+from dkv.client.connection_state import ConnectionMonitor
 from dkv.client.grouping import (
     NO_ENDPOINT,
     PAUSED,
@@ -44,6 +45,7 @@ from dkv.client.grouping import (
     DoneCallback,
     ErrorFields,
 )
+from dkv.client.health_check import HealthCheck
 from dkv.client.leader_probe import SILENCE_US, LeaderProbe
 from dkv.client.node_selector import NodeSelector
 from dkv.client.session import SessionSequence
@@ -122,6 +124,7 @@ class RetryEngine:
         pipeline: Whether calls may share a message.
         user: The encoded identity of the user on whose behalf messages are sent, or empty bytes.
         may_list_members: Whether the certificate permits the `members` operation.
+        monitor: Is told about successes and failures. By default, the engine has its own.
 
     A group's `location` is the id of the endpoint where it is in flight. Otherwise it is READY for
     the next flush, PAUSED for a backoff, or QUEUED until the session can take more writes. Its
@@ -130,6 +133,7 @@ class RetryEngine:
     Attributes:
         now_us: The monotonic time. The owner must update it before calling a method.
         nodes: What is known about the endpoints and the leader.
+        health: Tells the monitor what happens, and says when to call `check_health`.
         ready: The groups that the next `flush` sends.
         discovered_addresses: The client addresses in the latest member list. The owner connects
             to them and clears the list.
@@ -145,9 +149,12 @@ class RetryEngine:
         pipeline: bool = True,
         user: bytes = b"",
         may_list_members: bool = True,
+        monitor: ConnectionMonitor | None = None,
     ) -> None:
         self.nodes = NodeSelector(addresses, rng)
         self._probe = LeaderProbe(self.nodes, rng)
+        self._monitor = monitor or ConnectionMonitor(lambda: self.now_us)
+        self.health = HealthCheck(self._monitor, self.nodes)
         self._transport = transport
         self._rng = rng
         self._certificate = certificate
@@ -317,6 +324,8 @@ class RetryEngine:
         )
         cause = parse_error(group.rejection) if group.rejection else self.nodes.failure_reason()
         message = f"{timed_out}: {cause}"
+        if group.rejection is None and group.pinned_endpoint is None:
+            self.health.record_timeout(call.timeout_us, self.now_us)
         if group.is_write and (group.maybe_applied or group.is_in_flight):
             # A failure to open a session is reported to writes that were never sent.
             if call.name != "open_session":
@@ -422,6 +431,7 @@ class RetryEngine:
             _MEMBERS_INTERVAL_US if self.nodes.leader else _MEMBERS_INTERVAL_WITHOUT_LEADER_US
         )
         if self.now_us - self._members_requested_us >= interval_us:
+            self.health.start(self.now_us)
             self.refresh_members()
         endpoints: set[int] = set()
         # The list grows during the loop if a session must be opened.
@@ -536,14 +546,15 @@ class RetryEngine:
         if self._may_list_members:
             self.start(
                 ops.Members().to_wire(),
-                partial(self._on_members, endpoint),
+                partial(self._on_members, endpoint, self.now_us),
                 _ATTEMPT_TIMEOUT_US,
                 endpoint,
             )
 
     def _on_members(
-        self, endpoint: int, response: CallResult | None, _error: RequestError | None
+        self, endpoint: int, sent_us: int, response: CallResult | None, error: RequestError | None
     ) -> None:
+        self.health.record_members(response, error, sent_us, self.now_us)
         if response is None:
             return
         cluster = response.result
@@ -563,6 +574,11 @@ class RetryEngine:
         if connected:
             unnamed = [i for i in connected if not self.nodes.endpoints[i].node]
             self._request_members(self._rng.choice(unnamed or connected))
+
+    def check_health(self) -> None:
+        """Ask the nodes whether the cluster is available, unless other requests show it."""
+        for endpoint in self.health.check(self._groups, self.now_us):
+            self._request_members(endpoint)
 
     def _schedule_probe(self, when_us: int) -> None:
         self._probe.schedule(when_us)
@@ -585,6 +601,7 @@ class RetryEngine:
     def connected(self, endpoint: int) -> None:
         """Handle a new connection to an endpoint, and resume the paused groups."""
         self.nodes.connect(endpoint)
+        self.health.start(self.now_us)
         self._request_members(endpoint)
         self._resume_paused_groups()
 
@@ -600,6 +617,7 @@ class RetryEngine:
             self._resume_paused_groups()
         self.nodes.endpoints[endpoint].connected = False
         self.nodes.endpoints[endpoint].failure_reason = reason
+        self.health.record_disconnect(self.now_us)
         for group in list(self._groups):
             if group.location == endpoint:
                 self._handle_lost_attempt(group)
@@ -611,6 +629,7 @@ class RetryEngine:
         self.nodes.forget_if_leader(group.location)
         self.nodes.avoid(group.location, self.now_us)
         if group.is_retry_safe and self.now_us < group.last_deadline_us:
+            self.health.record_retry(group, Code.LOST, self.now_us)
             self._make_ready(group)
         elif group.is_retry_safe:
             for call in group.pending_calls():
@@ -646,6 +665,8 @@ class RetryEngine:
         results = reply.results
         if not 0 <= reply.op_index <= len(attempt.calls) - len(results):
             return
+        if self._monitor.awaits_success and not rejections:
+            self.health.record_result(group)
         node = self.nodes.endpoints[endpoint].node
         for index, result in enumerate(results, reply.op_index):
             call = attempt.calls[index]
@@ -809,6 +830,7 @@ class RetryEngine:
         return message_id <= self._last_id_before_reload or self.reload_certificate()
 
     def _back_off(self, group: CallGroup, endpoint: int, error: RequestError) -> None:
+        self.health.record_retry(group, error.code, self.now_us)
         # Any node can take over a read from a busy one, but a write always needs the leader.
         if error.retry == "other" or (error.code is Code.BUSY and not group.is_write):
             group.avoid_endpoint = endpoint

@@ -7,12 +7,17 @@ calls. Watches, leases and locks must also make progress between calls, so they 
 thread with its own `AsyncClient`.
 """
 
+import inspect
+import sys
 from collections.abc import Callable, Iterable, Sequence
 from copy import copy
+from functools import partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from dkv.client import calls
+from dkv.client.callbacks import CallbackQueue
 from dkv.client.calls import CallSpec, Key
+from dkv.client.connection_state import ConnectionState
 from dkv.client.credentials import FilePath
 from dkv.client.deprecation import deprecated_keyword
 from dkv.client.engine import Engine, closed_error
@@ -21,6 +26,7 @@ from dkv.client.pipeline import Pipeline
 from dkv.client.shared_engine import SharedEngine
 from dkv.client.sync_methods import SyncMethods
 from dkv.client.sync_wrappers import Election, Lease, Lock, Watch
+from dkv.client.tracing import TRACING_API, active_spans
 from dkv.security.certificate import CLIENT_ROLES
 
 if TYPE_CHECKING:
@@ -116,6 +122,8 @@ class Client(SyncMethods):
         Returns:
             A pipeline, usually for use in a `with` block.
         """
+        if spans := active_spans():
+            return Pipeline(*spans.pipeline(self._begin, self._driver.runner()), self.consistency)
         return Pipeline(self._begin, self._driver.runner(), self.consistency)
 
     def watch(
@@ -253,6 +261,50 @@ class Client(SyncMethods):
             self.background, lambda callback: kv.election(name, ttl=ttl, on_lost=callback), on_lost
         )
 
+    @property
+    def connection_state(self) -> ConnectionState:
+        """Whether the cluster is available, as far as the client knows. This sends no request.
+
+        A client without recent calls, a waiting watch, a lease or a listener reports `IDLE`.
+        """
+        return self._engine.monitor.state
+
+    def add_connection_listener(self, listener: Callable[[ConnectionState], object]) -> None:
+        """Call a function whenever `connection_state` changes.
+
+        While it has a listener, the client connects and checks the cluster even without calls.
+        To resume that in a forked child, add the listener again.
+
+        Args:
+            listener: Called with each new state, in order, on a separate thread. It may block and
+                use the client. Exceptions go to `sys.excepthook`. A listener that is added twice
+                is called once.
+
+        Raises:
+            TypeError: `listener` is not a plain function.
+            Rejected: The client is closed.
+        """
+        if not callable(listener) or inspect.iscoroutinefunction(listener):
+            raise TypeError(f"`listener` must be a plain function, not {listener!r}")
+        background = self.background
+        queue = CallbackQueue()
+        self._engine.monitor.listeners.setdefault(
+            listener, lambda state: queue.submit(partial(listener, state))
+        )
+
+        async def connect() -> None:
+            background.kv._connect()
+
+        background.run(connect)
+
+    def remove_connection_listener(self, listener: Callable[[ConnectionState], object]) -> None:
+        """Stop notifying a listener. It still receives the changes that have already occurred.
+
+        Args:
+            listener: The function. Nothing happens if it is not a listener.
+        """
+        self._engine.monitor.listeners.pop(listener, None)
+
     def close(self) -> None:
         """Close the connections, and the session with which the cluster deduplicates retries.
 
@@ -260,6 +312,7 @@ class Client(SyncMethods):
         still held are lost, and expire after their TTL. Closing again does nothing.
         """
         try:
+            self._engine.monitor.close()
             self._driver.close()
         finally:
             for background in self._backgrounds:
@@ -288,7 +341,12 @@ class Client(SyncMethods):
     def _call(self, request: CallSpec[T], timeout: float | None = None) -> T:
         if timeout is not None:
             request = request.with_timeout(timeout)
-        response = self._driver.call(request, self.timeout)
+        if TRACING_API in sys.modules and (spans := active_spans()):
+            with spans.span(request.op[0]) as span:
+                response = self._driver.call(request, self.timeout)
+                spans.set_server(span, response, self._engine.retries.nodes)
+        else:
+            response = self._driver.call(request, self.timeout)
         leader = self._engine.retries.nodes.leader
         if leader and leader != self._last_leader:
             self._last_leader = leader

@@ -28,6 +28,7 @@ from dkv.client.forks import keep_for_parent
 from dkv.client.grouping import CallResult
 from dkv.client.loop_client import LoopClient
 from dkv.client.results import Event, Item, parse_event, parse_record
+from dkv.client.tracing import background_work
 from dkv.client.watch_stream import DEFAULT_CREDIT_BYTES, WatchStream
 from dkv.errors import Code, Compacted, Invalid, Rejected, Unavailable
 from dkv.limits import MAX_SUB_REVISIONS
@@ -138,7 +139,8 @@ class _TaskFetch(_Fetch):
 
     def __init__(self, coroutine: Coroutine[Any, Any, None]) -> None:
         super().__init__()
-        self._task = asyncio.create_task(coroutine)
+        with background_work():
+            self._task = asyncio.create_task(coroutine)
         self._task.add_done_callback(self._on_done)
 
     def cancel(self) -> None:

@@ -1,4 +1,4 @@
-"""Format certificate dates for messages."""
+"""Decide when a certificate is due for renewal, and format its dates for messages."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -11,6 +11,11 @@ def format_date(unix_s: int) -> str:
     # On Windows, `datetime.fromtimestamp` fails after the year 3000.
     date = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=min(unix_s, _YEAR_9999_S))
     return date.strftime("%Y-%m-%d")
+
+
+def expires_soon(not_before: int, not_after: int, now_s: int) -> bool:
+    """Return whether less than 30 days and less than a third of the lifetime remain."""
+    return not_after - now_s < min(EXPIRY_WARNING_S, (not_after - not_before) // 3)
 
 
 def describe_expiry(not_after: int, now_s: int) -> str | None:

@@ -16,6 +16,7 @@ subtrees:
       - file: docs/watches
       - file: docs/transactions
       - file: docs/python
+      - file: docs/client-observability
       - file: docs/recipes
       - file: docs/testing
       - file: docs/windows

@@ -27,7 +27,7 @@ from typing import NamedTuple
 from dkv.host.file_lock import lock_directory
 from dkv.ids import check_name
 from dkv.security.certificate import Certificate, read_certificate
-from dkv.security.dates import EXPIRY_WARNING_S, format_date
+from dkv.security.dates import expires_soon, format_date
 from dkv.security.errors import CertificateError, CorruptFileError
 from dkv.security.files import read_file
 from dkv.security.identity import AUTHORITY_KEY_FILE, CURVE_KEY_KIND, renewal_hint
@@ -424,11 +424,6 @@ class CertificateDirectory:
             message = f"{path} expired on {format_date(certificate.not_after)}"
             raise CertificateError(f"{message}; {renewal_hint(self.path)}")
         return False
-
-
-def expires_soon(not_before: int, not_after: int, now_s: int) -> bool:
-    """Return whether less than 30 days and less than a third of the lifetime remain."""
-    return not_after - now_s < min(EXPIRY_WARNING_S, (not_after - not_before) // 3)
 
 
 def _lifetime_days(certificate: Certificate | Trust) -> int:

@@ -24,12 +24,12 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dkv.ids import check_name
-from dkv.security.dates import format_date
+from dkv.security.dates import expires_soon, format_date
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
 from dkv.security.identity import AUTHORITY_KEY_FILE
 from dkv.security.issuing.authority import AUTHORITY_DAYS, BACKDATE_S, CERTIFICATE_DAYS, DAY_S
-from dkv.security.issuing.directory import CertificateDirectory, expires_soon
+from dkv.security.issuing.directory import CertificateDirectory
 from dkv.security.issuing.revocation_file import read_revocations
 from dkv.security.issuing.writing import replace_file
 

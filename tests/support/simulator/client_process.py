@@ -21,10 +21,11 @@ from typing import Any, Self, TypeVar
 
 from dkv.client import AsyncClient
 from dkv.client.calls import CONSISTENCY_LEVELS, CallSpec
+from dkv.client.connection_state import ConnectionMonitor
 from dkv.client.engine import closed_error
 from dkv.client.grouping import Call, DoneCallback
 from dkv.client.retries import RetryEngine
-from dkv.limits import MS, SECOND
+from dkv.limits import MS, NEVER_US, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import FromClient
 from tests.support.simulator.virtual_loop import VirtualLoop
@@ -53,7 +54,12 @@ class SimulatedEngine:
         self._name = name
         # The label in the seed is arbitrary, but changing it would alter every recorded run.
         rng = Random(f"core {world.seed} {name}")
-        self.retries = RetryEngine([*world.names], self, rng, certificate=certificate)
+        self.monitor = ConnectionMonitor(lambda: loop.now_us)
+        self.retries = RetryEngine(
+            [*world.names], self, rng, certificate=certificate, monitor=self.monitor
+        )
+        # Health checks send requests, which would alter every recorded run, so they are optional.
+        self.checks_health = False
         self.can_send = True
         self.can_receive = True
         self.request_us = 200
@@ -95,8 +101,12 @@ class SimulatedEngine:
         self.retries.now_us = self._loop.now_us
         self.retries.discovered_addresses = []
         self.retries.run_timers()
+        if self.checks_health and self.retries.health.due_us <= self._loop.now_us:
+            self.retries.check_health()
 
     def wake_us(self) -> int | None:
+        if self.checks_health and self.retries.health.due_us != NEVER_US:
+            return min(self.retries.health.due_us, self.retries.wake_us or NEVER_US)
         return self.retries.wake_us
 
     def time_until(self, wake_us: int) -> int:
