@@ -10,7 +10,16 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any, Self
 
-from dkv.client import AsyncClient, Code, DkvError, Invalid, Rejected, Unavailable, Uncertain
+from dkv.client import (
+    AsyncClient,
+    Code,
+    DkvError,
+    Invalid,
+    Rejected,
+    Unavailable,
+    Uncertain,
+    background_work,
+)
 
 logger = logging.getLogger("dkv.recipes")
 
@@ -58,9 +67,10 @@ def describe_error(error: Exception) -> str:
 
 
 async def invoke(function: Callable[..., Any], *args: object) -> Any:
-    """Call a function or a coroutine function, and return its result."""
-    result = function(*args)
-    return await result if inspect.isawaitable(result) else result
+    """Call an application's function or coroutine function, and return its result."""
+    with background_work(traced=True):
+        result = function(*args)
+        return await result if inspect.isawaitable(result) else result
 
 
 class AsyncBackgroundRecipe(ABC):

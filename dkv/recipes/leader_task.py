@@ -28,6 +28,7 @@ from dkv.client import (
     Denied,
     Invalid,
     RequestError,
+    background_work,
 )
 from dkv.recipes.base import AsyncBackgroundRecipe, Key, logger, to_bytes, to_text
 from dkv.recipes.blocking import BackgroundRecipe, get_background, in_thread
@@ -217,7 +218,8 @@ class AsyncLeaderTask(AsyncBackgroundRecipe):
         try:
             # The process may have been paused since it was elected.
             leadership.check()
-            await self._function(leadership)
+            with background_work(traced=True):
+                await self._function(leadership)
         except Exception:
             logger.exception("the function of %s has failed", self._description)
             if clock() - started_at < _MAX_RESTART_DELAY_S:

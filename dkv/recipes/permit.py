@@ -16,6 +16,7 @@ from dkv.client import (
     LeaseLost,
     Rejected,
     RequestError,
+    background_work,
 )
 from dkv.recipes.base import RETRY_DELAY_S, logger, to_text
 
@@ -124,7 +125,8 @@ class Permit:
         if not self._loss_message:
             self._loss_message = f"permit {to_text(self._key)!r} is not held: {reason}"
             logger.warning("%s", self._loss_message)
-            self._on_lost(self)
+            with background_work(traced=True):
+                self._on_lost(self)
 
     async def _wait_for_loss(self) -> str:
         """Return the reason once the key has changed, or a change could go unnoticed."""

@@ -21,6 +21,7 @@ EXPORTS = {
 DEPRECATED_NAMES = {
     name
     for cls in EXPORTS.values()
+    if inspect.isclass(cls)
     for base in cls.__mro__
     for name, member in vars(base).items()
     if isinstance(member, DeprecatedAlias)

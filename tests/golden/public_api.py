@@ -8,6 +8,7 @@ import inspect
 import json
 from collections.abc import Callable, Iterator
 from contextlib import redirect_stderr
+from enum import StrEnum
 from io import StringIO
 from typing import Any, get_args
 
@@ -97,7 +98,11 @@ def describe_python_client() -> Iterator[str]:
     exports = {name: getattr(module, name) for module in modules for name in module.__all__}
     for name, cls in exports.items():
         yield name
-        if issubclass(cls, DkvError):
+        if inspect.isfunction(cls):
+            yield from _describe_signature(name, cls)
+        elif issubclass(cls, StrEnum):
+            yield from (f"{name}.{member.name} = {member}" for member in cls)
+        elif issubclass(cls, DkvError):
             yield from (f"{name} is a {base.__name__}" for base in cls.__bases__)
         elif issubclass(cls, tuple):
             yield from (f"{name} field {n}: {f}" for n, f in enumerate(cls._fields, 1))

@@ -24,6 +24,7 @@ EXPORTS = {
     name: getattr(package, name)
     for package in (dkv.client, dkv.testing)
     for name in package.__all__
+    if inspect.isclass(getattr(package, name))
     if name != "Answer"  # A deprecated alias.
 }
 # These members may use `Any`: their types depend on the operation, or contain raw protocol data.
