@@ -46,7 +46,9 @@ class CertsCli:
         return str(self.path / name)
 
     def read_files(self) -> dict[str, bytes]:
-        return {path.name: path.read_bytes() for path in self.path.iterdir()}
+        return {
+            path.name: path.read_bytes() for path in self.path.iterdir() if path.name != ".lock"
+        }
 
     def servers(self) -> tuple[Certificate, ...]:
         """Return the valid server certificates in the trust file (the CA bundle), newest first."""

@@ -5,7 +5,7 @@ import os
 import pytest
 
 # Unlike `sys.platform`, this also recognises the simulation in tests/support/macos.
-IS_LINUX = os.path.exists("/proc/self/status")
+IS_LINUX = os.name == "posix" and os.path.exists("/proc/self/status")
 
 
 def linux_only(feature: str) -> pytest.MarkDecorator:

@@ -9,6 +9,7 @@ import os
 import secrets
 import shutil
 import signal
+import stat
 import subprocess
 import sys
 import tempfile
@@ -64,6 +65,9 @@ class _Host:
         self._nodes: dict[int, subprocess.Popen[bytes]] = {}
 
     def start(self, flags: list[str], log_path: str) -> int:
+        # Wine turns the administrators' access into group permissions, which a node rejects.
+        for key in Path(log_path).parent.glob("certs/*.key"):
+            key.chmod(key.stat().st_mode & ~stat.S_IRWXG)
         command = [sys.executable, "-m", "dkv_cli.node.main", *flags]
         environment = {k: v for k, v in os.environ.items() if not k.startswith("DKV_")}
         with open(log_path, "ab") as log:

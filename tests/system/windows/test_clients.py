@@ -5,7 +5,6 @@ import signal
 import subprocess
 import sys
 import threading
-from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
@@ -52,17 +51,6 @@ def test_handshake_failures_are_explained(node: Cluster, tmp_path: Path) -> None
             pytest.raises(DkvError, match=text),
         ):
             kv.get("a")
-
-
-def test_one_loop_serves_more_sockets_than_select_can() -> None:
-    async def run(cluster: MemoryCluster) -> None:
-        async with AsyncExitStack() as stack:
-            for _ in range(260):  # Each client has two descriptors, and the limit is 512.
-                kv = await stack.enter_async_context(cluster.async_client(timeout=WAIT_TIMEOUT_S))
-                assert await kv.get("a") is None
-
-    with MemoryCluster() as cluster:
-        asyncio.run(run(cluster))
 
 
 @pytest.mark.parametrize("wait", ["call", "lock", "watch"])

@@ -12,6 +12,7 @@ from unittest.mock import patch
 import click
 import pytest
 
+from dkv.host.files import HAS_FILE_MODES
 from dkv.security.certificate import read_certificate
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
@@ -49,7 +50,8 @@ def test_keys_are_private_and_certificates_are_world_readable(
 ) -> None:
     certs.run_ok("node", "n1")
     modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in certs.path.iterdir()}
-    assert modes == {"authority.key": 0o600, "n1.key": 0o600, "n1.cert": 0o644, "trust": 0o644}
+    if HAS_FILE_MODES:
+        assert modes == {"authority.key": 0o600, "n1.key": 0o600, "n1.cert": 0o644, "trust": 0o644}
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ from dkv.client.caller_identity import load_caller_identity
 from dkv.client.contexts import Context
 from dkv.client.credentials import CredentialFiles
 from dkv.client.target import VARIABLES
+from dkv.host.files import HAS_FILE_MODES
 from dkv.security.identity import load_certificate
 from dkv.security.secrets import derive_encryption_key
 from dkv_cli.ctl.options import GlobalOptions
@@ -60,7 +61,7 @@ def test_bundle_is_private_and_equivalent_to_separate_files(
 ) -> None:
     result = certs.run(*WRITE_BUNDLE, "--endpoint=a:1,b:2", "--endpoint=[::1]:3")
     assert "created: bundle (keep it secret), endpoints a:1,b:2,[::1]:3\n" in result.stdout
-    assert stat.S_IMODE(BUNDLE.stat().st_mode) == 0o600
+    assert stat.S_IMODE(BUNDLE.stat().st_mode) == 0o600 or not HAS_FILE_MODES
     separate_files = [certs.path / name for name in ("web.cert", "web.key", "trust")]
     assert BUNDLE.read_bytes().endswith(b"\n".join(path.read_bytes() for path in separate_files))
     files = bundle_credentials(BUNDLE)
@@ -104,6 +105,7 @@ def test_client_reloads_rewritten_bundle(
     assert after.keys.secret != before.keys.secret
 
 
+@pytest.mark.posix("needs file modes")
 def test_failed_reload_is_retried(
     certs: CertsCli,
 ) -> None:
@@ -118,6 +120,7 @@ def test_failed_reload_is_retried(
     assert files.reload_if_changed(now()).certificate == (certs.path / "web.cert").read_bytes()
 
 
+@pytest.mark.posix("needs symbolic links")
 def test_reload_follows_kubernetes_secret_symlinks(
     certs: CertsCli,
 ) -> None:
@@ -134,6 +137,7 @@ def test_reload_follows_kubernetes_secret_symlinks(
         certs.run_ok("renew", "web")
 
 
+@pytest.mark.posix("needs file modes")
 def test_world_readable_bundle_is_rejected(certs: CertsCli) -> None:
     certs.run_ok(*WRITE_BUNDLE, "--endpoint=a:1")
     BUNDLE.chmod(0o644)

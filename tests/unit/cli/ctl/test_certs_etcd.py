@@ -15,6 +15,7 @@ pytest.importorskip("cryptography", reason="cryptography is not installed")
 
 from cryptography import x509
 
+from dkv.host.files import HAS_FILE_MODES
 from dkv.security.errors import CertificateError
 from dkv.security.issuing.authority import DAY_S
 from dkv.security.issuing.directory import CertificateDirectory
@@ -52,7 +53,8 @@ def test_keys_are_private_and_ca_has_no_separate_key_file(
     certs: CertsCli,
 ) -> None:
     modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in certs.path.glob("*etcd*.key")}
-    assert modes == {f"{name}.etcd.key": 0o600 for name in ("n1", "n2", "admin")}
+    if HAS_FILE_MODES:
+        assert modes == {f"{name}.etcd.key": 0o600 for name in ("n1", "n2", "admin")}
 
 
 def test_output_explains_how_to_create_the_user(certs: CertsCli) -> None:

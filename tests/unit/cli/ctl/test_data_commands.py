@@ -4,6 +4,7 @@
 """
 
 import json
+import os
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
@@ -27,6 +28,7 @@ class Ctl:
         self.kv = cluster.client(timeout=30)
 
     def run(self, line: str, code: int = 0, stdin: bytes = b"") -> Result:
+        line = line.replace(os.sep, "/")  # shlex would drop the backslashes of a Windows path.
         args = shlex.split(f"--endpoint {self.cluster.endpoint} --insecure --timeout 30 {line}")
         result = CliRunner().invoke(cli, args, input=stdin, catch_exceptions=False)
         assert result.exit_code == code, result.output

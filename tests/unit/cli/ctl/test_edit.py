@@ -18,6 +18,8 @@ import pytest
 from dkv.testing import MemoryCluster
 from dkv_cli.exit_codes import Exit
 
+pytestmark = pytest.mark.posix("needs sh")
+
 DKVCTL = [sys.executable, "-m", "dkv_cli.ctl.main"]
 SAVE_SCRIPT = 'echo mine > "$0"'
 

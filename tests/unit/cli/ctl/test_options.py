@@ -18,6 +18,7 @@ from dkv_cli.ctl.options import GlobalOptions
 from tests.support.processes.cluster import make_certificates
 
 
+@pytest.mark.posix("needs /dev/fd")
 def test_key_can_be_read_from_a_pipe(tmp_path: Path) -> None:
     """For example `--key <(pass show key)`.
 
@@ -41,7 +42,9 @@ def test_key_can_be_read_from_a_pipe(tmp_path: Path) -> None:
         assert certificate == (tmp_path / "admin.cert").read_bytes()
 
 
-@pytest.mark.parametrize("path", ["-", "/dev/fd/63"])
+@pytest.mark.parametrize(
+    "path", ["-", pytest.param("/dev/fd/63", marks=pytest.mark.posix("needs /dev/fd"))]
+)
 def test_key_from_a_pipe_cannot_be_saved(tmp_path: Path, path: str) -> None:
     save = ("context", "save", "a", "--endpoint=a:1", "--cert=c", "--cacert=t", f"--key={path}")
     result = CliRunner().invoke(cli, save, env={"XDG_CONFIG_HOME": str(tmp_path)})

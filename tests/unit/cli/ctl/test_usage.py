@@ -8,6 +8,7 @@ An error's `applied` field is "no" if the request had no effect, and "unknown" i
 """
 
 import json
+import os
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -106,7 +107,7 @@ def _save_context(run: Run, name: str, *extra_args: str) -> Result:
         ("export - --revision 0", "0 is not in the range x>=1"),
         ("snapshot save a.dkv", "no cluster specified"),
         ("snapshot inspect /nonexistent", "/nonexistent does not exist"),
-        ("snapshot inspect /dev/null", "/dev/null is not a dkv backup"),
+        (f"snapshot inspect {os.devnull}", f"{os.devnull} is not a dkv backup"),
         ("context use none", "context 'none' not found"),
         ("context save x", "at least one --endpoint"),
         ("context save x --endpoint a:1", "no credentials specified"),
