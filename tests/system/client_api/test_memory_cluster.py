@@ -58,6 +58,7 @@ def test_holder_notices_that_its_key_was_deleted(memory: MemoryCluster) -> None:
                     await lock.acquire()
                 await kv.delete_prefix("l/")
                 await asyncio.wait_for(lock.lost.wait(), WAIT_TIMEOUT_S)
+                await lock.release()
             assert [info async for info in kv.leases()] == []
             # These arguments are valid for `threading.Lock.acquire`, but not here.
             for argument in (True, -1):

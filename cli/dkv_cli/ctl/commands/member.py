@@ -407,8 +407,13 @@ def update(
                 global_options, member_list, [preview.current_step(member_list)], problem
             )
             return
-        fields = {"peer_address": peer_address, "client_address": client_address}
-        client.execute("member_update", name=name, certificate=certificate_data, **fields)
+        client.execute(
+            "member_update",
+            name=name,
+            certificate=certificate_data,
+            peer_address=peer_address,
+            client_address=client_address,
+        )
         print_note(f"updated member {name}")
 
 
