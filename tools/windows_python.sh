@@ -34,6 +34,7 @@ wine winecfg -v win10
 
 cat >"$directory/python" <<END
 #!/bin/sh
+unset PYTHONDONTWRITEBYTECODE
 WINEPREFIX="$WINEPREFIX" WINEDEBUG=-all exec wine "$prefix/python.exe" "\$@"
 END
 chmod +x "$directory/python"

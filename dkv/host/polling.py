@@ -36,12 +36,14 @@ class Poll(Protocol):
 
 def wait_for_reader_exit(pipe: int) -> bool:
     """Block until nobody reads a pipe. Return False at once on Windows, which cannot tell."""
+    has_exited = False
     if sys.platform != "win32":
+        # Linux reports POLLERR, and macOS POLLHUP.
+        closed_events = select.POLLERR | select.POLLHUP
         poll = select.poll()
-        # macOS reports nothing unless POLLHUP is requested.
-        poll.register(pipe, select.POLLERR | select.POLLHUP)
-        poll.poll()
-    return sys.platform != "win32"
+        poll.register(pipe, closed_events)
+        has_exited = any(events & closed_events for _pipe, events in poll.poll())
+    return has_exited
 
 
 if sys.platform == "win32":

@@ -39,9 +39,9 @@ class ExampleRunner(ExitStack):
 
     def extract(self, page: str) -> None:
         """Write each example to the file named by the comment in its first line."""
-        for text in re.findall(r"```python\n(.*?)```", (DOCS / page).read_text(), re.DOTALL):
+        for text in re.findall(r"```python\n(.*?)```", (DOCS / page).read_text("utf-8"), re.DOTALL):
             name = text.split()[1]
-            (self._directory / name).write_text(text)
+            (self._directory / name).write_text(text, "utf-8")
             self.unused.add(name)
 
     def start(self, *args: str) -> Popen[str]:

@@ -17,7 +17,7 @@ from tests.support.waiting import WAIT_TIMEOUT_S
 
 
 def test_every_documented_rpc_has_a_test() -> None:
-    page = (Path(__file__).parents[3] / "docs/etcd-api.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/etcd-api.md").read_text("utf-8")
     names = re.findall(r"^\| `\w+\.(\w+)`", page, re.MULTILINE)
     assert len(set(names)) == 18
     assert {"test" + re.sub("([A-Z])", r"_\1", name).lower() for name in names} <= globals().keys()

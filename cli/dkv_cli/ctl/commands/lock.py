@@ -3,6 +3,7 @@
 import asyncio
 import os
 import shutil
+import socket
 import sys
 from itertools import islice
 from typing import Any
@@ -117,7 +118,7 @@ def elect(
             "VALUE looks like the path of a program; to run it as a command, put -- before it"
         )
     else:
-        value = os.fsencode(os.uname().nodename) if value is None else value
+        value = os.fsencode(socket.gethostname()) if value is None else value
         _hold(global_options, "leadership", name, value, **lock_options)
 
 

@@ -9,6 +9,8 @@ import shutil
 from copy import copy
 from pathlib import Path
 
+import pytest
+
 from dkv.client import calls
 from dkv.client.engine import Engine
 from tests.support.processes.cluster import make_certificates
@@ -35,6 +37,7 @@ def create_engine(certs: Path) -> Engine:
     return Engine("127.0.0.1:1", *files, insecure=False, pin=False, passphrase=None)
 
 
+@pytest.mark.posix("needs /dev/fd")
 def test_engine_reads_credentials_once_and_opens_sockets_on_first_call(tmp_path: Path) -> None:
     make_certificates(tmp_path / "certs", ())
     initial_fds = count_open_fds()

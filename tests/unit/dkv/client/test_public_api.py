@@ -82,7 +82,7 @@ def public_members() -> Iterator[tuple[str, Any]]:
 
 def test_generated_sync_methods_are_up_to_date() -> None:
     # tools/sync_methods.py generates the methods of `Client` from those of `AsyncClient`.
-    actual = sync_methods.TARGET.read_text()
+    actual = sync_methods.TARGET.read_text("utf-8")
     expected = sync_methods.generate()
     assert ast.unparse(ast.parse(actual)) == ast.unparse(ast.parse(expected)), "run `make format`"
 
@@ -139,7 +139,7 @@ def test_strict_mypy_infers_precise_types_in_user_program(tmp_path: Path) -> Non
     names = [name for name, _member in public_members()]
     text = f"{PROGRAM}\ndef everything({parameters}) -> None:\n"
     text += "".join(f"    reveal_type(a_{name})\n" for name in names)
-    (tmp_path / "program.py").write_text(text)
+    (tmp_path / "program.py").write_text(text, "utf-8")
     command = sys.executable, "-m", "mypy", "--strict", "--config-file=", "program.py"
     process = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert process.returncode == 0, (
