@@ -153,7 +153,8 @@ class _Connection(asyncio.BufferedProtocol):
     def buffer_updated(self, count: int) -> None:
         # Reaching the byte limit only pauses reading, because the handler may yet find the secret
         # in the data received. If aiohttp resumes reading without authentication, abort.
-        if self._is_at_limit():
+        # On Windows, asyncio still delivers the rest of its last read, up to 64 KiB, after a pause.
+        if self._is_at_limit() and self._transport.is_reading():
             self.abort()
             return
         self._bytes_received += count

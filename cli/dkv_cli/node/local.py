@@ -7,7 +7,6 @@ from pathlib import Path
 import click
 
 from dkv.ids import check_name
-from dkv_actors.local.cluster import LocalCluster
 from dkv_actors.local.console import Console
 from dkv_cli.entry_point import PosixCommand
 from dkv_cli.parameter_types import DIRECTORY, IDENTIFIER
@@ -63,6 +62,9 @@ def local(directory: Path, peer_port: int, client_port: int, etcd_port: int, con
     Data persists between runs. A node that crashes is restarted after one second. If a node
     cannot start, the cluster stops and the command exits with an error.
     """
+    # Windows cannot import this module, but must be able to show the help.
+    from dkv_actors.local.cluster import LocalCluster
+
     check_name(context, "--context")
     console = Console(
         info=click.echo, warn=partial(click.echo, err=True), get_passphrase=prompt_passphrase

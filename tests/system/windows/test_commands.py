@@ -2,8 +2,10 @@
 
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from subprocess import DEVNULL, PIPE, Popen, run
+from urllib.request import HTTPCookieProcessor, ProxyHandler, build_opener
 
 import pytest
 
@@ -91,17 +93,35 @@ def test_watch_exits_quietly_when_its_reader_does(kv: Client) -> None:
         assert (process.returncode, process.stderr.read()) == (0, b"")
 
 
-@pytest.mark.parametrize("command", ["lock", "elect", "dashboard"])
-def test_ctrl_c_cleans_up(kv: Client, command: str) -> None:
-    is_server = command == "dashboard"
-    argument = f"--listen=127.0.0.1:{free_ports(1)[0]}" if is_server else "job"
-    with Popen([sys.executable, "-c", INTERRUPTIBLE_DKVCTL, command, argument], stdout=PIPE) as ctl:
-        first_line = ctl.stdout.readline()
-        was_locked = kv.lock("job").locked()
-        Path("ctrl-c").touch()
-        assert ctl.wait() == (Exit.DONE if is_server else Exit.INTERRUPTED), first_line
-    assert was_locked or is_server
+@contextmanager
+def run_until_ctrl_c(*args: str, exit_code: int) -> Iterator[str]:
+    """Yield a command's first line of output, and then interrupt it."""
+    with Popen([sys.executable, "-c", INTERRUPTIBLE_DKVCTL, *args], stdout=PIPE) as process:
+        try:
+            yield process.stdout.readline().decode().strip()
+        finally:
+            Path("ctrl-c").touch()
+            process.communicate()
+    assert process.returncode == exit_code
+
+
+def connection_options(cluster: Cluster) -> list[str]:
+    files = [f"--{name}={path}" for name, path in cluster.client_options().items()]
+    return [f"--endpoint={','.join(cluster.endpoints())}", *files]
+
+
+@pytest.mark.parametrize("command", ["lock", "elect"])
+def test_ctrl_c_releases_lock(kv: Client, command: str) -> None:
+    with run_until_ctrl_c(command, "job", "--ttl=10m", exit_code=Exit.INTERRUPTED):
+        assert kv.lock("job").locked()
     assert not kv.lock("job").locked()
+
+
+def test_dashboard_serves_until_ctrl_c(node: Cluster) -> None:
+    options = (f"--listen=127.0.0.1:{free_ports(1)[0]}", *connection_options(node))
+    browser = build_opener(ProxyHandler({}), HTTPCookieProcessor())
+    with run_until_ctrl_c("dashboard", *options, exit_code=0) as link, browser.open(link) as page:
+        assert page.headers.get_content_type() == "text/html"
 
 
 def test_editor_may_be_a_script(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -123,8 +143,7 @@ def test_replacing_a_file_waits_for_its_reader(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_administration_of_secured_cluster(cluster: Cluster) -> None:
-    files = [f"--{name}={path}" for name, path in cluster.client_options().items()]
-    dkvctl("context", "save", "test", f"--endpoint={','.join(cluster.endpoints())}", *files)
+    dkvctl("context", "save", "test", *connection_options(cluster))
     for line in (
         "context use test",
         "put a 1",
@@ -134,14 +153,15 @@ def test_administration_of_secured_cluster(cluster: Cluster) -> None:
         "member list",
         "access grant web --write web/",
         "snapshot save backup",
-        "snapshot verify backup",
-        "bench --seconds 1",
+        "snapshot inspect backup",
+        "check linearizable --seconds 2 --clients 2",
+        "bench --warmup 0 --clients 1 --keys 10 --seconds 1",
     ):
         dkvctl(*line.split())
-    dkvctl("snapshot", "verify", "-", stdin=dkvctl("snapshot", "save", "-"))
+    dkvctl("snapshot", "inspect", "-", stdin=dkvctl("snapshot", "save", "-"))
     key = cluster.client_options()["key"].read_bytes().replace(b"\n", b"\r\n")
     cluster.kill(cluster.leader())
-    assert dkvctl(*files, "--key=-", "get", "a", stdin=key) == b"1"
+    assert dkvctl(*connection_options(cluster), "--key=-", "get", "a", stdin=key) == b"1"
 
 
 @pytest.mark.parametrize(
