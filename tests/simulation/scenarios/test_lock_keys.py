@@ -13,6 +13,7 @@ import pytest
 
 from dkv.client import Do, LeaseLost
 from dkv.limits import MS, SECOND
+from dkv.recipes import AsyncSemaphore
 from tests.simulation.scenarios.backups import restore_node, take_backup
 from tests.support.seeds import seeds
 from tests.support.simulator.client_process import ClientProcess
@@ -177,6 +178,30 @@ def test_holder_loses_lock_when_restore_brings_back_predecessor(scenario: Scenar
     assert scenario.is_fence_valid(bens_fence) is False
     with pytest.raises(LeaseLost, match="earlier holder or waiter"):
         scenario.bens_election.check()
+
+
+def test_restore_takes_back_a_later_semaphore_permit(scenario: Scenario) -> None:
+    world = scenario.world
+    annas, bens, olgas = (AsyncSemaphore(each.kv, "s", 1, ttl=30) for each in scenario.processes)
+    scenario.anna.run(annas.acquire())
+    bens_turn = scenario.ben.start(bens.acquire())
+    world.run(SECOND)
+    olgas_turn = scenario.olga.start(olgas.acquire())
+    world.run(SECOND)
+    backup = take_backup(world, lambda _part: "n1")
+    scenario.anna.run(annas.release())
+    world.run(SECOND)
+    world.wipe("n1")
+    restore_node(world, "n1", backup)
+    world.reset_history()
+    world.serve()
+    world.run(5 * SECOND)
+    assert bens.lost.is_set()
+    assert not scenario.is_fence_valid(bens.held)
+    # Anna's permit is back until it expires.
+    assert not olgas_turn.done()
+    world.run(35 * SECOND)
+    assert olgas_turn.result() > bens_turn.result()
 
 
 def test_unrelated_keys_under_lock_prefix_are_ignored(scenario: Scenario) -> None:
