@@ -66,7 +66,7 @@ class HealthCheck:
         connected = self._nodes.connected()
         if not connected:
             monitor.record_failure(self._nodes.failure_reason())
-        if monitor.failing_since_us is None:
+        if monitor.failing_since_us is None and monitor.state is ConnectionState.CONNECTED:
             return self._check_if_quiet(connected, now_us)
         if monitor.state is not ConnectionState.DISCONNECTED:
             self.due_us = now_us + _INTERVAL_AFTER_FAILURE_US

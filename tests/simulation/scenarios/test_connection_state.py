@@ -116,6 +116,14 @@ def test_long_outage_names_the_lost_lock_and_logs_once_a_minute(
     assert ["still unavailable" in message for message in reminders] == [True, True]
 
 
+def test_watching_client_is_connected_again_after_a_long_pause(app: ClientProcess) -> None:
+    app.start(watch(app.kv))
+    wait(app, 1)
+    app.loop.block(10 * SECOND)
+    app.run(asyncio.sleep(0.5))
+    assert app.kv.connection_state is ConnectionState.CONNECTED
+
+
 def test_unused_client_becomes_idle_and_stops_its_timer(app: ClientProcess) -> None:
     app.run(app.kv.get("k"))
     wait(app, 12)
