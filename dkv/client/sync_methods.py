@@ -3,7 +3,6 @@
 # ruff: noqa: I001, UP028
 
 import os
-import socket
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Callable, Iterable, Sequence
 from functools import partial
@@ -71,6 +70,9 @@ class SyncMethods(ABC):
         Returns:
             The host name and process id, such as "web-1 (pid 42)". The format may change.
         """
+        # Import lazily, because this module would slow down the start of `dkvctl` by 2 %.
+        import socket
+
         return f"{socket.gethostname()} (pid {os.getpid()})"
 
     # -- keys ------------------------------------------------------------------------------------

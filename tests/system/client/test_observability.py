@@ -1,6 +1,7 @@
 """The client's log, connection state and tracing with real nodes, forks and gevent."""
 
 import threading
+import time
 
 import pytest
 
@@ -91,3 +92,15 @@ with client() as kv:
     kv.get("k")
 """
     assert programs.run(source) == ["False", "False", "get"]
+
+
+def test_client_with_revoked_certificate_is_disconnected(
+    node: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    with node.client() as admin, node.client(principal="writer") as kv:
+        kv.add_connection_listener(lambda _state: None)
+        kv.get("k")
+        now_s = int(time.time())
+        admin.access_revoke("writer", serial=(now_s + 1) * 1_000, until=now_s + 3_600)
+        wait_until(lambda: kv.connection_state is ConnectionState.DISCONNECTED, "the rejection")
+        assert "revoked" in read_client_log(kv, caplog)[-1]

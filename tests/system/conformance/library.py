@@ -55,7 +55,9 @@ def error_to_json(error: DkvError) -> JsonObject:
 
 async def release() -> None:
     while held_resources:
-        await held_resources.pop().__aexit__()
+        resource = held_resources.pop()
+        # Unlike leaving its block, releasing a lock that was lost is not an error.
+        await (resource.release() if isinstance(resource, AsyncLock) else resource.__aexit__())
 
 
 async def transact(kv: AsyncClient, key: bytes, value: bytes, command: JsonObject) -> JsonObject:
