@@ -155,7 +155,7 @@ def test_administration_of_secured_cluster(cluster: Cluster) -> None:
         "snapshot save backup",
         "snapshot inspect backup",
         "check linearizable --seconds 2 --clients 2",
-        "bench --warmup 0 --clients 1 --keys 10 --seconds 1",
+        "bench put --warmup 0 --clients 1 --keys 10 --seconds 1",
     ):
         dkvctl(*line.split())
     dkvctl("snapshot", "inspect", "-", stdin=dkvctl("snapshot", "save", "-"))

@@ -11,6 +11,10 @@ from pathlib import Path
 
 import pytest
 
+# Wine 8 lacks bcryptprimitives.dll, which this library needs.
+pytest.importorskip("cryptography.x509", exc_type=ImportError)
+
+
 pytest.importorskip("cryptography", reason="cryptography is not installed")
 
 from cryptography import x509

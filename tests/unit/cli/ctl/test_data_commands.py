@@ -306,6 +306,7 @@ def test_key_is_reverted_unless_its_lease_has_expired(ctl: Ctl) -> None:
     assert ctl.lines("revert k2 1") == ["k2  revision 6, reverted to revision 1 (key deleted)"]
 
 
+@pytest.mark.posix("runs a command")
 def test_missing_program_is_reported_before_any_waiting(ctl: Ctl) -> None:
     for line in ("lock k", "elect k", "watch k"):
         # As in shells, the exit codes distinguish a missing from a non-executable program.

@@ -70,4 +70,5 @@ def test_certs_directory_supplies_files_that_are_not_overridden(
     home = {"XDG_CONFIG_HOME": str(tmp_path)}
     CliRunner().invoke(cli, f"context save a --endpoint=a:1 {args}", env=home | variables)
     context = json.loads(CliRunner().invoke(cli, "context show -o json", env=home).stdout)
-    assert [context[name] for name in ("cert", "key", "cacert") if context[name]] == files.split()
+    expected = list(map(os.path.abspath, files.split()))
+    assert [context[name] for name in ("cert", "key", "cacert") if context[name]] == expected

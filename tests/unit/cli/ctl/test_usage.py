@@ -65,7 +65,11 @@ def _save_context(run: Run, name: str, *extra_args: str) -> Result:
         ("certs kubernetes --namespace=", "not a valid Kubernetes name"),
         ("certs kubernetes --client app --dir /nonexistent", "no CA found"),
         ("get k --endpoint nonsense --insecure", "expected host:port"),
-        ("conformance client -- ./nothing", "cannot run ./nothing: not found"),
+        pytest.param(
+            "conformance client -- ./nothing",
+            "cannot run ./nothing: not found",
+            marks=pytest.mark.posix("runs a command"),
+        ),
         ("get k --endpoint , --insecure", "expected host:port"),
         ("get k --context none", "context 'none' not found"),
         ("put k", "specify exactly one value"),
@@ -94,7 +98,11 @@ def _save_context(run: Run, name: str, *extra_args: str) -> Result:
         ("lock k ls -l", "put -- before it"),
         ("lock k --", "COMMAND is missing"),
         ("lock k --grace 5", "at least --ttl 15s"),
-        ("elect k --observe -- true", "--observe cannot be used with"),
+        pytest.param(
+            "elect k --observe -- true",
+            "--observe cannot be used with",
+            marks=pytest.mark.posix("runs a command"),
+        ),
         ("list --tree --count-only", "--tree cannot be used with --count-only"),
         ("list --tree -o json", "--tree cannot be used with the output format json"),
         ("list x --from y", "PREFIX cannot be used with"),
@@ -127,7 +135,7 @@ def _save_context(run: Run, name: str, *extra_args: str) -> Result:
 def test_usage_error_has_an_exit_code_and_a_message(run: Run, args: str, message: str) -> None:
     result = run(*args.split())
     assert result.exit_code == Exit.USAGE
-    assert message in result.stderr
+    assert message.replace(os.sep, "/") in result.stderr.replace(os.sep, "/")
     assert result.stdout == ""
 
 
