@@ -1,1 +1,1 @@
-"""Operating system utilities: files, DNS, TCP ports, environment variables and memory."""
+"""Operating system services, and every call that differs between Linux, macOS and Windows."""

@@ -60,13 +60,13 @@ def lock(global_options: GlobalOptions, /, name: bytes, **lock_options: Any) -> 
     exits with its exit code. Any processes that COMMAND leaves behind are terminated before the
     lock is released. `dkvctl lease list` shows the host and process ID of the holder.
 
-    On macOS, a descendant of COMMAND that detaches itself may outlive the lock.
-
     If the lock is lost, COMMAND and its descendants receive SIGTERM, then SIGKILL before the TTL
     expires, and dkvctl exits with code 6. They are also terminated if dkvctl is killed or stays
     suspended. This does not cover processes owned by another user (sudo) or a daemon (docker run),
     and happens too late if the machine was paused or the lease was revoked. A resource is safe only
     if it rejects stale fencing tokens.
+
+    On macOS, a descendant of COMMAND that detaches itself may outlive the lock.
 
     \b
     Example:
