@@ -157,7 +157,8 @@ def test_draft_is_kept_if_the_write_is_denied(harness: EditHarness) -> None:
     cluster = harness.cluster
     # Open an endpoint whose clients are read-only. DKVCTL_PIN keeps `dkvctl` on that endpoint.
     with cluster._mutex:
-        endpoint = cluster._listen(cluster._node.certificates.issue("anna", "reader"))
+        index = cluster._listen(cluster._node.certificates.issue("anna", "reader"))
+        endpoint = cluster._addresses[index]
     result = harness.edit(SAVE_SCRIPT, DKVCTL_ENDPOINT=endpoint, DKVCTL_PIN="1")
     assert (result.code, harness.read_draft(result)) == (Exit.DENIED, b"mine")
 
