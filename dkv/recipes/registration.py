@@ -40,6 +40,7 @@ class _Update:
 
     value: bytes
     error: Invalid | None = None
+    has_waiter: bool = True
 
 
 class AsyncRegistration(AsyncBackgroundRecipe):
@@ -92,9 +93,13 @@ class AsyncRegistration(AsyncBackgroundRecipe):
         update = _Update(to_bytes(value))
         self._updates.append(update)
         self._notify()
-        is_done = await self._wait_until(
-            lambda: update not in self._updates, self._kv.timeout if timeout is None else timeout
-        )
+        timeout = self._kv.timeout if timeout is None else timeout
+        try:
+            is_done = await self._wait_until(lambda: update not in self._updates, timeout)
+        finally:
+            update.has_waiter = False
+            # Keep only the newest update that nobody waits for, or they would pile up in an outage.
+            self._discard([pending for pending in self._updates if not pending.has_waiter][:-1])
         if update.error is not None:
             raise update.error
         return is_done
@@ -138,18 +143,21 @@ class AsyncRegistration(AsyncBackgroundRecipe):
 
     async def _publish(self, lease: AsyncLease) -> int:
         """Write the newest value that the cluster accepts, and return the key's revision."""
-        while count := len(self._updates):
-            update = self._updates[-1]
+        while pending := self._updates.copy():
+            update = pending[-1]
             try:
                 revision = await self._put(update.value, lease)
             except Invalid as error:
                 update.error = error
-                self._updates.remove(update)
-                self._notify()
+                self._discard([update])
             else:
-                del self._updates[:count]
+                self._discard(pending)
                 return revision
         return await self._put(self._value, lease)
+
+    def _discard(self, updates: list[_Update]) -> None:
+        self._updates = [update for update in self._updates if update not in updates]
+        self._notify()
 
     async def _put(self, value: bytes, lease: AsyncLease) -> int:
         written = await self._kv.put(self._key, value, lease=lease)

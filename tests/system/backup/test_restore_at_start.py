@@ -9,6 +9,8 @@ from contextlib import closing
 from pathlib import Path
 
 from dkv.messages.entries import genesis
+from dkv.recipes import Cache, Registration
+from tests.support.waiting import wait_until
 from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.start_checks import read_seed
 from tests.support.processes.uniform_cluster import INITIAL_MEMBERS, UniformCluster
@@ -112,3 +114,32 @@ def test_joining_node_without_the_backup_hash_restarts_its_join(tmp_path: Path) 
         pods.run_admin_op("member_add", "4")
         pods.start("4")
         pods.wait_voting("4")
+
+
+def test_running_recipes_follow_a_restore(tmp_path: Path) -> None:
+    with Pods(tmp_path) as pods:
+        pods.start(*INITIAL_MEMBERS)
+        with pods.client(*INITIAL_MEMBERS) as kv:
+            kv.put("config/changed", "1")
+            kv.put("config/corrected", "invalid")
+            # The backup contains this lease, so only the watch can reveal the outdated value.
+            early = Registration(kv, "web", "outdated", ttl=600).start()
+            pods.save()
+            early.update("early")
+            Registration(kv, "web", "late", ttl=600).start()
+            for key in ("changed", "corrected", "new"):
+                kv.put(f"config/{key}", "2")
+            changes = []
+            cache = Cache(kv, "config/", decode=int, on_change=changes.append).start()
+
+            for name in INITIAL_MEMBERS:
+                pods.wipe(name)
+            pods.boot(until_option(1), *INITIAL_MEMBERS)
+            cache.sync()
+            _initial, reload = changes
+            assert reload.snapshot == {"changed": 1, "corrected": 2}
+            assert reload.deleted == ("new",)
+            wait_until(
+                lambda: sorted(item.text for item in kv.list("web/")) == ["early", "late"],
+                "both instances have registered again",
+            )

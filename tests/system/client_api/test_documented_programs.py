@@ -134,15 +134,27 @@ def test_watches_and_transactions(examples: ExampleRunner) -> None:
         assert changes == {f"put config/host {host}", f"put config/port {port}"}
 
 
+def test_validated_settings(examples: ExampleRunner) -> None:
+    pytest.importorskip("pydantic")
+    examples.extract("dynamic-configuration.md")
+    assert examples.run("validate.py")[-1] == "4 ['web']"
+
+
+def test_own_recipe(examples: ExampleRunner) -> None:
+    examples.extract("recipes.md")
+    assert examples.run("own_recipe.py") == ["ready"]
+
+
 def test_service_registry(examples: ExampleRunner) -> None:
     examples.extract("service-discovery.md")
     caller = examples.start("discover.py")
     assert read_line(caller) == "instances:"
-    service = examples.start("register.py", "a", "host:80")
+    service = examples.start("register.py", "host:80")
     assert read_line(caller) == "instances: host:80"
     service.kill()
     # Revoke the lease instead of waiting for it to expire.
-    examples.kv.revoke(examples.kv.get("services/web/a").lease)
+    (instance,) = examples.kv.list("services/web/", full=True)
+    examples.kv.revoke(instance.lease)
     assert read_line(caller) == "instances:"
 
 
