@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextvars import Context, copy_context
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar, TypeVarTuple
 
 from dkv.client.async_client import AsyncClient
 from dkv.client.connections import open_pipe
@@ -34,6 +34,7 @@ from dkv.errors import Code, Rejected
 from dkv.host.polling import MAX_SLEEP_S, POLL_FUNCTION, WakePipe, create_selector
 
 T = TypeVar("T")
+Args = TypeVarTuple("Args")
 # After Ctrl-C, the caller still waits this long for a cleanup, such as releasing a lock. Otherwise
 # the program could exit before the background thread has sent the request.
 _CLEANUP_GRACE_S = 0.25
@@ -74,7 +75,7 @@ class BackgroundRunner:
         self._mutex = RLock()
         self._thread = None
 
-    def run(self, work: Callable[..., Awaitable[T]], *args: Any) -> T:
+    def run(self, work: Callable[[*Args], Awaitable[T]], *args: *Args) -> T:
         """Run a coroutine function and return its result.
 
         If the caller is interrupted, this cancels the coroutine and waits for it to clean up.

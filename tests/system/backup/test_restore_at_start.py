@@ -10,11 +10,11 @@ from pathlib import Path
 
 from dkv.messages.entries import genesis
 from dkv.recipes import Cache, Registration
-from tests.support.waiting import wait_until
 from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.start_checks import read_seed
 from tests.support.processes.uniform_cluster import INITIAL_MEMBERS, UniformCluster
 from tests.support.sample_backup import until_option
+from tests.support.waiting import wait_until
 
 # The node options that `dkv restore` also accepts.
 _RESTORE_FLAGS = ("--initial-cluster=", "--host", "--certs", "--name", "--data-dir")

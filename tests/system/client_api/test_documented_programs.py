@@ -137,6 +137,8 @@ def test_watches_and_transactions(examples: ExampleRunner) -> None:
 def test_validated_settings(examples: ExampleRunner) -> None:
     pytest.importorskip("pydantic")
     examples.extract("dynamic-configuration.md")
+    # This program needs the bundle from the guide, so test_local.py runs it.
+    examples.unused.remove("service.py")
     assert examples.run("validate.py")[-1] == "4 ['web']"
 
 

@@ -33,6 +33,7 @@ UNTYPED = {
     f"{cls}.{name}" for cls in ("Client", "AsyncClient") for name in _UNTYPED_METHODS.split()
 }
 UNTYPED |= {"Outcome.results", "Pipeline.results", "Response.result", "Item.json", "Event.json"}
+METHODS_OF_ONE_CLIENT = {"pipeline", "after_fork", "acting_for", "create_task", "time"}
 
 PROGRAM = """\
 from collections.abc import AsyncIterator, Iterator
@@ -42,6 +43,7 @@ from dkv import *
 from dkv import Client, LockTimeout
 from dkv import Clint  # type: ignore[attr-defined]
 from dkv.client import AsyncClint  # type: ignore[attr-defined]
+from dkv.recipes import AsyncCache, Cache, Discovery
 from dkv.testing import *
 
 def blocking(cluster: MemoryCluster) -> None:
@@ -54,6 +56,9 @@ def blocking(cluster: MemoryCluster) -> None:
         assert_type((kv.timeout, cluster.endpoint, kv.lease().id), tuple[float, str, int])
         assert_type((kv.lock("l").lost.is_set(), Compacted(Code.BUSY, "").code), tuple[bool, Code])
         assert_type(pipeline.put("k", "v").result(), Written)
+        assert_type(Cache(kv, "c/")["k"], bytes)
+        assert_type(Cache(kv, "c/", decode=int).start().get("k"), int | None)
+        assert_type(Discovery(kv, "web").instances, list[str])
         kv.put("k", 1)  # type: ignore[arg-type]
         kv.page("k", limit="3")  # type: ignore[arg-type]
         kv.count("k", limti=3)  # type: ignore[call-arg]
@@ -65,6 +70,8 @@ async def coroutine() -> None:
         assert_type(kv.list("k"), AsyncIterator[Item])
         assert_type(await kv.lease(), AsyncLease)
         assert_type((kv.lease().id, kv.lock("l").lost.is_set()), tuple[int, bool])
+        async with AsyncCache(kv, "c/", decode=float) as cache:
+            assert_type(cache.snapshot()["k"], float)
         async for event in kv.watch("k"):
             assert_type(event, Event)
 """
@@ -92,8 +99,7 @@ def test_both_clients_have_the_same_methods_and_parameters() -> None:
         return {
             name: str(inspect.signature(method)).replace("Async", "").rpartition(" -> ")[0]
             for name, method in inspect.getmembers(cls, inspect.isfunction)
-            # These methods are specific to one of the two clients.
-            if not name.startswith("_") and name not in ("pipeline", "after_fork", "acting_for")
+            if not name.startswith("_") and name not in METHODS_OF_ONE_CLIENT
         }
 
     def strip_module_names(by_name: dict[str, str]) -> dict[str, str]:
