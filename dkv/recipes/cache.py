@@ -23,7 +23,8 @@ from collections.abc import (
     ValuesView,
 )
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
 
 from dkv.client import AsyncClient, AsyncWatch, Client, Code, Event, Invalid, Rejected
 from dkv.recipes.base import (
@@ -58,7 +59,8 @@ _CHUNK_EVENTS = 500
 _MAX_SLEEP_S = 1.0
 
 
-class _Round(NamedTuple):
+@dataclass(frozen=True)
+class _Round:
     """A check that the cache is current. At `started_at`, the store was at most at `revision`."""
 
     number: int
@@ -244,7 +246,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
                     await self._run_round()
         except Exception:
             if self._is_ready:
-                self._confirmed = self._confirmed._replace(started_at=-math.inf)
+                self._confirmed = replace(self._confirmed, started_at=-math.inf)
                 await self._report_staleness()
             raise
 
