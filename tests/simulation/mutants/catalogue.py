@@ -48,6 +48,7 @@ from tests.simulation.mutants.lost_revisions import LOST_REVISIONS
 from tests.simulation.mutants.permissions import PERMISSIONS
 from tests.simulation.mutants.pushes import PUSHES
 from tests.simulation.mutants.read_cache import READ_CACHE
+from tests.simulation.mutants.recipes import RECIPES
 from tests.simulation.mutants.recreated_cluster import RECREATED_CLUSTER
 from tests.simulation.mutants.silent_leader import SILENT_LEADER
 from tests.simulation.mutants.space import SPACE
@@ -982,6 +983,7 @@ CATALOGUE = (
     *PERMISSIONS,
     *JOINING,
     *SPACE,
+    *RECIPES,
 )
 
 BY_NAME = {mutant.name: mutant for mutant in CATALOGUE}

@@ -19,6 +19,7 @@ from tests.simulation.mutants.detections import PATH, as_text, read_detections
 from tests.simulation.mutants.matching import replace_fragment
 from tests.simulation.mutants.runner import run_mutant, run_profile
 from tests.simulation.mutants.stale import project_identifiers, stale_edits
+from tests.simulation.recipes.matrix import FAULT_TESTS
 from tests.support.simulator.fault_profiles import GENERAL
 
 DETECTIONS = read_detections()
@@ -51,6 +52,10 @@ def cases(names: Iterable[str]) -> list[Any]:
 def test_every_mutant_has_a_unique_name_and_a_recorded_seed() -> None:
     assert len(BY_NAME) == len(CATALOGUE) >= 20
     assert set(DETECTIONS) == set(BY_NAME) >= CORE_MUTANTS
+
+
+def test_every_fault_test_of_a_recipe_has_a_mutant() -> None:
+    assert set(FAULT_TESTS) <= {mutant.profile for mutant in CATALOGUE}
 
 
 def test_detections_file_is_sorted_and_has_no_duplicates() -> None:

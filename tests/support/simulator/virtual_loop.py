@@ -7,6 +7,7 @@ exception that asyncio would only log fails the test.
 import asyncio
 import heapq
 from collections import deque
+from collections.abc import Callable
 from itertools import count
 from typing import Any, NamedTuple
 
@@ -34,8 +35,19 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._stopped_until_us = 0
         self._wakeup_us: int | None = None
         self._is_closed = False
+        # Called before a task resumes, and again when it has suspended or ended.
+        self.around_task_step: Callable[[], None] | None = None
+
+    @property
+    def tasks(self) -> list[asyncio.Task[Any]]:
+        """The tasks that have not ended."""
+        return [*self._tasks]
 
     # -- process faults ----------------------------------------------------------------------------
+    @property
+    def was_paused(self) -> bool:
+        return self._stopped_until_us > 0
+
     def block(self, duration_us: int) -> None:
         """Run nothing for a while, as after SIGSTOP or during a blocking call."""
         self._stopped_until_us = max(self._stopped_until_us, self._world.now_us) + duration_us
@@ -131,10 +143,19 @@ class VirtualLoop(asyncio.AbstractEventLoop):
                     return
                 handle = self._ready.popleft()
                 if not handle.cancelled():
-                    handle._run()
+                    self._run_handle(handle)
             raise AssertionError(f"seed {self._world.seed}: a task never waits")
         finally:
             asyncio._set_running_loop(None)
+
+    def _run_handle(self, handle: asyncio.Handle) -> None:
+        hook = self.around_task_step
+        if hook and isinstance(getattr(handle._callback, "__self__", None), asyncio.Task):
+            hook()
+            handle._run()
+            hook()
+        else:
+            handle._run()
 
 
 def _raise(error: BaseException) -> None:

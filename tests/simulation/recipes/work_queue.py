@@ -1,0 +1,150 @@
+"""The workload for `AsyncWorkQueue`."""
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+
+from dkv.client import Do
+from dkv.errors import LeaseLost, Uncertain
+from dkv.recipes import AsyncJob, AsyncWorkQueue
+from tests.simulation.recipes.workload import OUTAGE_ERRORS, Workload, started
+from tests.support.simulator.client_process import ClientProcess
+from tests.support.simulator.world import World
+
+_JOBS = "emails/.jobs/"
+_CLAIMS = "emails/.claims/"
+# Each acknowledgement stores its claim's token here, under the job's unique value.
+_RESULTS = "results/"
+
+
+class WorkQueueWorkload(Workload):
+    """The operator adds jobs. Clients claim them directly, or run a worker for a while."""
+
+    def __init__(self, world: World, ttl: float) -> None:
+        super().__init__(world, ttl)
+        self._added: set[str] = set()
+        self._claimants: list[ClientProcess] = []
+        self._served: set[ClientProcess] = set()
+        # What `ack` has told each claim, by token: whether it has acknowledged the job.
+        self._outcomes: dict[int, bool] = {}
+        self._checked_revision = 0
+
+    def start(self) -> None:
+        super().start()
+        self.spawn(self.operator, self._produce_forever())
+
+    async def use(self, client: ClientProcess) -> None:
+        if self.rng.random() < 0.8:
+            await self._claim_one(client)
+            return
+        async with started(self._open(client).worker(partial(self._handle, client), concurrency=2)):
+            await asyncio.sleep(2)
+
+    async def use_briefly(self, client: ClientProcess) -> None:
+        queue = self._open(client)
+        self.spawn(self.operator, self._produce(delay=0.05))
+        async with await queue.claim() as job:
+            await job.retry(0)
+        async with await queue.claim() as job:
+            await self._acknowledge(job)
+        await self._produce(delay=0, producer=client)
+        async with queue.worker(self._acknowledge):
+            await asyncio.sleep(0.05)
+
+    def _open(self, client: ClientProcess) -> AsyncWorkQueue:
+        return AsyncWorkQueue(client.kv, "emails", ttl=self.ttl, retry_delay=2)
+
+    async def _produce_forever(self) -> None:
+        while True:
+            with suppress(*OUTAGE_ERRORS):
+                await self._produce(delay=self.rng.uniform(0, 1.5))
+
+    async def _produce(self, delay: float, producer: ClientProcess | None = None) -> None:
+        await asyncio.sleep(delay)
+        value = self.unique_name("job")
+        await self._open(producer or self.operator).put(value)
+        self._added.add(value)
+
+    async def _claim_one(self, client: ClientProcess) -> None:
+        start_revision = self.revision
+        async with await self._open(client).claim() as job:
+            self._check_order(start_revision, job)
+            self._claimants.append(client)
+            try:
+                await self._handle(client, job)
+            finally:
+                self._claimants.remove(client)
+
+    async def _handle(self, client: ClientProcess, job: AsyncJob) -> None:
+        self.check_soon(self._check_exclusive, job)
+        self._served.add(client)
+        await asyncio.sleep(self.rng.uniform(0.2, 1.0))
+        if self.rng.random() < 0.15:
+            await self.rng.choice((job.release, job.retry))()
+        else:
+            await self._acknowledge(job)
+
+    async def _acknowledge(self, job: AsyncJob) -> None:
+        # The second call finds out what became of the first, if the cluster is back by then.
+        for _ in range(2):
+            try:
+                await job.ack(Do.put(_RESULTS + job.text, str(job.token)))
+                self._outcomes[job.token] = True
+            except LeaseLost:
+                self._outcomes[job.token] = False
+            except Uncertain:
+                await asyncio.sleep(self.ttl)
+                continue
+            return
+
+    def active_clients(self) -> list[ClientProcess]:
+        return self._claimants
+
+    def _check_exclusive(self, job: AsyncJob) -> None:
+        for claim in self.stored(_CLAIMS, job.token - 1):
+            assert not claim.key.endswith(job.id.encode()), f"{job} was already claimed"
+
+    def _check_order(self, start_revision: int, job: AsyncJob) -> None:
+        """Check that no job ahead of this one was available during the whole call of `claim`."""
+        claims = self.stored(_CLAIMS, start_revision)
+        claims += [claim for claim in self.history(_CLAIMS) if claim.revision > start_revision]
+        taken = {claim.key.removeprefix(_CLAIMS.encode()) for claim in claims}
+        for other in sorted(self.stored(_JOBS, job.token), key=lambda other: other.key):
+            if other.value == job.value:
+                return
+            is_taken = other.key.removeprefix(_JOBS.encode()) in taken
+            assert is_taken or other.created > start_revision, f"{job} overtook {other.key!r}"
+
+    def _finished(self) -> set[str]:
+        return {result.key.decode().removeprefix(_RESULTS) for result in self.history(_RESULTS)}
+
+    def check_safety(self) -> None:
+        if self.revision == self._checked_revision:
+            return
+        queued = {job.value.decode() for job in self.stored(_JOBS)}
+        lost = self._added - queued - self._finished()
+        assert not lost, f"jobs are lost: {lost}"
+        self._check_acknowledgements()
+        self._checked_revision = self.revision
+
+    def _check_acknowledgements(self) -> None:
+        results = {int(result.value): result for result in self.history(_RESULTS)}
+        for token, result in results.items():
+            if result.revision > self._checked_revision:
+                assert self.is_held(token, result.revision - 1), f"stale claim {token} acknowledged"
+                assert result.version == 1, f"{result.key!r} was acknowledged twice"
+        for token, outcome in self._outcomes.items():
+            assert outcome == (token in results), f"`ack` told claim {token} the wrong outcome"
+
+    def check_liveness(self) -> None:
+        added = set(self._added)
+        self._served.clear()
+        self.expect(lambda: added <= self._finished(), "every job is acknowledged")
+        self.expect(lambda: self._served.issuperset(self.clients), "every client has had a job")
+
+    def check_after_cancellation(self) -> None:
+        queue = self._open(self.operator)
+        while job := self.operator.run(queue.claim(timeout=0)):
+            self.operator.run(self._acknowledge(job))
+        self.check_safety()
+        assert not self.stored("emails/"), "keys are left in the drained queue"
