@@ -14,6 +14,7 @@ applications instead of a generated script.
 """
 
 import argparse
+import logging
 import os
 import sys
 import time
@@ -154,7 +155,9 @@ def _pick_one_mutant_per_profile() -> list[str]:
 
 def _run(work: Callable[[str], SearchResult], names: list[str], jobs: int) -> list[SearchResult]:
     results: list[SearchResult] = []
-    with ProcessPoolExecutor(jobs) as pool, Progress(console=Console(stderr=True)) as bar:
+    # The warnings of simulated clients would garble the progress bar.
+    pool = ProcessPoolExecutor(jobs, initializer=logging.disable)
+    with pool, Progress(console=Console(stderr=True)) as bar:
         task = bar.add_task("searching", total=len(names))
         for future in as_completed([pool.submit(work, name) for name in names]):
             results.append(future.result())

@@ -111,5 +111,9 @@ def _active_client(workload: Workload) -> ClientProcess:
 
 
 def _waiting_client(workload: Workload) -> ClientProcess:
+    """Choose a waiting client, and run it to a random step, often in the middle of a request."""
     waiting = [client for client in workload.clients if client not in workload.active_clients()]
-    return workload.rng.choice(waiting or workload.clients)
+    client = workload.rng.choice(waiting or workload.clients)
+    steps = client.loop.task_steps + workload.rng.randrange(20)
+    workload.world.run_until(lambda: client.loop.task_steps >= steps, 60 * SECOND)
+    return client

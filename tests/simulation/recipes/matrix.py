@@ -13,7 +13,7 @@ from tests.simulation.recipes.work_queue import WorkQueueWorkload
 from tests.simulation.recipes.workload import Workload
 
 WORKLOADS = (CacheWorkload, DiscoveryWorkload, LeaderTaskWorkload, SemaphoreWorkload, ReadWriteLockWorkload, WorkQueueWorkload)
-RANDOM_FAULTS = (kill_leaders, kill_clients, pause_clients)
+FAULTS = (kill_leaders, kill_clients, pause_clients, cancel_clients)
 
 
 class FaultTest(NamedTuple):
@@ -26,4 +26,4 @@ class FaultTest(NamedTuple):
         self.fault(self.workload, seed)
 
 
-FAULT_TESTS = [FaultTest(workload, fault) for workload in WORKLOADS for fault in (*RANDOM_FAULTS, cancel_clients)]
+FAULT_TESTS = [FaultTest(workload, fault) for workload in WORKLOADS for fault in FAULTS]

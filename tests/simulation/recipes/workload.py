@@ -98,6 +98,8 @@ class Workload(ABC):
 
     def start_client(self) -> None:
         client = ClientProcess(self.world, self.unique_name("client"))
+        # With the short timeout, a lost response makes a call fail while its lease is still held.
+        client.kv.timeout = self.rng.choice((0.5, 5.0))
         self.clients.append(client)
         self.spawn(client, self._use_forever(client))
 

@@ -76,13 +76,15 @@ class SimulatedEngine:
     # -- the Engine interface ----------------------------------------------------------------------
     def call(self, request: CallSpec[Any], timeout_s: float, done: DoneCallback) -> Call:
         self.retries.now_us = self._loop.now_us
+        timeout_us = int((request.timeout or timeout_s) * SECOND)
         return Call(
             request.op,
             done,
-            self.retries.now_us + int((request.timeout or timeout_s) * SECOND),
+            self.retries.now_us + timeout_us,
             request.endpoint,
             request.kind,
             request.wait_us,
+            timeout_us,
         )
 
     def begin(self, call: Call) -> None:

@@ -36,7 +36,8 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._wakeup_us: int | None = None
         self._is_closed = False
         # Called before a task resumes, and again when it has suspended or ended.
-        self.around_task_step: Callable[[], None] | None = None
+        self.around_task_step: Callable[[], None] = lambda: None
+        self.task_steps = 0
 
     @property
     def tasks(self) -> list[asyncio.Task[Any]]:
@@ -149,11 +150,11 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             asyncio._set_running_loop(None)
 
     def _run_handle(self, handle: asyncio.Handle) -> None:
-        hook = self.around_task_step
-        if hook and isinstance(getattr(handle._callback, "__self__", None), asyncio.Task):
-            hook()
+        if isinstance(getattr(handle._callback, "__self__", None), asyncio.Task):
+            self.task_steps += 1
+            self.around_task_step()
             handle._run()
-            hook()
+            self.around_task_step()
         else:
             handle._run()
 
