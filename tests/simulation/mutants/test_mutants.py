@@ -17,6 +17,7 @@ from tests.simulation.mutants import Edit, Mutant, apply_mutant
 from tests.simulation.mutants.catalogue import BY_NAME, CATALOGUE
 from tests.simulation.mutants.detections import PATH, as_text, read_detections
 from tests.simulation.mutants.matching import replace_fragment
+from tests.simulation.mutants.recipes import RECIPES
 from tests.simulation.mutants.runner import run_mutant, run_profile
 from tests.simulation.mutants.stale import project_identifiers, stale_edits
 from tests.simulation.recipes.matrix import FAULT_TESTS
@@ -41,6 +42,8 @@ CORE_MUTANTS = {
     "cursor_skips_the_rest",
     "ttl_counted_from_response",
 }
+RECIPE_MUTANTS = [mutant.name for mutant in RECIPES]
+MAX_RECIPE_SEEDS = 50
 
 
 def cases(names: Iterable[str]) -> list[Any]:
@@ -62,12 +65,28 @@ def test_detections_file_is_sorted_and_has_no_duplicates() -> None:
     assert PATH.read_text() == as_text(DETECTIONS)
 
 
-@pytest.mark.parametrize("name", cases(BY_NAME))
+@pytest.mark.parametrize("name", cases(name for name in BY_NAME if name not in RECIPE_MUTANTS))
 def test_mutant_is_detected(name: str) -> None:
     expected = DETECTIONS[name]
     failure = run_mutant(BY_NAME[name], expected.seed)
     assert failure, f"seed {expected.seed} no longer fails: run `make mutants NAMES={name}`"
     assert failure.matches(expected.reason), f"expected {expected.reason}, got {failure}"
+
+
+@pytest.mark.parametrize("name", cases(RECIPE_MUTANTS))
+def test_recipe_mutant_is_detected(name: str) -> None:
+    """Any change to the client or the nodes alters these runs, so other seeds may stand in."""
+    mutant = BY_NAME[name]
+    expected = DETECTIONS[name]
+    failures = []
+    for seed in range(expected.seed, expected.seed + MAX_RECIPE_SEEDS):
+        if failure := run_mutant(mutant, seed):
+            if failure.matches(expected.reason):
+                # `test_seed_passes_without_the_mutant` covers the recorded seed.
+                assert seed == expected.seed or run_profile(mutant, seed) is None
+                return
+            failures.append(failure.reason)
+    pytest.fail(f"expected {expected.reason}, got {set(failures) or 'no failure'}")
 
 
 def test_every_mutant_applies() -> None:

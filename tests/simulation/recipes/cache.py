@@ -66,7 +66,9 @@ class CacheWorkload(Workload):
             self.check_soon(self._check_change, reported, change)
 
         stale_after = _STALE_AFTER_US / SECOND
-        cache = AsyncCache(client.kv, _PREFIX, decode=int, on_change=on_change, stale_after=stale_after)
+        cache = AsyncCache(
+            client.kv, _PREFIX, decode=int, on_change=on_change, stale_after=stale_after
+        )
         return cache
 
     async def _write_forever(self) -> None:

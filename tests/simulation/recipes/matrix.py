@@ -12,7 +12,14 @@ from tests.simulation.recipes.shared_locks import ReadWriteLockWorkload, Semapho
 from tests.simulation.recipes.work_queue import WorkQueueWorkload
 from tests.simulation.recipes.workload import Workload
 
-WORKLOADS = (CacheWorkload, DiscoveryWorkload, LeaderTaskWorkload, SemaphoreWorkload, ReadWriteLockWorkload, WorkQueueWorkload)
+WORKLOADS = (
+    CacheWorkload,
+    DiscoveryWorkload,
+    LeaderTaskWorkload,
+    SemaphoreWorkload,
+    ReadWriteLockWorkload,
+    WorkQueueWorkload,
+)
 FAULTS = (kill_leaders, kill_clients, pause_clients, cancel_clients)
 
 

@@ -150,11 +150,15 @@ class Workload(ABC):
     def history(self, prefix: str) -> list[Version]:
         """Return all committed changes under a prefix in order, including compacted ones."""
         start = prefix.encode()
-        return [change for change in self.world.all_versions.values() if change.key.startswith(start)]
+        return [
+            change for change in self.world.all_versions.values() if change.key.startswith(start)
+        ]
 
     def stored(self, prefix: str, revision: float = math.inf) -> list[Version]:
         """Return the keys under a prefix at a revision, in the order of their creation."""
-        keys = {change.key: change for change in self.history(prefix) if change.revision <= revision}
+        keys = {
+            change.key: change for change in self.history(prefix) if change.revision <= revision
+        }
         existing = [change for change in keys.values() if change.value is not None]
         return sorted(existing, key=lambda change: change.created)
 

@@ -10,7 +10,17 @@ from functools import partial
 
 from dkv.client import Client, Do
 from dkv.errors import LeaseLost, Uncertain
-from dkv.recipes import Cache, Job, Leadership, LeaderTask, ReadWriteLock, Registration, Semaphore, SharedLock, WorkQueue
+from dkv.recipes import (
+    Cache,
+    Job,
+    Leadership,
+    LeaderTask,
+    ReadWriteLock,
+    Registration,
+    Semaphore,
+    SharedLock,
+    WorkQueue,
+)
 from tests.system.guarantees.client_pool import WAIT_TIMEOUT_S, read_arguments, report
 
 _TTL_S = 3.0
