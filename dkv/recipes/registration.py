@@ -15,6 +15,7 @@ from dkv.client import (
     AsyncClient,
     AsyncLease,
     Client,
+    Code,
     Compacted,
     Denied,
     Invalid,
@@ -111,10 +112,16 @@ class AsyncRegistration(AsyncBackgroundRecipe):
             try:
                 await self._hold_lease()
             except (LeaseLost, RequestError) as error:
-                if not self._is_ready or isinstance(error, Denied | Invalid):
+                if not self._should_retry(error):
                     raise
                 self._report_loss(str(error))
             await asyncio.sleep(RETRY_DELAY_S)
+
+    def _should_retry(self, error: LeaseLost | RequestError) -> bool:
+        # A pause of the process can outlast the lease even during the start.
+        if isinstance(error, LeaseLost) or error.code is Code.NO_SUCH_LEASE:
+            return True
+        return self._is_ready and not isinstance(error, Denied | Invalid)
 
     async def _hold_lease(self) -> None:
         """Grant a lease, and maintain the key until the lease is lost."""
