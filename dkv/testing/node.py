@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 
+from dkv import __version__
 from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.ids import NONCE_BYTES, ClusterSeed
@@ -109,6 +110,7 @@ class MemoryNode:
         }
         self.cluster_time_ms = 0
         self._last_index = 0
+        self._started_ns = time.monotonic_ns()
         self.replies: deque[ReplyFrame] = deque()
         # Undelivered messages from the actors, as pairs of recipient and message.
         self._messages: deque[tuple[Any, Any]] = deque()
@@ -191,8 +193,13 @@ class MemoryNode:
         # The last, the last persisted and the committed log index are always equal here.
         indexes = dict.fromkeys(("last", "saved", "commit"), self._last_index)
         consensus = {"role": "leader", "leader": _NAME, "term": 1, **indexes}
-        machine = self._machine.status()
-        return {"node": {"name": _NAME}, "consensus": consensus, "log": {}, "machine": machine}
+        uptime_us = (time.monotonic_ns() - self._started_ns) // 1_000
+        return {
+            "node": {"name": _NAME, "pid": os.getpid(), "up_us": uptime_us},
+            "consensus": {**consensus, "version": __version__, "counters": {}},
+            "log": {"log_bytes": 0, "counters": {}},
+            "machine": self._machine.status(),
+        }
 
     def _append(self, kind: EntryKind, payload: bytes) -> None:
         self._last_index += 1
