@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
@@ -81,7 +81,27 @@ def _default_cluster() -> Iterator[MemoryCluster]:
             patch.delenv(name, raising=False)
         patch.setenv(VARIABLES["endpoint"], cluster.endpoint)
         patch.setenv(VARIABLES["insecure"], "1")
+        _reject_earlier_clients(cluster, patch)
         yield cluster
+
+
+def _reject_earlier_clients(cluster: MemoryCluster, patch: pytest.MonkeyPatch) -> None:
+    """Fail the calls of any `Client()` that has selected another cluster, maybe a real one."""
+    from dkv.client.engine import Engine
+    from dkv.errors import Misconfigured
+
+    create_call = Engine.call
+
+    def create_checked_call(engine: Engine, *args: Any, **kwargs: Any) -> object:
+        if engine.default_endpoints not in ((), (cluster.endpoint,)):
+            raise Misconfigured(
+                f"this client uses {','.join(engine.default_endpoints)} instead of the test's "
+                "in-memory cluster; create it during the test, or set `dkv_shared_cluster = true` "
+                "in pytest's configuration"
+            )
+        return create_call(engine, *args, **kwargs)
+
+    patch.setattr(Engine, "call", create_checked_call)
 
 
 def _close(client: AsyncClient) -> None:

@@ -70,6 +70,8 @@ class Engine:
         connections: The sockets. Empty until the first call.
         retries: The retry logic, which holds the pending calls.
         monitor: The connection state and the log, which copies of the engine share.
+        default_endpoints: The endpoints from the environment or a saved context, if the client
+            was created without any.
         sockets_changed: Whether the driver must register the sockets for polling again.
         is_closed: Whether new calls are rejected.
 
@@ -90,6 +92,7 @@ class Engine:
         roles: tuple[str, ...] = CLIENT_ROLES,
         bundle: FilePath | bytes | BundleText | None = None,
     ) -> None:
+        self.default_endpoints: tuple[str, ...] = ()
         if not insecure and all(
             argument is None for argument in (endpoints, cert, key, cacert, bundle)
         ):
@@ -98,6 +101,7 @@ class Engine:
 
             # Use the cluster and credentials that the environment selects.
             target = find_for_client()
+            self.default_endpoints = target.endpoints
             endpoints = target.endpoints
             insecure = target.insecure
             bundle = target.bundle or None

@@ -60,6 +60,25 @@ def test_starts_clean(dkv_cluster, dkv_client, name):
     dkv_cluster.disconnect(other)
     dkv_cluster.lose_responses(10**6)
 """
+EARLY_CLIENT_TESTS = """
+import os, pytest
+from dkv import Client, Misconfigured
+from dkv.testing import MemoryCluster
+
+real = MemoryCluster()
+os.environ.update(DKVCTL_BUNDLE="", DKVCTL_ENDPOINT=real.endpoint, DKVCTL_INSECURE="1")
+kv = Client()
+
+def test_with_fixture(dkv_cluster):
+    for call in (lambda: kv.add("n"), kv.lock("job").acquire):
+        with pytest.raises(Misconfigured, match="dkv_shared_cluster"):
+            call()
+    assert real.client().count("") == 0
+
+def test_without_fixture():
+    with real, kv:
+        assert kv.add("n") == 1
+"""
 
 
 def run_pytest(directory: Path, tests: str, *options: str) -> str:
@@ -90,3 +109,7 @@ def test_shared_cluster_serves_a_client_created_at_import(tmp_path: Path) -> Non
     assert "3 passed" in run_pytest(
         tmp_path, SHARED_CLUSTER_TESTS, "-p", "no:asyncio", "-o", "dkv_shared_cluster=true"
     )
+
+
+def test_client_created_at_import_cannot_reach_the_real_cluster(tmp_path: Path) -> None:
+    assert "2 passed" in run_pytest(tmp_path, EARLY_CLIENT_TESTS, "-p", "no:asyncio")
