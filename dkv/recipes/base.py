@@ -144,8 +144,12 @@ class AsyncBackgroundRecipe(ABC):
         if not self._is_closed:
             self._is_closed = True
             self._task.cancel()
-        if self._task is not asyncio.current_task():
+        if not self._is_waiting_for_caller():
             await asyncio.wait([self._task])
+
+    def _is_waiting_for_caller(self) -> bool:
+        """Return whether the recipe cannot stop until the current task continues."""
+        return self._task is asyncio.current_task()
 
     async def wait_closed(self) -> None:
         """Wait until the recipe stops.

@@ -170,6 +170,10 @@ class AsyncLeaderTask(AsyncBackgroundRecipe):
         async with self:
             await self.wait_closed()
 
+    def _is_waiting_for_caller(self) -> bool:
+        # The function is cancelled only once, so nothing would interrupt a `close` in its cleanup.
+        return self._cancelled_run is asyncio.current_task()
+
     async def _run(self) -> None:
         # This read lets `start` report a wrong endpoint or a missing permission.
         await self._election.leader()

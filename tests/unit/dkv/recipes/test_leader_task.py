@@ -132,3 +132,17 @@ def test_function_may_close_its_task_or_client(target: str) -> None:
         task = LeaderTask(kv, "job", function)
         task.run()
         assert stopped.wait(WAIT_TIMEOUT_S)
+
+
+@with_memory_cluster
+async def test_cancelled_function_may_close_its_task(kv: AsyncClient) -> None:
+    async def run_once(_leadership: object) -> None:
+        try:
+            await kv.delete_prefix("app/")  # This ends the leadership.
+            await asyncio.Event().wait()
+        finally:
+            await task.close()
+
+    task = AsyncLeaderTask(kv, "app/job", run_once)
+    await task.run()
+    assert await kv.count("app/") == 0
