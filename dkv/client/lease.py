@@ -16,7 +16,7 @@ from dkv.client.callbacks import INFO, WARNING
 from dkv.client.deprecation import DeprecatedAlias
 from dkv.client.loop_client import LoopClient
 from dkv.client.tracing import background_work
-from dkv.client.txn import Do, Outcome, generate_lease_id
+from dkv.client.txn import Do, If, Outcome, generate_lease_id, transact
 from dkv.client.watch import RETRY_DELAY_S
 from dkv.errors import Code, LeaseLost, RequestError
 
@@ -146,14 +146,21 @@ class AsyncLease:
         """Stop renewing and start to revoke the lease, unless a revocation is in flight."""
         if self._pid != os.getpid():
             return
+        was_held = bool(self._tasks)
         self._stop("it was revoked")
         if not self._pending_cleanups():
             with suppress(RequestError):
                 self._cleanups = [self._kv._start_cleanup(calls.revoke(self.id))]
                 if self._lock_key:
-                    self._cleanups.append(
-                        self._kv._start_cleanup(calls.delete(self._lock_key, None))
-                    )
+                    self._cleanups.append(self._start_deleting_lock_key(was_held))
+
+    def _start_deleting_lock_key(self, was_held: bool) -> asyncio.Future[Any]:
+        if not was_held:
+            return self._kv._start_cleanup(calls.delete(self._lock_key, None))
+        # This call may overtake the revocation. If it deleted a key that still has the lease,
+        # `_revoked_nothing` would take a held lock for lost.
+        is_detached = If.lease(self._lock_key) != self.id
+        return self._kv._start_cleanup(transact(Do.txn([is_detached], [Do.delete(self._lock_key)])))
 
     def _pending_cleanups(self) -> list[asyncio.Future[Any]]:
         loop = asyncio.get_running_loop()

@@ -8,6 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from dkv import Client, LeaseLost, LockTimeout
+from dkv.client.grouping import Call
 from dkv.testing import MemoryCluster
 
 TTL_S = 600
@@ -71,3 +72,23 @@ def test_released_locks_elections_and_leases_do_not_raise(kv: Client) -> None:
         kv.delete_prefix("")
         kv.revoke(lease)
         lock.release()
+
+
+def test_reordered_release_is_not_a_loss(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = kv.background.kv._engine
+    begin = engine.begin
+    revocations: list[Call] = []
+
+    def delay_revocation(call: Call) -> None:
+        if call.name == "revoke":
+            revocations.append(call)
+            return
+        begin(call)
+        if revocations:
+            begin(revocations.pop())
+
+    # The two requests of a release can travel in separate messages, of which one is retried.
+    monkeypatch.setattr(engine, "begin", delay_revocation)
+    with kv.lock("job", ttl=TTL_S):
+        pass
+    assert kv.count("job/") == 0
