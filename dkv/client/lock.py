@@ -12,6 +12,7 @@ left.
 """
 
 import asyncio
+import math
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
@@ -43,6 +44,9 @@ from dkv.host.text import quote_key
 
 # How long a failed attempt waits for its lease to be revoked.
 _REVOKE_TIMEOUT_S = 1.0
+# How long requests may continue after the lock's timeout. Even a very short timeout thus acquires a
+# free lock, also during a failover.
+_REQUEST_GRACE_S = 2.0
 # A waiter reads the queue again at least this often.
 _QUEUE_REFRESH_S = 600.0
 # How long the request that starts a waiter's watch waits for an event. Most waiters then need no
@@ -202,10 +206,12 @@ class _Contender:
         clock = self._kv._clock
         value = as_bytes(value)
         deadline = clock() + seconds
+        # A single try has no time limit of its own, and leaves it to the client's timeout.
+        request_deadline = deadline + _REQUEST_GRACE_S if seconds else math.inf
         self._waiting_pid = os.getpid()
         try:
             # The key of a previously lost lock may still be at the head of the queue.
-            await self._release()
+            await self._release(seconds if 0 < seconds < math.inf else None)
             self._clear_lost()
             if timeout == 0 and not await self._queue.is_empty():
                 return 0
@@ -214,7 +220,7 @@ class _Contender:
             transient_errors = (LeaseLost, Uncertain) if self._position is None else _OUTAGE_ERRORS
             while True:
                 with suppress(*transient_errors):
-                    return await self._attempt(value, deadline)
+                    return await self._attempt(value, deadline, request_deadline)
                 if clock() >= deadline:
                     return 0
                 transient_errors = _OUTAGE_ERRORS
@@ -231,12 +237,20 @@ class _Contender:
             self._version_lock = asyncio.Lock()
         self.lost.clear()
 
-    async def _attempt(self, value: Key, deadline: float) -> int:
+    async def _attempt(self, value: Key, deadline: float, request_deadline: float) -> int:
         """Join the queue with a new lease, and return the fencing token, or 0 at the deadline.
 
         On any failure the lease is revoked or left to expire, so that no key stays in the queue.
+
+        Args:
+            value: The value of this contender's key.
+            deadline: When to stop waiting for other contenders, on the client's clock.
+            request_deadline: When to stop waiting for responses.
         """
-        lease = AsyncLease(self._kv, self._leases, self._ttl, self._mark_lost)
+        grant_timeout = min(self._kv.timeout, self._time_until(request_deadline) or math.inf)
+        lease = AsyncLease(
+            self._kv, self._leases, self._ttl, self._mark_lost, timeout=grant_timeout
+        )
         key = contender_key(self._name, lease.id)
         # Revoking the lease then also deletes this key, even if a put has detached it.
         lease._lock_key = key
@@ -248,7 +262,11 @@ class _Contender:
             outcome = await self._queue.transact(partial(lease._grant, put))
             token = outcome.revision
             position = QueuePosition(self._name, lease.id, token, revision=token)
-            if not await self._wait_for_turn(lease, position, outcome, deadline):
+            is_first = False
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._time_until(request_deadline)):
+                    is_first = await self._wait_for_turn(lease, position, outcome, deadline)
+            if not is_first:
                 return 0
             # Set the position first: another thread that sees the lease reads the position next.
             self._position = position
@@ -260,6 +278,10 @@ class _Contender:
             if self._lease is not lease:
                 lease._start_revoke()
                 await lease._wait_for_revoke(_REVOKE_TIMEOUT_S)
+
+    def _time_until(self, deadline: float) -> float | None:
+        """Convert a deadline to a positive timeout, or to None if it is infinite."""
+        return None if deadline == math.inf else max(deadline - self._kv._clock(), RETRY_DELAY_S)
 
     async def _wait_for_turn(
         self, lease: AsyncLease, position: QueuePosition, joined: Outcome | None, deadline: float
@@ -335,13 +357,13 @@ class _Contender:
         if self._on_lost is not None:
             self._on_lost(self)
 
-    async def _release(self) -> None:
+    async def _release(self, timeout: float | None = None) -> None:
         if (lease := self._lease) is not None:
             lease._start_revoke()
             self._lease = None
             self._released_lease = lease
         if self._released_lease is not None:
-            await self._released_lease._wait_for_revoke()
+            await self._released_lease._wait_for_revoke(timeout)
 
 
 def _wait_seconds(timeout: float | None) -> float:

@@ -20,12 +20,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from dkv.client import AsyncClient, Compare, Do, If, Item, LeaseLost, Page, Unavailable
+from dkv.client import AsyncClient, Code, Compare, Do, If, Item, LeaseLost, Page, Unavailable
 from dkv.recipes.base import RETRY_DELAY_S, TRANSIENT_ERRORS, logger, to_text
 from dkv.recipes.permit import Permit, wait_for_change
 
 # How long an acquisition waits for a lease to be revoked. The revocation continues afterwards.
 _CLEANUP_TIMEOUT_S = 1.0
+# How long requests may continue after the timeout, as for a plain lock.
+_REQUEST_GRACE_S = 2.0
 
 
 class AdmissionRule(NamedTuple):
@@ -82,6 +84,19 @@ class Contender:
         """Return the fencing token of a new permit, or 0 after `timeout` seconds."""
         now = asyncio.get_running_loop().time()
         self._deadline = math.inf if timeout is None else now + timeout
+        # A single try has no time limit of its own, and leaves it to the client's timeout.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout + _REQUEST_GRACE_S if timeout else None):
+                return await self._attempt_until_deadline()
+        if self._has_reached_cluster:
+            return 0
+        raise Unavailable(
+            Code.LOST,
+            f"the cluster did not respond within the timeout of {self._rule.description}; check "
+            "the endpoints and the cluster's health",
+        )
+
+    async def _attempt_until_deadline(self) -> int:
         while True:
             try:
                 return await self._attempt()
