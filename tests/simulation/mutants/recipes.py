@@ -152,13 +152,13 @@ RECIPES = (
         "cancelled_acquire_keeps_its_permit",
         "A permit that is being created when its task is cancelled is never revoked.",
         FaultTest(SemaphoreWorkload, cancel_clients),
-        (Edit(Contender, "acquire", "await self._revoke_pending()", "pass"),),
+        (Edit(Contender, "_attempt_until_deadline", "await self._revoke_pending()", "pass"),),
     ),
     Mutant(
         "waiter_gives_up_in_an_outage",
         "A waiter raises an error instead of waiting for the cluster to return.",
         FaultTest(ReadWriteLockWorkload, kill_leaders),
-        (Edit(Contender, "acquire", "(LeaseLost, *TRANSIENT_ERRORS)", "()"),),
+        (Edit(Contender, "_attempt_until_deadline", "(LeaseLost, *TRANSIENT_ERRORS)", "()"),),
     ),
     Mutant(
         "waiter_misses_an_expiry",
