@@ -117,6 +117,7 @@ class Guard:
     def _terminate_all(self, kill_at: float) -> None:
         self._signal_all(signal.SIGTERM)
         while self._reap() and lease_clock() < kill_at:
+            self._tree.track()  # The command's cleanup may start processes and orphan them.
             self._wait(kill_at)
         # Repeat SIGKILL, because a process may fork between the scan and the signal.
         while self._reap():
