@@ -59,7 +59,7 @@ def name_prefix(name: Key) -> bytes:
     return encoded + b"/"
 
 
-def describe_error(error: Exception) -> str:
+def describe_error(error: BaseException) -> str:
     """Format an error and its stack. Omit the message of others' errors: it may quote a value."""
     message = f": {error}" if isinstance(error, DkvError) else ""
     stack = "".join(traceback.format_tb(error.__traceback__)).rstrip()

@@ -356,10 +356,11 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
     ) -> None:
         if callback is None:
             return
-        try:
-            await self._invoke(callback, *args)
-        except Exception as error:
-            logger.error("%s: `%s` raised %s", self._description, name, describe_error(error))
+        # `gather` runs the callback as a separate task. It can then neither stop the cache by
+        # awaiting something that was cancelled, nor swallow the cache's own cancellation.
+        (result,) = await asyncio.gather(self._invoke(callback, *args), return_exceptions=True)
+        if isinstance(result, BaseException):
+            logger.error("%s: `%s` raised %s", self._description, name, describe_error(result))
 
 
 class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):

@@ -202,6 +202,14 @@ class StateBuilder(Generic[T]):
         try:
             self._values.set(key, Entry(encoded, self._decode(encoded)))
         except Exception as error:
-            # The traceback would keep this builder alive, and with it the whole previous state.
-            self._errors.set(key, Entry(encoded, error.with_traceback(None)))
+            _drop_tracebacks(error)
+            self._errors.set(key, Entry(encoded, error))
             self.failures.append(DecodeFailure(key, revision, error))
+
+
+def _drop_tracebacks(error: BaseException | None) -> None:
+    """Keep a stored error and its causes from holding on to the builder, and so to older states."""
+    if error is not None and error.__traceback__ is not None:
+        error.__traceback__ = None
+        _drop_tracebacks(error.__cause__)
+        _drop_tracebacks(error.__context__)

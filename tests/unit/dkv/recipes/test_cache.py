@@ -2,11 +2,12 @@
 
 import asyncio
 import threading
+from contextlib import suppress
 
 import pytest
 
 from dkv.client import Denied, Do, Invalid, Rejected
-from dkv.recipes import AsyncCache, Cache
+from dkv.recipes import AsyncCache, Cache, CacheChange
 from dkv.recipes.base import invoke
 from dkv.testing import MemoryCluster
 from tests.support.waiting import async_wait_until
@@ -187,3 +188,51 @@ def test_mixing_blocking_and_asynchronous_code_is_explained() -> None:
         for argument in ("decode", "on_change"):
             with pytest.raises(TypeError, match="plain function"):
                 Cache(kv, "", **{argument: asyncio.sleep})
+
+
+def test_callback_that_awaits_a_cancelled_task_does_not_stop_the_cache(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async def stop_worker(_change: object) -> None:
+        worker = asyncio.create_task(asyncio.Event().wait())
+        worker.cancel()
+        await worker
+
+    async def scenario(cluster: MemoryCluster) -> None:
+        async with (
+            cluster.async_client(timeout=60) as kv,
+            AsyncCache(kv, "", on_change=stop_worker) as cache,
+        ):
+            await kv.put("a", "1")
+            await cache.sync()
+            assert cache == {"a": b"1"}
+
+    with MemoryCluster() as cluster:
+        asyncio.run(scenario(cluster))
+    assert "`on_change` raised CancelledError" in caplog.text
+
+
+@pytest.mark.parametrize("cleanup_fails", [False, True])
+def test_closes_although_a_callback_swallows_the_cancellation(cleanup_fails: bool) -> None:
+    entered = asyncio.Event()
+
+    async def on_change(change: CacheChange) -> None:
+        if "b" in change.updated:
+            pytest.fail("the cache kept running")
+        if "a" in change.updated:
+            entered.set()
+            with suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+            if cleanup_fails:
+                raise OSError
+
+    async def scenario(cluster: MemoryCluster) -> None:
+        async with cluster.async_client(timeout=60) as kv:
+            async with AsyncCache(kv, "", on_change=on_change) as cache:
+                await kv.put("a", "1")
+                await entered.wait()
+                await kv.put("b", "1")
+            assert list(cache) == ["a"]
+
+    with MemoryCluster() as cluster:
+        asyncio.run(scenario(cluster))

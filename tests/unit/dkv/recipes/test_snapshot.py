@@ -1,5 +1,8 @@
 """The states of a cache, compared with plain dictionaries."""
 
+import gc
+import json
+import weakref
 from random import Random
 
 from dkv.client import Event
@@ -50,3 +53,17 @@ def test_an_update_copies_few_entries_on_average() -> None:
         table = table.updated({str(number): Entry(b"1", 1)})
         copied += len(table.recent if table.base is base else table.base)
     assert copied / 1_000 < 200
+
+
+def test_chained_errors_do_not_keep_earlier_states_alive() -> None:
+    def put(state: State, value: bytes) -> State:
+        builder = StateBuilder(state, b"", json.loads)
+        builder.add([Event("put", b"a", value)])
+        return builder.finish(0)[0]
+
+    state = put(State(), b"invalid")
+    first_errors = weakref.ref(state.errors)
+    for value in (b"also invalid", b"still invalid"):
+        state = put(state, value)
+    gc.collect()
+    assert first_errors() is None
