@@ -4,7 +4,12 @@
 # As in any overlay, paths are relative to the first file.
 
 x-replica: &replica
-  image: ${DKV_IMAGE}-greeter
+  build:
+    context: ..
+    dockerfile: examples/fastapi_service/Dockerfile
+    args:
+      BASE_IMAGE: ${DKV_BASE_IMAGE}
+      PIP_INDEX_URL: ${PIP_INDEX_URL}
   init: true
   read_only: true
   cap_drop: [ALL]
@@ -35,12 +40,6 @@ services:
 
   web1:
     <<: *replica
-    build:
-      context: ..
-      dockerfile: examples/fastapi_service/Dockerfile
-      args:
-        BASE_IMAGE: ${DKV_BASE_IMAGE}
-        PIP_INDEX_URL: ${PIP_INDEX_URL}
     hostname: web1
     ports: ["127.0.0.1:${GREETER_PORT_1:-8001}:8000"]
 

@@ -64,8 +64,8 @@ def compose() -> Iterator[Compose]:
             wait_for(replica, "/health")
         yield compose
     finally:
-        compose("down", "--volumes", "--remove-orphans", "--timeout", "5")
-        run("docker", "image", "rm", "--force", PROJECT, f"{PROJECT}-greeter")
+        compose("down", "--volumes", "--rmi", "local", "--remove-orphans", "--timeout", "5")
+        run("docker", "image", "rm", "--force", PROJECT)
 
 
 @pytest.mark.parametrize("command", ["put config/greeter/settings x", "get other"])
