@@ -2,12 +2,13 @@
 
 import time
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 
 import pytest
 from fastapi.testclient import TestClient
 from greeter import create_app
 
-from dkv import AsyncClient, Client
+from dkv import AsyncClient, Client, Denied
 from dkv.testing import MemoryCluster
 
 
@@ -43,6 +44,7 @@ def test_invalid_settings_are_ignored(
     web: TestClient, dkv_client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     dkv_client.put("config/greeter/settings", '{"report_interval": 7}')
+    wait_until(lambda: web.get("/settings").json()["report_interval"] == 7)
     dkv_client.put("config/greeter/settings", '{"report_interval": -1}')
     wait_until(lambda: "ValidationError" in caplog.text)
     assert web.get("/settings").json()["report_interval"] == 7
@@ -65,7 +67,11 @@ def test_second_replica_takes_over(dkv_cluster: MemoryCluster, dkv_client: Clien
             dkv_cluster.reconnect(first_client)
 
 
-def test_health_check_fails_without_access(web: TestClient, dkv_cluster: MemoryCluster) -> None:
-    assert web.get("/health").is_success
-    dkv_cluster.revoke("greeter")
-    wait_until(lambda: web.get("/health").status_code == 503)
+def test_health_check_fails_without_access(dkv_cluster: MemoryCluster) -> None:
+    with ExitStack() as service:
+        web = service.enter_context(TestClient(create_app(connect(dkv_cluster))))
+        assert web.get("/health").is_success
+        dkv_cluster.revoke("greeter")
+        wait_until(lambda: web.get("/health").status_code == 503)
+        with pytest.raises(Denied):
+            service.close()

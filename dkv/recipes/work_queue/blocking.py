@@ -1,6 +1,7 @@
 """The work queue for `Client`."""
 
 import asyncio
+import inspect
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -226,10 +227,14 @@ class WorkQueue:
         async def handle(claimed: AsyncJob) -> None:
             job = Job(background, claimed)
             try:
-                await start_thread(job)
+                result = await start_thread(job)
             except asyncio.CancelledError:
                 job.lost.set()
                 raise
+            # The work has not been done, so the job must not be acknowledged.
+            if inspect.iscoroutine(result):
+                result.close()
+                raise TypeError("the handler returned a coroutine; use AsyncWorkQueue")
 
         inner = _ThreadWorker(background.kv, self._inner, handle, concurrency, shutdown_timeout)
         return Worker(background, inner)

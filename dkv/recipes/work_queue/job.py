@@ -97,6 +97,11 @@ class BaseJob:
         return self._claim.revision
 
     @property
+    def remaining(self) -> float:
+        """Seconds for which the claim is guaranteed not to expire, or 0 if it has ended."""
+        return self._claim.lease.remaining
+
+    @property
     def held(self) -> Compare:
         """A transaction condition that is true only until this claim ends."""
         return If.revision(self._claim.keys.claim) == self._claim.revision
@@ -172,7 +177,7 @@ class AsyncJob(BaseJob):
         """
         move = self._build_move(self._retry_delay if delay is None else delay)
         try:
-            if self._claim.lease.remaining:
+            if self.remaining:
                 # A job that an operator has deleted must not come back.
                 await self._kv.txn([self.held, If.exists(self._claim.keys.job)], move)
         except RequestError as error:
@@ -217,17 +222,22 @@ class AsyncJob(BaseJob):
 
     async def _ack_with_retries(self, operations: Sequence[Do]) -> bool:
         """Return whether this claim has acknowledged the job, or raise `Uncertain`."""
-        while self._claim.lease.remaining or self._may_be_acknowledged:
+        while self.remaining or self._may_be_acknowledged:
             try:
                 if await self._send_ack(operations):
                     return True
                 # The claim has ended, so no earlier request can still be applied after this read.
                 was_acknowledged = self._may_be_acknowledged and await self._read_outcome()
             except TRANSIENT_ERRORS as error:
-                if self._may_be_acknowledged and not self._claim.lease.remaining:
+                if self._may_be_acknowledged and not self.remaining:
                     raise self._unknown_outcome() from error
                 await asyncio.sleep(RETRY_DELAY_S)
                 continue
+            except RequestError as error:
+                # The rejection of a retry says nothing about the request before it.
+                if self._may_be_acknowledged:
+                    raise self._unknown_outcome() from error
+                raise
             if was_acknowledged is None:
                 raise self._unknown_outcome()
             return was_acknowledged

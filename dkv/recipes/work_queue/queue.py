@@ -194,6 +194,10 @@ class AsyncWorkQueue:
             if job is not None:
                 await job.release()
             raise
+        # During an outage, releasing the lock can take longer than the claim lasts.
+        if job is not None and not job.remaining:
+            await job.release()
+            return None
         return job
 
     async def _wait_and_claim(self, deadline: float) -> AsyncJob | None:

@@ -2,18 +2,25 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
+from typing import Protocol
+from weakref import WeakSet
 
 from dkv.client import AsyncClient, Code, Invalid, Rejected
 from dkv.recipes.base import AsyncBackgroundRecipe, describe_error, invoke, logger
 from dkv.recipes.work_queue.job import AsyncJob, check_seconds
 
-if TYPE_CHECKING:
-    from dkv.recipes.work_queue.queue import AsyncWorkQueue
-
 # A worker outlasts these errors, because an operator can fix them without restarting it.
 _CAPACITY_CODES = (Code.QUOTA, Code.DISK_LOW, Code.LEASES_FULL)
 _CAPACITY_RETRY_S = 5.0
+
+
+class _Queue(Protocol):
+    """The part of `AsyncWorkQueue` that a worker uses."""
+
+    @property
+    def name(self) -> str: ...
+    async def count(self) -> int: ...
+    async def claim(self) -> AsyncJob: ...
 
 
 class AsyncWorker(AsyncBackgroundRecipe):
@@ -22,7 +29,7 @@ class AsyncWorker(AsyncBackgroundRecipe):
     def __init__(
         self,
         client: AsyncClient,
-        queue: "AsyncWorkQueue",
+        queue: _Queue,
         handler: Callable[[AsyncJob], Awaitable[object]],
         concurrency: int,
         shutdown_timeout: float,
@@ -40,6 +47,7 @@ class AsyncWorker(AsyncBackgroundRecipe):
         self._concurrency = concurrency
         self._shutdown_timeout = shutdown_timeout
         self._jobs: dict[asyncio.Task[None], AsyncJob] = {}
+        self._cancelled: WeakSet[asyncio.Task[None]] = WeakSet()
 
     async def _run(self) -> None:
         # Let `start` fail if the cluster is unreachable, or the client may not read the queue.
@@ -79,7 +87,7 @@ class AsyncWorker(AsyncBackgroundRecipe):
     async def _handle(self, job: AsyncJob) -> None:
         task = asyncio.current_task()
         assert task is not None
-        job.observe_loss(lambda: _cancel_once(task))
+        job.observe_loss(lambda: self._cancel_once(task))
         try:
             await invoke(self._handler, job)
         except asyncio.CancelledError as error:
@@ -90,17 +98,22 @@ class AsyncWorker(AsyncBackgroundRecipe):
 
     async def _finish_jobs(self) -> None:
         """Wait for the jobs in progress, and cancel those that take too long."""
+        jobs = list(self._jobs.values())
         try:
             if self._jobs:
                 await asyncio.wait(self._jobs, timeout=self._shutdown_timeout)
         finally:
             for task in self._jobs:
-                _cancel_once(task)
+                self._cancel_once(task)
             if self._jobs:
                 await asyncio.wait(self._jobs)
+            # A task that was cancelled before its first step has not released its job.
+            for job in jobs:
+                await job.release()
 
-
-def _cancel_once(task: asyncio.Task[None]) -> None:
-    """Cancel a task, without interrupting the cleanup after an earlier cancellation."""
-    if not task.cancelling():
-        task.cancel()
+    def _cancel_once(self, task: asyncio.Task[None]) -> None:
+        """Cancel a task, without interrupting the cleanup after an earlier call."""
+        # `task.cancelling()` would also count the handler's own timeouts, which it may survive.
+        if task not in self._cancelled:
+            self._cancelled.add(task)
+            task.cancel()

@@ -14,6 +14,9 @@ from tests.support.docker import COMPOSE_DIRECTORY, find_base_image, find_compos
 from tests.support.external_commands import MissingPrerequisiteError, run
 from tests.support.waiting import wait_until
 
+# The first test also builds the images.
+pytestmark = pytest.mark.timeout(900)
+
 PROJECT = "dkv-example-test"
 PORTS = {"web1": 24_101, "web2": 24_102}
 ENVIRONMENT = {
@@ -70,7 +73,7 @@ def compose() -> Iterator[Compose]:
 
 @pytest.mark.parametrize("command", ["put config/greeter/settings x", "get other"])
 def test_service_has_least_privilege(compose: Compose, command: str) -> None:
-    script = f"/opt/greeter/bin/dkvctl --json {command} 2>&1 || true"
+    script = f"/opt/greeter/bin/dkvctl {command} -o json 2>&1 || true"
     assert "denied" in compose("exec", "-T", "web1", "sh", "-c", script)
 
 
@@ -92,4 +95,4 @@ def test_other_replica_takes_over_from_a_killed_leader(compose: Compose) -> None
     compose("stop", survivor)
     logs = compose("logs", survivor)
     assert "Application shutdown complete" in logs
-    assert not compose("run", "--rm", "-T", "ctl", "list", "greeter/reporter/")
+    assert "reporter" not in compose("run", "--rm", "-T", "ctl", "list", "greeter/reporter/")

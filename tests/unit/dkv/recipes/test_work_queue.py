@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
 from typing import Any
@@ -325,7 +326,7 @@ async def test_worker_continues_after_a_failure(
 
     async def handle(job: AsyncJob) -> None:
         seen.append(job.text)
-        if job.text == "bad":
+        if job.id == job_id:
             raise error(job.text)
 
     job_id = queue.put("bad")
@@ -398,3 +399,84 @@ def test_blocking_worker_signals_its_handlers(
     assert second.lost.is_set()
     finish.release()
     assert drain(queue) == ["slow"]
+
+
+async def test_rejection_after_an_uncertain_ack_is_uncertain(
+    cluster: MemoryCluster, async_kv: AsyncClient, async_queue: AsyncWorkQueue
+) -> None:
+    await async_queue.put("a")
+    job = await async_queue.claim()
+    time_out_next_txn(async_kv, applied=True, meanwhile=partial(cluster.revoke, "app"))
+    with pytest.raises(Uncertain):
+        await job.ack()
+
+
+async def test_claim_that_expires_during_the_handover_is_not_returned(
+    cluster: MemoryCluster, kv: Client, async_kv: AsyncClient, async_queue: AsyncWorkQueue
+) -> None:
+    lock = async_kv.lock("q/.workers", ttl=TTL_S)
+    release = lock.release
+
+    async def release_after_an_outage() -> None:
+        witness = await async_kv.lease(TTL_S)
+        expire_leases(cluster, async_kv)
+        await witness.lost.wait()
+        await release()
+
+    lock.release = release_after_an_outage
+    with patch.object(async_kv, "lock", return_value=lock):
+        claim = asyncio.create_task(async_queue.claim())
+        await wait_for_idle_workers(kv, 1)
+    await async_queue.put("a")
+    await (await claim).ack()
+
+
+async def test_shutdown_cancels_a_handler_during_its_own_timeout(
+    async_queue: AsyncWorkQueue, queue: WorkQueue
+) -> None:
+    timed_out = asyncio.Event()
+
+    async def handle(_job: AsyncJob) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0):
+                try:
+                    await asyncio.Event().wait()
+                finally:
+                    timed_out.set()
+                    await asyncio.sleep(WAIT_TIMEOUT_S)
+
+    queue.put("a")
+    async with async_queue.worker(handle, shutdown_timeout=0):
+        await timed_out.wait()
+    assert drain(queue) == ["a"]
+
+
+@pytest.mark.parametrize("concurrency", [1, 2])
+async def test_job_is_released_if_its_task_never_starts(
+    async_kv: AsyncClient, async_queue: AsyncWorkQueue, queue: WorkQueue, concurrency: int
+) -> None:
+    def create_and_cancel(coroutine: Any) -> asyncio.Task[None]:
+        # Closing the client cancels both the worker's task and the new one.
+        asyncio.get_running_loop().call_soon(asyncio.current_task().cancel)
+        task = asyncio.create_task(coroutine)
+        task.cancel()
+        return task
+
+    async with async_queue.worker(AsyncJob.ack, concurrency=concurrency) as worker:
+        async_kv.create_task = create_and_cancel
+        queue.put("a")
+        await worker.wait_closed()
+    assert drain(queue) == ["a"]
+
+
+def test_blocking_worker_keeps_a_job_whose_handler_returns_a_coroutine(queue: WorkQueue) -> None:
+    called = threading.Event()
+
+    def handle(_job: Job) -> object:
+        called.set()
+        return asyncio.sleep(0)
+
+    queue.put("a")
+    with queue.worker(handle, shutdown_timeout=TTL_S):
+        assert called.wait(WAIT_TIMEOUT_S)
+    assert queue.count() == 1
