@@ -133,6 +133,9 @@ def _find_affected_modules() -> set[str]:
 
 def _find_imports(module: str) -> set[str]:
     """Return the modules of dkv that a module imports."""
+    if module == "dkv":
+        # The package imports the client only on demand, which never happens in a node.
+        return set()
     file = sys.modules[module].__file__
     assert file is not None
     names = set[str]()

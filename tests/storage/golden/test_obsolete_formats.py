@@ -16,6 +16,7 @@ import pytest
 
 from dkv.errors import ExitCode
 from tests.storage.golden import RELEASES, sample_node
+from tests.support.platforms import linux_only
 from tests.support.processes.insecure_dkvctl import run_dkvctl
 from tests.support.processes.releases import (
     COMMIT_0_4_0,
@@ -25,7 +26,10 @@ from tests.support.processes.releases import (
 )
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.skipif(not has_commit(COMMIT_0_4_0), reason="git lacks dkv 0.4.0")
+pytestmark = [
+    pytest.mark.skipif(not has_commit(COMMIT_0_4_0), reason="git lacks dkv 0.4.0"),
+    linux_only("dkv 0.4.0"),
+]
 
 
 @pytest.fixture
