@@ -131,6 +131,12 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
             )
         if not callable(decode) or inspect.iscoroutinefunction(decode):
             raise TypeError("`decode` is not a plain function; pass one that takes bytes")
+        # These would fail silently: `str(b"a")` is "b'a'", and `bool(b"false")` is True.
+        if decode in (str, bool):
+            raise TypeError(
+                f"`decode={decode.__name__}` does not parse bytes; "
+                "pass `bytes.decode` for text, or `json.loads` for true and false"
+            )
         self._decode = decode
         self._on_change = on_change
         self._on_error = on_error

@@ -256,7 +256,7 @@ class AsyncWorkQueue:
             outcome = await self._kv.txn(
                 [If.exists(keys.job), If.absent(keys.claim)],
                 [
-                    Do.put(keys.claim, b"claimed", lease=lease),
+                    Do.put(keys.claim, self._kv.default_lock_value(), lease=lease),
                     Do.add(keys.attempts),
                     Do.get(keys.job),
                 ],

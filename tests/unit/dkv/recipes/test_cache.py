@@ -236,3 +236,9 @@ def test_closes_although_a_callback_swallows_the_cancellation(cleanup_fails: boo
 
     with MemoryCluster() as cluster:
         asyncio.run(scenario(cluster))
+
+
+@pytest.mark.parametrize("decode", [str, bool])
+def test_types_that_misread_bytes_are_rejected_as_decoders(decode: type) -> None:
+    with MemoryCluster() as cluster, pytest.raises(TypeError, match="does not parse bytes"):
+        Cache(cluster.client(), "", decode=decode)

@@ -480,3 +480,9 @@ def test_blocking_worker_keeps_a_job_whose_handler_returns_a_coroutine(queue: Wo
     with queue.worker(handle, shutdown_timeout=TTL_S):
         assert called.wait(WAIT_TIMEOUT_S)
     assert queue.count() == 1
+
+
+def test_a_claim_names_its_worker(kv: Client, queue: WorkQueue) -> None:
+    queue.put("a")
+    with queue.claim():
+        assert [item.text for item in kv.list("q/.claims/")] == [kv.default_lock_value()]
