@@ -210,7 +210,7 @@ RECIPES = (
         "A worker can acknowledge a job after its claim has expired.",
         FaultTest(WorkQueueWorkload, pause_clients),
         (
-            Edit(AsyncJob, "_ack_with_retries", "while self._claim.lease.remaining", "while True"),
+            Edit(AsyncJob, "_ack_with_retries", "while self.remaining", "while True"),
             Edit(AsyncJob, "_send_ack", "[self.held], then", "[], then[:-1]"),
         ),
     ),
