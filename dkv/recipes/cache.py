@@ -107,7 +107,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
 
     `decode` and the callbacks run in the event loop. The callbacks may be coroutine functions::
 
-        async with AsyncCache(kv, "config/", decode=Settings.model_validate_json) as config:
+        async with AsyncCache(kv, "config/", decode=Settings) as config:
             print(config["web"].workers)
     """
 
@@ -116,7 +116,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         kv: AsyncClient,
         prefix: Key,
         *,
-        decode: Callable[[bytes], T] = bytes,  # type: ignore[assignment]
+        decode: Callable[[bytes], T] | type[T] = bytes,  # type: ignore[assignment]
         on_change: Callable[[CacheChange[T]], object] | None = None,
         on_error: Callable[[str, Exception], object] | None = None,
         on_stale: Callable[[bool], object] | None = None,
@@ -137,7 +137,9 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
                 f"`decode={decode.__name__}` does not parse bytes; "
                 "pass `bytes.decode` for text, or `json.loads` for true and false"
             )
-        self._decode = decode
+        # The constructor of a pydantic model takes fields, not bytes.
+        parser: Any = getattr(decode, "model_validate_json", decode)
+        self._decode: Callable[[bytes], T] = parser
         self._on_change = on_change
         self._on_error = on_error
         self._on_stale = on_stale
@@ -388,8 +390,9 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
         kv: The client, which needs read access to the prefix.
         prefix: The prefix. The mapping's keys are the text after it. Bytes that are not UTF-8 are
             represented as by the error handler "surrogateescape".
-        decode: Converts a stored value. If it raises, the key keeps its last valid value, or is
-            absent if it has none. Readers share the result, and must not modify it.
+        decode: A callable that converts a value's bytes, or a pydantic model for JSON values. If it
+            raises, the key keeps its last valid value, or is absent if it has none. Readers share
+            the result, and must not modify it.
         on_change: Called with a `CacheChange` for the initial contents, before `start` returns,
             and then whenever they change. Revisions that arrive together cause one call.
         on_error: Called with the key and the exception if `decode` raises.
@@ -405,7 +408,7 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
         kv: Client,
         prefix: Key,
         *,
-        decode: Callable[[bytes], T] = bytes,  # type: ignore[assignment]
+        decode: Callable[[bytes], T] | type[T] = bytes,  # type: ignore[assignment]
         on_change: Callable[[CacheChange[T]], object] | None = None,
         on_error: Callable[[str, Exception], object] | None = None,
         on_stale: Callable[[bool], object] | None = None,

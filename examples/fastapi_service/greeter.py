@@ -40,7 +40,7 @@ def create_app(client: AsyncClient | None = None) -> FastAPI:
     kv = client or AsyncClient()
 
     # Live configuration. An invalid update is logged, and the last valid one stays in effect.
-    config = AsyncCache(kv, "config/greeter/", decode=Settings.model_validate_json)
+    config = AsyncCache(kv, "config/greeter/", decode=Settings)
 
     def settings() -> Settings:
         return config.get("settings", Settings())
