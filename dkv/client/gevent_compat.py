@@ -24,7 +24,7 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from dkv.host.polling import MAX_SLEEP_S, POLL_FUNCTION
+from dkv.host.polling import MAX_SLEEP_S, MIN_SLEEP_S, POLL_FUNCTION
 
 
 def _gevent() -> Any:
@@ -134,7 +134,7 @@ class Wakeup:
     def sleep(self, seconds: float = MAX_SLEEP_S) -> None:
         """Sleep until `notify` is called or the timeout expires."""
         with suppress(_queue.Empty):
-            self._notifications.get(timeout=seconds)
+            self._notifications.get(timeout=max(seconds, MIN_SLEEP_S))
 
 
 if TYPE_CHECKING:

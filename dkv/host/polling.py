@@ -22,6 +22,8 @@ POLLIN = 1
 # A waiting thread rechecks its condition at least this often, even without a wakeup. On Windows,
 # Ctrl-C interrupts neither `select` nor the wait for a lock, so this is also its longest delay.
 MAX_SLEEP_S = 0.1 if sys.platform == "win32" else 1.0
+# On Windows, gevent warns of a timer that is shorter than this.
+MIN_SLEEP_S = 0.001
 
 
 class Poll(Protocol):
@@ -60,6 +62,8 @@ if sys.platform == "win32":
 
         def poll(self, timeout_ms: float | None, /) -> list[tuple[int, int]]:
             timeout_s = None if timeout_ms is None else min(timeout_ms / 1_000, MAX_SLEEP_S)
+            if timeout_s:
+                timeout_s = max(timeout_s, MIN_SLEEP_S)
             readable, _writable, _failed = self._select(self._descriptors, [], [], timeout_s)
             return [(descriptor, POLLIN) for descriptor in readable]
 
