@@ -62,8 +62,6 @@ if sys.platform == "win32":
 
         def poll(self, timeout_ms: float | None, /) -> list[tuple[int, int]]:
             timeout_s = None if timeout_ms is None else min(timeout_ms / 1_000, MAX_SLEEP_S)
-            if timeout_s:
-                timeout_s = max(timeout_s, MIN_SLEEP_S)
             readable, _writable, _failed = self._select(self._descriptors, [], [], timeout_s)
             return [(descriptor, POLLIN) for descriptor in readable]
 
