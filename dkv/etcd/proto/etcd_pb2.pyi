@@ -253,6 +253,23 @@ class RangeResponse(google.protobuf.message.Message):
 global___RangeResponse = RangeResponse
 
 @typing.final
+class RangeStreamResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RANGE_RESPONSE_FIELD_NUMBER: builtins.int
+    @property
+    def range_response(self) -> global___RangeResponse: ...
+    def __init__(
+        self,
+        *,
+        range_response: global___RangeResponse | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["range_response", b"range_response"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["range_response", b"range_response"]) -> None: ...
+
+global___RangeStreamResponse = RangeStreamResponse
+
+@typing.final
 class PutRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -988,6 +1005,118 @@ class MemberListResponse(google.protobuf.message.Message):
 global___MemberListResponse = MemberListResponse
 
 @typing.final
+class MemberRemoveRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ID_FIELD_NUMBER: builtins.int
+    ID: builtins.int
+    def __init__(
+        self,
+        *,
+        ID: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ID", b"ID"]) -> None: ...
+
+global___MemberRemoveRequest = MemberRemoveRequest
+
+@typing.final
+class MemberRemoveResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: builtins.int
+    MEMBERS_FIELD_NUMBER: builtins.int
+    @property
+    def header(self) -> global___ResponseHeader: ...
+    @property
+    def members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Member]: ...
+    def __init__(
+        self,
+        *,
+        header: global___ResponseHeader | None = ...,
+        members: collections.abc.Iterable[global___Member] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["header", b"header", "members", b"members"]) -> None: ...
+
+global___MemberRemoveResponse = MemberRemoveResponse
+
+@typing.final
+class MemberUpdateRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ID_FIELD_NUMBER: builtins.int
+    PEERURLS_FIELD_NUMBER: builtins.int
+    ID: builtins.int
+    @property
+    def peerURLs(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        ID: builtins.int = ...,
+        peerURLs: collections.abc.Iterable[builtins.str] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ID", b"ID", "peerURLs", b"peerURLs"]) -> None: ...
+
+global___MemberUpdateRequest = MemberUpdateRequest
+
+@typing.final
+class MemberUpdateResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: builtins.int
+    MEMBERS_FIELD_NUMBER: builtins.int
+    @property
+    def header(self) -> global___ResponseHeader: ...
+    @property
+    def members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Member]: ...
+    def __init__(
+        self,
+        *,
+        header: global___ResponseHeader | None = ...,
+        members: collections.abc.Iterable[global___Member] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["header", b"header", "members", b"members"]) -> None: ...
+
+global___MemberUpdateResponse = MemberUpdateResponse
+
+@typing.final
+class MemberPromoteRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ID_FIELD_NUMBER: builtins.int
+    ID: builtins.int
+    def __init__(
+        self,
+        *,
+        ID: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ID", b"ID"]) -> None: ...
+
+global___MemberPromoteRequest = MemberPromoteRequest
+
+@typing.final
+class MemberPromoteResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: builtins.int
+    MEMBERS_FIELD_NUMBER: builtins.int
+    @property
+    def header(self) -> global___ResponseHeader: ...
+    @property
+    def members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Member]: ...
+    def __init__(
+        self,
+        *,
+        header: global___ResponseHeader | None = ...,
+        members: collections.abc.Iterable[global___Member] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["header", b"header", "members", b"members"]) -> None: ...
+
+global___MemberPromoteResponse = MemberPromoteResponse
+
+@typing.final
 class AlarmRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -1244,6 +1373,74 @@ class HashKVResponse(google.protobuf.message.Message):
 global___HashKVResponse = HashKVResponse
 
 @typing.final
+class SnapshotRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+global___SnapshotRequest = SnapshotRequest
+
+@typing.final
+class SnapshotResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: builtins.int
+    REMAINING_BYTES_FIELD_NUMBER: builtins.int
+    BLOB_FIELD_NUMBER: builtins.int
+    VERSION_FIELD_NUMBER: builtins.int
+    remaining_bytes: builtins.int
+    blob: builtins.bytes
+    version: builtins.str
+    @property
+    def header(self) -> global___ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: global___ResponseHeader | None = ...,
+        remaining_bytes: builtins.int = ...,
+        blob: builtins.bytes = ...,
+        version: builtins.str = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["blob", b"blob", "header", b"header", "remaining_bytes", b"remaining_bytes", "version", b"version"]) -> None: ...
+
+global___SnapshotResponse = SnapshotResponse
+
+@typing.final
+class MoveLeaderRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TARGETID_FIELD_NUMBER: builtins.int
+    targetID: builtins.int
+    def __init__(
+        self,
+        *,
+        targetID: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["targetID", b"targetID"]) -> None: ...
+
+global___MoveLeaderRequest = MoveLeaderRequest
+
+@typing.final
+class MoveLeaderResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: builtins.int
+    @property
+    def header(self) -> global___ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: global___ResponseHeader | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+
+global___MoveLeaderResponse = MoveLeaderResponse
+
+@typing.final
 class AuthenticateRequest(google.protobuf.message.Message):
     """---- Auth service ----"""
 
@@ -1284,6 +1481,60 @@ class AuthenticateResponse(google.protobuf.message.Message):
 global___AuthenticateResponse = AuthenticateResponse
 
 @typing.final
+class AuthEnableRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+global___AuthEnableRequest = AuthEnableRequest
+
+@typing.final
+class AuthEnableResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: builtins.int
+    @property
+    def header(self) -> global___ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: global___ResponseHeader | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+
+global___AuthEnableResponse = AuthEnableResponse
+
+@typing.final
+class AuthDisableRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+global___AuthDisableRequest = AuthDisableRequest
+
+@typing.final
+class AuthDisableResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: builtins.int
+    @property
+    def header(self) -> global___ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: global___ResponseHeader | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+
+global___AuthDisableResponse = AuthDisableResponse
+
+@typing.final
 class AuthStatusRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -1315,6 +1566,204 @@ class AuthStatusResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["authRevision", b"authRevision", "enabled", b"enabled", "header", b"header"]) -> None: ...
 
 global___AuthStatusResponse = AuthStatusResponse
+
+@typing.final
+class UserAddOptions(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NO_PASSWORD_FIELD_NUMBER: builtins.int
+    no_password: builtins.bool
+    def __init__(
+        self,
+        *,
+        no_password: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["no_password", b"no_password"]) -> None: ...
+
+global___UserAddOptions = UserAddOptions
+
+@typing.final
+class AuthUserAddRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    PASSWORD_FIELD_NUMBER: builtins.int
+    OPTIONS_FIELD_NUMBER: builtins.int
+    HASHEDPASSWORD_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    password: builtins.str
+    hashedPassword: builtins.str
+    @property
+    def options(self) -> global___UserAddOptions: ...
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        password: builtins.str = ...,
+        options: global___UserAddOptions | None = ...,
+        hashedPassword: builtins.str = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["options", b"options"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["hashedPassword", b"hashedPassword", "name", b"name", "options", b"options", "password", b"password"]) -> None: ...
+
+global___AuthUserAddRequest = AuthUserAddRequest
+
+@typing.final
+class AuthUserAddResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: builtins.int
+    @property
+    def header(self) -> global___ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: global___ResponseHeader | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+
+global___AuthUserAddResponse = AuthUserAddResponse
+
+@typing.final
+class AuthUserDeleteRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["name", b"name"]) -> None: ...
+
+global___AuthUserDeleteRequest = AuthUserDeleteRequest
+
+@typing.final
+class AuthUserDeleteResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: builtins.int
+    @property
+    def header(self) -> global___ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: global___ResponseHeader | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+
+global___AuthUserDeleteResponse = AuthUserDeleteResponse
+
+@typing.final
+class AuthUserChangePasswordRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    PASSWORD_FIELD_NUMBER: builtins.int
+    HASHEDPASSWORD_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    password: builtins.str
+    hashedPassword: builtins.str
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        password: builtins.str = ...,
+        hashedPassword: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["hashedPassword", b"hashedPassword", "name", b"name", "password", b"password"]) -> None: ...
+
+global___AuthUserChangePasswordRequest = AuthUserChangePasswordRequest
+
+@typing.final
+class AuthUserChangePasswordResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: builtins.int
+    @property
+    def header(self) -> global___ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: global___ResponseHeader | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+
+global___AuthUserChangePasswordResponse = AuthUserChangePasswordResponse
+
+@typing.final
+class AuthUserGrantRoleRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    USER_FIELD_NUMBER: builtins.int
+    ROLE_FIELD_NUMBER: builtins.int
+    user: builtins.str
+    role: builtins.str
+    def __init__(
+        self,
+        *,
+        user: builtins.str = ...,
+        role: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["role", b"role", "user", b"user"]) -> None: ...
+
+global___AuthUserGrantRoleRequest = AuthUserGrantRoleRequest
+
+@typing.final
+class AuthUserGrantRoleResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: builtins.int
+    @property
+    def header(self) -> global___ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: global___ResponseHeader | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+
+global___AuthUserGrantRoleResponse = AuthUserGrantRoleResponse
+
+@typing.final
+class AuthUserRevokeRoleRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    ROLE_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    role: builtins.str
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        role: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["name", b"name", "role", b"role"]) -> None: ...
+
+global___AuthUserRevokeRoleRequest = AuthUserRevokeRoleRequest
+
+@typing.final
+class AuthUserRevokeRoleResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: builtins.int
+    @property
+    def header(self) -> global___ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: global___ResponseHeader | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+
+global___AuthUserRevokeRoleResponse = AuthUserRevokeRoleResponse
 
 @typing.final
 class AuthUserListRequest(google.protobuf.message.Message):
@@ -1382,6 +1831,145 @@ class AuthUserGetResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["header", b"header", "roles", b"roles"]) -> None: ...
 
 global___AuthUserGetResponse = AuthUserGetResponse
+
+@typing.final
+class AuthRoleAddRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["name", b"name"]) -> None: ...
+
+global___AuthRoleAddRequest = AuthRoleAddRequest
+
+@typing.final
+class AuthRoleAddResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: builtins.int
+    @property
+    def header(self) -> global___ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: global___ResponseHeader | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+
+global___AuthRoleAddResponse = AuthRoleAddResponse
+
+@typing.final
+class AuthRoleDeleteRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ROLE_FIELD_NUMBER: builtins.int
+    role: builtins.str
+    def __init__(
+        self,
+        *,
+        role: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["role", b"role"]) -> None: ...
+
+global___AuthRoleDeleteRequest = AuthRoleDeleteRequest
+
+@typing.final
+class AuthRoleDeleteResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: builtins.int
+    @property
+    def header(self) -> global___ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: global___ResponseHeader | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+
+global___AuthRoleDeleteResponse = AuthRoleDeleteResponse
+
+@typing.final
+class AuthRoleGrantPermissionRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    PERM_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    @property
+    def perm(self) -> global___Permission: ...
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        perm: global___Permission | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["perm", b"perm"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["name", b"name", "perm", b"perm"]) -> None: ...
+
+global___AuthRoleGrantPermissionRequest = AuthRoleGrantPermissionRequest
+
+@typing.final
+class AuthRoleGrantPermissionResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: builtins.int
+    @property
+    def header(self) -> global___ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: global___ResponseHeader | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+
+global___AuthRoleGrantPermissionResponse = AuthRoleGrantPermissionResponse
+
+@typing.final
+class AuthRoleRevokePermissionRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ROLE_FIELD_NUMBER: builtins.int
+    KEY_FIELD_NUMBER: builtins.int
+    RANGE_END_FIELD_NUMBER: builtins.int
+    role: builtins.str
+    key: builtins.bytes
+    range_end: builtins.bytes
+    def __init__(
+        self,
+        *,
+        role: builtins.str = ...,
+        key: builtins.bytes = ...,
+        range_end: builtins.bytes = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["key", b"key", "range_end", b"range_end", "role", b"role"]) -> None: ...
+
+global___AuthRoleRevokePermissionRequest = AuthRoleRevokePermissionRequest
+
+@typing.final
+class AuthRoleRevokePermissionResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: builtins.int
+    @property
+    def header(self) -> global___ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: global___ResponseHeader | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
+
+global___AuthRoleRevokePermissionResponse = AuthRoleRevokePermissionResponse
 
 @typing.final
 class AuthRoleListRequest(google.protobuf.message.Message):
@@ -1732,6 +2320,124 @@ class ResignResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["header", b"header"]) -> None: ...
 
 global___ResignResponse = ResignResponse
+
+@typing.final
+class StoredLease(google.protobuf.message.Message):
+    """---- Records in etcd's snapshot file ----"""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ID_FIELD_NUMBER: builtins.int
+    TTL_FIELD_NUMBER: builtins.int
+    REMAININGTTL_FIELD_NUMBER: builtins.int
+    ID: builtins.int
+    TTL: builtins.int
+    RemainingTTL: builtins.int
+    def __init__(
+        self,
+        *,
+        ID: builtins.int = ...,
+        TTL: builtins.int = ...,
+        RemainingTTL: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ID", b"ID", "RemainingTTL", b"RemainingTTL", "TTL", b"TTL"]) -> None: ...
+
+global___StoredLease = StoredLease
+
+@typing.final
+class StoredUser(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    PASSWORD_FIELD_NUMBER: builtins.int
+    ROLES_FIELD_NUMBER: builtins.int
+    OPTIONS_FIELD_NUMBER: builtins.int
+    name: builtins.bytes
+    password: builtins.bytes
+    @property
+    def roles(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def options(self) -> global___UserAddOptions: ...
+    def __init__(
+        self,
+        *,
+        name: builtins.bytes = ...,
+        password: builtins.bytes = ...,
+        roles: collections.abc.Iterable[builtins.str] | None = ...,
+        options: global___UserAddOptions | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["options", b"options"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["name", b"name", "options", b"options", "password", b"password", "roles", b"roles"]) -> None: ...
+
+global___StoredUser = StoredUser
+
+@typing.final
+class StoredRole(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    KEYPERMISSION_FIELD_NUMBER: builtins.int
+    name: builtins.bytes
+    @property
+    def keyPermission(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Permission]: ...
+    def __init__(
+        self,
+        *,
+        name: builtins.bytes = ...,
+        keyPermission: collections.abc.Iterable[global___Permission] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["keyPermission", b"keyPermission", "name", b"name"]) -> None: ...
+
+global___StoredRole = StoredRole
+
+@typing.final
+class HealthCheckRequest(google.protobuf.message.Message):
+    """---- gRPC's health service ----"""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: builtins.int
+    service: builtins.str
+    def __init__(
+        self,
+        *,
+        service: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["service", b"service"]) -> None: ...
+
+global___HealthCheckRequest = HealthCheckRequest
+
+@typing.final
+class HealthCheckResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    class _ServingStatus:
+        ValueType = typing.NewType("ValueType", builtins.int)
+        V: typing_extensions.TypeAlias = ValueType
+
+    class _ServingStatusEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[HealthCheckResponse._ServingStatus.ValueType], builtins.type):
+        DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+        UNKNOWN: HealthCheckResponse._ServingStatus.ValueType  # 0
+        SERVING: HealthCheckResponse._ServingStatus.ValueType  # 1
+        NOT_SERVING: HealthCheckResponse._ServingStatus.ValueType  # 2
+        SERVICE_UNKNOWN: HealthCheckResponse._ServingStatus.ValueType  # 3
+
+    class ServingStatus(_ServingStatus, metaclass=_ServingStatusEnumTypeWrapper): ...
+    UNKNOWN: HealthCheckResponse.ServingStatus.ValueType  # 0
+    SERVING: HealthCheckResponse.ServingStatus.ValueType  # 1
+    NOT_SERVING: HealthCheckResponse.ServingStatus.ValueType  # 2
+    SERVICE_UNKNOWN: HealthCheckResponse.ServingStatus.ValueType  # 3
+
+    STATUS_FIELD_NUMBER: builtins.int
+    status: global___HealthCheckResponse.ServingStatus.ValueType
+    def __init__(
+        self,
+        *,
+        status: global___HealthCheckResponse.ServingStatus.ValueType = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["status", b"status"]) -> None: ...
+
+global___HealthCheckResponse = HealthCheckResponse
 
 @typing.final
 class Empty(google.protobuf.message.Message):
