@@ -30,6 +30,7 @@ Level 4 (0.5.0; may change until that release):
       been reached. They can also undo a revocation.
     * Limits on the responses that a user's sessions cache, and on the keys that a request deletes.
     * The argument `credit` of `watch`, with which a node pushes several responses to one request.
+    * Lease ids of 63 bits, and leases without an owner.
 
 A released level never changes. `tests/storage/golden` contains files written at each such level.
 """

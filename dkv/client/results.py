@@ -143,7 +143,8 @@ class LeaseInfo(NamedTuple):
         id: The lease id.
         ttl: The granted time to live, in seconds.
         left: Seconds until the lease expires. It may be a second too high, so only display it.
-        owner: The certificate name of the client that was granted the lease.
+        owner: The certificate name of the client that was granted the lease. It is empty if the
+            lease was imported from etcd.
         count: The number of attached keys.
         keys: The attached keys. `Client.leases` returns only the first four.
     """

@@ -13,7 +13,7 @@ is the `User.password_id` of the password that it logged in with, if any.
 
 import re
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha256
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -22,7 +22,6 @@ from zlib import crc32
 from dkv.errors import Code
 from dkv.host.text import MAX_SHOWN_KEY_BYTES, quote_key
 from dkv.ids import is_valid_name
-from dkv.kv.leases import LeaseRecord
 from dkv.kv.response import OperationRejectedError
 from dkv.limits import MAX_GRANT_BYTES, MAX_RESERVED_REVOCATIONS, MAX_REVOCATIONS, MAX_USERS
 from dkv.messages.entries import TRUSTED_CALLER, Caller
@@ -39,7 +38,6 @@ _ROW_OVERHEAD_BYTES = 20
 # Error messages are abbreviated to these limits.
 _MAX_SHOWN_GRANTS = 8
 _SHELL_SAFE = re.compile(rb"[\w./:-]+")
-_NO_LEASES: Mapping[int, LeaseRecord] = MappingProxyType({})
 _NO_TOKEN_KEYS: Mapping[str, bytes] = MappingProxyType({})
 
 
@@ -159,6 +157,12 @@ class Permissions:
         index = bisect_right(bounds, start)
         return index % 2 == 1 and (index == len(bounds) or b"" < end <= bounds[index])
 
+    def next_bound(self, key: bytes, write: bool) -> bytes:
+        """Return the first key above `key` at which the permission changes, or empty if none."""
+        bounds = self._write_bounds if write else self._read_bounds
+        index = bisect_right(bounds, key)
+        return bounds[index] if index < len(bounds) else b""
+
 
 def _merge_ranges(grants: Iterable[Grant]) -> list[bytes]:
     """Merge the ranges of sorted grants into a list of alternating starts and ends.
@@ -178,6 +182,9 @@ def _merge_ranges(grants: Iterable[Grant]) -> list[bytes]:
 
 
 _NO_PERMISSIONS = Permissions(())
+
+# Takes a principal, its permissions and a lease id, and returns whether it may use that lease.
+LeaseCheck = Callable[[str, Permissions | None, int], bool]
 
 
 class Revoked(NamedTuple):
@@ -329,14 +336,14 @@ class Access:
         self,
         caller: Caller,
         op: Operation | TxnBody,
-        leases: Mapping[int, LeaseRecord] = _NO_LEASES,
+        may_use_lease: LeaseCheck | None = None,
     ) -> Denial | None:
         """Authorize an operation. The receiving node has already checked the caller's role.
 
         Args:
             caller: The authenticated sender.
             op: A valid operation, or the parsed body of a transaction.
-            leases: The existing leases by id. If omitted, lease ownership is not checked.
+            may_use_lease: Checks lease ownership. If omitted, any lease may be used.
 
         Returns:
             The reason for denying the operation, or None if it is permitted.
@@ -347,12 +354,12 @@ class Access:
             return None
         permissions = self.permissions_for(caller)
         if isinstance(op, Operation):
-            return _check_operation(caller.name, permissions, op, leases)
+            return _check_operation(caller.name, permissions, op, may_use_lease)
         for part in op.parts():
             if isinstance(part, Compare):
                 denial = _check_compare(caller.name, permissions, part)
             else:
-                denial = _check_operation(caller.name, permissions, part, leases)
+                denial = _check_operation(caller.name, permissions, part, may_use_lease)
             if denial:
                 return denial
         return None
@@ -615,13 +622,13 @@ def unpack_access(packed: bytes, previous: Access = UNRESTRICTED) -> Access:
 
 
 def _check_operation(
-    name: str, permissions: Permissions | None, op: Operation, leases: Mapping[int, LeaseRecord]
+    name: str, permissions: Permissions | None, op: Operation, may_use_lease: LeaseCheck | None
 ) -> Denial | None:
     kind = op.kind
     for argument, scope in _SCOPES_BY_OPERATION[kind.name]:
         if scope is Scope.LEASE:
             lease = getattr(op, argument)
-            if lease and lease in leases and leases[lease].owner != name:
+            if lease and may_use_lease and not may_use_lease(name, permissions, lease):
                 return ForeignLease(name, lease)
             if lease and permissions is not None and not permissions.has_write_grant:
                 return MissingGrant(name, permissions.summary(), kind.name, True, None)

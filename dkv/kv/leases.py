@@ -6,13 +6,12 @@ entries, so all replicas agree on them. A leader change therefore neither resets
 renewal.
 """
 
-from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Iterator
 from types import MappingProxyType
 from typing import NamedTuple
 
-from dkv.kv.records import LEASE_RECORD_BASE, Records
+from dkv.kv.records import Records, lease_of_record, lease_record_id
 from dkv.kv.sorted_set import SortedSet
 from dkv.limits import MAX_LEASE_ID, MAX_SUB_REVISIONS
 from dkv.packing import pack, unpack
@@ -20,6 +19,8 @@ from dkv.packing import pack, unpack
 # Bounds the work of one EXPIRE entry. A lease without keys counts as one key.
 # The limit equals the number of keys that one revision can change, so the largest lease fits.
 MAX_EXPIRED_KEYS_PER_ENTRY = MAX_SUB_REVISIONS
+# The owner of a lease that was imported from etcd, which does not record who granted a lease.
+NO_OWNER = ""
 _ID_BITS = MAX_LEASE_ID.bit_length()
 
 
@@ -29,7 +30,7 @@ class LeaseRecord(NamedTuple):
     Attributes:
         ttl_ms: The time to live after each renewal.
         deadline: The cluster time at which the lease expires, in milliseconds.
-        owner: The principal that granted the lease.
+        owner: The principal that granted the lease, or `NO_OWNER`.
     """
 
     ttl_ms: int
@@ -51,26 +52,35 @@ class LeasedKeys:
     def __init__(self) -> None:
         self._lease_by_key: dict[bytes, int] = {}
         self.lease_by_key = MappingProxyType(self._lease_by_key)
-        # The lists are kept sorted, because each `revoke` operation needs the lease's keys in
-        # order. If the operation fails, the keys remain. One request could repeat it a thousand
-        # times, and sorting the keys each time would be too slow.
-        self._keys_by_lease: dict[int, list[bytes]] = {}
+        self._keys_by_lease: dict[int, SortedSet[bytes]] = {}
+        self._count_by_lease: dict[int, int] = {}
 
     def attach(self, key: bytes, lease: int) -> None:
         """Attach a key to a lease, replacing its current lease. Lease 0 only detaches the key."""
         old_lease = self._lease_by_key.pop(key, 0)
         if old_lease:
-            keys = self._keys_by_lease[old_lease]
-            del keys[bisect_left(keys, key)]
-            if not keys:
+            self._count_by_lease[old_lease] -= 1
+            if self._count_by_lease[old_lease]:
+                self._keys_by_lease[old_lease].remove(key)
+            else:
                 del self._keys_by_lease[old_lease]
+                del self._count_by_lease[old_lease]
         if lease:
             self._lease_by_key[key] = lease
-            insort(self._keys_by_lease.setdefault(lease, []), key)
+            if lease not in self._keys_by_lease:
+                self._keys_by_lease[lease] = SortedSet(b"")
+                self._count_by_lease[lease] = 0
+            self._keys_by_lease[lease].add(key)
+            self._count_by_lease[lease] += 1
 
     def count(self, lease: int) -> int:
         """Return the number of keys attached to a lease."""
-        return len(self._keys_by_lease.get(lease, ()))
+        return self._count_by_lease.get(lease, 0)
+
+    def iter_from(self, lease: int, start: bytes = b"") -> Iterator[bytes]:
+        """Iterate in order over a lease's keys from `start` on. They must not change meanwhile."""
+        keys = self._keys_by_lease.get(lease)
+        return iter(()) if keys is None else keys.iter_from(start)
 
     def keys(self, lease: int) -> tuple[bytes, ...]:
         """Return a lease's keys, sorted so that all replicas delete them in the same order."""
@@ -80,8 +90,7 @@ class LeasedKeys:
 class Leases:
     """All leases, loaded from and saved to the given `Records`.
 
-    `Records` stores the replicated state other than keys, by integer id. A lease is stored under
-    `LEASE_RECORD_BASE` plus its lease id.
+    `Records` stores the replicated state other than keys, by integer id.
 
     Attributes:
         by_id: A read-only view of the leases.
@@ -91,14 +100,14 @@ class Leases:
     def __init__(self, records: Records) -> None:
         self._records = records
         self._by_id = {
-            record_id - LEASE_RECORD_BASE: LeaseRecord(*unpack(packed))
+            lease: LeaseRecord(*unpack(packed))
             for record_id, packed in records.packed()
-            if record_id > LEASE_RECORD_BASE
+            if (lease := lease_of_record(record_id))
         }
         self.by_id = MappingProxyType(self._by_id)
         self._count_by_owner = Counter([record.owner for record in self._by_id.values()])
         self.ids = SortedSet(0)  # The argument is a lower bound for the values.
-        self.ids.extend(self.by_id)
+        self.ids.extend(sorted(self.by_id))
         self._expiry_queue = SortedSet(0)
         self._expiry_queue.extend(
             sorted(_expiry_key(lease, record) for lease, record in self.by_id.items())
@@ -116,7 +125,7 @@ class Leases:
             self.ids.add(lease)
             self._count_by_owner[record.owner] += 1
         self._by_id[lease] = record
-        self._records.put(LEASE_RECORD_BASE + lease, record)
+        self._records.put(lease_record_id(lease), record)
         self._expiry_queue.add(_expiry_key(lease, record))
 
     def remove(self, lease: int) -> None:
@@ -127,7 +136,7 @@ class Leases:
         if not self._count_by_owner[record.owner]:
             del self._count_by_owner[record.owner]
         self.ids.remove(lease)
-        self._records.remove(LEASE_RECORD_BASE + lease)
+        self._records.remove(lease_record_id(lease))
 
     def next_expiry(self) -> int:
         """Return the earliest deadline, or 0 if there are no leases."""

@@ -10,11 +10,11 @@ from typing import Protocol
 from zlib import crc32
 
 from dkv.kv.store import SUM_MASK
-from dkv.limits import MAX_LEASE_ID
+from dkv.limits import MAX_LEVEL_3_LEASE_ID
 
-# A lease's record id is this base plus the lease id, which is at least 1. A session's record id is
-# the session id, which lies between NONCE_RECORD and GAPS_RECORD.
-LEASE_RECORD_BASE = MAX_LEASE_ID + 1
+# A lease's record id is above this base, or negative (see `lease_record_id`). A session's record id
+# is the session id, which lies between NONCE_RECORD and GAPS_RECORD.
+LEASE_RECORD_BASE = MAX_LEVEL_3_LEASE_ID + 1
 
 NONCE_RECORD = 0  # The random part of the cluster's id (`dkv.kv.incarnation`).
 GAPS_RECORD = LEASE_RECORD_BASE - 1  # The revisions skipped by restores (`dkv.kv.revision_gaps`).
@@ -26,6 +26,16 @@ class Packable(Protocol):
 
     def pack(self) -> bytes:
         """Serialize the object."""
+
+
+def lease_record_id(lease: int) -> int:
+    """Return the id of a lease's record. It fits into SQLite's signed 64-bit integers."""
+    return LEASE_RECORD_BASE + lease if lease <= MAX_LEVEL_3_LEASE_ID else -lease
+
+
+def lease_of_record(record_id: int) -> int:
+    """Return the id of the lease that a record holds, or 0 for a record of another kind."""
+    return -record_id if record_id < 0 else max(record_id - LEASE_RECORD_BASE, 0)
 
 
 def record_checksum(record_id: int, packed: bytes) -> int:

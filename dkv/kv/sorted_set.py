@@ -12,7 +12,7 @@ collection. Unscanned blocks would pile up until one collection paused the node 
 import gc
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import Generic, TypeVar
 
 T = TypeVar("T", bytes, int)
@@ -50,6 +50,9 @@ class SortedSet(Generic[T]):
     def __init__(self, lower_bound: T) -> None:
         self._blocks: list[tuple[T, ...]] = [()]
         self._lower_bounds: list[T] = [lower_bound]
+
+    def __iter__(self) -> Iterator[T]:
+        return chain.from_iterable(self._blocks)
 
     def _find_block(self, value: T) -> int:
         return bisect_right(self._lower_bounds, value) - 1

@@ -156,7 +156,7 @@ class ClientRead(Struct, frozen=True, array_like=True, gc=False):
 class SessionRecord(NamedTuple):
     """A packed row of the table that stores sessions and leases, as sent in a snapshot."""
 
-    record_id: Uint
+    record_id: Annotated[int, Meta(ge=-INT_MAX, le=INT_MAX)]
     packed: bytes
 
 

@@ -15,11 +15,11 @@ from typing import Annotated, Any
 from msgspec import Meta, Struct, ValidationError, convert, defstruct
 
 from dkv.errors import Code
-from dkv.limits import ClusterLimits
+from dkv.limits import MAX_LEVEL_3_LEASE_ID, ClusterLimits
 from dkv.protocol.errors import FeatureLevelError, InvalidRequestError
 from dkv.protocol.ops import CLASSES, OPERATIONS, Get, Put
 from dkv.protocol.schema import Argument, Operation, OperationKind
-from dkv.release import BOOTSTRAP_LEVEL
+from dkv.release import BOOTSTRAP_LEVEL, FEATURE_LEVEL_4
 
 _TYPE_DESCRIPTIONS = {
     bytes: "a byte string",
@@ -106,7 +106,13 @@ class Validator:
 
 
 def _enabled_arguments(kind: OperationKind, level: int) -> list[Argument]:
-    return [argument for argument in kind.arguments if argument.level <= level]
+    return [_at_level(argument, level) for argument in kind.arguments if argument.level <= level]
+
+
+def _at_level(argument: Argument, level: int) -> Argument:
+    if argument.name == "lease" and level < FEATURE_LEVEL_4:
+        return argument._replace(maximum=MAX_LEVEL_3_LEASE_ID)
+    return argument
 
 
 def _resolve_maximum(argument: Argument, limits: ClusterLimits) -> int:

@@ -119,7 +119,7 @@ function renderPanel (route, { latestVersion, historyPage, displayedVersion, bas
 }
 
 function versionDetails ({ revision, version, created, author, wall: writtenAt, value, lease }) {
-  const leaseNote = lease?.owner ? ` (owner ${lease.owner}, TTL ${formatDuration(lease.ttl_ms)})` : ''
+  const leaseNote = lease?.ttl_ms ? ` (owner ${lease.owner || 'none'}, TTL ${formatDuration(lease.ttl_ms)})` : ''
   return detailsList([
     ['Revision', formatNumber(revision)], ['Version', `${formatNumber(version)} (created at revision ${formatNumber(created)})`],
     ['Size', formatSize(value.length)], ['Author', author || '–'], ['Modified', formatDateTime(writtenAt)],

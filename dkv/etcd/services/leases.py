@@ -12,7 +12,7 @@ from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.results import LeaseRow
 from dkv.etcd.services.validation import check_lease
-from dkv.limits import ETCD_MAX_RENEWALS, KIB, MAX_LEASE_ID, MAX_LEASE_TTL_MS
+from dkv.limits import ETCD_MAX_RENEWALS, KIB, MAX_LEASE_TTL_MS, MAX_LEVEL_3_LEASE_ID
 from dkv.protocol import ops
 
 # Each user has a memory budget, to which `call.account` charges this much per pending renewal. It
@@ -44,9 +44,9 @@ async def grant(call: Call, request: pb.LeaseGrantRequest) -> pb.LeaseGrantRespo
     ttl_ms = max(request.TTL, 0) * 1_000
     if ttl_ms > MAX_LEASE_TTL_MS:
         raise EtcdError(OUT_OF_RANGE, "etcdserver: too large lease TTL")
-    if not 0 <= request.ID <= MAX_LEASE_ID:
+    if request.ID < 0:
         raise invalid_argument(
-            f"lease ID {request.ID} is outside dkv's range of 1 to 2^62-1; "
+            f"lease ID {request.ID} is outside dkv's range of 1 to 2^63-1; "
             "use 0 to let the server choose an ID"
         )
     while True:
@@ -123,7 +123,7 @@ async def time_to_live(
 ) -> pb.LeaseTimeToLiveResponse:
     """Return a lease's remaining TTL in whole seconds, or -1 if the lease does not exist."""
     lease = request.ID
-    if not 0 < lease <= MAX_LEASE_ID:
+    if lease <= 0:
         return pb.LeaseTimeToLiveResponse(header=await _read_header(call), ID=lease, TTL=-1)
     keys: list[bytes] = []
     token = b""
@@ -159,7 +159,7 @@ async def list_leases(call: Call, _request: pb.LeaseLeasesRequest) -> pb.LeaseLe
 
 
 async def _renew(call: Call, lease: int) -> pb.LeaseKeepAliveResponse:
-    if not 0 < lease <= MAX_LEASE_ID:
+    if lease <= 0:
         return pb.LeaseKeepAliveResponse(header=await _read_header(call), ID=lease, TTL=0)
     ttl_ms, revision = await call.execute(ops.Renew(lease=lease))
     return pb.LeaseKeepAliveResponse(header=call.header(revision), ID=lease, TTL=ttl_ms // 1_000)
@@ -167,5 +167,5 @@ async def _renew(call: Call, lease: int) -> pb.LeaseKeepAliveResponse:
 
 async def _read_header(call: Call) -> pb.ResponseHeader:
     """Return a header with the current revision, using a lookup that every user may make."""
-    reply = await call.execute(ops.Leases(lease=MAX_LEASE_ID))
+    reply = await call.execute(ops.Leases(lease=MAX_LEVEL_3_LEASE_ID))
     return call.header(reply.revision)

@@ -12,7 +12,7 @@ from dkv.etcd.errors import NOT_FOUND, EtcdError, invalid_argument
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services.range_tree import KeyRange
-from dkv.limits import KIB, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH
+from dkv.limits import KIB, MAX_TXN_LIST_LENGTH
 
 KEY_NOT_FOUND = "key not found"
 DUPLICATE_KEY = "duplicate key given in txn request"
@@ -77,7 +77,7 @@ def check_put(request: pb.PutRequest, node: NodeView) -> None:
 
 def check_lease(lease: int) -> None:
     """Reject an ID that no lease can have."""
-    if not 0 < lease <= MAX_LEASE_ID:
+    if lease <= 0:
         raise EtcdError(NOT_FOUND, "etcdserver: requested lease not found")
 
 

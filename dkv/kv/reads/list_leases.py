@@ -1,20 +1,22 @@
 """The `leases` operation, which pages through all leases or through the keys of one lease.
 
 A lease's keys are visible only to its owner and to admins, and only if the caller may read them. A
-caller whose access is restricted to certain keys sees only its own leases in the list.
+caller whose access is restricted to certain keys sees only its own leases in the list. A lease
+without an owner counts as owned by everyone who may use it (`State.may_use_lease`).
 
 A page token is the next lease id or key, followed by a random nonce that the cluster chose when it
 was created. If the cluster is recreated, the new incarnation has another nonce, and so rejects the
 old tokens.
 """
 
-from bisect import bisect_left
+from collections.abc import Iterator
+from itertools import islice
 
 from dkv.kv.response import pack_response
 from dkv.kv.results import LeaseRow, PageResult
 from dkv.kv.state import State
-from dkv.kv.steps import OPERATION_US
-from dkv.limits import MAX_KEYS_PER_LEASE, MAX_LIST_BYTES, take_within_size
+from dkv.kv.steps import OPERATION_US, STEP_US
+from dkv.limits import MAX_LIST_BYTES, MAX_LIST_LIMIT, take_within_size
 from dkv.messages.entries import Caller
 from dkv.protocol import ops
 
@@ -22,9 +24,8 @@ from dkv.protocol import ops
 _PREVIEW_KEY_COUNT = 4
 _LEASE_ID_BYTES = 8
 # A page of the lease list ends once its estimated CPU time, which `state.budget` adds up, reaches
-# this limit. Listing a lease is estimated at one microsecond per attached key, so the limit is the
-# time that a single lease with the maximum number of keys takes anyway.
-_PAGE_BUDGET_US = MAX_KEYS_PER_LEASE
+# this limit.
+_PAGE_BUDGET_US = 4 * STEP_US
 
 
 def list_leases(state: State, op: ops.Leases, caller: Caller) -> bytes:
@@ -49,9 +50,8 @@ def list_leases(state: State, op: ops.Leases, caller: Caller) -> bytes:
 def _read_lease(state: State, caller: Caller, lease: int, start_key: bytes) -> PageResult:
     if lease not in state.leases.by_id:
         return PageResult([], token=b"")
-    keys = _visible_keys(state, caller, lease)
-    keys = keys[bisect_left(keys, start_key) :]
-    count = len(take_within_size(MAX_LIST_BYTES, keys, len))
+    keys = tuple(islice(_visible_keys(state, caller, lease, start_key), MAX_LIST_LIMIT + 1))
+    count = len(take_within_size(MAX_LIST_BYTES, keys[:MAX_LIST_LIMIT], len))
     next_key = keys[count] if count < len(keys) else b""
     return PageResult([_build_row(state, lease, keys[:count])], token=next_key)
 
@@ -60,34 +60,40 @@ def _read_all_leases(state: State, caller: Caller, start_lease: int) -> PageResu
     rows: list[LeaseRow] = []
     size = 0
     limit_us = state.budget.spent_us + _PAGE_BUDGET_US
-    is_restricted = state.access.is_restricted(caller)
+    permissions = state.access.permissions_for(caller)
     for lease in state.leases.ids.iter_from(start_lease):
         # A page must not end at a hidden lease, because the token would leak that lease's id.
-        if is_restricted and state.leases.by_id[lease].owner != caller.name:
+        if permissions is not None and not state.may_use_lease(caller.name, permissions, lease):
             state.budget.charge(1)
             continue
         if state.budget.spent_us >= limit_us or size >= MAX_LIST_BYTES:
             return PageResult(rows, token=lease.to_bytes(_LEASE_ID_BYTES))
-        keys = _visible_keys(state, caller, lease)[:_PREVIEW_KEY_COUNT]
+        keys = tuple(islice(_visible_keys(state, caller, lease), _PREVIEW_KEY_COUNT))
         rows.append(_build_row(state, lease, keys))
         size += sum(map(len, keys))
     return PageResult(rows, token=b"")
 
 
-def _visible_keys(state: State, caller: Caller, lease: int) -> tuple[bytes, ...]:
-    if state.leases.by_id[lease].owner != caller.name and not caller.is_admin:
-        return ()
-    keys = state.leased_keys.keys(lease)
+def _visible_keys(state: State, caller: Caller, lease: int, start: bytes = b"") -> Iterator[bytes]:
     permissions = state.access.permissions_for(caller)
-    if permissions is None:  # The caller may read all keys.
-        return keys
-    return tuple(key for key in keys if permissions.covers(key, key + b"\0", write=False))
+    if not caller.is_admin and not state.may_use_lease(caller.name, permissions, lease):
+        return
+    keys = state.leased_keys.iter_from(lease, start)
+    while key := next(keys, b""):
+        if permissions is None or permissions.covers(key, key + b"\0", write=False):
+            yield key
+        elif next_granted := permissions.next_bound(key, write=False):
+            # Skip the hidden keys in one go, because there may be millions.
+            state.budget.charge(OPERATION_US)
+            keys = state.leased_keys.iter_from(lease, next_granted)
+        else:
+            return
 
 
 def _build_row(state: State, lease: int, keys: tuple[bytes, ...]) -> LeaseRow:
     record = state.leases.by_id[lease]
     key_count = state.leased_keys.count(lease)
-    state.budget.charge(OPERATION_US + key_count)
+    state.budget.charge(OPERATION_US + min(key_count, MAX_LIST_LIMIT))
     # Deadlines are in cluster time, the clock that leaders record in log entries.
     remaining_ms = max(record.deadline - state.cluster_time_ms, 0)
     return LeaseRow(lease, record.ttl_ms, remaining_ms, record.owner, key_count, keys)

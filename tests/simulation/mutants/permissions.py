@@ -48,8 +48,8 @@ PERMISSIONS = (
             Edit(
                 State,
                 "check_access",
-                "self.leases.by_id",
-                '{} if getattr(op, "value", None) == b"" else self.leases.by_id',
+                "self.may_use_lease",
+                'None if getattr(op, "value", None) == b"" else self.may_use_lease',
             ),
         ),
     ),

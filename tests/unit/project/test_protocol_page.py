@@ -48,11 +48,7 @@ def format_argument(argument: Argument) -> str:
     if argument.default:
         text += f", default {argument.default:,}"
     if isinstance(argument.maximum, int) and argument.type is int and argument.maximum != INT_MAX:
-        text += (
-            ", at most 2^62-1"
-            if argument.maximum == 2**62 - 1
-            else f", at most {argument.maximum:,}"
-        )
+        text += f", at most {argument.maximum:,}"
     return text if argument.required else f"[{text}]"
 
 

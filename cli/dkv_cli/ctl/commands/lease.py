@@ -105,8 +105,9 @@ def show(global_options: GlobalOptions, lease_id: int) -> None:
         if info is None:
             raise _make_not_found_error(lease_id)
         record = _lease_to_json(*next(with_contenders(client, [info])))
+    origin = "granted by {owner}" if info.owner else "imported from etcd"
     summary = escape(
-        "{lease}  ttl {ttl}, {left} left, granted by {owner}".format_map(_format_cells(record))
+        ("{lease}  ttl {ttl}, {left} left, " + origin).format_map(_format_cells(record))
     )
     locks = [escape(_describe_lock(lock)) for lock in record["locks"]]
     header = ", ".join((summary, format_count(info.count, "key"), *locks))

@@ -31,7 +31,7 @@ from dkv.limits import (
 )
 from tests.support.etcd.handlers import DENIED, NO_LEASE, PortFixture, expect_error, with_port
 
-INVALID_IDS = 0, -1, MAX_LEASE_ID + 1
+INVALID_IDS = 0, -1, -MAX_LEASE_ID
 
 
 async def requests_for(*ids: int) -> AsyncIterator[pb.LeaseKeepAliveRequest]:
@@ -56,7 +56,7 @@ async def test_client_chosen_id_must_be_valid_and_unused(port: PortFixture) -> N
     for lease in INVALID_IDS[1:]:
         code, message = await expect_error(leases.grant(port.call, pb.LeaseGrantRequest(ID=lease)))
         assert code == INVALID_ARGUMENT
-        assert "2^62-1" in message
+        assert "2^63-1" in message
 
 
 @with_port

@@ -1,0 +1,50 @@
+"""Leases as etcd has them: with 63-bit ids, and without an owner."""
+
+import pytest
+
+from dkv.errors import Code
+from dkv.kv.leases import NO_OWNER
+from dkv.limits import MAX_LEASE_ID, MAX_LEVEL_3_LEASE_ID
+from dkv.messages.entries import TRUSTED_CALLER, EntryKind, pack_bootstrapped
+from dkv.release import FEATURE_LEVEL_3
+from tests.support.replica import Replica, create_bootstrapped_replica, write_as
+
+IDS = [1, MAX_LEVEL_3_LEASE_ID, MAX_LEVEL_3_LEASE_ID + 1, MAX_LEASE_ID]
+
+
+def test_leases_with_63_bit_ids_survive_a_restart_and_expire() -> None:
+    replica = create_bootstrapped_replica()
+    for lease in IDS:
+        replica.request(("grant", lease, 5_000), ("put", b"lock/%x" % lease, b"", None, lease))
+    replica.state.commit()
+    replica.state.store.poll_commit(wait=True)
+    replica = replica.restart()
+    rows, _token = replica.read("leases").result
+    assert [row[0] for row in rows] == IDS
+    assert replica.state.lock_queue(b"lock", 0) == (len(IDS), 1, MAX_LEASE_ID)
+    replica.cluster_time_ms = 5_000
+    replica.apply_entry(EntryKind.EXPIRE)
+    assert not replica.state.records.packed()
+    assert not list(replica.state.keys.live)
+
+
+def test_level_3_keeps_its_lease_rules() -> None:
+    replica = Replica()
+    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3))
+    codes = [replica.execute("grant", lease=lease, ttl_ms=0).code for lease in IDS]
+    assert codes == [Code.OK, Code.OK, Code.BAD_REQUEST, Code.BAD_REQUEST]
+    replica.state.set_lease(7, 5_000, NO_OWNER)
+    assert replica.execute("renew", lease=7).code is Code.DENIED
+
+
+@pytest.mark.parametrize("op", [("renew", 7), ("revoke", 7), ("put", b"a/new", b"", None, 7)])
+def test_lease_without_an_owner_needs_write_permission_for_all_keys(op: tuple[object, ...]) -> None:
+    replica = create_bootstrapped_replica()
+    replica.state.set_lease(7, 5_000, NO_OWNER)
+    for key in b"a/1", b"a/2", b"b/1", b"c/1":
+        assert replica.execute("put", key=key, value=b"", lease=7).code is Code.OK
+    for prefix, write in (b"a/", True), (b"c/", True), (b"b/", False):
+        write_as(replica, TRUSTED_CALLER, ("access_grant", "anna", prefix, write))
+        assert replica.request(op)[0].code is Code.DENIED
+    write_as(replica, TRUSTED_CALLER, ("access_grant", "anna", b"b/", True))
+    assert replica.request(op)[0].code is Code.OK
