@@ -74,12 +74,16 @@ class NodeView:
 
     def header(self, revision: int) -> pb.ResponseHeader:
         """Return a response header with the given revision."""
-        return pb.ResponseHeader(
-            cluster_id=self._cluster_id,
-            member_id=self._member_id,
-            revision=revision,
-            raft_term=self._term,
-        )
+        header = pb.ResponseHeader()
+        self.fill_header(header, revision)
+        return header
+
+    def fill_header(self, header: pb.ResponseHeader, revision: int) -> None:
+        """Like `header`, but fill a response's own header, which saves a copy."""
+        header.cluster_id = self._cluster_id
+        header.member_id = self._member_id
+        header.revision = revision
+        header.raft_term = self._term
 
     def member_id(self, name: str) -> int:
         """Return the etcd member ID for a node name, or 0 if the name is empty."""

@@ -21,14 +21,20 @@ def parse_item(fields: Sequence[Any]) -> Item:
 
 def to_key_value(item: Item) -> pb.KeyValue:
     """Convert a dkv item to etcd's `KeyValue`."""
-    return pb.KeyValue(
-        key=item.key,
-        value=item.value or b"",
-        mod_revision=item.key_revision,
-        create_revision=item.created,
-        version=item.version,
-        lease=item.lease,
-    )
+    key_value = pb.KeyValue()
+    fill_key_value(key_value, item)
+    return key_value
+
+
+def fill_key_value(key_value: pb.KeyValue, item: Item) -> None:
+    """Fill an empty `KeyValue` inside its parent, which is three times as fast as adding a copy."""
+    key_value.key = item.key
+    key_value.value = item.value or b""
+    key_value.mod_revision = item.key_revision
+    key_value.create_revision = item.created
+    key_value.version = item.version
+    if item.lease:
+        key_value.lease = item.lease
 
 
 class ListResult(NamedTuple):

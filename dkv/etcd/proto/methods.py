@@ -47,6 +47,13 @@ class Method(NamedTuple):
 
 _METHODS = (
     Method("KV.Range", "/kv/range", pb.RangeRequest, pb.RangeResponse),
+    Method(
+        "KV.RangeStream",
+        "/kv/rangestream",
+        pb.RangeRequest,
+        pb.RangeStreamResponse,
+        streams_responses=True,
+    ),
     Method("KV.Put", "/kv/put", pb.PutRequest, pb.PutResponse),
     Method("KV.DeleteRange", "/kv/deleterange", pb.DeleteRangeRequest, pb.DeleteRangeResponse),
     Method("KV.Txn", "/kv/txn", pb.TxnRequest, pb.TxnResponse),

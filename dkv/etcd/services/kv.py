@@ -1,4 +1,4 @@
-"""etcd's KV service: Range, Put, DeleteRange, Txn and Compact.
+"""etcd's KV service: Range, RangeStream, Put, DeleteRange, Txn and Compact.
 
 Each handler translates its request into dkv operations, which `call.execute` sends to the node
 through a dkv client. That client's session deduplicates writes, so each is applied only once even
@@ -6,15 +6,15 @@ if it is retried after a failover. All reads run with the caller's permissions, 
 keys in the request.
 """
 
+from collections.abc import AsyncGenerator
 from contextlib import suppress
-
-from msgspec.structs import replace
 
 from dkv.errors import Compacted, ConditionFailed, RequestError
 from dkv.etcd.call import Call
 from dkv.etcd.errors import OUT_OF_RANGE, EtcdError, invalid_argument
 from dkv.etcd.proto import etcd_pb2 as pb
-from dkv.etcd.results import ListResult, parse_item, to_key_value
+from dkv.etcd.results import ListResult, fill_key_value, parse_item
+from dkv.etcd.services.compare_and_swap import try_compare_and_swap
 from dkv.etcd.services.range_tree import KeyRange
 from dkv.etcd.services.ranges import RangeReader, clamp_range, move_items, read_previous_items
 from dkv.etcd.services.txn import (
@@ -38,30 +38,31 @@ async def range_(call: Call, request: pb.RangeRequest) -> pb.RangeResponse:
     plain_get = pb.RangeRequest(key=key, limit=request.limit, serializable=request.serializable)
     if request == plain_get and len(key) <= call.node.max_key_bytes:
         reply = await call.execute(ops.Get(key=key, serializable=request.serializable))
-        kvs = [to_key_value(parse_item((key, *reply.result)))] if reply.result else []
-        return pb.RangeResponse(header=call.header(reply.revision), kvs=kvs, count=len(kvs))
+        response = pb.RangeResponse()
+        call.node.fill_header(response.header, reply.revision)
+        if reply.result:
+            fill_key_value(response.kvs.add(), parse_item((key, *reply.result)))
+            response.count = 1
+        return response
+    reader = RangeReader(request, call.node.max_key_bytes)
     for _ in range(_MAX_RANGE_ATTEMPTS - 1):
         try:
-            return await _read_range(call, request)
+            return await reader.read(call)
         except Compacted:
             if request.revision > 0:
                 raise
             # The store was compacted between two pages. Start over at the latest revision.
             # `account` tracks the memory that this call holds, so release the discarded pages.
             call.account.resize_response(0)
-    return await _read_range(call, request)
+    return await reader.read(call)
 
 
-async def _read_range(call: Call, request: pb.RangeRequest) -> pb.RangeResponse:
-    reader = RangeReader(request, call.node.max_key_bytes)
-    reply = await call.execute(replace(reader.first_op, serializable=request.serializable))
-    first_page = ListResult(*reply.result)
-    # Clients start watches from the header's revision, so unless the request is for a specific
-    # revision, the header must have exactly the revision that was read.
-    revision = first_page.current_revision if request.revision > 0 else reply.revision
-    response = pb.RangeResponse(header=call.header(revision))
-    await reader.fill_response(call, first_page, response)
-    return response
+def range_stream(
+    call: Call, request: pb.RangeRequest
+) -> AsyncGenerator[pb.RangeStreamResponse, None]:
+    """Read a range of any size in parts, which merge into the response of `range_`."""
+    check_range(request)
+    return RangeReader(request, call.node.max_key_bytes).stream(call)
 
 
 async def put(call: Call, request: pb.PutRequest) -> pb.PutResponse:
@@ -74,11 +75,12 @@ async def put(call: Call, request: pb.PutRequest) -> pb.PutResponse:
     except ConditionFailed as error:
         # `ignore_value` and `ignore_lease` require the key to exist.
         raise invalid_argument(KEY_NOT_FOUND) from error
-    response = pb.PutResponse(header=call.header(revision))
+    response = pb.PutResponse()
+    call.node.fill_header(response.header, revision)
     if request.prev_kv:
         try:
             for item in await read_previous_items(call, revision, request.key):
-                response.prev_kv.CopyFrom(to_key_value(item))
+                fill_key_value(response.prev_kv, item)
         except (RequestError, EtcdError) as error:
             raise error_after_write(error) from error
     return response
@@ -149,59 +151,11 @@ async def _find_split_key(call: Call, keys: KeyRange, batch_size: int) -> bytes 
 
 async def txn(call: Call, request: pb.TxnRequest) -> pb.TxnResponse:
     """Run a transaction."""
+    response = await try_compare_and_swap(call, request)
+    if response is not None:
+        return response
     check_txn(request, call.node)
-    return await _try_compare_and_swap(call, request) or await execute_txn(call, request)
-
-
-def _is_compare_and_swap(request: pb.TxnRequest) -> bool:
-    """Match "if the key is at this mod revision, put or delete it, else optionally read it"."""
-    if len(request.compare) != 1 or len(request.success) != 1:
-        return False
-    (compare,) = request.compare
-    (op,) = request.success
-    if compare.target != pb.Compare.MOD or compare.result != pb.Compare.EQUAL:
-        return False
-    if compare.range_end or compare.mod_revision < 0:
-        return False
-    plain_get = pb.RequestOp(request_range=pb.RangeRequest(key=compare.key))
-    if list(request.failure) not in ([], [plain_get]):
-        return False
-    if op.HasField("request_put"):
-        write = op.request_put
-        has_options = write.prev_kv or write.ignore_value or write.ignore_lease
-        return write.key == compare.key and not has_options
-    return op.request_delete_range == pb.DeleteRangeRequest(key=compare.key)
-
-
-async def _try_compare_and_swap(call: Call, request: pb.TxnRequest) -> pb.TxnResponse | None:
-    """Run a compare-and-swap transaction as a plain conditional write.
-
-    Nearly all writes of Kubernetes have this shape, with a read in the failure branch. dkv cannot
-    batch a transaction that contains a read with other requests, which makes it three times as
-    expensive for the nodes. A conditional write can be batched.
-
-    Returns:
-        None, without having changed anything, if the request has another shape or its compare
-        is false.
-    """
-    if not _is_compare_and_swap(request):
-        return None
-    (compare,) = request.compare
-    (op,) = request.success
-    response_op = pb.ResponseOp()
-    try:
-        if op.HasField("request_put"):
-            reply = await call.execute(translate_put(op.request_put, compare.mod_revision))
-            response_op.response_put.header.revision = reply.result
-        elif compare.mod_revision and len(compare.key) <= call.node.max_key_bytes:
-            reply = await call.execute(ops.Delete(key=compare.key, expected=compare.mod_revision))
-            response_op.response_delete_range.header.revision = reply.result
-            response_op.response_delete_range.deleted = 1
-        else:
-            return None
-    except ConditionFailed:
-        return None
-    return pb.TxnResponse(header=call.header(reply.result), succeeded=True, responses=[response_op])
+    return await execute_txn(call, request)
 
 
 async def compact(call: Call, request: pb.CompactionRequest) -> pb.CompactionResponse:

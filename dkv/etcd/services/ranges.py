@@ -1,4 +1,4 @@
-"""Reads a key range as etcd does: filtered, sorted, limited, and in a single response.
+"""Reads a key range as etcd does: filtered, sorted, limited, and in one response or a stream.
 
 The node returns pages, which all show the store at the revision of the first page. This module
 collects these pages. With a limit, it keeps only the items that can still be part of the response.
@@ -8,16 +8,17 @@ The collected items can be large, so their size is charged to the calling user's
 """
 
 import asyncio
-from collections.abc import MutableSequence
+from collections.abc import AsyncGenerator
 from operator import attrgetter
+from typing import Protocol
 
 from msgspec.structs import replace
 
 from dkv.client import Item
 from dkv.etcd.call import Call
-from dkv.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
+from dkv.etcd.errors import RESOURCE_EXHAUSTED, UNIMPLEMENTED, EtcdError
 from dkv.etcd.proto import etcd_pb2 as pb
-from dkv.etcd.results import ListResult, parse_item, to_key_value
+from dkv.etcd.results import ListResult, fill_key_value, parse_item
 from dkv.etcd.services.range_tree import KeyRange
 from dkv.limits import ETCD_MAX_RANGES_BYTES, MAX_LIST_LIMIT, MIB
 from dkv.protocol import ops
@@ -36,6 +37,12 @@ _TOO_LARGE = (
     f"etcdserver: the response exceeds dkv's limit of {ETCD_MAX_RANGES_BYTES // MIB} MiB; "
     "set a limit and read the range in pages"
 )
+
+
+class _KeyValues(Protocol):
+    """A repeated field of `KeyValue`. protobuf has no public type for it."""
+
+    def add(self) -> pb.KeyValue: ...
 
 
 def clamp_range(key: bytes, range_end: bytes, max_key_bytes: int) -> KeyRange | None:
@@ -89,6 +96,45 @@ class RangeReader:
             total=True,  # Also count the keys beyond this page.
         )
 
+    async def read(self, call: Call) -> pb.RangeResponse:
+        """Read the whole range into one response."""
+        first_page, header = await self._read_first_page(call)
+        response = pb.RangeResponse(header=header)
+        await self.fill_response(call, first_page, response)
+        return response
+
+    async def stream(self, call: Call) -> AsyncGenerator[pb.RangeStreamResponse, None]:
+        """Yield a response for each page. Only the last has `header`, `more` and `count`.
+
+        The next page is read only after a response has been sent, so the call holds one page at a
+        time. The node checks the user's permissions for every page.
+
+        Raises:
+            EtcdError: The request has a sort order or a filter, which etcd rejects too.
+            Compacted: The revision of the first page was compacted before the last page was read.
+        """
+        if self._needs_sort:
+            raise EtcdError(UNIMPLEMENTED, "RangeStream does not support custom sort orders")
+        if self._is_filtered:
+            raise EtcdError(UNIMPLEMENTED, "RangeStream does not support revision filters")
+        page, header = await self._read_first_page(call)
+        total = 0 if self._is_empty else page.total
+        has_more = 0 < self._limit < total and not self._request.count_only
+        summary = pb.RangeResponse(header=header, more=has_more, count=total)
+        item_count = 0
+        while True:
+            items = [parse_item(row) for row in page.rows]
+            item_count += len(items)
+            token = page.token
+            # While the client reads, only the encoded response is charged. No variable may
+            # therefore keep the page or the response alive.
+            del page
+            if not token or item_count == (self._limit or total):
+                break
+            yield await _build_stream_response(call, items)
+            page = await self._read_next_page(call, token, item_count)
+        yield await _build_stream_response(call, items, summary)
+
     async def fill_response(
         self, call: Call, first_page: ListResult, response: pb.RangeResponse
     ) -> None:
@@ -129,17 +175,23 @@ class RangeReader:
                 break
             if not token or (has_more and not self._needs_sort):
                 break
-            # This node served the first page, so it has the revision without asking the leader.
-            next_op = replace(
-                self.first_op,
-                token=token,
-                total=False,
-                limit=self._page_limit(len(items)),
-                serializable=True,
-            )
-            page = ListResult(*(await call.execute(next_op)).result)
+            page = await self._read_next_page(call, token, len(items))
         self._sort(items)
         return items, has_more
+
+    async def _read_first_page(self, call: Call) -> tuple[ListResult, pb.ResponseHeader]:
+        reply = await call.execute(replace(self.first_op, serializable=self._request.serializable))
+        page = ListResult(*reply.result)
+        # Clients start watches from the header's revision, so unless the request is for a specific
+        # revision, the header must have exactly the revision that was read.
+        revision = page.current_revision if self._request.revision > 0 else reply.revision
+        return page, call.header(revision)
+
+    async def _read_next_page(self, call: Call, token: bytes, item_count: int) -> ListResult:
+        limit = self._page_limit(item_count)
+        # This node served the first page, so it has the revision without asking the leader.
+        op = replace(self.first_op, token=token, total=False, limit=limit, serializable=True)
+        return ListResult(*(await call.execute(op)).result)
 
     def _page_limit(self, item_count: int) -> int:
         if self._node_applies_limit:
@@ -160,6 +212,15 @@ class RangeReader:
             items.sort(key=_SORT_KEYS[self._request.sort_target], reverse=self._is_descending)
 
 
+async def _build_stream_response(
+    call: Call, items: list[Item], summary: pb.RangeResponse | None = None
+) -> pb.RangeStreamResponse:
+    call.account.resize_response(sum(map(_item_bytes, items)))
+    response = pb.RangeStreamResponse(range_response=summary)
+    await move_items(items, response.range_response.kvs)
+    return response
+
+
 async def read_previous_items(
     call: Call, revision: int, key: bytes, range_end: bytes = b""
 ) -> list[Item]:
@@ -171,7 +232,7 @@ async def read_previous_items(
     return items
 
 
-async def move_items(items: list[Item], destination: MutableSequence[pb.KeyValue]) -> None:
+async def move_items(items: list[Item], destination: _KeyValues) -> None:
     """Append items to a repeated field, periodically yielding to other tasks.
 
     protobuf copies the values, so `items` is emptied along the way to avoid holding them twice.
@@ -182,8 +243,9 @@ async def move_items(items: list[Item], destination: MutableSequence[pb.KeyValue
         if step_bytes >= _COPY_BYTES_PER_STEP:
             step_bytes = 0
             await asyncio.sleep(0)
-        step_bytes += _item_bytes(items[-1])
-        destination.append(to_key_value(items.pop()))
+        item = items.pop()
+        step_bytes += _item_bytes(item)
+        fill_key_value(destination.add(), item)
 
 
 def _item_bytes(item: Item) -> int:

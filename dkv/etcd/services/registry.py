@@ -10,6 +10,7 @@ from dkv.etcd.services import auth, cluster, kv, leases, locks, maintenance, wat
 # coroutine that returns the response, or an async generator for streamed responses.
 HANDLERS: dict[str, Callable[..., Any]] = {
     "KV.Range": kv.range_,
+    "KV.RangeStream": kv.range_stream,
     "KV.Put": kv.put,
     "KV.DeleteRange": kv.delete_range,
     "KV.Txn": kv.txn,
@@ -44,7 +45,6 @@ HANDLERS: dict[str, Callable[..., Any]] = {
 _USERS_HINT = "use `dkvctl access user`"
 _ROLES_HINT = "roles are fixed (reader, writer, admin); set permissions with `dkvctl access grant`"
 _ALTERNATIVES = {
-    "KV.RangeStream": "use Range",
     "Cluster.MemberAdd": "use `dkvctl member add`",
     "Cluster.MemberRemove": "use `dkvctl member remove`",
     "Cluster.MemberUpdate": "use `dkvctl member update`",

@@ -42,7 +42,9 @@ from dkv.etcd.services.watch_permissions import authorize_ranges
 from dkv.limits import MAX_REVISION, MAX_WATCH_AHEAD_REVISIONS, MIB
 
 _NO_WATCH = -1  # The watch ID in rejections and in stream-wide progress notifications.
-_MAX_SEPARATE_REVISIONS = 16  # A batch that spans more revisions is sent as one response.
+# Like etcd, the port normally sends a response per revision. If a batch could take more responses
+# than this for all watches of a key range, each of them gets the batch in one response.
+_MAX_SEPARATE_RESPONSES = 16
 _MAX_INDIVIDUAL_AUTH_CHECKS = 4  # More watches than this are reauthorized in bulk.
 _RETRY_S = 0.1
 _COPY_BYTES_PER_STEP = MIB
@@ -135,9 +137,10 @@ class _Watch:
     def fail(self, error: Exception) -> None:
         self._stream.fail(error)
 
-    def deliver(self, changes: list[KeyChange]) -> None:
+    def deliver(self, changes: list[KeyChange], watch_count: int = 1) -> None:
         if changes := self.filter_changes(changes):
-            if changes[-1].revision - changes[0].revision >= _MAX_SEPARATE_REVISIONS:
+            revision_count = changes[-1].revision - changes[0].revision + 1
+            if revision_count * watch_count > _MAX_SEPARATE_RESPONSES:
                 self.enqueue_events(changes, changes[-1].revision)
                 return
             for revision, group in groupby(changes, lambda change: change.revision):
@@ -226,7 +229,7 @@ class _Stream:
         event_bytes: int = 0,
     ) -> None:
         """Queue a response with `revision` in its header, and `changes` as its events."""
-        response.header.CopyFrom(self.call.header(revision))
+        self.call.node.fill_header(response.header, revision)
         size = event_bytes + OVERHEAD_BYTES
         self._charge(size)
         encoded = response.SerializeToString()
@@ -281,7 +284,7 @@ class _Stream:
                 step_bytes = 0
                 await asyncio.sleep(0)
             step_bytes += entry.changes[-1].size(entry.prev_kv)
-            response.events.append(entry.changes.pop().to_event(entry.prev_kv))
+            entry.changes.pop().add_to(response, entry.prev_kv)
         return response
 
     def mark_sent(self) -> None:

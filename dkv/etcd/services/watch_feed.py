@@ -97,8 +97,13 @@ class Watcher(Protocol):
     def has_capacity(self) -> bool:
         """Return whether the watch can queue another batch."""
 
-    def deliver(self, changes: list[KeyChange]) -> None:
-        """Queue the changes that are after the watch's position. All must be in its key range."""
+    def deliver(self, changes: list[KeyChange], watch_count: int = 1) -> None:
+        """Queue the changes that are after the watch's position.
+
+        Args:
+            changes: Changes in the watch's key range.
+            watch_count: How many watches, including this one, receive these changes.
+        """
 
     def mark_unsynced(self) -> None:
         """Make the watch catch up from history."""
@@ -258,10 +263,11 @@ class Feed:
             )
         spent_s: dict[Budget, float] = defaultdict(float)
         for keys, changes in self._match(batch.changes).items():
-            for watch in [*self._synced[keys]]:
+            watches = [*self._synced[keys]]
+            for watch in watches:
                 if spent_s[watch.budget] < _MAX_DELIVERY_S and watch.has_capacity():
                     start_s = perf_counter()
-                    watch.deliver(changes)
+                    watch.deliver(changes, len(watches))
                     spent_s[watch.budget] += perf_counter() - start_s
                 else:
                     self._unsync([watch])

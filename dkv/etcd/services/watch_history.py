@@ -10,7 +10,7 @@ from dkv.client.results import parse_record
 from dkv.client.watch_stream import DEFAULT_CREDIT_BYTES, WatchStream
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto import etcd_pb2 as pb
-from dkv.etcd.results import UNKNOWN_ACCESS_VERSION, WatchResult, parse_item, to_key_value
+from dkv.etcd.results import UNKNOWN_ACCESS_VERSION, WatchResult, fill_key_value, parse_item
 from dkv.etcd.services.range_tree import KeyRange
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.cursor import Cursor, read_cursor
@@ -38,34 +38,48 @@ class WatchPosition(NamedTuple):
 class KeyChange:
     """A put or deletion of one key. All watches that receive a change share this object.
 
+    The change is encoded once, and its values are kept only in that form. The previous value is
+    encoded separately, because only some watches ask for it.
+
     Args:
         event: An event from the node's `watch` operation (see docs/protocol.md).
     """
 
-    __slots__ = ("_item", "_previous", "is_deletion", "key", "revision")
+    __slots__ = ("_encoded", "_encoded_previous", "is_deletion", "key", "revision")
 
     def __init__(self, event: Sequence[Any]) -> None:
         _sub_revision, previous, *_rest = event[len(Item._fields) :]
-        self._item = parse_item(event)
-        self._previous = parse_item(previous) if previous else None
-        self.key = self._item.key
-        self.revision = self._item.key_revision
-        self.is_deletion = self._item.value is None
+        item = parse_item(event)
+        self.key = item.key
+        self.revision = item.key_revision
+        self.is_deletion = item.value is None
+        message = pb.Event()
+        if self.is_deletion:
+            message.type = pb.Event.DELETE
+            message.kv.key = self.key
+            message.kv.mod_revision = self.revision
+        else:
+            fill_key_value(message.kv, item)
+        self._encoded = message.SerializeToString()
+        self._encoded_previous = b""
+        if previous:
+            message.Clear()
+            fill_key_value(message.prev_kv, parse_item(previous))
+            self._encoded_previous = message.SerializeToString()
 
     def size(self, prev_kv: bool = True) -> int:
         """Estimate the event's memory in bytes, with or without the previous value."""
-        size = OVERHEAD_BYTES + len(self.key) + len(self._item.value or b"")
-        if prev_kv and self._previous is not None:
-            size += OVERHEAD_BYTES + len(self.key) + len(self._previous.value or b"")
+        size = OVERHEAD_BYTES + len(self.key) + len(self._encoded)
+        if prev_kv and self._encoded_previous:
+            size += OVERHEAD_BYTES + len(self._encoded_previous)
         return size
 
-    def to_event(self, prev_kv: bool) -> pb.Event:
-        """Return the etcd event, with or without the previous value."""
-        previous = to_key_value(self._previous) if prev_kv and self._previous else None
-        if self.is_deletion:
-            tombstone = pb.KeyValue(key=self.key, mod_revision=self.revision)
-            return pb.Event(type=pb.Event.DELETE, kv=tombstone, prev_kv=previous)
-        return pb.Event(kv=to_key_value(self._item), prev_kv=previous)
+    def add_to(self, response: pb.WatchResponse, prev_kv: bool) -> None:
+        """Append the event to a response, with or without the previous value."""
+        event = response.events.add()
+        event.MergeFromString(self._encoded)
+        if prev_kv:
+            event.MergeFromString(self._encoded_previous)
 
 
 class Batch(NamedTuple):

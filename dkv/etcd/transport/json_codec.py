@@ -18,7 +18,7 @@ from google.protobuf.message import Message
 from dkv.etcd.errors import invalid_argument
 from dkv.etcd.proto.reflection import LARGE_NESTED_TYPES, is_repeated
 from dkv.etcd.transport.response_body import ResponseBody
-from dkv.limits import ETCD_MAX_REQUEST_PARTS
+from dkv.limits import ETCD_MAX_REQUEST_PARTS, KIB
 
 MessageT = TypeVar("MessageT", bound=Message)
 
@@ -35,6 +35,7 @@ _INTEGER_TYPES = {
 }
 _QUOTED_INTEGER_TYPES = (FieldDescriptor.TYPE_INT64, FieldDescriptor.TYPE_UINT64)
 _ENUM_VALUES = range(-(2**31), 2**31)
+_MAX_SINGLE_STEP_BYTES = 256 * KIB
 _MAX_DEPTH = 100  # The same as in protobuf's binary decoder.
 _INTEGER = re.compile(r"-?[0-9]{1,20}")
 _WHITESPACE = re.compile(r"[ \t\r\n]*")
@@ -65,7 +66,7 @@ async def write_json(response: Message, body: ResponseBody) -> None:
         EtcdError: The response is too large.
     """
     # A large response is encoded field by field, so that other tasks can run in between.
-    if not body.is_large:
+    if body.estimated_bytes <= _MAX_SINGLE_STEP_BYTES:
         body.append(dump(to_json(response)))
         return
     body.append(b"{")

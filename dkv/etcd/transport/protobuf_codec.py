@@ -11,10 +11,12 @@ from dkv.etcd.errors import invalid_argument
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.proto.reflection import LARGE_NESTED_TYPES, count_list_elements, is_repeated
 from dkv.etcd.transport.response_body import ResponseBody
-from dkv.limits import ETCD_MAX_REQUEST_PARTS
+from dkv.limits import ETCD_MAX_REQUEST_PARTS, MIB
 
 MessageT = TypeVar("MessageT", bound=Message)
 
+# protobuf encodes this much in a few milliseconds. It covers a typical page of a Kubernetes list.
+_MAX_SINGLE_STEP_BYTES = 4 * MIB
 _LENGTH_DELIMITED = 2  # The wire type of nested messages, bytes and strings.
 
 
@@ -59,7 +61,7 @@ async def write_protobuf(response: Message, body: ResponseBody) -> None:
     Raises:
         EtcdError: The response is too large.
     """
-    if not body.is_large:
+    if body.estimated_bytes <= _MAX_SINGLE_STEP_BYTES:
         body.append(response.SerializeToString())
         return
     # An encoded message is the concatenation of its encoded fields and list elements.

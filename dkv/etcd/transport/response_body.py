@@ -18,7 +18,6 @@ from dkv.etcd.budgets import ResourceAccount
 from dkv.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
 from dkv.limits import ETCD_MAX_REPLY_BYTES, KIB, MIB
 
-_LARGE_BYTES = 256 * KIB
 _CHUNK_BYTES = 32 * KIB  # How much is encoded or sent at once.
 # Smaller elements are buffered instead of deferred. The RPC handler that built the response has
 # already counted a fixed overhead per element against the user's memory limit. That overhead is
@@ -43,14 +42,14 @@ class ResponseBody:
 
     Attributes:
         size: The number of bytes that have not been sent.
-        is_large: Whether to encode incrementally. This is known in advance, because the handler
-            has already charged the response's data to the account.
+        estimated_bytes: The size by which a codec decides whether to encode incrementally. It is
+            known in advance, because the handler has already charged the response's data.
     """
 
     def __init__(self, account: ResourceAccount, may_defer: bool = True) -> None:
         self.account = account
         self.size = 0
-        self.is_large = account.used_bytes > _LARGE_BYTES
+        self.estimated_bytes = account.used_bytes
         self._may_defer = may_defer
         self._pieces: deque[bytes | bytearray | _DeferredElements] = deque()
         self._deferred_count = 0

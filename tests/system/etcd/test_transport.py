@@ -139,8 +139,8 @@ def test_unsupported_method_suggests_dkv_command(
 
 
 def test_unknown_method_gets_explanatory_error(etcd: GrpcClient) -> None:
-    with pytest.raises(grpc.RpcError, match=r"KV\.RangeStream; use Range") as raised:
-        etcd.channel.unary_unary("/etcdserverpb.KV/RangeStream")(b"")
+    with pytest.raises(grpc.RpcError, match=r"KV\.Unknown; see `dkvctl") as raised:
+        etcd.channel.unary_unary("/etcdserverpb.KV/Unknown")(b"")
     assert raised.value.code() == grpc.StatusCode.UNIMPLEMENTED
 
 

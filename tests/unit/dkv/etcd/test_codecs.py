@@ -168,7 +168,7 @@ def test_incremental_encoding_produces_same_bytes(length: int) -> None:
             # The server limits memory per user. A `ResourceAccount` tracks what one call uses of
             # that budget, including its response body.
             body = ResponseBody(ResourceAccount(Budgets().for_user("")))
-            body.is_large = True  # Only large bodies are encoded incrementally.
+            body.estimated_bytes = 2**30  # Only large bodies are encoded incrementally.
             asyncio.run(write(response, body))
             assert body.size == len(expected), method.name
             assert b"".join(body.chunks()) == expected, method.name

@@ -22,7 +22,7 @@ from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services import kv
 from dkv.etcd.settings import PortSettings
 from dkv.ids import Address
-from dkv.limits import KIB, MAX_LIST_LIMIT, MAX_TXN_KEYS
+from dkv.limits import KIB, MAX_LIST_BYTES, MAX_LIST_LIMIT, MAX_TXN_KEYS
 from dkv.testing import MemoryCluster
 from tests.support.etcd.handlers import DENIED, CallError, expect_error
 from tests.support.etcd.messages import MessageDict, to_dict
@@ -134,6 +134,60 @@ def test_multi_page_range_is_one_response(port: KvFixture) -> None:
         response = port.invoke(kv.range_, **ALL_KEYS, **options)
         assert (get_keys(response), response.more, response.count) == (expected, more, 7)
         assert len(port.call.ops) > 1
+
+
+async def read_stream(call: Call, request: pb.RangeRequest) -> list[pb.RangeResponse]:
+    """Collect a `RangeStream`, and check that the call reads and holds one page at a time."""
+    assert isinstance(call, RecordingCall)
+    parts = []
+    async for response in kv.range_stream(call, request):
+        parts.append(response.range_response)
+        assert len(call.ops) == len(parts)
+        value_bytes = sum(len(pair.value) for pair in response.range_response.kvs)
+        assert value_bytes <= call.account.used_bytes < 2 * MAX_LIST_BYTES
+    return parts
+
+
+def test_range_stream_merges_into_range_response(port: KvFixture) -> None:
+    keys = port.fill(7, b"x" * 400 * KIB)
+    variants: list[MessageDict] = [
+        *({"limit": limit} for limit in (-1, 0, 3, 4, 7, 8)),
+        {"revision": 4},
+        {"revision": 4, "limit": 5},
+        {"keys_only": True},
+        {"count_only": True, "limit": 1},
+        {"key": keys[1], "range_end": b""},
+        {"key": keys[1], "range_end": keys[0]},
+        {"key": b"z"},
+    ]
+    for options in variants:
+        *parts, last = port.invoke(read_stream, **ALL_KEYS | options)
+        assert all(list(to_dict(part)) == ["kvs"] for part in parts)
+        merged = pb.RangeResponse()
+        for part in *parts, last:
+            merged.MergeFrom(part)
+        assert merged == port.invoke(kv.range_, **ALL_KEYS | options), options
+
+
+def test_range_stream_shows_one_revision_or_fails(port: KvFixture) -> None:
+    keys = port.fill(7, b"x" * 400 * KIB)
+    port.call.after_request = lambda: port.admin.delete(keys[-1])
+    parts = port.invoke(read_stream, **ALL_KEYS)
+    assert [key for part in parts for key in get_keys(part)] == keys
+    assert parts[-1].header.revision == parts[-1].kvs[-1].mod_revision
+    port.call.after_request = lambda: port.admin.compact(
+        revision=port.admin.put(b"other", b"").revision
+    )
+    assert port.error(read_stream, **ALL_KEYS) == COMPACTED
+
+
+def test_range_stream_checks_options_and_permissions(port: KvFixture) -> None:
+    assert port.error(read_stream).code == INVALID_ARGUMENT
+    assert "sort orders" in port.error(read_stream, **ALL_KEYS, sort_order=DESCEND).message
+    assert "revision filters" in port.error(read_stream, **ALL_KEYS, min_mod_revision=1).message
+    port.act_as(name="web", read=["k/"])
+    assert port.invoke(read_stream, key=b"k/", range_end=b"k0")
+    assert port.error(read_stream, **ALL_KEYS) == DENIED
 
 
 def test_limit_may_exceed_page_size(port: KvFixture) -> None:
