@@ -34,6 +34,9 @@ logger = logging.getLogger("dkv.etcd.main")  # `__name__` may be "__main__".
 
 _DRAIN_TIMEOUT_S = 1.0  # Time for running calls to finish at shutdown.
 _SHUTDOWN_TIMEOUT_S = 2.0  # The node kills the process after 3 s.
+# A batch of calls creates thousands of objects, which reference counting frees. With the default
+# threshold, the garbage collector would scan them several times while they wait for the node.
+_GC_THRESHOLD = 10_000
 
 
 def main() -> int:
@@ -79,6 +82,7 @@ async def _serve(settings: PortSettings) -> int:
             "to enable it, set --etcd-client-ca or add etcd-ca.crt to the --certs directory"
         )
     gc.freeze()  # Exclude the objects created at startup from future collections.
+    gc.set_threshold(_GC_THRESHOLD)
 
     shutdown = asyncio.Event()
     loop.add_reader(sys.stdin, shutdown.set)

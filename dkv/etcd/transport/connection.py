@@ -1,6 +1,6 @@
 """Connection limits, buffer accounting and input scheduling for etcd clients.
 
-A `Connection` sits between a socket and an HTTP protocol object from grpclib or aiohttp. It
+A `Connection` sits between a socket and an HTTP protocol object from `http2` or aiohttp. It
 decrypts and parses input only when its user is scheduled (see `scheduler`), and charges its buffers
 to that user (see `budgets`). The limits are therefore the same for gRPC and JSON, and do not depend
 on the behavior of either library.
@@ -96,6 +96,9 @@ class Connections:
 
     def assign(self, connection: "Connection", budget: Budget) -> None:
         """Move a connection to a user's budget, closing another connection if necessary."""
+        if connection.account.budget is budget:
+            self._by_user[budget].move_to_end(connection)
+            return
         is_new = connection in self.unauthenticated
         if is_new and len(self.all) - len(self.unauthenticated) >= self._authenticated_capacity:
             self._free_slot_for(budget)

@@ -2,13 +2,15 @@
 
 import asyncio
 import socket
+from collections.abc import Awaitable
 from ssl import SSLContext
 from typing import Any
 
 from dkv.etcd.dispatcher import Dispatcher
 from dkv.etcd.logging_config import throttled_logger
 from dkv.etcd.transport.connection import Connection, Connections
-from dkv.etcd.transport.grpc_server import GrpcConnection
+from dkv.etcd.transport.grpc_server import serve_grpc
+from dkv.etcd.transport.http2 import Http2Server, Stream
 from dkv.etcd.transport.json_gateway import JsonGateway
 from dkv.host.resources import request_open_files
 from dkv.host.tcp_port import set_tcp_options
@@ -105,7 +107,10 @@ class Port:
             connection.abort()
 
     def _create_protocol(self, connection: Connection, is_http2: bool) -> asyncio.Protocol:
-        return GrpcConnection(self._dispatcher, connection) if is_http2 else self._json.protocol()
+        return Http2Server(connection, self._serve_stream) if is_http2 else self._json.protocol()
+
+    def _serve_stream(self, stream: Stream) -> Awaitable[None]:
+        return serve_grpc(self._dispatcher, stream)
 
 
 def _raise_connection_limit() -> int:

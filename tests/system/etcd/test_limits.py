@@ -122,7 +122,7 @@ def test_remaining_data_of_rejected_request_keeps_connection_open(node: EtcdClus
             raw.header_block("KV.Range", **{"content-type": "text/plain"}),
             RANGE_BODY,
             "12",
-            "HTTP/1.1",
+            "use application/grpc",
         ),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
@@ -227,7 +227,8 @@ def test_ping_flood_closes_connection(node: EtcdCluster) -> None:
 
 
 def test_extension_frames_are_ignored(node: EtcdCluster) -> None:
-    frames = b"".join(frame(kind, payload=b"\0\0\0\1") for kind in range(10, 256))
+    # The payload is well-formed for ALTSVC, ORIGIN and PRIORITY_UPDATE.
+    frames = b"".join(frame(kind, payload=b"\0\2ab") for kind in range(10, 256))
     with raw.connect(
         node.address(), PREFACE + frames + raw.call(1, RANGE_HEADERS, RANGE_BODY)
     ) as connection:

@@ -1,12 +1,14 @@
 """The lifetime of the tasks that serve gRPC streams."""
 
 import asyncio
+from functools import partial
 from unittest.mock import Mock
 
 from dkv.etcd.budgets import Budgets
 from dkv.etcd.errors import too_many_requests
 from dkv.etcd.transport.connection import Connections
-from dkv.etcd.transport.grpc_server import GrpcConnection
+from dkv.etcd.transport.grpc_server import serve_grpc
+from dkv.etcd.transport.http2 import Http2Server
 from tests.support.etcd import raw
 from tests.support.waiting import async_wait_until
 
@@ -29,7 +31,7 @@ def test_call_finishes_if_stalled_connection_closes_while_call_is_aborted() -> N
 
         # `Budgets` enforces the per-user resource limits, which play no role here.
         connection = Connections(10, Budgets(), Mock()).open()
-        server = GrpcConnection(Mock(serve=serve), connection)
+        server = Http2Server(connection, partial(serve_grpc, Mock(serve=serve)))
         server.connection_made(connection)
         server.pause_writing()
         # Send the raw HTTP/2 frames that open a connection and start a call.
