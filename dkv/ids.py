@@ -20,6 +20,7 @@ NONCE_BYTES = 8  # The size of the value that tells apart clusters bootstrapped 
 CLUSTER_ID_BYTES = 16
 
 INSECURE_PRINCIPAL = "insecure"  # The identity of every client in a cluster without certificates.
+ETCD_PORT_NAME = "etcd port"  # The identity of that process. No certificate or user can have it.
 WILDCARD_HOSTS = ("", "0.0.0.0", "::")  # Valid for listening, but not for connecting.
 
 _REMOVE_PUNCTUATION = str.maketrans("", "", "._-")
@@ -41,6 +42,11 @@ def is_valid_name(text: object) -> bool:
     if type(text) is not str or not 0 < len(text) <= MAX_NAME_BYTES:
         return False
     return text.isascii() and text[0].isalnum() and text.translate(_REMOVE_PUNCTUATION).isalnum()
+
+
+def is_valid_user_name(text: str) -> bool:
+    """Return whether `text` can name an etcd user or a role, which may also contain ':' and '@'."""
+    return is_valid_name(text.replace(":", "-").replace("@", "-"))
 
 
 def check_name(text: str, label: str = "name") -> str:

@@ -1,4 +1,4 @@
-"""Authorization: key prefix grants, certificate revocations and etcd users.
+"""Authorization: key prefix grants, named roles, certificate revocations and etcd users.
 
 A *principal* is the name in a client certificate, or the name of an etcd user. All rules are held
 in one immutable `Access` value, which is part of the replicated state. Each operation declares a
@@ -21,8 +21,9 @@ from zlib import crc32
 
 from dkv.errors import Code
 from dkv.host.text import MAX_SHOWN_KEY_BYTES, quote_key
-from dkv.ids import is_valid_name
+from dkv.ids import is_valid_name, is_valid_user_name
 from dkv.kv.response import OperationRejectedError
+from dkv.kv.roles import ROW_OVERHEAD_BYTES, RangePermission, Roles, UserRoles
 from dkv.limits import MAX_GRANT_BYTES, MAX_RESERVED_REVOCATIONS, MAX_REVOCATIONS, MAX_USERS
 from dkv.messages.entries import TRUSTED_CALLER, Caller
 from dkv.packing import pack, unpack
@@ -33,12 +34,12 @@ from dkv.protocol.schema import Operation, OperationKind, Scope
 from dkv.protocol.txn import TARGETS, Compare, TxnBody
 from dkv.security.certificate import CLIENT_ROLES
 
-# What each principal and grant counts toward `MAX_GRANT_BYTES`, in addition to its strings.
-_ROW_OVERHEAD_BYTES = 20
+# The `Caller.key` of calls that an open etcd port has accepted without credentials.
+ANONYMOUS_KEY = b"anonymous".ljust(32, b"\0")
 # Error messages are abbreviated to these limits.
 _MAX_SHOWN_GRANTS = 8
 _SHELL_SAFE = re.compile(rb"[\w./:-]+")
-_NO_TOKEN_KEYS: Mapping[str, bytes] = MappingProxyType({})
+_EMPTY: Mapping[str, Any] = MappingProxyType({})
 
 
 class Grant(NamedTuple):
@@ -121,21 +122,30 @@ class User(NamedTuple):
 
 
 class Permissions:
-    """The grants of one principal, indexed for range checks.
+    """The grants and named roles of one principal, indexed for range checks.
 
     Attributes:
         grants: The grants, sorted by prefix.
-        has_write_grant: Whether any grant allows writes.
+        has_write_grant: Whether any grant or role allows writes.
         size: What the grants count toward `MAX_GRANT_BYTES`.
     """
 
-    def __init__(self, grants: Iterable[Grant]) -> None:
+    def __init__(self, grants: Iterable[Grant], roles: Roles = _EMPTY) -> None:
         self.grants = tuple(sorted(grants))
-        self._read_bounds = _merge_ranges(self.grants)
-        self._write_bounds = _merge_ranges([grant for grant in self.grants if grant.write])
+        self._role_names = tuple(roles)
+        ranges = [(grant.prefix, end_of_prefix(grant.prefix), grant.write) for grant in self.grants]
+        # No key is empty, so a range from the zero byte, as etcdctl sends it, has no lower bound.
+        ranges += [
+            (b"" if row.start == b"\0" else row.start, row.end, row.write)
+            for permissions in roles.values()
+            for row in permissions
+        ]
+        ranges.sort()
+        self._read_bounds = _merge_ranges((start, end) for start, end, _write in ranges)
+        self._write_bounds = _merge_ranges((start, end) for start, end, write in ranges if write)
         self.has_write_grant = bool(self._write_bounds)
         self.size = sum(
-            _ROW_OVERHEAD_BYTES + len(grant.prefix) + len(grant.author) for grant in self.grants
+            ROW_OVERHEAD_BYTES + len(grant.prefix) + len(grant.author) for grant in self.grants
         )
         self._summary = ""
 
@@ -146,7 +156,8 @@ class Permissions:
                 f"{'write' if grant.write else 'read'} {quote_key(grant.prefix)}"
                 for grant in self.grants[:_MAX_SHOWN_GRANTS]
             ]
-            ellipsis = ", …" if len(self.grants) > _MAX_SHOWN_GRANTS else ""
+            descriptions += [f"role {name}" for name in self._role_names[:_MAX_SHOWN_GRANTS]]
+            ellipsis = ", …" if len(self.grants) + len(self._role_names) > len(descriptions) else ""
             self._summary = (", ".join(descriptions) or "none") + ellipsis
         return self._summary
 
@@ -163,17 +174,22 @@ class Permissions:
         index = bisect_right(bounds, key)
         return bounds[index] if index < len(bounds) else b""
 
+    def readable_range(self, key: bytes) -> tuple[bytes, bytes]:
+        """Return the start and end of the widest readable range around a readable key."""
+        bounds = self._read_bounds
+        index = bisect_right(bounds, key)
+        return bounds[index - 1], bounds[index] if index < len(bounds) else b""
 
-def _merge_ranges(grants: Iterable[Grant]) -> list[bytes]:
-    """Merge the ranges of sorted grants into a list of alternating starts and ends.
+
+def _merge_ranges(ranges: Iterable[tuple[bytes, bytes]]) -> list[bytes]:
+    """Merge sorted ranges into a list of alternating starts and ends.
 
     The last end is omitted if that range is unbounded.
     """
     bounds: list[bytes] = []
-    for grant in grants:
-        end = end_of_prefix(grant.prefix)
-        if not bounds or bounds[-1] < grant.prefix:
-            bounds += (grant.prefix, end)
+    for start, end in ranges:
+        if not bounds or bounds[-1] < start:
+            bounds += (start, end)
         elif not end or bounds[-1] < end:
             bounds[-1] = end
         if not end:
@@ -194,6 +210,8 @@ class Revoked(NamedTuple):
 
     def message(self) -> str:
         """Explain the denial to the client."""
+        if self.caller.key == ANONYMOUS_KEY:
+            return "authentication has been enabled; log in as a user"
         if self.caller.user_role:
             name = self.caller.name
             return (
@@ -236,7 +254,7 @@ class MissingGrant(NamedTuple):
 
     def message(self) -> str:
         """Explain the denial to the client."""
-        keys = "any key" if self.keys is None else _format_range(*self.keys)
+        keys = "any key" if self.keys is None else format_range(*self.keys)
         prefix = "PREFIX" if self.keys is None else _suggest_prefix(*self.keys)
         access = "write" if self.write else "read"
         operation = "a transaction condition" if self.operation in TARGETS else self.operation
@@ -284,6 +302,10 @@ class Access:
         users: The etcd users by name.
         token_keys: The public key that verifies each user's auth tokens. It is stored at the first
             login with the current password.
+        roles: The permissions of each named role, sorted by their start.
+        user_roles: The sorted named roles of each etcd user. A listed user is restricted to its
+            roles and grants, even if it has none.
+        auth_enabled: Whether anonymous etcd clients are denied even on open ports.
     """
 
     def __init__(
@@ -292,19 +314,29 @@ class Access:
         principals: dict[str, Permissions],
         revoked: tuple[Revocation, ...],
         users: Iterable[User] = (),
-        token_keys: Mapping[str, bytes] = _NO_TOKEN_KEYS,
+        token_keys: Mapping[str, bytes] = _EMPTY,
+        *,
+        roles: Roles = _EMPTY,
+        user_roles: UserRoles = _EMPTY,
+        auth_enabled: bool = False,
     ) -> None:
         self.required = required
         self.principals = MappingProxyType(principals)
         self.revoked = revoked
         self.users = MappingProxyType({user.name: user for user in users})
         self.token_keys = MappingProxyType(dict(token_keys))
+        self.roles = MappingProxyType(dict(roles))
+        self.user_roles = MappingProxyType(dict(user_roles))
+        self.auth_enabled = auth_enabled
+        self._cached_user_permissions: dict[str, Permissions] = {}
         self._cached_version = 0
         # Because of the sorting, each principal ends up with its highest revoked serial.
         self._revoked_serials = {
             revocation.name: revocation.serial for revocation in sorted(revoked)
         }
         self._revoked_keys = {revocation.key for revocation in revoked if revocation.key}
+        if auth_enabled:
+            self._revoked_keys.add(ANONYMOUS_KEY)
 
     # -- checks ----------------------------------------------------------------------------------
     def is_revoked(self, caller: Caller) -> bool:
@@ -322,11 +354,25 @@ class Access:
         """Return an etcd user's role, or an empty string if there is no such user."""
         return self.users[user].role if user in self.users else ""
 
+    def grants_of(self, name: str) -> tuple[Grant, ...]:
+        """Return a principal's prefix grants."""
+        return self.principals.get(name, _NO_PERMISSIONS).grants
+
     def permissions_for(self, caller: Caller) -> Permissions | None:
         """Return the caller's permissions, or None if only its role limits the caller."""
         if caller.is_admin:
             return None
+        # Roles can be changed through the etcd port, even anonymously if it is open. So they never
+        # apply to a dkv certificate that has the same name as a user.
+        if caller.user_role and caller.name in self.user_roles:
+            return self._user_permissions(caller.name)
         return self.principals.get(caller.name, _NO_PERMISSIONS if self.required else None)
+
+    def _user_permissions(self, name: str) -> Permissions:
+        if name not in self._cached_user_permissions:
+            roles = {role: self.roles[role] for role in self.user_roles[name]}
+            self._cached_user_permissions[name] = Permissions(self.grants_of(name), roles)
+        return self._cached_user_permissions[name]
 
     def is_restricted(self, caller: Caller) -> bool:
         """Return whether the caller needs grants to access keys."""
@@ -348,7 +394,7 @@ class Access:
         Returns:
             The reason for denying the operation, or None if it is permitted.
         """
-        if (self.revoked or caller.user_role) and self.is_revoked(caller):
+        if (self.revoked or caller.user_role or self.auth_enabled) and self.is_revoked(caller):
             return Revoked(caller)
         if caller.is_admin:
             return None
@@ -372,14 +418,14 @@ class Access:
     # -- changes ---------------------------------------------------------------------------------
     def grant(self, name: str, grant: Grant) -> "Access":
         """Add a grant. From then on, the principal is restricted to its grants."""
-        grants = self.principals.get(name, _NO_PERMISSIONS).grants
+        grants = self.grants_of(name)
         if any(old.prefix == grant.prefix and old.write == grant.write for old in grants):
             return self
         return self._with_permissions(name, Permissions((*grants, grant)))
 
     def remove(self, name: str, prefix: bytes | None, write: bool) -> "Access":
         """Remove one grant, or all grants if `prefix` is None. The principal stays restricted."""
-        grants = self.principals.get(name, _NO_PERMISSIONS).grants
+        grants = self.grants_of(name)
         remaining = []
         if prefix is not None:
             remaining = [
@@ -392,11 +438,11 @@ class Access:
     def forget(self, name: str) -> "Access":
         """Remove a principal and its grants, so that `required` decides its access."""
         principals = self.principals.copy()
-        return self if principals.pop(name, None) is None else self._replace(principals=principals)
+        return self if principals.pop(name, None) is None else self.replace(principals=principals)
 
     def require(self, on: bool) -> "Access":
         """Set whether all principals need grants."""
-        return self if on == self.required else self._replace(required=on)
+        return self if on == self.required else self.replace(required=on)
 
     def revoke(self, new: Revocation, caller: Caller = TRUSTED_CALLER) -> "Access":
         """Add a revocation, and drop expired revocations.
@@ -411,7 +457,7 @@ class Access:
         Revocations are never merged, so that those added by an attacker can later be deleted
         without losing the legitimate ones.
         """
-        if not is_valid_name(new.name):
+        if not is_valid_user_name(new.name):
             raise OperationRejectedError(Code.INVALID)
         now_s = _earlier_clock_s(new)
         identity = new.identity
@@ -422,7 +468,7 @@ class Access:
                     return self
             elif old.until >= now_s:
                 remaining.append(old)
-        access = self._replace(revoked=(*remaining, new))
+        access = self.replace(revoked=(*remaining, new))
         used_reserve = sum(old.author == new.author for old in remaining[MAX_REVOCATIONS:])
         if used_reserve >= MAX_RESERVED_REVOCATIONS and not access.is_revoked(caller):
             raise OperationRejectedError(Code.TOO_LARGE)
@@ -440,7 +486,7 @@ class Access:
             return self
         if caller.serial <= revocation.wall_ms:
             raise OperationRejectedError(Code.DENIED)
-        return self._replace(revoked=tuple(old for old in self.revoked if old.identity != identity))
+        return self.replace(revoked=tuple(old for old in self.revoked if old.identity != identity))
 
     def revoke_at_level_3(self, new: Revocation) -> "Access":
         """Add a revocation as dkv 0.4 does, while the cluster version (feature level) is 3.
@@ -462,7 +508,7 @@ class Access:
                 remaining.append(old)
         if len(remaining) >= MAX_REVOCATIONS:
             raise OperationRejectedError(Code.TOO_LARGE)
-        return self._replace(revoked=(*remaining, new))
+        return self.replace(revoked=(*remaining, new))
 
     def set_user(
         self, name: str, role: str, password: str | None, author: str, wall_ms: int
@@ -476,7 +522,7 @@ class Access:
             author: The admin who makes the change.
             wall_ms: The time of the change, in Unix milliseconds.
         """
-        if not is_valid_name(name) or (role and role not in CLIENT_ROLES):
+        if not is_valid_user_name(name) or (role and role not in CLIENT_ROLES):
             raise OperationRejectedError(Code.INVALID)
         users = self.users.copy()
         old = users.pop(name, None)
@@ -496,7 +542,10 @@ class Access:
         keeps_password = role and old and users[name].password_id == old.password_id
         if not keeps_password:
             token_keys.pop(name, None)
-        return self._replace(users=users.values(), token_keys=token_keys)
+        user_roles = self.user_roles.copy()
+        if not role:
+            user_roles.pop(name, None)
+        return self.replace(users=users.values(), token_keys=token_keys, user_roles=user_roles)
 
     def set_token_key(self, name: str, password_id: bytes, key: bytes) -> "Access":
         """Store a token key, unless the password from which it was derived has changed since."""
@@ -505,21 +554,21 @@ class Access:
             raise OperationRejectedError(Code.CONDITION_FAILED)
         if self.token_keys.get(name) == key:
             return self
-        return self._replace(token_keys=self.token_keys | {name: key})
+        return self.replace(token_keys=self.token_keys | {name: key})
 
     def _with_permissions(self, name: str, permissions: Permissions) -> "Access":
-        if not is_valid_name(name):
+        if not is_valid_user_name(name):
             raise OperationRejectedError(Code.INVALID)
         principals = self.principals | {name: permissions}
         total_bytes = sum(
-            _ROW_OVERHEAD_BYTES + len(principal) + principals[principal].size
+            ROW_OVERHEAD_BYTES + len(principal) + principals[principal].size
             for principal in principals
         )
         if total_bytes > MAX_GRANT_BYTES:
             raise OperationRejectedError(Code.TOO_LARGE)
-        return self._replace(principals=principals)
+        return self.replace(principals=principals)
 
-    def _replace(
+    def replace(
         self,
         *,
         required: bool | None = None,
@@ -527,18 +576,25 @@ class Access:
         revoked: tuple[Revocation, ...] | None = None,
         users: Iterable[User] | None = None,
         token_keys: Mapping[str, bytes] | None = None,
+        roles: Roles | None = None,
+        user_roles: UserRoles | None = None,
+        auth_enabled: bool | None = None,
     ) -> "Access":
+        """Return a copy with the given attributes, which are not validated."""
         return Access(
             self.required if required is None else required,
             self.principals.copy() if principals is None else principals,
             self.revoked if revoked is None else revoked,
             self.users.values() if users is None else users,
             self.token_keys if token_keys is None else token_keys,
+            roles=self.roles if roles is None else roles,
+            user_roles=self.user_roles if user_roles is None else user_roles,
+            auth_enabled=self.auth_enabled if auth_enabled is None else auth_enabled,
         )
 
     # -- serialization ---------------------------------------------------------------------------
     def to_dict(self, caller: Caller | None = None) -> dict[str, Any]:
-        """Return the rules as the map that is stored, and that the `access` operation returns.
+        """Return the rules as the map that the `access` operation returns.
 
         Args:
             caller: The client that reads the rules, if any. Unless it is an admin, it sees only
@@ -561,7 +617,22 @@ class Access:
         # Token keys are stored apart from `User`, because dkv 0.4 cannot read longer user rows.
         if self.token_keys and not only_name:
             data["token_keys"] = sorted(self.token_keys.items())
-        return data
+        return data | self._roles_to_dict(caller)
+
+    def _roles_to_dict(self, caller: Caller | None) -> dict[str, Any]:
+        roles: Roles = self.roles
+        user_roles: UserRoles = self.user_roles
+        if caller is not None and not caller.is_admin:
+            own = user_roles.get(caller.name) if caller.user_role else None
+            user_roles = {} if own is None else {caller.name: own}
+            roles = {name: roles[name] for name in own or ()}
+        data = {
+            "roles": sorted(roles.items()),
+            "user_roles": sorted(user_roles.items()),
+            "auth_enabled": self.auth_enabled,
+        }
+        # Without roles, the rules must be serialized exactly as by dkv 0.4.
+        return {field: value for field, value in data.items() if value}
 
     @property
     def version(self) -> int:
@@ -576,7 +647,14 @@ class Access:
 
     def pack(self) -> bytes:
         """Serialize the rules."""
-        return pack(self.to_dict())
+        data = self.to_dict()
+        if self.user_roles:
+            # dkv 0.4 ignores roles when it restores a backup. Hide their users from it, or they
+            # would be unrestricted.
+            users = data["users"]
+            data["users"] = [user for user in users if user.name not in self.user_roles]
+            data["role_users"] = [user for user in users if user.name in self.user_roles]
+        return pack(data)
 
 
 # The rules of a new cluster, in which only roles limit what clients can do.
@@ -602,12 +680,19 @@ def access_from_dict(data: Mapping[str, Any], previous: Access = UNRESTRICTED) -
         if permissions is None or permissions.grants != grants:
             permissions = Permissions(map(Grant._make, grants))
         principals[name] = permissions
+    roles = {name: tuple(map(RangePermission._make, rows)) for name, rows in data.get("roles", ())}
+    user_roles = {user: tuple(names) for user, names in data.get("user_roles", ())}
+    if not all(name in roles for names in user_roles.values() for name in names):
+        raise ValueError("a user has a role that does not exist")
     return Access(
         required=data["required"],
         principals=principals,
         revoked=tuple(map(Revocation._make, data["revoked"])),
-        users=map(User._make, data["users"]),
+        users=map(User._make, (*data["users"], *data.get("role_users", ()))),
         token_keys=dict(data.get("token_keys", ())),
+        roles=roles,
+        user_roles=user_roles,
+        auth_enabled=data.get("auth_enabled", False),
     )
 
 
@@ -665,7 +750,8 @@ def _key_range(op: Any, argument: str, scope: Scope) -> tuple[bytes, bytes]:
 
 
 # -- formatting for error messages ---------------------------------------------------------------
-def _format_range(start: bytes, end: bytes) -> str:
+def format_range(start: bytes, end: bytes) -> str:
+    """Describe the keys in [start, end). An empty `end` means unbounded."""
     if end == end_of_prefix(start):
         return f"the prefix {quote_key(start)}" if start else "all keys"
     if end == start + b"\0":

@@ -21,11 +21,14 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dkv.errors import Code, ExitCode, FatalError
+from dkv.ids import is_valid_name
 from dkv.kv.access import Access, Grant, Revocation, RevocationId
 from dkv.kv.key_index import latest_id
 from dkv.kv.response import OperationFailure, OperationRejectedError, pack_rejection, pack_response
 from dkv.kv.results import CompactResult, DeleteRangeResult, OpenSessionResult, TxnResult
 from dkv.kv.revision_gaps import FIXED_JUMP, final_gaps
+from dkv.kv.role_changes import RoleChange, apply_role_change
+from dkv.kv.roles import count_rows
 from dkv.kv.sessions import CachedResponse
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, TURN_WORK_US, Steps, run_to_completion
@@ -69,6 +72,7 @@ _AccessChange = (
     | ops.AccessUser
     | ops.AccessRevoke
     | ops.AccessUnrevoke
+    | RoleChange
 )
 
 
@@ -448,9 +452,12 @@ class Applier:
             raise OperationRejectedError(Code.DENIED)
         state = self._state
         old = state.access
+        if state.feature_level < FEATURE_LEVEL_4:
+            _check_name_at_level_3(op)
+        state.budget.charge(count_rows(old.roles, old.user_roles))
         new = self._compute_access(old, op)
         state.budget.charge((len(old.principals) + len(old.users)) // 4 + len(old.revoked))
-        if not isinstance(op, ops.AccessRequire) and op.name in new.principals:
+        if not isinstance(op, ops.AccessRequire | ops.AccessAuth) and op.name in new.principals:
             state.budget.charge(new.principals[op.name].size // 8)
         if new is old:
             return False
@@ -481,6 +488,8 @@ class Applier:
                 if self._state.feature_level < FEATURE_LEVEL_4:
                     return access.revoke_at_level_3(revocation)
                 return access.revoke(revocation, self._caller)
+            case _:
+                return apply_role_change(access, op, author, self._wall_ms)
 
     def _set_token_key(self, op: ops.AccessTokenKey) -> None:
         # A token key verifies an etcd user's auth tokens, so whoever sets it can log in as that
@@ -530,3 +539,11 @@ class Applier:
             data = length.to_bytes(_LENGTH_BYTES) + prefix
             self._value_prefixes.put(key, version_id, data)
         return data[_LENGTH_BYTES : _LENGTH_BYTES + size], length
+
+
+def _check_name_at_level_3(op: _AccessChange) -> None:
+    """Reject names with ':' or '@' wherever dkv 0.4 does."""
+    match op:
+        case ops.AccessGrant() | ops.AccessUser() | ops.AccessRemove(prefix=None):
+            if not is_valid_name(op.name):
+                raise OperationRejectedError(Code.INVALID)

@@ -78,6 +78,8 @@ _LeaseId = Annotated[int, Rules(1, MAX_LEASE_ID, scope=Scope.LEASE)]
 _EncodedTxn = Annotated[bytes, Rules(0, "request_bytes_max", scope=Scope.BODY)]
 _PageToken = Annotated[bytes, Rules(0, 2 * 4096, scope=Scope.NOTHING)]
 _Bytes32 = Annotated[bytes, Rules(32, 32, scope=Scope.NOTHING)]
+# The range of a single key ends one byte after it.
+_PermissionBound = Annotated[bytes, Rules(0, 4096 + 1, scope=Scope.NOTHING)]
 _Name = Annotated[str, Rules(1, MAX_NAME_BYTES)]
 _Address = Annotated[str, Rules(0, 300)]
 _PositiveInt = Annotated[int, Rules(minimum=1)]
@@ -98,6 +100,7 @@ _WRITE = OperationKind("write", Role.WRITER, returns="int", is_sequenced=True)
 _SESSION = OperationKind("write", Role.WRITER, returns="nil", scope=Scope.NOTHING)
 _ADMIN_WRITE = replace(_WRITE, role=Role.ADMIN, scope=Scope.NOTHING)
 _ACCESS = replace(_ADMIN_WRITE, returns="bool", level=FEATURE_LEVEL_3)
+_ROLE_CHANGE = replace(_ACCESS, level=FEATURE_LEVEL_4)
 _READ = OperationKind("read", Role.READER, returns="nil")
 _LOCAL = OperationKind("local", Role.READER, returns="nil", scope=Scope.NOTHING)
 _LEADER = OperationKind(
@@ -352,6 +355,105 @@ class AccessTokenKey(Operation, frozen=True):
     name: _Name
     password_id: _Bytes32
     public_key: _Bytes32
+
+
+@register
+class AccessUserAdd(Operation, frozen=True):
+    """Create an etcd API user that has no access until it is assigned a named role."""
+
+    kind = _ROLE_CHANGE
+
+    name: _Name
+    password: Annotated[str, Rules(0, 128)] = ""
+
+
+@register
+class AccessUserDelete(Operation, frozen=True):
+    """Delete an existing etcd API user."""
+
+    kind = _ROLE_CHANGE
+
+    name: _Name
+
+
+@register
+class AccessPassword(Operation, frozen=True):
+    """Set the password hash of an existing etcd API user."""
+
+    kind = _ROLE_CHANGE
+
+    name: _Name
+    password: Annotated[str, Rules(0, 128)] = ""
+
+
+@register
+class AccessAssign(Operation, frozen=True):
+    """Assign a named role to the user `name`."""
+
+    kind = _ROLE_CHANGE
+
+    name: _Name
+    role: _Name
+
+
+@register
+class AccessUnassign(Operation, frozen=True):
+    """Take a named role from the user `name`."""
+
+    kind = _ROLE_CHANGE
+
+    name: _Name
+    role: _Name
+
+
+@register
+class AccessRoleAdd(Operation, frozen=True):
+    """Create a named role without permissions."""
+
+    kind = _ROLE_CHANGE
+
+    name: _Name
+
+
+@register
+class AccessRoleDelete(Operation, frozen=True):
+    """Delete a named role, and take it from its users."""
+
+    kind = _ROLE_CHANGE
+
+    name: _Name
+
+
+@register
+class AccessRoleGrant(Operation, frozen=True):
+    """Permit a named role to read, or also to write, the keys from `start` up to `end`."""
+
+    kind = _ROLE_CHANGE
+
+    name: _Name
+    start: _PermissionBound = b""
+    end: _PermissionBound = b""
+    write: bool = False
+
+
+@register
+class AccessRoleRemove(Operation, frozen=True):
+    """Remove a named role's permission for exactly this range."""
+
+    kind = _ROLE_CHANGE
+
+    name: _Name
+    start: _PermissionBound = b""
+    end: _PermissionBound = b""
+
+
+@register
+class AccessAuth(Operation, frozen=True):
+    """Set whether even open etcd ports require authentication."""
+
+    kind = _ROLE_CHANGE
+
+    on: bool
 
 
 @register

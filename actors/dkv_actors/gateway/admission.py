@@ -46,7 +46,12 @@ from dkv.protocol.validation import Validator
 from dkv.protocol.writes import classify_writes
 from dkv.release import BOOTSTRAP_LEVEL
 from dkv_actors.gateway.pending import PendingRequest, ReplyAddress
-from dkv_actors.gateway.principal import ANONYMOUS_ADMIN, ETCD_PORT_PRINCIPAL, Principal
+from dkv_actors.gateway.principal import (
+    ANONYMOUS_ADMIN,
+    ANONYMOUS_ETCD_CLIENT,
+    ETCD_PORT_PRINCIPAL,
+    Principal,
+)
 
 # Verifies a certificate, given its text, the connection's CURVE key (Z85) and the Unix time in
 # seconds. It returns the certificate's owner, or raises `InvalidRequestError`.
@@ -383,11 +388,18 @@ class Admission:
                 "node's own etcd API process, and never with --insecure"
             )
             raise InvalidRequestError(Code.DENIED, reason)
+        is_anonymous = message.user == ANONYMOUS_ETCD_CLIENT.name
+        user = ANONYMOUS_ETCD_CLIENT if is_anonymous else self._find_user(sender, message)
+        if reason := self.revocation_reason(user):
+            raise InvalidRequestError(Code.DENIED, reason)
+        return user
+
+    def _find_user(self, sender: Principal, message: RequestMessage) -> Principal:
         role = self.access.user_role(message.user)
         if not role:
             reason = f"permission denied: user {message.user[:MAX_NAME_BYTES]!r} does not exist"
             raise InvalidRequestError(Code.DENIED, reason)
-        user = Principal(
+        return Principal(
             name=message.user,
             role=Role[role.upper()],
             not_after=sender.not_after,
@@ -395,9 +407,6 @@ class Admission:
             key=message.password_id,
             user_role=role,
         )
-        if reason := self.revocation_reason(user):
-            raise InvalidRequestError(Code.DENIED, reason)
-        return user
 
     def _unauthenticated_error(self, user_id: str) -> InvalidRequestError:
         principal = self._principals.get(user_id)

@@ -8,6 +8,8 @@ from dkv.errors import Code
 from dkv.host.text import quote_key
 from dkv.kv.access import Access
 from dkv.kv.response import OperationFailure
+from dkv.kv.role_changes import RoleChange
+from dkv.kv.roles import Conflict
 from dkv.messages.entries import Caller
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
@@ -27,10 +29,11 @@ _EXPLANATIONS = {
             "conflicting put options"
         ),
         **{
-            name: "invalid name: use only letters, digits, '.', '_' and '-'"
+            name: "invalid name: use only letters, digits, '.', '_', '-', ':' and '@'"
             for name in OPERATIONS
             if "access_" in name
         },
+        "access_role_grant": "the key range is empty; its end must be greater than its start",
         "access_user": "invalid user name or role; the role must be admin, writer or reader",
     },
     Code.CONDITION_FAILED: {
@@ -51,6 +54,12 @@ _EXPLANATIONS = {
             "`dkvctl access remove NAME`"
         ),
         "access_user": "cluster has reached the limit of 1,000 users; remove unused users first",
+        "access_user_add": "cluster has reached the limit of 1,000 users; remove unused users",
+        **dict.fromkeys(
+            ("access_role_add", "access_role_grant", "access_assign"),
+            "roles would exceed 1 MiB, or their users would have more than 100,000 permissions in "
+            "total; delete unused roles with `dkvctl access role delete ROLE`",
+        ),
         "access_revoke": "the certificate revocation list is full",
     },
     Code.TXN_TOO_LARGE: {
@@ -69,6 +78,25 @@ _EXPLANATIONS = {
             "issued after that revocation; renew your certificate and retry"
         ),
     },
+}
+_CONFLICTS = {
+    Conflict.USER_EXISTS: "the user already exists; choose another name",
+    Conflict.USER_NOT_FOUND: "the user does not exist; create it with `dkvctl access user`",
+    Conflict.ROLE_EXISTS: "the role already exists; choose another name",
+    Conflict.ROLE_NOT_FOUND: "the role does not exist; create it with `dkvctl access role add`",
+    Conflict.ROLE_NOT_ASSIGNED: "the user does not have this role; see `dkvctl access list`",
+    Conflict.PERMISSION_NOT_FOUND: (
+        "the role has no permission for exactly this range; see `dkvctl access list`"
+    ),
+    Conflict.ROOT_NOT_FOUND: "the user root does not exist; create it with the admin role",
+    Conflict.ROOT_NOT_ADMIN: "the user root is not an admin; assign the role root to it",
+    Conflict.ROOT_REQUIRED: (
+        "root is required while authentication is enabled; run `dkvctl access auth off` first"
+    ),
+    Conflict.NAME_HAS_GRANTS: (
+        "the user would inherit the grants of a client with the same name; choose another name, "
+        "or run `dkvctl access remove NAME`"
+    ),
 }
 _DEFAULT_EXPLANATIONS = {
     Code.INVALID: "request has conflicting arguments",
@@ -135,6 +163,8 @@ def _explain_txn(txn: TxnBody, failure: OperationFailure) -> str:
 def _explain_operation(op: Operation, failure: OperationFailure) -> str:
     """Return an explanation that names the operation's key, lease or revision, or else ""."""
     match failure.code, op:
+        case Code.CONDITION_FAILED, _ if isinstance(op, RoleChange):
+            return _CONFLICTS[Conflict(failure.key_revision)]
         case Code.CONDITION_FAILED, ops.Put() | ops.Delete() as write:
             return _explain_condition(write, failure.key_revision)
         case Code.CONDITION_FAILED, ops.Add(key=key):

@@ -1,10 +1,11 @@
 """The identity of an authenticated client."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
-from dkv.ids import INSECURE_PRINCIPAL
+from dkv.ids import ETCD_PORT_NAME, INSECURE_PRINCIPAL
+from dkv.kv.access import ANONYMOUS_KEY
 from dkv.messages.entries import TRUSTED_CALLER, Caller
 from dkv.packing import pack
 from dkv.protocol.schema import Role
@@ -68,5 +69,7 @@ ANONYMOUS_ADMIN = Principal(
 )
 # The node's child process that serves the etcd API. No certificate can have this name.
 ETCD_PORT_PRINCIPAL = Principal(
-    "etcd port", Role.ADMIN, _NEVER_EXPIRES, serial=TRUSTED_CALLER.serial
+    ETCD_PORT_NAME, Role.ADMIN, _NEVER_EXPIRES, serial=TRUSTED_CALLER.serial
 )
+# A client without credentials on an open etcd port. It is denied once authentication is enabled.
+ANONYMOUS_ETCD_CLIENT = replace(ETCD_PORT_PRINCIPAL, key=ANONYMOUS_KEY)

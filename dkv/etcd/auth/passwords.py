@@ -1,4 +1,8 @@
-"""Hash and check the passwords of etcd API users, with argon2id."""
+"""Hash and check the passwords of etcd API users.
+
+`dkvctl` hashes with argon2id. Passwords that are set through etcd's API, or restored from etcd's
+snapshots, have bcrypt hashes. etcd knows only those, so they still work after a move back to etcd.
+"""
 
 import asyncio
 import re
@@ -10,6 +14,7 @@ from functools import partial
 from hmac import compare_digest
 from typing import Any, NamedTuple, TypeVar
 
+import bcrypt
 from nacl.exceptions import CryptoError
 from nacl.pwhash import argon2id
 from nacl.signing import SigningKey
@@ -18,6 +23,7 @@ from dkv.etcd.errors import too_many_requests
 from dkv.kv.access import User
 from dkv.limits import (
     ETCD_MAX_LOGINS,
+    MAX_BCRYPT_COST,
     MAX_PASSWORD_BYTES,
     MAX_PASSWORD_MEMORY_BYTES,
     MAX_PASSWORD_PASSES,
@@ -27,6 +33,10 @@ from dkv.limits import (
 # OWASP's recommended minimum. Higher costs would slow etcdctl, which logs in for every command.
 _PASSES = 2
 _MEMORY_BYTES = 19 * MIB
+_BCRYPT_COST = 10  # etcd's default, and OWASP's recommended minimum.
+_BCRYPT_MIN_COST = 4
+_BCRYPT_MAX_BYTES = 72  # bcrypt ignores the rest of a password.
+_BCRYPT_FORMAT = re.compile(r"\$2[aby]\$(?P<cost>[0-9]{2})\$[A-Za-z0-9./]{53}")
 _THREADS = 2
 _SEED_BYTES = 32
 T = TypeVar("T")
@@ -40,6 +50,12 @@ _DUMMY_HASH = f"$argon2id$v=19$m={_MEMORY_BYTES // 1_024},t={_PASSES},p=1${'A' *
 def hash_password(password: str) -> str:
     """Return a salted argon2id hash of `password`, in PHC string format."""
     return argon2id.str(password.encode(), _PASSES, _MEMORY_BYTES).decode()
+
+
+def is_bcrypt_hash(password_hash: str) -> bool:
+    """Return whether this is a bcrypt hash whose cost is low enough to be checked."""
+    parts = _BCRYPT_FORMAT.fullmatch(password_hash)
+    return parts is not None and _BCRYPT_MIN_COST <= int(parts["cost"]) <= MAX_BCRYPT_COST
 
 
 class Login(NamedTuple):
@@ -76,6 +92,10 @@ class PasswordChecker:
         self._running = 0
         # Jobs by host, in round-robin order, and then by the future for the job's result.
         self._waiting: dict[str, dict[asyncio.Future[Any], _Job]] = {}
+
+    async def hash_for_etcd(self, password: str, login: Login = _DEFAULT_LOGIN) -> str | None:
+        """Hash a new password, or return None if it exceeds `MAX_PASSWORD_BYTES`."""
+        return await self._run(_hash_for_etcd, password, login)
 
     async def verify(
         self, password: str, password_hash: str, login: Login = _DEFAULT_LOGIN
@@ -164,6 +184,12 @@ def _pick_next_job(jobs: dict[asyncio.Future[Any], _Job]) -> asyncio.Future[Any]
     )
 
 
+def _hash_for_etcd(password_bytes: bytes) -> str:
+    if len(password_bytes) > _BCRYPT_MAX_BYTES:
+        return hash_password(password_bytes.decode())
+    return bcrypt.hashpw(password_bytes, bcrypt.gensalt(_BCRYPT_COST, b"2a")).decode()
+
+
 def _is_usable(password_hash: str) -> bool:
     costs = _HASH_FORMAT.fullmatch(password_hash)
     if costs is None:
@@ -174,6 +200,11 @@ def _is_usable(password_hash: str) -> bool:
 
 
 def _verify(password_bytes: bytes, password_hash: str) -> bool:
+    if is_bcrypt_hash(password_hash):
+        try:
+            return bcrypt.checkpw(password_bytes[:_BCRYPT_MAX_BYTES], password_hash.encode())
+        except ValueError:  # The salt is malformed.
+            return False
     if not _is_usable(password_hash):
         password_hash = _DUMMY_HASH
     try:
@@ -193,17 +224,21 @@ def _derive_signing_key(
     The key's public half is stored too, as `token_key`, so an attacker could test guessed passwords
     against it. The derivation uses the hash's cost parameters, to make that no cheaper than
     attacking the hash. Once `token_key` is stored, deriving a matching key proves that the password
-    is right, so the hash check is skipped.
+    is right, so the hash check is skipped. For a bcrypt hash, the default costs apply.
     """
     if token_key is None and not _verify(password_bytes, user.password):
         return None
-    costs = _HASH_FORMAT.fullmatch(user.password)
-    if costs is None or not _is_usable(user.password):
+    if is_bcrypt_hash(user.password):
+        password_bytes = password_bytes[:_BCRYPT_MAX_BYTES]
+        passes = _PASSES
+        memory_bytes = _MEMORY_BYTES
+    elif (costs := _HASH_FORMAT.fullmatch(user.password)) and _is_usable(user.password):
+        passes = int(costs["passes"])
+        memory_bytes = int(costs["kib"]) * 1_024
+    else:
         return None
     # The password id changes whenever the password is set.
     salt = user.password_id[: argon2id.SALTBYTES]
-    seed = argon2id.kdf(
-        _SEED_BYTES, password_bytes, salt, int(costs["passes"]), int(costs["kib"]) * 1_024
-    )
+    seed = argon2id.kdf(_SEED_BYTES, password_bytes, salt, passes, memory_bytes)
     key = SigningKey(seed)
     return key if token_key is None or compare_digest(bytes(key.verify_key), token_key) else None

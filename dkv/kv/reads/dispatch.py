@@ -31,6 +31,7 @@ from dkv.kv.reads.txn import (
 from dkv.kv.reads.watch_poll import watch_from_now
 from dkv.kv.response import OperationRejectedError, pack_rejection, pack_response
 from dkv.kv.results import HashResult
+from dkv.kv.roles import count_rows
 from dkv.kv.state import State
 from dkv.kv.steps import Steps
 from dkv.messages.entries import Caller
@@ -93,6 +94,7 @@ def _read_access(state: State, caller: Caller) -> bytes:
     """Return the access control rules, and the feature level (like etcd's cluster version)."""
     access = state.access
     state.budget.charge((len(access.principals) + len(access.revoked) + len(access.users)) // 8)
+    state.budget.charge(count_rows(access.roles, access.user_roles) // 8)
     result = access.to_dict(caller) | {"version": access.version, "level": state.feature_level}
     return pack_response(state.revision, [result])
 

@@ -216,8 +216,12 @@ class AppliedEntries:
         except InvalidRequestError:
             return b""
         match op:
-            case ops.AccessRequire():
+            case ops.AccessRequire() | ops.AccessAuth():
                 return b"on" if op.on else b"off"
+            case ops.AccessAssign() | ops.AccessUnassign():
+                return f"{op.name} {op.role}".encode()
+            case ops.AccessRoleGrant() | ops.AccessRoleRemove():
+                return b"%b [%b, %b)" % (op.name.encode(), op.start, op.end)
             case ops.AccessUser():
                 return f"{op.name} {op.role or 'removed'}".encode()
             case ops.AccessGrant() | ops.AccessRemove():
@@ -230,6 +234,11 @@ class AppliedEntries:
                 | ops.AccessRevoke()
                 | ops.AccessUnrevoke()
                 | ops.AccessTokenKey()
+                | ops.AccessUserAdd()
+                | ops.AccessUserDelete()
+                | ops.AccessPassword()
+                | ops.AccessRoleAdd()
+                | ops.AccessRoleDelete()
             ):
                 return op.name.encode()
         return b""
