@@ -90,6 +90,14 @@ class Address(NamedTuple):
         return ":" in self.host or _DIGITS_AND_DOTS.match(self.host) is not None
 
 
+def is_loopback(host: str) -> bool:
+    """Return whether a host is `localhost` or a loopback IP address."""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
 def split_addresses(text: str, label: str) -> list[str]:
     """Split a comma-separated list of addresses or members.
 

@@ -49,7 +49,7 @@ class _StubDispatcher:
 
 
 async def _serve_stub(listener: int) -> None:
-    port = Port(socket.socket(fileno=listener), None, cast(Any, _StubDispatcher()))
+    port = Port([socket.socket(fileno=listener)], None, cast(Any, _StubDispatcher()))
     gc.freeze()  # The real port does the same.
     await port.accept()
 

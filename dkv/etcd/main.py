@@ -56,12 +56,10 @@ def main() -> int:
 async def _serve(settings: PortSettings) -> int:
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(_log_exception)
+    addresses = (settings.listen, *settings.extra_listen)
     try:
-        client_ca = Path(settings.client_ca) if settings.client_ca else None
-        tls = (
-            ServerTls(Path(settings.cert), Path(settings.key), client_ca) if settings.cert else None
-        )
-        listener = listen(settings.listen, "etcd clients", "--listen-etcd")
+        tls = _load_tls(settings)
+        listeners = [listen(address, "etcd clients", "--listen-etcd") for address in addresses]
     except (CertificateError, FatalError) as error:
         logger.error("%s", error)
         return 1
@@ -73,8 +71,9 @@ async def _serve(settings: PortSettings) -> int:
     # The view caches what polling learns about the node, and holds process-wide singletons.
     node = NodeView(kv, settings)
     dispatcher = Dispatcher(node)
-    server = Port(listener, tls.context if tls else None, dispatcher)
-    logger.info("serving the etcd API on %s %s TLS", settings.listen, "with" if tls else "without")
+    server = Port(listeners, tls.context if tls else None, dispatcher)
+    for address in addresses:
+        logger.info("serving the etcd API on %s %s TLS", address, "with" if tls else "without")
     # `is_open` means that anonymous calls are allowed.
     if not settings.is_open and not settings.client_ca:
         logger.info(
@@ -113,6 +112,17 @@ async def _serve(settings: PortSettings) -> int:
         for task in tasks:
             task.cancel()
     return 0
+
+
+def _load_tls(settings: PortSettings) -> ServerTls | None:
+    if not settings.cert:
+        return None
+    return ServerTls(
+        Path(settings.cert),
+        Path(settings.key),
+        Path(settings.client_ca) if settings.client_ca else None,
+        requires_client_cert=settings.requires_client_cert,
+    )
 
 
 async def _accept(server: Port, node: NodeView) -> None:

@@ -28,7 +28,7 @@ class PortSettings(NamedTuple):
     Attributes:
         node: The node's name.
         endpoint: The HOST:PORT at which this machine reaches the node's client port.
-        listen: The address of the etcd port. An empty host means all interfaces.
+        listen: The address that the member list is based on. An empty host means all interfaces.
         keys: The keys for connecting to the node, or None if the node is insecure.
         cert: Path of the port's X.509 certificate. Empty disables TLS.
         key: Path of the certificate's private key.
@@ -37,6 +37,10 @@ class PortSettings(NamedTuple):
         advertised: Each member's etcd URL from --advertise-etcd; "" if it has no etcd port.
         token_key: The MAC key, in hex, for the legacy auth tokens that dkv 0.4 uses. Empty if the
             node is insecure.
+        extra_listen: Further addresses to listen on.
+        requires_client_cert: Whether the TLS handshake fails without a client certificate.
+        shared_user: The user that all client certificates act as until `etcdctl auth enable`. If
+            empty, a certificate's common name is always its user.
     """
 
     node: str
@@ -49,6 +53,9 @@ class PortSettings(NamedTuple):
     is_open: bool = False
     advertised: Mapping[str, str] = MappingProxyType({})
     token_key: str = ""
+    extra_listen: tuple[Address, ...] = ()
+    requires_client_cert: bool = False
+    shared_user: str = ""
 
     def __repr__(self) -> str:
         return f"<PortSettings of {self.node} at {self.listen}>"  # Omits the keys.
@@ -62,5 +69,6 @@ class PortSettings(NamedTuple):
         """Parse the output of `to_line`."""
         fields = json.loads(line)
         fields["listen"] = Address(*fields["listen"])
+        fields["extra_listen"] = tuple(map(Address._make, fields["extra_listen"]))
         fields["keys"] = CurveKeys(*fields["keys"]) if fields["keys"] else None
         return PortSettings(**fields)

@@ -2,6 +2,8 @@
 
 import os
 import socket
+from collections.abc import Iterable
+from contextlib import ExitStack
 
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.host.resolver import look_up_with_timeout
@@ -40,6 +42,17 @@ def listen(address: Address, purpose: str, option: str) -> socket.socket:
             f"{option}"
         )
         raise FatalError(ExitCode.PORT_TAKEN, message) from error
+
+
+def check_available(addresses: Iterable[Address], purpose: str, option: str) -> None:
+    """Check that all addresses can be bound at once. The other arguments are as for `listen`.
+
+    Raises:
+        FatalError: An address cannot be resolved or bound, or overlaps with another one.
+    """
+    with ExitStack() as stack:
+        for address in addresses:
+            stack.enter_context(listen(address, purpose, option))
 
 
 def drop_stalled_clients(listener: socket.socket, timeout_s: float) -> None:

@@ -350,6 +350,10 @@ class Access:
             caller.name, -1
         )
 
+    def lowest_valid_serial(self, name: str) -> int:
+        """Return the lowest serial number that has not been revoked for a principal."""
+        return self._revoked_serials.get(name, -1) + 1
+
     def user_role(self, user: str) -> str:
         """Return an etcd user's role, or an empty string if there is no such user."""
         return self.users[user].role if user in self.users else ""

@@ -59,6 +59,7 @@ subtrees:
   - caption: Replacing etcd
     entries:
       - file: docs/migrating-from-etcd
+      - file: docs/etcd-port
       - file: docs/etcd-api
       - file: docs/etcd-equivalents
       - file: docs/patroni

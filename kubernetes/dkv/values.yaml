@@ -73,6 +73,10 @@ etcd:
   secretName: ""
   # Accept client certificates signed by the Secret's ca.crt. If false, users need passwords.
   clientCertificates: true
+  # Refuse clients without such a certificate, like etcd's --client-cert-auth.
+  clientCertAuth: false
+  # Treat every certificate as this user until `etcdctl auth enable`. Requires clientCertAuth.
+  sharedUser: ""
 
 # Web dashboard. Generate its Secret with `dkvctl certs kubernetes --client dashboard --role reader`.
 dashboard:

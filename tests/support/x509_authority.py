@@ -4,6 +4,7 @@ Unlike the certificates that dkv issues, its certificates have no extended key u
 """
 
 from datetime import UTC, datetime, timedelta
+from ipaddress import IPv4Address
 from pathlib import Path
 
 from cryptography import x509
@@ -31,7 +32,9 @@ class ExternalAuthority:
         self.file = directory / f"{name}.crt"
         self.file.write_bytes(certificate)
 
-    def issue(self, name: str, *, is_rsa: bool = False, valid_s: int = 3_600) -> tuple[Path, Path]:
+    def issue(
+        self, name: str, *, is_rsa: bool = False, valid_s: int = 3_600, ips: tuple[str, ...] = ()
+    ) -> tuple[Path, Path]:
         """Issue a certificate, and return the paths of its chain file and its private key."""
         key = (
             rsa.generate_private_key(65_537, 2_048)
@@ -39,7 +42,9 @@ class ExternalAuthority:
             else ec.generate_private_key(ec.SECP256R1())
         )
         cert_path = self._directory / f"{name}.other.crt"
-        cert_path.write_bytes(self._sign(name, key, valid_s, is_authority=False) + self._chain)
+        cert_path.write_bytes(
+            self._sign(name, key, valid_s, is_authority=False, ips=ips) + self._chain
+        )
         key_path = self._directory / f"{name}.other.key"
         key_format = serialization.PrivateFormat.TraditionalOpenSSL
         key_path.write_bytes(key.private_bytes(_PEM, key_format, serialization.NoEncryption()))
@@ -52,6 +57,7 @@ class ExternalAuthority:
         valid_s: int,
         *,
         is_authority: bool,
+        ips: tuple[str, ...] = (),
     ) -> bytes:
         now = datetime.now(UTC)
         builder = x509.CertificateBuilder(
@@ -64,10 +70,14 @@ class ExternalAuthority:
         )
         builder = builder.add_extension(x509.BasicConstraints(is_authority, None), critical=True)
         if not is_authority:
-            hosts = x509.SubjectAlternativeName([x509.DNSName("localhost")])
+            hosts = x509.SubjectAlternativeName(
+                [x509.DNSName("localhost"), *(x509.IPAddress(IPv4Address(ip)) for ip in ips)]
+            )
             builder = builder.add_extension(hosts, critical=False)
         return builder.sign(self._key, hashes.SHA256()).public_bytes(_PEM)
 
 
 def _build_x509_name(common_name: str) -> x509.Name:
+    if not common_name:
+        return x509.Name([x509.NameAttribute(NameOID.ORGANIZATION_NAME, "example")])
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])

@@ -51,13 +51,13 @@ class ChildSpec(NamedTuple):
     Attributes:
         module: The Python module to run.
         encode_config: Returns the line for the child's standard input.
-        listen: The address that the child listens on.
+        listen: The addresses that the child listens on.
         warning: A warning to log once at startup, or "".
     """
 
     module: str
     encode_config: Callable[[NodeCredentials], bytes]
-    listen: Address
+    listen: tuple[Address, ...]
     warning: str = ""
 
 

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 from dkv import health
 from dkv.errors import DkvError, EvictedError, ExitCode, FatalError
 from dkv.host.heap import configure_heap
-from dkv.host.tcp_port import listen
+from dkv.host.tcp_port import check_available
 from dkv.limits import MAX_LIST_BYTES
 from dkv.messages.address import Local
 from dkv.messages.messages import CheckDisk, LogLine, PeerList, Probe, StateCommitted, Stop, Stopped
@@ -129,7 +129,7 @@ class Node:
         report = self._events.put
         http = self._serve_http()
         if self._etcd is not None:  # Fail at startup if the port is in use, as for the other ports.
-            listen(self._etcd.listen, CHILD_NAME, "--listen-etcd").close()
+            check_available(self._etcd.listen, CHILD_NAME, "--listen-etcd")
         self._member_addresses, actors = start(
             settings,
             credentials,

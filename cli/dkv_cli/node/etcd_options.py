@@ -13,7 +13,7 @@ from dkv.errors import Misconfigured
 from dkv.etcd.settings import CurveKeys, PortSettings
 from dkv.host.extras import require_etcd_extra
 from dkv.host.files import open_input
-from dkv.ids import WILDCARD_HOSTS, Address, check_name, parse_address, split_addresses
+from dkv.ids import WILDCARD_HOSTS, Address, check_name, is_loopback, parse_address, split_addresses
 from dkv.security.errors import CertificateError
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.child import ChildSpec
@@ -34,21 +34,27 @@ def build_child_spec(params: dict[str, Any], settings: Settings) -> ChildSpec:
     Raises:
         Misconfigured: An option is invalid, or a file or library is missing.
     """
-    listen = parse_address(params["listen_etcd"], "--listen-etcd", needs_host=False)
-    _check_port_conflicts(listen, settings)
+    addresses = _parse_listen_addresses(params["listen_etcd"])
+    for address in addresses:
+        _check_port_conflicts(address, settings)
     require_etcd_extra()
     # An open port accepts clients without authentication. The port is always open on a node that
     # runs with --insecure, and so has no certificate files.
     is_open = settings.files is None or params["etcd_open"]
     host, port = settings.listen_client
+    if is_open:
+        _reject_client_cert_options(params)
     tls_files = _find_tls_files(params, is_open=is_open)
     port_settings = PortSettings(
         node=settings.name,
         endpoint=str(Address("127.0.0.1" if host in WILDCARD_HOSTS else host, port)),
-        listen=listen,
+        listen=addresses[0],
+        extra_listen=addresses[1:],
         cert=tls_files.cert,
         key=tls_files.key,
         client_ca=tls_files.client_ca,
+        requires_client_cert=params["etcd_client_cert_auth"],
+        shared_user=_parse_shared_user(params),
         is_open=is_open,
         advertised=_parse_advertised_urls(params["advertise_etcd"]),
     )
@@ -66,10 +72,42 @@ def build_child_spec(params: dict[str, Any], settings: Settings) -> ChildSpec:
         return port_settings._replace(keys=keys, token_key=token_key).to_line()
 
     warning = (
-        f"authentication is disabled on the etcd port: anyone who can connect to {listen} "
-        "can read and write every key"
+        "authentication is disabled on the etcd port: anyone who can connect to "
+        f"{' or '.join(map(str, addresses))} can read and write every key"
     )
-    return ChildSpec("dkv.etcd.main", encode_config, listen, warning if is_open else "")
+    return ChildSpec("dkv.etcd.main", encode_config, addresses, warning if is_open else "")
+
+
+def _parse_listen_addresses(text: str) -> tuple[Address, ...]:
+    """Parse --listen-etcd. Loopback comes last, because the first address is advertised."""
+    addresses = [
+        parse_address(part, "--listen-etcd", needs_host=False)
+        for part in split_addresses(text, "--listen-etcd")
+    ]
+    return tuple(sorted(dict.fromkeys(addresses), key=lambda address: is_loopback(address.host)))
+
+
+def _reject_client_cert_options(params: dict[str, Any]) -> None:
+    """Refuse options that would make an open port look as if it required certificates."""
+    option = "--etcd-open" if params["etcd_open"] else "--insecure"
+    for name in ("etcd_client_ca", "etcd_client_cert_auth", "etcd_shared_user"):
+        if params[name]:
+            other = f"--{name.replace('_', '-')}"
+            raise Misconfigured(
+                f"{other} cannot be combined with {option}, which lets clients without a "
+                "certificate read and write every key. To admit any certificate from your CA and "
+                f"nobody else, remove {option} and use --etcd-client-cert-auth with "
+                f"--etcd-shared-user NAME. To allow unauthenticated access, remove {other}"
+            )
+
+
+def _parse_shared_user(params: dict[str, Any]) -> str:
+    name = params["etcd_shared_user"]
+    if not name:
+        return ""
+    if not params["etcd_client_cert_auth"]:
+        raise Misconfigured("--etcd-shared-user requires --etcd-client-cert-auth")
+    return check_name(name, "--etcd-shared-user")
 
 
 def _check_port_conflicts(listen: Address, settings: Settings) -> None:
@@ -95,16 +133,6 @@ def _find_tls_files(params: dict[str, Any], *, is_open: bool) -> _TlsFiles:
     name = params["name"]
     if (cert is None) != (key is None):
         raise Misconfigured("--etcd-cert and --etcd-key must be used together")
-    if is_open and client_ca is not None:
-        # The user probably expects client certificates to be required, as with etcd's
-        # --client-cert-auth. But an open port would still accept clients without one.
-        option = "--etcd-open" if params["etcd_open"] else "--insecure"
-        raise Misconfigured(
-            f"--etcd-client-ca cannot be combined with {option}: clients without a certificate "
-            f"could still read and write every key. To require authentication, remove {option} and "
-            "add each certificate's common name with `dkvctl access user NAME --role ROLE`. "
-            "To allow unauthenticated access, remove --etcd-client-ca"
-        )
     if cert is None and is_open:
         return _TlsFiles()
     if cert is None:
@@ -119,6 +147,11 @@ def _find_tls_files(params: dict[str, Any], *, is_open: bool) -> _TlsFiles:
         key = directory / f"{name}.etcd.key"
     if client_ca is None and directory is not None and (directory / "etcd-ca.crt").exists():
         client_ca = directory / "etcd-ca.crt"
+    if client_ca is None and params["etcd_client_cert_auth"]:
+        raise Misconfigured(
+            "--etcd-client-cert-auth needs a CA to verify certificates; set --etcd-client-ca, or "
+            "add etcd-ca.crt to the --certs directory"
+        )
     return _TlsFiles(
         _resolve_file(cert), _resolve_file(key), _resolve_file(client_ca) if client_ca else ""
     )

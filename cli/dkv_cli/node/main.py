@@ -284,8 +284,8 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
 @click.option(
     "--listen-etcd",
     default="",
-    metavar="HOST:PORT",
-    help="Address to serve the etcd v3 API on (gRPC and JSON). Requires dkv to be installed "
+    metavar="HOST:PORT,…",
+    help="Addresses to serve the etcd v3 API on (gRPC and JSON). Requires dkv to be installed "
     "with the `etcd` extra. Clients must use TLS and authenticate, unless --etcd-open or "
     "--insecure is set.  [default: disabled]",
 )
@@ -305,6 +305,20 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     type=FILE,
     help="CA file for verifying client certificates on the etcd port. A certificate's common "
     "name is used as the user name.  [default: etcd-ca.crt in the --certs directory, if it exists]",
+)
+@click.option(
+    "--etcd-client-cert-auth",
+    is_flag=True,
+    help="Refuse etcd clients that have no certificate from --etcd-client-ca, even if they have "
+    "a password.",
+)
+@click.option(
+    "--etcd-shared-user",
+    default="",
+    metavar="NAME",
+    help="Treat every client certificate as this user, whatever its common name, until `etcdctl "
+    "auth enable` is run. Use it to replace an etcd that has --client-cert-auth and no users. "
+    "Requires --etcd-client-cert-auth.",
 )
 @click.option(
     "--etcd-open",

@@ -66,6 +66,7 @@ class _Credential(NamedTuple):
         password_id: Identifies the password behind a token. Empty for a certificate.
         expiry_s: When a certificate expires, in Unix seconds.
         is_legacy_token: Whether this is a token in the format of dkv 0.4 (see `tokens`).
+        subject: The common name of a certificate that acts as the shared user. Otherwise None.
     """
 
     name: str
@@ -73,6 +74,7 @@ class _Credential(NamedTuple):
     password_id: bytes = b""
     expiry_s: float = float("inf")
     is_legacy_token: bool = False
+    subject: str | None = None
 
 
 class Authenticator:
@@ -112,7 +114,16 @@ class Authenticator:
             if not self._access.users:
                 await self._refresh()
             return bool(self._access.users)
-        return self._is_secured
+        if self._node.settings.shared_user:
+            await self._refresh()
+        return self._is_secured and not self._shared_user()
+
+    def _shared_user(self) -> str:
+        """Return the user that all certificates act as, or "" if each acts as its common name.
+
+        This does not depend on which users exist, so deleting a user never widens anyone's access.
+        """
+        return self._node.settings.shared_user
 
     async def log_in(self, name: str, password: str, host: str, attempts: int = 0) -> str:
         """Check a password, and return a token.
@@ -199,14 +210,19 @@ class Authenticator:
             yield "", self._node.kv
             return
         is_admin = self._access.user_role(credential.name) == "admin"
-        with self._clients.acquire(
-            credential.name, credential.serial, credential.password_id, is_admin
-        ) as kv:
+        serial = credential.serial
+        if credential.subject is not None:
+            # The pool has one client per serial, and thousands of certificates may share this
+            # user. The lowest valid serial stands for them all.
+            serial = self._access.lowest_valid_serial(credential.name)
+        with self._clients.acquire(credential.name, serial, credential.password_id, is_admin) as kv:
             if method not in _LONG_LIVED_METHODS:
                 yield credential.name, kv
                 return
             # `_abort_invalid_calls` aborts the call by making this timeout expire early.
-            deadline = asyncio.timeout(credential.expiry_s - self._clock() if not token else None)
+            deadline = asyncio.timeout(
+                credential.expiry_s - self._clock() if not credential.password_id else None
+            )
             try:
                 async with deadline:
                     self._long_lived_calls[deadline] = credential
@@ -222,7 +238,7 @@ class Authenticator:
                 self._long_lived_calls.pop(deadline, None)
                 # A token stays valid while it is in use. Count the end of this call as a use, so
                 # that the client can reopen its stream with the same token.
-                if token:
+                if credential.password_id:
                     self._tokens.record_use(token, self._clock())
 
     async def _identify(
@@ -239,7 +255,7 @@ class Authenticator:
             return credential
         if self._node.settings.is_open and not self._access.users:
             return None
-        if token:
+        if token and not self._shared_user():
             raise _invalid_token()
         assert certificate is not None
         logger.warning(
@@ -251,6 +267,12 @@ class Authenticator:
 
     def _explain_rejection(self, certificate: Mapping[str, Any]) -> str:
         """Return why `_verify_credential` has rejected a certificate, and the remedy."""
+        shared_user = self._shared_user()
+        if shared_user and not self._access.user_role(shared_user):
+            command = f"dkvctl access user {shared_user} --role ROLE"
+            return f"the --etcd-shared-user does not exist; create it with `{command}`"
+        if shared_user:
+            return "it has expired or been revoked; issue a new one"
         name = common_name(certificate)
         if self._is_member(name):
             return "the name belongs to a cluster member; use a user's certificate"
@@ -273,7 +295,11 @@ class Authenticator:
     ) -> _Credential | None:
         """Return the credential if valid. As in etcd, a token overrides a certificate."""
         credential = None
-        if token:
+        if certificate and (shared_user := self._shared_user()):
+            # Like etcd with authentication disabled, ignore any token.
+            credential = _certificate_credential(certificate, shared_user)
+            credential = credential._replace(subject=common_name(certificate))
+        elif token:
             if token_info := self._tokens.verify(
                 token, self._access, self._clock(), allow_legacy=self._uses_legacy_tokens()
             ):
@@ -286,12 +312,14 @@ class Authenticator:
             # An external CA may issue server certificates that are also valid for clients. Reject
             # the members' names, so that a node's certificate cannot be used to log in.
             if not self._is_member(name):
-                start_s = ssl.cert_time_to_seconds(certificate["notBefore"])
-                expiry_s = ssl.cert_time_to_seconds(certificate["notAfter"])
-                credential = _Credential(name, max(start_s, 0) * 1_000, expiry_s=expiry_s)
+                credential = _certificate_credential(certificate, name)
         return credential if credential and self._is_valid(credential) else None
 
     def _is_valid(self, credential: _Credential) -> bool:
+        if credential.subject is not None:
+            is_revoked = credential.serial < self._access.lowest_valid_serial(credential.subject)
+            if is_revoked or not self._shared_user():
+                return False
         role = self._access.user_role(credential.name)
         caller = Caller(credential.name, False, credential.serial, credential.password_id, role)
         return (
@@ -389,6 +417,12 @@ def common_name(certificate: Mapping[str, Any]) -> str:
     parts = [part for group in certificate.get("subject", ()) for part in group]
     names: list[str] = [value for kind, value in parts if kind == "commonName"]
     return names[0] if len(names) == 1 else ""
+
+
+def _certificate_credential(certificate: Mapping[str, Any], user: str) -> _Credential:
+    start_s = ssl.cert_time_to_seconds(certificate["notBefore"])
+    expiry_s = ssl.cert_time_to_seconds(certificate["notAfter"])
+    return _Credential(user, max(start_s, 0) * 1_000, expiry_s=expiry_s)
 
 
 def _invalid_token() -> EtcdError:

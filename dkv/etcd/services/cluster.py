@@ -9,7 +9,6 @@ member's URL than to return a URL that leads to another member, or to the client
 
 from collections import Counter
 from contextlib import suppress
-from ipaddress import ip_address
 from typing import Any
 
 from dkv.client import MemberInfo, RequestError
@@ -18,7 +17,7 @@ from dkv.etcd.budgets import RequestKind
 from dkv.etcd.call import Call
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.settings import PortSettings
-from dkv.ids import WILDCARD_HOSTS, Address, parse_address
+from dkv.ids import WILDCARD_HOSTS, Address, is_loopback, parse_address
 
 # Clients tend to list the members right after the leader has failed. The list can be built without
 # the leader, so wait for it only briefly.
@@ -74,23 +73,23 @@ def client_urls(
     dialed_address = _parse_dialable_address(authority)
     hosts = {member["name"]: _member_host(member) for member in members}
     members_per_host = Counter(hosts.values())
-    is_remote = dialed_address is not None and not _is_loopback(dialed_address.host)
+    is_remote = dialed_address is not None and not is_loopback(dialed_address.host)
     urls = {}
     for name, host in hosts.items():
-        is_usable = bool(host) and not (is_remote and _is_loopback(host))
+        is_usable = bool(host) and not (is_remote and is_loopback(host))
         address = Address(host, listen.port)
         if name != settings.node:
             # The guessed address is unusable in two cases. If several members share a host, they
             # cannot all have this node's port number. And if this node listens only on loopback,
             # members on other hosts presumably do too, so the client cannot reach them.
             is_usable &= members_per_host[host] == 1 and (
-                _is_loopback(host) or not _is_loopback(listen.host)
+                is_loopback(host) or not is_loopback(listen.host)
             )
             urls[name] = f"{scheme}://{address}" if is_usable else ""
             continue
         if listen.host not in WILDCARD_HOSTS:
             # Prefer a host name to the listen address, because the TLS certificate has the name.
-            use_host_name = is_usable and not address.is_ip and not _is_loopback(listen.host)
+            use_host_name = is_usable and not address.is_ip and not is_loopback(listen.host)
             address = address if use_host_name else listen
         elif not is_usable or len(hosts) == 1:  # A single node may be behind a forwarded port.
             address = dialed_address or Address(host or "127.0.0.1", listen.port)
@@ -114,9 +113,3 @@ def _parse_dialable_address(text: str) -> Address | None:
         address = parse_address(text)
         return None if address.host in WILDCARD_HOSTS else address
     return None
-
-
-def _is_loopback(host: str) -> bool:
-    with suppress(ValueError):
-        return ip_address(host).is_loopback
-    return host == "localhost"

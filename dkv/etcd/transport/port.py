@@ -41,10 +41,10 @@ _TCP_OPTIONS = {
 
 
 class Port:
-    """Serves the connections of a listening socket."""
+    """Serves the connections of listening sockets, which share all limits."""
 
     def __init__(
-        self, listener: socket.socket, tls: SSLContext | None, dispatcher: Dispatcher
+        self, listeners: list[socket.socket], tls: SSLContext | None, dispatcher: Dispatcher
     ) -> None:
         self._tls = tls
         self._dispatcher = dispatcher
@@ -54,16 +54,22 @@ class Port:
             _raise_connection_limit(), dispatcher.budgets, self._create_protocol
         )
         self._setup_tasks: set[asyncio.Task[None]] = set()
-        self._listener = listener
-        listener.setblocking(False)
+        self._listeners = listeners
+        self._throttle = asyncio.Lock()  # More listeners must not shorten `_LOGIN_GRACE_S`.
 
     async def accept(self) -> None:
         """Accept connections until cancelled, and then stop listening."""
+        async with asyncio.TaskGroup() as group:
+            for listener in self._listeners:
+                group.create_task(self._accept_from(listener))
+
+    async def _accept_from(self, listener: socket.socket) -> None:
         loop = asyncio.get_running_loop()
-        with self._listener:
+        listener.setblocking(False)
+        with listener:
             while True:
                 try:
-                    sock, address = await loop.sock_accept(self._listener)
+                    sock, address = await loop.sock_accept(listener)
                 except OSError as error:
                     throttled_logger.warning("cannot accept a connection: %s", error.strerror)
                     await asyncio.sleep(0.1)
@@ -75,7 +81,9 @@ class Port:
                 task.add_done_callback(self._setup_tasks.discard)
                 await asyncio.sleep(0)
                 if self._connections.is_full():
-                    await asyncio.sleep(_LOGIN_GRACE_S / len(self._connections.unauthenticated))
+                    delay_s = _LOGIN_GRACE_S / len(self._connections.unauthenticated)
+                    async with self._throttle:
+                        await asyncio.sleep(delay_s)
 
     def take_client_certificates(self) -> list[dict[str, Any]]:
         """Return the certificates of all authenticated clients connected since the last call."""

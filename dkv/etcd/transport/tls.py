@@ -44,7 +44,9 @@ class ServerTls:
     Args:
         cert: The server certificate, optionally followed by its chain.
         key: The certificate's private key.
-        client_ca: The CA bundle for optional client certificates, or None to request none.
+        client_ca: The CA bundle for client certificates, or None to request none.
+        requires_client_cert: Whether to refuse clients without a certificate from `client_ca`.
+            Otherwise they may connect, and log in with a password.
 
     Attributes:
         context: The context to pass to `TlsSession`.
@@ -53,7 +55,10 @@ class ServerTls:
         CertificateError: A file is unreadable or invalid.
     """
 
-    def __init__(self, cert: Path, key: Path, client_ca: Path | None) -> None:
+    def __init__(
+        self, cert: Path, key: Path, client_ca: Path | None, *, requires_client_cert: bool = False
+    ) -> None:
+        self._verify_mode = ssl.CERT_REQUIRED if requires_client_cert else ssl.CERT_OPTIONAL
         self._cert = cert
         self._key = key
         self._client_ca = client_ca
@@ -126,7 +131,7 @@ class ServerTls:
                 "create them with `dkvctl certs etcd`"
             ) from error
         if self._client_ca:
-            context.verify_mode = ssl.CERT_OPTIONAL  # A client may use a password instead.
+            context.verify_mode = self._verify_mode
             # Allow an intermediate CA as the trust anchor.
             context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
             try:
@@ -220,6 +225,8 @@ def describe_handshake_error(error: ssl.SSLError) -> str:
             f"the client rejected this node's certificate ({reason}); check the client's --cacert "
             "and clock, and that the certificate has not expired and lists the endpoint's host"
         )
+    if reason == "peer did not return a certificate":
+        return "the client sent no certificate; --etcd-client-cert-auth requires one"
     if reason in ("wrong version number", "http request"):
         return "the client is not using TLS; use an https:// endpoint"
     return reason

@@ -81,6 +81,15 @@ env:
   {{- if .Values.etcd.clientCertificates }}
   - {name: DKV_ETCD_CLIENT_CA, value: /etcd/ca.crt}
   {{- end }}
+  {{- if or .Values.etcd.clientCertAuth .Values.etcd.sharedUser }}
+  {{- if not (and .Values.etcd.clientCertAuth .Values.etcd.clientCertificates) }}
+  {{- fail "etcd.sharedUser requires etcd.clientCertAuth, which requires etcd.clientCertificates" }}
+  {{- end }}
+  - {name: DKV_ETCD_CLIENT_CERT_AUTH, value: "true"}
+  {{- end }}
+  {{- with .Values.etcd.sharedUser }}
+  - {name: DKV_ETCD_SHARED_USER, value: {{ quote . }}}
+  {{- end }}
   {{- end }}
   {{- range $name, $value := .Values.env }}
   - {name: {{ $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}}

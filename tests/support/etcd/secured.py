@@ -45,7 +45,7 @@ class SecuredEtcdCluster(EtcdCluster):
         return super().flags(name, **files | changes)
 
     def wait_ports(self, *names: str, **options: Any) -> None:
-        super().wait_ports(*names, tls=self.tls())
+        super().wait_ports(*names, tls=self.tls(CertFiles(*self.other.issue("probe"))))
 
     def pair(self, name: str) -> CertFiles:
         """Return the certificate and key files of a node or user."""

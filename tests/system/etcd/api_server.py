@@ -50,8 +50,8 @@ class ApiServer:
         run("openssl", "genrsa", "-out", "accounts.key", "2048", cwd=directory)
 
     # -- processes -------------------------------------------------------------------------------
-    def start(self) -> None:
-        """Start the API server, and wait until it is ready."""
+    def start(self, options: str = "") -> None:
+        """Start the API server, with `options` overriding the defaults, and wait until ready."""
         self._start(
             "kube-apiserver",
             f"--etcd-servers={','.join(self._urls)} --etcd-compaction-interval=15s "
@@ -60,7 +60,7 @@ class ApiServer:
             "--advertise-address=192.0.2.1 --token-auth-file=tokens --authorization-mode=RBAC "
             "--service-cluster-ip-range=10.0.0.0/24 --service-account-issuer=https://test "
             "--service-account-key-file=accounts.key "
-            "--service-account-signing-key-file=accounts.key",
+            f"--service-account-signing-key-file=accounts.key {options}",
             "/readyz",
         )
 

@@ -78,15 +78,19 @@ class Etcd:
 
 
 class Patroni:
-    """A Patroni cluster that uses the etcd API at `addresses`. The primary's lease TTL is 20 s."""
+    """A Patroni cluster that uses the etcd API at `addresses`. The primary's lease TTL is 20 s.
 
-    def __init__(self, directory: Path, addresses: list[str]) -> None:
+    `etcd_options` are added to the `etcd3` section of its configuration.
+    """
+
+    def __init__(self, directory: Path, addresses: list[str], **etcd_options: str) -> None:
         debian_bin = max(glob("/usr/lib/postgresql/*/bin"), default="")
         initdb = find_program("initdb", "POSTGRES_BIN", "apt-get install postgresql", debian_bin)
         self._bin = Path(initdb).resolve().parent
         self._patroni = find_program("patroni", "PATRONI_BIN", _INSTALL_HINT)
         self._directory = directory
         self._addresses = addresses
+        self._etcd_options = etcd_options
         self._ports = dict(zip(NAMES, free_ports(3), strict=True))
         self._rest_addresses = _allocate_addresses(NAMES)
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
@@ -110,6 +114,10 @@ class Patroni:
     def sql(self, name: str, statement: str) -> str:
         server = f"host=127.0.0.1 port={self._ports[name]} user=postgres"
         return run(str(self._bin / "psql"), "-XAt", server, "-c", statement)
+
+    def ctl(self, line: str) -> str:
+        """Run `patronictl`, and return its output."""
+        return run(f"{self._patroni}ctl", "-c", str(self._directory / "pg1.yml"), *line.split())
 
     def primaries(self) -> list[str]:
         """Return the running servers that report themselves as the primary."""
@@ -139,7 +147,7 @@ class Patroni:
                 "listen": self._rest_addresses[name],
                 "connect_address": self._rest_addresses[name],
             },
-            "etcd3": {"hosts": self._addresses},
+            "etcd3": {"hosts": self._addresses, **self._etcd_options},
             "bootstrap": {
                 "dcs": {"ttl": 20, "loop_wait": 3, "retry_timeout": 5, "postgresql": postgresql},
                 "initdb": ["data-checksums", "no-sync"],

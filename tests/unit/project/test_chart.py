@@ -205,6 +205,13 @@ def test_etcd_port_reads_its_secret(values: str, secret: str, files: dict[str, s
     }
 
 
+def test_etcd_port_can_require_certificates() -> None:
+    values = "etcd.enabled=true,etcd.clientCertAuth=true,etcd.sharedUser=apps"
+    [node] = _containers(_pods(_render(values))["StatefulSet/dkv"])
+    assert {"name": "DKV_ETCD_CLIENT_CERT_AUTH", "value": "true"} in node["env"]
+    assert {"name": "DKV_ETCD_SHARED_USER", "value": "apps"} in node["env"]
+
+
 @pytest.mark.parametrize(("replicas", "min_available"), [(1, 0), (2, 2), (4, 3), (9, 8)])
 def test_scaling_changes_members_and_budget_but_restarts_no_pod(
     replicas: int, min_available: int

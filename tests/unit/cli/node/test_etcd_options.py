@@ -115,6 +115,11 @@ def test_environment_variables_configure_port(
         ("--insecure --etcd-client-ca=ca.crt", "cannot be combined with --insecure"),
         (f"--insecure {MUTUAL_TLS}", "cannot be combined with --insecure"),
         (f"--certs=certs --etcd-open {MUTUAL_TLS}", "cannot be combined with --etcd-open"),
+        ("--certs=certs --etcd-open --etcd-client-cert-auth", "cannot be combined"),
+        ("--insecure --etcd-shared-user=a", "cannot be combined"),
+        ("--certs=certs --etcd-shared-user=a", "requires --etcd-client-cert-auth"),
+        ("--certs=bare --etcd-cert=a.crt --etcd-key=a.key --etcd-client-cert-auth", "needs a CA"),
+        ("--insecure --listen-etcd=a:1,a:2380", "--listen-peer-address both use port"),
         ("--insecure --listen-etcd=2379", "--listen-etcd '2379': expected host:port"),
         ("--insecure --listen-etcd=a:2380", "--listen-peer-address both use port"),
         ("--insecure --metrics-address=a:1", "--metrics-address both use port"),
@@ -127,6 +132,12 @@ def test_environment_variables_configure_port(
 def test_invalid_options_are_rejected(args: str, message: str) -> None:
     with pytest.raises(DkvError, match=message):
         parse_options(f"--listen-etcd=:1 {args}")
+
+
+def test_loopback_is_not_advertised_if_there_is_another_address() -> None:
+    port_settings = parse_port_settings("--insecure --listen-etcd=127.0.0.1:1,a:1,a:1")
+    assert port_settings.listen == Address("a", 1)
+    assert port_settings.extra_listen == (Address("127.0.0.1", 1),)
 
 
 def test_etcd_option_requires_listen_etcd() -> None:

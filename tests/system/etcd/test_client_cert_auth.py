@@ -1,0 +1,84 @@
+"""A node that replaces an etcd with `--client-cert-auth`, no users and two listen addresses."""
+
+from collections.abc import Iterator
+from ssl import SSLError
+
+import pytest
+
+from dkv.etcd.errors import EtcdError
+from tests.support.etcd.clients import JsonClient
+from tests.support.etcd.secured import CertFiles, SecuredEtcdCluster
+from tests.support.processes.ports import free_ports
+from tests.support.waiting import wait_until
+from tests.system.etcd.auth_helpers import (
+    DENIED,
+    NOT_ENABLED,
+    OK,
+    Status,
+    expect_error,
+    json_put,
+    open_watch,
+)
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def second_address() -> str:
+    return f"127.0.0.1:{free_ports(1)[0]}"
+
+
+@pytest.fixture(scope="module")
+def cluster(
+    tmp_path_factory: pytest.TempPathFactory, second_address: str
+) -> Iterator[SecuredEtcdCluster]:
+    options = ("--etcd-client-cert-auth", "--etcd-shared-user=apps")
+    cluster = SecuredEtcdCluster(tmp_path_factory.mktemp("shared"), 1, *options)
+    with cluster:
+        cluster.start(listen_etcd=f"{cluster.address()},{second_address}")
+        cluster.wait_ports()
+        assert put_as(cluster, "early") == DENIED
+        cluster.ctl("access user apps --role admin")
+        yield cluster
+
+
+def put_as(cluster: SecuredEtcdCluster, common_name: str) -> Status:
+    with cluster.tls_json(CertFiles(*cluster.other.issue(common_name))) as gateway:
+        return json_put(gateway)
+
+
+@pytest.mark.parametrize("name", ["web", "n1", "system:etcd-client", "*.db.example", ""])
+def test_any_common_name_acts_as_the_shared_user(cluster: SecuredEtcdCluster, name: str) -> None:
+    assert put_as(cluster, name) == OK
+    with cluster.client() as kv:
+        assert {event.author for event in kv.history("k")} == {"apps"}
+
+
+def test_every_address_requires_a_certificate(
+    cluster: SecuredEtcdCluster, second_address: str
+) -> None:
+    pair = cluster.certify("both")
+    for address in (cluster.address(), second_address):
+        with JsonClient(address, tls=cluster.tls(pair)) as gateway:
+            assert json_put(gateway) == OK
+        with (
+            pytest.raises((SSLError, ConnectionError)),
+            JsonClient(address, tls=cluster.tls()) as gateway,
+        ):
+            gateway("/version", method="GET")
+    wait_until(lambda: "sent no certificate" in cluster.read_log("n1"), "the reason is logged")
+
+
+def test_logins_are_disabled_as_in_etcd(cluster: SecuredEtcdCluster) -> None:
+    with cluster.tls_grpc(cluster.certify("login"), token="of another cluster") as etcd:
+        assert expect_error(etcd, "Auth.Authenticate", name="login") == NOT_ENABLED
+        etcd("KV.Range", key=b"k")
+
+
+def test_a_revoked_certificate_is_denied(cluster: SecuredEtcdCluster) -> None:
+    with cluster.tls_grpc(cluster.certify("stolen")) as etcd, open_watch(etcd, b"k") as watch:
+        cluster.ctl(f"certs revoke stolen --dir {cluster.certs}")
+        with pytest.raises(EtcdError, match=DENIED.message):
+            list(watch)
+        assert expect_error(etcd) == DENIED
+    assert put_as(cluster, "web") == OK
