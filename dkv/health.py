@@ -78,6 +78,19 @@ def stalled_parts(status: Mapping[str, Any]) -> list[str]:
     return [LOG] if start_us and status["gateway"]["now_us"] - start_us > STALL_US else []
 
 
+def lacks_space(node_status: Mapping[str, Any]) -> bool:
+    """Return whether a node has etcd's NOSPACE alarm, given its response to `status`."""
+    return bool(node_status["machine"]["quota_reached"] or node_status["log"].get("space_level"))
+
+
+def database_bytes(node_status: Mapping[str, Any]) -> int:
+    """Return the database size that etcd's tools compare with the quota.
+
+    It excludes SQLite's write-ahead log, which does not count towards the quota and can be larger.
+    """
+    return int(node_status["machine"]["live_bytes"] + node_status["machine"]["free_bytes"])
+
+
 def liveness_problem(stalled: Collection[str]) -> str:
     """Return why a node with these stalled parts needs a restart, or ""."""
     return next((stall_problem(part) for part in VITAL_PARTS if part in stalled), "")

@@ -6,12 +6,14 @@ source rather than the table.
 
 import inspect
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import get_args
 
 from dkv.errors import RULES, Code
+from dkv.etcd.metrics import ETCD_METRICS
 from dkv.messages.messages import LogLine, Reason
+from dkv.metric_families import MetricDescription
 from dkv_actors.process import metrics
 
 DOCS = Path(__file__).resolve().parents[1] / "docs"
@@ -32,10 +34,10 @@ def log_reason_rows() -> Iterator[Row]:
         yield f"`{reason}`", meanings[reason]
 
 
-def metric_rows() -> Iterator[Row]:
+def metric_rows(descriptions: Iterable[MetricDescription]) -> Iterator[Row]:
     """Yield a header and a row for each Prometheus metric."""
     yield "Name", "Type", "Description"
-    for name, kind, meaning, labels in metrics.METRICS:
+    for name, kind, meaning, labels in descriptions:
         yield f"`{name}{{{','.join(labels)}}}`" if labels else f"`{name}`", kind, meaning
 
 
@@ -48,7 +50,12 @@ def error_code_rows() -> Iterator[Row]:
             yield f"`{code.name.lower()}`", rule.retry, rule.message
 
 
-TABLES = {"reasons": log_reason_rows, "metrics": metric_rows, "codes": error_code_rows}
+TABLES: dict[str, Callable[[], Iterator[Row]]] = {
+    "reasons": log_reason_rows,
+    "metrics": lambda: metric_rows(metrics.METRICS),
+    "etcd_metrics": lambda: metric_rows(metric.description for metric in ETCD_METRICS),
+    "codes": error_code_rows,
+}
 
 
 def render_table(name: str) -> str:

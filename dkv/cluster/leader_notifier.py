@@ -60,6 +60,8 @@ class LeaderNotifier:
         previous = self._last_update
         if update == previous:
             return
+        if update.leader and update.leader != previous.leader:
+            raft.counters.add("leader_changes")
         is_new_level = level > previous.feature_level or not previous.is_bootstrapped
         if update.is_bootstrapped and is_new_level:
             self._log_feature_level_cap(level)

@@ -24,9 +24,11 @@ from dkv.etcd.auth.authenticator import Authenticator
 from dkv.etcd.budgets import Budget, Budgets, ResourceAccount
 from dkv.etcd.call import Call
 from dkv.etcd.errors import (
+    CANCELLED,
     DEADLINE_EXCEEDED,
     INTERNAL,
     INVALID_ARGUMENT,
+    OK,
     PERMISSION_DENIED,
     UNAVAILABLE,
     EtcdError,
@@ -166,12 +168,19 @@ class Dispatcher:
             EtcdError: The call failed. The transport must send this error to the client.
             ConnectionError: The client has disconnected.
         """
+        stats = self.node.call_stats.start(method.name)
+        start_s = monotonic()
+        code = CANCELLED  # Any other exception means that the client has cancelled or disconnected.
         try:
             await self._serve(method, metadata, exchange)
+            code = OK
         except EtcdError as error:
+            code = error.code
             if self._is_stream_to_retry(method) and error.message == no_leader().message:
                 raise EtcdError(UNAVAILABLE, _STARTING) from None
             raise
+        finally:
+            stats.finish(code, monotonic() - start_s)
 
     def _is_stream_to_retry(self, method: Method) -> bool:
         """Return whether a call that failed with "no leader" must get a retryable error instead.

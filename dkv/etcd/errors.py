@@ -8,6 +8,8 @@ from typing import NamedTuple
 from dkv.client import Code, RequestError
 
 # gRPC's status codes
+OK = 0
+CANCELLED = 1
 UNKNOWN = 2
 INVALID_ARGUMENT = 3
 DEADLINE_EXCEEDED = 4
@@ -31,26 +33,29 @@ class EtcdError(Exception):
         self.message = message
 
 
-class _Status(NamedTuple):
+class Status(NamedTuple):
+    """One of etcd's errors: a gRPC status code, and the message without its prefix."""
+
     code: int
     message: str
 
     def to_error(self) -> EtcdError:
+        """Return a new exception for this status."""
         return EtcdError(self.code, f"etcdserver: {self.message}")
 
 
-_NO_LEADER = _Status(UNAVAILABLE, "no leader")
-_NO_SPACE = _Status(RESOURCE_EXHAUSTED, "mvcc: database space exceeded")
-_TOO_MANY = _Status(RESOURCE_EXHAUSTED, "too many requests")
-_TIMED_OUT = _Status(UNAVAILABLE, "request timed out")
+_NO_LEADER = Status(UNAVAILABLE, "no leader")
+_NO_SPACE = Status(RESOURCE_EXHAUSTED, "mvcc: database space exceeded")
+_TOO_MANY = Status(RESOURCE_EXHAUSTED, "too many requests")
+_TIMED_OUT = Status(UNAVAILABLE, "request timed out")
 _ETCD_EQUIVALENTS = {
-    Code.COMPACTED: _Status(OUT_OF_RANGE, "mvcc: required revision has been compacted"),
-    Code.FUTURE_REVISION: _Status(OUT_OF_RANGE, "mvcc: required revision is a future revision"),
-    Code.TOO_LARGE: _Status(INVALID_ARGUMENT, "request is too large"),
-    Code.NO_SUCH_LEASE: _Status(NOT_FOUND, "requested lease not found"),
-    Code.LEASE_EXISTS: _Status(FAILED_PRECONDITION, "lease already exists"),
-    Code.DENIED: _Status(PERMISSION_DENIED, "permission denied"),
-    Code.STOPPING: _Status(UNAVAILABLE, "server stopped"),
+    Code.COMPACTED: Status(OUT_OF_RANGE, "mvcc: required revision has been compacted"),
+    Code.FUTURE_REVISION: Status(OUT_OF_RANGE, "mvcc: required revision is a future revision"),
+    Code.TOO_LARGE: Status(INVALID_ARGUMENT, "request is too large"),
+    Code.NO_SUCH_LEASE: Status(NOT_FOUND, "requested lease not found"),
+    Code.LEASE_EXISTS: Status(FAILED_PRECONDITION, "lease already exists"),
+    Code.DENIED: Status(PERMISSION_DENIED, "permission denied"),
+    Code.STOPPING: Status(UNAVAILABLE, "server stopped"),
     **dict.fromkeys((Code.QUOTA, Code.DISK_LOW), _NO_SPACE),
     # The client has too many writes in flight (SEQUENCE_WINDOW), or the cluster has too many
     # clients (SESSIONS_FULL).
@@ -97,5 +102,5 @@ def to_etcd_error(error: RequestError) -> EtcdError:
     """
     status = _ETCD_EQUIVALENTS.get(error.code) if error.applied == "no" else _TIMED_OUT
     if status is None:
-        status = _Status(_GRPC_CODES.get(error.code, UNAVAILABLE), f"dkv: {error}")
+        status = Status(_GRPC_CODES.get(error.code, UNAVAILABLE), f"dkv: {error}")
     return status.to_error()

@@ -6,33 +6,43 @@ To limit the load, concurrent requests share one check, and its result is cached
 """
 
 import asyncio
-import json
 import os
 import sys
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Generic, NamedTuple, TypeVar
-
-from aiohttp import web
+from typing import Any, Generic, TypeVar
 
 from dkv import health
 from dkv.client import RequestError
+from dkv.etcd.call_stats import CallStats
 from dkv.etcd.node_view import NodeView
+from dkv.etcd.probes import (
+    DATA_CORRUPTION,
+    LINEARIZABLE_READ,
+    SERIALIZABLE_READ,
+    HttpResponse,
+    ProbeQuery,
+    checks_response,
+    health_response,
+)
 from dkv.etcd.scheduler import create_shared_task
-from dkv.etcd.services.maintenance import lacks_space
 from dkv.host.child_start import HEARTBEAT, HEARTBEAT_S
 
 T = TypeVar("T")
 
 
-class _NodeStatus(NamedTuple):
-    stalled: list[str]  # The node's components that are hung, such as its event loop or Raft log.
-    lacks_space: bool = False
-    knows_leader: bool = True
+_READINESS_CHECKS = (DATA_CORRUPTION, SERIALIZABLE_READ, LINEARIZABLE_READ)
+_CHECKS_BY_PATH = {
+    "/livez": (SERIALIZABLE_READ,),
+    f"/livez/{SERIALIZABLE_READ}": (SERIALIZABLE_READ,),
+    "/readyz": _READINESS_CHECKS,
+    **{f"/readyz/{check}": (check,) for check in _READINESS_CHECKS},
+}
+PROBE_PATHS = ("/health", *_CHECKS_BY_PATH)
 
 
-class _SharedCheck(Generic[T]):
+class SharedCheck(Generic[T]):
     """Runs a check on demand, never concurrently, and caches its result."""
 
     def __init__(self, check: Callable[[], Awaitable[T]]) -> None:
@@ -56,45 +66,60 @@ class _SharedCheck(Generic[T]):
 
 
 class HealthEndpoints:
-    """Serves the port's health endpoints."""
+    """Serves the port's health endpoints.
+
+    Attributes:
+        node_status: The result of the node's `status` operation, or None if it does not respond.
+    """
 
     def __init__(self, node: NodeView) -> None:
         self._node = node
-        self._status = _SharedCheck(self._fetch_status)
-        self._read_error = _SharedCheck(self._try_read)
+        self.node_status = SharedCheck(self._fetch_status)
+        self._read_error = SharedCheck(self._try_read)
 
-    async def respond(self, request: web.BaseRequest) -> web.Response:
-        """Respond to /health, /readyz or /livez with status 200 or 503, in etcd's formats."""
-        is_json = request.path == "/health"
-        if request.path == "/livez" or (is_json and request.query.get("serializable") == "true"):
-            status = await self._status.result()
-            problem = health.liveness_problem(status.stalled)
-        else:
-            status, error = await asyncio.gather(self._status.result(), self._read_error.result())
-            problem = health.read_problem(status.stalled, error)
-        reason = f"the node {problem}" if problem else ""
-        if not is_json:
-            return web.Response(status=503 if reason else 200, text=f"{reason or 'ok'}\n")
+    async def respond(self, path: str, query: ProbeQuery) -> HttpResponse:
+        """Respond to one of `PROBE_PATHS` with status 200 or 503, in etcd's formats."""
+        if path == "/health":
+            check = SERIALIZABLE_READ if query.is_serializable else LINEARIZABLE_READ
+            status, problems = await self._run_checks([check])
+            return health_response(
+                query,
+                problems[check],
+                lacks_space=status is not None and health.lacks_space(status),
+                has_leader=status is None or bool(status["consensus"]["leader"]),
+            )
+        checks = [check for check in _CHECKS_BY_PATH[path] if check not in query.excluded]
+        _status, problems = await self._run_checks(checks)
+        return checks_response(query, problems)
 
-        if problem and not status.stalled and not status.knows_leader:
-            reason = "RAFT NO LEADER"
-        elif status.lacks_space and "NOSPACE" not in request.query.getall("exclude", ()):
-            reason = reason or "ALARM NOSPACE"
-        document = {"health": "false", "reason": reason} if reason else {"health": "true"}
-        body = json.dumps(document, separators=(",", ":")).encode()
-        return web.json_response(body=body, status=503 if reason else 200)
+    async def liveness_problem(self) -> str:
+        """Return why the node needs a restart, or ""."""
+        _status, problems = await self._run_checks([SERIALIZABLE_READ])
+        return problems[SERIALIZABLE_READ]
 
-    async def _fetch_status(self) -> _NodeStatus:
+    async def _run_checks(self, checks: list[str]) -> tuple[dict[str, Any] | None, dict[str, str]]:
+        """Return the node's status, and each check's problem or ""."""
+        pending_status = self.node_status.result()
+        read_error = await self._read_error.result() if LINEARIZABLE_READ in checks else ""
+        status = await pending_status
+        stalled = health.stalled_parts(status) if status else [health.EVENT_LOOP]
+        has_diverged = status is not None and status["consensus"].get("differing")
+        problems = {
+            DATA_CORRUPTION: "has found inconsistent data; run `dkvctl health`"
+            if has_diverged
+            else "",
+            SERIALIZABLE_READ: health.liveness_problem(stalled),
+            LINEARIZABLE_READ: health.read_problem(stalled, read_error),
+        }
+        return status, {
+            check: problems[check] and f"the node {problems[check]}" for check in checks
+        }
+
+    async def _fetch_status(self) -> dict[str, Any] | None:
         try:
-            reply = await self._node.kv.request("status", health.PROBE_TIMEOUT_S)
+            return dict((await self._node.kv.request("status", health.PROBE_TIMEOUT_S)).result)
         except RequestError:
-            return _NodeStatus(stalled=[health.EVENT_LOOP])
-        status: dict[str, Any] = reply.result
-        return _NodeStatus(
-            stalled=health.stalled_parts(status),
-            lacks_space=lacks_space(status),
-            knows_leader=bool(status["consensus"]["leader"]),
-        )
+            return None
 
     async def _try_read(self) -> str:
         """Try a linearizable read. Return the reason for its failure, or "" on success."""
@@ -111,9 +136,9 @@ class HealthEndpoints:
         return "" if self._node.has_leader else "no leader"
 
 
-async def send_heartbeats() -> None:
-    """Show the node that this process's event loop is running, until cancelled."""
+async def send_heartbeats(call_stats: CallStats) -> None:
+    """Show the node that the event loop is running, and report call statistics, until cancelled."""
     while True:
         with suppress(OSError):  # The node has exited.
-            os.write(sys.stdout.fileno(), HEARTBEAT)
+            os.write(sys.stdout.fileno(), HEARTBEAT + call_stats.take_report())
         await asyncio.sleep(HEARTBEAT_S)

@@ -94,7 +94,7 @@ async def _serve(settings: PortSettings) -> int:
             group.create_task(dispatcher.abort_calls_without_leader()),
             # Enforces the per-user memory budgets, by evicting clients that have stopped reading.
             group.create_task(dispatcher.budgets.clean_up_forever()),
-            group.create_task(send_heartbeats()),
+            group.create_task(send_heartbeats(node.call_stats)),
         ]
         if tls:
             tasks.append(group.create_task(tls.reload_forever()))

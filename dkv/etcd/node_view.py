@@ -10,7 +10,9 @@ from hashlib import blake2b
 from typing import TypeVar, cast
 
 from dkv.client import AsyncClient, ClusterInfo, RequestError
+from dkv.etcd.call_stats import CallStats, MethodStats
 from dkv.etcd.proto import etcd_pb2 as pb
+from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.settings import PortSettings
 from dkv.limits import SECOND, STALL_US, ClusterLimits
 
@@ -29,6 +31,7 @@ class NodeView:
     Attributes:
         kv: The port's own client, which has admin permissions.
         settings: The port's settings.
+        call_stats: The counts and durations of the port's calls.
         poll_count: How many times `cluster_info` has been fetched.
         has_leader: False once the node has had no leader for a grace period.
         is_initialized: Whether `initialize` has completed.
@@ -38,6 +41,9 @@ class NodeView:
     def __init__(self, kv: AsyncClient, settings: PortSettings) -> None:
         self.kv = kv
         self.settings = settings
+        self.call_stats = CallStats(
+            {name: MethodStats(rpc.grpc_path, rpc.grpc_type) for name, rpc in METHODS.items()}
+        )
         self.poll_count = 0
         self._cluster_info: ClusterInfo | None = None
         self.has_leader = True

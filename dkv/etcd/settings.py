@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import NamedTuple
 
+from dkv.etcd.version import DEFAULT_VERSION
 from dkv.ids import Address
 
 
@@ -41,6 +42,7 @@ class PortSettings(NamedTuple):
         requires_client_cert: Whether the TLS handshake fails without a client certificate.
         shared_user: The user that all client certificates act as until `etcdctl auth enable`. If
             empty, a certificate's common name is always its user.
+        version: The etcd version to report to clients.
     """
 
     node: str
@@ -56,6 +58,7 @@ class PortSettings(NamedTuple):
     extra_listen: tuple[Address, ...] = ()
     requires_client_cert: bool = False
     shared_user: str = ""
+    version: str = DEFAULT_VERSION
 
     def __repr__(self) -> str:
         return f"<PortSettings of {self.node} at {self.listen}>"  # Omits the keys.

@@ -18,6 +18,7 @@ import dkv.client
 import dkv.recipes
 import dkv.testing
 from dkv.errors import RULES, Code, DkvError, ExitCode
+from dkv.etcd.metrics import ETCD_METRICS
 from dkv.messages.messages import Reason
 from dkv.protocol.ops import OPERATIONS
 from dkv_actors.process import metrics
@@ -59,7 +60,7 @@ def _describe_parameter(name: str, prefix: str | None, param: click.Parameter) -
 
 
 def describe_metrics() -> Iterator[str]:
-    for metric in metrics.METRICS:
+    for metric in (*metrics.METRICS, *(metric.description for metric in ETCD_METRICS)):
         yield f"{metric.name} {metric.kind}"
         yield from (f"{metric.name} label {label}" for label in metric.labels)
 

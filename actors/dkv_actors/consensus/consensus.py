@@ -343,6 +343,7 @@ class Consensus:
         role = raft.role
         status: dict[str, Any] = {
             "role": type(role).__name__.lower(),
+            "is_learner": raft.name not in raft.config.voters,
             "term": raft.term,
             "vote": raft.voted_for,
             "leader": role.leader.name if role.leader else "",

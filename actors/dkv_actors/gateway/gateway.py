@@ -261,6 +261,7 @@ class Gateway:
             "waits": "" if availability.is_available else f"it {availability.problem}",
             "grants": sum(len(permissions.grants) for permissions in access.principals.values()),
             "revocations": len(access.revoked),
+            "failed_writes": self.stats.failed_writes,
             "took": self.stats.duration_buckets(),  # The latency histograms.
             "counters": self.counters.as_dict(),
         }

@@ -17,6 +17,7 @@ from dkv_actors.gateway.pending import PendingRequest
 # as a read, by the leader, or locally by the gateway (the actor that receives client requests). The
 # metrics and the node status publish the routes under these labels.
 ROUTE_LABELS = {"write": "write", "read": "read", "leader": "lead", "local": "here"}
+_CONSENSUS_FAILURES = (Code.TIMEOUT, Code.NO_LEADER, Code.NOT_LEADER)
 _OK = Code.OK  # Looking up an enum member is too slow to do for every request.
 
 
@@ -29,11 +30,13 @@ class RequestStats:
     Attributes:
         durations: The latency histograms, by route label.
         slow_count: The number of slow requests, whether they were logged or not.
+        failed_writes: The number of write operations that timed out or found no leader.
     """
 
     def __init__(self, slow_us: int) -> None:
         self.durations = {label: Histogram() for label in ROUTE_LABELS.values()}
         self.slow_count = 0
+        self.failed_writes = 0
         # Operations of fully successful requests, by operation name.
         self._success_counts = dict.fromkeys((*OPERATIONS, UNKNOWN_OPERATION), 0)
         # Operations of all other requests, by operation name and outcome.
@@ -64,6 +67,8 @@ class RequestStats:
             for index, name in enumerate(request.op_names):
                 outcome = codes_by_index.get(index, code) if codes_by_index else code
                 self._outcome_counts[name, outcome.name.lower()] += 1
+                if outcome in _CONSENSUS_FAILURES and request.kind.route == "write":
+                    self.failed_writes += 1
         if request.kind.is_long_poll:
             return
         duration_us = context.now.us - request.received_us

@@ -9,6 +9,7 @@ block the rest of the node.
 
 import json
 import os
+import re
 import select
 import subprocess
 import sys
@@ -20,6 +21,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from dkv.etcd.call_stats import REPORT_PREFIX, MethodStats
+from dkv.etcd.version import DEFAULT_VERSION
 from dkv.host.child_start import HEARTBEAT, HEARTBEAT_S
 from dkv.host.parent_death import ParentWatchdog
 from dkv.ids import Address
@@ -43,6 +46,7 @@ _SHORT_RUN_S = 5.0
 _GRACE_S = 3.0  # How long the child may take to exit before it is killed.
 _MAX_MISSED_HEARTBEATS = 15
 _MAX_MISSED_AT_STARTUP = 120  # Starting Python can be slow on a busy machine.
+_CALL_STATS_LINE = re.compile(REPORT_PREFIX + rb"([^\n]{0,%d})\n" % MAX_LINE_BYTES)
 
 
 class ChildSpec(NamedTuple):
@@ -53,12 +57,14 @@ class ChildSpec(NamedTuple):
         encode_config: Returns the line for the child's standard input.
         listen: The addresses that the child listens on.
         warning: A warning to log once at startup, or "".
+        version: The etcd version that the child reports.
     """
 
     module: str
     encode_config: Callable[[NodeCredentials], bytes]
     listen: tuple[Address, ...]
     warning: str = ""
+    version: str = DEFAULT_VERSION
 
 
 class ChildSupervisor(threading.Thread):
@@ -91,6 +97,11 @@ class ChildSupervisor(threading.Thread):
     def expiry_report(self) -> ExpiryReport:
         """The child's latest report on its certificates. Any thread may read it."""
         return self._output.expiry_report
+
+    @property
+    def call_stats(self) -> list[MethodStats]:
+        """The running child's call statistics as of its last heartbeat. Thread-safe."""
+        return list(self._output.call_stats.copy().values())
 
     def configure(self, config: bytes | None) -> None:
         """Restart the child if `config` has changed, or stop it if None. Does not block."""
@@ -198,11 +209,14 @@ class OutputForwarder:
 
     Attributes:
         expiry_report: The last line that was an `ExpiryReport`. Such lines are not logged.
+        call_stats: The last reported statistics of each method, by path. These lines are neither
+            logged nor rate-limited.
     """
 
     def __init__(self, report: Callable[[LogLine], None]) -> None:
         self._report = report
         self.expiry_report = ExpiryReport(certificates={}, clients=[])
+        self.call_stats: dict[str, MethodStats] = {}
         self._partial_line = b""
         self._remaining_lines = 0
         self._period_end_s = 0.0
@@ -212,7 +226,8 @@ class OutputForwarder:
         if now_s >= self._period_end_s:
             self._remaining_lines = MAX_LINES_PER_PERIOD
             self._period_end_s = now_s + _PERIOD_S
-        complete_lines, _, rest = (self._partial_line + data).rpartition(b"\n")
+        data = _CALL_STATS_LINE.sub(self._take_call_stats, self._partial_line + data)
+        complete_lines, _, rest = data.rpartition(b"\n")
         self._partial_line = rest[:MAX_LINE_BYTES]
         if not complete_lines or self._remaining_lines < 0:
             return
@@ -227,6 +242,15 @@ class OutputForwarder:
             )
             self._report(LogLine(severity="warning", reason="etcd", message=message))
 
+    def _take_call_stats(self, line: re.Match[bytes]) -> bytes:
+        """Store a line of statistics, and return the text that remains to be logged."""
+        try:
+            stats = msgspec.json.decode(line[1], type=MethodStats)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            return line[0]
+        self.call_stats[stats.grpc_path] = stats
+        return b""
+
     def _handle_line(self, text: str) -> None:
         try:
             self.expiry_report = msgspec.json.decode(text, type=ExpiryReport)
@@ -236,6 +260,7 @@ class OutputForwarder:
     def flush(self, now_s: float) -> None:
         """Forward a final unterminated line after the child has exited."""
         self.feed(b"\n", now_s)
+        self.call_stats = {}  # The next child counts from zero.
 
 
 def _parse_line(text: str) -> LogLine:

@@ -6,6 +6,8 @@ writer. All parts are vital except the child process for the etcd API, which the
     /metrics   Prometheus metrics.
     /livez     Succeeds if no vital part is stalled (see `dkv.health`), and throughout startup.
     /readyz    Succeeds if no part is stalled and a linearizable read works.
+    /health    Like /readyz, but with etcd's parameters and format (see `dkv.etcd.probes`).
+    ?exclude=  Skips a check.
     ?verbose   Lists the individual checks even if all of them pass.
 
 The port is unauthenticated, so a client must not be able to slow down the node or other clients.
@@ -26,9 +28,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler
 from io import BytesIO
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from dkv.health import PARTS, PROBE_CACHE_S, VITAL_PARTS
+from dkv.etcd.probes import LINEARIZABLE_READ, ProbeQuery, health_response
+from dkv.health import PARTS, PROBE_CACHE_S, VITAL_PARTS, lacks_space
 from dkv.host.tcp_port import drop_stalled_clients, listen
 from dkv.ids import Address
 from dkv.limits import KIB
@@ -42,7 +45,7 @@ _SEND_BUFFER_BYTES = 128 * KIB  # Large enough for a whole response.
 _READINESS_CHECKS = (*PARTS, "read")
 _TEXT = "text/plain; charset=utf-8"
 _METRICS = "text/plain; version=0.0.4; charset=utf-8"
-_USAGE = "Available endpoints: /metrics, /livez[?verbose] and /readyz[?verbose].\n"
+_USAGE = "Available endpoints: /metrics, /health, /livez[?verbose] and /readyz[?verbose].\n"
 
 
 class _Response(NamedTuple):
@@ -117,6 +120,9 @@ class HttpServer(threading.Thread):
         render: Returns the metrics in Prometheus' text format.
         check: Evaluates the health checks.
 
+    Attributes:
+        read_status: Returns the node's status, or None while the node is starting.
+
     Raises:
         FatalError: The port cannot be opened.
     """
@@ -127,6 +133,7 @@ class HttpServer(threading.Thread):
         super().__init__(name="monitor", daemon=True)
         self.check = check
         self.render = render
+        self.read_status: Callable[[], dict[str, Any] | None] = lambda: None
         self._cached_metrics = b""
         self._cache_expiry_s = 0.0
         self._exchanges: list[_Exchange] = []  # Oldest first.
@@ -191,15 +198,17 @@ class HttpServer(threading.Thread):
 
     def _handle_get(self, target: str) -> _Response | None:
         """Return the response to a GET, or None while a health probe is in flight."""
-        path, _, query = target.partition("?")
-        verbose = "verbose" in query.split("&")
+        path, _, query_string = target.partition("?")
+        query = ProbeQuery.parse(query_string)
         match path:
             case "/metrics":
                 return _Response(200, _METRICS, self._metrics())
             case "/livez":
-                return self._health("livez", VITAL_PARTS, verbose)
+                return self._health("livez", VITAL_PARTS, query)
             case "/readyz":
-                return self._health("readyz", _READINESS_CHECKS, verbose)
+                return self._health("readyz", _READINESS_CHECKS, query)
+            case "/health":
+                return self._etcd_health(query)
             case _:
                 return _Response(404, _TEXT, _USAGE.encode())
 
@@ -209,13 +218,28 @@ class HttpServer(threading.Thread):
             self._cache_expiry_s = time.monotonic() + PROBE_CACHE_S
         return self._cached_metrics
 
-    def _health(self, name: str, checks: tuple[str, ...], verbose: bool) -> _Response | None:
+    def _etcd_health(self, query: ProbeQuery) -> _Response | None:
+        problems = self.check.problems(VITAL_PARTS if query.is_serializable else _READINESS_CHECKS)
+        if problems is None:
+            return None
+        status = self.read_status()
+        response = health_response(
+            query,
+            next(filter(None, problems.values()), ""),
+            lacks_space=status is not None and lacks_space(status),
+            has_leader=status is None or bool(status["consensus"]["leader"]),
+        )
+        return _Response(response.status, response.content_type, response.body)
+
+    def _health(self, name: str, checks: tuple[str, ...], query: ProbeQuery) -> _Response | None:
+        excluded = {"read" if check == LINEARIZABLE_READ else check for check in query.excluded}
+        checks = tuple(check for check in checks if check not in excluded)
         problems = self.check.problems(checks)
         if problems is None:
             # The result is not known yet. `_advance` asks again in the next iteration.
             return None
         is_healthy = not any(problems.values())
-        if is_healthy and not verbose:
+        if is_healthy and not query.is_verbose:
             return _Response(200, _TEXT, b"ok\n")
         lines = [
             f"[-] {check}: {problems[check]}" if problems[check] else f"[+] {check}: ok"

@@ -17,23 +17,17 @@ from threading import Thread
 from typing import Any, NamedTuple
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
-from prometheus_client.core import (
-    CounterMetricFamily,
-    GaugeMetricFamily,
-    HistogramMetricFamily,
-    Metric,
-)
+from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from dkv import __version__
 from dkv.counters import Counters, Histogram
+from dkv.etcd.metrics import EtcdCollector, Measurements
 from dkv.health import PARTS
 from dkv.limits import SECOND
+from dkv.metric_families import MetricDescription, create_family, to_buckets
 from dkv_actors.gateway.request_stats import RequestStats
 
-# Bucket n of a `Histogram` ends at 2**n µs. The exported buckets range from 64 µs to 34 s.
-_FIRST_BUCKET = 6
-_LAST_BUCKET = 25
 _STORAGE_TIMEOUT_S = 0.5
 
 
@@ -41,22 +35,6 @@ class _Sample(NamedTuple):
     metric: str
     labels: list[str]
     value: float
-
-
-class MetricDescription(NamedTuple):
-    """The definition of a metric, from which the reference documentation is also generated.
-
-    Attributes:
-        name: The metric's name, which ends in its unit.
-        kind: "counter", "gauge" or "histogram".
-        help: The description.
-        labels: The names of the metric's labels.
-    """
-
-    name: str
-    kind: str
-    help: str
-    labels: tuple[str, ...] = ()
 
 
 METRICS = (
@@ -415,6 +393,7 @@ class MetricSources(NamedTuple):
         etcd_restarts: Returns how often the child process that serves etcd's API has failed.
         stalled: Returns the node's stalled parts.
         client_expiries: Returns the earliest expiry of a connected client's certificate, by port.
+        etcd: Returns the input of the metrics with etcd's names. None if the etcd API is disabled.
     """
 
     node: str
@@ -428,6 +407,7 @@ class MetricSources(NamedTuple):
     etcd_restarts: Callable[[], int] = int
     stalled: Callable[[], list[str]] = list
     client_expiries: Callable[[], dict[str, int]] = dict
+    etcd: Callable[[], Measurements] | None = None
 
 
 class MetricsCollector(Collector):
@@ -438,6 +418,8 @@ class MetricsCollector(Collector):
         self._storage_reader: Thread | None = None
         self._registry = CollectorRegistry(auto_describe=False)
         self._registry.register(self)
+        if sources.etcd is not None:
+            self._registry.register(EtcdCollector(sources.etcd))
         ProcessCollector(registry=self._registry)
 
     def text(self) -> bytes:
@@ -446,11 +428,11 @@ class MetricsCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Yield a metric family for each entry of `METRICS`."""
-        families = {description.name: _create_family(description) for description in METRICS}
+        families = {description.name: create_family(description) for description in METRICS}
         for name, labels, value in self._samples():
             families[name].add_metric(labels, value)
         for name, labels, histogram in self._histograms():
-            families[name].add_metric(labels, *_buckets(histogram))
+            families[name].add_metric(labels, *to_buckets(histogram.counts, histogram.sum_us))
         yield from families.values()
 
     def _samples(self) -> Iterator[_Sample]:
@@ -496,15 +478,6 @@ class MetricsCollector(Collector):
             yield "dkv_gateway_request_seconds", [route], histogram
 
 
-def _create_family(description: MetricDescription) -> Any:
-    kinds = {
-        "counter": CounterMetricFamily,
-        "gauge": GaugeMetricFamily,
-        "histogram": HistogramMetricFamily,
-    }
-    return kinds[description.kind](description.name, description.help, labels=description.labels)
-
-
 def _counter_samples(actor: str, counts: Mapping[str, int]) -> Iterator[_Sample]:
     yield _Sample("dkv_actor_turns_total", [actor], counts.get("turns", 0))
     yield _Sample("dkv_actor_letters_total", [actor], counts.get("letters", 0))
@@ -537,15 +510,3 @@ def _read_storage_samples(directory: Path) -> Iterator[_Sample]:
 def _database_files(directory: Path) -> Iterable[Path]:
     """Return the database files of the log and the state, including their WALs."""
     return sorted([*directory.glob("log.db*"), *directory.glob("state*.db*")])
-
-
-def _buckets(histogram: Histogram) -> tuple[list[tuple[str, float]], float]:
-    """Return Prometheus' cumulative buckets, and the sum in seconds."""
-    counts = histogram.counts.copy()
-    cumulative = sum(counts[:_FIRST_BUCKET])
-    buckets: list[tuple[str, float]] = []
-    for bits in range(_FIRST_BUCKET, _LAST_BUCKET + 1):
-        cumulative += counts[bits]
-        buckets.append((repr((1 << bits) / SECOND), cumulative))
-    buckets.append(("+Inf", sum(counts)))
-    return buckets, histogram.sum_us / SECOND

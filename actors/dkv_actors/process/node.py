@@ -148,6 +148,7 @@ class Node:
             # Import prometheus_client at the first scrape, so that it does not slow down startup.
             collector = cache(lambda: self._create_collector(actors))
             http.render = lambda: collector().text()
+            http.read_status = lambda: self._read_status(actors)
             http.check = HealthCheck(report, actors.gateway.readiness, self._check_health)
         if join_client is not None and actors.consensus.is_bootstrapping():
             threading.Thread(
@@ -260,6 +261,25 @@ class Node:
             "unreachable": self._network.links.unreachable(),
             # The ZAP (ZeroMQ Authentication Protocol) handler admits or refuses each connection.
             "connections": self._network.zap_handler.status(),
+            **self._disk_latencies(),
+        }
+
+    def _disk_latencies(self) -> dict[str, Any]:
+        log_store = self._directory.log
+        assert log_store is not None
+        return {
+            "log_sync_latency": log_store.syncs.as_dict(),
+            "state_commit_latency": self._directory.state.durations.as_dict(),
+        }
+
+    def _read_status(self, actors: Actors) -> dict[str, Any]:
+        """Return the parts of the `status` response that any thread may read."""
+        return {
+            "node": self._disk_latencies(),
+            "gateway": actors.gateway.status(),
+            "consensus": actors.consensus.status(),
+            "log": actors.log.status(),
+            "machine": actors.machine.status(),
         }
 
     def _serve_http(self) -> "HttpServer | None":
@@ -273,7 +293,13 @@ class Node:
         return server
 
     def _create_collector(self, actors: Actors) -> "MetricsCollector":
+        from dkv.etcd.metrics import Measurements
         from dkv_actors.process.metrics import MetricsCollector, MetricSources
+
+        def measure_etcd() -> Measurements:
+            assert self._etcd is not None
+            calls = self._child.call_stats if self._child else []
+            return Measurements(self._read_status(actors), calls, self._etcd.version)
 
         consensus = actors.consensus
         gateway = actors.gateway
@@ -306,6 +332,7 @@ class Node:
             directory=directory.path,
             etcd_restarts=lambda: self._child.restarts if self._child else 0,
             stalled=self._check_health,
+            etcd=measure_etcd if self._etcd else None,
         )
         return MetricsCollector(sources)
 

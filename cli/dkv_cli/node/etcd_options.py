@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from dkv.errors import Misconfigured
 from dkv.etcd.settings import CurveKeys, PortSettings
+from dkv.etcd.version import check_version
 from dkv.host.extras import require_etcd_extra
 from dkv.host.files import open_input
 from dkv.ids import WILDCARD_HOSTS, Address, check_name, is_loopback, parse_address, split_addresses
@@ -57,6 +58,7 @@ def build_child_spec(params: dict[str, Any], settings: Settings) -> ChildSpec:
         shared_user=_parse_shared_user(params),
         is_open=is_open,
         advertised=_parse_advertised_urls(params["advertise_etcd"]),
+        version=check_version(params["etcd_version"]),
     )
 
     def encode_config(credentials: NodeCredentials) -> bytes:
@@ -75,7 +77,7 @@ def build_child_spec(params: dict[str, Any], settings: Settings) -> ChildSpec:
         "authentication is disabled on the etcd port: anyone who can connect to "
         f"{' or '.join(map(str, addresses))} can read and write every key"
     )
-    return ChildSpec("dkv.etcd.main", encode_config, addresses, warning if is_open else "")
+    return ChildSpec("dkv.etcd.main", encode_config, addresses, warning if is_open else "", port_settings.version)
 
 
 def _parse_listen_addresses(text: str) -> tuple[Address, ...]:

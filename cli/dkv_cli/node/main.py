@@ -15,6 +15,7 @@ import click
 
 from dkv import __version__
 from dkv.errors import DkvError, ExitCode, Misconfigured
+from dkv.etcd.version import DEFAULT_VERSION
 from dkv.host.files import open_input
 from dkv.host.platforms import require_posix
 from dkv.host.text import printable
@@ -334,6 +335,14 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     help="Client URLs to advertise in the etcd member list. Leave the URL empty for a member "
     "that does not serve the etcd API. By default, every member is assumed to use the same URL "
     "scheme and port as this node.",
+)
+@click.option(
+    "--etcd-version",
+    default=DEFAULT_VERSION,
+    show_default=True,
+    metavar="VERSION",
+    help="The etcd version to report to clients that check it, such as kubeadm. Does not change "
+    "how the etcd API behaves.",
 )
 @click.option(
     "--slow-request-ms",

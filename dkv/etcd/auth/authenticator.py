@@ -44,7 +44,9 @@ from dkv.release import FEATURE_LEVEL_4
 logger = logging.getLogger(__name__)
 
 # MemberList is included because Patroni lists the members before it logs in.
-PUBLIC_METHODS = frozenset(("Auth.Authenticate", "Auth.AuthStatus", "Cluster.MemberList"))
+PUBLIC_METHODS = frozenset(
+    ("Auth.Authenticate", "Auth.AuthStatus", "Cluster.MemberList", "Health.Check", "Health.Watch")
+)
 # These calls can last indefinitely, so they are aborted when their credential becomes invalid.
 # Other calls may finish, because an auth error would wrongly imply that a write was not applied.
 _LONG_LIVED_METHODS = frozenset(
@@ -124,6 +126,23 @@ class Authenticator:
         This does not depend on which users exist, so deleting a user never widens anyone's access.
         """
         return self._node.settings.shared_user
+
+    async def trusts(self, certificate: Mapping[str, Any] | None) -> bool:
+        """Return whether a certificate that TLS has verified is neither expired nor revoked.
+
+        The certificate need not belong to a user, and the check needs no leader.
+        """
+        if not certificate:
+            return False
+        if not self._version:
+            try:
+                await self._refresh()
+            except RequestError:
+                return False
+        serial = max(ssl.cert_time_to_seconds(certificate["notBefore"]), 0) * 1_000
+        caller = Caller(common_name(certificate), False, serial)
+        expiry_s = ssl.cert_time_to_seconds(certificate["notAfter"])
+        return self._clock() < expiry_s and not self._access.is_revoked(caller)
 
     async def log_in(self, name: str, password: str, host: str, attempts: int = 0) -> str:
         """Check a password, and return a token.

@@ -8,7 +8,7 @@ from dkv.etcd.proto import etcd_pb2 as pb
 
 _JSON_PREFIXES = ("/v3", "/v3beta", "/v3alpha")
 _DEFAULT_PACKAGE = "etcdserverpb"
-_PACKAGES_BY_SERVICE = {"Lock": "v3lockpb", "Election": "v3electionpb"}
+_PACKAGES_BY_SERVICE = {"Lock": "v3lockpb", "Election": "v3electionpb", "Health": "grpc.health.v1"}
 
 
 class Method(NamedTuple):
@@ -16,7 +16,7 @@ class Method(NamedTuple):
 
     Attributes:
         name: "Service.Method".
-        path: The path in the JSON gateway, without the version prefix.
+        path: The path in the JSON gateway, without the version prefix. Empty for gRPC only.
         request: The request type, or `Empty` if dkv does not support the method.
         response: The response type, or `Empty` if dkv does not support the method.
         streams_requests: Whether the client sends a stream of requests.
@@ -39,9 +39,16 @@ class Method(NamedTuple):
         return f"/{_PACKAGES_BY_SERVICE.get(service, _DEFAULT_PACKAGE)}.{service}/{method}"
 
     @property
+    def grpc_type(self) -> str:
+        """The value of the `grpc_type` label in metrics."""
+        if self.streams_requests:
+            return "bidi_stream"
+        return "server_stream" if self.streams_responses else "unary"
+
+    @property
     def json_paths(self) -> list[str]:
         """All paths in the JSON gateway, starting with the canonical path."""
-        paths = [self.path, self.path_alias] if self.path_alias else [self.path]
+        paths = [path for path in (self.path, self.path_alias) if path]
         return [prefix + path for prefix in _JSON_PREFIXES for path in paths]
 
 
@@ -100,9 +107,24 @@ _METHODS = (
         "Cluster.MemberList", "/cluster/member/list", pb.MemberListRequest, pb.MemberListResponse
     ),
     Method("Cluster.MemberAdd", "/cluster/member/add"),
-    Method("Cluster.MemberRemove", "/cluster/member/remove"),
-    Method("Cluster.MemberUpdate", "/cluster/member/update"),
-    Method("Cluster.MemberPromote", "/cluster/member/promote"),
+    Method(
+        "Cluster.MemberRemove",
+        "/cluster/member/remove",
+        pb.MemberRemoveRequest,
+        pb.MemberRemoveResponse,
+    ),
+    Method(
+        "Cluster.MemberUpdate",
+        "/cluster/member/update",
+        pb.MemberUpdateRequest,
+        pb.MemberUpdateResponse,
+    ),
+    Method(
+        "Cluster.MemberPromote",
+        "/cluster/member/promote",
+        pb.MemberPromoteRequest,
+        pb.MemberPromoteResponse,
+    ),
     Method("Maintenance.Status", "/maintenance/status", pb.StatusRequest, pb.StatusResponse),
     Method("Maintenance.Alarm", "/maintenance/alarm", pb.AlarmRequest, pb.AlarmResponse),
     Method(
@@ -114,7 +136,12 @@ _METHODS = (
     Method("Maintenance.Hash", "/maintenance/hash", pb.HashRequest, pb.HashResponse),
     Method("Maintenance.HashKV", "/maintenance/hashkv", pb.HashKVRequest, pb.HashKVResponse),
     Method("Maintenance.Snapshot", "/maintenance/snapshot", streams_responses=True),
-    Method("Maintenance.MoveLeader", "/maintenance/transfer-leadership"),
+    Method(
+        "Maintenance.MoveLeader",
+        "/maintenance/transfer-leadership",
+        pb.MoveLeaderRequest,
+        pb.MoveLeaderResponse,
+    ),
     Method("Maintenance.Downgrade", "/maintenance/downgrade"),
     Method(
         "Auth.Authenticate", "/auth/authenticate", pb.AuthenticateRequest, pb.AuthenticateResponse
@@ -148,5 +175,9 @@ _METHODS = (
         streams_responses=True,
     ),
     Method("Election.Resign", "/election/resign", pb.ResignRequest, pb.ResignResponse),
+    Method("Health.Check", "", pb.HealthCheckRequest, pb.HealthCheckResponse),
+    Method(
+        "Health.Watch", "", pb.HealthCheckRequest, pb.HealthCheckResponse, streams_responses=True
+    ),
 )
 METHODS = {method.name: method for method in _METHODS}

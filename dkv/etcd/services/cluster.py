@@ -26,17 +26,26 @@ _LEADER_TIMEOUT_S = 0.5
 
 async def member_list(call: Call, _request: pb.MemberListRequest) -> pb.MemberListResponse:
     """List all members. This works without a leader, but then cannot identify learners."""
-    scheme = "https" if call.is_tls else "http"
     roles = {member["name"]: member["role"] for member in await fetch_members_from_leader(call)}
     members = (await call.request("members")).result["members"]
+    return pb.MemberListResponse(
+        header=call.header(revision=0), members=describe_members(call, members, roles)
+    )
+
+
+def describe_members(
+    call: Call, members: list[MemberInfo], roles: dict[str, str]
+) -> list[pb.Member]:
+    """Convert members to etcd's format. `roles` has their roles by name, as far as known."""
+    scheme = "https" if call.is_tls else "http"
     urls = client_urls(call.node.settings, members, scheme, call.authority)
-    response = pb.MemberListResponse(header=call.header(revision=0))
+    descriptions = []
     for member in members:
         name = member["name"]
         peer_address = member["peer_address"]
         # An invited member has been added to the cluster, but its node has not joined yet.
         has_joined = roles.get(name) != "invited"
-        response.members.append(
+        descriptions.append(
             pb.Member(
                 ID=call.node.member_id(name),
                 name=name,
@@ -46,7 +55,7 @@ async def member_list(call: Call, _request: pb.MemberListRequest) -> pb.MemberLi
                 isLearner=roles.get(name) == "learner" or not has_joined,
             )
         )
-    return response
+    return descriptions
 
 
 async def fetch_members_from_leader(call: Call) -> tuple[dict[str, Any], ...]:

@@ -5,17 +5,12 @@ component: "consensus" for Raft, "log" for the Raft log on disk, and "machine" f
 state machine. A nonzero "space_level" means that disk space is low.
 """
 
-from collections.abc import Mapping
-from typing import Any
-
 from dkv.etcd.call import Call
 from dkv.etcd.errors import OUT_OF_RANGE, UNIMPLEMENTED, EtcdError, no_leader
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services.cluster import fetch_members_from_leader
-from dkv.health import read_problem, stalled_parts
+from dkv.health import database_bytes, lacks_space, read_problem, stalled_parts
 from dkv.protocol import ops
-
-VERSION = "3.5.21"  # The etcd version that dkv reports. Clients enable features based on it.
 
 
 async def status(call: Call, _request: pb.StatusRequest) -> pb.StatusResponse:
@@ -33,9 +28,9 @@ async def status(call: Call, _request: pb.StatusRequest) -> pb.StatusResponse:
     roles = {member["name"]: member["role"] for member in await fetch_members_from_leader(call)}
     return pb.StatusResponse(
         header=call.header(state_machine["revision"]),
-        version=VERSION,
-        dbSize=state_machine["state_bytes"],
-        dbSizeInUse=min(state_machine["live_bytes"], state_machine["state_bytes"]),
+        version=node.settings.version,
+        dbSize=database_bytes(node_status),
+        dbSizeInUse=state_machine["live_bytes"],
         dbSizeQuota=state_machine["quota"],
         leader=node.member_id(consensus["leader"]),
         # The two indexes are sampled at different times, so the applied index may be ahead.
@@ -99,11 +94,6 @@ async def hash_kv(call: Call, request: pb.HashKVRequest) -> pb.HashKVResponse:
         hash_revision=revision,
         compact_revision=compact_revision or -1,
     )
-
-
-def lacks_space(node_status: Mapping[str, Any]) -> bool:
-    """Return whether a node has the NOSPACE alarm, given the result of its `status` operation."""
-    return bool(node_status["machine"]["quota_reached"] or node_status["log"].get("space_level"))
 
 
 def _unsupported(what: str) -> EtcdError:

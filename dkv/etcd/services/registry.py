@@ -4,7 +4,17 @@ from collections.abc import Callable
 from typing import Any
 
 from dkv.etcd.errors import UNIMPLEMENTED, EtcdError
-from dkv.etcd.services import auth, cluster, kv, leases, locks, maintenance, watch
+from dkv.etcd.services import (
+    auth,
+    cluster,
+    grpc_health,
+    kv,
+    leases,
+    locks,
+    maintenance,
+    membership,
+    watch,
+)
 
 # A handler takes a `Call` and the request, or an async iterator for streamed requests. It is a
 # coroutine that returns the response, or an async generator for streamed responses.
@@ -29,6 +39,12 @@ HANDLERS: dict[str, Callable[..., Any]] = {
     "Election.Observe": locks.observe,
     "Election.Resign": locks.resign,
     "Cluster.MemberList": cluster.member_list,
+    "Cluster.MemberRemove": membership.remove,
+    "Cluster.MemberPromote": membership.promote,
+    "Cluster.MemberUpdate": membership.update,
+    "Health.Check": grpc_health.check,
+    "Health.Watch": grpc_health.watch,
+    "Maintenance.MoveLeader": membership.move_leader,
     "Maintenance.Status": maintenance.status,
     "Maintenance.Alarm": maintenance.alarm,
     "Maintenance.Defragment": maintenance.defragment,
@@ -46,11 +62,7 @@ _USERS_HINT = "use `dkvctl access user`"
 _ROLES_HINT = "roles are fixed (reader, writer, admin); set permissions with `dkvctl access grant`"
 _ALTERNATIVES = {
     "Cluster.MemberAdd": "use `dkvctl member add`",
-    "Cluster.MemberRemove": "use `dkvctl member remove`",
-    "Cluster.MemberUpdate": "use `dkvctl member update`",
-    "Cluster.MemberPromote": "use `dkvctl member promote`",
     "Maintenance.Snapshot": "use `dkvctl snapshot save`",
-    "Maintenance.MoveLeader": "use `dkvctl leader transfer`",
     "Maintenance.Downgrade": "to allow a downgrade, use `dkv --feature-level-max` when upgrading",
     "Auth.AuthEnable": "to require authentication, run `dkv` without --etcd-open and --insecure",
     "Auth.AuthDisable": "use `dkv --etcd-open`",

@@ -1,4 +1,4 @@
-"""Serves etcd's JSON gateway over HTTP/1.1: the same methods as gRPC, /version and /health.
+"""Serves etcd's JSON gateway over HTTP/1.1: the same methods as gRPC, and `HttpEndpoints`.
 
 Each user's memory is limited, so the server charges what it holds for a call or connection to a
 `ResourceAccount` (see `dkv.etcd.budgets`). Each request is charged CALL_BYTES for its task and
@@ -16,6 +16,7 @@ from google.protobuf.message import Message
 
 from dkv.etcd.budgets import ResourceAccount
 from dkv.etcd.dispatcher import Dispatcher, parse_metadata
+from dkv.etcd.endpoints import HttpEndpoints
 from dkv.etcd.errors import (
     DEADLINE_EXCEEDED,
     FAILED_PRECONDITION,
@@ -29,10 +30,8 @@ from dkv.etcd.errors import (
     UNIMPLEMENTED,
     EtcdError,
 )
-from dkv.etcd.health import HealthEndpoints
 from dkv.etcd.proto.methods import METHODS, Method
 from dkv.etcd.proto.reflection import estimate_message_bytes
-from dkv.etcd.services.maintenance import VERSION
 from dkv.etcd.transport.connection import CALL_BYTES, IO_CHUNK_BYTES, Connection
 from dkv.etcd.transport.json_codec import dump, from_json, write_json
 from dkv.etcd.transport.response_body import ResponseBody
@@ -59,6 +58,7 @@ class JsonGateway:
 
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
+        self._endpoints = HttpEndpoints(dispatcher.node)
         # By default, aiohttp logs every malformed request.
         silent_logger = logging.Logger("aiohttp", logging.CRITICAL)
         self.protocol = web.Server(
@@ -89,7 +89,7 @@ class JsonGateway:
             method = _METHODS_BY_PATH.get(request.path)
             response: web.StreamResponse
             if method is None:
-                response = await self._serve_endpoint(request)
+                response = await self._serve_endpoint(request, connection)
             elif request.method != "POST":
                 response = web.Response(status=405, text="Method Not Allowed\n")
             else:
@@ -100,15 +100,14 @@ class JsonGateway:
             body.release()
             connection.account.charge(-CALL_BYTES)
 
-    async def _serve_endpoint(self, request: web.BaseRequest) -> web.Response:
-        if request.path not in ("/version", "/health", "/readyz", "/livez"):
-            return web.Response(status=404, text="Not Found\n")
-        if request.method not in ("GET", "HEAD"):
-            return web.Response(status=405, text="Method Not Allowed\n")
-        if request.path == "/version":
-            cluster = VERSION.rpartition(".")[0] + ".0"
-            return _json_response({"etcdserver": VERSION, "etcdcluster": cluster})
-        return await self._dispatcher.node.singleton(HealthEndpoints).respond(request)
+    async def _serve_endpoint(
+        self, request: web.BaseRequest, connection: Connection
+    ) -> web.Response:
+        response = await self._endpoints.respond(
+            request.method, request.path, request.rel_url.raw_query_string, connection.certificate
+        )
+        headers = {"Content-Type": response.content_type}
+        return web.Response(status=response.status, body=response.body, headers=headers)
 
     async def _serve_call(
         self, method: Method, request: web.BaseRequest, connection: Connection, body: "_RequestBody"

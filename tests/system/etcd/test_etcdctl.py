@@ -144,20 +144,10 @@ def test_members_and_endpoints(etcdctl: Etcdctl) -> None:
 
 
 def test_unsupported_command_suggests_dkvctl_equivalent(etcdctl: Etcdctl, tmp_path: Path) -> None:
-    rows = parse_json(etcdctl("endpoint status --cluster -w json"))
-    all_endpoints = Etcdctl(",".join(row["Endpoint"] for row in rows), *etcdctl.options)
-    follower = {row["Status"]["header"]["member_id"] for row in rows} - {
-        rows[0]["Status"]["leader"]
-    }
-    member = f"{follower.pop():x}"
     url = "--peer-urls=http://n9:2380"
     for client, line, replacement in (
         (etcdctl, f"snapshot save {tmp_path}/file", "snapshot save"),
-        (all_endpoints, f"move-leader {member}", "leader transfer"),
         (etcdctl, f"member add n9 {url}", "member add"),
-        (etcdctl, f"member update {member} {url}", "member update"),
-        (etcdctl, f"member promote {member}", "member promote"),
-        (etcdctl, f"member remove {member}", "member remove"),
         (etcdctl, "user add bob:secret", "access user"),
     ):
         assert f"`dkvctl {replacement}`" in " ".join(client(line, fails=True))
@@ -188,3 +178,8 @@ def test_check_perf(etcdctl: Etcdctl, key_prefix: str) -> None:
     assert "Throughput" in output, output[-500:]
     assert "too many errors" not in output, output[-500:]
     assert etcdctl(f"get {key_prefix} --prefix") == []
+
+
+@pytest.mark.etcd_long
+def test_check_datascale(fresh_node: EtcdCluster) -> None:
+    assert "PASS:" in Etcdctl(fresh_node.address())("check datascale")

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from dkv.etcd.proto.etcd_pb2 import HealthCheckResponse
 from dkv_cli.exit_codes import Exit
 from tests.support.c_compiler import NEEDS_PRELOAD, find_c_compiler
 from tests.support.etcd.secured import SecuredEtcdCluster
@@ -140,8 +141,12 @@ def test_every_probe_reports_stalled_component(
 
 
 def test_etcd_port_is_unhealthy_while_node_is_unresponsive(node: StallableNode) -> None:
-    with paused(node.processes["n1"].pid):
-        wait_until(lambda: node.etcd_probe_statuses() == {503}, "the etcd port is unhealthy")
+    with node.tls_grpc() as etcd, etcd.stream("Health.Watch", service="") as changes:
+        assert next(changes)["status"] == HealthCheckResponse.SERVING
+        with paused(node.processes["n1"].pid):
+            wait_until(lambda: node.etcd_probe_statuses() == {503}, "the etcd port is unhealthy")
+            assert next(changes)["status"] == HealthCheckResponse.NOT_SERVING
+        assert next(changes)["status"] == HealthCheckResponse.SERVING
 
 
 def test_node_with_unresponsive_etcd_port_is_live_but_not_ready(node: StallableNode) -> None:

@@ -49,7 +49,7 @@ def test_grpc_and_json_share_the_port(etcd: GrpcClient, gateway: JsonClient, pre
 
 
 def test_gateway_keeps_connection_alive_across_errors(gateway: JsonClient) -> None:
-    version = {"etcdserver": "3.5.21", "etcdcluster": "3.5.0"}
+    version = {"etcdserver": "3.5.26", "etcdcluster": "3.5.0"}
     assert gateway("/version", {}, "GET") == (200, version)  # Patroni sends this body
     original_socket = gateway.connection.sock
     assert gateway("/health", method="GET") == (200, {"health": "true"})

@@ -86,7 +86,13 @@ def test_only_public_methods_work_without_credentials(
         assert json_put(gateway) == NO_USER
         assert [gateway(path, method="GET")[0] for path in ("/version", "/health")] == [200, 200]
         assert etcd("Auth.AuthStatus")["enabled"]
-    assert public_methods == {"Auth.Authenticate", "Auth.AuthStatus", "Cluster.MemberList"}
+    assert public_methods == {
+        "Auth.Authenticate",
+        "Auth.AuthStatus",
+        "Cluster.MemberList",
+        "Health.Check",
+        "Health.Watch",
+    }
     with secured.json() as plain, pytest.raises(OSError, match=r"(?i)reset|closed"):
         json_put(plain)
 

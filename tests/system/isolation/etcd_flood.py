@@ -95,7 +95,9 @@ def _grpc_calls(method: Method, request: MessageDict, token: str, reads: bool) -
 def _json_calls(method: Method, request: MessageDict, token: str) -> Iterator[bytes]:
     body = dump(to_json(method.request(**request)))
     body *= _MESSAGES_PER_STREAM if method.streams_requests else 1
-    head = f"POST {method.json_paths[0]} HTTP/1.1\r\nHost: h\r\nAuthorization: {token}\r\n"
+    # The HTTP counterpart of the gRPC health service is a monitoring endpoint.
+    target = f"POST {method.json_paths[0]}" if method.path else "GET /metrics"
+    head = f"{target} HTTP/1.1\r\nHost: h\r\nAuthorization: {token}\r\n"
     return repeat(f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body)
 
 

@@ -1,20 +1,17 @@
 """Checks the Grafana dashboard and the Prometheus configuration with a real Prometheus."""
 
 import json
-import math
 import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from urllib.parse import urlencode
-from urllib.request import urlopen
 
 import pytest
 
 from dkv.client import ConditionFailed, Denied
 from tests.support.processes.metrics_cluster import MetricsCluster
-from tests.support.processes.ports import free_ports
+from tests.support.prometheus import Prometheus
 from tests.support.waiting import wait_until
 
 COMPOSE = Path(__file__).resolve().parents[3] / "compose"
@@ -31,51 +28,6 @@ def _load_dashboard_queries() -> list[str]:
     for variable, value in VARIABLES.items():
         queries = [query.replace(variable, value) for query in queries]
     return queries
-
-
-class Prometheus:
-    """A Prometheus server that scrapes the cluster twice per second."""
-
-    def __init__(self, directory: Path, cluster: MetricsCluster) -> None:
-        program = shutil.which("prometheus")
-        if program is None:
-            pytest.skip("prometheus is not installed (Debian: prometheus)")
-        directory.mkdir()
-        targets = [
-            {"targets": [f"127.0.0.1:{port}"], "labels": {"node": name}}
-            for name, port in cluster.metrics_ports.items()
-        ]
-        jobs = [{"job_name": "dkv", "static_configs": targets}]
-        scrape_settings = {"scrape_interval": "500ms", "scrape_timeout": "500ms"}
-        settings = {"global": scrape_settings, "scrape_configs": jobs}
-        # JSON is valid YAML.
-        (directory / "prometheus.yml").write_text(json.dumps(settings))
-        [port] = free_ports(1)
-        self._url = f"http://127.0.0.1:{port}/api/v1/query?"
-        with (directory / "prometheus.log").open("wb") as log_file:
-            self.process = subprocess.Popen(
-                (
-                    program,
-                    f"--config.file={directory}/prometheus.yml",
-                    f"--storage.tsdb.path={directory}/data",
-                    f"--web.listen-address=127.0.0.1:{port}",
-                ),
-                stdout=log_file,
-                stderr=log_file,
-            )
-
-    def close(self) -> None:
-        self.process.terminate()
-        self.process.wait()
-
-    def has_data(self, query: str) -> bool:
-        """Whether the query returns at least one sample that is not NaN."""
-        with suppress(OSError), urlopen(self._url + urlencode({"query": query})) as response:
-            samples = json.load(response)["data"]["result"]
-            return bool(samples) and any(
-                not math.isnan(float(sample["value"][1])) for sample in samples
-            )
-        return False
 
 
 @pytest.fixture(scope="module")
@@ -99,7 +51,13 @@ def _generate_traffic(cluster: MetricsCluster) -> None:
 
 
 def test_every_dashboard_query_returns_data(cluster: MetricsCluster, tmp_path: Path) -> None:
-    prometheus = Prometheus(tmp_path / "prometheus", cluster)
+    targets = [
+        {"targets": [f"127.0.0.1:{port}"], "labels": {"node": name}}
+        for name, port in cluster.metrics_ports.items()
+    ]
+    prometheus = Prometheus(
+        tmp_path / "prometheus", [{"job_name": "dkv", "static_configs": targets}]
+    )
     try:
         pending_queries = _load_dashboard_queries()
         assert len(pending_queries) > 30

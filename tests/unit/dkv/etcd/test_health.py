@@ -6,9 +6,8 @@ is the port's view of that node.
 
 import asyncio
 
-from aiohttp.test_utils import make_mocked_request
-
 from dkv.etcd.health import HealthEndpoints
+from dkv.etcd.probes import ProbeQuery
 from tests.support.etcd.handlers import PortFixture, with_port
 
 
@@ -17,9 +16,10 @@ async def test_concurrent_probes_share_one_check_that_no_client_can_cancel(
     port: PortFixture,
 ) -> None:
     endpoints = HealthEndpoints(port.node)
-    request = make_mocked_request("GET", "/health")
     tasks_before = asyncio.all_tasks()
-    probes = [asyncio.create_task(endpoints.respond(request)) for _ in range(100)]
+    probes = [
+        asyncio.create_task(endpoints.respond("/health", ProbeQuery.parse(""))) for _ in range(100)
+    ]
     await asyncio.sleep(0)
     assert len(asyncio.all_tasks() - tasks_before - set(probes)) == 2  # one status and one read
     probes[0].cancel()
@@ -28,9 +28,27 @@ async def test_concurrent_probes_share_one_check_that_no_client_can_cancel(
 
 @with_port
 async def test_a_port_that_still_rejects_calls_is_unhealthy(port: PortFixture) -> None:
-    request = make_mocked_request("GET", "/health")
-    probe = asyncio.create_task(HealthEndpoints(port.node).respond(request))
+    probe = asyncio.create_task(HealthEndpoints(port.node).respond("/health", ProbeQuery.parse("")))
     await asyncio.sleep(0)  # the probe starts its checks
     await asyncio.sleep(0)  # the checks send their requests
     port.node.has_leader = False
     assert (await probe).status == 503
+
+
+@with_port
+async def test_only_linearizable_checks_need_a_leader(port: PortFixture) -> None:
+    port.node.has_leader = False
+    endpoints = HealthEndpoints(port.node)
+    passed = b"[+]data_corruption ok\n[+]serializable_read ok\n"
+    failed = b"[-]linearizable_read failed: the node cannot serve a read: no leader\n"
+    for path, query, status, body in (
+        ("/livez", "", 200, b"ok\n"),
+        ("/livez", "verbose=1", 200, b"[+]serializable_read ok\nok\n"),
+        ("/readyz", "", 503, passed + failed),
+        ("/readyz", "exclude=%ff&exclude=linearizable_read&verbose", 200, passed + b"ok\n"),
+        ("/readyz/serializable_read", "", 200, b"ok\n"),
+        ("/readyz/linearizable_read", "", 503, failed),
+        ("/health", "serializable=true", 200, b'{"health":"true"}'),
+    ):
+        response = await endpoints.respond(path, ProbeQuery.parse(query))
+        assert (response.status, response.body) == (status, body)

@@ -1,0 +1,79 @@
+"""The etcd port's HTTP endpoints other than the JSON gateway: /version, /metrics and the probes."""
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
+
+from dkv.etcd.auth.authenticator import Authenticator
+from dkv.etcd.health import PROBE_PATHS, HealthEndpoints, SharedCheck
+from dkv.etcd.metrics import EtcdCollector, Measurements
+from dkv.etcd.node_view import NodeView
+from dkv.etcd.probes import HttpResponse, ProbeQuery
+from dkv.etcd.version import cluster_version
+
+_PATHS = frozenset(("/version", "/metrics", *PROBE_PATHS))
+_METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+
+
+class HttpEndpoints:
+    """Serves the endpoints. None of them needs a leader or a user."""
+
+    def __init__(self, node: NodeView) -> None:
+        self._node = node
+        self._health = node.singleton(HealthEndpoints)
+        self._authenticator = node.singleton(Authenticator)
+        self._metrics = SharedCheck(self._render_metrics)
+
+    async def respond(
+        self, method: str, path: str, query: str, certificate: Mapping[str, Any] | None
+    ) -> HttpResponse:
+        """Respond to a request.
+
+        Args:
+            method: The HTTP method.
+            path: The URL's path.
+            query: The URL's query string, still percent-encoded.
+            certificate: The client certificate, if TLS has verified one.
+        """
+        if path not in _PATHS:
+            return HttpResponse(404, b"Not Found\n")
+        if method not in ("GET", "HEAD"):
+            return HttpResponse(405, b"Method Not Allowed\n")
+        if path == "/version":
+            return self._version_response()
+        if path == "/metrics":
+            return await self._metrics_response(certificate)
+        return await self._health.respond(path, ProbeQuery.parse(query))
+
+    def _version_response(self) -> HttpResponse:
+        version = self._node.settings.version
+        document = {"etcdserver": version, "etcdcluster": f"{cluster_version(version)}.0"}
+        body = json.dumps(document, separators=(",", ":")).encode()
+        return HttpResponse(200, body, "application/json")
+
+    async def _metrics_response(self, certificate: Mapping[str, Any] | None) -> HttpResponse:
+        if not (self._node.settings.is_open or await self._authenticator.trusts(certificate)):
+            text = b"no trusted client certificate; present one, or scrape --metrics-address\n"
+            return HttpResponse(403, text)
+        body = await self._metrics.result()
+        if body is None:
+            return HttpResponse(503, b"the node is not responding; check its log\n")
+        return HttpResponse(200, body, _METRICS_TYPE)
+
+    async def _render_metrics(self) -> bytes | None:
+        status = await self._health.node_status.result()
+        if status is None:
+            return None
+        if not self._node.settings.is_open:
+            # The node hides the number of keys from users who may not read all of them.
+            status = status | {"machine": status["machine"] | {"keys": None}}
+        calls = list(self._node.call_stats)
+        measurements = Measurements(status, calls, self._node.settings.version)
+        registry = CollectorRegistry()
+        registry.register(EtcdCollector(lambda: measurements))
+        # Describe the node's process, which holds the data, as --metrics-address does.
+        node_pid = status["node"]["pid"]
+        ProcessCollector(pid=lambda: node_pid, registry=registry)
+        return generate_latest(registry)
