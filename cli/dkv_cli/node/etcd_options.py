@@ -77,7 +77,9 @@ def build_child_spec(params: dict[str, Any], settings: Settings) -> ChildSpec:
         "authentication is disabled on the etcd port: anyone who can connect to "
         f"{' or '.join(map(str, addresses))} can read and write every key"
     )
-    return ChildSpec("dkv.etcd.main", encode_config, addresses, warning if is_open else "", port_settings.version)
+    return ChildSpec(
+        "dkv.etcd.main", encode_config, addresses, warning if is_open else "", port_settings.version
+    )
 
 
 def _parse_listen_addresses(text: str) -> tuple[Address, ...]:

@@ -8,6 +8,7 @@ member's URL than to return a URL that leads to another member, or to the client
 """
 
 from collections import Counter
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -26,8 +27,12 @@ _LEADER_TIMEOUT_S = 0.5
 
 async def member_list(call: Call, _request: pb.MemberListRequest) -> pb.MemberListResponse:
     """List all members. This works without a leader, but then cannot identify learners."""
-    roles = {member["name"]: member["role"] for member in await fetch_members_from_leader(call)}
-    members = (await call.request("members")).result["members"]
+    reports: Sequence[Any] = await fetch_members_from_leader(call)
+    roles = {member["name"]: member["role"] for member in reports}
+    peers = {member["name"]: member for member in (await call.request("members")).result["members"]}
+    # This node knows which addresses work from here. But only the leader lists the members that
+    # have not joined yet, and is sure to know of a removal that has just been acknowledged.
+    members = [peers.get(report["name"], report) for report in reports] or list(peers.values())
     return pb.MemberListResponse(
         header=call.header(revision=0), members=describe_members(call, members, roles)
     )

@@ -73,7 +73,7 @@ def test_metrics_need_a_certificate_that_is_not_revoked(node: MonitoredCluster) 
         status, text = scraper("/metrics", method="GET")
         assert status == 200
         assert "keys_total" not in text
-        node.ctl(f"certs revoke scraper --dir {node.certs} --yes")
+        node.ctl(f"certs revoke scraper --dir {node.certs}")
         wait_until(lambda: scraper("/metrics", method="GET")[0] == 403, "the scraper is denied")
 
 

@@ -125,3 +125,13 @@ def test_long_poll_is_not_logged_as_slow() -> None:
     assert harness.gateway.stats.counts() == {("tail", "stopping"): 1}
     # The latency alert relies on this.
     assert not any(histogram.total for histogram in harness.gateway.stats.durations.values())
+
+
+def test_only_writes_that_time_out_count_as_failed_writes() -> None:
+    harness = SlowLogHarness()
+    harness.send(operation("put", key=b"k", value=b"v"))
+    harness.send(operation("get", key=b"k"))
+    assert harness.gateway.stats.failed_writes == 0
+    harness.now_us += 600_000 * MS
+    harness.handle()
+    assert harness.gateway.stats.failed_writes == 1

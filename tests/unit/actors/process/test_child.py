@@ -11,6 +11,7 @@ from queue import SimpleQueue
 
 import pytest
 
+from dkv.etcd.call_stats import CallStats, MethodStats
 from dkv.messages.messages import LogLine, Stopped
 from dkv_actors.process.child import (
     CHILD_NAME,
@@ -141,3 +142,16 @@ def test_rate_limit_warns_once_and_resets_after_period() -> None:
         output.feed(data, now_s)
     rate_limit_warning, next_line = lines[MAX_LINES_PER_PERIOD:]
     assert ("log rate limit" in rate_limit_warning.message, next_line.message) == (True, "d")
+
+
+def test_call_statistics_bypass_the_rate_limit_and_end_with_the_child() -> None:
+    calls = CallStats({"KV.Put": MethodStats("/etcdserverpb.KV/Put", "unary")})
+    calls.start("KV.Put").finish(14, 0.5)
+    report = calls.take_report()
+    assert not calls.take_report()
+    output = OutputForwarder(lambda _line: None)
+    for data in (b"noise\n" * 2 * MAX_LINES_PER_PERIOD, report[:9], report[9:]):
+        output.feed(data, 0)
+    assert list(output.call_stats.values()) == list(calls)
+    output.flush(0)
+    assert not output.call_stats
