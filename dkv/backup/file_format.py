@@ -21,7 +21,7 @@ has access rules, so that older releases reject it rather than silently dropping
 import struct
 from collections.abc import Iterable, Iterator, Mapping
 from hashlib import blake2b
-from typing import IO, Any, NamedTuple, cast
+from typing import IO, Any, NamedTuple, Protocol, cast
 from zlib import crc32
 
 from dkv.errors import Misconfigured
@@ -155,6 +155,7 @@ class BackupSummary(NamedTuple):
         digest: The hash in the trailer.
         orphans: Keys whose lease is not in the backup. A restored cluster deletes them.
         gaps: The uncompacted revision gaps, from the header and inferred from the versions.
+        warnings: What the conversion from etcd's format has omitted or changed.
     """
 
     header: BackupHeader
@@ -166,6 +167,20 @@ class BackupSummary(NamedTuple):
     digest: bytes
     orphans: tuple[bytes, ...] = ()
     gaps: tuple[Gap, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+
+class BackupSource(Protocol):
+    """A backup in any file format. `BackupReader` describes the attributes."""
+
+    header: BackupHeader
+    has_leases_field: bool
+    offset: int
+    digest: bytes
+    warnings: list[str]
+
+    def versions(self) -> Iterator[list[Version]]:
+        """Yield the versions in non-empty batches, in ascending order."""
 
 
 def pack_backup(header: BackupHeader, parts: Iterable[list[Version]]) -> Iterator[bytes]:
@@ -200,6 +215,7 @@ class BackupReader:
         has_leases_field: Whether the header has the field `leases`, which format 2 may omit.
         offset: The number of bytes read so far.
         digest: The verified hash, once `versions` is exhausted.
+        warnings: What cannot be restored as it is. Always empty for dkv's own format.
     """
 
     def __init__(self, file: IO[bytes], name: str) -> None:
@@ -208,6 +224,7 @@ class BackupReader:
         self._hash = blake2b(digest_size=BACKUP_DIGEST_BYTES)
         self.offset = 0
         self.digest = b""
+        self.warnings: list[str] = []
         self._read_first_line()
         kind, content = self._read_record()
         if kind != _HEADER:
@@ -334,7 +351,7 @@ class _GapFinder:
         return merge_gaps(self._gaps)
 
 
-def verify_backup(reader: BackupReader) -> BackupSummary:
+def verify_backup(reader: BackupSource) -> BackupSummary:
     """Read a whole backup, and check its checksums and the consistency of its versions.
 
     Raises:
@@ -379,6 +396,7 @@ def verify_backup(reader: BackupReader) -> BackupSummary:
         digest=reader.digest,
         orphans=orphans,
         gaps=gap_finder.finish(),
+        warnings=tuple(reader.warnings),
     )
 
 

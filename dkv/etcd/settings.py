@@ -43,6 +43,7 @@ class PortSettings(NamedTuple):
         shared_user: The user that all client certificates act as until `etcdctl auth enable`. If
             empty, a certificate's common name is always its user.
         version: The etcd version to report to clients.
+        data_dir: The node's data directory, where snapshots are built.
     """
 
     node: str
@@ -59,6 +60,7 @@ class PortSettings(NamedTuple):
     requires_client_cert: bool = False
     shared_user: str = ""
     version: str = DEFAULT_VERSION
+    data_dir: str = ""
 
     def __repr__(self) -> str:
         return f"<PortSettings of {self.node} at {self.listen}>"  # Omits the keys.

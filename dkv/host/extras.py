@@ -8,10 +8,10 @@ from dkv.errors import Misconfigured
 _ETCD_MODULES = ("grpclib", "h2", "hpack", "hyperframe", "aiohttp", "google", "google.protobuf")
 
 
-def require_etcd_extra() -> None:
+def require_etcd_extra(feature: str = "the etcd port") -> None:
     """Raise `Misconfigured` unless the libraries for serving etcd's API are installed."""
     if not all(map(find_spec, _ETCD_MODULES)):
-        raise Misconfigured(missing_extra("the etcd port", "etcd"))
+        raise Misconfigured(missing_extra(feature, "etcd"))
 
 
 def missing_extra(feature: str, extra: str) -> str:

@@ -249,10 +249,11 @@ class Applier:
         resume their watches at that revision after a restore.
         """
         state = self._state
-        # The backup ended at the compacted revision if the restore skipped the next one.
-        is_end_of_backup = state.incarnation.gaps.is_lost(state.compacted_revision + 1)
-        if level < FEATURE_LEVEL_4 or not is_end_of_backup:
+        if level < FEATURE_LEVEL_4:
             return False
+        # A revision that the restore skipped has no tombstones that could be missing.
+        if state.incarnation.gaps.is_lost(state.compacted_revision):
+            return True
         # Check that a version of that revision is stored. `compacted_id` is its highest id.
         return bool(state.store.scan(state.compacted_id - MAX_SUB_REVISIONS, 1, state.compacted_id))
 

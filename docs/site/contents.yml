@@ -41,6 +41,7 @@ subtrees:
       - file: docs/operations/monitoring
       - file: docs/dashboard
       - file: docs/operations/backup
+      - file: docs/operations/etcd-snapshots
       - file: docs/operations/import-export
       - file: docs/operations/members
       - file: docs/operations/upgrade

@@ -16,8 +16,9 @@ from random import SystemRandom
 from tempfile import TemporaryFile
 from typing import IO, NamedTuple
 
-from dkv.backup.file_format import BackupReader, BackupSummary, verify_backup
+from dkv.backup.file_format import BackupSummary, verify_backup
 from dkv.errors import Misconfigured
+from dkv.etcd.snapshot.detection import open_backup
 from dkv.host.files import inherited_descriptor, input_name, open_input
 from dkv.ids import ClusterSeed, check_name
 from dkv.limits import MAX_RESTORE_AHEAD_HOURS, ClusterLimits, Timing, check_limits
@@ -47,11 +48,12 @@ def restore_from_file(
     seed: ClusterSeed,
     until: datetime | None,
     limit_overrides: Mapping[str, int],
+    skip_hash_check: bool = False,
 ) -> RestoreResult:
     """Verify a backup, then create a data directory from it. This is idempotent.
 
     Args:
-        file: The backup, which may be a pipe.
+        file: A dkv backup or an etcd snapshot, which may be a pipe.
         directory: The data directory to create.
         name: The member's name.
         seed: The new cluster's identity.
@@ -59,20 +61,21 @@ def restore_from_file(
             salt is derived from the deadline and the backup. All members then get the same cluster
             id without communicating, while any other restore gets a different id.
         limit_overrides: Higher values for fields of `ClusterLimits`.
+        skip_hash_check: Accept an etcd database that has no hash.
 
     Raises:
         Misconfigured: The backup or a limit is invalid, or the directory contains other data.
     """
     with _open_seekable(file) as stream:
         start = stream.tell()
-        summary = verify_backup(BackupReader(stream, input_name(file)))
+        summary = verify_backup(open_backup(stream, input_name(file), skip_hash_check))
         limits = _override_limits(summary.header.limits, limit_overrides)
         summary = summary._replace(header=summary.header._replace(limits=limits))
         if until is not None:
             source = b"%d " % until.timestamp() + summary.digest
             seed = seed._replace(salt=blake2b(source, digest_size=SALT_BYTES).digest())
         stream.seek(start)
-        parts = BackupReader(stream, input_name(file)).versions()
+        parts = open_backup(stream, input_name(file), skip_hash_check).versions()
         is_new = restore(directory, name, seed, summary, parts, SystemRandom())
     return RestoreResult(summary, seed, is_new)
 

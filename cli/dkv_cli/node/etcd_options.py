@@ -48,6 +48,7 @@ def build_child_spec(params: dict[str, Any], settings: Settings) -> ChildSpec:
     tls_files = _find_tls_files(params, is_open=is_open)
     port_settings = PortSettings(
         node=settings.name,
+        data_dir=str(settings.data_dir.absolute()),
         endpoint=str(Address("127.0.0.1" if host in WILDCARD_HOSTS else host, port)),
         listen=addresses[0],
         extra_listen=addresses[1:],

@@ -187,15 +187,24 @@ def parse_restore_options(params: dict[str, Any]) -> RestoreOptions:
     help="Raise the maximum request size of the new cluster. Must be the same on all members.  "
     "[default: the limit in the backup]",
 )
+@click.option(
+    "--skip-hash-check",
+    is_flag=True,
+    help="Accept an etcd database that has no integrity hash, such as a copy of member/snap/db "
+    "from a stopped etcd.",
+)
 def restore(
     file: Path,
     data_dir: Path | None,
     salt: str | None,
     if_empty: bool,
     until: datetime | None,
+    skip_hash_check: bool,
     **params: Any,
 ) -> None:
     """Restore a backup into a new data directory.
+
+    FILE is a backup from `dkvctl snapshot save`, or a snapshot from `etcdctl snapshot save`.
 
     Run this command once for each member of the new cluster. The first run prints a salt, which you
     must pass to the other runs with --salt. Then start the nodes; the cluster becomes available
@@ -226,12 +235,12 @@ def restore(
         seed = options.seed(b"")
         click.echo(f"{name} has no data; waiting for the backup from {input_name(file)}")
         if wait_for_input(file, until):
-            restore_member(file, directory, name, seed, until, limit_overrides)
+            restore_member(file, directory, name, seed, until, limit_overrides, skip_hash_check)
         else:
             click.echo(f"Skipping restore: {describe_missed_deadline(name, until)}")
         return
     seed = options.seed(generate_salt() if salt is None else _parse_salt(salt))
-    restore_member(file, directory, name, seed, limit_overrides=limit_overrides)
+    restore_member(file, directory, name, seed, None, limit_overrides, skip_hash_check)
     others = [other for other in seed.names if other != name]
     if others and salt is None:
         click.echo(
@@ -246,12 +255,15 @@ def restore_member(
     seed: ClusterSeed,
     until: datetime | None = None,
     limit_overrides: Mapping[str, int] = MappingProxyType({}),
+    skip_hash_check: bool = False,
 ) -> None:
     """Create a member's data directory from a backup, and print a summary.
 
     `until` is the value of --until. `limit_overrides` replaces size limits of the backup, by name.
     """
-    summary, seed, is_new = restore_from_file(file, directory, name, seed, until, limit_overrides)
+    summary, seed, is_new = restore_from_file(file, directory, name, seed, until, limit_overrides, skip_hash_check)
+    for warning in summary.warnings:
+        print_note(f"warning: {warning}")
     limits = summary.header.limits
     message = "" if is_new else " (already restored; no changes made)"
     keys = format_count(summary.keys, "key")
@@ -261,7 +273,7 @@ def restore_member(
     if summary.orphans:  # Orphans are keys whose lease no longer exists.
         keys = format_count(len(summary.orphans), "key")
         click.echo(
-            f"orphans     {keys} will be deleted (left behind by a lease expiry bug in dkv 0.3.0)"
+            f"orphans     {keys} will be deleted (attached to a lease that no longer exists)"
         )
     access = access_summary(summary.header.access)
     grants = format_count(access["grants"], "grant")

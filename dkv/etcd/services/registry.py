@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 from dkv.etcd.errors import UNIMPLEMENTED, EtcdError
+from dkv.etcd.services import snapshot
 from dkv.etcd.services import (
     auth,
     cluster,
@@ -50,6 +51,7 @@ HANDLERS: dict[str, Callable[..., Any]] = {
     "Maintenance.Defragment": maintenance.defragment,
     "Maintenance.Hash": maintenance.hash_,
     "Maintenance.HashKV": maintenance.hash_kv,
+    "Maintenance.Snapshot": snapshot.snapshot,
     "Auth.Authenticate": auth.authenticate,
     "Auth.AuthStatus": auth.status,
     "Auth.UserList": auth.user_list,
@@ -62,7 +64,6 @@ _USERS_HINT = "use `dkvctl access user`"
 _ROLES_HINT = "roles are fixed (reader, writer, admin); set permissions with `dkvctl access grant`"
 _ALTERNATIVES = {
     "Cluster.MemberAdd": "use `dkvctl member add`",
-    "Maintenance.Snapshot": "use `dkvctl snapshot save`",
     "Maintenance.Downgrade": "to allow a downgrade, use `dkv --feature-level-max` when upgrading",
     "Auth.AuthEnable": "to require authentication, run `dkv` without --etcd-open and --insecure",
     "Auth.AuthDisable": "use `dkv --etcd-open`",

@@ -58,6 +58,7 @@ class BackupMetadata(TypedDict):
     access: bytes
     gaps: tuple[Gap, ...]
     leases: list[BackupLease]
+    unused_leases: list[BackupLease]  # Those without keys, which only etcd's file format stores.
 
 
 class _BackupPart(Result):
@@ -115,8 +116,13 @@ def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
 
 
 def backup_metadata(state: State) -> BackupMetadata:
-    """Return the header for a backup of the current state. Leases without keys are omitted."""
+    """Return the header for a backup of the current state."""
     access = state.records.get(ACCESS_RECORD)
+    leases: list[BackupLease] = []
+    unused_leases: list[BackupLease] = []
+    for lease, record in sorted(state.leases.by_id.items()):
+        group = leases if state.leased_keys.count(lease) else unused_leases
+        group.append(BackupLease(lease, record.ttl_ms, record.owner))
     return {
         "cluster": state.incarnation.cluster_id,
         "index": state.applied_index,
@@ -131,9 +137,6 @@ def backup_metadata(state: State) -> BackupMetadata:
         "limits": state.limits._asdict() | ({ACCESS_LIMIT: MAX_GRANT_BYTES} if access else {}),
         "access": access,
         "gaps": state.incarnation.gaps.ranges,
-        "leases": [
-            BackupLease(lease, record.ttl_ms, record.owner)
-            for lease, record in sorted(state.leases.by_id.items())
-            if state.leased_keys.count(lease)
-        ],
+        "leases": leases,
+        "unused_leases": unused_leases,
     }

@@ -143,10 +143,9 @@ def test_members_and_endpoints(etcdctl: Etcdctl) -> None:
     assert etcdctl("defrag --cluster").count("Finished") == 2
 
 
-def test_unsupported_command_suggests_dkvctl_equivalent(etcdctl: Etcdctl, tmp_path: Path) -> None:
+def test_unsupported_command_suggests_dkvctl_equivalent(etcdctl: Etcdctl) -> None:
     url = "--peer-urls=http://n9:2380"
     for client, line, replacement in (
-        (etcdctl, f"snapshot save {tmp_path}/file", "snapshot save"),
         (etcdctl, f"member add n9 {url}", "member add"),
         (etcdctl, "user add bob:secret", "access user"),
     ):

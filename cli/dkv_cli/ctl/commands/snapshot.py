@@ -12,11 +12,11 @@ from rich.filesize import decimal
 
 from dkv.backup.download import download_backup
 from dkv.backup.file_format import (
-    BackupReader,
     BackupSummary,
     verify_backup,
 )
 from dkv.backup.rotation import Rotation
+from dkv.etcd.snapshot.detection import open_backup
 from dkv.formatting.json_values import JsonObject
 from dkv.formatting.text import format_count, format_timestamp
 from dkv.host.clock import now_ms
@@ -123,10 +123,10 @@ def inspect(global_options: GlobalOptions, file: Path) -> None:
     """Verify the backup FILE offline, and summarize its contents.
 
     If FILE is -, reads from standard input. Exits with code 2 if FILE is corrupt, truncated, in a
-    newer format, or not a backup.
+    newer format, or not a backup. FILE may also be an etcd snapshot, unless it is a pipe.
     """
     with open_input(file) as stream:
-        summary = verify_backup(BackupReader(stream, input_name(file)))
+        summary = verify_backup(open_backup(stream, input_name(file)))
     record = _to_json(summary)
     width = max(map(len, record))
     lines = []
@@ -137,6 +137,8 @@ def inspect(global_options: GlobalOptions, file: Path) -> None:
             lines.append(f"{name.replace('_', ' '):<{width}}  {value}")
     message = "\n".join((*lines, "\nChecksum OK"))
     print_result(global_options.output_format, record | {"orphans": summary.orphans}, message)
+    for warning in summary.warnings:
+        print_note(f"warning: {warning}")
     _warn_about_orphans(summary)
 
 

@@ -1,0 +1,138 @@
+"""`Maintenance.Snapshot`: send a backup of the cluster in etcd's file format.
+
+The first pages of the file point to the last ones, so it must be complete before it can be sent.
+It is built in a temporary file that has no name, which the operating system frees even if the port
+is killed. That file is on the node's data volume, because /tmp is often held in memory, and may not
+be encrypted like the data.
+"""
+
+import asyncio
+import logging
+import os
+import shutil
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from hashlib import sha256
+from tempfile import TemporaryFile, gettempdir
+from typing import IO, Any
+
+from dkv.backup.file_format import BackupError, BackupHeader, parse_header
+from dkv.client import RequestError
+from dkv.etcd.call import Call
+from dkv.etcd.errors import INTERNAL, RESOURCE_EXHAUSTED, EtcdError, permission_denied
+from dkv.etcd.node_view import NodeView
+from dkv.etcd.proto import etcd_pb2 as pb
+from dkv.etcd.snapshot.access_rules import export_access
+from dkv.etcd.snapshot.writer import SnapshotWriter
+from dkv.host.clock import now_ms
+from dkv.kv.access import unpack_access
+from dkv.kv.reads.backup import BackupLease
+from dkv.kv.version import Version
+from dkv.limits import INT_MAX, KIB, LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES
+from dkv.protocol import ops
+
+logger = logging.getLogger(__name__)
+
+_BLOB_BYTES = 256 * KIB
+_VERSIONS_PER_STEP = 256  # Converting these takes about a millisecond.
+
+
+class _Spool:
+    """The port's temporary file. Snapshots take turns, which bounds their disk and memory use."""
+
+    def __init__(self, node: NodeView) -> None:
+        self._directory = node.settings.data_dir or gettempdir()
+        self._lock = asyncio.Lock()
+
+    @asynccontextmanager
+    async def open(self) -> AsyncIterator[IO[bytes]]:
+        async with self._lock:
+            file = await asyncio.to_thread(lambda: TemporaryFile(dir=self._directory))  # noqa: SIM115
+            try:
+                yield file
+            finally:
+                await asyncio.to_thread(file.close)
+
+    def write(self, file: IO[bytes], data: bytes) -> None:
+        """Write to the file, but stop well before the node would reject puts for lack of space."""
+        usage = shutil.disk_usage(self._directory)
+        if usage.free - len(data) < 2 * min(MAX_LOW_WATER_BYTES, usage.total // LOW_WATER_DIVISOR):
+            raise _storage_error("not enough free space")
+        file.write(data)
+        file.flush()
+
+
+async def snapshot(call: Call, _request: pb.SnapshotRequest) -> AsyncIterator[pb.SnapshotResponse]:
+    """Stream the database and then its hash. The node permits this only to admins."""
+    # Have the node check the caller's permission before the call may wait for its turn. This
+    # request continues a backup beyond its end, so it reads nothing.
+    await call.execute(ops.Snapshot(revision=1, after=INT_MAX - 1))
+    try:
+        async with call.node.singleton(_Spool).open() as file:
+            header = call.header(await _build(call, file))
+            remaining = file.seek(0, os.SEEK_END)
+            file.seek(0)
+            digest = sha256()
+            while blob := await asyncio.to_thread(file.read, _BLOB_BYTES):
+                digest.update(blob)
+                remaining -= len(blob)
+                yield pb.SnapshotResponse(header=header, remaining_bytes=remaining, blob=blob)
+            yield pb.SnapshotResponse(header=header, blob=digest.digest())
+    except BackupError as error:
+        raise EtcdError(INTERNAL, f"etcdserver: dkv: {error}") from None
+    except RequestError:
+        raise  # Timeouts are also instances of OSError.
+    except OSError as error:
+        raise _storage_error(str(error.strerror)) from None
+
+
+async def _build(call: Call, file: IO[bytes]) -> int:
+    """Write the database into an empty file, and return its revision."""
+    spool = call.node.singleton(_Spool)
+    rows, last_id, metadata = (await call.execute(ops.Snapshot())).result
+    header = await asyncio.to_thread(parse_header, metadata, now_ms())
+    writer = await asyncio.to_thread(_create_writer, call, header, metadata)
+    while rows:
+        for start in range(0, len(rows), _VERSIONS_PER_STEP):
+            writer.add_versions([Version(*row) for row in rows[start : start + _VERSIONS_PER_STEP]])
+            await asyncio.sleep(0)
+        await asyncio.to_thread(spool.write, file, writer.take_output())
+        next_part = ops.Snapshot(
+            revision=header.revision,
+            after=last_id,
+            index=header.index,
+            compacted=header.compacted,
+            cluster=header.cluster,
+        )
+        rows, last_id, _ = (await call.execute(next_part)).result
+    meta_pages = writer.finish()
+    await asyncio.to_thread(spool.write, file, writer.take_output())
+    file.seek(0)
+    await asyncio.to_thread(spool.write, file, meta_pages)
+    return header.revision
+
+
+def _create_writer(
+    call: Call, header: BackupHeader, metadata: Mapping[str, Any]
+) -> SnapshotWriter:
+    """Convert everything but the keys, and log what etcd would not restore."""
+    settings = call.node.settings
+    access = unpack_access(header.access)
+    # --etcd-open gives anonymous callers all keys, but not the password hashes.
+    if settings.keys and not call.user and any(user.password for user in access.users.values()):
+        raise permission_denied()
+    warnings: list[str] = []
+    auth = export_access(access, not (settings.is_open or settings.shared_user), warnings)
+    for warning in warnings:
+        logger.warning("if this snapshot is restored into etcd, %s", warning)
+    writer = SnapshotWriter(header, auth)
+    writer.add_leases(sorted([*header.leases, *map(BackupLease._make, metadata["unused_leases"])]))
+    return writer
+
+
+def _storage_error(problem: str) -> EtcdError:
+    return EtcdError(
+        RESOURCE_EXHAUSTED,
+        f"etcdserver: dkv: cannot build the snapshot on the node's data volume: {problem}; use "
+        "`dkvctl snapshot save`, which needs no space there",
+    )
