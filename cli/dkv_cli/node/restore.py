@@ -261,7 +261,9 @@ def restore_member(
 
     `until` is the value of --until. `limit_overrides` replaces size limits of the backup, by name.
     """
-    summary, seed, is_new = restore_from_file(file, directory, name, seed, until, limit_overrides, skip_hash_check)
+    summary, seed, is_new = restore_from_file(
+        file, directory, name, seed, until, limit_overrides, skip_hash_check
+    )
     for warning in summary.warnings:
         print_note(f"warning: {warning}")
     limits = summary.header.limits

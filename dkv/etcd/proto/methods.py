@@ -135,7 +135,13 @@ _METHODS = (
     ),
     Method("Maintenance.Hash", "/maintenance/hash", pb.HashRequest, pb.HashResponse),
     Method("Maintenance.HashKV", "/maintenance/hashkv", pb.HashKVRequest, pb.HashKVResponse),
-    Method("Maintenance.Snapshot", "/maintenance/snapshot", pb.SnapshotRequest, pb.SnapshotResponse, streams_responses=True),
+    Method(
+        "Maintenance.Snapshot",
+        "/maintenance/snapshot",
+        pb.SnapshotRequest,
+        pb.SnapshotResponse,
+        streams_responses=True,
+    ),
     Method(
         "Maintenance.MoveLeader",
         "/maintenance/transfer-leadership",

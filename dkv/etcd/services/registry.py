@@ -4,7 +4,6 @@ from collections.abc import Callable
 from typing import Any
 
 from dkv.etcd.errors import UNIMPLEMENTED, EtcdError
-from dkv.etcd.services import snapshot
 from dkv.etcd.services import (
     auth,
     cluster,
@@ -14,6 +13,7 @@ from dkv.etcd.services import (
     locks,
     maintenance,
     membership,
+    snapshot,
     watch,
 )
 

@@ -112,9 +112,7 @@ async def _build(call: Call, file: IO[bytes]) -> int:
     return header.revision
 
 
-def _create_writer(
-    call: Call, header: BackupHeader, metadata: Mapping[str, Any]
-) -> SnapshotWriter:
+def _create_writer(call: Call, header: BackupHeader, metadata: Mapping[str, Any]) -> SnapshotWriter:
     """Convert everything but the keys, and log what etcd would not restore."""
     settings = call.node.settings
     access = unpack_access(header.access)

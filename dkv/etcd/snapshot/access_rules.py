@@ -230,7 +230,10 @@ def export_access(access: Access, requires_user: bool, warnings: list[str]) -> E
         ("these users lose their passwords", unusable_passwords),
         ("these users lose their roles, because of a revocation", revoked & set(access.users)),
         ("the revocations of these names are not enforced", revoked),
-        ("these names are not users, and lose their grants", access.principals.keys() - access.users),
+        (
+            "these names are not users, and lose their grants",
+            access.principals.keys() - access.users,
+        ),
     ):
         if names:
             warnings.append(f"{problem}: {', '.join(sorted(names))}")

@@ -21,6 +21,6 @@ def open_backup(file: IO[bytes], name: str, skip_hash_check: bool = False) -> Ba
     if not (file.seekable() and has_bolt_magic(file)):
         return BackupReader(file, name)
     require_etcd_extra("reading an etcd snapshot")
-    from dkv.etcd.snapshot.reader import SnapshotReader  # noqa: PLC0415
+    from dkv.etcd.snapshot.reader import SnapshotReader
 
     return SnapshotReader(file, name, skip_hash_check)
