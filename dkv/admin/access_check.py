@@ -87,11 +87,13 @@ def check_access(
         principal: The name in the certificate to test.
         operations: The operations, all of which must be allowed.
         role: The role in that certificate, which the cluster does not store. Defaults to the role
-            of the etcd user with the same name, or else to "writer".
+            of the etcd user with the same name, or else to "writer". Named roles count only
+            if it is omitted, because they do not apply to certificates.
         ignore_revocations: Assume that the certificate is newer than any revocation.
     """
     rules = access_from_dict(client.execute("access"))
-    known_role = role or rules.user_role(principal)
+    user_role = "" if role else rules.user_role(principal)
+    known_role = role or user_role
     role = known_role or "writer"
     # A certificate's serial number is the time at which it was issued.
     serials = [revocation.serial for revocation in rules.revoked if revocation.name == principal]
@@ -101,7 +103,7 @@ def check_access(
         return AccessDecision(role, reason, is_revoked=True)
 
     # No revocation covers the highest possible serial number.
-    caller = Caller(principal, role == "admin", INT_MAX, b"")
+    caller = Caller(principal, role == "admin", INT_MAX, b"", user_role)
     for operation in operations:
         # `kind.role` is the lowest role that may run this kind of operation.
         if role == "reader" and operation.kind.role > Role.READER:

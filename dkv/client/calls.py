@@ -23,6 +23,7 @@ from dkv.client.results import (
     LeaseInfo,
     NodeStatus,
     Page,
+    RangePermission,
     Revocation,
     SnapshotPart,
     SpaceRow,
@@ -395,6 +396,12 @@ def access(consistency: str) -> CallSpec[AccessList]:
             revoked=tuple(parse_record(Revocation, row) for row in rules["revoked"]),
             users=tuple(parse_record(User, row) for row in rules["users"]),
             version=rules["version"],
+            roles={
+                name: tuple(parse_record(RangePermission, row) for row in rows)
+                for name, rows, *_ in rules.get("roles", ())
+            },
+            user_roles={user: tuple(roles) for user, roles, *_ in rules.get("user_roles", ())},
+            auth_enabled=rules.get("auth_enabled", False),
         )
 
     return CallSpec(encode(ops.Access(serializable_flag(consistency))), parse)

@@ -5,7 +5,7 @@ dictionaries, which also keep any keys that a newer node adds.
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, NotRequired, TypedDict, TypeVar
 
 from msgspec import ValidationError, convert
@@ -189,6 +189,24 @@ class Grant(NamedTuple):
     wall: int
 
 
+class RangePermission(NamedTuple):
+    """A named role's permission to access a range of keys.
+
+    Attributes:
+        start: The first key.
+        end: The exclusive end, or empty if the range has no upper bound.
+        write: Whether the keys may be written as well as read.
+        author: The admin who added the permission.
+        wall: When the permission was added, in Unix milliseconds.
+    """
+
+    start: bytes
+    end: bytes
+    write: bool
+    author: str
+    wall: int
+
+
 class Revocation(NamedTuple):
     """An entry of the certificate revocation list.
 
@@ -215,7 +233,7 @@ class User(NamedTuple):
     Attributes:
         name: The user name.
         role: "admin", "writer" or "reader".
-        password: The Argon2id hash of the password. It is empty if the user has no password, or
+        password: The Argon2id or bcrypt hash. It is empty if the user has no password, or
             if the caller is not an admin.
         serial: When the password was set, in Unix milliseconds.
         author: The admin who last changed the user.
@@ -259,6 +277,10 @@ class AccessList(NamedTuple):
         revoked: The certificate revocation list.
         users: The users of the etcd-compatible port.
         version: A number that changes whenever the rules change.
+        roles: The permissions of each named role.
+        user_roles: The named roles of each user, except "root", which is the role "admin" in
+            `users`. A listed user is limited to its roles and grants, even if it has none.
+        auth_enabled: Whether even open etcd-compatible ports require a user.
     """
 
     required: bool
@@ -266,6 +288,9 @@ class AccessList(NamedTuple):
     revoked: tuple[Revocation, ...]
     users: tuple[User, ...] = ()
     version: int = 0
+    roles: Mapping[str, tuple[RangePermission, ...]] = {}
+    user_roles: Mapping[str, tuple[str, ...]] = {}
+    auth_enabled: bool = False
 
 
 class Event(NamedTuple):

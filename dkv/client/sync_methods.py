@@ -845,6 +845,137 @@ class SyncMethods(ABC):
         """
         return self._call(calls.change_access(ops.AccessUser(name, role, password_hash)), timeout)
 
+    def access_role_add(self, role: str, *, timeout: float | None = None) -> bool:
+        """Create a named role, without permissions, for users of the etcd-compatible port.
+
+        Args:
+            role: The role's name.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            True, because the rules have changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: The role already exists.
+        """
+        op = ops.AccessRoleAdd(role)
+        return self._call(calls.change_access(op), timeout)
+
+    def access_role_delete(self, role: str, *, timeout: float | None = None) -> bool:
+        """Delete a named role, and take it from its users.
+
+        Args:
+            role: The role's name.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            True, because the rules have changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: The role does not exist, or is "root" while `access_auth` is on.
+        """
+        op = ops.AccessRoleDelete(role)
+        return self._call(calls.change_access(op), timeout)
+
+    def access_role_grant(
+        self, role: str, start: Key, end: Key, *, write: bool = False, timeout: float | None = None
+    ) -> bool:
+        """Set a named role's permission for a range of keys.
+
+        Args:
+            role: The role's name.
+            start: The first key.
+            end: The exclusive end of the range, or empty for no upper bound.
+            write: Whether the keys may be written as well as read.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: The role does not exist.
+            Invalid: The range is empty, or the roles would become too large.
+        """
+        op = ops.AccessRoleGrant(role, as_bytes(start), as_bytes(end), write)
+        return self._call(calls.change_access(op), timeout)
+
+    def access_role_remove(
+        self, role: str, start: Key, end: Key, *, timeout: float | None = None
+    ) -> bool:
+        """Remove a named role's permission for exactly this range.
+
+        Args:
+            role: The role's name.
+            start: The first key.
+            end: The exclusive end of the range, or empty for no upper bound.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            True, because the rules have changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: The role or the permission does not exist.
+        """
+        op = ops.AccessRoleRemove(role, as_bytes(start), as_bytes(end))
+        return self._call(calls.change_access(op), timeout)
+
+    def access_assign(self, user: str, role: str, *, timeout: float | None = None) -> bool:
+        """Assign a named role to a user, who is from then on limited to its roles and grants.
+
+        Args:
+            user: The user's name.
+            role: The role's name. "root" makes the user an admin.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: The user or the role does not exist.
+        """
+        op = ops.AccessAssign(user, role)
+        return self._call(calls.change_access(op), timeout)
+
+    def access_unassign(self, user: str, role: str, *, timeout: float | None = None) -> bool:
+        """Take a named role from a user. A user left without roles and grants has no access.
+
+        Args:
+            user: The user's name.
+            role: The role's name.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            True, because the rules have changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: The user does not have the role, or `access_auth` requires it.
+        """
+        op = ops.AccessUnassign(user, role)
+        return self._call(calls.change_access(op), timeout)
+
+    def access_auth(self, on: bool, *, timeout: float | None = None) -> bool:
+        """Set whether all etcd-compatible ports require a user, like `etcdctl auth enable`.
+
+        Args:
+            on: Whether secured nodes ignore `--etcd-open` and `--etcd-shared-user`.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: `on` is true, but there is no admin user named "root".
+        """
+        op = ops.AccessAuth(on)
+        return self._call(calls.change_access(op), timeout)
+
     # -- the cluster -----------------------------------------------------------------------------
     def members(self, *, timeout: float | None = None) -> ClusterInfo:
         """Describe the cluster.

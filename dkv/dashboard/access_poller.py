@@ -1,4 +1,4 @@
-"""Poll the grants, users and certificate revocations while a browser is connected.
+"""Poll the grants, roles, users and certificate revocations while a browser is connected.
 
 An admin certificate receives all access rules. Any other certificate receives only its own.
 
@@ -9,10 +9,11 @@ grants are denied. `author` and `wall` record who made a rule and when, in Unix 
 import asyncio
 
 from dkv.client import AsyncClient, Invalid, RequestError
-from dkv.client.results import Grant, Revocation, User
+from dkv.client.results import AccessList, Grant, Revocation, User
 from dkv.dashboard.model import ClusterModel
-from dkv.dashboard.payloads import AccessTables, GrantRow, RevocationRow, UserRow
+from dkv.dashboard.payloads import AccessTables, GrantRow, RevocationRow, RoleRow, UserRow
 from dkv.formatting.json_values import to_json_value
+from dkv.kv.access import format_range
 
 MAX_ROWS_PER_TABLE = 200
 _POLL_INTERVAL_S = 1.0
@@ -28,6 +29,7 @@ async def poll_access(model: ClusterModel, kv: AsyncClient) -> None:
         row_count = (
             model.access.get("grant_count", 0)
             + model.access.get("user_count", 0)
+            + model.access.get("role_count", 0)
             + model.access.get("revoked_count", 0)
         )
         await asyncio.sleep(_POLL_INTERVAL_S + row_count * _DELAY_PER_ROW_S)
@@ -47,13 +49,16 @@ async def read_access(kv: AsyncClient) -> AccessTables:
             grant_rows.extend(_build_grant_row(principal, grant) for grant in sorted(grants))
         else:
             grant_rows.append({"name": principal})
+    role_rows = _build_role_rows(access)
     revocations = sorted(access.revoked, key=lambda revocation: -revocation.wall)
     return {
         "required": access.required,
         "grants": grant_rows[:MAX_ROWS_PER_TABLE],
         "grant_count": len(grant_rows),
-        "users": [_build_user_row(user) for user in access.users[:MAX_ROWS_PER_TABLE]],
+        "users": [_build_user_row(user, access) for user in access.users[:MAX_ROWS_PER_TABLE]],
         "user_count": len(access.users),
+        "roles": role_rows[:MAX_ROWS_PER_TABLE],
+        "role_count": len(role_rows),
         "revoked": [_build_revocation_row(entry) for entry in revocations[:MAX_ROWS_PER_TABLE]],
         "revoked_count": len(revocations),
     }
@@ -69,10 +74,30 @@ def _build_grant_row(principal: str, grant: Grant) -> GrantRow:
     }
 
 
-def _build_user_row(user: User) -> UserRow:
+def _build_role_rows(access: AccessList) -> list[RoleRow]:
+    rows: list[RoleRow] = []
+    for name, permissions in access.roles.items():
+        if not permissions:
+            rows.append({"name": name})
+        rows.extend(
+            RoleRow(
+                name=name,
+                range=format_range(row.start, row.end),
+                write=row.write,
+                author=row.author,
+                wall=row.wall,
+            )
+            for row in permissions
+        )
+    return rows
+
+
+def _build_user_row(user: User, access: AccessList) -> UserRow:
+    is_limited = user.name in access.user_roles and user.role != "admin"
     return {
         "name": user.name,
         "role": user.role,
+        "roles": list(access.user_roles[user.name]) if is_limited else None,
         "has_password": bool(user.password),
         "author": user.author,
         "wall": user.wall,

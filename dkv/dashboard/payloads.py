@@ -162,11 +162,22 @@ class GrantRow(TypedDict):
     wall: NotRequired[int]
 
 
+class RoleRow(TypedDict, total=False):
+    """One permission of a named role. A role without permissions has only a name."""
+
+    name: str
+    range: str  # A description of the keys.
+    write: bool
+    author: str
+    wall: int
+
+
 class UserRow(TypedDict):
     """A user of the etcd-compatible port, without the password hash."""
 
     name: str
     role: str
+    roles: list[str] | None  # The named roles that limit the user, or None if it is not limited.
     has_password: bool
     author: str
     wall: int
@@ -190,6 +201,8 @@ class AccessTables(TypedDict, total=False):
     grant_count: int
     users: list[UserRow]
     user_count: int
+    roles: list[RoleRow]
+    role_count: int
     revoked: list[RevocationRow]
     revoked_count: int
     why: str

@@ -257,8 +257,11 @@ class Dispatcher:
 
     def _assign_budget(self, connection: Connection, account: ResourceAccount, user: str) -> None:
         """Charge a call to its user's budget, or to its connection's budget if it has no user."""
-        # If anonymous calls are allowed (`is_open`), they share the budget of the empty user name.
-        if user or (self.node.settings.is_open and not connection.account.budget.user):
+        # If anonymous calls are allowed, they share the budget of the empty user name.
+        if user or (
+            self.node.singleton(Authenticator).allows_anonymous
+            and not connection.account.budget.user
+        ):
             connection.assign(self.budgets.for_user(user))
         account.move_to(connection.account.budget)
 
@@ -401,7 +404,7 @@ class _InputPause:
 
 
 async def _receive_unary(exchange: Exchange, call: Call) -> Message:
-    is_trusted = call.user or call.node.settings.is_open
+    is_trusted = call.user or call.node.singleton(Authenticator).allows_anonymous
     max_bytes = ETCD_MAX_REQUEST_BYTES if is_trusted else ETCD_MAX_UNAUTHENTICATED_REQUEST_BYTES
     start_s = monotonic()
     request = await exchange.receive(max_bytes)

@@ -34,7 +34,8 @@ from dkv.protocol.schema import Operation, OperationKind, Scope
 from dkv.protocol.txn import TARGETS, Compare, TxnBody
 from dkv.security.certificate import CLIENT_ROLES
 
-# The `Caller.key` of calls that an open etcd port has accepted without credentials.
+# The `Caller.key` of calls that an etcd port accepts only until authentication is enabled: those
+# without credentials on an open port, and those of certificates that share a user.
 ANONYMOUS_KEY = b"anonymous".ljust(32, b"\0")
 # Error messages are abbreviated to these limits.
 _MAX_SHOWN_GRANTS = 8
@@ -210,7 +211,7 @@ class Revoked(NamedTuple):
 
     def message(self) -> str:
         """Explain the denial to the client."""
-        if self.caller.key == ANONYMOUS_KEY:
+        if self.caller.key == ANONYMOUS_KEY and not self.caller.user_role:
             return "authentication has been enabled; log in as a user"
         if self.caller.user_role:
             name = self.caller.name
@@ -344,7 +345,8 @@ class Access:
         if caller.user_role:
             if self.user_role(caller.name) != caller.user_role:
                 return True
-            if caller.key and caller.key != self.users[caller.name].password_id:
+            has_password_id = caller.key not in (b"", ANONYMOUS_KEY)
+            if has_password_id and caller.key != self.users[caller.name].password_id:
                 return True
         return caller.key in self._revoked_keys or caller.serial <= self._revoked_serials.get(
             caller.name, -1

@@ -1,4 +1,4 @@
-// The Access view: grants, revocations and users. Also shows the banner for non-admin certificates.
+// The Access view: grants, revocations, users and roles. Also shows the banner for non-admin certificates.
 
 import { $ } from './elements.js'
 import { isCertificateRejected, isNonAdmin, store } from './store.js'
@@ -7,8 +7,9 @@ import { escapeBytes, formatDateTime, formatNumber } from './format.js'
 
 export function renderAccess () {
   const { grants = [], revoked = [], required, why: errorMessage, grant_count: grantCount, revoked_count: revokedCount } = store.access
-  const { users = [], user_count: userCount } = store.access
+  const { users = [], user_count: userCount, roles = [], role_count: roleCount } = store.access
   updateTable($('users'), users.map(userCells), 2)
+  updateTable($('roles'), roles.map(roleCells), 3)
   updateTable($('grants'), grants.map(grantCells), 3)
   updateTable($('revoked'), revoked.map(revokedCells), 2)
   const unavailableMessage = errorMessage || (store.access.grants ? '' : 'No data available.')
@@ -24,6 +25,9 @@ export function renderAccess () {
   $('users-status').textContent = unavailableMessage || truncationNote(users, userCount) || (isNonAdmin()
     ? "Showing only the dashboard user."
     : `${formatNumber(users.length)} total`)
+  $('roles-status').textContent = unavailableMessage || truncationNote(roles, roleCount) || (isNonAdmin()
+    ? 'Only admins can see roles.'
+    : `${formatNumber(new Set(roles.map((row) => row.name)).size)} total`)
   $('limited').hidden = !isNonAdmin() || isCertificateRejected()
 }
 
@@ -36,8 +40,14 @@ function grantCells ({ name, prefix, write, author, wall: changedAt }) {
   return [[name], [write ? 'write' : 'read'], [`${escapeBytes(prefix)}*`], [`${author}, ${formatDateTime(changedAt)}`]]
 }
 
-function userCells ({ name, role, has_password: hasPassword, author, wall: changedAt }) {
-  return [[name], [hasPassword ? `${role} (password set)` : role], [`${author}, ${formatDateTime(changedAt)}`]]
+function roleCells ({ name, range, write, author, wall: changedAt }) {
+  if (range === undefined) return [[name], [name === 'root' ? 'admin' : 'no access'], [], []]
+  return [[name], [write ? 'write' : 'read'], [range], [`${author}, ${formatDateTime(changedAt)}`]]
+}
+
+function userCells ({ name, role, roles, has_password: hasPassword, author, wall: changedAt }) {
+  const access = roles ? `${role}, limited to roles: ${roles.join(', ') || 'none'}` : role
+  return [[name], [hasPassword ? `${access} (password set)` : access], [`${author}, ${formatDateTime(changedAt)}`]]
 }
 
 function revokedCells ({ name, serial, has_key: hasKey, author, wall: changedAt }) {

@@ -17,6 +17,7 @@ import ssl
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
+from math import isfinite
 from typing import Any, NamedTuple
 
 from dkv.client import AsyncClient, Code, RequestError
@@ -35,8 +36,8 @@ from dkv.etcd.errors import (
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.results import UNKNOWN_ACCESS_VERSION, WatchResult
 from dkv.etcd.scheduler import create_shared_task
-from dkv.ids import is_valid_name
-from dkv.kv.access import UNRESTRICTED, User, access_from_dict
+from dkv.ids import ETCD_PORT_NAME, is_valid_user_name
+from dkv.kv.access import ANONYMOUS_KEY, UNRESTRICTED, User, access_from_dict
 from dkv.limits import MAX_NAME_BYTES
 from dkv.messages.entries import Caller
 from dkv.release import FEATURE_LEVEL_4
@@ -79,6 +80,10 @@ class _Credential(NamedTuple):
     subject: str | None = None
 
 
+# The node treats this name as an admin, but only until authentication is enabled.
+_ANONYMOUS = _Credential(ETCD_PORT_NAME, 0)
+
+
 class Authenticator:
     """Authenticates the port's calls. `run` must run as a background task.
 
@@ -107,25 +112,43 @@ class Authenticator:
         """Return whether clients can log in.
 
         The port behaves like etcd with authentication disabled if the node is insecure, or if it
-        allows anonymous calls (--etcd-open, `settings.is_open`) and has no users.
+        allows anonymous calls (--etcd-open) and has no users other than those with named roles.
 
         Raises:
             RequestError: The users could not be read from the node.
         """
         if self._is_secured and self._node.settings.is_open:
-            if not self._access.users:
-                await self._refresh()
-            return bool(self._access.users)
+            await self._refresh()
+            return not self._ignores_credentials()
         if self._node.settings.shared_user:
             await self._refresh()
         return self._is_secured and not self._shared_user()
+
+    @property
+    def allows_anonymous(self) -> bool:
+        """Whether the port is open, and `auth enable` has not closed it."""
+        return self._node.settings.is_open and not self._access.auth_enabled
+
+    def _ignores_credentials(self) -> bool:
+        # As in etcd, users with named roles take effect with `auth enable`. Others do so at once.
+        return self.allows_anonymous and len(self._access.users) == len(self._access.user_roles)
+
+    async def catch_up(self) -> None:
+        """Load a change that a call has just made, so that the client's next call sees it."""
+        if self._is_secured:
+            with suppress(RequestError):  # The change has succeeded, and `run` will load it.
+                await self._refresh()
+
+    async def hash_password(self, password: str) -> str | None:
+        """Hash a new password in the queue of logins. Return None if it is too long."""
+        return await self._passwords.hash_for_etcd(password)
 
     def _shared_user(self) -> str:
         """Return the user that all certificates act as, or "" if each acts as its common name.
 
         This does not depend on which users exist, so deleting a user never widens anyone's access.
         """
-        return self._node.settings.shared_user
+        return "" if self._access.auth_enabled else self._node.settings.shared_user
 
     async def trusts(self, certificate: Mapping[str, Any] | None) -> bool:
         """Return whether a certificate that TLS has verified is neither expired nor revoked.
@@ -213,7 +236,7 @@ class Authenticator:
 
         Yields:
             The user's name and a client that impersonates the user. For an anonymous call, the
-            name is empty and the client is the port's own.
+            name is empty and the client is an admin.
 
         Raises:
             EtcdError: Authentication failed, or a long-lived call's credential became invalid.
@@ -228,24 +251,26 @@ class Authenticator:
         if credential is None:
             yield "", self._node.kv
             return
-        is_admin = self._access.user_role(credential.name) == "admin"
+        user = "" if credential is _ANONYMOUS else credential.name
+        is_admin = not user or self._access.user_role(credential.name) == "admin"
         serial = credential.serial
+        password_id = credential.password_id
         if credential.subject is not None:
             # The pool has one client per serial, and thousands of certificates may share this
             # user. The lowest valid serial stands for them all.
             serial = self._access.lowest_valid_serial(credential.name)
-        with self._clients.acquire(credential.name, serial, credential.password_id, is_admin) as kv:
+            password_id = ANONYMOUS_KEY  # Makes the node deny the call after `auth enable`.
+        with self._clients.acquire(credential.name, serial, password_id, is_admin) as kv:
             if method not in _LONG_LIVED_METHODS:
-                yield credential.name, kv
+                yield user, kv
                 return
             # `_abort_invalid_calls` aborts the call by making this timeout expire early.
-            deadline = asyncio.timeout(
-                credential.expiry_s - self._clock() if not credential.password_id else None
-            )
+            expires = isfinite(credential.expiry_s)
+            deadline = asyncio.timeout(credential.expiry_s - self._clock() if expires else None)
             try:
                 async with deadline:
                     self._long_lived_calls[deadline] = credential
-                    yield credential.name, kv
+                    yield user, kv
             except TimeoutError:
                 if not deadline.expired():
                     raise
@@ -260,20 +285,20 @@ class Authenticator:
                 if credential.password_id:
                     self._tokens.record_use(token, self._clock())
 
-    async def _identify(
-        self, token: str, certificate: Mapping[str, Any] | None
-    ) -> _Credential | None:
+    async def _identify(self, token: str, certificate: Mapping[str, Any] | None) -> _Credential:
         if not token and not certificate:
-            if self._node.settings.is_open:
-                return None
+            if self._node.settings.is_open and (self._access.auth_enabled or not self._version):
+                await self._refresh()  # The port's copy may be outdated, or not loaded yet.
+            if self.allows_anonymous:
+                return _ANONYMOUS
             raise EtcdError(INVALID_ARGUMENT, "etcdserver: user name is empty")
         if credential := self._verify_credential(token, certificate):
             return credential
         await self._refresh()  # The user or password may be newer than the port's copy.
         if credential := self._verify_credential(token, certificate):
             return credential
-        if self._node.settings.is_open and not self._access.users:
-            return None
+        if self._ignores_credentials():
+            return _ANONYMOUS
         if token and not self._shared_user():
             raise _invalid_token()
         assert certificate is not None
@@ -295,7 +320,7 @@ class Authenticator:
         name = common_name(certificate)
         if self._is_member(name):
             return "the name belongs to a cluster member; use a user's certificate"
-        if not is_valid_name(name):  # An external CA may put any text into a name.
+        if not is_valid_user_name(name):  # An external CA may put any text into a name.
             return "its common name (CN) is not a valid user name"
         if not self._access.user_role(name):
             command = f"dkvctl access user {name} --role ROLE"
@@ -313,6 +338,8 @@ class Authenticator:
         self, token: str, certificate: Mapping[str, Any] | None
     ) -> _Credential | None:
         """Return the credential if valid. As in etcd, a token overrides a certificate."""
+        if self._ignores_credentials():
+            return None
         credential = None
         if certificate and (shared_user := self._shared_user()):
             # Like etcd with authentication disabled, ignore any token.
@@ -335,6 +362,8 @@ class Authenticator:
         return credential if credential and self._is_valid(credential) else None
 
     def _is_valid(self, credential: _Credential) -> bool:
+        if credential is _ANONYMOUS:
+            return self.allows_anonymous
         if credential.subject is not None:
             is_revoked = credential.serial < self._access.lowest_valid_serial(credential.subject)
             if is_revoked or not self._shared_user():

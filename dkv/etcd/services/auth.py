@@ -1,19 +1,14 @@
-"""etcd's Auth service: login, and a read-only view of dkv's users and permissions.
-
-An admin appears with etcd's role `root`. Other users appear with their dkv role, such as `writer`.
-A user who is restricted to certain key prefixes gets a personal role, such as `writer:web`.
-"""
+"""etcd's Auth service: logging in, and reading users and roles. See also `auth_changes`."""
 
 from dkv.etcd.auth.authenticator import Authenticator
+from dkv.etcd.auth.role_view import RoleView, to_etcd_permission, view_roles
 from dkv.etcd.budgets import Budgets
 from dkv.etcd.call import Call
 from dkv.etcd.errors import FAILED_PRECONDITION, EtcdError, permission_denied
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.kv.access import Access, access_from_dict
+from dkv.kv.roles import ROOT
 from dkv.protocol import ops
-from dkv.protocol.ranges import end_of_prefix
-
-_COMMON_ROLES = ("reader", "root", "writer")
 
 
 async def authenticate(call: Call, request: pb.AuthenticateRequest) -> pb.AuthenticateResponse:
@@ -51,46 +46,40 @@ async def user_list(call: Call, _request: pb.AuthUserListRequest) -> pb.AuthUser
 
 
 async def user_get(call: Call, request: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
-    """Return a user's role. Only an admin may query other users."""
+    """Return a user's roles. Only an admin may query other users."""
     header, access = await _read_access(call)
     if request.name != call.user:
         _check_admin(call, access)
     if request.name not in access.users:
         raise EtcdError(FAILED_PRECONDITION, "etcdserver: user name not found")
-    return pb.AuthUserGetResponse(header=header, roles=[_etcd_role(access, request.name)])
+    return pb.AuthUserGetResponse(header=header, roles=view_roles(access).user_roles[request.name])
 
 
 async def role_list(call: Call, _request: pb.AuthRoleListRequest) -> pb.AuthRoleListResponse:
     """List all roles. Requires an admin."""
     header, access = await _read_access(call)
     _check_admin(call, access)
-    return pb.AuthRoleListResponse(header=header, roles=_list_roles(access))
+    return pb.AuthRoleListResponse(header=header, roles=_list_roles(access, view_roles(access)))
 
 
 async def role_get(call: Call, request: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResponse:
     """Return a role's permissions. Only an admin may query a role other than their own."""
     header, access = await _read_access(call)
-    if call.user and request.role != _etcd_role(access, call.user):
+    view = view_roles(access)
+    if request.role not in view.user_roles.get(call.user, ()):
         _check_admin(call, access)
-    if request.role not in _list_roles(access):
+    if request.role not in _list_roles(access, view):
         raise EtcdError(FAILED_PRECONDITION, "etcdserver: role name not found")
-    base_role, _colon, user = request.role.partition(":")
-    may_write = base_role != "reader"
-    response = pb.AuthRoleGetResponse(header=header)
-    if not user:
-        response.perm.append(_make_permission(b"", may_write))
-    elif user in access.principals:
-        for grant in access.principals[user].grants:
-            response.perm.append(_make_permission(grant.prefix, may_write and grant.write))
-    return response
+    if request.role == ROOT:
+        all_keys = to_etcd_permission(b"", b"", write=True)
+        return pb.AuthRoleGetResponse(header=header, perm=[all_keys])
+    return pb.AuthRoleGetResponse(header=header, perm=view.roles[request.role])
 
 
-def _make_permission(prefix: bytes, may_write: bool) -> pb.Permission:
-    return pb.Permission(
-        permType=pb.Permission.READWRITE if may_write else pb.Permission.READ,
-        key=prefix,
-        range_end=end_of_prefix(prefix) or b"\0",
-    )
+async def require_admin(call: Call) -> None:
+    """Deny a non-admin early, before its request is validated or a password is hashed for it."""
+    _header, access = await _read_access(call)
+    _check_admin(call, access)
 
 
 async def _read_header(call: Call) -> pb.ResponseHeader:
@@ -111,14 +100,9 @@ def _check_admin(call: Call, access: Access) -> None:
         raise permission_denied()
 
 
-def _etcd_role(access: Access, name: str) -> str:
-    role = access.user_role(name)
-    if role == "admin":
-        return "root"
-    # A user is restricted to granted prefixes if the cluster requires grants from everyone, or if
-    # the user has an entry in `access.principals`, the table of prefix grants by name.
-    return f"{role}:{name}" if access.required or name in access.principals else role
-
-
-def _list_roles(access: Access) -> list[str]:
-    return sorted({*_COMMON_ROLES, *(_etcd_role(access, name) for name in access.users)})
+def _list_roles(access: Access, view: RoleView) -> list[str]:
+    names = set(view.roles)
+    # As in etcd, `root` is listed once it is created. For `dkvctl`'s admins, it is implicit.
+    if any(ROOT in view.user_roles[user] for user in access.users.keys() - access.user_roles):
+        names.add(ROOT)
+    return sorted(names)

@@ -6,6 +6,7 @@ from typing import Any
 from dkv.etcd.errors import UNIMPLEMENTED, EtcdError
 from dkv.etcd.services import (
     auth,
+    auth_changes,
     cluster,
     grpc_health,
     kv,
@@ -58,24 +59,22 @@ HANDLERS: dict[str, Callable[..., Any]] = {
     "Auth.UserGet": auth.user_get,
     "Auth.RoleList": auth.role_list,
     "Auth.RoleGet": auth.role_get,
+    "Auth.AuthEnable": auth_changes.enable,
+    "Auth.AuthDisable": auth_changes.disable,
+    "Auth.UserAdd": auth_changes.user_add,
+    "Auth.UserDelete": auth_changes.user_delete,
+    "Auth.UserChangePassword": auth_changes.user_change_password,
+    "Auth.UserGrantRole": auth_changes.user_grant_role,
+    "Auth.UserRevokeRole": auth_changes.user_revoke_role,
+    "Auth.RoleAdd": auth_changes.role_add,
+    "Auth.RoleDelete": auth_changes.role_delete,
+    "Auth.RoleGrantPermission": auth_changes.role_grant_permission,
+    "Auth.RoleRevokePermission": auth_changes.role_revoke_permission,
 }
 
-_USERS_HINT = "use `dkvctl access user`"
-_ROLES_HINT = "roles are fixed (reader, writer, admin); set permissions with `dkvctl access grant`"
 _ALTERNATIVES = {
     "Cluster.MemberAdd": "use `dkvctl member add`",
     "Maintenance.Downgrade": "to allow a downgrade, use `dkv --feature-level-max` when upgrading",
-    "Auth.AuthEnable": "to require authentication, run `dkv` without --etcd-open and --insecure",
-    "Auth.AuthDisable": "use `dkv --etcd-open`",
-    "Auth.UserAdd": _USERS_HINT,
-    "Auth.UserDelete": _USERS_HINT,
-    "Auth.UserChangePassword": _USERS_HINT,
-    "Auth.UserGrantRole": _USERS_HINT,
-    "Auth.UserRevokeRole": _USERS_HINT,
-    "Auth.RoleAdd": _ROLES_HINT,
-    "Auth.RoleDelete": _ROLES_HINT,
-    "Auth.RoleGrantPermission": "use `dkvctl access grant`",
-    "Auth.RoleRevokePermission": "use `dkvctl access remove`",
 }
 
 

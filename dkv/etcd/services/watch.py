@@ -247,9 +247,7 @@ class _Stream:
         while self._error is None:
             self._has_work.clear()
             if self._unsynced and self.has_capacity():
-                permissions_changed = (
-                    self.call.user and self._access_version != self.feed.position.access_version
-                )
+                permissions_changed = self._access_version != self.feed.position.access_version
                 await self.run(self._reauthorize() if permissions_changed else self._catch_up())
             if self._pending_progress_requests and not self._unsynced:
                 self._respond_to_progress_request()

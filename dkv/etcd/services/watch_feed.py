@@ -179,7 +179,7 @@ class Feed:
             or position.cluster != self.position.cluster
         ):
             return False
-        if watch.user and position.access_version != self.position.access_version:
+        if position.access_version != self.position.access_version:
             return False
         min_revision = self._recent[0].previous_revision if self._recent else self.position.revision
         if position.revision < min_revision:
@@ -258,9 +258,7 @@ class Feed:
 
     def _fan_out(self, batch: Batch) -> None:
         if batch.position.access_version != self.position.access_version:
-            self._unsync(
-                [watch for watches in self._synced.values() for watch in watches if watch.user]
-            )
+            self._unsync([watch for watches in self._synced.values() for watch in watches])
         spent_s: dict[Budget, float] = defaultdict(float)
         for keys, changes in self._match(batch.changes).items():
             watches = [*self._synced[keys]]

@@ -30,7 +30,7 @@ async def authorize_ranges(call: Call, ranges: Iterable[KeyRange]) -> dict[KeyRa
     with suppress(Denied, Invalid):
         access = access_from_dict((await call.request("access")).result)
         role = access.user_role(call.user)
-        caller = Caller(call.user, is_admin=role in ("", "admin"), user_role=role)
+        caller = Caller(call.user, is_admin=not call.user or role == "admin", user_role=role)
         permissions = access.permissions_for(caller)
         groups: dict[KeyRange, list[KeyRange]] = {}
         for keys in ranges:

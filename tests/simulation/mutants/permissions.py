@@ -7,7 +7,7 @@ A grant gives a principal access to a key prefix. A move renames all keys under 
 """
 
 from dkv.cluster.address_book import AddressBook
-from dkv.kv import access
+from dkv.kv import access, role_changes
 from dkv.kv.reads import list_leases, txn
 from dkv.kv.state import State
 from dkv.protocol.txn import TxnBody
@@ -15,10 +15,48 @@ from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.permissions.test_move_leased_key import check_move_of_leased_key
 from tests.simulation.permissions.test_no_leak import check_no_leak
+from tests.simulation.permissions.test_roles import check_auth_enable_on_lagging_node, check_roles
 from tests.simulation.permissions.workload import run_workload
 from tests.simulation.scenarios.test_revoked_nodes import check_revoked_key_cannot_join
 
 PERMISSIONS = (
+    Mutant(
+        "role_applies_to_certificate",
+        "A user's roles apply to a dkv certificate with the same name.",
+        check_roles,
+        (Edit(access.Access, "permissions_for", "caller.user_role and ", ""),),
+    ),
+    Mutant(
+        "user_without_roles_unrestricted",
+        "A user without roles can access all keys.",
+        check_roles,
+        (
+            Edit(
+                access.Access,
+                "permissions_for",
+                "caller.name in self.user_roles",
+                "self.user_roles.get(caller.name)",
+            ),
+        ),
+    ),
+    Mutant(
+        "read_role_writes",
+        "A role's read permission also permits writes.",
+        check_roles,
+        (Edit(access.Permissions, "__init__", "row.write", "True"),),
+    ),
+    Mutant(
+        "former_root_stays_admin",
+        "Taking the role root from a user has no effect.",
+        check_roles,
+        (Edit(role_changes, "_demote", 'role="writer"', 'role="admin"'),),
+    ),
+    Mutant(
+        "anonymous_after_auth_enable",
+        "Nodes accept anonymous etcd clients although authentication is enabled.",
+        check_auth_enable_on_lagging_node,
+        (Edit(access.Access, "check", " or self.auth_enabled", ""),),
+    ),
     Mutant(
         "inner_transaction_unchecked",
         "The permission check skips nested transactions.",

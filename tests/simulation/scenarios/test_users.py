@@ -14,81 +14,12 @@ from typing import Any
 
 import pytest
 
-from dkv.kv.access import access_from_dict
 from dkv.limits import INT_MAX
-from dkv.messages.address import Local
-from dkv.messages.messages import FromClient
-from dkv.packing import pack
-from dkv.protocol.frames import PROTOCOL_VERSION
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
-from dkv_actors.gateway.principal import ETCD_PORT_PRINCIPAL, Principal
-from tests.simulation.scenarios.secured_world import ROOT, SecuredWorld, parse_certificate
-from tests.support.outcome import Outcome
+from tests.simulation.scenarios.etcd_user_world import ETCD_SERVER, GET, PUT, EtcdUserWorld
+from tests.simulation.scenarios.secured_world import ROOT
 from tests.support.results import parse_list
-
-# The fake certificate of the etcd API server. ROOT is the certificate of an ordinary admin.
-ETCD_SERVER = "port"
-PUT = ("put", b"pg/a", b"1")
-GET = ("get", b"pg/a")
-
-
-class EtcdUserWorld(SecuredWorld):
-    """A cluster with a connected etcd API server and the etcd user "pg"."""
-
-    def __init__(self) -> None:
-        super().__init__(_verify)
-        for name in self.names:
-            assert self.authenticate(ETCD_SERVER, name).ok
-        self.change_access("access_user", name="pg", role="writer")
-        self.wait(200_000)
-
-    def submit_as_user(
-        self,
-        user: str,
-        op: RawOp,
-        node: str = "",
-        sender: str = ETCD_SERVER,
-        serial: int = 5,
-        password_id: bytes = b"",
-    ) -> int:
-        """Send an operation on behalf of an etcd user, and return the request id."""
-        self._last_request_id += 1
-        frame = pack(
-            (
-                PROTOCOL_VERSION,
-                self._last_request_id,
-                0,  # Session.
-                0,  # First sequence number.
-                0,  # Lowest sequence number.
-                5_000,  # Timeout in milliseconds.
-                (op,),
-                user,
-                serial,
-                password_id,
-            )
-        )
-        # The gateway is the actor that serves a node's clients.
-        self.deliver(
-            node or self.initial_leader, Local.GATEWAY, FromClient(sender.encode(), sender, frame)
-        )
-        return self._last_request_id
-
-    def set_password(self, password_hash: str) -> bytes:
-        """Set the password of the user "pg", and return the password's id."""
-        self.change_access("access_user", name="pg", role="writer", password=password_hash)
-        return (
-            access_from_dict(self.call_as(ROOT, self.initial_leader, "access").result)
-            .users["pg"]
-            .password_id
-        )
-
-    def call_as_user(self, user: str, op: RawOp, **extra_fields: Any) -> Outcome:
-        return self.wait_for_outcome(self.submit_as_user(user, op, **extra_fields))
-
-
-def _verify(text: bytes, user: str, wall_s: int) -> Principal:
-    return ETCD_PORT_PRINCIPAL if user == ETCD_SERVER else parse_certificate(text, user, wall_s)
 
 
 def test_user_is_recorded_as_author_and_limited_by_role_and_grants() -> None:

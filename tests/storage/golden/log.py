@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from dkv.ids import ClusterSeed
+from dkv.kv.access import ANONYMOUS_KEY
 from dkv.kv.apply import Applier, EntryResults
 from dkv.kv.response import OperationFailure, unpack_response
 from dkv.kv.state import State
@@ -82,6 +83,7 @@ def generate_records() -> list[dict[str, Any]]:
     _revoke_certificates(log)
     _add_users(log)
     _queue_for_lock(log)
+    _use_roles(log)
     return log.records
 
 
@@ -435,6 +437,30 @@ def _use_grants(log: _LogBuilder) -> None:
         "grants are no longer required": ("access_require", False),
     }.items():
         log.write(description, _request_from(ADMIN, change, change), *attempts)
+
+
+def _use_roles(log: _LogBuilder) -> None:
+    attempts = (
+        _request_from(Caller("a@b", False, 1, b"", "writer"), _put(b"role/a"), _put(b"other")),
+        _request_from(replace(TRUSTED_CALLER, key=ANONYMOUS_KEY), _put(b"anonymous")),
+    )
+    for change in (
+        ("access_user", "c:d", "reader"),
+        ("access_user_add", "a@b"),
+        ("access_password", "a@b", "hash"),
+        ("access_role_add", "app"),
+        ("access_role_grant", "app", b"role/", b"role0", True),
+        ("access_assign", "a@b", "app"),
+        ("access_role_remove", "app", b"role/", b"role0"),
+        ("access_unassign", "a@b", "app"),
+        ("access_role_delete", "app"),
+        ("access_user_delete", "a@b"),
+        ("access_user", "root", "admin"),
+        ("access_auth", True),
+    ):
+        log.write(
+            f"roles: {change[0]} {change[1]}", _request_from(ADMIN, change, change), *attempts
+        )
 
 
 def _add_users(log: _LogBuilder) -> None:

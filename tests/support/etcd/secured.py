@@ -45,7 +45,9 @@ class SecuredEtcdCluster(EtcdCluster):
         return super().flags(name, **files | changes)
 
     def wait_ports(self, *names: str, **options: Any) -> None:
-        super().wait_ports(*names, tls=self.tls(CertFiles(*self.other.issue("probe"))))
+        # An open port does not trust the external CA, and needs no certificate.
+        pair = None if "--etcd-open" in self.options else CertFiles(*self.other.issue("probe"))
+        super().wait_ports(*names, tls=self.tls(pair))
 
     def pair(self, name: str) -> CertFiles:
         """Return the certificate and key files of a node or user."""

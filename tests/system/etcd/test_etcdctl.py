@@ -146,7 +146,6 @@ def test_unsupported_command_suggests_dkvctl_equivalent(etcdctl: Etcdctl) -> Non
     url = "--peer-urls=http://n9:2380"
     for client, line, replacement in (
         (etcdctl, f"member add n9 {url}", "member add"),
-        (etcdctl, "user add bob:secret", "access user"),
     ):
         assert f"`dkvctl {replacement}`" in " ".join(client(line, fails=True))
 

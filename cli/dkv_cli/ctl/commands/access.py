@@ -18,9 +18,12 @@ from dkv.client import AccessList, Client, User
 from dkv.client.caller_identity import load_caller_identity
 from dkv.formatting.json_values import JsonObject
 from dkv.formatting.text import escape, format_timestamp
-from dkv.ids import check_name
+from dkv.ids import check_name, is_valid_user_name
+from dkv.kv.access import format_range
+from dkv.kv.roles import ROOT
 from dkv.limits import MAX_PASSWORD_BYTES
 from dkv.security.certificate import CLIENT_ROLES
+from dkv_cli.ctl.commands.access_roles import auth, describe_auth, role_group
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import print_note, print_result, print_rows
@@ -36,9 +39,12 @@ class _Permission(NamedTuple):
 
 Prefixes = tuple[bytes, ...]
 
-_name_argument = click.argument(
-    "name", callback=lambda _ctx, _param, name: check_name(name, "NAME")
-)
+
+def _check_principal(_context: click.Context, _parameter: click.Parameter, name: str) -> str:
+    return name if is_valid_user_name(name) else check_name(name, "NAME")
+
+
+_name_argument = click.argument("name", callback=_check_principal)
 _read_option = click.option(
     "--read",
     type=BYTES,
@@ -68,6 +74,10 @@ def access() -> None:
     """
 
 
+access.add_command(role_group)
+access.add_command(auth)
+
+
 # -- changes -------------------------------------------------------------------------------------
 @access.command()
 @_name_argument
@@ -89,7 +99,7 @@ def grant(global_options: GlobalOptions, name: str, read: Prefixes, write: Prefi
         _print_grants(
             global_options.output_format, client.access(consistency="linearizable"), name, changed
         )
-    if name not in before.names and not before.required:
+    if not _is_restricted(before, name):
         print_note(
             f"This is the first grant for {name}. From now on, {name} can access only the "
             "prefixes it has been granted, unless it has the admin role."
@@ -214,6 +224,12 @@ def user(
     _require_admin(client_options, "changing users")
     with Client(**client_options) as client:
         old_user = _fetch_user(client, name)
+        if old_user is None and ":" in name and not (role and password is not None):
+            # This may be etcdctl's NAME:PASSWORD, which must be neither stored nor printed.
+            raise click.UsageError(
+                "no such user, and NAME:PASSWORD is not supported; to create a user with ':' in "
+                "its name, specify --role and either --password or --no-password"
+            )
         if old_user is None and not role:
             hint = "" if remove else "; specify --role ROLE to create it"
             raise CommandError(f"user {name} does not exist{hint}", Exit.NOT_FOUND)
@@ -272,7 +288,7 @@ def _print_grants(output_format: str, rules: AccessList, name: str, changed: boo
     record = {
         "name": name,
         "changed": changed,
-        "restricted": rules.required or name in rules.names,
+        "restricted": _is_restricted(rules, name),
         "grants": [entry._asdict() for entry in rules.names.get(name, ())],
     }
     print_result(
@@ -297,7 +313,7 @@ def _require_admin(client_options: dict[str, Any], action: str) -> None:
 @click.argument("name", required=False)
 @click.pass_obj
 def list_access(global_options: GlobalOptions, name: str | None) -> None:
-    """List grants, users and revocations.
+    """List grants, roles, users and revocations.
 
     With NAME, shows only the entries for that client. Clients without the admin role see only their
     own entries.
@@ -313,6 +329,7 @@ def list_access(global_options: GlobalOptions, name: str | None) -> None:
             names={name: rules.names[name]} if name in rules.names else {},
             revoked=tuple(revocation for revocation in rules.revoked if revocation.name == name),
             users=tuple(etcd_user for etcd_user in rules.users if etcd_user.name == name),
+            roles={role: rules.roles[role] for role in rules.user_roles.get(name, ())},
         )
     if global_options.output_format in ("json", "jsonl"):
         is_admin = caller is None or caller.certificate.role == "admin"
@@ -321,6 +338,8 @@ def list_access(global_options: GlobalOptions, name: str | None) -> None:
     if rows := _rules_to_rows(rules):
         print_rows(global_options.output_format, rows, _COLUMNS)
     print_note(_describe_default_policy(rules))
+    if rules.auth_enabled:
+        print_note(describe_auth(is_enabled=True))
 
 
 def _rules_to_json(rules: AccessList, is_admin: bool) -> JsonObject:
@@ -330,6 +349,11 @@ def _rules_to_json(rules: AccessList, is_admin: bool) -> JsonObject:
             {"name": name, "grants": [entry._asdict() for entry in grants]}
             for name, grants in rules.names.items()
         ],
+        "auth_enabled": rules.auth_enabled,
+        "roles": [
+            {"name": name, "permissions": [entry._asdict() for entry in permissions]}
+            for name, permissions in rules.roles.items()
+        ],
         "revoked": [
             revocation._asdict() | {"key": revocation.key.hex() or None}
             for revocation in rules.revoked
@@ -338,6 +362,7 @@ def _rules_to_json(rules: AccessList, is_admin: bool) -> JsonObject:
             {
                 "name": etcd_user.name,
                 "role": etcd_user.role,
+                "roles": rules.user_roles.get(etcd_user.name),
                 # Only admins receive password hashes.
                 "has_password": bool(etcd_user.password) if is_admin else None,
                 "author": etcd_user.author,
@@ -370,8 +395,16 @@ def _rules_to_rows(rules: AccessList) -> list[JsonObject]:
             )
         if not grants:
             add_row(name, "none")
+    for role, permissions in rules.roles.items():
+        for row in permissions:
+            detail = f"{_format_mode(row.write)} {format_range(row.start, row.end)}"
+            add_row(role, "role", detail, row.author, row.wall)
+        if not permissions:
+            add_row(role, "role", "admin" if role == ROOT else "no permissions")
     for etcd_user in rules.users:
         detail = etcd_user.role + (", with a password" if etcd_user.password else "")
+        if etcd_user.name in rules.user_roles and etcd_user.role != "admin":
+            detail += f", limited to roles: {_format_roles(rules, etcd_user.name)}"
         add_row(etcd_user.name, "user", detail, etcd_user.author, etcd_user.wall)
     for revocation in rules.revoked:
         # A certificate's serial number is the time at which it was issued.
@@ -461,8 +494,27 @@ def _get_permissions(rules: AccessList, name: str) -> list[_Permission]:
     return [_Permission(entry.prefix, entry.write) for entry in rules.names.get(name, ())]
 
 
+def _is_restricted(rules: AccessList, name: str) -> bool:
+    return rules.required or name in rules.names
+
+
+def _format_roles(rules: AccessList, name: str) -> str:
+    return ", ".join(rules.user_roles[name]) or "none"
+
+
 def _describe_access(rules: AccessList, name: str) -> str:
-    if name not in rules.names and not rules.required:
+    description = _describe_grants(rules, name)
+    if name in rules.user_roles:
+        roles = _format_roles(rules, name)
+        return (
+            f"with a dkv certificate, {description}; "
+            f"the etcd user has its grants and these roles: {roles}"
+        )
+    return description
+
+
+def _describe_grants(rules: AccessList, name: str) -> str:
+    if not _is_restricted(rules, name):
         return f"{name} has no grants and is limited only by its role"
     permissions = _format_permissions(_get_permissions(rules, name))
     return f"{name} may {permissions}" if permissions else f"{name} has no access to any key"

@@ -75,6 +75,17 @@ def test_users_are_shown_without_password_hashes(cluster: MemoryCluster) -> None
     assert "secret" not in f"{tables} {log}"
 
 
+def test_roles_are_shown_with_their_users(cluster: MemoryCluster) -> None:
+    admin = cluster.client(timeout=30)
+    admin.access_user("web", "writer")
+    admin.access_role_add("app")
+    admin.access_role_grant("app", "", "", write=True)
+    admin.access_assign("web", "app")
+    tables = read_tables(cluster)
+    assert [(row["name"], row["range"]) for row in tables["roles"]] == [("app", "all keys")]
+    assert tables["users"][0]["roles"] == ["app"]
+
+
 def test_tables_are_truncated(cluster: MemoryCluster) -> None:
     admin = cluster.client(timeout=30)
     cluster.client(name="web", read=[f"{i}/" for i in range(MAX_ROWS_PER_TABLE + 1)])

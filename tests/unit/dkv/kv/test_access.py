@@ -16,6 +16,8 @@ from hypothesis import strategies as st
 from dkv.errors import Code
 from dkv.kv.access import UNRESTRICTED, Access, Grant, Permissions, Revocation, User, unpack_access
 from dkv.kv.response import OperationRejectedError
+from dkv.kv.role_changes import apply_role_change
+from dkv.kv.roles import RangePermission
 from dkv.limits import (
     INT_MAX,
     KIB,
@@ -25,6 +27,8 @@ from dkv.limits import (
     MAX_USERS,
 )
 from dkv.messages.entries import TRUSTED_CALLER, Caller, EntryKind, pack_bootstrapped
+from dkv.packing import unpack
+from dkv.protocol import ops
 from dkv.protocol.ops import Put
 from dkv.release import FEATURE_LEVEL_3
 from tests.support.replica import Replica, write_as
@@ -200,3 +204,40 @@ def test_feature_level_3_treats_password_id_as_certificate_key() -> None:
     assert write_as(replica, user, ("put", b"k", b"1"))[0].code is Code.OK
     write_as(replica, admin, ("access_revoke", "other", 1, INT_MAX, user.key))
     assert write_as(replica, user, ("put", b"k", b"2"))[0].code is Code.DENIED
+
+
+def test_feature_level_3_rejects_roles_and_extended_names() -> None:
+    replica = Replica()
+    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3, b"randomid"))
+    for op, code in (
+        (("access_role_add", "app"), Code.UNSUPPORTED),
+        (("access_user", "a:b", "writer"), Code.INVALID),
+        (("access_grant", "a@b"), Code.INVALID),
+        (("access_remove", "a@b"), Code.INVALID),
+    ):
+        assert write_as(replica, TRUSTED_CALLER, op)[0].code is code
+
+
+def test_roles_are_stored_but_hidden_from_other_users_and_version_0_4() -> None:
+    permissions = (RangePermission(b"\0", b"", False, "admin", 1),)
+    access = UNRESTRICTED.set_user("pg", "writer", "hash", "admin", 1).replace(
+        roles={"own": permissions, "other": ()}, user_roles={"pg": ("own",)}, auth_enabled=True
+    )
+    restored = unpack_access(access.pack())
+    user = Caller("pg", user_role="writer")
+    assert restored.to_dict() == access.to_dict()
+    assert restored.auth_enabled
+    assert restored.check(user, ops.List()) is None
+    assert restored.to_dict(user)["roles"] == [("own", permissions)]
+    assert "roles" not in restored.to_dict(Caller("pg"))
+    assert not unpack(access.pack())["users"]
+
+
+def test_role_limit_counts_permissions_once_per_user() -> None:
+    roles = {"app": (RangePermission(b"a", b"b", False, "admin", 1),) * 1_000}
+    user_roles = {f"u{number}": ("app",) for number in range(100)}
+    access = UNRESTRICTED.replace(roles=roles, user_roles=user_roles)
+    access = apply_role_change(access, ops.AccessUserAdd("pg"), "admin", 1)
+    with pytest.raises(OperationRejectedError) as raised:
+        apply_role_change(access, ops.AccessAssign("pg", "app"), "admin", 1)
+    assert raised.value.code is Code.TOO_LARGE
