@@ -66,8 +66,8 @@ class HttpEndpoints:
         status = await self._health.node_status.result()
         if status is None:
             return None
-        if not self._node.settings.is_open:
-            # The node hides the number of keys from users who may not read all of them.
+        if self._node.settings.keys is not None:
+            # A secured node hides the number of keys from users who may not read all of them.
             status = status | {"machine": status["machine"] | {"keys": None}}
         calls = list(self._node.call_stats)
         measurements = Measurements(status, calls, self._node.settings.version)

@@ -192,8 +192,8 @@ ETCD_METRICS = (
     _from_status(
         "etcd_debugging_mvcc_keys_total",
         "gauge",
-        "Number of keys, including deleted keys that have not been compacted yet. A port that "
-        "requires authentication omits it.",
+        "Number of keys, including deleted keys that have not been compacted yet. The etcd port "
+        "of a secured node omits it.",
         lambda status: status["machine"]["keys"],
     ),
     _from_status(

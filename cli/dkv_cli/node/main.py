@@ -325,7 +325,8 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     "--etcd-open",
     is_flag=True,
     help="Disable authentication on the etcd port, so that any client can read and write every "
-    "key. Also disables TLS, unless --etcd-cert is set. Cannot be combined with "
+    "key, and remove members. "
+    "Also disables TLS, unless --etcd-cert is set. Cannot be combined with "
     "--etcd-client-ca.",
 )
 @click.option(
