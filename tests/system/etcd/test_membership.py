@@ -47,6 +47,17 @@ def etcdctl(cluster: SecuredEtcdCluster, *names: str) -> Etcdctl:
     return Etcdctl(urls, f"--cacert={cluster.ca}", f"--cert={cert}", f"--key={key}")
 
 
+def is_alive(cluster: SecuredEtcdCluster, name: str) -> bool:
+    with cluster.client("n1") as kv:
+        members = kv.execute("member_list")["members"]
+    return any(member["alive"] for member in members if member["name"] == name)
+
+
+def test_the_last_voter_cannot_be_removed(etcd: GrpcClient) -> None:
+    error = error_of(etcd, "Cluster.MemberRemove", ID=list_members(etcd)["n1"]["ID"])
+    assert error == "re-configuration failed due to not enough started members"
+
+
 def test_only_admins_change_the_cluster(cluster: SecuredEtcdCluster) -> None:
     with cluster.tls_grpc(cluster.pair("app"), cluster.leader()) as etcd:
         for member_id in (list_members(etcd)["n2"]["ID"], 1):
@@ -92,6 +103,13 @@ def test_a_learner_is_updated_promoted_elected_and_removed(cluster: SecuredEtcdC
         etcdctl(cluster, "n1")(f"member promote {learner:x}")
         etcdctl(cluster, "n1", "n2", "n3")(f"move-leader {learner:x}")
         assert cluster.leader() == "n3"
+
+        cluster.kill("n2")
+        wait_until(lambda: not is_alive(cluster, "n2"), "the leader has lost n2")
+        voter = list_members(etcd)["n1"]["ID"]
+        assert error_of(etcd, "Cluster.MemberRemove", ID=voter) == "unhealthy cluster"
+        cluster.serve("n2")
+        wait_until(lambda: is_alive(cluster, "n2"), "n2 is back")
 
         # The leader removes itself, and must still respond.
         etcdctl(cluster, "n3")(f"member remove {learner:x}")
