@@ -1,6 +1,6 @@
 """`make bench`: compare dkv with etcd, through the client libraries and with raw requests.
 
-    python -m benchmarks.compare [--tables clients raw] [--rows list put@64 ...]
+    python -m benchmarks.compare [--tables clients raw kubernetes] [--rows list put@64 ...]
         [--rounds N] [--seconds S] [--only dkv port etcd zookeeper]
 
 All systems run with the same durability guarantees, and only one is under load at a time. The
@@ -26,10 +26,10 @@ from benchmarks.harness.machine import SetupError
 from benchmarks.harness.processes import StartupError
 from benchmarks.harness.results import Row
 from benchmarks.harness.rounds import Settings
-from benchmarks.harness.workloads import OPTIONAL_WORKLOADS, WORKLOADS
+from benchmarks.harness.workloads import KUBERNETES_WORKLOADS, OPTIONAL_WORKLOADS, WORKLOADS
 from tests.support.privileges import drop_capabilities
 
-_TABLES = ("clients", "raw")
+_TABLES = ("clients", "raw", "kubernetes")
 _RAW_WORKLOADS = (*WORKLOADS, *OPTIONAL_WORKLOADS)
 _FAILURES = (idle.NotIdleError, RunFailedError, StartupError, ValueError, OSError)
 
@@ -88,6 +88,7 @@ def format_report(report: Report) -> str:
         ("Client libraries", "clients", "dkv", "etcd"),
         ("Raw requests", "raw", "dkv", "etcd"),
         ("etcd API performance", "raw", "port", "etcd"),
+        ("Kubernetes' requests", "kubernetes", "port", "etcd"),
     ]
     if "zookeeper" in report.versions:
         sections.append(("Raw requests, compared with ZooKeeper", "raw", "dkv", "zookeeper"))
@@ -111,8 +112,13 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument(
         "--rows",
         nargs="+",
-        choices=[workload.name for workload in (*CLIENT_WORKLOADS, *_RAW_WORKLOADS)],
-        default=[workload.name for workload in (*CLIENT_WORKLOADS, *WORKLOADS)],
+        choices=[
+            workload.name
+            for workload in (*CLIENT_WORKLOADS, *_RAW_WORKLOADS, *KUBERNETES_WORKLOADS)
+        ],
+        default=[
+            workload.name for workload in (*CLIENT_WORKLOADS, *WORKLOADS, *KUBERNETES_WORKLOADS)
+        ],
         metavar="ROW",
         help="any of: %(choices)s",
     )
@@ -152,6 +158,7 @@ def measure(args: argparse.Namespace, directory: Path) -> Report:
     for table, measure_table, workloads in (
         ("clients", clients.measure_table, CLIENT_WORKLOADS),
         ("raw", raw.measure_table, _RAW_WORKLOADS),
+        ("kubernetes", raw.measure_kubernetes_table, KUBERNETES_WORKLOADS),
     ):
         selected = [workload for workload in workloads if workload.name in args.rows]
         if selected and table in args.tables:

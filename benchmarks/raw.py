@@ -1,5 +1,7 @@
 """The `raw` table of `make bench`: puts and gets from the fastest client that each system has.
 
+The `kubernetes` table is measured in the same way, on the systems that serve etcd's API.
+
 A machine's speed varies from second to second, so single-client latency is measured in many short
 rounds. Throughput needs long rounds that include the systems' periodic background work.
 """
@@ -85,6 +87,10 @@ def measure_table(
     """Start the systems, add them to `versions`, and yield a row for each workload."""
     with ExitStack() as stack:
         systems = _start_systems(settings.systems, directory, stack)
+        if any(workload.operation == "list" for workload in workloads):
+            for system in systems:
+                assert isinstance(system, Etcd)
+                system.preload_objects()
         versions.update({system.name: system.version() for system in systems})
         pids = {system.name: system.pids for system in systems}
         guard = IdleGuard(pids, settings.max_idle_cpu_percent, generator_pid=os.getpid())
@@ -101,6 +107,14 @@ def measure_table(
             if contenders:
                 series = run_rounds(contenders, settings.rounds or plan.rounds, guard)
                 yield build_row(workload.name, workload.description, plan.metric, series)
+
+
+def measure_kubernetes_table(
+    workloads: list[Workload], settings: Settings, directory: Path, versions: dict[str, str]
+) -> Iterator[Row]:
+    """Like `measure_table`, but only for the systems that serve etcd's API."""
+    names = [name for name in settings.systems if issubclass(SYSTEMS[name], Etcd)]
+    return measure_table(workloads, settings._replace(systems=names), directory, versions)
 
 
 def _start_systems(names: list[str], directory: Path, stack: ExitStack) -> list[System]:

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 KEY_COUNT = 10_000
+LIST_PAGE_KEYS = 500
 VALUE = b"dkv bench value " * 16
 VALUE_BYTES = len(VALUE)
 _CONNECTIONS = 8
@@ -14,7 +15,7 @@ class Workload(NamedTuple):
     """A closed-loop workload: each response triggers the next request.
 
     Attributes:
-        operation: "put" or "get".
+        operation: "put" or "get". With etcd's API, also Kubernetes' "update" or "list".
         outstanding: The number of requests in flight.
         consistency: The consistency level of gets.
         pipelined: Whether operations that are ready at the same time share a message.
@@ -47,6 +48,8 @@ class Workload(NamedTuple):
     def description(self) -> str:
         """What the name does not say, for the table."""
         node = "a follower" if self.at_follower else "the leader"
+        if self.operation == "list":
+            return f"{KEY_COUNT:,} keys in pages of {LIST_PAGE_KEYS}, via {node}"
         if self.outstanding == 1:
             return f"one at a time, via {node}"
         return f"{self.outstanding} in flight on {self.connection_count} connections to {node}"
@@ -67,6 +70,7 @@ WORKLOADS = (
     Workload("put", 64, connections=64),
     Workload("get", 64),
 )
+KUBERNETES_WORKLOADS = (Workload("list", 1), Workload("update", 1), Workload("update", 64))
 OPTIONAL_WORKLOADS = (  # These only run when selected on the command line.
     Workload("get", 256),
     Workload("get", 64, connections=64),

@@ -16,8 +16,14 @@ from typing import Any
 from benchmarks.harness import machine
 from benchmarks.harness.closed_loop import ClosedLoop, RunFailedError
 from benchmarks.harness.processes import Processes, StartupError
-from benchmarks.harness.workloads import KEY_COUNT, RunResult, Workload, warmup_s
-from benchmarks.systems import h2load, http2
+from benchmarks.harness.workloads import (
+    KEY_COUNT,
+    KUBERNETES_WORKLOADS,
+    RunResult,
+    Workload,
+    warmup_s,
+)
+from benchmarks.systems import h2load, http2, kubernetes
 from dkv.errors import DkvError
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.processes.ports import free_ports
@@ -72,6 +78,8 @@ class Etcd:
         """
         if workload.pipelined:
             return []
+        if workload in KUBERNETES_WORKLOADS:
+            return ["python"]
         return (
             ["h2load", "python"]
             if h2load.is_installed() and workload.outstanding > 1
@@ -99,23 +107,31 @@ class Etcd:
             f"{self.name} preload", fill, [self._port()], 64, lambda number: number
         ).run_requests(KEY_COUNT)
 
+    def preload_objects(self) -> None:
+        """Put the keys that the "list" workload reads."""
+        loop = ClosedLoop(f"{self.name} preload", kubernetes.PreloadProtocol, [self._port()], 64)
+        loop.run_requests(KEY_COUNT)
+
     def run(self, client: str, workload: Workload, seconds: float) -> RunResult:
         before = self._revision()
         port = self._port(workload.at_follower)
-        if client == "h2load":
+        if workload.operation == "list":
+            result = kubernetes.run_lists(port, seconds)
+        elif client == "h2load":
             result = h2load.run(workload, port, seconds, self.directory)
         else:
-            protocol_factory = partial(http2.GrpcProtocol, workload)
+            is_update = workload.operation == "update"
+            protocol = kubernetes.UpdateProtocol if is_update else http2.GrpcProtocol
             loop = ClosedLoop(
                 "python",
-                protocol_factory,
+                partial(protocol, workload),
                 [port],
                 workload.outstanding,
                 connections=workload.connection_count,
             )
             result = loop.run(seconds, warmup_s(seconds))
         new_revisions = self._revision() - before
-        if workload.operation == "put" and new_revisions < result.operations:
+        if workload.operation in ("put", "update") and new_revisions < result.operations:
             raise RunFailedError(
                 f"{self.name}: {result.operations} puts acknowledged, {new_revisions} applied"
             )

@@ -1,4 +1,4 @@
-"""A minimal gRPC client over HTTP/2 for etcd's Put and Range calls.
+"""A minimal gRPC client over HTTP/2 for etcd's unary KV calls.
 
 Response headers are not decoded. A failed call has no response message, so a call counts as
 successful if its response is long enough.
@@ -11,6 +11,7 @@ from benchmarks.harness.workloads import VALUE, VALUE_BYTES, Workload, key
 
 PUT = "/etcdserverpb.KV/Put"
 RANGE = "/etcdserverpb.KV/Range"
+_PATHS = {"put": PUT, "get": RANGE, "update": "/etcdserverpb.KV/Txn"}
 _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _DATA = 0
 _HEADERS = 1
@@ -26,7 +27,7 @@ _MAX_WINDOW = 2**31 - 1  # The largest window, so that flow control never thrott
 _SETTINGS_INITIAL_WINDOW_SIZE = 4
 _DEFAULT_WINDOW = 65_535
 _FRAME_HEADER_BYTES = 9
-_GRPC_PREFIX_BYTES = 5
+GRPC_PREFIX_BYTES = 5
 
 
 class GoAwayError(OSError):
@@ -34,7 +35,7 @@ class GoAwayError(OSError):
 
 
 def method_path(workload: Workload) -> str:
-    return PUT if workload.operation == "put" else RANGE
+    return _PATHS[workload.operation]
 
 
 def encode_request(workload: Workload, number: int) -> bytes:
@@ -44,12 +45,17 @@ def encode_request(workload: Workload, number: int) -> bytes:
         fields += _encode_field(2, VALUE)
     elif workload.consistency == "serializable":
         fields += b"\x38\x01"  # Sets field 7, `serializable`, to true.
-    return struct.pack(">BI", 0, len(fields)) + fields
+    return add_prefix(fields)
+
+
+def add_prefix(message: bytes) -> bytes:
+    """Prepend gRPC's compression flag and length to an encoded message."""
+    return struct.pack(">BI", 0, len(message)) + message
 
 
 def min_response_bytes(workload: Workload) -> int:
     """Return the length of the shortest successful response."""
-    return _GRPC_PREFIX_BYTES + (VALUE_BYTES if workload.operation == "get" else 1)
+    return GRPC_PREFIX_BYTES + (VALUE_BYTES if workload.operation == "get" else 1)
 
 
 def _encode_field(number: int, content: bytes) -> bytes:
@@ -109,9 +115,21 @@ class GrpcProtocol:
     def request(self, number: int) -> tuple[int, bytes]:
         stream = self._stream
         self._stream += 2
-        body = encode_request(self._workload, number)
+        body = self.encode_body(stream, number)
         header = _encode_frame(_HEADERS, _END_HEADERS, stream, self._headers)
         return stream, header + _encode_frame(_DATA, _END_STREAM, stream, body)
+
+    def encode_body(self, stream: int, number: int) -> bytes:
+        """Return the body of a new call for the key with this number."""
+        return encode_request(self._workload, number)
+
+    def add_data(self, stream: int, data: bytes) -> None:
+        """Record a part of a response."""
+        self._response_bytes[stream] = self._response_bytes.get(stream, 0) + len(data)
+
+    def finish_call(self, stream: int) -> bool:
+        """Forget a call whose response is complete, and return whether it succeeded."""
+        return self._response_bytes.pop(stream, 0) >= self._min_response_bytes
 
     def parse_responses(self, received: bytes) -> tuple[list[tuple[int, bool]], bytes]:
         buffer = self._buffer + received
@@ -127,11 +145,9 @@ class GrpcProtocol:
             if end > len(buffer):
                 break
             if kind == _DATA:
-                self._response_bytes[stream] = self._response_bytes.get(stream, 0) + length
+                self.add_data(stream, buffer[end - length : end])
             elif kind == _HEADERS and flags & _END_STREAM:
-                responses.append(
-                    (stream, self._response_bytes.pop(stream, 0) >= self._min_response_bytes)
-                )
+                responses.append((stream, self.finish_call(stream)))
             elif kind == _RST_STREAM and any(buffer[offset + _FRAME_HEADER_BYTES : end]):
                 # Error code 0 is ignored: it may follow a complete response (RFC 9113, section
                 # 8.1).

@@ -81,20 +81,30 @@ class ReadCache:
             return None
         return entry.item if entry.latest == latest else None
 
-    def get_protected(self, keys: list[bytes], latest_values: Iterable[int]) -> list[PackedItem]:
-        """Like `get` for each key, but stop at the first that is not a protected, current entry.
-
-        No key is promoted, so the caller may ask for more items than it turns out to need.
-        """
-        entries = self._protected.entries
+    def peek_many(self, keys: list[bytes], latest_values: Iterable[int]) -> list[PackedItem]:
+        """Like `peek` for each key, but stop at the first miss."""
+        protected = self._protected.entries
+        probationary = self._probationary.entries
         items = []
         for key, latest in zip(keys, latest_values, strict=True):
-            entry = entries.get(key)
+            entry = protected.get(key) or probationary.get(key)
             if entry is None or entry.latest != latest:
                 break
-            entries.move_to_end(key)
             items.append(entry.item)
         return items
+
+    def record_reads(self, keys: list[bytes]) -> None:
+        """Record a read of each of these keys, which `peek_many` has just found."""
+        protected = self._protected.entries
+        probationary = self._probationary.entries
+        for key in keys:
+            if key in protected:
+                protected.move_to_end(key)
+            elif probationary[key].was_read:
+                self._protected.add(self._probationary.remove(key))
+            else:
+                probationary[key].was_read = True
+        self._enforce_limits()
 
     def peek(self, key: bytes, latest: int) -> PackedItem | None:
         """Like `get`, but without recording a read."""

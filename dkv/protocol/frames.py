@@ -302,12 +302,12 @@ def pack_reply(message_id: int, op_index: int, response: bytes) -> bytes:
         response: The packed array [errors, revision, results].
     """
     # Short msgpack arrays can be concatenated by replacing their one-byte headers.
-    return _REPLY_HEADER + encode((message_id, op_index))[1:] + response[1:]
+    return b"".join((_REPLY_HEADER, encode((message_id, op_index))[1:], memoryview(response)[1:]))
 
 
 def append_lag(reply: bytes, lag_ms: int | None) -> bytes:
     """Add the field `lag_ms` to a reply that `pack_reply` has encoded."""
-    return _REPLY_WITH_LAG_HEADER + reply[1:] + encode(lag_ms)
+    return b"".join((_REPLY_WITH_LAG_HEADER, memoryview(reply)[1:], encode(lag_ms)))
 
 
 def pack_reply_frame(replies: Sequence[bytes]) -> bytes:

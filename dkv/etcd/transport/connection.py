@@ -26,7 +26,8 @@ from dkv.etcd.scheduler import SLICE_S, TASK_OWNER, RunQueue
 from dkv.etcd.transport.tls import TlsSession, describe_handshake_error
 from dkv.limits import ETCD_LOGIN_CONNECTIONS, ETCD_MAX_CONNECTIONS, KIB
 
-IO_CHUNK_BYTES = 32 * KIB  # Size of one socket read or write.
+IO_CHUNK_BYTES = 32 * KIB  # Size of one socket read.
+_WRITE_BYTES = 128 * KIB  # Size of one socket write.
 CALL_BYTES = 20 * KIB  # Memory overhead of a call: its task, stream and headers.
 # The HTTP library parses all the input that it is given without yielding. An HTTP/2 frame of only
 # nine bytes can start a call, so one socket read could start thousands of calls and block other
@@ -39,7 +40,7 @@ _TLS_BYTES = 32 * KIB  # OpenSSL's memory per connection.
 _HANDSHAKE_TIMEOUT_S = 10.0
 _MAX_UNPARSED_BYTES = 8 * IO_CHUNK_BYTES
 # A connection is stalled while its client does not read. asyncio then buffers this much output.
-_STALLED_BYTES = 2 * IO_CHUNK_BYTES
+_STALLED_BYTES = IO_CHUNK_BYTES + _WRITE_BYTES
 
 
 class Connections:
@@ -396,7 +397,7 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
         if not self._output:
             self._loop.call_soon(self._flush)
         self._output += data
-        if len(self._output) > 2 * IO_CHUNK_BYTES and not self._is_writing_paused:
+        if len(self._output) > _WRITE_BYTES - _RECORD_BYTES and not self._is_writing_paused:
             assert self._protocol is not None
             self._is_writing_paused = True
             self._protocol.pause_writing()
@@ -405,7 +406,7 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
         if self._socket is None or self._is_closed:
             return
         while self._output and not self._is_stalled and not self._socket.is_closing():
-            chunk = self._output[: _RECORD_BYTES if self._tls else IO_CHUNK_BYTES]
+            chunk = self._output[: _RECORD_BYTES if self._tls else _WRITE_BYTES]
             del self._output[: len(chunk)]
             self.account.charge(-len(chunk))
             try:

@@ -187,7 +187,7 @@ class _Exchange:
             for chunk in body.chunks():
                 await self.write(chunk)
 
-    async def write(self, data: bytes) -> None:
+    async def write(self, data: bytes | memoryview) -> None:
         if not self.response.prepared:
             await self.response.prepare(self._request)
         await self.response.write(data)

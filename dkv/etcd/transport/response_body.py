@@ -18,7 +18,8 @@ from dkv.etcd.budgets import ResourceAccount
 from dkv.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
 from dkv.limits import ETCD_MAX_REPLY_BYTES, KIB, MIB
 
-_CHUNK_BYTES = 32 * KIB  # How much is encoded or sent at once.
+_CHUNK_BYTES = 32 * KIB  # How much is encoded at once.
+_SEND_BYTES = 256 * KIB  # How much is handed to the transport at once.
 # Smaller elements are buffered instead of deferred. The RPC handler that built the response has
 # already counted a fixed overhead per element against the user's memory limit. That overhead is
 # enough to cover an encoded copy of this size.
@@ -108,20 +109,30 @@ class ResponseBody:
             self._size_at_last_yield = self.size
             await asyncio.sleep(0)
 
-    def chunks(self) -> Iterator[bytes]:
+    def chunks(self) -> Iterator[memoryview]:
         """Yield the bytes to send, reducing the account's charge as memory is freed."""
         message_bytes = self.account.response_bytes
         while self._pieces:
-            buffer = bytearray()
-            while self._pieces and len(buffer) < _CHUNK_BYTES:
-                buffer += self._pop_piece()
+            buffer = memoryview(self._pop_pieces())
             if self._deferred_count:  # Deferred elements keep the whole message alive.
                 self.account.resize_response(message_bytes + len(buffer))
             else:
                 self.account.resize_response(self.size)
-            for start in range(0, len(buffer), _CHUNK_BYTES):
-                yield bytes(buffer[start : start + _CHUNK_BYTES])
+            for start in range(0, len(buffer), _SEND_BYTES):
+                yield buffer[start : start + _SEND_BYTES]
             self.size -= len(buffer)
+
+    def _pop_pieces(self) -> bytes:
+        """Remove and join the next small pieces, or remove one large piece without copying it."""
+        pieces: list[bytes | bytearray] = []
+        size = 0
+        while self._pieces and size < _CHUNK_BYTES:
+            piece = self._pieces[0]
+            if pieces and isinstance(piece, bytes) and len(piece) > _SEND_BYTES:
+                break
+            pieces.append(self._pop_piece())
+            size += len(pieces[-1])
+        return b"".join(pieces)
 
     def _pop_piece(self) -> bytes | bytearray:
         piece = self._pieces.popleft()

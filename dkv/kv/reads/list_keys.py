@@ -168,7 +168,7 @@ class _PageReader:
         return b""
 
     def _add_hot_keys(self, keys: list[bytes]) -> int:
-        """Add keys for as long as they are protected in the cache and fit, and return how many.
+        """Add keys for as long as they are cached and fit, and return how many.
 
         This is only a shortcut, which saves several function calls per key.
         """
@@ -176,11 +176,13 @@ class _PageReader:
         keys = keys[: self._op.limit - len(self.items)]
         items = []
         size_bytes = 0
-        for packed in state.read_cache.get_protected(keys, state.key_index.get_many(keys)):
+        for packed in state.read_cache.peek_many(keys, state.key_index.get_many(keys)):
             if packed.version_id > self._snapshot_id or size_bytes >= self.remaining_bytes:
                 break
             items.append(packed.to_list_item(self._op.full))
             size_bytes += packed.size_bytes
+        if items and not self._is_large_scan(size_bytes // len(items)):
+            state.read_cache.record_reads(keys[: len(items)])
         self.items += items
         self.remaining_bytes -= size_bytes
         state.budget.charge(len(keys) + size_bytes // KIB)
@@ -306,14 +308,20 @@ class _PageReader:
         return self._last_key
 
     def _is_large_scan(self, typical_item_bytes: int) -> bool:
-        """Return whether the client is paging through a range that is larger than the cache."""
+        """Return whether the client is paging through a range that is larger than the cache.
+
+        etcd clients have no page token: they ask for the rest of the range at the revision of the
+        first page. That rest shrinks until it fits, so the end of a large range stays cached.
+        """
         state = self._state
-        if not self._op.token:
+        if not (self._op.token or self._op.revision):
             return False
         if self._range_key_count is None:
             self._range_key_count = state.keys.live.count(self._op.start, self._op.end or None)
             state.budget.charge(self._range_key_count // _COUNTED_KEYS_PER_US)
-        return not state.read_cache.could_hold(self._range_key_count, typical_item_bytes)
+        # Without room for the first page and for other keys, the end would evict itself.
+        headroom = self._range_key_count // 6 if self._op.revision else 0
+        return not state.read_cache.could_hold(self._range_key_count + headroom, typical_item_bytes)
 
     def _cache_if_latest(self, version: Version) -> None:
         latest = self._state.key_index.get(version.key)

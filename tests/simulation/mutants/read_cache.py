@@ -33,7 +33,7 @@ READ_CACHE = (
         "hot_keys_serve_overwritten_value",
         "The shortcut for frequently listed keys returns values that have been overwritten.",
         fault_profiles.TRANSACTIONS,
-        (Edit(ReadCache, "get_protected", "entry.latest != latest", "False"),),
+        (Edit(ReadCache, "peek_many", "entry.latest != latest", "False"),),
     ),
     Mutant(
         "hot_keys_serve_past_revision",

@@ -47,19 +47,21 @@ def benchmark(directory: Path, *options: str) -> Iterator[subprocess.Popen[str]]
     [
         ("clients", QUICK_ROWS, 0.01),
         ("raw", ["get@1"], 0.5),
+        pytest.param("kubernetes", ["list@1", "update@64"], 1, marks=pytest.mark.long),
         pytest.param("clients", ALL_ROWS, 0.01, marks=pytest.mark.long),
     ],
 )
 def test_workloads_run_on_both_systems(
     tmp_path: Path, table: str, rows: list[str], seconds: float
 ) -> None:
-    options = [f"--seconds={seconds}", "--only", "dkv", "etcd", "--rows", *rows]
+    systems = ["port" if table == "kubernetes" else "dkv", "etcd"]
+    options = [f"--seconds={seconds}", "--only", *systems, "--rows", *rows]
     with benchmark(tmp_path, *options) as process:
         output, _ = process.communicate()
     assert process.returncode == 0, output
     measured = json.loads((tmp_path / "bench.json").read_text())["tables"][table]
     assert [row["name"] for row in measured] == rows
-    assert all(list(row["systems"]) == ["dkv", "etcd"] for row in measured)
+    assert all(list(row["systems"]) == systems for row in measured)
     markdown = (tmp_path / "bench.md").read_text()
     assert markdown in output
     assert all(f"| `{name}`: " in markdown for name in rows)

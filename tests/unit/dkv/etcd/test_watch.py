@@ -548,3 +548,19 @@ async def test_queued_response_holds_no_protobuf_arena(port: WatchFixture) -> No
     assert not any(isinstance(field, pb.WatchResponse) for field in entry)
     assert await stream.pop_response() == pb.WatchResponse(header=port.node.header(7), watch_id=1)
     stream.close()
+
+
+@with_watch_port
+async def test_many_watches_of_one_range_get_a_batch_in_one_response(port: WatchFixture) -> None:
+    crowd = port.stream()
+    for number in range(20):
+        await crowd.create(b"k", prev_kv=bool(number % 2))
+    lone = port.stream()
+    await lone.create(b"k", range_end=b"l")
+    # The client sends both puts in one request, so the feed receives them together.
+    await asyncio.gather(port.kv.put(b"k", b"1"), port.kv.put(b"k", b"2"))
+    for _ in range(20):
+        response = await crowd.read()
+        assert event_revisions([response]) == [(b"k", 2), (b"k", 3)]
+        assert ("prev_kv" in response["events"][1]) == bool(response["watch_id"] % 2)
+    assert event_revisions([await lone.read()]) == [(b"k", 2)]

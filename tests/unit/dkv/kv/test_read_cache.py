@@ -132,6 +132,18 @@ def test_paging_through_large_range_bypasses_cache(replica: DiskReplica, full: b
     assert not replica.list_page(0, 10)
 
 
+def test_paging_by_revision_keeps_most_of_slightly_too_large_range(replica: DiskReplica) -> None:
+    """If all pages were cached, each would be evicted just before the next scan needs it."""
+    for _ in range(3):
+        cached_pages = 0
+        for first in range(0, 320, 10):
+            replica.store.chunk_reads = []
+            revision = replica.state.revision if first else 0
+            replica.read("list", start=KEYS[first], end=KEYS[320], limit=10, revision=revision)
+            cached_pages += not replica.store.chunk_reads
+    assert cached_pages >= 20
+
+
 def test_reading_ahead_of_tiny_values_takes_short_steps(replica: DiskReplica) -> None:
     """The chunks of the first few keys hold the whole page."""
     keys = [b"tiny%04d" % number for number in range(3_000)]
