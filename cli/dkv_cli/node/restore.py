@@ -17,6 +17,7 @@ from dkv.formatting.text import format_count
 from dkv.host.clock import now_ms
 from dkv.host.files import input_name
 from dkv.ids import ClusterSeed, check_name
+from dkv.kv.access import Access, unpack_access
 from dkv.kv.access_summary import access_summary
 from dkv.kv.revision_gaps import clock_revision
 from dkv.limits import MAX_RESTORE_AHEAD_HOURS
@@ -283,6 +284,7 @@ def restore_member(
     click.echo(
         f"access      {grants}, {revocations}; reapply any revocations made since the backup"
     )
+    _print_users(unpack_access(summary.header.access), is_secured=bool(seed.authority))
     click.echo(
         f"limits      --value-bytes-max {limits.value_bytes_max} "
         f"--request-bytes-max {limits.request_bytes_max}"
@@ -299,6 +301,17 @@ def restore_member(
             "on all members before you start the cluster"
         )
     click.echo(f"salt        {seed.salt.hex()}")
+
+
+def _print_users(access: Access, *, is_secured: bool) -> None:
+    if access.users or access.roles:
+        users = format_count(len(access.users), "user")
+        click.echo(f"etcd        {users}, {format_count(len(access.roles), 'role')}")
+    if access.auth_enabled and not is_secured:
+        print_note(
+            "warning: the backup has authentication enabled, but a node with --insecure cannot "
+            "authenticate users; restore with --certs to enforce their permissions"
+        )
 
 
 def _parse_salt(text: str) -> bytes:

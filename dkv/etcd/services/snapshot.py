@@ -116,8 +116,10 @@ def _create_writer(call: Call, header: BackupHeader, metadata: Mapping[str, Any]
     """Convert everything but the keys, and log what etcd would not restore."""
     settings = call.node.settings
     access = unpack_access(header.access)
-    # --etcd-open gives anonymous callers all keys, but not the password hashes.
-    if settings.keys and not call.user and any(user.password for user in access.users.values()):
+    # With --etcd-open, anonymous callers manage the users that etcdctl has created, as in etcd. The
+    # password hashes of those that dkvctl has created remain secret.
+    native_users = [user for name, user in access.users.items() if name not in access.user_roles]
+    if settings.keys and not call.user and any(user.password for user in native_users):
         raise permission_denied()
     warnings: list[str] = []
     auth = export_access(access, not (settings.is_open or settings.shared_user), warnings)

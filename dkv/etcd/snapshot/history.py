@@ -42,6 +42,8 @@ class History:
         revision: The store's revision.
         compacted: The oldest revision that can be read or watched after the conversion.
         oversized_revision: The last revision with too many changes, or 0.
+        missing_revision: The last revision that has no row although a later one does, or 0.
+        id_sum: The sum of the version ids of all rows.
         largest_value_bytes: The size of the largest value, if above `limits`; otherwise the limit.
     """
 
@@ -50,9 +52,16 @@ class History:
         self._max_key_bytes = limits.key_bytes_max
         self.oversized_revision = 0
         self.largest_value_bytes = limits.value_bytes_max
+        self.missing_revision = 0
+        self.id_sum = 0
         revision = 1
         for key, value in database.items(layout.KEYS):
+            previous_revision = revision
             revision, sub_revision, _ = layout.unpack_revision(key)
+            if revision > previous_revision + 1:
+                self.missing_revision = revision - 1
+            if value:
+                self.id_sum += id_at(revision, sub_revision)
             if sub_revision >= MAX_SUB_REVISIONS:
                 self.oversized_revision = revision
             if len(value) > self.largest_value_bytes:

@@ -26,6 +26,7 @@ from dkv.host.text import quote_key
 from dkv.ids import CLUSTER_ID_BYTES
 from dkv.kv.leases import NO_OWNER
 from dkv.kv.reads.backup import BackupLease
+from dkv.kv.store import SUM_MASK
 from dkv.kv.version import Version, version_bytes
 from dkv.limits import (
     MAX_LEASE_ID,
@@ -84,6 +85,7 @@ class SnapshotReader:
             self._check_buckets()
             saved = self._read_saved_header()
             self._history = History(self._database, saved.limits)
+            self._check_history(saved)
             self.header = self._build_header(saved)
 
     def versions(self) -> Iterator[list[Version]]:
@@ -159,32 +161,43 @@ class SnapshotReader:
             raise CorruptFileError("dkv's header is malformed, or from a newer version") from None
         return header
 
-    def _build_header(self, saved: BackupHeader) -> BackupHeader:
+    def _check_history(self, saved: BackupHeader) -> None:
         history = self._history
         if history.revision < saved.revision:
             raise CorruptFileError(f"the revisions after {history.revision} are missing")
+        if history.missing_revision > max(history.compacted, saved.revision):
+            self.warnings.append(
+                f"revision {history.missing_revision} is missing although it was not compacted; "
+                "the database may be damaged, so check the data"
+            )
         if history.oversized_revision:
             self.warnings.append(
                 f"history before revision {history.compacted} is not restored, because revision "
                 f"{history.oversized_revision} changed more than {MAX_SUB_REVISIONS} keys"
             )
+
+    def _build_header(self, saved: BackupHeader) -> BackupHeader:
         header = _DEFAULT_HEADER._replace(
-            revision=history.revision,
-            compacted=history.compacted,
+            revision=self._history.revision,
+            compacted=self._history.compacted,
             limits=self._fit_limits(saved.limits),
-            access=saved.access,
             leases=self._read_leases(saved),
             gaps=saved.gaps,
         )
         # dkv leaves the member list empty, and etcd fills it when it restores the file.
-        if saved is _DEFAULT_HEADER or any(self._database.items(layout.MEMBERS)):
+        is_from_etcd = saved is _DEFAULT_HEADER or any(self._database.items(layout.MEMBERS))
+        if is_from_etcd:
             access = import_access(read_auth(self._database), saved.access, self.warnings)
             return header._replace(access=access)
+        if self._history.id_sum & SUM_MASK != saved.row_sum:
+            raise CorruptFileError("some key versions are missing")
         # As in dkv's own format, leases without keys expire. A client may have acquired a lock with
         # such a lease after the snapshot, and must find out that the lock is gone.
         if (unused_count := len(header.leases) - len(saved.leases)) > 0:
             self.warnings.append(f"{format_count(unused_count, 'lease')} without keys will expire")
-        return header._replace(cluster=saved.cluster, wall=saved.wall, leases=saved.leases)
+        return header._replace(
+            cluster=saved.cluster, wall=saved.wall, leases=saved.leases, access=saved.access
+        )
 
     def _fit_limits(self, limits: ClusterLimits) -> ClusterLimits:
         """Raise the limits if etcd, with a higher --max-request-bytes, has stored larger values."""

@@ -3,12 +3,13 @@
 import shutil
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import grpc
 import pytest
 
+from dkv.etcd.errors import EtcdError
 from tests.support.etcd.clients import GrpcClient
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import WAIT_TIMEOUT_S
@@ -34,7 +35,8 @@ def real_etcd(directory: Path, *options: str, second_url: str = "") -> Iterator[
         try:
             with GrpcClient(address) as etcd:
                 grpc.channel_ready_future(etcd.channel).result(WAIT_TIMEOUT_S)
-                etcd("KV.Range", key=b"health")
+                with suppress(EtcdError):  # A restored etcd may require a login.
+                    etcd("KV.Range", key=b"health")
             yield address
         finally:
             process.kill()

@@ -11,6 +11,7 @@ import pytest
 from tests.support.etcd.clients import GrpcClient
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.etcd.messages import MessageDict
+from tests.support.etcd.secured import SecuredEtcdCluster
 from tests.support.processes.restore import restore
 from tests.system.etcd.etcdctl import Etcdctl, needs_etcdctl
 from tests.system.etcd.real_etcd import real_etcd
@@ -107,3 +108,54 @@ def test_a_raw_database_that_ends_with_a_huge_deletion(tmp_path: Path) -> None:
             assert watch_all(etcd, last)["canceled"]
             assert watch_all(etcd, last + 1)["events"][0]["kv"]["key"] == b"next"
             assert watch_all(etcd, last + 2)["canceled"]
+
+
+def check_permissions(address: str, *options: str) -> None:
+    app = Etcdctl(address, "--user=app:sesame", *options)
+    app("put app/key value")
+    app("get shared")
+    for line in ("put shared value", "get shared2", "get inbox"):
+        assert "denied" in app(line, fails=True)
+    Etcdctl(address, *options)("get app/key", fails=True)
+
+
+def test_users_keep_their_passwords_and_permissions(tmp_path: Path) -> None:
+    with real_etcd(tmp_path / "etcd", "--bcrypt-cost=4") as address:
+        for line in (
+            "user add root:secret",
+            "user add app:sesame",
+            "role add web",
+            "role grant-permission web readwrite app/ --prefix",
+            "role grant-permission web read shared",
+            "role grant-permission web write inbox",
+            "user grant-role app web",
+            "auth enable",
+            f"--user=root:secret snapshot save {tmp_path}/in.db",
+        ):
+            Etcdctl(address)(line)
+    with SecuredEtcdCluster(tmp_path / "dkv", 1) as store:
+        assert "role web loses its write-only" in restore(store, tmp_path / "in.db", "n1").stderr
+        store.serve()
+        check_permissions(store.address(), f"--cacert={store.ca}")
+        etcdctl = Etcdctl(store.address(), f"--cacert={store.ca}")
+        store.ctl("access user auditor --role reader")
+        etcdctl("--user=root:secret user passwd auditor --interactive=false", "sesame\n")
+        save = f"snapshot save {tmp_path}/out.db"
+        etcdctl(save, fails=True)
+        assert "denied" in etcdctl(f"--user=auditor:sesame {save}", fails=True)
+        etcdctl(f"--user=root:secret {save}")
+    with restored_etcd(tmp_path / "out.db") as address:
+        check_permissions(address)
+        auditor = Etcdctl(address, "--user=auditor:sesame")
+        assert auditor("get app/key") == ["app/key", "value"]
+        assert "denied" in auditor("put app/key other", fails=True)
+        Etcdctl(address, "--user=root:secret")("user delete app")
+
+
+def test_an_open_port_does_not_give_away_password_hashes(tmp_path: Path) -> None:
+    with SecuredEtcdCluster(tmp_path / "dkv", 1, "--etcd-open") as store:
+        etcdctl = Etcdctl(store.serve().address(), f"--cacert={store.ca}")
+        etcdctl("user add app:sesame")
+        etcdctl(f"snapshot save {tmp_path}/out.db")
+        store.ctl("access user boss --role admin --password-stdin", "secret\n")
+        assert "denied" in etcdctl(f"snapshot save {tmp_path}/out.db", fails=True)
