@@ -157,5 +157,5 @@ def test_an_open_port_does_not_give_away_password_hashes(tmp_path: Path) -> None
         etcdctl = Etcdctl(store.serve().address(), f"--cacert={store.ca}")
         etcdctl("user add app:sesame")
         etcdctl(f"snapshot save {tmp_path}/out.db")
-        store.ctl("access user boss --role admin --password-stdin", "secret\n")
+        store.ctl("access user boss --role admin --password", "secret\n")
         assert "denied" in etcdctl(f"snapshot save {tmp_path}/out.db", fails=True)
