@@ -471,16 +471,19 @@ def tail(fields: dict[str, Any]) -> CallSpec[TailPage]:
     return CallSpec(ops.operation("tail", **arguments), raw_result)
 
 
+def _name_arguments(op: str, args: tuple[Any, ...]) -> dict[str, Any]:
+    names = [argument.name for argument in ops.OPERATIONS[op].arguments[: len(args)]]
+    if len(names) < len(args):
+        raise TypeError(f"operation {op} takes at most {len(names)} arguments ({len(args)} given)")
+    return dict(zip(names, args, strict=True))
+
+
 def execute(op: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallSpec[Any]:
     """Build any operation from its name and arguments."""
     if op not in ops.OPERATIONS:
         raise TypeError(f"unknown operation {op!r}")
-    names = [argument.name for argument in ops.OPERATIONS[op].arguments[: len(args)]]
-    if len(names) < len(args):
-        raise TypeError(f"operation {op} takes at most {len(names)} arguments ({len(args)} given)")
-    positional = dict(zip(names, args, strict=True))
-    # Unlike `|`, this raises `TypeError` if an argument is given twice.
-    arguments = dict(**positional, **kwargs)
+    # Unlike `|`, `dict` raises `TypeError` if an argument is given twice.
+    arguments = dict(**_name_arguments(op, args), **kwargs) if args else kwargs
     # With `keep_value` (etcd's `ignore_value`), the node copies the key's current value, which may
     # be large. Nodes therefore accept such a put only in a message of its own.
     kind = UNBATCHED if arguments.get("keep_value") else None

@@ -23,6 +23,7 @@ from dkv.client import RequestError
 from dkv.etcd.auth.authenticator import Authenticator
 from dkv.etcd.budgets import Budget, Budgets, ResourceAccount
 from dkv.etcd.call import Call
+from dkv.etcd.deadlines import Deadlines
 from dkv.etcd.errors import (
     CANCELLED,
     DEADLINE_EXCEEDED,
@@ -157,6 +158,7 @@ class Dispatcher:
         self.budgets = node.singleton(Budgets)
         self._budgets_with_abandoned_bytes: set[Budget] = set()
         self._last_poll_count = node.poll_count
+        self._deadlines = Deadlines()
         # Calls are keyed by their timeout, because expiring the timeout is what aborts a call.
         self._running: dict[asyncio.Timeout, _RunningCall] = {}
         self._abort_errors: dict[asyncio.Timeout, EtcdError] = {}
@@ -203,7 +205,7 @@ class Dispatcher:
         timeout = DEFAULT_REQUEST_TTL_MS / 1000
         if metadata.timeout is not None and not method.streams_responses:
             timeout = min(max(metadata.timeout, 0.001), MAX_REQUEST_TTL_MS / 1000)
-        deadline = asyncio.timeout(metadata.timeout)
+        deadline = self._deadlines.create(metadata.timeout)
         connection = metadata.connection
         account = ResourceAccount(connection.account.budget, partial(self._evict, deadline, method))
         # Schedule this task, and the tasks that it starts, within the account's budget.
@@ -251,6 +253,7 @@ class Dispatcher:
             raise EtcdError(INTERNAL, text) from None
         finally:
             del self._running[deadline]
+            self._deadlines.discard(deadline)
             self._abort_errors.pop(deadline, None)
             account.close()
             TASK_OWNER.reset(previous_owner)

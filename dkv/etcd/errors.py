@@ -79,6 +79,12 @@ def no_leader() -> EtcdError:
     return _NO_LEADER.to_error()
 
 
+def message_too_large(size: int, max_bytes: int) -> EtcdError:
+    """Return gRPC's error for a request of `size` bytes that exceeds the limit."""
+    text = f"grpc: received message larger than max ({size} vs. {max_bytes})"
+    return EtcdError(RESOURCE_EXHAUSTED, text)
+
+
 def too_many_requests() -> EtcdError:
     """Return etcd's `ErrGRPCRequestTooManyRequests`."""
     return _TOO_MANY.to_error()

@@ -18,6 +18,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from math import isfinite
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from dkv.client import AsyncClient, Code, RequestError
@@ -38,6 +39,9 @@ from dkv.etcd.results import UNKNOWN_ACCESS_VERSION, WatchResult
 from dkv.etcd.scheduler import create_shared_task
 from dkv.ids import ETCD_PORT_NAME, is_valid_user_name
 from dkv.kv.access import ANONYMOUS_KEY, UNRESTRICTED, User, access_from_dict
+from dkv.ids import is_valid_name
+from dkv.kv.access import UNRESTRICTED, User, access_from_dict
+from dkv.limits import ETCD_MAX_CONNECTIONS
 from dkv.limits import MAX_NAME_BYTES
 from dkv.messages.entries import Caller
 from dkv.release import FEATURE_LEVEL_4
@@ -325,7 +329,7 @@ class Authenticator:
         if not self._access.user_role(name):
             command = f"dkvctl access user {name} --role ROLE"
             return f"the user does not exist; create it with `{command}`"
-        is_expired = self._clock() >= ssl.cert_time_to_seconds(certificate["notAfter"])
+        is_expired = self._clock() >= _parse_certificate_time(certificate["notAfter"])
         return (
             f"it has {'expired' if is_expired else 'been revoked'}; issue a new one with "
             f"`dkvctl certs renew {name}` or your external CA"
@@ -468,9 +472,14 @@ def common_name(certificate: Mapping[str, Any]) -> str:
 
 
 def _certificate_credential(certificate: Mapping[str, Any], user: str) -> _Credential:
-    start_s = ssl.cert_time_to_seconds(certificate["notBefore"])
-    expiry_s = ssl.cert_time_to_seconds(certificate["notAfter"])
+    start_s = _parse_certificate_time(certificate["notBefore"])
+    expiry_s = _parse_certificate_time(certificate["notAfter"])
     return _Credential(user, max(start_s, 0) * 1_000, expiry_s=expiry_s)
+
+
+@lru_cache(maxsize=2 * ETCD_MAX_CONNECTIONS)  # Every call needs two dates, and parsing is slow.
+def _parse_certificate_time(text: str) -> int:
+    return ssl.cert_time_to_seconds(text)
 
 
 def _invalid_token() -> EtcdError:

@@ -6,7 +6,7 @@ from google.protobuf.message import Message
 
 from dkv.etcd.budgets import ResourceAccount
 from dkv.etcd.dispatcher import Dispatcher, parse_metadata
-from dkv.etcd.errors import INVALID_ARGUMENT, RESOURCE_EXHAUSTED, UNIMPLEMENTED, EtcdError
+from dkv.etcd.errors import INVALID_ARGUMENT, UNIMPLEMENTED, EtcdError, message_too_large
 from dkv.etcd.proto.methods import METHODS, Method
 from dkv.etcd.services.registry import unsupported_method_error
 from dkv.etcd.transport.http2 import Stream
@@ -66,10 +66,9 @@ class _Exchange:
                 raise EtcdError(UNIMPLEMENTED, "etcdserver: not supported by dkv: compression")
             size = int.from_bytes(stream.unread[1:_PREFIX_BYTES])
             if size > max_bytes:
-                text = f"grpc: received message larger than max ({size} vs. {max_bytes})"
-                raise EtcdError(RESOURCE_EXHAUSTED, text)
+                raise message_too_large(size, max_bytes)
             end = _PREFIX_BYTES + size
-            if await stream.wait_for(end):
+            if len(stream.unread) >= end or await stream.wait_for(end):
                 return decode_request(self._method.request, stream.take(_PREFIX_BYTES, end))
         if stream.unread:
             raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the request is truncated")

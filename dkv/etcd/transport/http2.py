@@ -230,6 +230,12 @@ class Stream:
             if unsent := self._send_some(memoryview(chunk)):
                 await self._send_when_unblocked(unsent, body.account)
 
+    def send_continue(self) -> None:
+        """Ask for the body of a request that has the header `Expect: 100-continue`."""
+        self._check_open()
+        self._session.send_headers(self.id, ((b":status", b"100"),))
+        self._server.flush()
+
     def finish(self, headers: Headers = ()) -> None:
         """End the response. `headers` are its trailers, or its headers if it has not begun."""
         self._check_open()
@@ -242,7 +248,6 @@ class Stream:
 
     def _send_some(self, data: memoryview) -> memoryview:
         """Send as much as flow control and the socket allow, and return the rest."""
-        self._check_open()
         session = self._session
         while data and self._server.is_writable:
             size = min(session.local_flow_control_window(self.id), session.max_outbound_frame_size)
@@ -264,6 +269,7 @@ class Stream:
                     waiter = asyncio.get_running_loop().create_future()
                     self._server.blocked[self.id] = waiter
                     await waiter
+                    self._check_open()
                     data = self._send_some(data)
         finally:
             self._server.blocked.pop(self.id, None)
@@ -309,7 +315,7 @@ class Stream:
         self.task = None
         self.connection.account.charge(-CALL_BYTES - len(self.unread))
         self.unread.clear()
-        if self._is_open():
+        if not (self._is_finished and self.at_eof) and self._is_open():
             # After a complete response, this only asks the client to stop sending (RFC 9113 §8.1).
             code = ErrorCodes.NO_ERROR if self._is_finished else ErrorCodes.INTERNAL_ERROR
             self._session.reset_stream(self.id, code)

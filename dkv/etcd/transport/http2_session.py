@@ -16,7 +16,7 @@ from dkv.limits import ETCD_MAX_HEADER_BYTES, ETCD_MAX_STREAMS, MIB
 Headers = tuple[tuple[bytes, bytes], ...]
 
 _WINDOW_BYTES = 4 * MIB  # The largest request fits, so a client never waits for a round trip.
-_STREAMS_PER_COUNT = 16
+_MIN_STREAMS_PER_COUNT = 16
 _SETTINGS = {
     SettingCodes.MAX_CONCURRENT_STREAMS: ETCD_MAX_STREAMS,
     SettingCodes.MAX_HEADER_LIST_SIZE: ETCD_MAX_HEADER_BYTES,
@@ -57,7 +57,7 @@ class Http2Session(H2Connection):
         if len(self.streams) < self._recount_at:
             return len(self.streams)
         count = super().open_inbound_streams
-        self._recount_at = min(count + _STREAMS_PER_COUNT, ETCD_MAX_STREAMS)
+        self._recount_at = min(2 * count + _MIN_STREAMS_PER_COUNT, ETCD_MAX_STREAMS)
         return count
 
 

@@ -33,23 +33,12 @@ from dkv.etcd.errors import (
 from dkv.etcd.proto.methods import METHODS, Method
 from dkv.etcd.proto.reflection import estimate_message_bytes
 from dkv.etcd.transport.connection import CALL_BYTES, IO_CHUNK_BYTES, Connection
+from dkv.etcd.errors import message_too_large
+from dkv.etcd.transport.json_calls import METHODS_BY_PATH, JsonExchange, encode_error, http_status
 from dkv.etcd.transport.json_codec import dump, from_json, write_json
 from dkv.etcd.transport.response_body import ResponseBody
 from dkv.limits import ETCD_MAX_HEADER_BYTES
 
-_METHODS_BY_PATH = {path: method for method in METHODS.values() for path in method.json_paths}
-_HTTP_STATUS_BY_GRPC_CODE = {
-    INVALID_ARGUMENT: 400,
-    DEADLINE_EXCEEDED: 504,
-    NOT_FOUND: 404,
-    PERMISSION_DENIED: 403,
-    RESOURCE_EXHAUSTED: 429,
-    FAILED_PRECONDITION: 412,  # As in etcd 3.4. Later versions return 400.
-    OUT_OF_RANGE: 400,
-    UNIMPLEMENTED: 501,
-    UNAVAILABLE: 503,
-    UNAUTHENTICATED: 401,
-}
 _JSON_HEADERS = {"Content-Type": "application/json"}
 
 
@@ -86,7 +75,7 @@ class JsonGateway:
         body = _RequestBody(request, connection)
         connection.account.charge(CALL_BYTES)
         try:
-            method = _METHODS_BY_PATH.get(request.path)
+            method = METHODS_BY_PATH.get(request.path)
             response: web.StreamResponse
             if method is None:
                 response = await self._serve_endpoint(request, connection)
@@ -97,7 +86,6 @@ class JsonGateway:
             await body.skip_rest(response)
             return response
         finally:
-            body.release()
             connection.account.charge(-CALL_BYTES)
 
     async def _serve_endpoint(
@@ -112,7 +100,7 @@ class JsonGateway:
     async def _serve_call(
         self, method: Method, request: web.BaseRequest, connection: Connection, body: "_RequestBody"
     ) -> web.StreamResponse:
-        exchange = _Exchange(method, request, body)
+        exchange = _Exchange(method, connection, request, body)
         metadata = None
         try:
             metadata = parse_metadata(connection, method, request.headers)
@@ -122,57 +110,43 @@ class JsonGateway:
             connection.abort()
             return exchange.response
         except EtcdError as error:
-            code = error.code
-            message = error.message
-        status = HTTPStatus(_HTTP_STATUS_BY_GRPC_CODE.get(code, 500))
-        if method.streams_responses and metadata is not None and not body.is_invalid:
+            is_valid = metadata is not None and not exchange.is_request_invalid
+            is_stream = method.streams_responses and is_valid
+            status = http_status(error)
+            content = encode_error(error, is_stream)
+        finally:
+            exchange.release()
+        if is_stream:
             if not exchange.response.prepared:
                 exchange.response.set_status(status)
-            # Clients expect either etcd 3.5's fields or etcd 3.6's `code`.
-            details = {
-                "grpc_code": code,
-                "http_code": status,
-                "message": message,
-                "http_status": status.phrase,
-                "code": code,
-            }
             with suppress(ConnectionError):
-                await exchange.write(dump({"error": details}) + b"\n")
+                await exchange.write(content)
         elif exchange.response.prepared:
             connection.abort()  # This is the only way to signal that the body is incomplete.
         else:
-            return _json_response({"error": message, "message": message, "code": code}, status)
+            return web.Response(status=status, body=content, headers=_JSON_HEADERS)
         return exchange.response
 
 
-class _Exchange:
+class _Exchange(JsonExchange):
     """Receives and sends the messages of one HTTP request, as a `dispatcher.Exchange`."""
 
-    def __init__(self, method: Method, request: web.BaseRequest, body: "_RequestBody") -> None:
+    def __init__(self, method: Method, connection: Connection, request: web.BaseRequest, body: "_RequestBody") -> None:
+        super().__init__(method, connection)
         # aiohttp keeps the last response until the connection's next request. A `web.Response`
         # would hold its body in memory all that time, but a `StreamResponse` does not.
         self.response = web.StreamResponse(headers=_JSON_HEADERS)
-        self._method = method
         self._request = request
         self._body = body
 
-    async def receive(self, max_bytes: int) -> Message | None:
-        # JSON with base64 is larger than the equivalent protobuf.
-        message = await self._body.next_message(self._method.request, max_bytes * 3 // 2)
-        if message is None and not self._method.streams_requests:
-            return self._method.request()
-        return message
-
-    async def encode(self, response: Message, account: ResourceAccount) -> ResponseBody:
-        # `may_defer` lets the body encode large list elements only when they are sent. That saves
-        # no memory for a streaming method, because `send` joins each response into one line.
-        body = ResponseBody(account, may_defer=not self._method.streams_responses)
-        if self._method.streams_responses:
-            body.append(b'{"result":')
-        await write_json(response, body)
-        if self._method.streams_responses:
-            body.append(b"}\n")
-        return body
+    async def _read_into(self, body: bytearray, max_bytes: int) -> None:
+        self._body.invite()
+        while chunk := await self._body.read_chunk():
+            size = self._request.content_length or len(body) + len(chunk)
+            if size > max_bytes:
+                raise message_too_large(size, max_bytes)
+            self._charge(len(chunk))
+            body += chunk
 
     async def send(self, body: ResponseBody) -> None:
         # No timeout is needed here. If the client stops reading, the whole connection stalls, and
@@ -197,38 +171,12 @@ class _RequestBody:
     """The body of an HTTP request. It is read only when a message is needed."""
 
     def __init__(self, request: web.BaseRequest, connection: Connection) -> None:
-        self.is_invalid = False
         self._request = request
         self._connection = connection
-        self._messages: list[Message] | None = None  # In reverse order.
-        self._charged_bytes = 0
         self._awaits_continue = (
             request.version == HttpVersion11
             and request.headers.get("Expect", "").lower() == "100-continue"
         )
-
-    async def next_message(self, message_type: type[Message], max_bytes: int) -> Message | None:
-        """Return the next request, or None after the last. Raises `EtcdError` if it is invalid."""
-        if self._messages is None:
-            text = bytearray()
-            try:
-                await self._read_into(text, max_bytes)
-                self._messages = from_json(message_type, text)[::-1]
-            except EtcdError:
-                self.is_invalid = True
-                raise
-            finally:
-                # Free the buffer explicitly. aiohttp keeps exceptions, and their tracebacks would
-                # keep this function's local variables alive.
-                text.clear()
-                self.release()
-            # Charge only the messages that stay queued here. The last element is returned now, and
-            # the dispatcher charges for it.
-            self._charge(sum(map(estimate_message_bytes, self._messages[:-1])))
-        if not self._messages:
-            self.release()
-            return None
-        return self._messages.pop()
 
     async def skip_rest(self, response: web.StreamResponse) -> None:
         """If the body is unread, send the response and then discard the body.
@@ -242,31 +190,18 @@ class _RequestBody:
         try:
             await response.prepare(self._request)
             await response.write_eof()
-            while await self._read_chunk():
+            while await self.read_chunk():
                 pass
         except (EtcdError, ConnectionError):
             response.force_close()
 
-    def release(self) -> None:
-        self._charge(-self._charged_bytes)
-
-    def _charge(self, size: int) -> None:
-        self._charged_bytes += size
-        self._connection.account.charge(size)
-
-    async def _read_into(self, body: bytearray, max_bytes: int) -> None:
+    def invite(self) -> None:
+        """Ask for the body, if the client waits for that."""
         if self._awaits_continue:
             self._awaits_continue = False
             self._connection.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-        while chunk := await self._read_chunk():
-            size = self._request.content_length or len(body) + len(chunk)
-            if size > max_bytes:
-                text = f"grpc: received message larger than max ({size} vs. {max_bytes})"
-                raise EtcdError(RESOURCE_EXHAUSTED, text)
-            self._charge(len(chunk))
-            body += chunk
 
-    async def _read_chunk(self) -> bytes:
+    async def read_chunk(self) -> bytes:
         try:
             chunk = await self._request.content.readany()
         except (HttpProcessingError, web.RequestPayloadError):

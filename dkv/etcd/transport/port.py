@@ -9,7 +9,8 @@ from typing import Any
 from dkv.etcd.dispatcher import Dispatcher
 from dkv.etcd.logging_config import throttled_logger
 from dkv.etcd.transport.connection import Connection, Connections
-from dkv.etcd.transport.grpc_server import serve_grpc
+from dkv.etcd.transport.grpc_server import is_grpc, serve_grpc
+from dkv.etcd.transport.json_http2 import serve_json
 from dkv.etcd.transport.http2 import Http2Server, Stream
 from dkv.etcd.transport.json_gateway import JsonGateway
 from dkv.host.resources import request_open_files
@@ -118,7 +119,8 @@ class Port:
         return Http2Server(connection, self._serve_stream) if is_http2 else self._json.protocol()
 
     def _serve_stream(self, stream: Stream) -> Awaitable[None]:
-        return serve_grpc(self._dispatcher, stream)
+        serve = serve_grpc if is_grpc(stream) else serve_json
+        return serve(self._dispatcher, stream)
 
 
 def _raise_connection_limit() -> int:

@@ -120,7 +120,8 @@ class ServerTls:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.options |= ssl.OP_NO_RENEGOTIATION
-        context.set_alpn_protocols(["http/1.1", "h2"])  # gRPC clients offer only h2.
+        # A proxy that offers both versions may carry gRPC, which needs HTTP/2.
+        context.set_alpn_protocols(["h2", "http/1.1"])
         try:
             # The empty password keeps OpenSSL from prompting for one.
             context.load_cert_chain(self._cert, self._key, password=b"")

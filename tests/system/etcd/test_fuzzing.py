@@ -67,9 +67,13 @@ class SeedRequest:
         # Strip gRPC's 5-byte message prefix.
         self.protobuf = raw.encode_request(name, request)[5:]
         self.path = METHODS[name].json_paths[0].encode()
+        json_headers = {":path": self.path.decode(), "content-type": "application/json"}
+        self.json_header_block = raw.header_block(name, **json_headers)
         self.json = json.dumps(to_json(METHODS[name].request(**request))).encode()
 
     def mutated_http2_call(self, stream: int, random: Random) -> bytes:
+        if random.random() < 0.2:
+            return raw.call(stream, self.json_header_block, mutate(self.json, random))
         body = mutate(self.protobuf, random)
         return raw.call(stream, self.header_block, len(body).to_bytes(5) + body)
 
@@ -121,11 +125,11 @@ async def fuzz_http2(reader: asyncio.StreamReader, send, random: Random, counts:
     pending_calls = _CALLS_PER_CONNECTION
     while pending_calls:
         head = await reader.readexactly(9)
-        await reader.readexactly(int.from_bytes(head[:3]))
+        payload = await reader.readexactly(int.from_bytes(head[:3]))
         frame_type, flags = head[3:5]
-        if frame_type == raw.HEADERS and flags & raw.END_STREAM:
+        if frame_type in (raw.HEADERS, raw.DATA) and flags & raw.END_STREAM:
             pending_calls -= 1
-        elif frame_type == raw.DATA:
+        elif frame_type == raw.DATA and not payload.startswith(b"{"):
             counts["gRPC replies"] += 1
     stream = 2 * _CALLS_PER_CONNECTION + 1
     last = random.choice(ALL_SEEDS).mutated_http2_call(stream, random)

@@ -170,6 +170,8 @@ def test_browser_requests_are_rejected(
     "options",
     [
         ["--http1.0"],
+        ["--http2-prior-knowledge"],
+        ["--http2-prior-knowledge", "-H", "Expect: 100-continue", "--expect100-timeout", "60"],
         ["--http2"],  # asks for an upgrade, as Java's client does
         ["-H", "Transfer-Encoding: chunked"],
         ["-H", "Expect: 100-continue", "--expect100-timeout", "60"],
@@ -184,7 +186,7 @@ def test_curl_puts_a_large_value(
 
 
 @needs_curl
-def test_with_tls_curl_gets_http_1_and_grpc_gets_http_2(tmp_path: Path) -> None:
+def test_curl_and_grpc_work_with_tls(tmp_path: Path) -> None:
     certs = tmp_path / "certs"
     options = [f"--etcd-cert={certs}/n1.etcd.crt", f"--etcd-key={certs}/n1.etcd.key"]
     provision_cluster(certs, ["n1"], etcd=True)
@@ -197,6 +199,19 @@ def test_with_tls_curl_gets_http_1_and_grpc_gets_http_2(tmp_path: Path) -> None:
         url = f"https://{cluster.address()}/v3/kv/range"
         reply = curl("--cacert", certs / "etcd-ca.crt", url, body='{"key": "aw=="}')
         assert json.loads(reply)["kvs"][0]["value"] == b64(LARGE_VALUE)
+
+
+@needs_curl
+@pytest.mark.parametrize(
+    ("options", "padding", "message"),
+    [(["-H", "Origin: null"], 0, "browser requests"), ([], 3 * 2**20, "larger than max")],
+)
+def test_json_over_http2_is_rejected_as_over_http1(
+    shared_node: EtcdCluster, options: list[str], padding: int, message: str
+) -> None:
+    url = f"http://{shared_node.address()}/v3/kv/range"
+    body = '{"key": "aw=="}' + padding * " "
+    assert message in curl("--http2-prior-knowledge", *options, url, body=body)
 
 
 def test_pings_and_unknown_frames_are_accepted_on_idle_connection(shared_node: EtcdCluster) -> None:

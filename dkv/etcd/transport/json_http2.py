@@ -1,0 +1,99 @@
+"""Serves etcd's JSON gateway, and endpoints such as /health, on an HTTP/2 stream."""
+
+from urllib.parse import unquote
+
+from dkv.etcd.budgets import ResourceAccount
+from dkv.etcd.dispatcher import Dispatcher, parse_metadata
+from dkv.etcd.endpoints import HttpEndpoints
+from dkv.etcd.errors import EtcdError, message_too_large
+from dkv.etcd.proto.methods import Method
+from dkv.etcd.transport.http2 import Stream
+from dkv.etcd.transport.http2_session import Headers
+from dkv.etcd.transport.json_calls import METHODS_BY_PATH, JsonExchange, encode_error, http_status
+from dkv.etcd.transport.response_body import ResponseBody
+
+_JSON = "application/json"
+
+
+async def serve_json(dispatcher: Dispatcher, stream: Stream) -> None:
+    """Respond to any request other than gRPC. Raises `ConnectionError` if the client has gone."""
+    path, _, query = stream.headers.get(":path", "").partition("?")
+    path = unquote(path)
+    method = METHODS_BY_PATH.get(path)
+    if method is None:
+        await _serve_endpoint(dispatcher, stream, path, query)
+    elif stream.headers.get(":method") == "POST":
+        await _serve_call(dispatcher, stream, method)
+    else:
+        stream.finish(((b":status", b"405"), (b"allow", b"POST")))
+
+
+async def _serve_endpoint(dispatcher: Dispatcher, stream: Stream, path: str, query: str) -> None:
+    http_method = stream.headers.get(":method", "")
+    stream.headers.clear()
+    endpoints = dispatcher.node.singleton(HttpEndpoints)
+    response = await endpoints.respond(http_method, path, query, stream.connection.certificate)
+    headers = _headers(response.status, response.headers["Content-Type"])
+    if http_method == "HEAD":
+        stream.finish(headers)
+    else:
+        assert isinstance(response.body, bytes)
+        await _finish_with(stream, headers, response.body)
+
+
+async def _serve_call(dispatcher: Dispatcher, stream: Stream, method: Method) -> None:
+    exchange = _Exchange(method, stream)
+    metadata = None
+    try:
+        metadata = parse_metadata(stream.connection, method, stream.headers)
+        stream.headers.clear()
+        await dispatcher.serve(method, metadata, exchange)
+        stream.finish(() if stream.has_sent_headers else _headers(200, _JSON))
+        return
+    except EtcdError as error:
+        is_valid = metadata is not None and not exchange.is_request_invalid
+        status = http_status(error)
+        content = encode_error(error, method.streams_responses and is_valid)
+    finally:
+        exchange.release()
+    # An error cannot follow half a document. The unfinished stream is reset instead.
+    if not exchange.is_sending:
+        await _finish_with(stream, _headers(status, _JSON), content)
+
+
+async def _finish_with(stream: Stream, headers: Headers, content: bytes) -> None:
+    """Send content that belongs to no call, within the same memory limit and stall timeout."""
+    stream.headers.clear()
+    account = ResourceAccount(stream.connection.account.budget, lambda _reason: stream.cancel())
+    try:
+        body = ResponseBody(account)
+        body.append(content)
+        await stream.send(headers, body)
+        stream.finish()
+    finally:
+        account.close()
+
+
+def _headers(status: int, content_type: str) -> Headers:
+    return (b":status", b"%d" % status), (b"content-type", content_type.encode())
+
+
+class _Exchange(JsonExchange):
+    def __init__(self, method: Method, stream: Stream) -> None:
+        super().__init__(method, stream.connection)
+        self.is_sending = False  # Stays set if sending is interrupted.
+        self._stream = stream
+        self._awaits_continue = stream.headers.get("expect", "").lower() == "100-continue"
+
+    async def _read_into(self, body: bytearray, max_bytes: int) -> None:
+        stream = self._stream
+        if self._awaits_continue:
+            stream.send_continue()
+        if await stream.wait_for(max_bytes + 1):
+            raise message_too_large(len(stream.unread), max_bytes)
+        body += stream.take(0, len(stream.unread))
+
+    async def send(self, body: ResponseBody) -> None:
+        self.is_sending = True
+        await self._stream.send(_headers(200, _JSON), body)
+        self.is_sending = False

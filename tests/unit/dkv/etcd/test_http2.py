@@ -1,0 +1,126 @@
+"""The HTTP/2 server against h2's client, without sockets."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from unittest.mock import Mock, patch
+
+import pytest
+from h2 import events
+from h2.connection import H2Connection
+from h2.errors import ErrorCodes
+from h2.settings import SettingCodes
+
+from dkv.etcd.budgets import Budgets
+from dkv.etcd.dispatcher import Dispatcher
+from dkv.etcd.transport.connection import Connections
+from dkv.etcd.transport.http2 import Http2Server, Stream
+from dkv.etcd.transport.json_http2 import serve_json
+from dkv.limits import ETCD_MAX_STREAMS
+from tests.support.etcd.handlers import PortFixture, with_port
+from tests.support.waiting import async_wait_until
+
+
+class Client:
+    """An HTTP/2 client and the server that it is connected to."""
+
+    def __init__(self, budgets: Budgets, serve: Callable[[Stream], Awaitable[None]]) -> None:
+        self.h2 = H2Connection()
+        self.h2.initiate_connection()
+        self.events: list[events.Event] = []
+        self.connection = Connections(10, budgets, Mock()).open()
+        transport = Mock(write=self._receive, is_closing=lambda: False)
+        self.connection.connection_made(transport)
+        self.server = Http2Server(self.connection, serve)
+        self.server.connection_made(self.connection)
+
+    def _receive(self, data: bytes) -> None:
+        self.events += self.h2.receive_data(bytes(data))
+
+    def request(self, method: str = "GET", path: str = "/", body: bytes = b"") -> int:
+        stream_id = self.h2.get_next_available_stream_id()
+        headers = {":method": method, ":path": path, ":scheme": "http", ":authority": "h"}
+        self.h2.send_headers(stream_id, list(headers.items()))
+        self.h2.send_data(stream_id, body, end_stream=True)
+        return stream_id
+
+    def flush(self) -> None:
+        self.server.data_received(self.h2.data_to_send())
+
+    async def wait_for(self, kind: type, count: int = 1) -> list:
+        def matching() -> list:
+            return [event for event in self.events if isinstance(event, kind)]
+
+        self.flush()
+        await async_wait_until(lambda: len(matching()) >= count, f"{kind.__name__} arrives")
+        return matching()
+
+
+async def respond_empty(stream: Stream) -> None:
+    stream.finish(((b":status", b"204"),))
+
+
+def test_stream_that_is_reset_before_it_starts_is_released_and_not_served() -> None:
+    async def scenario() -> None:
+        serve = Mock(side_effect=respond_empty)
+        client = Client(Budgets(), serve)
+        client.h2.reset_stream(client.request(body=b"unread"))
+        client.request()
+        await client.wait_for(events.StreamEnded)
+        assert (serve.call_count, client.connection.account.used_bytes) == (1, 0)
+
+    asyncio.run(scenario())
+
+
+def test_finished_streams_are_forgotten() -> None:
+    async def scenario() -> None:
+        client = Client(Budgets(), respond_empty)
+        for _ in range(200):
+            client.request()
+            client.flush()
+            await asyncio.sleep(0)
+        await client.wait_for(events.StreamEnded, 200)
+        assert len(client.server.session.streams) < 50
+
+    asyncio.run(scenario())
+
+
+def test_client_may_disable_the_header_table() -> None:
+    """nginx does. A client fails unless the next header block confirms the new size."""
+
+    async def scenario() -> None:
+        client = Client(Budgets(), respond_empty)
+        await client.wait_for(events.SettingsAcknowledged)
+        client.h2.update_settings({SettingCodes.HEADER_TABLE_SIZE: 0})
+        client.request()
+        await client.wait_for(events.StreamEnded)
+        assert client.h2.decoder.header_table_size == 0
+
+    asyncio.run(scenario())
+
+
+@with_port
+async def test_unread_json_responses_are_reset_and_released(port: PortFixture) -> None:
+    dispatcher = Dispatcher(port.node)
+    budgets = dispatcher.budgets
+    client = Client(budgets, partial(serve_json, dispatcher))
+    await client.wait_for(events.SettingsAcknowledged)
+    client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 1})
+    client.request("GET", "/version")
+    client.request("POST", "/v3/kv/range", b"malformed")
+    client.request("POST", "/v3/kv/range", b'{"key": "aw=="}')
+    await client.wait_for(events.DataReceived, 3)
+    budgets.evict_stalled(float("inf"))
+    resets = await client.wait_for(events.StreamReset, 3)
+    assert {reset.error_code for reset in resets} == {ErrorCodes.INTERNAL_ERROR}
+    assert budgets.used_bytes + budgets.unauthenticated.used_bytes == 0
+
+
+@with_port
+async def test_response_to_head_has_no_body(port: PortFixture) -> None:
+    dispatcher = Dispatcher(port.node)
+    client = Client(dispatcher.budgets, partial(serve_json, dispatcher))
+    client.request("HEAD", "/version")
+    [response] = await client.wait_for(events.ResponseReceived)
+    assert dict(response.headers)[b":status"] == b"200"
+    assert response.stream_ended
