@@ -41,8 +41,7 @@ from dkv.ids import ETCD_PORT_NAME, is_valid_user_name
 from dkv.kv.access import ANONYMOUS_KEY, UNRESTRICTED, User, access_from_dict
 from dkv.ids import is_valid_name
 from dkv.kv.access import UNRESTRICTED, User, access_from_dict
-from dkv.limits import ETCD_MAX_CONNECTIONS
-from dkv.limits import MAX_NAME_BYTES
+from dkv.limits import ETCD_MAX_CONNECTIONS, MAX_NAME_BYTES
 from dkv.messages.entries import Caller
 from dkv.release import FEATURE_LEVEL_4
 

@@ -7,35 +7,22 @@ headers. Raw input stays charged to the connection until `mark_parsed` is called
 
 import logging
 from contextlib import suppress
-from http import HTTPStatus
 from typing import Any, cast
 
 from aiohttp import HttpVersion11, web
 from aiohttp.http import HttpProcessingError
-from google.protobuf.message import Message
 
-from dkv.etcd.budgets import ResourceAccount
 from dkv.etcd.dispatcher import Dispatcher, parse_metadata
 from dkv.etcd.endpoints import HttpEndpoints
 from dkv.etcd.errors import (
-    DEADLINE_EXCEEDED,
-    FAILED_PRECONDITION,
     INVALID_ARGUMENT,
-    NOT_FOUND,
-    OUT_OF_RANGE,
-    PERMISSION_DENIED,
-    RESOURCE_EXHAUSTED,
-    UNAUTHENTICATED,
-    UNAVAILABLE,
-    UNIMPLEMENTED,
     EtcdError,
+    message_too_large,
 )
-from dkv.etcd.proto.methods import METHODS, Method
-from dkv.etcd.proto.reflection import estimate_message_bytes
+from dkv.etcd.proto.methods import Method
 from dkv.etcd.transport.connection import CALL_BYTES, IO_CHUNK_BYTES, Connection
-from dkv.etcd.errors import message_too_large
 from dkv.etcd.transport.json_calls import METHODS_BY_PATH, JsonExchange, encode_error, http_status
-from dkv.etcd.transport.json_codec import dump, from_json, write_json
+from dkv.etcd.transport.json_codec import dump
 from dkv.etcd.transport.response_body import ResponseBody
 from dkv.limits import ETCD_MAX_HEADER_BYTES
 
@@ -47,7 +34,6 @@ class JsonGateway:
 
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
-        self._endpoints = HttpEndpoints(dispatcher.node)
         # By default, aiohttp logs every malformed request.
         silent_logger = logging.Logger("aiohttp", logging.CRITICAL)
         self.protocol = web.Server(
@@ -91,7 +77,7 @@ class JsonGateway:
     async def _serve_endpoint(
         self, request: web.BaseRequest, connection: Connection
     ) -> web.Response:
-        response = await self._endpoints.respond(
+        response = await self._dispatcher.node.singleton(HttpEndpoints).respond(
             request.method, request.path, request.rel_url.raw_query_string, connection.certificate
         )
         headers = {"Content-Type": response.content_type}
@@ -131,7 +117,9 @@ class JsonGateway:
 class _Exchange(JsonExchange):
     """Receives and sends the messages of one HTTP request, as a `dispatcher.Exchange`."""
 
-    def __init__(self, method: Method, connection: Connection, request: web.BaseRequest, body: "_RequestBody") -> None:
+    def __init__(
+        self, method: Method, connection: Connection, request: web.BaseRequest, body: "_RequestBody"
+    ) -> None:
         super().__init__(method, connection)
         # aiohttp keeps the last response until the connection's next request. A `web.Response`
         # would hold its body in memory all that time, but a `StreamResponse` does not.

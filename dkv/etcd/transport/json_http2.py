@@ -1,5 +1,7 @@
 """Serves etcd's JSON gateway, and endpoints such as /health, on an HTTP/2 stream."""
 
+import asyncio
+from contextlib import suppress
 from urllib.parse import unquote
 
 from dkv.etcd.budgets import ResourceAccount
@@ -11,8 +13,12 @@ from dkv.etcd.transport.http2 import Stream
 from dkv.etcd.transport.http2_session import Headers
 from dkv.etcd.transport.json_calls import METHODS_BY_PATH, JsonExchange, encode_error, http_status
 from dkv.etcd.transport.response_body import ResponseBody
+from dkv.limits import KIB
 
 _JSON = "application/json"
+_UNUSED_BODY_TIMEOUT_S = 5.0
+_MAX_UNUSED_BODY_BYTES = 64 * KIB
+_PARSED_QUERY_FACTOR = 20  # A query of many short parameters grows this much when it is parsed.
 
 
 async def serve_json(dispatcher: Dispatcher, stream: Stream) -> None:
@@ -25,6 +31,8 @@ async def serve_json(dispatcher: Dispatcher, stream: Stream) -> None:
     elif stream.headers.get(":method") == "POST":
         await _serve_call(dispatcher, stream, method)
     else:
+        stream.headers.clear()
+        await _wait_for_request_end(stream)
         stream.finish(((b":status", b"405"), (b"allow", b"POST")))
 
 
@@ -32,12 +40,17 @@ async def _serve_endpoint(dispatcher: Dispatcher, stream: Stream, path: str, que
     http_method = stream.headers.get(":method", "")
     stream.headers.clear()
     endpoints = dispatcher.node.singleton(HttpEndpoints)
-    response = await endpoints.respond(http_method, path, query, stream.connection.certificate)
-    headers = _headers(response.status, response.headers["Content-Type"])
+    connection = stream.connection
+    query_bytes = _PARSED_QUERY_FACTOR * len(query)
+    connection.account.charge(query_bytes)
+    try:
+        response = await endpoints.respond(http_method, path, query, connection.certificate)
+    finally:
+        connection.account.charge(-query_bytes)
+    headers = _headers(response.status, response.content_type)
     if http_method == "HEAD":
         stream.finish(headers)
     else:
-        assert isinstance(response.body, bytes)
         await _finish_with(stream, headers, response.body)
 
 
@@ -68,10 +81,21 @@ async def _finish_with(stream: Stream, headers: Headers, content: bytes) -> None
     try:
         body = ResponseBody(account)
         body.append(content)
+        await _wait_for_request_end(stream)
         await stream.send(headers, body)
         stream.finish()
     finally:
         account.close()
+
+
+async def _wait_for_request_end(stream: Stream) -> None:
+    """Give a small body that is not needed a moment to arrive.
+
+    HAProxy closes its client's connection if the response ends before the request does.
+    """
+    with suppress(TimeoutError, EtcdError):
+        async with asyncio.timeout(_UNUSED_BODY_TIMEOUT_S):
+            await stream.wait_for(_MAX_UNUSED_BODY_BYTES)
 
 
 def _headers(status: int, content_type: str) -> Headers:

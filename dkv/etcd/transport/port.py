@@ -10,9 +10,9 @@ from dkv.etcd.dispatcher import Dispatcher
 from dkv.etcd.logging_config import throttled_logger
 from dkv.etcd.transport.connection import Connection, Connections
 from dkv.etcd.transport.grpc_server import is_grpc, serve_grpc
-from dkv.etcd.transport.json_http2 import serve_json
 from dkv.etcd.transport.http2 import Http2Server, Stream
 from dkv.etcd.transport.json_gateway import JsonGateway
+from dkv.etcd.transport.json_http2 import serve_json
 from dkv.host.resources import request_open_files
 from dkv.host.tcp_port import set_tcp_options
 from dkv.limits import (

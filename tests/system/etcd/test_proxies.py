@@ -26,6 +26,7 @@ listen store
   server n1 {node} ssl ca-file {ca} alpn {alpn}
 """
 NGINX_CONFIG = """
+user root;  # Ignored for other users. As root, nginx would give its files to nobody.
 daemon off;
 master_process off;
 pid nginx.pid;
@@ -106,6 +107,7 @@ def check_both_protocols(grpc_port: int, json_port: int, key: bytes) -> None:
         assert gateway("/health?serializable=true", method="GET")[1]["health"] == "true"
         assert "etcdserver" in gateway("/version", {}, "GET")[1]  # Patroni sends this body.
         assert gateway("/v3/kv/range", method="GET")[0] == 405
+        assert b"etcd_server_has_leader 1" in gateway.open("/metrics", method="GET").read()
         assert gateway("/v2/keys", method="GET")[0] == 404
 
 

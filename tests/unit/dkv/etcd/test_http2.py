@@ -3,9 +3,8 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from unittest.mock import Mock, patch
+from unittest.mock import Mock
 
-import pytest
 from h2 import events
 from h2.connection import H2Connection
 from h2.errors import ErrorCodes
@@ -16,7 +15,6 @@ from dkv.etcd.dispatcher import Dispatcher
 from dkv.etcd.transport.connection import Connections
 from dkv.etcd.transport.http2 import Http2Server, Stream
 from dkv.etcd.transport.json_http2 import serve_json
-from dkv.limits import ETCD_MAX_STREAMS
 from tests.support.etcd.handlers import PortFixture, with_port
 from tests.support.waiting import async_wait_until
 
@@ -37,11 +35,12 @@ class Client:
     def _receive(self, data: bytes) -> None:
         self.events += self.h2.receive_data(bytes(data))
 
-    def request(self, method: str = "GET", path: str = "/", body: bytes = b"") -> int:
+    def request(self, method: str = "GET", path: str = "/", body: bytes | None = b"") -> int:
         stream_id = self.h2.get_next_available_stream_id()
         headers = {":method": method, ":path": path, ":scheme": "http", ":authority": "h"}
         self.h2.send_headers(stream_id, list(headers.items()))
-        self.h2.send_data(stream_id, body, end_stream=True)
+        if body is not None:
+            self.h2.send_data(stream_id, body, end_stream=True)
         return stream_id
 
     def flush(self) -> None:
@@ -86,7 +85,7 @@ def test_finished_streams_are_forgotten() -> None:
 
 
 def test_client_may_disable_the_header_table() -> None:
-    """nginx does. A client fails unless the next header block confirms the new size."""
+    """Nginx does. A client fails unless the next header block confirms the new size."""
 
     async def scenario() -> None:
         client = Client(Budgets(), respond_empty)
@@ -114,6 +113,18 @@ async def test_unread_json_responses_are_reset_and_released(port: PortFixture) -
     resets = await client.wait_for(events.StreamReset, 3)
     assert {reset.error_code for reset in resets} == {ErrorCodes.INTERNAL_ERROR}
     assert budgets.used_bytes + budgets.unauthenticated.used_bytes == 0
+
+
+@with_port
+async def test_response_waits_for_a_request_body_that_it_does_not_need(port: PortFixture) -> None:
+    dispatcher = Dispatcher(port.node)
+    client = Client(dispatcher.budgets, partial(serve_json, dispatcher))
+    incomplete = client.request("GET", "/version", body=None)
+    complete = client.request("GET", "/version")
+    await client.wait_for(events.StreamEnded)
+    client.h2.send_data(incomplete, b"{}", end_stream=True)
+    ends = await client.wait_for(events.StreamEnded, 2)
+    assert [end.stream_id for end in ends] == [complete, incomplete]
 
 
 @with_port
