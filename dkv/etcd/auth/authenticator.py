@@ -17,8 +17,8 @@ import ssl
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
-from math import isfinite
 from functools import lru_cache
+from math import isfinite
 from typing import Any, NamedTuple
 
 from dkv.client import AsyncClient, Code, RequestError
@@ -39,8 +39,6 @@ from dkv.etcd.results import UNKNOWN_ACCESS_VERSION, WatchResult
 from dkv.etcd.scheduler import create_shared_task
 from dkv.ids import ETCD_PORT_NAME, is_valid_user_name
 from dkv.kv.access import ANONYMOUS_KEY, UNRESTRICTED, User, access_from_dict
-from dkv.ids import is_valid_name
-from dkv.kv.access import UNRESTRICTED, User, access_from_dict
 from dkv.limits import ETCD_MAX_CONNECTIONS, MAX_NAME_BYTES
 from dkv.messages.entries import Caller
 from dkv.release import FEATURE_LEVEL_4
