@@ -5,9 +5,9 @@ import random
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
 
-from dkv.client import Code, Rejected
+from dkv.client import Code, Denied, Rejected
 from dkv.etcd.call import Call
-from dkv.etcd.errors import OUT_OF_RANGE, EtcdError, invalid_argument
+from dkv.etcd.errors import FAILED_PRECONDITION, OUT_OF_RANGE, EtcdError, invalid_argument
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.results import LeaseRow
@@ -56,6 +56,13 @@ async def grant(call: Call, request: pb.LeaseGrantRequest) -> pb.LeaseGrantRespo
             return pb.LeaseGrantResponse(
                 header=call.header(revision), ID=lease, TTL=granted_ms // 1_000
             )
+        except Denied:
+            # The node denies any use of another user's lease, but here the ID is merely taken.
+            (rows, _token), _revision = await call.execute(ops.Leases(lease=lease))
+            if not rows:
+                raise
+            if request.ID:
+                raise EtcdError(FAILED_PRECONDITION, "etcdserver: lease already exists") from None
         except Rejected as error:
             if request.ID or error.code is not Code.LEASE_EXISTS:
                 raise

@@ -20,7 +20,7 @@ from dkv.etcd.results import ListResult, TxnResult, to_key_value
 from dkv.etcd.services.range_tree import KeyRange
 from dkv.etcd.services.ranges import RangeReader, clamp_range, move_items, read_previous_items
 from dkv.etcd.services.validation import DUPLICATE_KEY, KEY_NOT_FOUND
-from dkv.limits import MAX_TXN_DEPTH, MAX_TXN_KEYS, MAX_TXN_PARTS, MAX_TXN_READ_BYTES, MIB
+from dkv.limits import INT_MAX, MAX_TXN_DEPTH, MAX_TXN_KEYS, MAX_TXN_PARTS, MAX_TXN_READ_BYTES, MIB
 from dkv.protocol import ops
 from dkv.protocol.txn import Compare, TxnBody, classify_txn
 
@@ -130,11 +130,15 @@ def _translate_compare(compare: pb.Compare, max_key_bytes: int) -> Compare:
     operand = _get_operand(compare)
     # Fit the bounds to dkv's maximum key length. None means that no key can be in the range.
     keys = clamp_range(compare.key, compare.range_end, max_key_bytes)
-    if keys is not None and (isinstance(operand, bytes) or operand >= 0):
+    if keys is not None:
         end = keys.end if compare.range_end else None
-        return Compare(_TARGETS[compare.target], relation, operand, keys.start, end)
-    # With an empty range or a negative operand, the outcome does not depend on the store.
-    # Substitute a constant compare on the same key, so that the node still checks permissions.
+        if isinstance(operand, bytes) or operand >= 0:
+            return Compare(_TARGETS[compare.target], relation, operand, keys.start, end)
+        # The node accepts no negative operand, and every key compares to one alike. Substitute a
+        # constant compare on the same keys, so that the node still checks permissions.
+        bound = INT_MAX if _OPERATORS[relation](0, operand) else 0
+        return Compare("version", "<", bound, keys.start, end)
+    # An empty range compares like a missing key. The node checks the permission for its start.
     is_true = isinstance(operand, int) and _OPERATORS[relation](0, operand)
     # The count of a single key is 0 or 1, so "< 2" is always true and "< 0" is always false.
     return Compare("count", "<", 2 if is_true else 0, compare.key[:max_key_bytes])

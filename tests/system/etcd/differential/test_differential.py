@@ -1,0 +1,69 @@
+"""dkv and a real etcd must respond alike to random calls, except as documented.
+
+A failure names its seed. To repeat it, or to try another sequence, set DKV_SEED.
+"""
+
+import os
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from dkv.etcd.proto import etcd_pb2 as pb
+from tests.system.etcd.differential.comparison import Comparison
+from tests.system.etcd.differential.differences import DIFFERENCES
+from tests.system.etcd.differential.state import Call
+from tests.system.etcd.differential.stores import running_stores
+
+DOCUMENT = Path(__file__).parents[4] / "docs/etcd-api.md"
+
+
+def compare(default_seed: int, count: int) -> Counter[str]:
+    with running_stores() as (dkv, etcd):
+        comparison = Comparison(dkv, etcd)
+        try:
+            comparison.run(int(os.environ.get("DKV_SEED", default_seed)), count)
+        finally:
+            for name, number in sorted(comparison.counts.items()):
+                print(f"{number:7} {name}")
+    counts = comparison.counts
+    # Agreement would mean little if most calls failed, or if no watch saw anything.
+    for name in "KV.Range", "KV.Put", "KV.Txn", "events":
+        assert counts[name] > count // 20, name
+    return counts
+
+
+def test_2000_calls_differ_only_as_documented() -> None:
+    compare(1, 2_000)
+
+
+@pytest.mark.etcd_long
+@pytest.mark.timeout(3600)
+def test_100000_calls_differ_only_as_documented() -> None:
+    compare(2, 100_000)
+
+
+def test_rare_calls_of_a_restricted_user() -> None:
+    permission = {"permType": pb.Permission.READWRITE, "key": b"a"}
+    always_true = {"key": b"a", "range_end": b"z", "result": pb.Compare.GREATER, "version": -1}
+    grant = {"ID": 1, "TTL": 100_000}
+    calls = [
+        Call("Auth.UserAdd", {"name": "alice", "options": {"no_password": True}}),
+        Call("Auth.RoleAdd", {"name": "app"}),
+        Call("Auth.RoleGrantPermission", {"name": "app", "perm": permission}),
+        Call("Auth.UserGrantRole", {"user": "alice", "role": "app"}),
+        Call("KV.Txn", {"compare": [always_true], "success": [], "failure": []}, "alice"),
+        Call("Lease.LeaseGrant", grant),
+        Call("Lease.LeaseGrant", grant, "alice"),
+    ]
+    with running_stores() as (dkv, etcd):
+        comparison = Comparison(dkv, etcd)
+        for call in calls:
+            comparison.send(call)
+    assert comparison.counts["etcdserver: permission denied"] == 1
+    assert comparison.counts["etcdserver: lease already exists"] == 1
+
+
+def test_every_permitted_difference_is_documented() -> None:
+    text = " ".join(DOCUMENT.read_text().split())
+    assert [difference for difference in DIFFERENCES if difference.statement not in text] == []

@@ -1,0 +1,218 @@
+"""Compares watches. Each user has one stream to each store.
+
+Timing decides how events are batched into responses, and how the responses of different watches
+interleave. So this module compares each watch's sequence of events, and other responses whole.
+"""
+
+from collections import Counter, defaultdict, deque
+from queue import Empty, SimpleQueue
+from threading import Thread
+
+from dkv.etcd.errors import EtcdError
+from tests.support.etcd.messages import MessageDict
+from tests.support.waiting import WAIT_TIMEOUT_S
+from tests.system.etcd.auth_helpers import DENIED
+from tests.system.etcd.differential import differences
+from tests.system.etcd.differential.mismatch import MismatchError, check_equal
+from tests.system.etcd.differential.state import ROOT, Call, State
+from tests.system.etcd.differential.stores import Store, mask_header
+
+_STREAM_TIMEOUT_S = 86_400
+
+
+class _Stream:
+    """A watch stream that separates events from other responses."""
+
+    def __init__(self, store: Store, user: str) -> None:
+        self._name = store.name
+        self._received: SimpleQueue[MessageDict | EtcdError] = SimpleQueue()
+        self.call = store.clients[user].stream("Watch.Watch", _STREAM_TIMEOUT_S)
+        self.events: defaultdict[int, list[MessageDict]] = defaultdict(list)  # By watch ID.
+        self._responses: deque[MessageDict] = deque()
+        # gRPC has no timeout for a single read, but a queue has.
+        Thread(target=self._read_all, daemon=True).start()
+
+    def _read_all(self) -> None:
+        try:
+            for response in self.call:
+                self._received.put(response)
+        except EtcdError as error:
+            self._received.put(error)
+
+    def receive(self) -> None:
+        try:
+            response = self._received.get(timeout=WAIT_TIMEOUT_S)
+        except Empty:
+            raise MismatchError(f"{self._name} did not send an expected watch response") from None
+        if isinstance(response, EtcdError):
+            raise MismatchError(f"{self._name} closed the watch stream: {response}")
+        if "events" not in response:
+            self._responses.append(mask_header(response))
+            return
+        events = self.events[response.get("watch_id", 0)]
+        batch = response["events"]
+        assert response.keys() <= {"header", "watch_id", "events"}
+        assert response["header"]["revision"] >= _revision(batch[-1])
+        assert not events or _revision(events[-1]) < _revision(batch[0]), "a revision was split"
+        events += batch
+
+    def next_response(self) -> MessageDict:
+        """Return the next response that has no events."""
+        while not self._responses:
+            self.receive()
+        return self._responses.popleft()
+
+    def request(self, **request: MessageDict) -> MessageDict:
+        self.call.send(**request)
+        return self.next_response()
+
+
+def _revision(event: MessageDict) -> int:
+    return int(event["kv"]["mod_revision"])
+
+
+class UserWatches:
+    """The watches of one user in both stores. Methods raise `MismatchError`."""
+
+    def __init__(
+        self, user: str, dkv: Store, etcd: Store, state: State, counts: Counter[str]
+    ) -> None:
+        self._user = user
+        self._etcd_store = etcd
+        self._dkv = _Stream(dkv, user)
+        self._etcd = _Stream(etcd, user)
+        self._state = state
+        self._watches = state.watches[user]
+        self._counts = counts
+        self._compared_revision = 0
+
+    def close(self) -> None:
+        self._dkv.call.cancel()
+        self._etcd.call.cancel()
+        self._watches.clear()
+
+    def send(self, request: MessageDict) -> None:
+        """Send a `WatchRequest` to both stores, and compare the responses."""
+        if "create_request" in request:
+            self._create(request["create_request"])
+        elif "cancel_request" in request:
+            self._cancel(request["cancel_request"]["watch_id"])
+        elif self._watches and not self._has_started_watch():
+            self._counts[differences.PROGRESS_BEFORE_START.name] += 1
+        else:
+            self._exchange(**request)
+
+    def _exchange(self, **request: MessageDict) -> MessageDict:
+        actual = self._dkv.request(**request)
+        check_equal("watch responses", actual, self._etcd.request(**request))
+        return actual
+
+    def _create(self, request: MessageDict) -> None:
+        start = request.get("start_revision", 0)
+        response = self._dkv.request(create_request=request)
+        if difference := self._explain_rejection(request, response.get("cancel_reason", "")):
+            self._counts[difference.name] += 1
+            return
+        check_equal("watch responses", response, self._etcd.request(create_request=request))
+        if response.get("canceled"):
+            return
+        watch_id = response.get("watch_id", 0)
+        if 0 < start < self._state.compact_revision:
+            check_equal("cancellations", self._dkv.next_response(), self._etcd.next_response())
+            self._cancel_in_etcd(watch_id, differences.COMPACTED_WATCH_ID)
+        else:
+            self._watches[watch_id] = request
+            self._compared_revision = 0
+
+    def _explain_rejection(
+        self, request: MessageDict, reason: str
+    ) -> differences.Difference | None:
+        """Return the difference that lets dkv reject a watch for `reason`, if there is one."""
+        end = request.get("range_end", b"")
+        if "compacted" in reason and request.get("start_revision", 0) < 0:
+            return differences.NEGATIVE_START_REVISION
+        if DENIED.message in reason and end == b"\0" and self._is_denied(request):
+            return differences.OPEN_ENDED_WATCH
+        if (
+            "range is empty" in reason
+            and b"\0" < end <= request["key"]
+            and self._is_denied(request)
+        ):
+            return differences.EMPTY_WATCH_RANGE
+        return None
+
+    def _cancel(self, watch_id: int) -> None:
+        if watch_id not in self._watches:
+            # Neither store should respond. If one does, the next comparison fails.
+            for stream in self._dkv, self._etcd:
+                stream.call.send(cancel_request={"watch_id": watch_id})
+            return
+        self.compare_events()
+        self._exchange(cancel_request={"watch_id": watch_id})
+        del self._watches[watch_id]
+
+    def _cancel_in_etcd(self, watch_id: int, difference: differences.Difference) -> None:
+        assert self._etcd.request(cancel_request={"watch_id": watch_id})["canceled"]
+        self._counts[difference.name] += 1
+
+    def _has_started_watch(self) -> bool:
+        starts = (request.get("start_revision", 0) for request in self._watches.values())
+        return any(start <= self._state.revision + 1 for start in starts)
+
+    def compare_events(self) -> None:
+        """Compare the events up to the current revision.
+
+        dkv's progress notification follows all earlier events. That of etcd 3.4 can overtake them,
+        so wait until etcd has sent as many events as dkv. If it sends more, then this comparison or
+        the next one fails.
+        """
+        if self._compared_revision == self._state.revision or not self._has_started_watch():
+            return
+        self._exchange(progress_request={})
+        for watch_id in sorted({*self._dkv.events, *self._etcd.events}):
+            actual = self._comparable(self._dkv.events[watch_id])
+            if actual != self._dkv.events.pop(watch_id):
+                self._counts[differences.DELETIONS_AT_COMPACT_REVISION.name] += 1
+            expected = self._comparable(self._etcd.events[watch_id])
+            while len(expected) < len(actual) and expected == actual[: len(expected)]:
+                self._etcd.receive()
+                expected = self._comparable(self._etcd.events[watch_id])
+            del self._etcd.events[watch_id]
+            check_equal(f"the events of {self._watches.get(watch_id)}", actual, expected)
+            self._counts["events"] += len(actual)
+        self._compared_revision = self._state.revision
+
+    def _comparable(self, events: list[MessageDict]) -> list[MessageDict]:
+        """Omit deletions at the compact revision. etcd 3.4 removes them in the background."""
+        compacted = self._state.compact_revision
+        return [event for event in events if "type" not in event or _revision(event) != compacted]
+
+    def check_permissions(self) -> None:
+        """Check that dkv cancels the watches whose keys etcd no longer lets the user read."""
+        denied = {key for key, request in self._watches.items() if self._is_denied(request)}
+        responses = [self._dkv.next_response() for _ in denied]
+        cancelled = {
+            response.get("watch_id", 0)
+            for response in responses
+            if response.get("cancel_reason", "").endswith(DENIED.message)
+        }
+        check_equal("the watches without permission", cancelled, denied)
+        for watch_id in denied:
+            self._cancel_in_etcd(watch_id, differences.WATCH_LOSES_PERMISSION)
+            del self._watches[watch_id]
+
+    def _is_denied(self, request: MessageDict) -> bool:
+        keys = {"key": request["key"] or b"\0", "range_end": request.get("range_end", b"")}
+        return self._etcd_store.send(Call("KV.Range", keys, self._user)) == DENIED
+
+
+def wait_for_history_reads(etcd: Store) -> None:
+    """Wait until etcd's watches have caught up, so that a compaction cannot cancel them.
+
+    etcd serves all watches of past revisions together, every 100 ms. Once a new one gets events or
+    is cancelled, the others have been served too.
+    """
+    request = {"key": b"\0", "range_end": b"\0", "start_revision": 1}
+    with etcd.clients[ROOT].stream("Watch.Watch", create_request=request) as stream:
+        assert next(stream)["created"]
+        next(stream)
