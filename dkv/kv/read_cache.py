@@ -115,6 +115,11 @@ class ReadCache:
         """Return whether the capacity suffices for `count` items of this size."""
         return count * (item_bytes + _ENTRY_OVERHEAD_BYTES) <= self.capacity_bytes
 
+    def could_hold_unprotected(self, count: int, item_bytes: int) -> bool:
+        """Like `could_hold`, but beside the protected keys, and with room to spare for others."""
+        available_bytes = (self.capacity_bytes - self._protected.size_bytes) * 15 // 16
+        return count * (item_bytes + _ENTRY_OVERHEAD_BYTES) <= available_bytes
+
     def put(self, key: bytes, latest: int, item: PackedItem, *, was_read: bool) -> None:
         """Cache a key's latest version, unless it is too large. A protected key stays protected.
 

@@ -181,7 +181,7 @@ class _PageReader:
                 break
             items.append(packed.to_list_item(self._op.full))
             size_bytes += packed.size_bytes
-        if items and not self._is_large_scan(size_bytes // len(items)):
+        if items and self._records_reads(size_bytes // len(items)):
             state.read_cache.record_reads(keys[: len(items)])
         self.items += items
         self.remaining_bytes -= size_bytes
@@ -192,8 +192,7 @@ class _PageReader:
         """Add a key's item, if the key existed at the snapshot."""
         cache = self._state.read_cache
         packed = cache.peek(key, latest)
-        # A large scan records no reads, or two simultaneous scans would make all their keys hot.
-        if packed is None or not self._is_large_scan(packed.size_bytes):
+        if packed is None or self._records_reads(packed.size_bytes):
             packed = cache.get(key, latest)
         if packed is None or packed.version_id > self._snapshot_id:
             packed = yield from self._read_from_store(key, latest)
@@ -307,6 +306,10 @@ class _PageReader:
             self._state.budget.charge(len(keys) // _SKIPPED_KEYS_PER_US)
         return self._last_key
 
+    def _records_reads(self, typical_item_bytes: int) -> bool:
+        """Return False for a scan, or two simultaneous scans would make all their keys hot."""
+        return not (self._op.revision or self._is_large_scan(typical_item_bytes))
+
     def _is_large_scan(self, typical_item_bytes: int) -> bool:
         """Return whether the client is paging through a range that is larger than the cache.
 
@@ -319,9 +322,9 @@ class _PageReader:
         if self._range_key_count is None:
             self._range_key_count = state.keys.live.count(self._op.start, self._op.end or None)
             state.budget.charge(self._range_key_count // _COUNTED_KEYS_PER_US)
-        # Without room for the first page and for other keys, the end would evict itself.
-        headroom = self._range_key_count // 6 if self._op.revision else 0
-        return not state.read_cache.could_hold(self._range_key_count + headroom, typical_item_bytes)
+        cache = state.read_cache
+        could_hold = cache.could_hold_unprotected if self._op.revision else cache.could_hold
+        return not could_hold(self._range_key_count, typical_item_bytes)
 
     def _cache_if_latest(self, version: Version) -> None:
         latest = self._state.key_index.get(version.key)

@@ -132,8 +132,10 @@ def test_paging_through_large_range_bypasses_cache(replica: DiskReplica, full: b
     assert not replica.list_page(0, 10)
 
 
-def test_paging_by_revision_keeps_most_of_slightly_too_large_range(replica: DiskReplica) -> None:
+def test_paging_by_revision_keeps_hot_keys_and_end_of_range(replica: DiskReplica) -> None:
     """If all pages were cached, each would be evicted just before the next scan needs it."""
+    replica.list_page(900, 100)
+    replica.list_page(900, 100)
     for _ in range(3):
         cached_pages = 0
         for first in range(0, 320, 10):
@@ -141,7 +143,8 @@ def test_paging_by_revision_keeps_most_of_slightly_too_large_range(replica: Disk
             revision = replica.state.revision if first else 0
             replica.read("list", start=KEYS[first], end=KEYS[320], limit=10, revision=revision)
             cached_pages += not replica.store.chunk_reads
-    assert cached_pages >= 20
+    assert cached_pages >= 12
+    assert not replica.list_page(900, 100)
 
 
 def test_reading_ahead_of_tiny_values_takes_short_steps(replica: DiskReplica) -> None:
