@@ -132,7 +132,7 @@ def inspect(global_options: GlobalOptions, file: Path) -> None:
     lines = []
     for name, value in record.items():
         if name == "wall":  # The wall-clock time of the backup, in Unix milliseconds.
-            lines.append(f"{'saved':<{width}}  {format_timestamp(value)}")
+            lines.append(f"{'saved':<{width}}  {format_timestamp(value) if value else 'unknown'}")
         else:
             lines.append(f"{name.replace('_', ' '):<{width}}  {value}")
     message = "\n".join((*lines, "\nChecksum OK"))
