@@ -31,6 +31,8 @@ Level 4 (0.5.0; may change until that release):
     * Limits on the responses that a user's sessions cache, and on the keys that a request deletes.
     * The argument `credit` of `watch`, with which a node pushes several responses to one request.
     * Lease ids of 63 bits, and leases without an owner.
+    * Deeper and larger transactions. A range delete, range compare or lease may have any number of
+      keys, and a write of more than 4,096 keys takes several revisions.
 
 A released level never changes. `tests/storage/golden` contains files written at each such level.
 """

@@ -96,7 +96,7 @@ class BackupHeader(NamedTuple):
 
     def pack(self) -> bytes:
         """Serialize the header as a msgpack map."""
-        fields = self._asdict() | {"limits": self.limits._asdict()}
+        fields = self._asdict() | {"limits": self.limits.to_dict()}
         return pack(fields)
 
 

@@ -14,7 +14,7 @@ from dkv.etcd.call_stats import CallStats, MethodStats
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.settings import PortSettings
-from dkv.limits import SECOND, STALL_US, ClusterLimits
+from dkv.limits import MAX_TXN_LIST_LENGTH, SECOND, STALL_US, ClusterLimits
 
 logger = logging.getLogger(__name__)
 
@@ -66,6 +66,11 @@ class NodeView:
     def max_key_bytes(self) -> int:
         """The cluster's limit on the length of a key."""
         return self.cluster_info["limits"]["key_bytes_max"]
+
+    @property
+    def max_txn_ops(self) -> int:
+        """The cluster's limit for the operations in a branch of a transaction."""
+        return self.cluster_info["limits"].get("txn_ops_max", MAX_TXN_LIST_LENGTH)
 
     @property
     def max_value_bytes(self) -> int:

@@ -14,7 +14,8 @@ A large entry must not block the node's event loop. Operations therefore add the
 time in microseconds to `state.budget`, which determines when to pause (`dkv.kv.steps`).
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import islice, repeat
 from typing import Any, get_args
 
 from msgspec import Struct
@@ -23,6 +24,7 @@ from msgspec.structs import replace
 from dkv.errors import Code, ExitCode, FatalError
 from dkv.ids import is_valid_name
 from dkv.kv.access import Access, Grant, Revocation, RevocationId
+from dkv.kv.bulk_txn import BulkTxnEvaluator
 from dkv.kv.key_index import latest_id
 from dkv.kv.response import OperationFailure, OperationRejectedError, pack_rejection, pack_response
 from dkv.kv.results import CompactResult, DeleteRangeResult, OpenSessionResult, TxnResult
@@ -31,10 +33,17 @@ from dkv.kv.role_changes import RoleChange, apply_role_change
 from dkv.kv.roles import count_rows
 from dkv.kv.sessions import CachedResponse
 from dkv.kv.state import State
-from dkv.kv.steps import OPERATION_US, TURN_WORK_US, Steps, run_to_completion
-from dkv.kv.txn import DELETION, KeyWrite, TxnEvaluator, WriteSet
+from dkv.kv.steps import OPERATION_US, STEP_US, TURN_WORK_US, Steps, run_to_completion
+from dkv.kv.txn import DELETION, KeyWrite, TooManyKeysError, TxnEvaluator, WriteSet
+from dkv.kv.version import first_id_of_write, revisions_for
 from dkv.kv.version_cache import VersionCache
-from dkv.limits import KIB, MAX_KEYS_PER_REQUEST, MAX_SUB_REVISIONS, MAX_THROTTLED_DELETE_KEYS
+from dkv.limits import (
+    KIB,
+    MAX_KEYS_PER_REQUEST,
+    MAX_SESSION_CACHE_BYTES,
+    MAX_SUB_REVISIONS,
+    MAX_THROTTLED_DELETE_KEYS,
+)
 from dkv.messages.entries import (
     TRUSTED_CALLER,
     Caller,
@@ -63,6 +72,7 @@ _SESSION_SKIP_BYTES = 4
 # The length of ["put", key, value, expected].
 _SIMPLE_PUT_LENGTH = 4
 _TXN_BYTES_PARSED_PER_US = 10
+_VERSIONS_PER_STEP = STEP_US // OPERATION_US
 
 _AccessChange = (
     ops.AccessGrant
@@ -143,7 +153,7 @@ class Applier:
         return run_to_completion(self.apply_in_steps(entry))
 
     def apply_in_steps(self, entry: Entry) -> Steps[EntryResults]:
-        """Apply the next entry, yielding between operations after every `TURN_WORK_US` of work.
+        """Apply the next entry, yielding after every `TURN_WORK_US` of work.
 
         Nothing else may use the state until the generator is exhausted.
 
@@ -160,9 +170,9 @@ class Applier:
         state.begin_entry(entry)
         state.budget.charge(OPERATION_US + len(entry.payload) // KIB)
         self._wall_ms = entry.wall_ms
+        self._yield_at_us = state.budget.spent_us + TURN_WORK_US
         if entry.kind == EntryKind.COMMANDS:
             batch = read_batch(entry.payload)
-            self._yield_at_us = state.budget.spent_us + TURN_WORK_US
             responses = []
             count = 0
             for request in batch.requests:
@@ -170,17 +180,17 @@ class Applier:
                 count += len(request.ops)
             results = EntryResults(batch.node, batch.boot_id, batch.number, tuple(responses), count)
         else:
-            self._apply_internal(entry)
+            yield from self._apply_internal(entry)
             results = NO_RESULTS
         state.finish_entry(entry)
         return results
 
-    def _apply_internal(self, entry: Entry) -> None:
+    def _apply_internal(self, entry: Entry) -> Steps[None]:
         state = self._state
         # Keys that the cluster deletes by itself have no author.
         self._caller = Caller("")
         if entry.kind == EntryKind.EXPIRE:
-            self._expire(entry.cluster_time_ms)
+            yield from self._expire(entry.cluster_time_ms)
         elif entry.kind == EntryKind.NOOP and state.begins_term and state.is_bootstrapped:
             # If all data directories are rolled back, for example to VM snapshots, the cluster
             # forgets session ids that clients still use. It must not issue those ids again. So each
@@ -189,10 +199,10 @@ class Applier:
         elif entry.kind == EntryKind.BOOTSTRAPPED:
             self._finalize_restore(entry)
             self._set_feature_level(read_level(entry.payload))
-            self._delete_orphaned_keys()
             # The random nonce distinguishes this cluster from earlier ones with equal settings.
             if nonce := read_nonce(entry.payload):
                 state.set_nonce(nonce)
+            yield from self._delete_orphaned_keys()
         elif entry.kind == EntryKind.CONFIG_CHANGE:
             self._set_feature_level(read_level(entry.payload))
         elif entry.kind == EntryKind.STATE_HASH:
@@ -204,12 +214,12 @@ class Applier:
                 "newer version of dkv",
             )
 
-    def _expire(self, cluster_time_ms: int) -> None:
-        """Remove expired sessions and leases. Each lease's keys are deleted in one revision."""
+    def _expire(self, cluster_time_ms: int) -> Steps[None]:
+        """Remove expired sessions and leases. Each lease's keys are deleted in one write."""
         state = self._state
         state.sessions.expire(cluster_time_ms)
         for lease in list(state.leases.expired(cluster_time_ms, state.leased_keys)):
-            self._delete_leased_keys(lease)
+            yield from self._delete_leased_keys(lease)
             state.remove_lease(lease)
 
     def _finalize_restore(self, entry: Entry) -> None:
@@ -257,12 +267,12 @@ class Applier:
         # Check that a version of that revision is stored. `compacted_id` is its highest id.
         return bool(state.store.scan(state.compacted_id - MAX_SUB_REVISIONS, 1, state.compacted_id))
 
-    def _delete_orphaned_keys(self) -> None:
+    def _delete_orphaned_keys(self) -> Steps[None]:
         """Delete restored keys whose lease is missing from the backup, as if it had expired."""
         state = self._state
         referenced_leases = set(state.leased_keys.lease_by_key.values())
         for lease in sorted(referenced_leases - state.leases.by_id.keys()):
-            self._delete_leased_keys(lease)
+            yield from self._delete_leased_keys(lease)
 
     # -- requests --------------------------------------------------------------------------------
     def _apply_request(self, request: Request) -> Steps[bytes]:
@@ -283,7 +293,7 @@ class Applier:
             request.first_sequence, count, request.lowest_sequence, request.digest
         )
         if response is None:
-            response = yield from self._execute(request.ops)
+            response = yield from self._execute(request.ops, session.size_bytes)
             cache_entry = CachedResponse(request.first_sequence, count, request.digest, response)
             state.sessions.record(request.session, session, cache_entry)
             if state.feature_level >= FEATURE_LEVEL_4:
@@ -305,7 +315,7 @@ class Applier:
                 return replace(caller, key=b"")
         return caller
 
-    def _execute(self, raw_ops: tuple[RawOp, ...]) -> Steps[bytes]:
+    def _execute(self, raw_ops: tuple[RawOp, ...], cached_bytes: int = 0) -> Steps[bytes]:
         """Execute operations in order, continuing after failures, and serialize the response."""
         state = self._state
         budget = state.budget
@@ -325,10 +335,13 @@ class Applier:
                 if op.kind.route != "write":
                     raise OperationRejectedError(Code.INVALID)
                 if type(op) is ops.Txn:
-                    op = self._parse_txn(op.body)
+                    op = self._parse_txn(op.body, cached_bytes)
                 if state.check_access(self._caller, op):
                     raise OperationRejectedError(Code.DENIED)
-                results.append(self._handlers[type(op)](op))
+                try:
+                    results.append(self._handlers[type(op)](op))
+                except TooManyKeysError as error:
+                    results.append((yield from self._retry_in_steps(op, error)))
             except OperationRejectedError as error:
                 errors.append(error.to_failure(index))
                 results.append(None)
@@ -366,9 +379,13 @@ class Applier:
         self._write(dict.fromkeys(keys, DELETION))
         return DeleteRangeResult(len(keys), has_more)
 
-    def _delete_leased_keys(self, lease: int) -> None:
+    def _delete_leased_keys(self, lease: int) -> Steps[None]:
         keys = self._state.leased_keys.keys(lease)
-        self._write(dict.fromkeys(keys, KeyWrite(value=None, lease=lease)))
+        deletion = KeyWrite(value=None, lease=lease)
+        if len(keys) <= MAX_SUB_REVISIONS:
+            self._write(dict.fromkeys(keys, deletion))
+        else:
+            yield from self._write_in_steps(zip(keys, repeat(deletion)), len(keys))
 
     def _is_throttled(self) -> bool:
         """Return whether the current request has changed too many keys for another bulk delete.
@@ -385,11 +402,30 @@ class Applier:
         """Write the changes, if there are any, as one new revision."""
         if not changes:
             return
+        self._changed_key_count += len(changes)
+        self._add_versions(changes, self._state.begin_revision())
+
+    def _write_in_steps(self, changes: Iterable[tuple[bytes, KeyWrite]], count: int) -> Steps[None]:
+        """Write `count` changes in as many consecutive revisions as they need."""
+        state = self._state
+        state.advance_revision(state.revision + revisions_for(count))
+        next_id = first_id_of_write(state.revision, count)
+        remaining = iter(changes)
+        while batch := dict(islice(remaining, _VERSIONS_PER_STEP)):
+            self._add_versions(batch, next_id)
+            next_id += len(batch)
+            yield from self._end_turn_if_due()
+
+    def _end_turn_if_due(self) -> Steps[None]:
+        budget = self._state.budget
+        if budget.spent_us >= self._yield_at_us:
+            yield
+            self._yield_at_us = budget.spent_us + TURN_WORK_US
+
+    def _add_versions(self, changes: WriteSet, first_id: int) -> None:
         state = self._state
         author = self._caller.name
-        self._changed_key_count += len(changes)
         state.budget.charge(OPERATION_US * len(changes))
-        first_id = state.begin_revision()
         for version_id, (key, write) in enumerate(changes.items(), first_id):
             state.add_version(version_id, key, write.value, write.lease, author, self._wall_ms)
             self._expanded_bytes += _UNCOMMITTED_VERSION_BYTES + len(key) + len(write.value or b"")
@@ -505,7 +541,11 @@ class Applier:
         state.budget.charge(len(access.principals) + len(access.users) + len(access.revoked))
 
     # -- transactions ----------------------------------------------------------------------------
-    def _parse_txn(self, body: bytes) -> TxnBody:
+    def _parse_txn(self, body: bytes, cached_bytes: int) -> TxnBody:
+        # A session must fit into one message of a snapshot, along with the responses that it has
+        # cached. Only the results of transactions are large enough to prevent that.
+        if cached_bytes > MAX_SESSION_CACHE_BYTES and self._state.feature_level >= FEATURE_LEVEL_4:
+            raise OperationRejectedError(Code.TXN_TOO_LARGE)
         txn = decode_txn(body, self._state.validator)
         self._state.budget.charge(len(body) // _TXN_BYTES_PARSED_PER_US)
         return txn
@@ -525,6 +565,30 @@ class Applier:
         for lease, ttl_ms in evaluator.granted_leases.items():
             state.set_lease(lease, ttl_ms, self._caller.name)
         self._write(evaluator.changes)
+        for lease in evaluator.revoked_leases:
+            state.remove_lease(lease)
+        return TxnResult(branch.succeeded, branch.results, state.revision, change_count)
+
+    def _retry_in_steps(self, op: Operation | TxnBody, error: TooManyKeysError) -> Steps[object]:
+        """Execute an operation that has too many keys for `_transact`, or raise `error` again."""
+        is_allowed = self._state.feature_level >= FEATURE_LEVEL_4 and not self._is_throttled()
+        if not is_allowed or not isinstance(op, TxnBody | ops.Revoke):
+            raise error
+        # Even a failed attempt counts, so that one request cannot make more than a few. Counting
+        # every key would throttle the unrelated revocations that a client has batched with it.
+        self._changed_key_count += MAX_SUB_REVISIONS
+        if isinstance(op, TxnBody):
+            return (yield from self._transact_in_steps(op))
+        return (yield from self._transact_in_steps(TxnBody(then=(op,)))).change_count
+
+    def _transact_in_steps(self, txn: TxnBody) -> Steps[TxnResult]:
+        state = self._state
+        evaluator = BulkTxnEvaluator(state, self._cached_value_prefix, self._caller)
+        branch = yield from evaluator.evaluate_in_steps(txn)
+        change_count = len(evaluator.changes)
+        for lease, ttl_ms in evaluator.granted_leases.items():
+            state.set_lease(lease, ttl_ms, self._caller.name)
+        yield from self._write_in_steps(evaluator.changes.items(), change_count)
         for lease in evaluator.revoked_leases:
             state.remove_lease(lease)
         return TxnResult(branch.succeeded, branch.results, state.revision, change_count)

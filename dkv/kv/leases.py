@@ -17,7 +17,7 @@ from dkv.limits import MAX_LEASE_ID, MAX_SUB_REVISIONS
 from dkv.packing import pack, unpack
 
 # Bounds the work of one EXPIRE entry. A lease without keys counts as one key.
-# The limit equals the number of keys that one revision can change, so the largest lease fits.
+# A lease with more keys expires in an entry of its own.
 MAX_EXPIRED_KEYS_PER_ENTRY = MAX_SUB_REVISIONS
 # The owner of a lease that was imported from etcd, which does not record who granted a lease.
 NO_OWNER = ""
@@ -151,8 +151,10 @@ class Leases:
         key_count = 0
         for expiry_key in self._expiry_queue.iter_from(0):
             deadline, lease = divmod(expiry_key, 1 << _ID_BITS)
+            is_first = not key_count
             key_count += leased_keys.count(lease) or 1
-            if deadline > cluster_time_ms or key_count > MAX_EXPIRED_KEYS_PER_ENTRY:
+            is_full = key_count > MAX_EXPIRED_KEYS_PER_ENTRY and not is_first
+            if deadline > cluster_time_ms or is_full:
                 return
             yield lease
 

@@ -22,7 +22,7 @@ from msgspec import Meta
 from msgspec.msgpack import Decoder, encode
 
 from dkv.ids import CLUSTER_ID_BYTES, is_valid_name
-from dkv.limits import FRAME_MARGIN_BYTES, MAX_TXN_PARTS, SEQUENCE_WINDOW, ClusterLimits
+from dkv.limits import FRAME_MARGIN_BYTES, MAX_SESSION_CACHE_BYTES, MIB, ClusterLimits
 from dkv.messages.entries import CHECKSUM_BYTES, MAX_ENTRY_BYTES
 from dkv.messages.messages import (
     CHUNK_BYTES,
@@ -38,9 +38,9 @@ from dkv.packing import unpack
 
 TAGS = {message_type: tag for tag, message_type in PEER_MESSAGE_TYPES.items()}
 MAX_MESSAGES_PER_FRAME = 4_096
-# The largest size of a client session in a snapshot. A session caches up to SEQUENCE_WINDOW
-# responses, each with a 9-byte integer per operation of a transaction, plus some overhead.
-MAX_SESSION_BYTES = SEQUENCE_WINDOW * (9 * MAX_TXN_PARTS + 64)
+# The largest size of a client session in a snapshot. The last request may take a session beyond
+# its limit. At feature level 3, which lacks the limit, a session cannot exceed 2.4 MiB.
+MAX_SESSION_BYTES = MAX_SESSION_CACHE_BYTES + MIB
 
 
 class DecodeError(Exception):

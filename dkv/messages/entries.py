@@ -169,7 +169,7 @@ def genesis(seed: ClusterSeed, limits: ClusterLimits) -> Entry:
     # These are the CA's public key, the initial cluster token, the initial members' names, and a
     # salt that only a restored or recovered cluster has. `backup` identifies the restored file.
     identity = (seed.authority, seed.token, seed.names, seed.salt)
-    fields = (seed.cluster_id(), identity, tuple(limits))
+    fields = (seed.cluster_id(), identity, tuple(limits.to_dict().values()))
     payload = pack((*fields, seed.backup) if seed.backup else fields)
     return create_entry(
         NO_CHECKSUM,

@@ -481,6 +481,12 @@ class NextExpiry(LocalMessage, frozen=True):
     has_leases: bool = False
 
 
+class SlowEntry(LocalMessage, frozen=True):
+    """The entry at `index` takes so long to apply that it delays the renewal of leases."""
+
+    index: int
+
+
 class StateHashed(PeerMessage, frozen=True, tag=63):
     """The hash of this replica's state at `index`. Consensus forwards it to the leader."""
 

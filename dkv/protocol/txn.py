@@ -17,6 +17,8 @@ from dkv.errors import Code
 from dkv.limits import (
     INT_MAX,
     KIB,
+    MAX_LEVEL_3_TXN_DEPTH,
+    MAX_LEVEL_3_TXN_PARTS,
     MAX_MESSAGE_BYTES,
     MAX_TXN_DEPTH,
     MAX_TXN_LIST_LENGTH,
@@ -29,6 +31,7 @@ from dkv.protocol.frames import ArrayLimit, reject_type
 from dkv.protocol.ranges import check_range
 from dkv.protocol.schema import Operation, RawOp
 from dkv.protocol.validation import Validator
+from dkv.release import FEATURE_LEVEL_4
 
 # The properties that a compare can test, with the type of the operand. "created" and "revision" are
 # etcd's create and mod revision, and "count" is the number of keys that exist in the range.
@@ -45,24 +48,12 @@ RELATIONS = ("=", "!=", "<", ">")
 READS = frozenset(("get", "list", "lock_queue"))
 # The operations that a transaction may contain.
 _ALLOWED = READS | {"put", "add", "copy", "delete", "delete_range", "grant", "revoke", "txn"}
-_MAX_ARRAYS = 1_024  # The number of msgpack arrays that one body may contain.
+# One body may contain this many msgpack arrays for each operation that a branch may have.
+_ARRAYS_PER_OPERATION = 8
 # A key has at most 4 KiB. The end of a single-key range is the key plus a zero byte.
 _MAX_COMPARE_KEY_BYTES = 4 * KIB + 1
 # The encoded size of a small part. A "part" is a compare or an operation.
 _BYTES_PER_SMALL_PART = 12
-_WRONG_SHAPE_MESSAGE = (
-    "malformed transaction: expected the MessagePack array [compares, then, else], with at most "
-    f"{MAX_TXN_LIST_LENGTH} items in each list"
-)
-_LIST_TOO_LONG_MESSAGE = (
-    f"transaction has more than {MAX_TXN_LIST_LENGTH} conditions, or more than "
-    f"{MAX_TXN_LIST_LENGTH} operations in one branch"
-)
-_TOO_MANY_PARTS_MESSAGE = (
-    f"transaction and its nested transactions have more than {MAX_TXN_PARTS} conditions or more "
-    f"than {MAX_TXN_PARTS} operations in total"
-)
-_TOO_DEEP_MESSAGE = f"transaction is nested more than {MAX_TXN_DEPTH} levels deep"
 
 
 class Compare(Struct, frozen=True):
@@ -204,15 +195,28 @@ class _Parser:
         self._validator = validator
         self._compare_count = 0
         self._op_count = 0
+        if validator.level >= FEATURE_LEVEL_4:
+            self._max_length = validator.limits.txn_ops_max
+            self._max_parts = MAX_TXN_PARTS
+            self._max_depth = MAX_TXN_DEPTH
+        else:
+            self._max_length = MAX_TXN_LIST_LENGTH
+            self._max_parts = MAX_LEVEL_3_TXN_PARTS
+            self._max_depth = MAX_LEVEL_3_TXN_DEPTH
 
     def parse(self, body: bytes, depth: int) -> TxnBody:
-        compares, then, otherwise = _unpack_body(body)
+        compares, then, otherwise = _unpack_body(body, self._max_length)
         self._compare_count += len(compares)
         self._op_count += len(then) + len(otherwise)
-        if max(self._compare_count, self._op_count) > MAX_TXN_PARTS:
-            raise InvalidRequestError(Code.TXN_TOO_LARGE, _TOO_MANY_PARTS_MESSAGE)
-        if depth > MAX_TXN_DEPTH:
-            raise InvalidRequestError(Code.TXN_TOO_LARGE, _TOO_DEEP_MESSAGE)
+        if max(self._compare_count, self._op_count) > self._max_parts:
+            message = (
+                f"transaction and its nested transactions have more than {self._max_parts} "
+                f"conditions or more than {self._max_parts} operations in total"
+            )
+            raise InvalidRequestError(Code.TXN_TOO_LARGE, message)
+        if depth > self._max_depth:
+            message = f"transaction is nested more than {self._max_depth} levels deep"
+            raise InvalidRequestError(Code.TXN_TOO_LARGE, message)
         return TxnBody(
             compares=tuple(map(_parse_compare, compares)),
             then=tuple([self._parse_operation(raw, depth) for raw in then]),
@@ -238,31 +242,44 @@ class _Parser:
         return op
 
 
-def _unpack_body(body: bytes) -> tuple[tuple[Any, ...], ...]:
+def _unpack_body(body: bytes, max_length: int) -> tuple[tuple[Any, ...], ...]:
     """Decode a body into its three arrays, with bounded memory."""
+    max_arrays = _ARRAYS_PER_OPERATION * max_length
     # Every array takes at least one byte, so a short body cannot exceed the limit.
-    list_hook = ArrayLimit(_MAX_ARRAYS).count_array if len(body) > _MAX_ARRAYS else None
+    list_hook = ArrayLimit(max_arrays).count_array if len(body) > max_arrays else None
     try:
         arrays = unpack(
             body,
             use_list=False,
             list_hook=list_hook,
-            max_array_len=MAX_TXN_LIST_LENGTH,
+            max_array_len=max_length,
             max_map_len=0,
             max_ext_len=0,
             object_hook=reject_type,
             ext_hook=reject_type,
         )
     except UnpackError as error:
-        if _has_oversized_array(body):
-            raise InvalidRequestError(Code.TXN_TOO_LARGE, _LIST_TOO_LONG_MESSAGE) from error
-        raise InvalidRequestError(Code.BAD_REQUEST, _WRONG_SHAPE_MESSAGE) from error
+        if _has_oversized_array(body, max_length):
+            message = (
+                f"transaction has more than {max_length} conditions, or more than "
+                f"{max_length} operations in one branch"
+            )
+            raise InvalidRequestError(Code.TXN_TOO_LARGE, message) from error
+        raise _wrong_shape_error(max_length) from error
     if type(arrays) is not tuple or list(map(type, arrays)) != [tuple, tuple, tuple]:
-        raise InvalidRequestError(Code.BAD_REQUEST, _WRONG_SHAPE_MESSAGE)
+        raise _wrong_shape_error(max_length)
     return arrays
 
 
-def _has_oversized_array(body: bytes) -> bool:
+def _wrong_shape_error(max_length: int) -> InvalidRequestError:
+    return InvalidRequestError(
+        Code.BAD_REQUEST,
+        "malformed transaction: expected the MessagePack array [compares, then, else], with at "
+        f"most {max_length} items in each list",
+    )
+
+
+def _has_oversized_array(body: bytes, max_length: int) -> bool:
     """Return whether the compares or a branch are too long, without decoding their elements."""
     unpacker = Unpacker(max_buffer_size=len(body) + 1)
     unpacker.feed(body)
@@ -271,7 +288,7 @@ def _has_oversized_array(body: bytes) -> bool:
             return False
         for _ in range(3):
             count = unpacker.read_array_header()
-            if count > MAX_TXN_LIST_LENGTH:
+            if count > max_length:
                 return True
             for _ in range(count):
                 unpacker.skip()

@@ -109,6 +109,9 @@ def propose_housekeeping(raft: Raft, leader: Leader) -> None:
         leader.lease_timer.restart_grace_period(raft.now.us)
         leader.clock.advance(raft.now.us)
         return
+    if raft.state_machine.has_slow_entry:
+        # Renewals wait behind that entry, and their clients send no more until they get a response.
+        leader.lease_timer.restart_grace_period(raft.now.us)
     _propose_expiry(raft, leader)
     compaction = raft.state_machine.requested_compaction
     if leader.claim_compaction(compaction):  # True only once for each requested compaction.

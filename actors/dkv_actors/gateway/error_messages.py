@@ -101,7 +101,8 @@ _CONFLICTS = {
 _DEFAULT_EXPLANATIONS = {
     Code.INVALID: "request has conflicting arguments",
     Code.TXN_TOO_LARGE: (
-        "transaction affects more than 4,096 keys, or reads or copies more than 1 MiB"
+        "transaction writes or copies more than 4,096 keys, reads or copies more than 1 MiB, or "
+        "exceeds another transaction limit"
     ),
 }
 

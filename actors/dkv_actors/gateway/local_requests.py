@@ -254,7 +254,7 @@ class LocalRequests:
             "leader": cluster.leader,
             "term": cluster.term,
             "members": [_describe_member(member) for member in self._list_current_members()],
-            "limits": self._limits._asdict(),
+            "limits": self._limits.to_dict(),
             "cluster": self._cluster_id,
             "level": cluster.feature_level,  # Like etcd's cluster version.
         }
@@ -270,7 +270,7 @@ class LocalRequests:
             "salt": self._seed.salt,
             "backup": self._seed.backup,
             "open": True,  # The cluster is bootstrapped.
-            "limits": self._limits._asdict(),
+            "limits": self._limits.to_dict(),
             "members": [{**_describe_member(member), "key": member.key} for member in members],
         }
 

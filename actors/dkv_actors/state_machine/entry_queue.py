@@ -17,15 +17,17 @@ from dkv.kv.apply import NO_RESULTS, Applier, EntryResults
 from dkv.kv.reads.tail import AppliedEntries
 from dkv.kv.state import State
 from dkv.kv.steps import TURN_WORK_US, Steps
-from dkv.limits import NEVER_US
+from dkv.limits import MIN_LEASE_TTL_MS, MS, NEVER_US
 from dkv.messages.address import GATEWAY, Local, Outbox
 from dkv.messages.entries import Entry, EntryKind
-from dkv.messages.messages import Applied, Apply, EntryTimes, NextExpiry, StateHashed
+from dkv.messages.messages import Applied, Apply, EntryTimes, NextExpiry, SlowEntry, StateHashed
 from dkv_actors.state_machine.commit_scheduler import NOMINAL_OPERATION_BYTES, CommitScheduler
 
 # The actor's maintenance (commits, compaction and expiry reports) after ordinary writes is delayed,
 # so that one run covers many entries.
 _MAINTENANCE_DELAY_US = 2 * TURN_WORK_US
+# A longer delay could make the holder of the shortest lease miss a renewal.
+_SLOW_ENTRY_US = MIN_LEASE_TTL_MS * MS // 3
 
 
 class QueuedEntry(Struct, frozen=True):
@@ -91,6 +93,7 @@ class EntryQueue:
         self._counters = counters
         self._node = node
         self._boot_id = boot_id
+        self._slow_at_us = NEVER_US  # When to report the entry that is being applied as slow.
 
     def add(self, msg: Apply, now_us: int) -> None:
         """Queue newly committed entries."""
@@ -129,10 +132,14 @@ class EntryQueue:
                 continue
             if self.applying is None:
                 self.applying = self._applier.apply_in_steps(entry)
+                self._slow_at_us = now_us + _SLOW_ENTRY_US
             else:
                 # This entry was started in an earlier turn, and has blocked reads and background
                 # jobs ever since. End the turn after this entry, so that they can run.
                 limit_us = 0
+                if now_us >= self._slow_at_us:
+                    self._slow_at_us = NEVER_US
+                    outbox.append((Local.CONSENSUS, SlowEntry(entry.index)))
             try:
                 next(self.applying)
             except StopIteration as stop:

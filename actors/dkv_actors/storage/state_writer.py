@@ -195,6 +195,7 @@ class StateWriter:
             (chunk_id, versions) for chunk_id, versions in changes.chunks.items() if versions
         )
         for versions in split_into_chunks(changes.versions.values()):
+            self._begin_step()
             chunks.append((versions[0].id, versions))
         written_chunks: list[WrittenChunk] = []
         # Insert many chunks at once, because the thread reacquires the GIL after each statement.

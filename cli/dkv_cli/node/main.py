@@ -67,6 +67,7 @@ _LIMIT_HELP = {
     "sessions_max": "Maximum number of client sessions.",
     "sessions_per_name_max": "Maximum number of sessions per client certificate name.",
     "state_hash_entries": "Number of log entries between state consistency checks.",
+    "txn_ops_max": "Maximum number of operations in a transaction's branch, from 128 to 4096.",
 }
 
 

@@ -87,7 +87,7 @@ async def put(call: Call, request: pb.PutRequest) -> pb.PutResponse:
 
 
 async def delete_range(call: Call, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
-    """Delete a key or a range. A range beyond the transaction limit takes several revisions."""
+    """Delete a key or a range. Below feature level 4, a large range takes several writes."""
     check_key(request.key)
     response = pb.DeleteRangeResponse()
     with suppress(TxnTooLargeError):
@@ -105,8 +105,8 @@ async def _delete_atomically(
 ) -> None:
     """Delete a range, and add the outcome to `response`.
 
-    This uses a transaction, because no other dkv operation deletes up to `MAX_TXN_KEYS` keys in a
-    single revision and returns that revision.
+    This uses a transaction, because no other dkv operation deletes a whole range and returns the
+    revision of that write.
     """
     deletion = pb.RequestOp(request_delete_range=request)
     result = await commit_txn(call, pb.TxnRequest(success=[deletion]))
@@ -114,7 +114,9 @@ async def _delete_atomically(
     response.deleted += result.changes
     if request.prev_kv and result.changes:
         try:
-            items = await read_previous_items(call, result.revision, request.key, request.range_end)
+            items = await read_previous_items(
+                call, result.first_revision, request.key, request.range_end
+            )
         except (RequestError, EtcdError) as error:
             raise error_after_write(error) from error
         await move_items(items, response.prev_kvs)

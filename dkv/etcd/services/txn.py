@@ -20,7 +20,15 @@ from dkv.etcd.results import ListResult, TxnResult, to_key_value
 from dkv.etcd.services.range_tree import KeyRange
 from dkv.etcd.services.ranges import RangeReader, clamp_range, move_items, read_previous_items
 from dkv.etcd.services.validation import DUPLICATE_KEY, KEY_NOT_FOUND
-from dkv.limits import INT_MAX, MAX_TXN_DEPTH, MAX_TXN_KEYS, MAX_TXN_PARTS, MAX_TXN_READ_BYTES, MIB
+from dkv.limits import (
+    INT_MAX,
+    MAX_TXN_DEPTH,
+    MAX_TXN_KEYS,
+    MAX_TXN_PARTS,
+    MAX_TXN_PASSES,
+    MAX_TXN_READ_BYTES,
+    MIB,
+)
 from dkv.protocol import ops
 from dkv.protocol.txn import Compare, TxnBody, classify_txn
 
@@ -47,8 +55,10 @@ class TxnTooLargeError(EtcdError):
         super().__init__(
             INVALID_ARGUMENT,
             f"etcdserver: txn exceeds dkv's limits ({MAX_TXN_DEPTH} nesting levels, "
-            f"{MAX_TXN_PARTS} operations in total, {MAX_TXN_KEYS} keys changed or compared, "
-            f"{MAX_TXN_READ_BYTES // MIB} MiB of existing values compared or reused); "
+            f"{MAX_TXN_PARTS} operations in total, {MAX_TXN_KEYS} keys put, "
+            f"{MAX_TXN_PASSES} passes over the same large range, "
+            f"{MAX_TXN_READ_BYTES // MIB} MiB of existing values compared or reused; "
+            "less below feature level 4); "
             "split it into smaller transactions",
         )
 
@@ -188,7 +198,8 @@ class _ResponseBuilder:
 
     def __init__(self, call: Call, result: TxnResult) -> None:
         self._call = call
-        self._revision = result.revision - 1 if result.changes else result.revision
+        self._revision = result.first_revision - 1
+        self._first_revision = result.first_revision
         self._new_revision = result.revision
         self._max_key_bytes = call.node.max_key_bytes
         self._deleted_ranges: list[KeyRange] = []
@@ -221,7 +232,7 @@ class _ResponseBuilder:
         self._revision = self._new_revision
         response.header.revision = self._revision
         if request.prev_kv:
-            for item in await read_previous_items(self._call, self._revision, request.key):
+            for item in await read_previous_items(self._call, self._first_revision, request.key):
                 response.prev_kv.CopyFrom(to_key_value(item))
 
     async def _fill_delete(
@@ -236,7 +247,7 @@ class _ResponseBuilder:
             self._revision = self._new_revision
             if request.prev_kv:
                 items = await read_previous_items(
-                    self._call, self._revision, request.key, request.range_end
+                    self._call, self._first_revision, request.key, request.range_end
                 )
                 if len(items) > deleted_count:  # Earlier operations deleted the other keys.
                     for earlier_range in self._deleted_ranges:

@@ -12,7 +12,7 @@ from dkv.etcd.errors import NOT_FOUND, EtcdError, invalid_argument
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services.range_tree import KeyRange
-from dkv.limits import KIB, MAX_TXN_LIST_LENGTH
+from dkv.limits import KIB
 
 KEY_NOT_FOUND = "key not found"
 DUPLICATE_KEY = "duplicate key given in txn request"
@@ -29,13 +29,6 @@ class _WriteSet(NamedTuple):
 
     puts: set[bytes]
     deletions: list[KeyRange]
-
-    def conflicts_with(self, other: "_WriteSet") -> bool:
-        return (
-            bool(self.puts & other.puts)
-            or _contains_any(self.deletions, other.puts)
-            or _contains_any(other.deletions, self.puts)
-        )
 
     def update(self, other: "_WriteSet") -> None:
         self.puts.update(other.puts)
@@ -83,7 +76,7 @@ def check_lease(lease: int) -> None:
 
 def check_txn(request: pb.TxnRequest, node: NodeView) -> None:
     """Check both branches of a transaction, regardless of which will be taken."""
-    _check_txn_ops(request, node, MAX_TXN_LIST_LENGTH)
+    _check_txn_ops(request, node, node.max_txn_ops)
     _check_txn_conflicts(request)
 
 
@@ -118,6 +111,7 @@ def _check_txn_conflicts(request: pb.TxnRequest) -> _WriteSet:
 def _check_branch_conflicts(branch: Iterable[pb.RequestOp]) -> _WriteSet:
     """Reject a branch that puts a key twice, or both puts and deletes it. Return its writes."""
     branch_writes = _WriteSet(puts=set(), deletions=[])
+    writes_by_op = []
     for op in branch:
         if op.HasField("request_put"):
             op_writes = _WriteSet(puts={op.request_put.key}, deletions=[])
@@ -129,16 +123,24 @@ def _check_branch_conflicts(branch: Iterable[pb.RequestOp]) -> _WriteSet:
             op_writes = _check_txn_conflicts(op.request_txn)
         else:
             continue
-        if branch_writes.conflicts_with(op_writes):
+        if not branch_writes.puts.isdisjoint(op_writes.puts):
             raise invalid_argument(DUPLICATE_KEY)
         branch_writes.update(op_writes)
+        writes_by_op.append(op_writes)
+    if branch_writes.puts and branch_writes.deletions:
+        _check_deleted_puts(sorted(branch_writes.puts), writes_by_op)
     return branch_writes
 
 
-def _contains_any(ranges: list[KeyRange], keys: set[bytes]) -> bool:
-    sorted_keys = sorted(keys) if ranges else []
-    for key_range in ranges:
-        index = bisect_left(sorted_keys, key_range.start)
-        if index < len(sorted_keys) and key_range.contains(sorted_keys[index]):
-            return True
-    return False
+def _check_deleted_puts(all_puts: list[bytes], writes_by_op: list[_WriteSet]) -> None:
+    """Reject an operation that deletes a key which another operation puts."""
+    for writes in writes_by_op:
+        own_puts = sorted(writes.puts)
+        for keys in writes.deletions:
+            if _count_within(all_puts, keys) > _count_within(own_puts, keys):
+                raise invalid_argument(DUPLICATE_KEY)
+
+
+def _count_within(sorted_keys: list[bytes], keys: KeyRange) -> int:
+    first = bisect_left(sorted_keys, keys.start)
+    return bisect_left(sorted_keys, True, first, key=lambda key: not keys.contains(key)) - first

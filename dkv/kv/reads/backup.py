@@ -134,7 +134,7 @@ def backup_metadata(state: State) -> BackupMetadata:
         "row_sum": state.id_sum & SUM_MASK,
         "state_hash": state.state_hash & SUM_MASK,
         "sessions": len(state.sessions),
-        "limits": state.limits._asdict() | ({ACCESS_LIMIT: MAX_GRANT_BYTES} if access else {}),
+        "limits": state.limits.to_dict() | ({ACCESS_LIMIT: MAX_GRANT_BYTES} if access else {}),
         "access": access,
         "gaps": state.incarnation.gaps.ranges,
         "leases": leases,

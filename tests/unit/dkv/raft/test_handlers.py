@@ -26,6 +26,7 @@ from dkv.messages.messages import (
     Propose,
     ReadIndex,
     Removed,
+    SlowEntry,
     StallChanged,
 )
 from dkv.raft.handlers import HANDLERS, MESSAGES_WITH_TERM, ROLES
@@ -44,6 +45,7 @@ LOCAL_RAFT_MESSAGES = {
     StallChanged,
     Durable,
     NextExpiry,
+    SlowEntry,
     Expedite,
     ChunkRead,
     Installed,
