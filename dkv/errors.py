@@ -151,7 +151,7 @@ RULES: dict[Code, Rule] = {
     Code.LEASES_FULL: Rule(
         "never",
         "too many leases, or too many keys attached to one lease",
-        "revoke unused leases (see `dkvctl lease list`), and attach at most 4,096 keys to each",
+        "revoke unused leases (see `dkvctl lease list`); feature level 3 allows 4,096 keys each",
     ),
     Code.TXN_TOO_LARGE: Rule(
         "never", "transaction is too large", "split it into smaller transactions"

@@ -176,6 +176,8 @@ class AsyncMethods(ABC):
     async def delete_prefix(self, prefix: Key, *, timeout: float | None = None) -> int:
         """Delete all keys under a prefix. Many keys take several steps, so this is not atomic.
 
+        `Do.delete_prefix` in a transaction is atomic, but makes other requests wait meanwhile.
+
         Args:
             prefix: The prefix.
             timeout: Seconds allowed for each request, including retries. Default: the client's.
@@ -307,7 +309,7 @@ class AsyncMethods(ABC):
 
         Raises:
             Invalid: `when`, `then` or `otherwise` has more than 128 elements, a key would be
-                changed twice, or more than 4,096 keys would be changed.
+                changed twice, or more than 4,096 keys would be put.
         """
         return await self._call(
             txn.transact(Do.txn(when, then, otherwise), consistency or self.consistency), timeout

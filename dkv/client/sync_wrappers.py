@@ -47,6 +47,14 @@ class Watch:
         """
         return self._inner.cursor
 
+    @property
+    def synced(self) -> bool:
+        """Whether the watch has returned all changes that its node had when it last responded.
+
+        A synced watch is never in the middle of a write that takes several revisions.
+        """
+        return self._inner.synced
+
     def __iter__(self) -> Self:
         return self
 

@@ -215,7 +215,7 @@ class If:
         """Compare the number of keys under a prefix.
 
         Args:
-            prefix: The prefix. It may have at most 4,096 keys.
+            prefix: The prefix. Below feature level 4, it may have at most 4,096 keys.
 
         Returns:
             A property to compare with an integer.

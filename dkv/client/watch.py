@@ -75,9 +75,10 @@ class _PollResult(Struct, frozen=True):
 
     events: list[_BufferedEvent]
     cursor: Cursor
+    store_revision: int
 
 
-def _parse_poll(result: tuple[Any, ...]) -> _PollResult:
+def _parse_poll(result: tuple[Any, ...], store_revision: int) -> _PollResult:
     """Parse the result of a `watch` operation. docs/protocol.md lists the fields of an event."""
     rows, cursor, *_ = result
     entries = []
@@ -94,7 +95,7 @@ def _parse_poll(result: tuple[Any, ...]) -> _PollResult:
         entries.append(_BufferedEvent(revision * MAX_SUB_REVISIONS + sub - 1, event))
         next_revision = revision
     entries.reverse()
-    return _PollResult(entries, read_cursor(cursor))
+    return _PollResult(entries, read_cursor(cursor), store_revision)
 
 
 class _Fetch(ABC):
@@ -175,7 +176,7 @@ class _SharedPoll(_Fetch):
         self._finish(None)
 
     def _deliver(self, response: CallResult) -> None:
-        result = _parse_poll(response.result)
+        result = _parse_poll(response.result, response.revision)
         self.cursor = result.cursor
         for watch in self.watches:
             watch._receive(result)
@@ -276,6 +277,18 @@ class AsyncWatch:
         self._events: deque[_BufferedEvent] = deque()
         self._fetch: _Fetch | None = None
         self._is_closed = False
+        self._store_revision = 0  # The node's revision when it sent the last response.
+
+    @property
+    def synced(self) -> bool:
+        """Whether the watch has returned all changes that its node had when it last responded.
+
+        A synced watch is never in the middle of a write that takes several revisions.
+        """
+        position = self._position
+        return (
+            not self._events and position is not None and position.through >= self._store_revision
+        )
 
     @property
     def cursor(self) -> bytes:
@@ -403,7 +416,7 @@ class AsyncWatch:
         position = self._position
         if position is None:
             return _TaskFetch(self._start())
-        if self._partial:
+        if self._partial or (self._progress and not self.synced):
             return _TaskFetch(self._read_rest_of_revision(position))
         if poll := self._polls.find(self._spec, position):
             return poll
@@ -446,6 +459,7 @@ class AsyncWatch:
         if result.cursor.version_id >= version_id:
             # A shared poll may include events that this watch has already received.
             entries = [entry for entry in result.events if entry.resume_id >= version_id]
+            self._store_revision = result.store_revision
             self._buffer(entries, result.cursor)
 
     async def _read_rest_of_revision(self, position: Cursor) -> None:
@@ -460,6 +474,7 @@ class AsyncWatch:
             result = await self._poll(
                 wait_ms=wait_ms, revision=self._revision, cursor=self._start_cursor
             )
+            self._store_revision = result.store_revision
             self._buffer(result.events, result.cursor)
         except Compacted:
             if not self._initial:
@@ -477,7 +492,7 @@ class AsyncWatch:
 
     async def _poll(self, **fields: Any) -> _PollResult:
         arguments = self._spec._asdict() | fields
-        return _parse_poll(await self._kv.execute("watch", timeout=self._timeout, **arguments))
+        return _parse_poll(*await self._kv.request("watch", timeout=self._timeout, **arguments))
 
     def _buffer(self, entries: list[_BufferedEvent], cursor: Cursor) -> None:
         """Queue the events of complete revisions for delivery, and keep the rest in `_partial`."""
@@ -526,6 +541,7 @@ class AsyncWatch:
             events.append(Event("progress", revision=revision))
         self._events += [_BufferedEvent(0, event) for event in events]
         self._partial = []
+        self._store_revision = revision
         self._buffer([], cursor)
 
     async def _read_items(self, revision: int) -> list[Item]:

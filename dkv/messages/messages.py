@@ -482,7 +482,10 @@ class NextExpiry(LocalMessage, frozen=True):
 
 
 class SlowEntry(LocalMessage, frozen=True):
-    """The entry at `index` takes so long to apply that it delays the renewal of leases."""
+    """The entry at `index` takes so long to apply that it delays the renewal of leases.
+
+    Consensus is told once, and the gateway repeatedly until the entry has been applied.
+    """
 
     index: int
 
@@ -633,6 +636,14 @@ class Applied(LocalMessage, frozen=True):
     batch: int
     responses: tuple[bytes, ...]
     received_us: int = 0
+
+
+class Renewed(LocalMessage, frozen=True):
+    """The response to a committed request for lease renewals, ahead of its batch's `Applied`."""
+
+    batch: int
+    request_index: int
+    response: bytes
 
 
 class AwaitApplied(LocalMessage, frozen=True):

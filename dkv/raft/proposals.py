@@ -110,7 +110,7 @@ def propose_housekeeping(raft: Raft, leader: Leader) -> None:
         leader.clock.advance(raft.now.us)
         return
     if raft.state_machine.has_slow_entry:
-        # Renewals wait behind that entry, and their clients send no more until they get a response.
+        # A client whose request waits behind that entry may be unable to renew its lease.
         leader.lease_timer.restart_grace_period(raft.now.us)
     _propose_expiry(raft, leader)
     compaction = raft.state_machine.requested_compaction

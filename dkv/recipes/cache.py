@@ -304,10 +304,17 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
         """Publish and report the next events. Return False if none arrive in time."""
         # A batch holds whole revisions, or all keys followed by a progress event.
         events = await watch.batch(timeout)
+        # A large write takes several revisions, so publish nothing until the watch has caught up.
+        builder = StateBuilder(self._state or State(), self._prefix, self._decode)
+        while events and not watch.synced:
+            await self._decode_events(builder, events)
+            events = await watch.batch()
+            if events and events[0].kind == "reset":
+                builder = StateBuilder(self._state or State(), self._prefix, self._decode)
         if not events:
             return False
         cursor = watch.cursor
-        builder = await self._decode_events(events)
+        await self._decode_events(builder, events)
         state, change = builder.finish(events[-1].revision)
         has_changed = self._state is None or bool(change.updated or change.deleted)
         self._state = state
@@ -320,13 +327,11 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
             await self._call_back("on_change", self._on_change, change)
         return True
 
-    async def _decode_events(self, events: list[Event]) -> StateBuilder[T]:
-        builder = StateBuilder(self._state or State(), self._prefix, self._decode)
+    async def _decode_events(self, builder: StateBuilder[T], events: list[Event]) -> None:
         changes = [event for event in events if event.kind != "progress"]
         for start in range(0, len(changes), _CHUNK_EVENTS):
             await self._invoke(builder.add, changes[start : start + _CHUNK_EVENTS])
             await asyncio.sleep(0)
-        return builder
 
     # -- reporting -------------------------------------------------------------------------------
     async def _monitor_staleness(self) -> None:
@@ -379,7 +384,7 @@ class Cache(BackgroundRecipe[AsyncCache[T]], _LiveMapping[T]):
         with Cache(kv, "config/", decode=json.loads) as config:
             print(config["web"]["workers"])  # From the key "config/web".
 
-    The cache applies whole revisions, in order. After a compaction or a restore it loads the keys
+    The cache applies whole writes, in order. After a compaction or a restore it loads the keys
     again, and replaces its contents in one step. Use `snapshot` to read several keys consistently.
 
     `decode` and the callbacks run on separate threads. The cache applies no further changes until

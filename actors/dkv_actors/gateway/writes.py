@@ -28,7 +28,7 @@ from dkv.kv.response import has_errors, is_rejection
 from dkv.limits import MS, NEVER_US, SECOND
 from dkv.messages.address import CONSENSUS
 from dkv.messages.entries import MAX_COMMANDS_PER_ENTRY, MAX_ENTRY_BYTES
-from dkv.messages.messages import Applied, Propose
+from dkv.messages.messages import Applied, Propose, Renewed, SlowEntry
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.fair_queue import FairQueue, Flow
 from dkv_actors.gateway.pending import (
@@ -267,6 +267,22 @@ class ClientWrites:
             if request.dedup_key in by_dedup_key and not is_rejection(response):
                 for duplicate in list(by_dedup_key[request.dedup_key]):
                     self._complete(duplicate, response)
+
+    def handle_slow_entry(self, _msg: SlowEntry) -> None:
+        """Let the queued renewals bypass the window, which stays full behind a slow entry."""
+        for request in self._queue.items():
+            if request.kind.name == "renew":
+                self._add_to_batch(request)
+        self._queue.retain(lambda request: request.kind.name != "renew")
+
+    def handle_renewed(self, msg: Renewed) -> None:
+        """Reply to renewals that are certain to succeed (see `dkv.kv.early_renewals`)."""
+        batch = self._tracker.batches.get(msg.batch)
+        if batch is not None and msg.request_index < len(batch.requests):
+            request = batch.requests[msg.request_index]
+            if not request.done:
+                request.ready_us = self._context.now.us
+                self._complete(request, msg.response)
 
     def handle_rejection(self, batch: PendingBatch, code: Code) -> None:
         """Retry or fail the requests of a batch that the consensus actor has rejected.

@@ -182,6 +182,13 @@ def parse_restore_options(params: dict[str, Any]) -> RestoreOptions:
     "[default: the limit in the backup]",
 )
 @click.option(
+    "--txn-ops-max",
+    type=int,
+    envvar="DKV_TXN_OPS_MAX",
+    help="Raise the maximum number of operations in a transaction's branch. Must be the same on "
+    "all members.  [default: the limit in the backup]",
+)
+@click.option(
     "--request-bytes-max",
     type=SIZE,
     envvar="DKV_REQUEST_BYTES_MAX",
@@ -216,7 +223,10 @@ def restore(
     Leases restart with their full TTL, and sessions are discarded. The new cluster never
     communicates with members of the old one. If the command is interrupted, rerun it.
     """
-    sizes = {limit: params.pop(limit) for limit in ("value_bytes_max", "request_bytes_max")}
+    sizes = {
+        limit: params.pop(limit)
+        for limit in ("value_bytes_max", "request_bytes_max", "txn_ops_max")
+    }
     limit_overrides = {limit: size for limit, size in sizes.items() if size is not None}
     options = parse_restore_options(params)
     name = options.name

@@ -92,7 +92,7 @@ def test_documented_cluster_limits_match_defaults() -> None:
 def test_documented_fixed_limits_match_constants() -> None:
     phrases = (
         f"{limits.MAX_TXN_LIST_LENGTH} comparisons or operations in one array",
-        f"{limits.MAX_TXN_PARTS} comparisons and {limits.MAX_TXN_PARTS} operations in total",
+        f"{limits.MAX_TXN_PARTS:,} comparisons and {limits.MAX_TXN_PARTS:,} operations in total",
         f"{limits.MAX_TXN_DEPTH} levels",
         f"{limits.MAX_SUB_REVISIONS:,} changes (a moved key counts as two)",
         f"{limits.MAX_TXN_KEYS:,} existing keys",

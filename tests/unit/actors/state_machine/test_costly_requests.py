@@ -97,6 +97,7 @@ def run_read_turn(replica: Replica, read: RawOp) -> list[Any]:
 def test_turn_serves_only_one_read_that_compares_thousands_of_values(ranges: int) -> None:
     replica, _store = create_replica(3_000, b"")
     _name, body = txn(when=(("value", "=", b"", b"k", b"l"),) * ranges)
+    replica.state.set_feature_level(3)  # Level 4 continues a larger compare in later turns.
     assert len(run_read_turn(replica, ("read", body))) == 1
 
 
@@ -173,7 +174,9 @@ def test_rejected_revoke_makes_no_function_call_per_key() -> None:
 def test_revoke_reports_first_error_in_key_order(keys: tuple[bytes, ...], code: Code) -> None:
     """A transaction can change at most 4,096 keys, and cannot both put and delete a key."""
     puts = tuple(("put", key, b"") for key in keys)
-    assert create_replica_with_lease(4_096).request(txn(*puts, ("revoke", 1)))[0].code is code
+    replica = create_replica_with_lease(4_096)
+    replica.state.set_feature_level(3)  # Level 4 has no limit of deleted keys.
+    assert replica.request(txn(*puts, ("revoke", 1)))[0].code is code
 
 
 def test_long_keys_count_toward_cache_size() -> None:

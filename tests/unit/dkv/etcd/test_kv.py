@@ -323,21 +323,40 @@ def test_large_deletion_takes_one_revision_per_4096_keys(port: KvFixture) -> Non
     before = port.invoke(kv.put, key=b"z").header.revision
     response = port.invoke(kv.delete_range, key=keys[0], range_end=keys[MAX_TXN_KEYS])
     assert (response.deleted, response.header.revision) == (MAX_TXN_KEYS, before + 1)
-    code, message = port.error(kv.txn, success=[delete(b"k/", range_end=b"k0")])
-    assert code == INVALID_ARGUMENT
-    assert "4096 keys" in message
     response = port.invoke(kv.delete_range, key=b"k/", range_end=b"k0", prev_kv=True)
     assert (response.deleted, response.header.revision) == (MAX_TXN_KEYS + 1, before + 3)
     assert [pair.key for pair in response.prev_kvs] == keys[MAX_TXN_KEYS:]
     assert get_keys(port.invoke(kv.range_, **ALL_KEYS)) == [b"z"]
 
 
+def test_txn_reads_and_puts_around_a_large_deletion(port: KvFixture) -> None:
+    keys = port.fill(MAX_TXN_KEYS + 1)
+    count = {"request_range": {**ALL_KEYS, "count_only": True}}
+    compare = {**ALL_KEYS, "version": 1}
+    assert port.invoke(kv.txn, compare=[compare]).succeeded
+    ops = [count, put(b"a"), delete(b"k/", range_end=b"k0", prev_kv=True), count, put(b"b")]
+    response = port.invoke(kv.txn, compare=[compare], success=ops)
+    before, _, deletion, after, _ = response.responses
+    assert (before.response_range.count, after.response_range.count) == (len(keys), 1)
+    assert [pair.key for pair in deletion.response_delete_range.prev_kvs] == keys
+    pairs = port.invoke(kv.range_, **ALL_KEYS).kvs
+    assert [pair.mod_revision for pair in pairs] == [response.header.revision] * 2
+
+
+@pytest.fixture
+def without_large_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the node reject large transactions, as it does at feature level 3."""
+    monkeypatch.setattr("dkv.kv.apply.FEATURE_LEVEL_4", 5)
+
+
+@pytest.mark.usefixtures("without_large_writes")
 def test_batched_deletion_includes_concurrently_added_keys(port: KvFixture) -> None:
     keys = port.fill(MAX_TXN_KEYS + 1)
     port.call.after_request = lambda: len(port.call.ops) == 2 and port.admin.put(keys[0] + b"+", "")
     assert port.invoke(kv.delete_range, **ALL_KEYS).deleted == len(keys) + 1
 
 
+@pytest.mark.usefixtures("without_large_writes")
 def test_deletion_batch_may_end_with_maximum_length_key(port: KvFixture) -> None:
     keys = port.fill(MAX_TXN_KEYS)
     port.admin.put(keys[-2].ljust(4096, b"x"), "")
@@ -359,14 +378,14 @@ def test_failed_compare_and_swap_ignores_missing_lease(port: KvFixture) -> None:
 
 
 @pytest.mark.parametrize("innermost", [put(b"k"), get(b"k")])
-def test_txn_nesting_is_limited_to_four_levels(port: KvFixture, innermost: MessageDict) -> None:
+def test_txn_nesting_is_limited_to_16_levels(port: KvFixture, innermost: MessageDict) -> None:
     ops = [innermost]
-    for _ in range(3):
+    for _ in range(15):
         ops = [{"request_txn": {"success": ops}}]
     assert port.invoke(kv.txn, success=ops).succeeded
     code, message = port.error(kv.txn, success=[{"request_txn": {"success": ops}}])
     assert code == INVALID_ARGUMENT
-    assert "dkv's limits (4 nesting levels" in message
+    assert "dkv's limits (16 nesting levels" in message
 
 
 # -- lost responses -------------------------------------------------------------------------------

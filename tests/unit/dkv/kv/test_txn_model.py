@@ -9,6 +9,7 @@ import pytest
 from dkv.errors import Code
 from dkv.kv.apply import Applier
 from dkv.kv.reads.txn import FILL
+from dkv.kv.txn import TooManyKeysError, TxnEvaluator
 from dkv.messages.entries import (
     EntryKind,
     create_entry,
@@ -16,7 +17,8 @@ from dkv.messages.entries import (
     pack_bootstrapped,
     pack_request,
 )
-from dkv.release import FEATURE_LEVEL_3
+from dkv.protocol.txn import TxnBody
+from dkv.release import FEATURE_LEVEL_3, FEATURE_LEVEL_4
 from tests.support.model.comparison import Comparison
 from tests.support.model.generator import TxnGenerator
 from tests.support.model.interpreter import CONFLICT, RejectedError, results_match
@@ -49,7 +51,7 @@ class ExecutedTxn(NamedTuple):
 class ModelChecker:
     """Runs a replica and the model side by side. Each public method is one random step."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, level: int) -> None:
         self.rng = Random(seed)
         self.replica = Replica()
         # Applies each entry to the model too, and asserts that it agrees with the replica.
@@ -59,7 +61,7 @@ class ModelChecker:
         self.outcome_counts: Counter[str] = Counter()
         self._executed: list[ExecutedTxn] = []
         # Start at a feature level (cluster version) that supports transactions.
-        self._apply(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3))
+        self._apply(EntryKind.BOOTSTRAPPED, pack_bootstrapped(level))
 
     def _apply(self, kind: EntryKind, payload: bytes = b"") -> tuple[bytes, ...]:
         replica = self.replica
@@ -155,7 +157,24 @@ class ModelChecker:
 
 @pytest.mark.parametrize("seed", seeds(3))
 def test_state_machine_matches_model(seed: int) -> None:
-    checker = ModelChecker(seed)
+    run_steps(ModelChecker(seed, FEATURE_LEVEL_3))
+
+
+@pytest.mark.parametrize("seed", seeds(1))
+def test_bulk_evaluator_matches_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    evaluate = TxnEvaluator.evaluate
+
+    def give_up(evaluator: TxnEvaluator, txn: TxnBody) -> object:
+        if txn.otherwise:  # A write outside a transaction has no such branch.
+            raise TooManyKeysError
+        return evaluate(evaluator, txn)
+
+    monkeypatch.setattr(TxnEvaluator, "evaluate", give_up)
+    monkeypatch.setattr("dkv.kv.bulk_txn._BATCH_KEYS", 2)
+    run_steps(ModelChecker(seed, FEATURE_LEVEL_4))
+
+
+def run_steps(checker: ModelChecker) -> None:
     step_weights = {
         checker.transact: 25,
         checker.write: 6,
