@@ -369,7 +369,7 @@ def test_etcdctl_logs_in(secured: SecuredEtcdCluster, name: str) -> None:
     assert etcdctl(f"--user={name}:sesame", "put", name, "v") == "OK\n"
     assert etcdctl(f"--cert={cert}", f"--key={key}", "get", name) == f"{name}\nv\n"
     assert BAD_LOGIN.message in etcdctl(f"--user={name}:wrong", "get", name)
-    assert "dkvctl access user" in etcdctl(f"--user={name}:sesame", "user", "delete", name)
+    assert DENIED.message in etcdctl(f"--user={name}:sesame", "user", "delete", name)
 
 
 @pytest.mark.long
