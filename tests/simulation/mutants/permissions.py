@@ -15,9 +15,9 @@ from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.permissions.test_move_leased_key import check_move_of_leased_key
 from tests.simulation.permissions.test_no_leak import check_no_leak
-from tests.simulation.permissions.test_roles import check_auth_enable_on_lagging_node, check_roles
 from tests.simulation.permissions.workload import run_workload
 from tests.simulation.scenarios.test_revoked_nodes import check_revoked_key_cannot_join
+from tests.simulation.scenarios.test_roles import check_auth_enable_on_lagging_node, check_roles
 
 PERMISSIONS = (
     Mutant(
