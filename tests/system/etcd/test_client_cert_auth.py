@@ -82,3 +82,27 @@ def test_a_revoked_certificate_is_denied(cluster: SecuredEtcdCluster) -> None:
             list(watch)
         assert expect_error(etcd) == DENIED
     assert put_as(cluster, "web") == OK
+
+
+def test_after_auth_enable_a_deleted_user_does_not_become_the_shared_user(
+    cluster: SecuredEtcdCluster,
+) -> None:
+    with (
+        cluster.tls_grpc(cluster.certify("root")) as root,
+        cluster.tls_grpc(cluster.certify("stranger")) as stranger,
+        open_watch(stranger, b"k") as watch,
+    ):
+        root("Auth.UserAdd", name="root", options={"no_password": True})
+        root("Auth.UserGrantRole", user="root", role="root")
+        root("Auth.AuthEnable")
+        assert expect_error(stranger) == DENIED
+        with pytest.raises(EtcdError, match=DENIED.message):
+            list(watch)
+
+        cluster.ctl("access user anna --role writer")
+        assert put_as(cluster, "anna") == OK
+        root("Auth.UserDelete", name="anna")
+        assert put_as(cluster, "anna") == DENIED
+
+        root("Auth.AuthDisable")
+        stranger("KV.Put", key=b"k")
