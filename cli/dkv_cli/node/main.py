@@ -311,6 +311,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
 @click.option(
     "--etcd-client-cert-auth",
     is_flag=True,
+    default=False,
     help="Refuse etcd clients that have no certificate from --etcd-client-ca, even if they have "
     "a password.",
 )

@@ -137,7 +137,9 @@ class Runbook:
                 for host in self._hosts:
                     host.profile += script
             elif place == "# On the machine with dkv's admin certificate":
-                first.execute(script, DKVCTL_CERTS=str(self._certs), DKVCTL_ENDPOINT=f"{first.ip}:3000")
+                first.execute(
+                    script, DKVCTL_CERTS=str(self._certs), DKVCTL_ENDPOINT=f"{first.ip}:3000"
+                )
             else:
                 for host in {"# On n1": [first], "# On every member": self._hosts}[place]:
                     host.execute(script)

@@ -132,8 +132,12 @@ def wait_until_replicated(servers: Patroni, primary: str) -> None:
     )
 
 
-@pytest.mark.parametrize(("mode", "leases"), [("paused", "survive"), ("paused", "expire"), ("failsafe", "expire")])
-def test_postgresql_does_not_fail_over(runbook: Runbook, tmp_path: Path, mode: str, leases: str) -> None:
+@pytest.mark.parametrize(
+    ("mode", "leases"), [("paused", "survive"), ("paused", "expire"), ("failsafe", "expire")]
+)
+def test_postgresql_does_not_fail_over(
+    runbook: Runbook, tmp_path: Path, mode: str, leases: str
+) -> None:
     cert, key = map(str, runbook.issue("*.db.example"))
     tls = {"protocol": "https", "cacert": str(runbook.authority.file), "cert": cert, "key": key}
     with closing(Patroni(tmp_path, runbook.addresses, **tls)) as servers:
