@@ -442,7 +442,8 @@ def test_leader_failover_is_shown(page: Page, cluster: Cluster) -> None:
     expect(page.locator(".node.down dd:visible")).to_have_text(cluster.endpoints(leader))
     expect(page.locator(".node.down .role")).to_be_hidden()
     expect(health).not_to_contain_text(f"Leader: {leader}")
-    expect(page.locator("#terms-status")).to_contain_text("1 election in this period")
+    # A split vote causes a further election.
+    expect(page.locator("#terms-status")).to_contain_text(re.compile(r"[1-9] elections? in this"))
     expect(page.locator("#terms li").nth(1)).to_be_attached()
     expect(page.locator(".node.down .problem")).to_contain_text(["cannot connect"])
     put(cluster, "after/the/election")
