@@ -140,6 +140,9 @@ def _connect(
 
 def open_all_sessions(node: SharedNode) -> list[int]:
     """Open as many sessions as the attacker may have, and return their ids."""
+    # The attacker's requests wait behind what is left of its previous flood.
+    with node.client(principal=ATTACKER, timeout=SETUP_TIMEOUT_S) as kv:
+        kv.get(ATTACKER_PREFIX)
     sessions = []
     with ProtocolClient(node, "n1", ATTACKER) as client:
         for _ in range(ClusterLimits().sessions_per_name_max):
