@@ -20,6 +20,7 @@ from dkv.etcd.transport.response_body import ResponseBody
 from dkv.limits import ETCD_MAX_REQUEST_BYTES, ETCD_MAX_STREAMS, ETCD_STALL_S
 
 _MAX_UNREAD_BYTES = 2 * ETCD_MAX_REQUEST_BYTES
+_CANCEL_RETRY_S = 0.1
 
 # Control frames are rate-limited by a token bucket, which refills over time. A well-behaved client
 # sends more such frames the more responses it gets: it pings when data arrives, and may reset each
@@ -46,7 +47,8 @@ class Http2Server(asyncio.Protocol):
             disconnects. If it returns without having finished the stream, the stream is reset.
 
     Attributes:
-        blocked: The streams that wait for flow control or for the socket, oldest first.
+        blocked: The streams that wait for flow control or for the socket, by id.
+        sent_frames: The number of DATA frames that all streams have sent.
         last_sent_s: Monotonic time at which any stream last sent data.
     """
 
@@ -57,6 +59,7 @@ class Http2Server(asyncio.Protocol):
         self.session = Http2Session()
         self.blocked: dict[int, asyncio.Future[None]] = {}
         self.is_writable = True
+        self.sent_frames = 0
         self.last_sent_s = 0.0
         self._serve = serve
         self._loop = asyncio.get_running_loop()
@@ -156,8 +159,10 @@ class Http2Server(asyncio.Protocol):
             stream.release()
 
     def _wake_senders(self) -> None:
-        for waiter in self.blocked.values():
-            _wake(waiter)
+        # The first stream may use all the capacity. Streams therefore take turns, or a large
+        # response would hold up all others until it ends.
+        for stream_id in sorted(self.blocked, key=lambda other: self._streams[other].last_turn):
+            _wake(self.blocked[stream_id])
         self.blocked.clear()
 
     def _close(self) -> None:
@@ -175,6 +180,7 @@ class Stream:
         unread: The part of the request's body that has arrived and has not been taken.
         at_eof: Whether the whole body has arrived.
         has_sent_headers: Whether the response has begun.
+        last_turn: The server's `sent_frames` when this stream was opened or last sent data.
     """
 
     def __init__(self, server: Http2Server, stream_id: int, headers: dict[str, str]) -> None:
@@ -184,6 +190,7 @@ class Stream:
         self.unread = bytearray()
         self.at_eof = False
         self.has_sent_headers = False
+        self.last_turn = server.sent_frames
         self.task: asyncio.Task[None] | None = None
         self.has_started = False
         self.is_cancelled = False
@@ -256,6 +263,8 @@ class Stream:
             session.send_data(self.id, data[:size])
             data = data[size:]
             self._server.last_sent_s = monotonic()
+            self._server.sent_frames += 1
+            self.last_turn = self._server.sent_frames
         self._server.flush()
         return data
 
@@ -305,9 +314,18 @@ class Stream:
 
     def cancel(self) -> None:
         """Cancel the stream's task, but only once, so as not to interrupt its cleanup."""
-        self.is_cancelled = True
+        if not self.is_cancelled:
+            self.is_cancelled = True
+            self._cancel_task()
+
+    def _cancel_task(self) -> None:
         # A task that is cancelled before its first step would never release the stream.
-        if self.task is not None and self.has_started and not self.task.cancelling():
+        if self.task is None or not self.has_started:
+            return
+        if self.task.cancelling():
+            # A timeout is cancelling the task, which may handle that and carry on.
+            self.task.get_loop().call_later(_CANCEL_RETRY_S, self._cancel_task)
+        else:
             self.task.cancel()
 
     def release(self) -> None:

@@ -7,7 +7,7 @@ headers. Raw input stays charged to the connection until `mark_parsed` is called
 
 import logging
 from contextlib import suppress
-from typing import Any, cast
+from typing import cast
 
 from aiohttp import HttpVersion11, web
 from aiohttp.http import HttpProcessingError
@@ -22,7 +22,6 @@ from dkv.etcd.errors import (
 from dkv.etcd.proto.methods import Method
 from dkv.etcd.transport.connection import CALL_BYTES, IO_CHUNK_BYTES, Connection
 from dkv.etcd.transport.json_calls import METHODS_BY_PATH, JsonExchange, encode_error, http_status
-from dkv.etcd.transport.json_codec import dump
 from dkv.etcd.transport.response_body import ResponseBody
 from dkv.limits import ETCD_MAX_HEADER_BYTES
 
@@ -198,7 +197,3 @@ class _RequestBody:
         weight = 1 if self._request.content_length else 6
         self._connection.mark_parsed(weight * len(chunk))
         return chunk
-
-
-def _json_response(document: dict[str, Any], status: int = 200) -> web.Response:
-    return web.Response(status=status, body=dump(document), headers=_JSON_HEADERS)

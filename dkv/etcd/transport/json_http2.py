@@ -24,7 +24,8 @@ _PARSED_QUERY_FACTOR = 20  # A query of many short parameters grows this much wh
 async def serve_json(dispatcher: Dispatcher, stream: Stream) -> None:
     """Respond to any request other than gRPC. Raises `ConnectionError` if the client has gone."""
     path, _, query = stream.headers.get(":path", "").partition("?")
-    path = unquote(path)
+    # With UTF-8, one wide character would make the path four times as large in memory.
+    path = unquote(path, encoding="latin-1")
     method = METHODS_BY_PATH.get(path)
     if method is None:
         await _serve_endpoint(dispatcher, stream, path, query)

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from unittest.mock import Mock
 
@@ -10,11 +11,13 @@ from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.settings import SettingCodes
 
-from dkv.etcd.budgets import Budgets
+from dkv.etcd.budgets import Budgets, ResourceAccount
 from dkv.etcd.dispatcher import Dispatcher
 from dkv.etcd.transport.connection import Connections
 from dkv.etcd.transport.http2 import Http2Server, Stream
 from dkv.etcd.transport.json_http2 import serve_json
+from dkv.etcd.transport.response_body import ResponseBody
+from dkv.limits import KIB, MIB
 from tests.support.etcd.handlers import PortFixture, with_port
 from tests.support.waiting import async_wait_until
 
@@ -80,6 +83,54 @@ def test_finished_streams_are_forgotten() -> None:
             await asyncio.sleep(0)
         await client.wait_for(events.StreamEnded, 200)
         assert len(client.server.session.streams) < 50
+
+    asyncio.run(scenario())
+
+
+def test_small_response_does_not_wait_for_the_end_of_a_large_one() -> None:
+    async def respond(stream: Stream) -> None:
+        body = ResponseBody(ResourceAccount(stream.connection.account.budget))
+        body.append(bytes(MIB if stream.headers[":path"] == "/large" else 1))
+        await stream.send(((b":status", b"200"),), body)
+        stream.finish()
+
+    async def scenario() -> None:
+        client = Client(Budgets(), respond)
+        await client.wait_for(events.SettingsAcknowledged)
+        client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: MIB})
+        client.request(path="/large")
+        small = client.request(path="/small")
+        await client.wait_for(events.ResponseReceived, 2)
+        frames = await client.wait_for(events.DataReceived)
+        for _ in range(2):
+            client.h2.increment_flow_control_window(KIB)
+            frames = await client.wait_for(events.DataReceived, len(frames) + 1)
+        assert small in [frame.stream_id for frame in frames]
+
+    asyncio.run(scenario())
+
+
+def test_stream_is_cancelled_if_it_is_reset_while_its_handler_times_out() -> None:
+    async def scenario() -> None:
+        tasks = []
+
+        async def poll(stream: Stream) -> None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(0):
+                    try:
+                        await asyncio.Future()
+                    finally:
+                        client.h2.reset_stream(stream.id)
+                        client.flush()
+                        await asyncio.sleep(0)  # Cleanup, which must not be interrupted.
+            tasks.append(asyncio.current_task())
+            await asyncio.Future()
+
+        client = Client(Budgets(), poll)
+        client.request()
+        client.flush()
+        [task] = await async_wait_until(lambda: tasks, "the handler has cleaned up")
+        await async_wait_until(task.cancelled, "the handler is cancelled")
 
     asyncio.run(scenario())
 
