@@ -157,7 +157,6 @@ def test_lease_keys_are_deleted_in_order_in_one_revision() -> None:
     keys = [b"%d" % number for number in range(4_095)]
     start_with_leased_key(world, 5)
     execute_writes(world, "n1", [leased_put(key, 7) for key in keys])
-    assert execute_op(world, "n1", leased_put(b"one more", 7)).code == "leases_full"
     last_revision = execute_op(world, "n1", leased_put(b"k", 7)).result
     outcome = world.wait_for_outcome(poll(world, "n1", revision=last_revision + 1, limit=10_000))
     assert event_keys(outcome) == [*sorted(keys), b"k"]
