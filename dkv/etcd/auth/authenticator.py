@@ -35,6 +35,7 @@ from dkv.etcd.errors import (
     to_etcd_error,
 )
 from dkv.etcd.node_view import NodeView
+from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.results import UNKNOWN_ACCESS_VERSION, WatchResult
 from dkv.etcd.scheduler import create_shared_task
 from dkv.ids import ETCD_PORT_NAME, is_valid_user_name
@@ -50,10 +51,11 @@ PUBLIC_METHODS = frozenset(
     ("Auth.Authenticate", "Auth.AuthStatus", "Cluster.MemberList", "Health.Check", "Health.Watch")
 )
 # These calls can last indefinitely, so they are aborted when their credential becomes invalid.
+# That includes every stream, because a client can keep one open by not reading it.
 # Other calls may finish, because an auth error would wrongly imply that a write was not applied.
 _LONG_LIVED_METHODS = frozenset(
-    ("Watch.Watch", "Lease.LeaseKeepAlive", "Lock.Lock", "Election.Campaign", "Election.Observe")
-)
+    method.name for method in METHODS.values() if method.streams_responses
+) | {"Lock.Lock", "Election.Campaign"}
 _UPGRADED_MESSAGE = "etcdserver: dkv: the cluster was upgraded; log in again"
 _LONG_POLL_S = 20
 _RETRY_S = 0.2

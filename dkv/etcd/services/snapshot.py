@@ -18,6 +18,7 @@ from typing import IO, Any
 
 from dkv.backup.file_format import BackupError, BackupHeader, parse_header
 from dkv.client import RequestError
+from dkv.etcd.auth.passwords import is_bcrypt_hash
 from dkv.etcd.call import Call
 from dkv.etcd.errors import INTERNAL, RESOURCE_EXHAUSTED, EtcdError, permission_denied
 from dkv.etcd.node_view import NodeView
@@ -25,7 +26,7 @@ from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.snapshot.access_rules import export_access
 from dkv.etcd.snapshot.writer import SnapshotWriter
 from dkv.host.clock import now_ms
-from dkv.kv.access import unpack_access
+from dkv.kv.access import Access, unpack_access
 from dkv.kv.reads.backup import BackupLease
 from dkv.kv.version import Version
 from dkv.limits import INT_MAX, KIB, LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES
@@ -116,10 +117,9 @@ def _create_writer(call: Call, header: BackupHeader, metadata: Mapping[str, Any]
     """Convert everything but the keys, and log what etcd would not restore."""
     settings = call.node.settings
     access = unpack_access(header.access)
-    # With --etcd-open, anonymous callers manage the users that etcdctl has created, as in etcd. The
-    # password hashes of those that dkvctl has created remain secret.
-    native_users = [user for name, user in access.users.items() if name not in access.user_roles]
-    if settings.keys and not call.user and any(user.password for user in native_users):
+    # With --etcd-open, anonymous callers manage the users that etcdctl has created, as in etcd.
+    # They must log in as an admin to get the password hashes of other users.
+    if settings.keys and not call.user and _has_native_password(access):
         raise permission_denied()
     warnings: list[str] = []
     auth = export_access(access, not (settings.is_open or settings.shared_user), warnings)
@@ -128,6 +128,14 @@ def _create_writer(call: Call, header: BackupHeader, metadata: Mapping[str, Any]
     writer = SnapshotWriter(header, auth)
     writer.add_leases(sorted([*header.leases, *map(BackupLease._make, metadata["unused_leases"])]))
     return writer
+
+
+def _has_native_password(access: Access) -> bool:
+    # A user from dkvctl can be assigned named roles too, so the kind of hash also matters.
+    return any(
+        user.password and not (name in access.user_roles and is_bcrypt_hash(user.password))
+        for name, user in access.users.items()
+    )
 
 
 def _storage_error(problem: str) -> EtcdError:

@@ -159,3 +159,6 @@ def test_an_open_port_does_not_give_away_password_hashes(tmp_path: Path) -> None
         etcdctl(f"snapshot save {tmp_path}/out.db")
         store.ctl("access user boss --role admin --password", "secret\n")
         assert "denied" in etcdctl(f"snapshot save {tmp_path}/out.db", fails=True)
+        etcdctl("role add any")
+        etcdctl("user grant-role boss any")
+        assert "denied" in etcdctl(f"snapshot save {tmp_path}/out.db", fails=True)
