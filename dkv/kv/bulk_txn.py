@@ -113,6 +113,7 @@ class BulkTxnEvaluator(TxnEvaluator):
 
     # -- compares --------------------------------------------------------------------------------
     def _compare_in_steps(self, compare: Compare) -> Steps[bool]:
+        yield from self._pause_if_due(OPERATION_US)
         holds = RELATIONS[compare.relation]
         start = compare.key
         end = start + b"\0" if compare.end is None else compare.end

@@ -1,5 +1,6 @@
 """Transactions and leases with more keys than fit into one revision."""
 
+from itertools import count
 from typing import Any
 
 import pytest
@@ -63,6 +64,16 @@ def test_read_only_compare_ignores_concurrent_writes(replica: Replica) -> None:
     while (packed := read.step()) is None:
         pass
     assert unpack_op_responses(packed)[0].result == (True, (), 2, 0)
+
+
+def test_compares_of_missing_keys_take_several_steps(replica: Replica) -> None:
+    def count_steps(missing_count: int) -> int:
+        missing = [("version", "=", 0, b"z")] * missing_count
+        _name, body = txn(when=[("count", "=", COUNT, b"k", b"l"), *missing])
+        read = SteppedRead(replica.state, (("read", body),))
+        return next(step for step in count() if read.step() is not None)
+
+    assert count_steps(1_000) > count_steps(0) + 5
 
 
 def test_session_with_full_cache_cannot_run_transactions() -> None:
