@@ -206,7 +206,7 @@ def test_valid_message_is_accepted() -> None:
         )
         != []
     )
-    assert node.counters.as_dict() == {}
+    assert node.counters.as_dict() == {"leader_changes": 1}
 
 
 def test_many_responses_are_split_across_frames() -> None:

@@ -66,6 +66,7 @@ OTHER_MESSAGE_NAMES = {
     "AdvanceBase",
     "DeclareDataLost",
     "Apply",
+    "Renewed",
     "ReadChunk",
     "MemberWatches",
     "Read",
