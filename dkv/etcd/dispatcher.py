@@ -116,6 +116,11 @@ class Exchange(Protocol):
         """Send an encoded response."""
 
 
+def is_browser_request(headers: Mapping[str, str]) -> bool:
+    """Return whether a request has a header that browsers add and web pages cannot remove."""
+    return "origin" in headers or "sec-fetch-site" in headers
+
+
 def parse_metadata(
     connection: Connection, method: Method, headers: Mapping[str, str]
 ) -> CallMetadata:
@@ -127,7 +132,7 @@ def parse_metadata(
     # Reject calls from web pages. With DNS rebinding, a page can make the browser treat this server
     # as the page's own host. But browsers add Origin to every POST, even to that host. So this
     # check stops that attack too, and the Host header needs no validation.
-    if "origin" in headers or "sec-fetch-site" in headers:
+    if is_browser_request(headers):
         raise EtcdError(PERMISSION_DENIED, "etcdserver: dkv: browser requests are not allowed")
     timeout = None
     if (timeout_header := headers.get("grpc-timeout")) is not None:

@@ -27,7 +27,13 @@ class HttpEndpoints:
         self._metrics = SharedCheck(self._render_metrics)
 
     async def respond(
-        self, method: str, path: str, query: str, certificate: Mapping[str, Any] | None
+        self,
+        method: str,
+        path: str,
+        query: str,
+        certificate: Mapping[str, Any] | None,
+        *,
+        is_browser: bool,
     ) -> HttpResponse:
         """Respond to a request.
 
@@ -36,6 +42,7 @@ class HttpEndpoints:
             path: The URL's path.
             query: The URL's query string, still percent-encoded.
             certificate: The client certificate, if TLS has verified one.
+            is_browser: Whether the headers show that a browser sent the request.
         """
         if path not in _PATHS:
             return HttpResponse(404, b"Not Found\n")
@@ -44,6 +51,8 @@ class HttpEndpoints:
         if path == "/version":
             return self._version_response()
         if path == "/metrics":
+            if is_browser:
+                return HttpResponse(403, b"browser requests are not allowed; use curl\n")
             return await self._metrics_response(certificate)
         return await self._health.respond(path, ProbeQuery.parse(query))
 

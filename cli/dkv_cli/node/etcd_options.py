@@ -74,9 +74,16 @@ def build_child_spec(params: dict[str, Any], settings: Settings) -> ChildSpec:
         token_key = blake2b(key=server.secret, person=b"etcd tokens", digest_size=32).hexdigest()
         return port_settings._replace(keys=keys, token_key=token_key).to_line()
 
+    # An insecure node cannot authenticate users, so `etcdctl auth enable` is no remedy there.
+    abilities = (
+        "remove members and save snapshots"
+        if settings.files is None
+        else "manage members and users, and so obtain snapshots with all password hashes, "
+        "unless `etcdctl auth enable` is in effect"
+    )
     warning = (
         "authentication is disabled on the etcd port: anyone who can connect to "
-        f"{' or '.join(map(str, addresses))} can read and write every key"
+        f"{' or '.join(map(str, addresses))} can read and write every key, {abilities}"
     )
     return ChildSpec(
         "dkv.etcd.main", encode_config, addresses, warning if is_open else "", port_settings.version

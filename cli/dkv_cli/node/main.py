@@ -327,7 +327,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     "--etcd-open",
     is_flag=True,
     help="Disable authentication on the etcd port, so that any client can read and write every "
-    "key, and remove members. "
+    "key, manage members and users, and obtain snapshots. "
     "Also disables TLS, unless --etcd-cert is set. Cannot be combined with "
     "--etcd-client-ca.",
 )

@@ -12,7 +12,7 @@ from typing import cast
 from aiohttp import HttpVersion11, web
 from aiohttp.http import HttpProcessingError
 
-from dkv.etcd.dispatcher import Dispatcher, parse_metadata
+from dkv.etcd.dispatcher import Dispatcher, is_browser_request, parse_metadata
 from dkv.etcd.endpoints import HttpEndpoints
 from dkv.etcd.errors import (
     INVALID_ARGUMENT,
@@ -77,7 +77,11 @@ class JsonGateway:
         self, request: web.BaseRequest, connection: Connection
     ) -> web.Response:
         response = await self._dispatcher.node.singleton(HttpEndpoints).respond(
-            request.method, request.path, request.rel_url.raw_query_string, connection.certificate
+            request.method,
+            request.path,
+            request.rel_url.raw_query_string,
+            connection.certificate,
+            is_browser=is_browser_request(request.headers),
         )
         headers = {"Content-Type": response.content_type}
         return web.Response(status=response.status, body=response.body, headers=headers)

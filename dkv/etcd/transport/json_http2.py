@@ -5,7 +5,7 @@ from contextlib import suppress
 from urllib.parse import unquote
 
 from dkv.etcd.budgets import ResourceAccount
-from dkv.etcd.dispatcher import Dispatcher, parse_metadata
+from dkv.etcd.dispatcher import Dispatcher, is_browser_request, parse_metadata
 from dkv.etcd.endpoints import HttpEndpoints
 from dkv.etcd.errors import EtcdError, message_too_large
 from dkv.etcd.proto.methods import Method
@@ -39,13 +39,16 @@ async def serve_json(dispatcher: Dispatcher, stream: Stream) -> None:
 
 async def _serve_endpoint(dispatcher: Dispatcher, stream: Stream, path: str, query: str) -> None:
     http_method = stream.headers.get(":method", "")
+    is_browser = is_browser_request(stream.headers)
     stream.headers.clear()
     endpoints = dispatcher.node.singleton(HttpEndpoints)
     connection = stream.connection
     query_bytes = _PARSED_QUERY_FACTOR * len(query)
     connection.account.charge(query_bytes)
     try:
-        response = await endpoints.respond(http_method, path, query, connection.certificate)
+        response = await endpoints.respond(
+            http_method, path, query, connection.certificate, is_browser=is_browser
+        )
     finally:
         connection.account.charge(-query_bytes)
     headers = _headers(response.status, response.content_type)

@@ -158,11 +158,13 @@ def test_browser_requests_are_rejected(
 ) -> None:
     with shared_node.json(**headers) as browser:
         assert browser("/v3/kv/put", {"key": b64(prefix)})[0] == 403
+        assert browser("/metrics", method="GET")[0] == 403
     assert "kvs" not in etcd("KV.Range", key=prefix)
     with shared_node.json(
         Host="any.name", **{"Sec-Fetch-Mode": "cors"}
     ) as non_browser:  # as Node.js does
         assert non_browser("/v3/kv/put", {"key": b64(prefix)})[0] == 200
+        assert non_browser("/metrics", method="GET")[0] == 200
 
 
 @needs_curl

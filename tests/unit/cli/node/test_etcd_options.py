@@ -45,6 +45,7 @@ def parse_port_settings(args: str) -> PortSettings:
     # The node passes these settings to the child process as one line of text.
     port_settings = PortSettings.from_line(child_spec.encode_config(NodeCredentials(settings)))
     assert ("anyone" in child_spec.warning) is port_settings.is_open
+    assert ("snapshots" in child_spec.warning) is port_settings.is_open
     # The child gets keys for connecting to its node only if the node has certificate files.
     assert (port_settings.keys is None) is (settings.files is None)
     return port_settings
