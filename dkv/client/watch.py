@@ -373,6 +373,23 @@ class AsyncWatch:
                 if watch is self:
                     _wake(wakeup)
 
+    async def _batch_of_writes(self, timeout: float | None) -> list[Event]:
+        """Like `batch`, but never end within a write of several revisions. Requires `progress`.
+
+        The events do not show where such a write ends, because it may include unwatched keys. But
+        a node responds only between writes, so its revision is a safe place to stop. That target
+        stays fixed, because a watch may never catch up with fast writers.
+        """
+        events = await self.batch(timeout)
+        target = self._store_revision
+        while events and self._position is not None and self._position.through < target:
+            await self._wait(None)
+            if self._is_closed or self._events[0].event.kind == "reset":
+                return self._pop_all()
+            while self._events and self._events[0].event.revision <= target:
+                events.append(self._events.popleft().event)
+        return events
+
     def _pop(self) -> Event | None:
         if not self._events or self._is_closed:
             return None

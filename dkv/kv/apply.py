@@ -43,6 +43,7 @@ from dkv.limits import (
     MAX_SESSION_CACHE_BYTES,
     MAX_SUB_REVISIONS,
     MAX_THROTTLED_DELETE_KEYS,
+    MAX_TXN_SCANNED_KEYS,
 )
 from dkv.messages.entries import (
     TRUSTED_CALLER,
@@ -584,7 +585,7 @@ class Applier:
     def _transact_in_steps(self, txn: TxnBody) -> Steps[TxnResult]:
         state = self._state
         evaluator = BulkTxnEvaluator(state, self._cached_value_prefix, self._caller)
-        branch = yield from evaluator.evaluate_in_steps(txn)
+        branch = yield from evaluator.evaluate_in_steps(txn, MAX_TXN_SCANNED_KEYS)
         change_count = len(evaluator.changes)
         for lease, ttl_ms in evaluator.granted_leases.items():
             state.set_lease(lease, ttl_ms, self._caller.name)

@@ -8,6 +8,7 @@ Nothing else uses the state while a log entry is applied. A read-only transactio
 entries be applied between its steps. Compares therefore read the revision at which they started.
 """
 
+import math
 from collections.abc import Callable, Iterator
 from itertools import islice
 
@@ -38,6 +39,7 @@ class BulkTxnEvaluator(TxnEvaluator):
         super().__init__(state, read_prefix, caller)
         self._last_visible_id = state.last_id
         self._remaining_visits = 0
+        self._remaining_scans = math.inf
         self._yield_at_us = state.budget.spent_us + STEP_US
         self._lock_queues: dict[ops.LockQueue, object] = {}
         # The changes other than range deletes and revocations. They must fit into one revision.
@@ -45,8 +47,13 @@ class BulkTxnEvaluator(TxnEvaluator):
         self._puts_since_read: list[bytes] = []
         self._has_stamp = False
 
-    def evaluate_in_steps(self, txn: TxnBody) -> Steps[BranchResult]:
-        """Like `evaluate`, but yield after every `STEP_US` of work."""
+    def evaluate_in_steps(self, txn: TxnBody, max_scanned_keys: float = math.inf) -> Steps[BranchResult]:
+        """Like `evaluate`, but yield after every `STEP_US` of work.
+
+        `max_scanned_keys` limits the visits that do not delete a key. Unlike a deletion, such work
+        can be repeated without first writing the keys again.
+        """
+        self._remaining_scans = max_scanned_keys
         state = self._state
         self._remaining_visits = MAX_TXN_PASSES * (_count_covered_keys(state, txn) + MAX_TXN_KEYS)
         # Lock queues have no history, so they are read before the first pause.
@@ -106,9 +113,10 @@ class BulkTxnEvaluator(TxnEvaluator):
             if state.compacted_id > self._last_visible_id:
                 raise OperationRejectedError(Code.COMPACTED)
 
-    def _count_visits(self, count: int) -> None:
+    def _count_visits(self, count: int, *, scanned: int) -> None:
         self._remaining_visits -= count
-        if self._remaining_visits < 0:
+        self._remaining_scans -= scanned
+        if self._remaining_visits < 0 or self._remaining_scans < 0:
             raise OperationRejectedError(Code.TXN_TOO_LARGE)
 
     # -- compares --------------------------------------------------------------------------------
@@ -117,13 +125,18 @@ class BulkTxnEvaluator(TxnEvaluator):
         holds = RELATIONS[compare.relation]
         start = compare.key
         end = start + b"\0" if compare.end is None else compare.end
+        if compare.target == "count" and self._state.last_id == self._last_visible_id:
+            # Nothing has changed since the transaction began, so the index has the answer.
+            count = self._state.keys.live.count(start, max(start, end) if end else None)
+            self._count_visits(count, scanned=0)
+            return holds(count, compare.operand)
         between = self._state.keys.between
         count = 0
         while keys := list(islice(between(start, end, self._last_visible_id), _BATCH_KEYS)):
             targets = [self._read_visible_target(compare.target, key) for key in keys]
             existing = [target for target in targets if target is not None]
             count += len(existing)
-            self._count_visits(len(existing))
+            self._count_visits(len(existing), scanned=len(existing))
             yield from self._pause_if_due(_COMPARE_US * len(keys))
             if compare.target != "count" and not all(
                 holds(target, compare.operand) for target in existing
@@ -167,7 +180,7 @@ class BulkTxnEvaluator(TxnEvaluator):
         changes = self.changes
         count_before = len(changes)
         while batch := list(islice(keys, _BATCH_KEYS)):
-            self._count_visits(len(batch))
+            self._count_visits(len(batch), scanned=sum(map(changes.__contains__, batch)))
             for key in batch:
                 if changes.setdefault(key, deletion).value is not None:
                     raise OperationRejectedError(Code.INVALID)

@@ -34,19 +34,19 @@ class StateMachineTracker:
         self._entry_times: dict[int, EntryTimes] = {}
         # The first index of the outstanding read from the log actor, or 0 if there is none.
         self._fetch_index = 0
-        self._slow_index = 0
+        self.slow_index = 0  # The latest entry that was reported as slow.
 
     @property
     def has_slow_entry(self) -> bool:
         """Whether a very large write is being applied or written to disk, and delays all others."""
-        return self._slow_index > self.durable_index
+        return self.slow_index > self.durable_index
 
     def observe(self, msg: Durable | NextExpiry | SlowEntry) -> None:
         """Record a report from the state machine, which replaces the previous one of its type."""
         if isinstance(msg, NextExpiry):
             self.next_expiry = msg
         elif isinstance(msg, SlowEntry):
-            self._slow_index = msg.index
+            self.slow_index = msg.index
         else:
             self.durable_index = max(self.durable_index, msg.index)
             self.quota_reached = msg.is_full

@@ -302,18 +302,12 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
 
     async def _apply_next_batch(self, watch: AsyncWatch, timeout: float | None) -> bool:
         """Publish and report the next events. Return False if none arrive in time."""
-        # A batch holds whole revisions, or all keys followed by a progress event.
-        events = await watch.batch(timeout)
-        # A large write takes several revisions, so publish nothing until the watch has caught up.
-        builder = StateBuilder(self._state or State(), self._prefix, self._decode)
-        while events and not watch.synced:
-            await self._decode_events(builder, events)
-            events = await watch.batch()
-            if events and events[0].kind == "reset":
-                builder = StateBuilder(self._state or State(), self._prefix, self._decode)
+        # A batch holds whole writes, or all keys followed by a progress event.
+        events = await watch._batch_of_writes(timeout)
         if not events:
             return False
         cursor = watch.cursor
+        builder = StateBuilder(self._state or State(), self._prefix, self._decode)
         await self._decode_events(builder, events)
         state, change = builder.finish(events[-1].revision)
         has_changed = self._state is None or bool(change.updated or change.deleted)

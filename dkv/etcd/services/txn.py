@@ -27,6 +27,7 @@ from dkv.limits import (
     MAX_TXN_PARTS,
     MAX_TXN_PASSES,
     MAX_TXN_READ_BYTES,
+    MAX_TXN_SCANNED_KEYS,
     MIB,
 )
 from dkv.protocol import ops
@@ -57,6 +58,7 @@ class TxnTooLargeError(EtcdError):
             f"etcdserver: txn exceeds dkv's limits ({MAX_TXN_DEPTH} nesting levels, "
             f"{MAX_TXN_PARTS} operations in total, {MAX_TXN_KEYS} keys put, "
             f"{MAX_TXN_PASSES} passes over the same large range, "
+            f"{MAX_TXN_SCANNED_KEYS} keys compared or deleted twice by a write, "
             f"{MAX_TXN_READ_BYTES // MIB} MiB of existing values compared or reused; "
             "less below feature level 4); "
             "split it into smaller transactions",

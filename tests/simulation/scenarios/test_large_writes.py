@@ -1,11 +1,18 @@
 """A write of more keys than fit into a revision is atomic, and does not disturb other clients."""
 
+import asyncio
+from typing import Any
+from unittest.mock import patch
+
 import pytest
 
 from dkv.client import Do
 from dkv.limits import MAX_SUB_REVISIONS, MS, SECOND
 from dkv.messages.address import STATE_MACHINE
+from dkv.packing import pack
 from dkv.recipes import AsyncCache
+from tests.simulation.scenarios.backups import restore_node, take_backup
+from tests.support.requests import leased_put
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
 
@@ -68,3 +75,68 @@ def test_leases_outlive_slow_delete() -> None:
 
 def test_nobody_sees_a_part() -> None:
     check_nobody_sees_a_part(1)
+
+
+def test_repeated_slow_entries_do_not_prevent_expiry() -> None:
+    world = World(1, names=("n1",))
+    node = world.nodes[world.serve()]
+    app = ClientProcess(world, "app")
+    _fill(app, 2 * MAX_SUB_REVISIONS)
+    app.run(app.kv.txn(then=[Do.grant(7, 3)]))
+    node.runners[STATE_MACHINE].slow_us = 100 * MS
+    scan = pack(([("version", "=", 1, b"k/", b"k0")], [("delete", b"missing")], ()))
+    end_us = world.now_us + 45 * SECOND
+    while world.now_us < end_us:
+        app.run(app.kv.request("txn", body=scan, timeout=60))
+    assert not node.state.leases.by_id
+    app.kill()
+
+
+def test_slow_cache_publishes_while_writers_are_ahead() -> None:
+    world = World(1, names=("n1",))
+    world.serve()
+    app = ClientProcess(world, "app")
+    cache = AsyncCache(app.kv, "k/", stale_after=600)
+    app.run(cache.__aenter__())
+    decode_events = cache._decode_events
+
+    async def decode_slowly(*args: Any) -> None:
+        await asyncio.sleep(0.5)
+        await decode_events(*args)
+
+    revisions = set()
+    with patch.object(cache, "_decode_events", decode_slowly):
+        for _ in range(60):
+            app.run(app.kv.put("k/a", bytes(400_000)))
+            world.run(50 * MS)
+            revisions.add(cache.revision)
+    assert len(revisions) > 4
+    app.kill()
+
+
+def test_backup_keeps_large_lease_with_63_bit_id_and_roles() -> None:
+    lease = 2**63 - 1
+    keys = tuple(b"k/%04d" % number for number in range(5_000))
+    original = World(1, ["n1"])
+    original.serve()
+    original.call_many(
+        "n1",
+        ("access_user_add", "bob"),
+        ("access_role_add", "app"),
+        ("access_role_grant", "app", b"k/", b"k0", True),
+        ("access_assign", "bob", "app"),
+    )
+    original.call_many("n1", ("grant", lease, 60_000))
+    for start in range(0, len(keys), 500):
+        original.call_many("n1", *[leased_put(key, lease) for key in keys[start : start + 500]])
+    access = original.nodes["n1"].state.access
+    assert "app" in access.user_roles["bob"]
+
+    world = World(2, ["n1"])
+    restore_node(world, "n1", take_backup(original, lambda _: "n1"))
+    state = world.nodes[world.serve()].state
+    assert (state.access.roles, state.access.user_roles) == (access.roles, access.user_roles)
+    assert state.leased_keys.keys(lease) == keys
+    assert world.call("n1", "renew", lease=lease).result == 60_000
+    assert world.call("n1", "revoke", lease=lease).result == len(keys)
+    assert not list(state.keys.live)

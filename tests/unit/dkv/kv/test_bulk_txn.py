@@ -56,6 +56,18 @@ def test_rejected_transaction_changes_nothing(replica: Replica) -> None:
     assert replica.state.revision == 2
 
 
+def test_write_scans_few_keys_that_it_does_not_delete(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dkv.kv.apply.MAX_TXN_SCANNED_KEYS", COUNT)
+    compare = "lease", "=", 1, b"k", b"l"
+    deletion = "delete_range", b"k", b"l"
+    for wasteful in txn(deletion, when=[compare] * 2), txn(*[deletion] * 3):
+        assert replica.request(wasteful)[0].code is Code.TXN_TOO_LARGE
+    replica.request(txn(deletion, when=[compare, ("count", "=", COUNT, b"k", b"l")]))
+    assert not list(replica.state.keys.live)
+
+
 def test_read_only_compare_ignores_concurrent_writes(replica: Replica) -> None:
     _name, body = txn(when=[("lease", "=", 1, b"k", b"l"), ("count", "=", COUNT, b"k", b"l")])
     read = SteppedRead(replica.state, (("read", body),))
