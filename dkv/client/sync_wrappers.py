@@ -99,6 +99,22 @@ class Watch:
             self._run(self._inner._wait, timeout)
         return self._inner._pop_all()
 
+    def atomic_batch(self, timeout: float | None = None) -> list[Event]:
+        """Like `batch`, but never end within a write that takes several revisions.
+
+        Args:
+            timeout: Seconds to wait for the first event, or None to wait forever.
+
+        Returns:
+            The events of complete writes, or none if the timeout expired or the watch is closed.
+
+        Raises:
+            Compacted: Undelivered changes were compacted, and the watch lacks the option `initial`.
+            Denied: The client may not read the watched keys.
+            Invalid: The watch lacks the option `progress`.
+        """
+        return self._run(self._inner.atomic_batch, timeout)
+
     def close(self) -> None:
         """Stop the iteration, even in another thread, and cancel the long poll on the node."""
         self._run_cleanup(self._inner.close)

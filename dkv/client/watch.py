@@ -363,6 +363,47 @@ class AsyncWatch:
             await self._wait(timeout)
         return self._pop_all()
 
+    async def atomic_batch(self, timeout: float | None = None) -> list[Event]:
+        """Like `batch`, but never end within a write that takes several revisions.
+
+        Args:
+            timeout: Seconds to wait for the first event, or None to wait forever.
+
+        Returns:
+            The events of complete writes, or none if the timeout expired or the watch is closed.
+
+        Raises:
+            Compacted: Undelivered changes were compacted, and the watch lacks the option `initial`.
+            Denied: The client may not read the watched keys.
+            Invalid: The watch lacks the option `progress`.
+        """
+        if not self._progress:
+            raise Invalid(Code.BAD_REQUEST, "`atomic_batch` needs progress; pass `progress=True`")
+        await self._wait(timeout)
+        # The events do not show where a write ends, because it may include unwatched keys. But a
+        # node responds only between writes, so its revision is a safe place to stop. That target
+        # stays fixed, because a watch may never catch up with fast writers.
+        target = self._store_revision
+        if not self._events or self._has_received(target):
+            return self._pop_all()
+        held = list(self._events)
+        self._events.clear()
+        try:
+            while not self._has_received(target):
+                await self._wait(None)
+                if self._is_closed:
+                    return []
+                if self._events[0].event.kind == "reset":
+                    held.clear()
+                    return self._pop_all()
+                while self._events and self._events[0].event.revision <= target:
+                    held.append(self._events.popleft())
+        finally:
+            # After a cancellation or an error, these events are still to be delivered.
+            self._events.extendleft(reversed(held))
+        self._has_delivered = True
+        return [self._events.popleft().event for _ in held]
+
     async def close(self) -> None:
         """Stop the iteration, even in another task, and cancel the poll on the node."""
         self._is_closed = True
@@ -373,22 +414,8 @@ class AsyncWatch:
                 if watch is self:
                     _wake(wakeup)
 
-    async def _batch_of_writes(self, timeout: float | None) -> list[Event]:
-        """Like `batch`, but never end within a write of several revisions. Requires `progress`.
-
-        The events do not show where such a write ends, because it may include unwatched keys. But
-        a node responds only between writes, so its revision is a safe place to stop. That target
-        stays fixed, because a watch may never catch up with fast writers.
-        """
-        events = await self.batch(timeout)
-        target = self._store_revision
-        while events and self._position is not None and self._position.through < target:
-            await self._wait(None)
-            if self._is_closed or self._events[0].event.kind == "reset":
-                return self._pop_all()
-            while self._events and self._events[0].event.revision <= target:
-                events.append(self._events.popleft().event)
-        return events
+    def _has_received(self, revision: int) -> bool:
+        return self._position is not None and self._position.through >= revision
 
     def _pop(self) -> Event | None:
         if not self._events or self._is_closed:

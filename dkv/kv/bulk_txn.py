@@ -47,7 +47,9 @@ class BulkTxnEvaluator(TxnEvaluator):
         self._puts_since_read: list[bytes] = []
         self._has_stamp = False
 
-    def evaluate_in_steps(self, txn: TxnBody, max_scanned_keys: float = math.inf) -> Steps[BranchResult]:
+    def evaluate_in_steps(
+        self, txn: TxnBody, max_scanned_keys: float = math.inf
+    ) -> Steps[BranchResult]:
         """Like `evaluate`, but yield after every `STEP_US` of work.
 
         `max_scanned_keys` limits the visits that do not delete a key. Unlike a deletion, such work

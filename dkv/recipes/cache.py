@@ -303,7 +303,7 @@ class AsyncCache(AsyncBackgroundRecipe, _LiveMapping[T]):
     async def _apply_next_batch(self, watch: AsyncWatch, timeout: float | None) -> bool:
         """Publish and report the next events. Return False if none arrive in time."""
         # A batch holds whole writes, or all keys followed by a progress event.
-        events = await watch._batch_of_writes(timeout)
+        events = await watch.atomic_batch(timeout)
         if not events:
             return False
         cursor = watch.cursor
