@@ -17,7 +17,8 @@ from dkv.testing import MemoryCluster
 TIMEOUT_S = 77
 # A value for each required parameter, and for `read`, without which no grant is sent.
 ARGUMENTS = {
-    **dict.fromkeys(("key", "prefix", "start", "name", "read"), "k"),
+    **dict.fromkeys(("key", "prefix", "start", "name", "user", "read"), "k"),
+    "end": "l",
     **dict.fromkeys(("revision", "first", "lease", "serial", "until"), 1),
     "value": "1",
     "to": "other",
