@@ -14,7 +14,6 @@ from functools import partial
 from hmac import compare_digest
 from typing import Any, NamedTuple, TypeVar
 
-import bcrypt
 from nacl.exceptions import CryptoError
 from nacl.pwhash import argon2id
 from nacl.signing import SigningKey
@@ -185,6 +184,8 @@ def _pick_next_job(jobs: dict[asyncio.Future[Any], _Job]) -> asyncio.Future[Any]
 
 
 def _hash_for_etcd(password_bytes: bytes) -> str:
+    import bcrypt  # Imported lazily, because dkvctl uses this module only for Argon2.
+
     if len(password_bytes) > _BCRYPT_MAX_BYTES:
         return hash_password(password_bytes.decode())
     return bcrypt.hashpw(password_bytes, bcrypt.gensalt(_BCRYPT_COST, b"2a")).decode()
@@ -201,6 +202,8 @@ def _is_usable(password_hash: str) -> bool:
 
 def _verify(password_bytes: bytes, password_hash: str) -> bool:
     if is_bcrypt_hash(password_hash):
+        import bcrypt  # Imported lazily, because dkvctl uses this module only for Argon2.
+
         try:
             return bcrypt.checkpw(password_bytes[:_BCRYPT_MAX_BYTES], password_hash.encode())
         except ValueError:  # The salt is malformed.
