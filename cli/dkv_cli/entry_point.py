@@ -54,7 +54,7 @@ class PosixCommand(click.Command):
     """A command that shows its help on Windows, but refuses to run there."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Refuse before parsing, so that the user does not correct the arguments in vain."""
+        """Report an unsupported platform before any error in the arguments."""
         if not ctx.resilient_parsing and set(args).isdisjoint(ctx.help_option_names):
             require_posix(f"`{ctx.command_path}`")
         return super().parse_args(ctx, args)

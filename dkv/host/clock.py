@@ -13,7 +13,7 @@ def lease_clock() -> float:
     """Return seconds of a monotonic clock that also runs while the machine is suspended.
 
     `time.monotonic` stops during a suspend on Linux and macOS, so a laptop would wake up and
-    believe that it still holds its locks.
+    assume that it still holds its locks.
     """
     if sys.platform == "win32":
         # This is QueryPerformanceCounter, which includes standby and hibernation.

@@ -175,7 +175,7 @@ RECIPES = (
     ),
     Mutant(
         "expired_permit_counts_as_held",
-        "A paused holder believes that it still holds the lock while another one does.",
+        "A paused holder assumes that it still holds the lock while another one does.",
         FaultTest(ReadWriteLockWorkload, pause_clients),
         (
             Edit(

@@ -81,7 +81,7 @@ class LeaderTaskWorkload(Workload):
         assert steps_after_loss <= _MAX_STEPS_AFTER_LOSS, "a deposed leader keeps running"
 
     def check_safety(self) -> None:
-        assert len(self.active_clients()) <= 1, "two clients believe that they lead"
+        assert len(self.active_clients()) <= 1, "two clients assume that they lead"
 
     def check_liveness(self) -> None:
         self._yet_to_lead = set(self.clients)

@@ -95,7 +95,7 @@ class _SharedLockWorkload(Workload):
             self._in_block.remove(contender)
 
     def _holders(self) -> list[_Contender]:
-        """Return the contenders that believe that they hold their locks, even if paused."""
+        """Return the contenders that assume that they hold their locks, even if paused."""
         return [contender for contender in self._in_block if contender.lock.token]
 
     def active_clients(self) -> list[ClientProcess]:

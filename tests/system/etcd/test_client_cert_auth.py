@@ -89,13 +89,13 @@ def test_after_auth_enable_a_deleted_user_does_not_become_the_shared_user(
 ) -> None:
     with (
         cluster.tls_grpc(cluster.certify("root")) as root,
-        cluster.tls_grpc(cluster.certify("stranger")) as stranger,
-        open_watch(stranger, b"k") as watch,
+        cluster.tls_grpc(cluster.certify("unregistered")) as unregistered,
+        open_watch(unregistered, b"k") as watch,
     ):
         root("Auth.UserAdd", name="root", options={"no_password": True})
         root("Auth.UserGrantRole", user="root", role="root")
         root("Auth.AuthEnable")
-        assert expect_error(stranger) == DENIED
+        assert expect_error(unregistered) == DENIED
         with pytest.raises(EtcdError, match=DENIED.message):
             list(watch)
 
@@ -105,4 +105,4 @@ def test_after_auth_enable_a_deleted_user_does_not_become_the_shared_user(
         assert put_as(cluster, "anna") == DENIED
 
         root("Auth.AuthDisable")
-        stranger("KV.Put", key=b"k")
+        unregistered("KV.Put", key=b"k")

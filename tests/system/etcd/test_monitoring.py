@@ -68,8 +68,8 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MonitoredCluster]
 
 
 def test_metrics_need_a_certificate_that_is_not_revoked(node: MonitoredCluster) -> None:
-    with node.tls_json() as stranger, node.tls_json(node.certify("scraper")) as scraper:
-        assert stranger("/metrics", method="GET")[0] == 403
+    with node.tls_json() as anonymous, node.tls_json(node.certify("scraper")) as scraper:
+        assert anonymous("/metrics", method="GET")[0] == 403
         status, text = scraper("/metrics", method="GET")
         assert status == 200
         assert "keys_total" not in text

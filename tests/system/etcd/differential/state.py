@@ -23,7 +23,7 @@ class Call(NamedTuple):
 
 @dataclass
 class State:
-    """Facts that follow from the successful calls so far. This is not a model of the store."""
+    """Metadata derived from the successful calls so far. This is not a model of the store."""
 
     revision: int = 1
     compact_revision: int = 0

@@ -28,10 +28,10 @@ BCRYPT = "$2a$10$" + "." * 53
 ACCESS = (
     UNRESTRICTED.set_user("web", "writer", BCRYPT, "anna", 1)
     .set_user("boss", "admin", "$argon2id$", "anna", 2)
-    .set_user("thief", "admin", BCRYPT, "anna", 3)
+    .set_user("revoked", "admin", BCRYPT, "anna", 3)
     .grant("web", Grant(b"web/", True, "anna", 4))
     .grant("native", Grant(b"native/", False, "anna", 5))
-    .revoke(Revocation("thief", 6, 2**40, b"", "anna", 6))
+    .revoke(Revocation("revoked", 6, 2**40, b"", "anna", 6))
 )
 VERSIONS = [
     Version(id_at(1, 0), b"a", b"", 1, 1, 8, "anna", 10, 1_000),
@@ -145,10 +145,15 @@ def test_export_withholds_what_etcd_cannot_restrict() -> None:
     assert auth.is_enabled
     assert [(user.name, user.password, list(user.roles)) for user in auth.users] == [
         (b"boss", b"", ["root"]),
-        (b"thief", b"", []),
+        (b"revoked", b"", []),
         (b"web", BCRYPT.encode(), ["writer:web"]),
     ]
-    assert [text.split(": ")[1] for text in warnings] == ["boss, thief", "thief", "thief", "native"]
+    assert [text.split(": ")[1] for text in warnings] == [
+        "boss, revoked",
+        "revoked",
+        "revoked",
+        "native",
+    ]
 
 
 def test_access_that_was_removed_in_etcd_does_not_come_back() -> None:
