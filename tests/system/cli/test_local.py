@@ -71,7 +71,7 @@ def test_configuration_guide(local: Local) -> None:
 
 def test_backup_guide(local: Local) -> None:
     local.start()
-    with local.terminal("operations/backup.md") as terminal:
+    with local.terminal("operations/snapshots.md") as terminal:
         # Replace the guide's peer ports (2380 and up) with those of this cluster.
         terminal.steps = [
             (

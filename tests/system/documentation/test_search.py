@@ -41,7 +41,7 @@ EXPECTED_PAGES = {
     "--quota": "operations/disks",
     "--force-new-cluster": "operations/disaster-recovery",
     "--listen-client-urls": "etcd-equivalents",
-    "etcdctl snapshot save": "operations/backup",
+    "etcdctl snapshot save": "operations/snapshots",
     "defrag": "operations/disks",
     "grpc-proxy": "etcd-equivalents",
     "wal_fsync_duration_seconds": "etcd-equivalents",
@@ -103,7 +103,7 @@ def test_expected_page_is_among_first_three_results(page: Page, site_url: str) -
 
 
 def test_sidebar_search_leads_to_matching_section(page: Page, site_url: str) -> None:
-    page.goto(f"{site_url}/docs/operations/backup.html")
+    page.goto(f"{site_url}/docs/operations/snapshots.html")
     page.fill(".sidebar-search", "defrag")
     page.keyboard.press("Enter")
     page.locator("#search-results a").first.click()
