@@ -185,3 +185,60 @@ groups:
             only until {{ $value | humanizeTimestamp }}. To identify the client, search the node's log for
             "client_certificate".
           runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvclientcertificateexpiring'
+
+  # Alerts for the backup agent, `dkvctl backup run`. They are silent if you do not use it.
+  - name: dkv-backup
+    rules:
+      - alert: DkvBackupAgentAbsent
+        # An agent is expected if the job dkv-backup has a target, or if one was seen in the last day.
+        # If service discovery removes the target of a stopped agent, keep only the first line, as the
+        # Helm chart does. Otherwise the alert would resolve after a day.
+        expr: |-
+          absent(dkv_backup_lag_seconds)
+          and on () (up{job="dkv-backup"} or count_over_time(dkv_backup_lag_seconds[1d]))
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: dkv backup agent is not running.
+          description: >-
+            No backup agent is reporting metrics. Either new writes are not being backed up, or Prometheus
+            cannot scrape the agent.
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvbackupagentabsent'
+
+      - alert: DkvBackupLag
+        # The window bridges the failed scrapes of an agent that keeps crashing. They would otherwise
+        # restart the `for` period, and neither this alert nor the previous one would fire.
+        expr: last_over_time(dkv_backup_lag_seconds[6m]) > 300
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: dkv backups are falling behind.
+          description: >-
+            A restore from the repository of {{ $labels.instance }} could lose the writes of the last
+            {{ $value | humanizeDuration }}.
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvbackuplag'
+
+      - alert: DkvBackupGap
+        # An agent usually finds a gap as it starts. Prometheus then never sees the counter at zero, so
+        # `increase` alone would miss it.
+        expr: |-
+          increase(dkv_backup_gaps_total[1h]) > 0
+          or (dkv_backup_gaps_total > 0 unless dkv_backup_gaps_total offset 1h)
+        labels: {severity: ticket}
+        annotations:
+          summary: dkv backup history has a gap.
+          description: >-
+            The cluster compacted changes before {{ $labels.instance }} could back them up. Run
+            `dkvctl backup list` to see which period cannot be restored.
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvbackupgap'
+
+      - alert: DkvBackupErrors
+        expr: increase(dkv_backup_errors_total[10m]) > 0
+        for: 20m
+        labels: {severity: ticket}
+        annotations:
+          summary: dkv backup agent keeps failing.
+          description: >-
+            {{ $labels.instance }} has reported errors repeatedly in the last 20 minutes. See its log for
+            the cause.
+          runbook_url: '{{ or $externalLabels.dkv_runbook_url "docs/operations/runbooks.md" }}#dkvbackuperrors'
