@@ -1,26 +1,96 @@
 """Download a backup from a running cluster. `dkv.kv.reads.backup` is the server side.
 
-A backup consists of all retained versions of all keys, and is downloaded in parts.
+A backup consists of all retained versions of all keys, and is downloaded in parts. An incremental
+backup consists of the versions after a given revision.
 """
 
 from collections.abc import Callable, Iterator
-from typing import IO
+from typing import IO, Any, NamedTuple
+
+from msgspec import convert
 
 from dkv.backup.file_format import BackupSummary, parse_header, save_backup
 from dkv.client import Client, SnapshotPart
+from dkv.errors import Code, DkvError, Misconfigured, RequestError
 from dkv.host.clock import now_ms
+from dkv.kv.reads.backup import BackupLease, ChangesMetadata, access_rules_tag
 from dkv.kv.revision_gaps import gaps_from_pairs
-from dkv.kv.version import Version
-from dkv.limits import MAX_SUB_REVISIONS
+from dkv.kv.version import Version, is_same_write, version_bytes
+from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, MIB
 
 ProgressCallback = Callable[[int, int, int], None]
+
+_DEFAULT_CHANGES_BYTES = 4 * MIB
+
+
+class ClusterChangedError(DkvError):
+    """The cluster has a different id than expected, because it has been restored or recreated."""
+
+
+class RolledBackError(DkvError):
+    """The cluster no longer has a write that it had earlier, although its id is the same."""
+
+
+class Changes(NamedTuple):
+    """The complete writes in a range of revisions.
+
+    Attributes:
+        since: The revision before the range.
+        revision: The last revision in the range, or `since` if nothing has been written.
+        versions: All versions in the range, in order. Revision 1 may have none (see `ops.Begin`).
+        leases: The leases that the versions use, unless they have already ended.
+        head: The state of the cluster when the download began, including its access rules.
+    """
+
+    since: int
+    revision: int
+    versions: list[Version]
+    leases: tuple[BackupLease, ...]
+    head: ChangesMetadata
+
+    @property
+    def is_caught_up(self) -> bool:
+        """Whether the range reaches the last write that was committed before the download."""
+        return self.revision == self.head.revision
+
+
+class SnapshotDownload:
+    """A full backup whose header is known before its versions are downloaded.
+
+    Args:
+        kv: A client with the admin or backup role.
+
+    Attributes:
+        header: The backup's header.
+        last_write_wall_ms: The Unix time at which the backup's revision was written, or 0 if that
+            is unknown, as in a new or newly restored cluster.
+        access_tag: The fingerprint of `header.access`.
+
+    Raises:
+        RequestError: The request for the first part failed.
+    """
+
+    def __init__(self, kv: Client) -> None:
+        self._kv = kv
+        self._first_part = kv.snapshot_part()
+        metadata = self._first_part["of"]
+        self.header = parse_header(metadata, now_ms())
+        self.last_write_wall_ms: int = metadata.get("last_write_wall", 0)
+        self.access_tag = access_rules_tag(self.header.access)
+
+    def save(
+        self, file: IO[bytes], on_progress: ProgressCallback = lambda *_counts: None
+    ) -> BackupSummary:
+        """Download, verify and write the backup, as described for `download_backup`."""
+        parts = fetch_versions(self._kv, self._first_part, on_progress)
+        return save_backup(file, self.header, parts)
 
 
 def download_backup(kv: Client, file: IO[bytes], on_progress: ProgressCallback) -> BackupSummary:
     """Write a consistent, verified backup of the cluster.
 
     Args:
-        kv: A client with the admin role.
+        kv: A client with the admin or backup role.
         file: The output stream.
         on_progress: Called after each part with the number of versions saved, the number of
             revisions saved, and the total number of revisions.
@@ -29,9 +99,7 @@ def download_backup(kv: Client, file: IO[bytes], on_progress: ProgressCallback) 
         RequestError: A request failed.
         BackupError: The downloaded data is inconsistent.
     """
-    first_part = kv.snapshot_part()
-    header = parse_header(first_part["of"], now_ms())
-    return save_backup(file, header, fetch_versions(kv, first_part, on_progress))
+    return SnapshotDownload(kv).save(file, on_progress)
 
 
 def fetch_versions(
@@ -54,3 +122,103 @@ def fetch_versions(
         saved_revisions = gaps.count_through(part["next"] // MAX_SUB_REVISIONS)
         on_progress(version_count, saved_revisions, total_revisions)
         part = kv.snapshot_part(**snapshot_id, after=part["next"])
+
+
+def fetch_head(kv: Client, access_tag: str = "") -> ChangesMetadata:
+    """Return the cluster's id, current revision and access rules, with one cheap request.
+
+    Args:
+        kv: A client with the admin or backup role.
+        access_tag: The tag of the access rules that the caller has, which are not sent again.
+
+    Raises:
+        Misconfigured: The cluster does not support incremental backups yet.
+        RequestError: The request failed.
+    """
+    _versions, head = _request_changes(kv, since=INT_MAX, access_tag=access_tag)
+    return head
+
+
+def fetch_changes(
+    kv: Client,
+    since: int,
+    *,
+    cluster: bytes,
+    since_wall_ms: int = 0,
+    access_tag: str = "",
+    max_bytes: int = _DEFAULT_CHANGES_BYTES,
+) -> Changes:
+    """Download the writes after a revision.
+
+    Args:
+        kv: A client with the admin or backup role.
+        since: The last revision that the caller has.
+        cluster: The id of the cluster that `since` came from.
+        since_wall_ms: The `wall_ms` of that revision's versions, or 0 if unknown.
+        access_tag: The tag of the access rules that the caller has, which are not sent again.
+        max_bytes: Stop after the write with which the versions reach this size.
+
+    Raises:
+        ClusterChangedError: The cluster's id is not `cluster`.
+        RolledBackError: The cluster has not reached `since`, or wrote it at a different time.
+        Compacted: Some of the changes are no longer available.
+        Misconfigured: The cluster does not support incremental backups yet.
+        RequestError: A request failed.
+    """
+    part, head = _request_changes_of(kv, cluster, since=since, access_tag=access_tag)
+    _check_history(head, since, since_wall_ms)
+    leases = {record.lease: record for record in head.leases}
+    versions: list[Version] = []
+    size = 0
+    while part:
+        for version in part:
+            if size >= max_bytes and versions and not is_same_write(versions[-1], version):
+                revision = versions[-1].revision
+                return Changes(since, revision, versions, tuple(leases.values()), head)
+            versions.append(version)
+            size += version_bytes(version)
+        part, metadata = _request_changes_of(
+            kv,
+            cluster,
+            since=since,
+            after=versions[-1].id,
+            revision=head.revision,
+            access_tag=head.access_tag,
+        )
+        leases |= {record.lease: record for record in metadata.leases}
+    return Changes(since, head.revision, versions, tuple(leases.values()), head)
+
+
+def _check_history(head: ChangesMetadata, since: int, since_wall_ms: int) -> None:
+    is_rewritten = since_wall_ms and head.since_wall not in (0, since_wall_ms)
+    if head.revision < since or is_rewritten:
+        raise RolledBackError(
+            f"the cluster no longer has the write that was backed up as revision {since}; if its "
+            "data directories were replaced with older copies, back it up to a new location"
+        )
+
+
+def _request_changes_of(
+    kv: Client, cluster: bytes, **fields: Any
+) -> tuple[list[Version], ChangesMetadata]:
+    try:
+        return _request_changes(kv, cluster=cluster, **fields)
+    except RequestError as error:
+        if error.code is Code.BAD_REQUEST and (current := fetch_head(kv).cluster) != cluster:
+            message = f"the cluster id has changed from {cluster.hex()} to {current.hex()}"
+            raise ClusterChangedError(message) from error
+        raise
+
+
+def _request_changes(kv: Client, **fields: Any) -> tuple[list[Version], ChangesMetadata]:
+    try:
+        # With a serializable read, a partitioned node would report that nothing has changed.
+        part = kv.snapshot_part(consistency="linearizable", **fields)
+    except RequestError as error:
+        if error.code is not Code.UNSUPPORTED:
+            raise
+        raise Misconfigured(
+            "continuous backup requires feature level 4; upgrade all members to dkv 0.5 or newer, "
+            "and remove --feature-level-max wherever it is set"
+        ) from error
+    return [Version(*row) for row in part["versions"]], convert(part["of"], ChangesMetadata)

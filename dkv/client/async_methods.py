@@ -1073,7 +1073,11 @@ class AsyncMethods(ABC):
 
     @deprecated_keyword("level", "consistency")
     async def snapshot_part(
-        self, *, consistency: str | None = None, timeout: float | None = None, **fields: int | bytes
+        self,
+        *,
+        consistency: str | None = None,
+        timeout: float | None = None,
+        **fields: int | bytes | str,
     ) -> SnapshotPart:
         """Read one part of a backup.
 
@@ -1088,7 +1092,7 @@ class AsyncMethods(ABC):
             Stored key versions, and the position of the next part.
 
         Raises:
-            Denied: The client is not an admin.
+            Denied: The client has neither the admin nor the backup role.
             Compacted: History that the backup needs has been compacted.
         """
         return await self._call(

@@ -1053,7 +1053,11 @@ class SyncMethods(ABC):
 
     @deprecated_keyword("level", "consistency")
     def snapshot_part(
-        self, *, consistency: str | None = None, timeout: float | None = None, **fields: int | bytes
+        self,
+        *,
+        consistency: str | None = None,
+        timeout: float | None = None,
+        **fields: int | bytes | str,
     ) -> SnapshotPart:
         """Read one part of a backup.
 
@@ -1068,7 +1072,7 @@ class SyncMethods(ABC):
             Stored key versions, and the position of the next part.
 
         Raises:
-            Denied: The client is not an admin.
+            Denied: The client has neither the admin nor the backup role.
             Compacted: History that the backup needs has been compacted.
         """
         return self._call(calls.snapshot_part(fields, consistency or self.consistency), timeout)

@@ -103,6 +103,20 @@ def first_id_of_write(revision: int, change_count: int) -> int:
     return id_at(revision, 0) - max(change_count - MAX_SUB_REVISIONS, 0)
 
 
+def is_same_write(earlier: Version, later: Version) -> bool:
+    """Return whether two adjacent versions of the history may belong to one write.
+
+    A write that ends with a full revision cannot be told from its author's next write in the same
+    millisecond, so the two count as one.
+    """
+    return earlier.revision == later.revision or (
+        earlier.id + 1 == later.id
+        and earlier.author == later.author
+        and earlier.cluster_time_ms == later.cluster_time_ms
+        and earlier.wall_ms == later.wall_ms
+    )
+
+
 def last_compacted_id(compacted_revision: int) -> int:
     """Return the highest version id that a compaction covers, or 0 if nothing is compacted."""
     return last_id_in(compacted_revision) if compacted_revision else 0

@@ -642,6 +642,9 @@ class Snapshot(Operation, frozen=True):
 
     Requests for later pages repeat `revision`, `index`, `compacted` and `cluster` from the first
     response, so that all pages describe the same state. The result's field `of` holds these values.
+
+    With `since`, read only the changes after that revision. The access rules are then included
+    unless `access_tag` shows that the client has them.
     """
 
     kind = replace(
@@ -654,6 +657,8 @@ class Snapshot(Operation, frozen=True):
     compacted: int = 0
     cluster: Annotated[bytes, Rules(0, 16, scope=Scope.NOTHING)] = b""
     serializable: bool = False
+    since: Annotated[int | None, Rules(level=FEATURE_LEVEL_4)] = None
+    access_tag: Annotated[str, Rules(0, 64, level=FEATURE_LEVEL_4)] = ""
 
 
 @register

@@ -249,7 +249,7 @@ class ReadQueue:
             if read.read_index > applied_index or self._is_paused(queue_id):
                 self._active[queue_id] = queue
                 return
-            if queue_id.op_type is Snapshot:
+            if isinstance(read.ops[0], Snapshot) and read.ops[0].since is None:
                 self._pause_compaction()
             steps = execute_read(state, read.ops[0], read.caller)
             try:

@@ -9,10 +9,16 @@ that has caught up to the start of the backup can serve the next part.
 That replica must belong to the same incarnation of the cluster: wiping or restoring a cluster
 starts a new incarnation, with a new cluster id. A restore also skips a range of revisions, called a
 gap. The backup's header records both the id and the gaps.
+
+With the argument `since`, the operation reads an incremental backup: only the versions after that
+revision. A backup agent polls this every few seconds, so its cost depends only on what has changed.
 """
 
-from typing import NamedTuple, TypedDict
+from functools import lru_cache
+from hashlib import blake2b
+from typing import NamedTuple, NotRequired, TypedDict
 
+from msgspec import Struct
 from msgspec.structs import astuple
 
 from dkv.errors import Code
@@ -23,11 +29,12 @@ from dkv.kv.revision_gaps import Gap
 from dkv.kv.state import State
 from dkv.kv.steps import TURN_WORK_US
 from dkv.kv.store import SUM_MASK
-from dkv.kv.version import last_compacted_id, last_id_in
+from dkv.kv.version import Version, last_compacted_id, last_id_in
 from dkv.limits import MAX_GRANT_BYTES
 from dkv.messages.messages import CHUNK_BYTES
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
+from dkv.release import FEATURE_LEVEL_4
 
 # dkvctl 0.3 does not know the header field `access`. It would ignore the field, and silently lose
 # the access rules. It does reject unknown limits, though. So a backup with access rules gets this
@@ -59,14 +66,42 @@ class BackupMetadata(TypedDict):
     gaps: tuple[Gap, ...]
     leases: list[BackupLease]
     unused_leases: list[BackupLease]  # Those without keys, which only etcd's file format stores.
+    last_write_wall: NotRequired[int]  # See `ChangesMetadata`. Sent from feature level 4 on.
+
+
+class ChangesMetadata(Struct, frozen=True):
+    """The map that accompanies every part of an incremental backup.
+
+    Attributes:
+        cluster: The cluster id.
+        index: The index of the last applied log entry.
+        revision: The store's current revision.
+        compacted: The compacted revision.
+        last_write_wall: The Unix time in milliseconds at which `revision` was written, or 0 if the
+            store has no version of that revision.
+        since_wall: Likewise for the revision `since`.
+        leases: The leases that this part's puts use, if they still exist.
+        access_tag: The fingerprint of the current access rules.
+        access: The serialized rules, or None if the request carried their tag.
+    """
+
+    cluster: bytes
+    index: int
+    revision: int
+    compacted: int
+    last_write_wall: int
+    since_wall: int
+    leases: list[BackupLease]
+    access_tag: str
+    access: bytes | None
 
 
 class _BackupPart(Result):
-    """A batch of versions, which is empty at the end. Only the first part has `metadata`."""
+    """A batch of versions, which is empty at the end."""
 
     versions: list[tuple[object, ...]]
     last_id: int
-    metadata: BackupMetadata | None
+    metadata: BackupMetadata | ChangesMetadata | None
 
 
 def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
@@ -90,10 +125,14 @@ def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
             f"{state.applied_index}, revision {state.revision})"
         )
         raise InvalidRequestError(Code.FUTURE_REVISION, message)
+    if op.since is not None:
+        return _read_changes(state, op, op.since)
     if not revision:
         revision = state.revision
         after_id = 0
         metadata = backup_metadata(state)
+        if state.feature_level >= FEATURE_LEVEL_4:
+            metadata["last_write_wall"] = _write_time_ms(state, revision)
         # Collecting the metadata is slow, so count it as a full time slice of the event loop.
         state.budget.charge(TURN_WORK_US)
     elif state.purging_id > max(last_compacted_id(op.compacted), after_id):
@@ -105,6 +144,60 @@ def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
         )
         raise InvalidRequestError(Code.COMPACTED, message)
     versions = state.store.scan(after_id, CHUNK_BYTES, last_id_in(revision))
+    return _pack_part(state, versions, metadata)
+
+
+def _read_changes(state: State, op: ops.Snapshot, since: int) -> bytes:
+    last_id = last_id_in(op.revision or state.revision)
+    after_id = max(last_id_in(since), op.after)
+    # Compaction keeps all versions of the compacted revision itself.
+    is_compacted = after_id < min(last_id_in(state.compacted_revision - 1), last_id)
+    if is_compacted or state.incarnation.gaps.is_lost(since):
+        message = f"the changes after revision {since} have been compacted; take a full backup"
+        raise InvalidRequestError(Code.COMPACTED, message)
+    versions = state.store.scan(after_id, CHUNK_BYTES, last_id) if after_id < last_id else []
+    access = state.records.get(ACCESS_RECORD)
+    tag = access_rules_tag(access)
+    metadata = ChangesMetadata(
+        cluster=state.incarnation.cluster_id,
+        index=state.applied_index,
+        revision=state.revision,
+        compacted=state.compacted_revision,
+        last_write_wall=_write_time_ms(state, state.revision),
+        since_wall=_write_time_ms(state, since),
+        leases=_leases_used_by(state, versions),
+        access_tag=tag,
+        access=None if tag == op.access_tag else access,
+    )
+    return _pack_part(state, versions, metadata)
+
+
+@lru_cache(maxsize=1)
+def access_rules_tag(access: bytes) -> str:
+    """Return a fingerprint of serialized access rules, as 16 hexadecimal digits."""
+    return blake2b(access, digest_size=8).hexdigest()
+
+
+def _write_time_ms(state: State, revision: int) -> int:
+    """Return the Unix time of a revision's write, or 0 if the store has none of its versions."""
+    if not 0 < revision <= state.revision:
+        return 0
+    versions = state.store.scan(last_id_in(revision - 1), 1, last_id_in(revision))
+    return versions[0].wall_ms if versions else 0
+
+
+def _leases_used_by(state: State, versions: list[Version]) -> list[BackupLease]:
+    lease_ids = {version.lease for version in versions if version.value is not None}
+    return [
+        BackupLease(lease, record.ttl_ms, record.owner)
+        for lease in sorted(lease_ids)
+        if (record := state.leases.by_id.get(lease))
+    ]
+
+
+def _pack_part(
+    state: State, versions: list[Version], metadata: BackupMetadata | ChangesMetadata | None
+) -> bytes:
     # The budget counts estimated CPU time. Each version takes about a microsecond.
     state.budget.charge(len(versions))
     part = _BackupPart(
