@@ -185,8 +185,14 @@ class BackupSource(Protocol):
 
 def pack_backup(header: BackupHeader, parts: Iterable[list[Version]]) -> Iterator[bytes]:
     """Yield a backup's first line and then each record. Every part must be non-empty."""
-    first_line = _MAGIC + b"%d\n" % header.format
-    header_record = _pack_record(_HEADER, header.pack())
+    return pack_records(_MAGIC + b"%d\n" % header.format, header.pack(), parts)
+
+
+def pack_records(
+    first_line: bytes, header: bytes, parts: Iterable[list[Version]]
+) -> Iterator[bytes]:
+    """Yield the first line, the header's record, a record for each part, and the trailer."""
+    header_record = _pack_record(_HEADER, header)
     digest = blake2b(first_line + header_record, digest_size=BACKUP_DIGEST_BYTES)
     count = 0
     yield from (first_line, header_record)
@@ -203,19 +209,12 @@ def _pack_record(kind: int, content: bytes) -> bytes:
     return framed + _CRC.pack(crc32(framed))
 
 
-class BackupReader:
-    """Reads a backup sequentially. The constructor and `versions` may raise `BackupError`.
-
-    Args:
-        file: A binary stream, positioned at the start of the backup.
-        name: How error messages refer to the file.
+class RecordReader:
+    """Reads the output of `pack_records`. Subclasses interpret the first line and the header.
 
     Attributes:
-        header: The backup's header.
-        has_leases_field: Whether the header has the field `leases`, which format 2 may omit.
         offset: The number of bytes read so far.
         digest: The verified hash, once `versions` is exhausted.
-        warnings: What cannot be restored as it is. Always empty for dkv's own format.
     """
 
     def __init__(self, file: IO[bytes], name: str) -> None:
@@ -224,44 +223,22 @@ class BackupReader:
         self._hash = blake2b(digest_size=BACKUP_DIGEST_BYTES)
         self.offset = 0
         self.digest = b""
-        self.warnings: list[str] = []
-        self._read_first_line()
+        self._row_sum = 0
+
+    def _read_line(self) -> bytes:
+        line = self._file.readline(_MAX_FIRST_LINE_BYTES)
+        self._advance(line)
+        return line
+
+    def _read_header(self) -> bytes:
         kind, content = self._read_record()
         if kind != _HEADER:
             raise self._error("the backup header is missing")
-        try:
-            fields = unpack(content)
-            self.header = parse_header(fields)
-            self.has_leases_field = "leases" in fields
-        except (ValueError, TypeError, KeyError) as error:
-            message = (
-                f"cannot parse the backup header ({error}); it may have been written by a newer "
-                "version of dkv"
-            )
-            raise self._error(message) from error
-
-    def _read_first_line(self) -> None:
-        line = self._file.readline(_MAX_FIRST_LINE_BYTES)
-        number = line.removeprefix(_MAGIC).removesuffix(b"\n")
-        if not line.startswith(_MAGIC) or not line.endswith(b"\n") or not number.isdigit():
-            raise BackupError(f"{self._name} is not a dkv backup, or its header is corrupt")
-        if int(number) == 1:
-            raise BackupError(
-                f"{self._name} uses backup format 1, which is no longer supported; to convert it, "
-                "restore it with dkv 0.4, start that node, and run `dkvctl snapshot save`"
-            )
-        if not _FORMAT_WITHOUT_LEASES <= int(number) <= _LATEST_FORMAT:
-            raise BackupError(
-                f"{self._name} uses backup format {int(number)}, but this version of dkv supports "
-                f"only formats up to {_LATEST_FORMAT}; use the version of dkv that saved it, or a "
-                "newer one"
-            )
-        self._advance(line)
+        return content
 
     def versions(self) -> Iterator[list[Version]]:
         """Yield the versions in batches, and verify the trailer after the last batch."""
         count = 0
-        row_sum = 0
         while True:
             digest = self._hash.digest()
             kind, content = self._read_record()
@@ -272,7 +249,7 @@ class BackupReader:
                     trailer = dict(unpack(content))
                     break
                 versions = unpack_versions(content)
-                row_sum += sum(version.id for version in versions)
+                self._row_sum += sum(version.id for version in versions)
             except (ValueError, TypeError, LookupError) as error:
                 raise self._error(
                     f"cannot decode the backup record before byte {self.offset}"
@@ -283,11 +260,6 @@ class BackupReader:
             raise self._error("checksum mismatch; the backup is corrupt or has been modified")
         if self._file.read(1):
             raise self._error(f"unexpected data after the end of the backup, at byte {self.offset}")
-        if row_sum & SUM_MASK != self.header.row_sum:
-            raise BackupError(
-                f"{self._name} does not match the cluster's checksum at log index "
-                f"{self.header.index}; some key versions are missing or have been modified"
-            )
         self.digest = digest
 
     def _read_record(self) -> tuple[int, bytes]:
@@ -323,6 +295,64 @@ class BackupReader:
             "corrupt"
         )
         return self._error(message)
+
+
+class BackupReader(RecordReader):
+    """Reads a backup sequentially. The constructor and `versions` may raise `BackupError`.
+
+    Args:
+        file: A binary stream, positioned at the start of the backup.
+        name: How error messages refer to the file.
+
+    Attributes:
+        header: The backup's header.
+        has_leases_field: Whether the header has the field `leases`, which format 2 may omit.
+        offset: The number of bytes read so far.
+        digest: The verified hash, once `versions` is exhausted.
+        warnings: What cannot be restored as it is. Always empty for dkv's own format.
+    """
+
+    def __init__(self, file: IO[bytes], name: str) -> None:
+        super().__init__(file, name)
+        self.warnings: list[str] = []
+        self._read_first_line()
+        content = self._read_header()
+        try:
+            fields = unpack(content)
+            self.header = parse_header(fields)
+            self.has_leases_field = "leases" in fields
+        except (ValueError, TypeError, KeyError) as error:
+            message = (
+                f"cannot parse the backup header ({error}); it may have been written by a newer "
+                "version of dkv"
+            )
+            raise self._error(message) from error
+
+    def _read_first_line(self) -> None:
+        line = self._read_line()
+        number = line.removeprefix(_MAGIC).removesuffix(b"\n")
+        if not line.startswith(_MAGIC) or not line.endswith(b"\n") or not number.isdigit():
+            raise BackupError(f"{self._name} is not a dkv backup, or its header is corrupt")
+        if int(number) == 1:
+            raise BackupError(
+                f"{self._name} uses backup format 1, which is no longer supported; to convert it, "
+                "restore it with dkv 0.4, start that node, and run `dkvctl snapshot save`"
+            )
+        if not _FORMAT_WITHOUT_LEASES <= int(number) <= _LATEST_FORMAT:
+            raise BackupError(
+                f"{self._name} uses backup format {int(number)}, but this version of dkv supports "
+                f"only formats up to {_LATEST_FORMAT}; use the version of dkv that saved it, or a "
+                "newer one"
+            )
+
+    def versions(self) -> Iterator[list[Version]]:
+        """Yield the versions in batches, and verify all checksums after the last batch."""
+        yield from super().versions()
+        if self._row_sum & SUM_MASK != self.header.row_sum:
+            raise BackupError(
+                f"{self._name} does not match the cluster's checksum at log index "
+                f"{self.header.index}; some key versions are missing or have been modified"
+            )
 
 
 class _GapFinder:
