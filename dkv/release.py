@@ -19,7 +19,7 @@ Level 3 (0.4.0):
     * Leases are limited per principal, and only its owner may use a lease.
     * Permission grants, certificate revocations and user accounts. Requests record their caller.
     * The operations `withdraw` (cancel a watch) and `begin` (move an empty store to revision 1).
-Level 4 (0.5.0; may change until that release):
+Level 4 (0.5.0):
     * The peer message `WatchHint`, with which followers tell the leader what is watched, and the
       argument `lazy` of `watch`.
     * Keys for signing auth tokens. A request with a superseded password is denied.
@@ -33,6 +33,7 @@ Level 4 (0.5.0; may change until that release):
     * Lease ids of 63 bits, and leases without an owner.
     * Deeper and larger transactions. A range delete, range compare or lease may have any number of
       keys, and a write of more than 4,096 keys takes several revisions.
+    * The arguments `since` and `access_tag` of `snapshot`, which read an incremental backup.
 
 A released level never changes. `tests/storage/golden` contains files written at each such level.
 """

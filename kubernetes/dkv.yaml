@@ -89,7 +89,7 @@ spec:
         - name: admin
           command: [sleep, infinity]
           workingDir: /tmp
-          image: "dkv:0.5.0.dev0"
+          image: "dkv:0.5.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -186,7 +186,7 @@ spec:
                     app.kubernetes.io/component: node
       containers:
         - name: dkv
-          image: "dkv:0.5.0.dev0"
+          image: "dkv:0.5.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:

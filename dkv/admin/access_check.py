@@ -106,8 +106,9 @@ def check_access(
     caller = Caller(principal, role == "admin", INT_MAX, b"", user_role)
     for operation in operations:
         # `kind.role` is the lowest role that may run this kind of operation.
-        if role == "reader" and operation.kind.role > Role.READER:
-            reason = f"{operation.kind.name} requires the writer role; {principal} has role reader"
+        kind = operation.kind
+        if not kind.permits(Role[role.upper()]):
+            reason = f"{kind.name} requires the {kind.role.label} role; {principal} has role {role}"
         else:
             reason = rules.denial_reason(caller, operation)
         if reason:

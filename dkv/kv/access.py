@@ -32,7 +32,7 @@ from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.schema import Operation, OperationKind, Scope
 from dkv.protocol.txn import TARGETS, Compare, TxnBody
-from dkv.security.certificate import CLIENT_ROLES
+from dkv.security.certificate import USER_ROLES
 
 # The `Caller.key` of calls that an etcd port accepts only until authentication is enabled: those
 # without credentials on an open port, and those of certificates that share a user.
@@ -98,7 +98,7 @@ class User(NamedTuple):
 
     Attributes:
         name: The principal.
-        role: One of `CLIENT_ROLES`.
+        role: One of `USER_ROLES`.
         password: The password hash, or empty if the user has no password.
         serial: When the password was set, in Unix milliseconds. Revocations treat it like a
             certificate's serial number.
@@ -528,7 +528,7 @@ class Access:
             author: The admin who makes the change.
             wall_ms: The time of the change, in Unix milliseconds.
         """
-        if not is_valid_user_name(name) or (role and role not in CLIENT_ROLES):
+        if not is_valid_user_name(name) or (role and role not in USER_ROLES):
             raise OperationRejectedError(Code.INVALID)
         users = self.users.copy()
         old = users.pop(name, None)

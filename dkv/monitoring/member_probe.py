@@ -30,7 +30,7 @@ def send_probe_write(client: Client, client_options: dict[str, Any]) -> None:
         client_options: The keyword arguments with which the client was created.
     """
     identity = load_caller_identity(client_options)
-    if identity is not None and identity.certificate.role == "reader":
+    if identity is not None and identity.certificate.role in ("reader", "backup"):
         return
     with suppress(RequestError):
         session, *_ = client.execute("open_session")

@@ -645,10 +645,16 @@ class Snapshot(Operation, frozen=True):
 
     With `since`, read only the changes after that revision. The access rules are then included
     unless `access_tag` shows that the client has them.
+
+    Grants do not apply: the admin and backup roles both cover the whole store.
     """
 
     kind = replace(
-        _READ, returns="[versions array, next int, of map]", role=Role.ADMIN, scope=Scope.ALL
+        _READ,
+        returns="[versions array, next int, of map]",
+        role=Role.ADMIN,
+        allows_backup=True,
+        scope=Scope.NOTHING,
     )
 
     revision: int = 0
@@ -679,7 +685,9 @@ class Members(Operation, frozen=True):
     """Read this node's view of the members, the leader and the cluster's limits."""
 
     kind = replace(
-        _LOCAL, returns="{node str, leader str, term int, members array, limits map, cluster bin}"
+        _LOCAL,
+        returns="{node str, leader str, term int, members array, limits map, cluster bin}",
+        allows_backup=True,
     )
 
 
@@ -691,6 +699,7 @@ class Status(Operation, frozen=True):
         _LOCAL,
         # `gateway` is the component that serves clients, and `machine` the state machine.
         returns="{node map, gateway map, consensus map, log map, machine map}",
+        allows_backup=True,
         weight=_HEAVY_WEIGHT,
     )
 
@@ -729,7 +738,7 @@ class Tail(Operation, frozen=True):
 class MemberList(Operation, frozen=True):
     """Read the leader's view of the members and their replication progress."""
 
-    kind = replace(_LEADER, role=Role.READER)
+    kind = replace(_LEADER, role=Role.READER, allows_backup=True)
 
 
 @register

@@ -26,12 +26,13 @@ Route = Literal["write", "read", "local", "leader"]
 
 
 class Role(IntEnum):
-    """The role in a client's certificate. Each role has the permissions of all lower roles."""
+    """The role in a client's certificate. See `OperationKind.permits` for what it may do."""
 
     NONE = 0  # No access to keys: an unauthenticated client, or a node that wants to join.
-    READER = 1
-    WRITER = 2
-    ADMIN = 3
+    BACKUP = 1  # Only the operations that are marked with `allows_backup`.
+    READER = 2
+    WRITER = 3
+    ADMIN = 4
 
     @property
     def label(self) -> str:
@@ -100,6 +101,7 @@ class OperationKind(Struct, frozen=True):
         is_sequenced: Whether it can have a sequence number in a client session, which ensures
             that it is executed at most once.
         allows_nodes: Whether it is meant for node certificates. Admins may use it too.
+        allows_backup: Whether the backup role may use it, regardless of `role`.
         is_long_poll: Whether it may wait for changes, so that a long duration is normal.
         level: The cluster feature level that enables the operation (see `dkv.release`).
         weight: Extra cost for fair scheduling, where a small `put` or `get` operation costs 1.
@@ -114,6 +116,7 @@ class OperationKind(Struct, frozen=True):
     needs_space: bool = False
     is_sequenced: bool = False
     allows_nodes: bool = False
+    allows_backup: bool = False
     is_long_poll: bool = False
     level: int = BOOTSTRAP_LEVEL
     weight: int = 0
@@ -125,6 +128,10 @@ class OperationKind(Struct, frozen=True):
     def is_mutation(self) -> bool:
         """Whether it may change state, so that a lost response leaves the outcome unknown."""
         return self.route == "write" or (self.route == "leader" and self.name != "member_list")
+
+    def permits(self, role: Role) -> bool:
+        """Return whether a role is sufficient for the operation."""
+        return role >= self.role or (role is Role.BACKUP and self.allows_backup)
 
 
 def to_snake_case(class_name: str) -> str:

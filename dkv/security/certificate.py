@@ -25,8 +25,9 @@ from dkv.security.errors import (
 )
 from dkv.security.files import MAX_FILE_BYTES
 
-ROLES = ("node", "server", "admin", "writer", "reader")
-CLIENT_ROLES = ("admin", "writer", "reader")
+USER_ROLES = ("admin", "writer", "reader")  # The roles that a user of the etcd API can have.
+CLIENT_ROLES = (*USER_ROLES, "backup")
+ROLES = ("node", "server", *CLIENT_ROLES)
 SIGNATURE_PREFIX = b"dkv certificate 1\0"
 CERTIFICATE_PEM_LABEL = "DKV CERTIFICATE"
 SIGNATURE_BYTES = 64

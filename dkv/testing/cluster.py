@@ -111,7 +111,7 @@ class MemoryCluster:
         Keyword Args:
             name: The client acts as if it had a new certificate with this name. Without a name,
                 it is an admin.
-            role: The certificate's role: "reader", "writer" (the default) or "admin".
+            role: The certificate's role: "reader", "writer" (the default), "admin" or "backup".
             read: Prefixes to which the name is granted read access.
             write: Prefixes to which the name is granted write access. If `read` or `write` is
                 passed but neither has a prefix, the name loses all its grants.

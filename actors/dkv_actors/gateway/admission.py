@@ -451,18 +451,23 @@ def _check_role(principal: Principal, kind: OperationKind) -> None:
             "to join the cluster; create a client certificate with `dkvctl certs client NAME`"
         )
         raise InvalidRequestError(Code.DENIED, reason)
-    if principal.role < kind.role:
+    if not kind.permits(principal.role):
         # Client libraries open a session before their first write, unknown to the user.
         action = _SESSION_USE.name if kind.name == "open_session" else kind.name
+        # Suggest the least powerful role. Users of the etcd API cannot have the backup role.
+        needed = (
+            Role.BACKUP if kind.allows_backup and not principal.user_role else kind.role
+        ).label
+        accepted = needed if needed == kind.role.label else f"{needed} or {kind.role.label}"
         remedy = (
-            f"change the role with `dkvctl access user {principal.name} --role {kind.role.label}`"
+            f"change the role with `dkvctl access user {principal.name} --role {needed}`"
             if principal.user_role
             else "use a certificate with that role, or create one with "
-            f"`dkvctl certs client NEW_NAME --role {kind.role.label}`"
+            f"`dkvctl certs client NEW_NAME --role {needed}`"
         )
         reason = (
             f"permission denied: {principal.name} has the {principal.role.label} role, but "
-            f"{action} requires the {kind.role.label} role; {remedy}"
+            f"{action} requires the {accepted} role; {remedy}"
         )
         raise InvalidRequestError(Code.DENIED, reason)
 

@@ -25,21 +25,26 @@ AUDITED_OPERATIONS = frozenset(
     name for name, kind in OPERATIONS.items() if kind.role is Role.ADMIN and name != "tail"
 )
 # The allowlist, by the argument names in `dkv.protocol.ops`.
-_KEY_ARGUMENTS = {"key", "start", "end", "prefix", "to", "lease", "revision", "keep"}
+_KEY_ARGUMENTS = {"key", "start", "end", "prefix", "to", "lease", "revision", "keep", "since"}
 _ACCESS_ARGUMENTS = {"name", "role", "write", "on", "serial", "until"}
 _MEMBER_ARGUMENTS = {"peer_address", "client_address", "learner", "force"}
 _LOGGED_ARGUMENTS = _KEY_ARGUMENTS | _ACCESS_ARGUMENTS | _MEMBER_ARGUMENTS
 _MAX_ARGUMENT_LENGTH = 128
+_BACKUP_AGENT_LOG_INTERVAL_US = 3_600 * SECOND
 
 
 class AuditLog:
     """Logs and counts denials and administrative actions."""
 
     def __init__(self, context: GatewayContext, counters: Counters) -> None:
+        self._context = context
         self._counters = counters
         self._denials = _RateLimitedLog(context, "warning", "denied", MAX_DENIED_LINES_PER_S)
         self._actions = _RateLimitedLog(context, "info", "admin", MAX_ADMIN_LINES_PER_S)
         self._last_snapshot_client = b""
+        # The name and address of each backup agent that has been logged in the current interval.
+        self._logged_agents: set[tuple[str, str]] = set()
+        self._agent_interval_end_us = 0
 
     def record_denial(
         self, sender: str, reply_to: ReplyAddress, raw_op: RawOp, explanation: str
@@ -50,7 +55,10 @@ class AuditLog:
 
     def record_actions(self, request: PendingRequest) -> None:
         """Record the audited operations in a request. A snapshot is logged once, not per page."""
-        if isinstance(request.op, ops.Snapshot):
+        if isinstance(request.op, ops.Snapshot) and request.op.since is not None:
+            if not self._note_backup_agent(request):
+                return
+        elif isinstance(request.op, ops.Snapshot):
             # `after` is the pagination cursor, which is set on every page but the first.
             if request.op.after and request.client == self._last_snapshot_client:
                 return
@@ -60,6 +68,17 @@ class AuditLog:
             if operation_name(raw_op) in AUDITED_OPERATIONS:
                 self._counters.add("admin_actions")
                 self._actions.write(request.principal.name, request.reply_to, raw_op)
+
+    def _note_backup_agent(self, request: PendingRequest) -> bool:
+        """Return whether to log a poll for changes, which an agent sends every few seconds."""
+        now_us = self._context.now.us
+        if now_us >= self._agent_interval_end_us:
+            self._agent_interval_end_us = now_us + _BACKUP_AGENT_LOG_INTERVAL_US
+            self._logged_agents.clear()
+        agent = (request.principal.name, request.reply_to.ip_address)
+        is_new = agent not in self._logged_agents
+        self._logged_agents.add(agent)
+        return is_new
 
 
 class _RateLimitedLog:

@@ -1,5 +1,5 @@
 # frozen_string_literal: true
 
 module Dkv
-  VERSION = "0.5.0.dev0"
+  VERSION = "0.5.0"
 end

@@ -22,7 +22,7 @@ from dkv.ids import check_name, is_valid_user_name
 from dkv.kv.access import format_range
 from dkv.kv.roles import ROOT
 from dkv.limits import MAX_PASSWORD_BYTES
-from dkv.security.certificate import CLIENT_ROLES
+from dkv.security.certificate import CLIENT_ROLES, USER_ROLES
 from dkv_cli.ctl.commands.access_roles import auth, describe_auth, role_group
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
@@ -190,7 +190,7 @@ def require(global_options: GlobalOptions, state: str) -> None:
 @_name_argument
 @click.option(
     "--role",
-    type=click.Choice(CLIENT_ROLES),
+    type=click.Choice(USER_ROLES),
     help="The user's role. Admins can also compact history and list all users.  "
     "[default: unchanged]",
 )

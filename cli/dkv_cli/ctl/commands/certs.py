@@ -80,7 +80,7 @@ _role_option = click.option(
     default="writer",
     show_default=True,
     help="The client's role: readers can read keys, writers can also write them, and admins can "
-    "also manage the cluster.",
+    "also manage the cluster. The backup role can only take backups and view the cluster's status.",
 )
 _lock_option = click.option(
     "--lock", is_flag=True, help="Prompt for a passphrase and encrypt the new private key with it."
