@@ -27,6 +27,7 @@ _KEY_MARKERS = (
     "AgEAMBMGByqGSM49",  # PKCS #8, P-256
     "MC4CAQAwBQYDK2V",  # PKCS #8, Ed25519
     "IBADANBgkqhkiG9w0BAQEFAAS",  # PKCS #8, RSA
+    "AGE-SECRET-KEY-1",  # An age identity, which decrypts backups.
 )
 _THROUGH_LAST_END_LINE = r"(?s).*-----END[A-Z ]+-----"
 _ENCODED_DATA = r"[A-Za-z0-9+/=%]{16,}"

@@ -14,6 +14,12 @@ def require_etcd_extra(feature: str = "the etcd port") -> None:
         raise Misconfigured(missing_extra(feature, "etcd"))
 
 
+def require_backup_extra(feature: str, module: str) -> None:
+    """Raise `Misconfigured` unless `module` of the backup extra is installed for `feature`."""
+    if not find_spec(module):
+        raise Misconfigured(missing_extra(feature, "backup"))
+
+
 def missing_extra(feature: str, extra: str) -> str:
     """Return a message that says how to install an extra.
 

@@ -29,7 +29,7 @@ from dkv.host.files import FileError, inherited_descriptor, is_same_file, sync_d
 if sys.platform == "win32":
     from dkv.host import windows
 
-_TEMP_SUFFIX = ".partial"
+TEMP_SUFFIX = ".partial"
 # These errors mean that the directory is not writable, or that the target is a bind mount.
 _CANNOT_REPLACE_ERRNOS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EBUSY)
 # The target's name is truncated in the temporary name, to stay within the file name limit.
@@ -97,27 +97,57 @@ def _open_target(path: Path, replace: bool, mode: int) -> Iterator[IO[bytes]]:
         with _open_stream(path if fd is None else os.dup(fd)) as stream:
             yield stream
     else:
-        with _write_atomically(os.path.realpath(path), replace, mode) as stream:
+        target = os.path.realpath(path)
+        directory, name = os.path.split(target)
+        remove_abandoned_temp_files(directory, lambda stem: stem == name[:_MAX_STEM_CHARS])
+        with write_atomically(target, replace, mode) as stream:
             yield stream
 
 
 @contextmanager
-def _write_atomically(target: str, replace: bool, mode: int) -> Iterator[IO[bytes]]:
+def write_atomically(target: str, replace: bool, mode: int = 0o600) -> Iterator[IO[bytes]]:
+    """Like `open_output` for a regular file, but do not look for abandoned temporary files.
+
+    Raises:
+        FileExistsError: The file exists, and `replace` is false.
+        OSError: The file cannot be written.
+    """
     if os.path.lexists(target) and not replace:
         raise FileExistsError
     directory, name = os.path.split(target)
-    remove_abandoned_temp_files(directory, lambda file_name: file_name == name[:_MAX_STEM_CHARS])
-    temp_name = f"{name[:_MAX_STEM_CHARS]}.{os.urandom(4).hex()}{_TEMP_SUFFIX}"
+    temp_name = f"{name[:_MAX_STEM_CHARS]}.{os.urandom(4).hex()}{TEMP_SUFFIX}"
     temp_path = os.path.join(directory, temp_name)
     try:
         with open(_create_temp_file(temp_path, mode), "wb") as stream:
-            yield stream
+            try:
+                yield stream
+            except BaseException:
+                with suppress(OSError):  # A failure to flush must not hide the first error.
+                    stream.close()
+                raise
             stream.flush()
             _commit(stream, temp_path, target, replace)
     except BaseException:
         with suppress(OSError):
             os.unlink(temp_path)
         raise
+    _sync_directory_if_supported(directory or os.curdir)
+
+
+def create_private_directory(path: Path) -> None:
+    """Durably create a directory and its missing parents with mode 700, or raise `OSError`."""
+    for directory in reversed((path, *path.parents)):
+        if not directory.exists():
+            directory.mkdir(mode=0o700, exist_ok=True)
+            _sync_directory_if_supported(directory.parent)
+
+
+def is_disk_full(error: OSError) -> bool:
+    """Return whether a write failed for lack of space or quota."""
+    return error.errno in (errno.ENOSPC, errno.EDQUOT)
+
+
+def _sync_directory_if_supported(directory: str | Path) -> None:
     try:
         sync_directory(directory)
     except OSError as error:
@@ -137,8 +167,8 @@ def remove_abandoned_temp_files(directory: str, matches: Callable[[str], object]
         OSError: The directory cannot be listed.
     """
     for file_name in os.listdir(directory):
-        name, _dot, random_part = file_name.removesuffix(_TEMP_SUFFIX).rpartition(".")
-        if not file_name.endswith(_TEMP_SUFFIX) or len(random_part) != 8 or not matches(name):
+        name, _dot, random_part = file_name.removesuffix(TEMP_SUFFIX).rpartition(".")
+        if not file_name.endswith(TEMP_SUFFIX) or len(random_part) != 8 or not matches(name):
             continue
         with suppress(OSError):  # The file is still locked, or has just been renamed.
             _delete_unless_locked(os.path.join(directory, file_name))

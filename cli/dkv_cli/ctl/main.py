@@ -151,6 +151,9 @@ COMMANDS_BY_SECTION: dict[str, tuple[click.Command, ...]] = {
     ),
     "Backup, import and export": (
         LazyCommand(
+            "backup", "Back up continuously, and inspect backups.", "dkv_cli.ctl.commands.backup"
+        ),
+        LazyCommand(
             "snapshot",
             "Save and verify backups.",
             "dkv_cli.ctl.commands.snapshot",

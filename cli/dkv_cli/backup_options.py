@@ -1,0 +1,172 @@
+"""The options that `dkvctl backup`, `dkvctl snapshot`, `dkv restore` and `dkv local` share."""
+
+import re
+from collections.abc import Callable, Sequence
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any, TypeVar
+
+import click
+
+from dkv.backup.encryption import Identity, parse_recipient, read_identities, read_recipients
+from dkv.backup.object_store import is_bucket, parse_url
+from dkv.errors import Misconfigured
+from dkv.host.clock import now_ms
+from dkv_cli.parameter_types import DURATION, FILE, FILE_OR_DIRECTORY, IDENTIFIER, REVISION
+
+Command = TypeVar("Command", bound=Callable[..., Any])
+
+
+class BackupUrl(click.ParamType[str]):
+    """The URL of a bucket, a file:// URL or a path."""
+
+    name = "url"
+
+    def convert(self, value: Any, param: Any, ctx: Any) -> str:
+        """Return the URL of a bucket in its canonical form, or else a path."""
+        try:
+            location = parse_url(str(value))
+        except Misconfigured as error:
+            self.fail(str(error), param, ctx)
+        if "://" not in str(value):
+            FILE_OR_DIRECTORY.convert(value, param, ctx)
+            return str(value)
+        return IDENTIFIER.convert(location, param, ctx)
+
+    def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> Any:
+        """Complete local paths."""
+        return FILE_OR_DIRECTORY.shell_complete(ctx, param, incomplete)
+
+
+class Time(click.ParamType[int]):
+    """A time in RFC 3339 format, or a duration before now, such as 10m."""
+
+    name = "time"
+
+    def convert(self, value: Any, param: Any, ctx: Any) -> int:
+        """Return the Unix time in milliseconds."""
+        if isinstance(value, int):
+            return value
+        # The unit is required, because a bare number could be a Unix time or a revision.
+        if match := re.fullmatch(r"([0-9.]+(?:ms|s|m|h|d))(?: ago)?", value):
+            return now_ms() - round(DURATION.convert(match[1], param, ctx) * 1_000)
+        try:
+            moment = datetime.fromisoformat(value.upper())
+        except ValueError:
+            examples = "2026-11-24T09:30:00Z, or 10m for ten minutes ago"
+            self.fail(f"{value!r} is not a valid time (examples: {examples})", param, ctx)
+        if moment.tzinfo is None:
+            hint = f"write {moment.isoformat()}Z for UTC, or use an offset such as +01:00"
+            self.fail(f"{value!r} has no time zone; {hint}", param, ctx)
+        return (moment - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1)
+
+
+URL = BackupUrl()
+TIME = Time()
+
+
+def _load_identities(
+    _ctx: click.Context, _param: click.Parameter, paths: Sequence[Path]
+) -> tuple[Identity, ...]:
+    try:
+        return tuple(identity for path in paths for identity in read_identities(path))
+    except Misconfigured as error:
+        raise click.BadParameter(str(error)) from None
+
+
+url_argument = click.argument("url", type=URL, envvar="DKV_BACKUP_URL")
+identity_option = click.option(
+    "--identity",
+    "identities",
+    type=FILE,
+    multiple=True,
+    envvar="DKV_BACKUP_IDENTITY",
+    show_envvar=True,
+    callback=_load_identities,
+    help="Decrypt with the private keys in this file. Can be repeated.",
+)
+timeline_option = click.option(
+    "--timeline",
+    type=IDENTIFIER,
+    metavar="ID",
+    help="The cluster whose backups to use, as shown by `dkvctl backup list`. A unique "
+    "abbreviation is enough.",
+)
+
+
+def target_options(command: Command) -> Command:
+    """Add the parameters `to_time` (Unix milliseconds) and `to_revision`. See `check_target`."""
+    to_time = click.option(
+        "--to-time",
+        type=TIME,
+        help="Use the state at this time, such as 2026-11-24T09:30:00Z, or 10m for ten minutes "
+        "ago. The default is the newest state.",
+    )
+    to_revision = click.option(
+        "--to-revision", type=REVISION, metavar="N", help="Use the state at this revision."
+    )
+    return to_time(to_revision(command))
+
+
+def check_target(to_time: int | None, to_revision: int | None) -> None:
+    """Raise a usage error if both of the `target_options` are set."""
+    if to_time is not None and to_revision is not None:
+        raise click.UsageError("--to-time cannot be used with --to-revision")
+
+
+def encryption_options(command: Command) -> Command:
+    """Add the parameters that `resolve_recipients` takes."""
+    recipient = click.option(
+        "--recipient",
+        multiple=True,
+        metavar="KEY",
+        envvar="DKV_BACKUP_RECIPIENT",
+        show_envvar=True,
+        help="Encrypt to this public key (age1...) from `dkvctl backup keygen`. Can be repeated.",
+    )
+    recipients_file = click.option(
+        "--recipients-file",
+        type=FILE,
+        help="Encrypt to the public keys in this file, one per line.",
+    )
+    no_encryption = click.option(
+        "--no-encryption",
+        is_flag=True,
+        envvar="DKV_BACKUP_NO_ENCRYPTION",
+        show_envvar=True,
+        help="Allow unencrypted backups in a bucket.",
+    )
+    return recipient(recipients_file(no_encryption(command)))
+
+
+def resolve_recipients(
+    url: str, recipient: Sequence[str], recipients_file: Path | None, no_encryption: bool
+) -> tuple[str, ...]:
+    """Return the distinct public keys to encrypt to, sorted. There are none for no encryption.
+
+    Args:
+        url: Where the backup goes.
+        recipient: The values of --recipient. Commas or spaces separate several keys in a value.
+        recipients_file: The value of --recipients-file.
+        no_encryption: The value of --no-encryption.
+
+    Raises:
+        click.UsageError: The options conflict, or none is set although `url` is a bucket.
+        Misconfigured: A key is invalid.
+    """
+    # `--recipient "$KEY"` with an unset variable must not turn encryption off.
+    texts = " ".join(recipient).replace(",", " ").split() or recipient
+    keys = set(map(parse_recipient, texts))
+    if recipients_file:
+        keys.update(read_recipients(recipients_file))
+    if keys and no_encryption:
+        raise click.UsageError(
+            "--no-encryption cannot be used with a recipient; remove one of them from the "
+            "command line or the environment"
+        )
+    if not keys and not no_encryption and is_bucket(url):
+        raise click.UsageError(
+            "a backup in a bucket needs a recipient; create a key with `dkvctl backup keygen "
+            "FILE` and pass --recipient (DKV_BACKUP_RECIPIENT), or pass --no-encryption"
+        )
+    return tuple(sorted(keys))

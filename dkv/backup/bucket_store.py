@@ -1,0 +1,176 @@
+"""An `ObjectStore` in a bucket on S3, Google Cloud Storage or Azure Blob Storage.
+
+obstore speaks the protocols, and finds the credentials in each cloud's usual environment variables
+or at its metadata service.
+"""
+
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+from datetime import timedelta
+from functools import cached_property, partial
+from itertools import chain, islice
+from typing import IO, TYPE_CHECKING
+
+import obstore.store
+from obstore.exceptions import AlreadyExistsError, BaseError
+
+from dkv.backup.bucket_errors import summarize_error, to_storage_error
+from dkv.backup.object_store import BucketUrl, StoredObject
+from dkv.backup.streams import CHUNK_BYTES, Feeder, reader_from, writer_to
+from dkv.errors import Misconfigured
+
+if TYPE_CHECKING:
+    from obstore import GetResult
+    from obstore.store import RetryConfig
+
+# S3 allows 10,000 parts, so an object can have 78 GiB.
+PART_BYTES = 8 * 2**20
+_CONCURRENT_PARTS = 2
+_NAMES_PER_REQUEST = 1_000
+_RESPONSE_TIMEOUT_S = 15
+# The server is silent until it has received a whole part. This allows for 55 KiB/s.
+_LARGE_UPLOAD_TIMEOUT_S = 300
+_ENDPOINT_VARIABLES = {
+    "s3": ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"),
+    "gs": ("GOOGLE_BASE_URL",),
+    "az": ("AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT"),
+}
+# obstore reports some failures with built-in exceptions.
+_OBSTORE_ERRORS = (BaseError, OSError, ValueError, NotImplementedError)
+
+
+class BucketStore:
+    """Stores objects below a prefix in a bucket, which must exist.
+
+    Args:
+        location: The bucket and the prefix.
+        timeout_s: Seconds of silence from the server after which a request fails.
+
+    Raises:
+        Misconfigured: The cloud's environment variables are invalid or incomplete.
+    """
+
+    def __init__(self, location: BucketUrl, timeout_s: float = _RESPONSE_TIMEOUT_S) -> None:
+        self.url = str(location)
+        self._location = location
+        self._root = f"{location.path}/" if location.path else ""
+        self._client = _create_client(location, timeout_s, retries=3)
+
+    @cached_property
+    def _large_upload_client(self) -> "obstore.store.ObjectStore":
+        # One failed part fails the whole upload, so it deserves more attempts.
+        return _create_client(self._location, _LARGE_UPLOAD_TIMEOUT_S, retries=8)
+
+    def list(self, prefix: str = "") -> Iterator[StoredObject]:
+        """Yield the objects whose names start with `prefix`."""
+        full_prefix = self._root + prefix
+        directory = full_prefix.rpartition("/")[0]  # obstore matches only whole path segments.
+        with self._storage_errors("list"):
+            pages = self._client.list(directory or None, chunk_size=_NAMES_PER_REQUEST)
+            for entry in chain.from_iterable(pages):
+                if entry["path"].startswith(full_prefix):
+                    yield StoredObject(entry["path"].removeprefix(self._root), entry["size"])
+
+    @contextmanager
+    def open_read(self, name: str) -> Iterator[IO[bytes]]:
+        """Start to download an object."""
+        with self._storage_errors("read", name):
+            response = self._client.get(self._root + name)
+        yield reader_from(self._download(name, response))
+
+    def _download(self, name: str, response: "GetResult") -> Iterator[bytes]:
+        """Yield an object's data, resuming a broken download for as long as it makes progress."""
+        metadata = response.meta
+        offset = 0
+        with self._storage_errors("read", name):
+            while True:
+                start = offset
+                try:
+                    for chunk in response.stream(min_chunk_size=CHUNK_BYTES):
+                        offset += len(chunk)
+                        yield bytes(chunk)
+                except BaseError:
+                    if offset == start:
+                        raise
+                else:
+                    return
+                response = self._client.get(
+                    self._root + name,
+                    options={"range": {"offset": offset}, "if_match": metadata["e_tag"]},
+                )
+
+    @contextmanager
+    def open_write(self, name: str) -> Iterator[IO[bytes]]:
+        """Open a stream to an upload that is completed when the `with` block succeeds."""
+        # Unlike obstore's own writer, `put` deletes the uploaded parts if its input fails.
+        with (
+            closing(Feeder(partial(self._upload, name))) as feeder,
+            writer_to(feeder.feed) as stream,
+        ):
+            yield stream
+
+    def _upload(self, name: str, chunks: Iterator[bytes]) -> None:
+        path = self._root + name
+        head = b"".join(islice(chunks, PART_BYTES // CHUNK_BYTES))
+        client = self._client if len(head) <= CHUNK_BYTES else self._large_upload_client
+        with self._storage_errors("write", name):
+            if len(head) < PART_BYTES:
+                client.put(path, head, use_multipart=False)
+            else:
+                data = chain([head], chunks)
+                client.put(path, data, chunk_size=PART_BYTES, max_concurrency=_CONCURRENT_PARTS)
+
+    def create(self, name: str, data: bytes) -> bool:
+        """Upload an object with a conditional request. Return whether the name was free."""
+        with self._storage_errors("write", name):
+            try:
+                self._client.put(self._root + name, data, mode="create")
+            except AlreadyExistsError:
+                return False
+        return True
+
+    def delete(self, names: Iterable[str]) -> None:
+        """Delete objects, in batches where the cloud supports that."""
+        paths = (self._root + name for name in names)
+        while batch := tuple(islice(paths, _NAMES_PER_REQUEST)):
+            with self._storage_errors("delete from"):
+                try:
+                    self._client.delete(batch)
+                except FileNotFoundError:  # On GCS and Azure, a missing object ends the batch.
+                    for path in batch:
+                        with suppress(FileNotFoundError):
+                            self._client.delete(path)
+
+    @contextmanager
+    def _storage_errors(self, action: str, name: str = "") -> Iterator[None]:
+        try:
+            yield
+        except _OBSTORE_ERRORS as error:
+            raise to_storage_error(error, action, self._location, name) from None
+
+
+def _create_client(
+    location: BucketUrl, timeout_s: float, retries: int
+) -> "obstore.store.ObjectStore":
+    endpoints = (os.environ.get(name, "") for name in _ENDPOINT_VARIABLES[location.scheme])
+    # By default obstore retries for three minutes, during which callers could report nothing.
+    retry_config: RetryConfig = {
+        "max_retries": retries,
+        "retry_timeout": timedelta(seconds=timeout_s),
+        "backoff": {"max_backoff": timedelta(seconds=2)},
+    }
+    try:
+        return obstore.store.from_url(
+            f"{location.scheme}://{location.bucket}",
+            client_options={
+                "allow_http": any(url.startswith("http://") for url in endpoints),
+                "read_timeout": timedelta(seconds=timeout_s),
+                "timeout": timedelta(days=1),  # This limit includes the whole of a download.
+            },
+            retry_config=retry_config,
+        )
+    except _OBSTORE_ERRORS as error:
+        raise Misconfigured(
+            f"cannot use {location}: {summarize_error(error)}; check the environment variables"
+        ) from None

@@ -1,0 +1,1 @@
+"""Object stores and other helpers for testing backups."""
