@@ -36,6 +36,8 @@ from dkv.kv.version import Version, last_compacted_id, pack_versions, unpack_ver
 from dkv.limits import MAX_LEASE_ID, MAX_LEASE_TTL_MS, MAX_SUB_REVISIONS, MIB, ClusterLimits
 from dkv.packing import pack, unpack
 
+OTHER_BACKUP_ADVICE = "Use another backup"
+
 _LATEST_FORMAT = 4
 _FORMAT_WITHOUT_ACCESS_RULES = 3
 _FORMAT_WITHOUT_LEASES = 2
@@ -171,7 +173,10 @@ class BackupSummary(NamedTuple):
 
 
 class BackupSource(Protocol):
-    """A backup in any file format. `BackupReader` describes the attributes."""
+    """A backup in any file format. `BackupReader` describes the attributes.
+
+    A source that combines several files may update its header while it yields the versions.
+    """
 
     header: BackupHeader
     has_leases_field: bool
@@ -284,7 +289,7 @@ class RecordReader:
         self.offset += len(data)
 
     def _error(self, message: str) -> BackupError:
-        return BackupError(f"{self._name}: {message}. Use another backup")
+        return BackupError(f"{self._name}: {message}. {OTHER_BACKUP_ADVICE}")
 
     def _corruption_error(self, offset: int) -> BackupError:
         return self._error(f"the backup is corrupt in the record at byte {offset}")
@@ -363,7 +368,6 @@ class _GapFinder:
     """
 
     def __init__(self, header: BackupHeader) -> None:
-        self._header = header
         # A watch may be rejected if the revision just before its start lies in a gap. The earliest
         # possible start is the compacted revision, so gaps matter from `compacted - 1` on.
         self._expected = max(header.compacted - 1, 1)
@@ -376,8 +380,8 @@ class _GapFinder:
         if revision >= self._expected:
             self._expected = revision + 1
 
-    def finish(self) -> tuple[Gap, ...]:
-        self.add(self._header.revision + 1)
+    def finish(self, revision: int) -> tuple[Gap, ...]:
+        self.add(revision + 1)
         return merge_gaps(self._gaps)
 
 
@@ -387,21 +391,21 @@ def verify_backup(reader: BackupSource) -> BackupSummary:
     Raises:
         BackupError: The backup is invalid.
     """
-    header = reader.header
     # Loading versions into this index checks that each links to its key's previous version.
     keys = Keys()
     version_count = 0
     cluster_time_ms = 0
-    gap_finder = _GapFinder(header)
+    gap_finder = _GapFinder(reader.header)
     try:
         for batch in reader.versions():
-            keys.load(batch, last_compacted_id(header.compacted))
+            keys.load(batch, last_compacted_id(reader.header.compacted))
             version_count += len(batch)
             cluster_time_ms = batch[-1].cluster_time_ms
             for version in batch:
                 gap_finder.add(version.id // MAX_SUB_REVISIONS)
     except (VersionChainError, ValueError, TypeError, OverflowError) as error:
         raise BackupError(f"the backup contains an inconsistent key history: {error}") from error
+    header = reader.header
     if keys.last_loaded_id // MAX_SUB_REVISIONS > header.revision:
         raise BackupError(
             f"the backup is inconsistent: it was taken at revision {header.revision} but contains "
@@ -425,7 +429,7 @@ def verify_backup(reader: BackupSource) -> BackupSummary:
         size=reader.offset,
         digest=reader.digest,
         orphans=orphans,
-        gaps=gap_finder.finish(),
+        gaps=gap_finder.finish(header.revision),
         warnings=tuple(reader.warnings),
     )
 

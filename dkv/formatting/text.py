@@ -30,6 +30,11 @@ def format_timestamp(unix_ms: int) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(unix_s))
 
 
+def format_timestamp_ms(unix_ms: int) -> str:
+    """Like `format_timestamp`, but with milliseconds: 2026-11-24T09:30:00.250Z."""
+    return f"{format_timestamp(unix_ms).removesuffix('Z')}.{unix_ms % 1_000:03}Z"
+
+
 def format_count(count: int, singular: str, plural: str = "") -> str:
     """Format a count with its noun, as in `1 key` or `2 keys`. The default plural appends an s."""
     noun = singular if count == 1 else plural or f"{singular}s"

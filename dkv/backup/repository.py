@@ -1,0 +1,209 @@
+"""Read a backup repository: download and decrypt objects, and check them against their names."""
+
+import io
+from collections import deque
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from typing import IO
+
+import msgspec
+
+from dkv.backup.catalog import BackupObject, Kind, Timeline, find_timelines
+from dkv.backup.download_cache import DownloadCache
+from dkv.backup.encryption import DecryptionError, Identity, WrongIdentityError, decrypting
+from dkv.backup.file_format import OTHER_BACKUP_ADVICE, BackupError, BackupReader
+from dkv.backup.object_store import ObjectNotFoundError, ObjectStore
+from dkv.backup.segments import SegmentReader
+from dkv.errors import Misconfigured
+from dkv.kv.reads.backup import access_rules_tag
+from dkv.kv.version import Version, version_bytes
+from dkv.limits import MIB
+
+_PREFETCHED_OBJECTS = 16
+# Larger objects are streamed, because the latency of a request no longer dominates their download.
+_MAX_PREFETCHED_OBJECT_BYTES = 2 * MIB
+# A record stores a repeated value only once, so its size does not bound the size of its versions.
+_MAX_BATCH_BYTES = 256 * MIB
+_BATCH_DECODER = msgspec.msgpack.Decoder(list[Version])
+
+
+class ObjectError(BackupError):
+    """An object is missing or corrupt, or does not match its name.
+
+    Attributes:
+        object: The object.
+        problem: What is wrong with it.
+    """
+
+    def __init__(self, item: BackupObject, problem: str) -> None:
+        super().__init__(f"{item.name}: {problem}")
+        self.object = item
+        self.problem = problem
+
+
+class IdentityError(Misconfigured):
+    """An object is encrypted, and no identity was given that can decrypt it."""
+
+
+class Repository:
+    """Reads the objects at a URL. Not thread-safe.
+
+    All reads may raise `ObjectError`, `IdentityError` or `StorageError`.
+
+    Args:
+        store: The storage at the URL.
+        identities: The private keys for encrypted objects.
+        cache: Keeps what has been read, so that no object is downloaded twice.
+
+    Attributes:
+        store: The storage at the URL.
+    """
+
+    def __init__(
+        self,
+        store: ObjectStore,
+        identities: Sequence[Identity] = (),
+        cache: DownloadCache | None = None,
+    ) -> None:
+        self.store = store
+        self._identities = identities
+        self._cache = cache
+        self._downloads: dict[BackupObject, Future[bytes]] = {}
+        self._readable_recipients_tags: set[str] = set()
+
+    def timelines(self) -> list[Timeline]:
+        """List the repository, and return its timelines with the most recently written last."""
+        return find_timelines(self.store.list(""))
+
+    @contextmanager
+    def open_base(self, item: BackupObject) -> Iterator[BackupReader]:
+        """Open a base snapshot. A `BackupError` in the block becomes an `ObjectError`."""
+        with self._open_content(item) as stream:
+            reader = BackupReader(stream, item.name)
+            header = reader.header
+            position = (header.cluster, header.revision, header.index)
+            if position != (item.cluster, item.revision, item.log_index):
+                raise ObjectError(item, "the snapshot does not match its name")
+            yield reader
+
+    @contextmanager
+    def open_segment(self, item: BackupObject) -> Iterator[SegmentReader]:
+        """Like `open_base`, for a segment or an object with access rules."""
+        with self._open_content(item) as stream:
+            yield SegmentReader(stream, item)
+
+    @contextmanager
+    def open(self, item: BackupObject) -> Iterator[BackupReader | SegmentReader]:
+        """Like `open_base`, for any object other than a gap marker."""
+        if item.kind is Kind.SNAPSHOT:
+            with self.open_base(item) as base:
+                yield base
+        else:
+            with self.open_segment(item) as segment:
+                yield segment
+
+    def versions(self, item: BackupObject) -> Iterator[list[Version]]:
+        """Yield an object's versions in batches, and verify its hash after the last batch."""
+        with self.open(item) as reader:
+            yield from map(check_batch, reader.versions())
+
+    def read_access(self, item: BackupObject) -> bytes:
+        """Return the serialized access rules in an `access` object or a base snapshot."""
+        with self.open(item) as reader:
+            for _batch in reader.versions():
+                pass  # The hash that covers the header is at the end.
+            if access_rules_tag(reader.header.access) != item.access_tag:
+                raise ObjectError(item, "the access rules do not match the object's name")
+            return reader.header.access
+
+    def prefetch(self, items: Iterable[BackupObject]) -> Generator[BackupObject, None, None]:
+        """Yield the objects in order, while downloading the next few in the background.
+
+        A failed download raises its error only when the caller opens that object.
+        """
+        window: deque[BackupObject] = deque()
+        pool = ThreadPoolExecutor(_PREFETCHED_OBJECTS, "prefetch")
+        try:
+            for item in items:
+                if self._should_prefetch(item):
+                    self._downloads[item] = pool.submit(self._download, item)
+                window.append(item)
+                if len(window) >= _PREFETCHED_OBJECTS:
+                    yield window[0]
+                    self._downloads.pop(window.popleft(), None)
+            yield from window
+        finally:
+            for item in window:
+                self._downloads.pop(item, None)
+            pool.shutdown(wait=False)
+
+    def _should_prefetch(self, item: BackupObject) -> bool:
+        is_cached = self._cache is not None and item.name in self._cache
+        return not is_cached and 0 < item.size <= _MAX_PREFETCHED_OBJECT_BYTES
+
+    def _download(self, item: BackupObject) -> bytes:
+        with self.store.open_read(item.name) as stream:
+            # The extra byte reveals an object that has grown since it was listed.
+            return stream.read(item.size + 1)
+
+    @contextmanager
+    def _open_content(self, item: BackupObject) -> Iterator[IO[bytes]]:
+        """Open an object's plaintext, and attribute any errors to the object."""
+        try:
+            if self._cache is None:
+                with self._open_decrypted(item) as stream:
+                    yield stream
+            else:
+                if item.name not in self._cache:
+                    with self._open_decrypted(item) as stream:
+                        self._cache.add(item.name, stream, item.size)
+                yield self._cache.open(item.name)
+        except ObjectError:
+            raise
+        except ObjectNotFoundError as error:
+            raise ObjectError(item, "the object is missing") from error
+        except WrongIdentityError as error:
+            if item.recipients_tag in self._readable_recipients_tags:
+                raise ObjectError(item, "the encryption header is corrupt") from error
+            raise IdentityError(
+                f"cannot decrypt {item.name}: the identity does not match any of its recipients; "
+                "pass --identity with the private key of a recipient that the agent was given"
+            ) from error
+        except DecryptionError as error:
+            raise ObjectError(item, "the encrypted data is corrupt or truncated") from error
+        except BackupError as error:
+            problem = str(error).removeprefix(f"{item.name}: ").replace(item.name, "the object")
+            raise ObjectError(item, problem.removesuffix(f". {OTHER_BACKUP_ADVICE}")) from error
+
+    @contextmanager
+    def _open_decrypted(self, item: BackupObject) -> Iterator[IO[bytes]]:
+        if item.is_encrypted and not self._identities:
+            raise IdentityError(
+                "the backup is encrypted, but no identity was given; pass the file from `dkvctl "
+                "backup keygen` with --identity FILE, or set DKV_BACKUP_IDENTITY"
+            )
+        with ExitStack() as exit_stack:
+            stream: IO[bytes]
+            if download := self._downloads.pop(item, None):
+                stream = io.BytesIO(download.result())
+            else:
+                stream = exit_stack.enter_context(self.store.open_read(item.name))
+            if item.is_encrypted:
+                stream = exit_stack.enter_context(decrypting(stream, self._identities))
+            yield stream
+        self._readable_recipients_tags.add(item.recipients_tag)
+
+
+def check_batch(batch: list[Version]) -> list[Version]:
+    """Return a batch with validated field types. Checksums alone do not stop a forged object.
+
+    Raises:
+        BackupError: The batch is malformed or implausibly large.
+    """
+    try:
+        if sum(map(version_bytes, batch)) > _MAX_BATCH_BYTES:
+            raise BackupError("a batch of key versions is too large")
+        return _BATCH_DECODER.decode(msgspec.msgpack.encode(batch))
+    except (TypeError, msgspec.MsgspecError) as error:
+        raise BackupError("a key version is malformed") from error
