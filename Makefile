@@ -13,7 +13,7 @@ INSTALLED := $(VENV)/.installed
 GROUPS := test docs dev plots release build
 
 .PHONY: help run test test-as-macos test-system test-long sim mutants chaos check certs format clean
-.PHONY: compose-up compose-test compose-down kubernetes-yaml kubernetes-test
+.PHONY: compose-up compose-restore compose-test compose-down kubernetes-yaml kubernetes-test
 .PHONY: bindings docs docs-serve docs-tables screenshots etcd-test windows-test
 .PHONY: bench bench-check bench-scale bench-tail bench-plots wheel
 .PHONY: check-workflows packages pins proto
@@ -92,10 +92,14 @@ compose-up:  ## Start a three-node cluster in Docker and wait until it is health
 	@base=$$(sh compose/base.sh "$(BASE_IMAGE)") \
 		&& DKV_BASE_IMAGE=$$base sh compose/up.sh $(COMPOSE)
 
+compose-restore:  ## Restore that cluster from DKV_BACKUP_URL: TO_TIME=… TO_REVISION=… TIMELINE=… IDENTITY=… REPLACE=1.
+	@base=$$(sh compose/base.sh "$(BASE_IMAGE)") \
+		&& DKV_BASE_IMAGE=$$base sh compose/restore.sh $(COMPOSE)
+
 compose-test: $(INSTALLED)-dev  ## Test a separate compose cluster under faults (needs a Docker engine).
 	@BASE_IMAGE="$(BASE_IMAGE)" $(PYTEST) tests/system/compose -s -rs --timeout 1200
 
-compose-down:  ## Remove the containers of compose-up; VOLUMES=1 also deletes data and certificates.
+compose-down:  ## Remove the containers of compose-up; VOLUMES=1 also deletes data and certificates, but no backups.
 	@cd compose && $(COMPOSE) down --remove-orphans $(if $(VOLUMES),--volumes)
 
 kubernetes-yaml:  ## Render kubernetes/dkv.yaml from the chart, and copy the alert rules into the chart (needs Helm).
@@ -170,9 +174,9 @@ bindings: $(INSTALLED)-runtime  ## Build and test the clients in other languages
 certs: $(INSTALLED)-runtime  ## Create a CA and certificates for n1, n2, n3 and an admin in certs/.
 	@$(BIN)/dkvctl certs cluster n1 n2 n3
 
-wheel: $(INSTALLED)-runtime  ## Build dist/*.whl: dkv and its dependencies, including those of the etcd port.
+wheel: $(INSTALLED)-runtime  ## Build dist/*.whl: dkv and its dependencies, including those of the etcd port and backups.
 	@rm -rf dist
-	@$(BIN)/pip wheel --quiet --disable-pip-version-check --use-pep517 --wheel-dir dist '.[etcd]'
+	@$(BIN)/pip wheel --quiet --disable-pip-version-check --use-pep517 --wheel-dir dist '.[etcd,backup]'
 	@ls dist
 
 packages: $(INSTALLED)-release  ## Build and check what a release publishes: source archive and wheel.

@@ -21,24 +21,29 @@ COPY cli /src/cli
 RUN /opt/dkv/bin/pip install --no-cache-dir --index-url "$PIP_INDEX_URL" --no-deps /src \
     && /opt/dkv/bin/pip uninstall --yes --quiet setuptools pip \
     && python3 -m compileall -q -f --invalidation-mode checked-hash /opt/dkv/lib \
-    && /opt/dkv/bin/python -c 'import dkv_actors.process.node, dkv.etcd.main' \
+    && /opt/dkv/bin/python -c 'import dkv_actors.process.node, dkv.etcd.main, obstore, pyrage' \
     && /opt/dkv/bin/dkv --version
 
 FROM ${BASE_IMAGE}
 LABEL org.opencontainers.image.title="dkv" \
       org.opencontainers.image.description="A replicated key-value store" \
       org.opencontainers.image.licenses="MIT"
+# The backup agent verifies an object store's TLS certificate with the system's CA certificates.
+RUN test -s /etc/ssl/certs/ca-certificates.crt \
+    || { apt-get update && apt-get install --yes --no-install-recommends ca-certificates \
+        && rm -rf /var/lib/apt/lists; }
 # Python images may omit the standard library's bytecode. With a read-only root file system,
 # every start would then recompile the library.
 RUN python3 -m compileall -q -x '/(test|tests|idlelib|lib2to3|tkinter|turtledemo)/' \
     "$(python3 -c "import sysconfig; print(sysconfig.get_path('stdlib'))")"
 COPY --from=build /opt/dkv /opt/dkv
 COPY compose/certs.sh /opt/dkv/bin/dkv-certs
+COPY compose/backup.sh /opt/dkv/bin/dkv-backup
 # A new volume inherits the owner and mode of its mount point.
 RUN groupadd --system --gid 10001 dkv \
     && useradd --system --uid 10001 --gid dkv --home-dir /data --no-log-init dkv \
-    && mkdir -m 0700 /data /authority /certs \
-    && chown dkv:dkv /data /authority /certs
+    && mkdir -m 0700 -p /data /authority /certs /nodes/n1 /nodes/n2 /nodes/n3 /nodes/n4 /nodes/n5 \
+    && chown dkv:dkv /data /authority /certs /nodes/*
 ENV PATH=/opt/dkv/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1 \
     DKV_METRICS_ADDRESS=127.0.0.1:9464
 # Kubernetes can verify runAsNonRoot only for a numeric user id.

@@ -10,6 +10,7 @@
 # DKV_CERT_ETCD_HOSTS       If set, also create the etcd port's X.509 files, valid for these hosts.
 # DKV_CERT_ETCD_USERS       Users of the etcd port besides admin. Each has a volume /certs/NAME.
 # DKV_CERT_DASHBOARD_ROLE   If set, /certs/dashboard gets a certificate with this role.
+# DKV_CERT_BACKUP_AGENT     If set, /certs/backup gets a certificate with this name and the role backup.
 # DKV_CERT_WRITERS          Applications with the role writer. Each has a volume /certs/NAME.
 set -eu
 umask 077
@@ -51,6 +52,12 @@ if [ -n "${DKV_CERT_DASHBOARD_ROLE:-}" ]; then
     # If the dashboard's role has changed, remove the key for its previous role.
     find /certs/dashboard -name 'dashboard-*' ! -name "$name.*" -delete
     install_files dashboard trust "$name.cert" "$name.key"
+fi
+
+if [ -n "${DKV_CERT_BACKUP_AGENT:-}" ]; then
+    name=$DKV_CERT_BACKUP_AGENT
+    dkvctl certs client "$name" --role backup --dir . --days "${DKV_CERT_DAYS:-365}"
+    install_files backup trust "$name.cert" "$name.key"
 fi
 
 for name in ${DKV_CERT_WRITERS:-}; do

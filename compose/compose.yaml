@@ -10,6 +10,13 @@ x-endpoints: &endpoints n1:3000 n2:3000 n3:3000
 x-certified: &certified
   certs: {condition: service_completed_successfully}
 
+x-repository: &repository
+  DKV_BACKUP_URL: ${DKV_BACKUP_URL:-}
+  DKV_BACKUP_DIRECTORY: ${DKV_BACKUP_DIRECTORY:-./backups}
+
+# A bind mount, because `docker compose down --volumes` must not delete backups.
+x-backup-directory: &backup-directory ${DKV_BACKUP_DIRECTORY:-./backups}:/backups
+
 services:
   certs: # Creates the CA and all certificates, then exits.
     image: ${DKV_IMAGE}
@@ -23,6 +30,7 @@ services:
     command: [n1, n2, n3]
     environment:
       DKV_CERT_DAYS: ${DKV_CERT_DAYS}
+      DKV_CERT_BACKUP_AGENT: backup-agent
       DKV_CERT_DASHBOARD_ROLE: ${DKV_DASHBOARD_ROLE}
     user: "0:0" # Root is required to change the owner of the files.
     read_only: true
@@ -34,6 +42,7 @@ services:
     volumes:
       - authority:/authority
       - admin-certs:/certs/admin
+      - backup-certs:/certs/backup
       - dashboard-certs:/certs/dashboard
       - n1-certs:/certs/n1
       - n2-certs:/certs/n2
@@ -85,6 +94,62 @@ services:
     ports: ["127.0.0.1:${DKV_DASHBOARD_PORT}:${DKV_DASHBOARD_PORT}"]
     volumes: ["dashboard-certs:/certs:ro"]
 
+  backup-setup: # Prepares the backup directory and tells Prometheus about the agent, then exits.
+    extends: {file: node.yaml, service: setup}
+    depends_on: *certified
+    command: [dkv-backup, setup]
+    environment: *repository
+    user: "0:0" # Root is required to change the owner of the directory.
+    cap_add: [CHOWN, DAC_OVERRIDE]
+    network_mode: none
+    volumes: [*backup-directory, "backup-target:/targets"]
+
+  backup: # The backup agent, idle unless DKV_BACKUP_URL is set. Also: docker compose run --rm backup list
+    image: ${DKV_IMAGE}
+    init: true
+    read_only: true
+    tmpfs: [/tmp]
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]
+    restart: unless-stopped
+    mem_limit: ${DKV_NODE_MEMORY}
+    pids_limit: 512 # The object store's client starts a thread for each of the host's CPUs.
+    depends_on:
+      backup-setup: {condition: service_completed_successfully}
+    entrypoint: [dkv-backup]
+    command: [run]
+    healthcheck: {disable: true}
+    env_file: ${DKV_BACKUP_ENV_FILE:-cloud.env}
+    environment:
+      <<: *repository
+      DKV_BACKUP_RECIPIENT: ${DKV_BACKUP_RECIPIENT:-}
+      DKV_BACKUP_NO_ENCRYPTION: ${DKV_BACKUP_NO_ENCRYPTION:-}
+      DKV_BACKUP_INTERVAL: ${DKV_BACKUP_INTERVAL:-}
+      DKV_BACKUP_SNAPSHOT_INTERVAL: ${DKV_BACKUP_SNAPSHOT_INTERVAL:-}
+      DKV_BACKUP_RETENTION: ${DKV_BACKUP_RETENTION:-}
+      DKV_BACKUP_METRICS_ADDRESS: :9381
+      DKVCTL_ENDPOINT: *endpoints
+      DKVCTL_CACERT: /certs/trust
+      DKVCTL_CERT: /certs/backup-agent.cert
+      DKVCTL_KEY: /certs/backup-agent.key
+    volumes: [*backup-directory, "backup-certs:/certs:ro"]
+
+  restore: # Used by `make compose-restore`. It extends a node to share its bootstrap settings.
+    extends: {file: node.yaml, service: node}
+    profiles: [restore]
+    restart: "no"
+    pids_limit: 512
+    entrypoint: [dkv-backup]
+    healthcheck: {disable: true}
+    env_file: ${DKV_BACKUP_ENV_FILE:-cloud.env}
+    environment: *repository
+    volumes:
+      - *backup-directory
+      - backup-certs:/certs:ro
+      - n1:/nodes/n1
+      - n2:/nodes/n2
+      - n3:/nodes/n3
+
   ctl: # Runs dkvctl as the admin: docker compose run --rm ctl COMMAND
     image: ${DKV_IMAGE}
     profiles: [tools]
@@ -105,6 +170,8 @@ services:
 volumes:
   authority: {}
   admin-certs: {}
+  backup-certs: {}
+  backup-target: {}
   dashboard-certs: {}
   n1: {}
   n2: {}

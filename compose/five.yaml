@@ -10,6 +10,9 @@ services:
       - n4-certs:/certs/n4
       - n5-certs:/certs/n5
 
+  restore:
+    volumes: ["n4:/nodes/n4", "n5:/nodes/n5"]
+
   invite: # Adds n4 and n5 to the cluster if they are not members yet, then exits.
     image: ${DKV_IMAGE}
     init: true

@@ -18,6 +18,7 @@ services:
     volumes:
       - ./prometheus.yml:/etc/prometheus/prometheus.yml:ro
       - ./alerts.yml:/etc/prometheus/alerts.yml:ro
+      - backup-target:/targets:ro
       - prometheus:/prometheus
 
   grafana:

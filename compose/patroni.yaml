@@ -3,7 +3,12 @@
 # See docs/patroni.md for details.
 
 x-server: &server
-  image: ${DKV_IMAGE}-patroni
+  # Each server builds the image, from cached layers. Compose would otherwise try to pull it.
+  build:
+    context: patroni
+    args:
+      BASE_IMAGE: ${DKV_BASE_IMAGE}
+      PIP_INDEX_URL: ${PIP_INDEX_URL}
   init: true
   read_only: true
   tmpfs: [/tmp]
@@ -39,11 +44,6 @@ services:
 
   pg1:
     <<: *server
-    build:
-      context: patroni
-      args:
-        BASE_IMAGE: ${DKV_BASE_IMAGE}
-        PIP_INDEX_URL: ${PIP_INDEX_URL}
     environment:
       <<: *passwords
       PATRONI_NAME: pg1

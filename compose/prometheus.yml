@@ -22,3 +22,10 @@ scrape_configs:
         target_label: node
       - source_labels: [__meta_dns_name]
         target_label: instance
+
+  # The backup-setup service lists the agent in this file while DKV_BACKUP_URL is set. With DNS
+  # discovery, a stopped agent would look the same as backups that are turned off.
+  - job_name: dkv-backup
+    scrape_timeout: 4s
+    file_sd_configs:
+      - files: [/targets/backup.json]

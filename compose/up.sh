@@ -4,6 +4,7 @@
 # WAIT_SECONDS sets the timeout, which does not include the build.
 set -eu
 cd "$(dirname "$0")"
+. ./settings.sh
 compose=$*
 timeout_s=${WAIT_SECONDS:-120}
 
@@ -31,11 +32,23 @@ wait_for "the dashboard did not start" exec -T dashboard grep '^http' /tmp/link
 # Compose may have added warnings of its own.
 link=$(echo "$output" | grep '^http')
 
+backup_state="off; to turn it on, set DKV_BACKUP_URL in compose/.env"
+if [ -n "$backup_url" ]; then
+    echo "Waiting for the backup agent..."
+    if ! $compose exec -T backup dkv-backup wait "$timeout_s" </dev/null >/dev/null 2>&1; then
+        $compose logs --tail 5 backup >&2
+        echo "Error: the cluster is running, but has no backup yet; see the agent's log above" >&2
+        exit 1
+    fi
+    backup_state=on
+fi
+
 cat <<END
 
 The cluster is healthy.
 
 Dashboard: $link
+Continuous backup: $backup_state
 
 Try it:
   cd compose

@@ -1,5 +1,6 @@
 # Pushing a tag vX.Y.Z publishes the image and the chart to the repository's registry, and creates
-# a release with the wheel, the source archive and the chart. See CONTRIBUTING.md for the checklist.
+# a release with the wheel, the source archive and the chart. If the repository variable
+# PUBLISH_TO_PYPI is true, it also publishes to PyPI. See CONTRIBUTING.md for the checklist.
 name: Release
 
 on:
@@ -44,10 +45,15 @@ jobs:
     needs: files
     uses: ./.github/workflows/ci.yml # zizmor: ignore[self-repository] actionlint refuses `$/`
 
-  registry:
-    name: Publish image and chart
+  image:
+    name: Publish image (${{ matrix.architecture }})
     needs: test
-    runs-on: ubuntu-24.04
+    strategy:
+      matrix:
+        include: # Native runners build and check each image without emulation.
+          - {architecture: amd64, runner: ubuntu-24.04}
+          - {architecture: arm64, runner: ubuntu-24.04-arm}
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 45
     permissions:
       contents: read
@@ -56,10 +62,6 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v8
-        with:
-          name: packages
-          path: build/packages
       - name: Build the image
         run: |
           docker build --file compose/Dockerfile --tag dkv \
@@ -67,6 +69,28 @@ jobs:
             --label "org.opencontainers.image.version=${GITHUB_REF_NAME#v}" \
             --label "org.opencontainers.image.revision=$GITHUB_SHA" .
           docker run --rm dkv --version | grep -F "${GITHUB_REF_NAME#v}"
+      - name: Push the image
+        env:
+          ARCHITECTURE: ${{ matrix.architecture }}
+          TOKEN: ${{ github.token }}
+        run: |
+          image=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}-$ARCHITECTURE
+          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          docker tag dkv "$image"
+          docker push "$image"
+
+  registry:
+    name: Publish multi-platform image and chart
+    needs: image
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      packages: write
+    steps:
+      - uses: actions/download-artifact@v8
+        with:
+          name: packages
+          path: build/packages
       - name: Push the image and the chart
         env:
           TOKEN: ${{ github.token }}
@@ -74,8 +98,7 @@ jobs:
           image=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
           helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
-          docker tag dkv "$image"
-          docker push "$image"
+          docker buildx imagetools create --tag "$image" "$image-amd64" "$image-arm64"
           helm push build/packages/dkv-*.tgz "oci://ghcr.io/${GITHUB_REPOSITORY_OWNER,,}/charts"
 
   release:
@@ -97,3 +120,28 @@ jobs:
           gh release create "$GITHUB_REF_NAME" dkv-* SHA256SUMS --repo "$GITHUB_REPOSITORY" \
             --verify-tag --title "dkv ${GITHUB_REF_NAME#v}" \
             --notes "[Changelog and upgrade notes]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md)"
+
+  # This job comes last, because PyPI never lets a file be replaced.
+  pypi:
+    name: Publish to PyPI
+    needs: release
+    if: vars.PUBLISH_TO_PYPI == 'true'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    environment: pypi
+    permissions:
+      contents: read
+      id-token: write # Trusted publishing exchanges this token for a short-lived one from PyPI.
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v8
+        with:
+          name: packages
+          path: build/packages
+      - name: Upload the wheel and the source archive
+        run: |
+          python3 -m venv .venv
+          .venv/bin/pip install --constraint requirements/release.txt uv
+          .venv/bin/uv publish --trusted-publishing always build/packages/*.whl build/packages/*.tar.gz

@@ -61,6 +61,7 @@ class Project:
         names = {"COMPOSE_PROJECT_NAME": name, "DKV_IMAGE": name, "DKV_BASE_IMAGE": base}
         others = {"DKV_DASHBOARD_PORT": str(DASHBOARD_PORT), "DKV_CHAOS_SECONDS": "20"}
         self._environment = {**os.environ, **names, **ports, **others}
+        self.configure(DKV_BACKUP_URL="")  # Never write to the developer's own repository.
         self._certs = tempfile.TemporaryDirectory(prefix="dkv-compose-")
 
     # -- Docker ----------------------------------------------------------------------------------
@@ -69,6 +70,15 @@ class Project:
         return run(
             *self._compose, *files, *args, cwd=COMPOSE_DIRECTORY, env=self._environment, **options
         )
+
+    def make(self, *args: str) -> str:
+        """Run a make target, such as compose-up, on this project."""
+        settings = {"BASE_IMAGE": self.base, "COMPOSE_FILE": ":".join(self.files)}
+        return run("make", *args, cwd=COMPOSE_DIRECTORY.parent, env=self._environment | settings)
+
+    def configure(self, **settings: str) -> None:
+        """Override settings of .env in all later commands."""
+        self._environment.update(settings)
 
     def ctl(self, *args: str) -> str:
         return self.compose("run", "--rm", "-T", "ctl", *args)

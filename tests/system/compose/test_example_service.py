@@ -23,6 +23,7 @@ ENVIRONMENT = {
     "COMPOSE_FILE": "compose.yaml:../examples/fastapi_service/compose.yaml",
     "COMPOSE_PROJECT_NAME": PROJECT,
     "DKV_IMAGE": PROJECT,
+    "DKV_BACKUP_URL": "",
     "DKV_PORT_N1": "24111",
     "DKV_PORT_N2": "24112",
     "DKV_PORT_N3": "24113",

@@ -167,7 +167,7 @@ class Hosts:
         subprocess.run([*enter, "sh", "-ec", commands], check=True, cwd=home, env=env)
 
     def wait_serving(self, name: str) -> None:
-        log_path = self.work_dir / f"{name}.log"
+        log_path = self.work_dir / f"dkv@{name}.log"
         try:
             wait_until(
                 # A node logs the event "open" when it starts to serve clients.
@@ -178,6 +178,25 @@ class Hosts:
         except AssertionError as error:
             error.add_note(log_path.read_text())
             raise
+
+
+def restore_cluster(hosts: Hosts, script: str) -> None:
+    """Destroy all data once it is backed up, and run the guide's restore script on each host."""
+    repository = hosts.work_dir / "hosts/n1/var/lib/dkv-backup"
+    wait_until(lambda: any(repository.glob("*/*snapshot*.age")), "a backup exists", timeout_s=WAIT_TIMEOUT_S)
+    hosts.execute("n1", "systemctl stop dkv-backup")
+    for name in HOSTS:
+        hosts.execute(name, f"systemctl stop dkv@{name}; rm -r /var/lib/dkv")
+        (hosts.work_dir / f"dkv@{name}.log").unlink()
+    files = "certs/backup.identity docs/systemd/dkv-backup.env"
+    for name in HOSTS[:3]:
+        hosts.execute("workstation", f"scp {files} root@{name}:dkv")
+        if name != "n1":
+            hosts.execute(name, f"cp -a {repository} /var/lib")  # Stands in for remote storage.
+        hosts.execute(name, f"SALT={'5a' * 16}\n{script.replace('n1', name)}")
+    for name in HOSTS[:3]:
+        hosts.wait_serving(name)
+    hosts.execute("workstation", 'echo "restored: $(dkvctl get greeting)"')
 
 
 def follow_guide(work_dir: Path) -> None:
@@ -192,6 +211,8 @@ def follow_guide(work_dir: Path) -> None:
                 hosts.execute(name, script.replace("n1", name))
             for name in HOSTS[:3]:
                 hosts.wait_serving(name)
+        elif location == "each initial member, replacing n1 with its name":
+            restore_cluster(hosts, script)
         elif location == "n1, with the node stopped":
             hosts.execute("n1", "systemctl stop dkv@n1")
             hosts.execute("n1", script)

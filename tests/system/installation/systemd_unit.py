@@ -1,8 +1,8 @@
-"""A minimal `systemctl` that runs docs/systemd/dkv@.service without systemd.
+"""A minimal `systemctl` that runs the units in docs/systemd without systemd.
 
     python -m tests.system.installation.systemd_unit RUN_DIRECTORY COMMAND
 
-COMMAND is "daemon-reload", "enable --now dkv@n1" or "stop dkv@n1". Logs and PID files go to
+COMMAND is "daemon-reload", "enable --now UNIT" or "stop UNIT". Logs and PID files go to
 RUN_DIRECTORY. The unit's user, directories, environment and command line are applied, along with
 NoNewPrivileges, an empty CapabilityBoundingSet and MemoryDenyWriteExecute.
 """
@@ -32,21 +32,20 @@ def read_unit(path: Path) -> dict[str, str]:
 
 
 def start(unit: str, run_directory: Path) -> None:
-    instance = unit.split("@")[1]
-    service = {k: v.replace("%i", instance) for k, v in read_unit(UNITS / "dkv@.service").items()}
+    prefix, separator, instance = unit.partition("@")
+    file = UNITS / f"{prefix}{separator}.service"
+    service = {k: v.replace("%i", instance) for k, v in read_unit(file).items()}
     user = pwd.getpwnam(service["User"])
     for name in service["StateDirectory"].split():
         directory = Path("/var/lib") / name
         directory.mkdir(parents=True, exist_ok=True)
         directory.chmod(int(service["StateDirectoryMode"], 8))
         os.chown(directory, user.pw_uid, user.pw_gid)
-    lines = Path(service["EnvironmentFile"]).read_text().splitlines()
-    environment = dict(
-        line.split("=", 1) for line in lines if "=" in line and not line.startswith("#")
-    )
+    assignments = shlex.split(Path(service["EnvironmentFile"]).read_text(), comments=True)
+    environment = dict(assignment.split("=", 1) for assignment in assignments)
     restrictions = ["--no-new-privs", "--bounding-set=-all", "--inh-caps=-all", "--clear-groups"]
     identity = [f"--reuid={user.pw_uid}", f"--regid={user.pw_gid}"]
-    with (run_directory / f"{instance}.log").open("ab") as log_file:
+    with (run_directory / f"{unit}.log").open("ab") as log_file:
         process = subprocess.Popen(
             ["setpriv", *identity, *restrictions, *shlex.split(service["ExecStart"])],
             stdin=subprocess.DEVNULL,
@@ -58,7 +57,7 @@ def start(unit: str, run_directory: Path) -> None:
             start_new_session=True,
             preexec_fn=lambda: ctypes.CDLL(None).prctl(_PR_SET_MDWE, 1, 0, 0, 0),
         )
-    (run_directory / f"{instance}.pid").write_text(str(process.pid))
+    (run_directory / f"{unit}.pid").write_text(str(process.pid))
 
 
 def _has_exited(pid: int) -> bool:
@@ -70,7 +69,7 @@ def _has_exited(pid: int) -> bool:
 
 
 def stop(unit: str, run_directory: Path) -> None:
-    pid = int((run_directory / f"{unit.split('@')[1]}.pid").read_text())
+    pid = int((run_directory / f"{unit}.pid").read_text())
     os.kill(pid, signal.SIGTERM)
     wait_until(lambda: _has_exited(pid), f"{unit} exits")
 

@@ -1,4 +1,4 @@
-"""Tests of the installation guide and of the systemd unit that it installs."""
+"""Tests of the installation guide and of the systemd units that it installs."""
 
 import re
 import shutil
@@ -33,6 +33,7 @@ def test_installation_guide_works_on_four_hosts(tmp_path: Path) -> None:
     assert "n4 is a voter" in result.stderr
     assert "Data directory OK" in result.stdout
     assert "4 of 4 voters healthy" in result.stdout
+    assert "restored: hello" in result.stdout
 
 
 def test_unit_restarts_node_only_after_transient_errors() -> None:
@@ -46,11 +47,12 @@ def test_unit_restarts_node_only_after_transient_errors() -> None:
     }
 
 
-def test_systemd_accepts_unit_and_rates_its_exposure_low(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["dkv@.service", "dkv-backup.service"])
+def test_systemd_accepts_unit_and_rates_its_exposure_low(name: str, tmp_path: Path) -> None:
     if shutil.which("systemd-analyze") is None:
         pytest.skip("the unit is checked by systemd-analyze (package systemd)")
-    unit = tmp_path / "dkv@n1.service"
-    unit.write_text(UNIT.read_text().replace("/opt/dkv/bin/dkv", "/bin/true"))
+    unit = tmp_path / name.replace("@", "@n1")
+    unit.write_text(re.sub(r"/opt/dkv/bin/\w+", "/bin/true", UNIT.with_name(name).read_text()))
     result = subprocess.run(
         ["systemd-analyze", "verify", str(unit)], capture_output=True, text=True
     )

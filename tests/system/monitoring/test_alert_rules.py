@@ -24,7 +24,12 @@ TIMEOUTS = 'dkv_gateway_requests_total{op="put",outcome="timeout"}'
 FAST_WRITES = 'dkv_gateway_request_seconds_bucket{kind="write",le="0.004096"}'
 FAST_FSYNCS = 'dkv_log_sync_seconds_bucket{le="0.004096"}'
 DUPLICATES = 'dkv_actor_events_total{event="peer_runs_twice"}'
+AGENT_UP = 'up{job="dkv-backup"}'
+BACKUP_LAG = "dkv_backup_lag_seconds"
+BACKUP_GAPS = "dkv_backup_gaps_total"
+BACKUP_ERRORS = "dkv_backup_errors_total"
 
+HEALTHY_AGENT = {AGENT_UP: "1x60", BACKUP_LAG: "5x60", BACKUP_GAPS: "0x60", BACKUP_ERRORS: "3x60"}
 HEALTHY_FOLLOWER = {
     "dkv_raft_is_leader": "0x60",
     "dkv_raft_members": "3x60",
@@ -68,9 +73,16 @@ FAULTS = {
     "DkvEtcdPortRestarts": {"dkv_etcd_restarts_total": "0x50 1x9"},
     "DkvCertificateExpiring": {CERTIFICATE: f"{13 * DAY_S}x60"},
     "DkvClientCertificateExpiring": {CLIENT_CERTIFICATE: f"{13 * DAY_S}x60"},
+    "DkvBackupAgentAbsent": {AGENT_UP: "0x60"},
+    "DkvBackupLag": HEALTHY_AGENT | {BACKUP_LAG: "5x40 35+30x19"},
+    "DkvBackupGap": HEALTHY_AGENT | {BACKUP_GAPS: "0x50 1x9"},
+    "DkvBackupErrors": HEALTHY_AGENT | {BACKUP_ERRORS: "0+1x60"},
 }
 HARMLESS = {
     "healthy": {},
+    "healthy with backups": HEALTHY_AGENT,
+    "backup agent restarts": {AGENT_UP: "1x55 0x4", BACKUP_LAG: "5x55 stale"},
+    "short storage outage": {BACKUP_LAG: "5x52 35+30x7", BACKUP_ERRORS: "0x52 1+1x7"},
     "no quota": {"dkv_state_quota_bytes": "0x60"},
     "new node learns the term": {"dkv_raft_term": "_x50 0 50x9"},
     "node restart resets a counter": {"dkv_etcd_restarts_total": "2x50 0x9"},
@@ -104,10 +116,10 @@ def run_promtool(directory: Path, changes: dict[str, str], **test: Any) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-def assert_firing(directory: Path, changes: dict[str, str], alerts: list[str]) -> None:
+def assert_firing(directory: Path, changes: dict[str, str], alerts: list[str], after: str = "30m") -> None:
     check = {
         "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',
-        "eval_time": "30m",
+        "eval_time": after,
         "exp_samples": [{"labels": f'{{alertname="{alert}"}}', "value": 1} for alert in alerts],
     }
     run_promtool(directory, changes, promql_expr_test=[check])
@@ -121,6 +133,23 @@ def test_fault_fires_its_alert_and_no_other(alert: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("scenario", HARMLESS)
 def test_no_alert_fires(scenario: str, tmp_path: Path) -> None:
     assert_firing(tmp_path, HARMLESS[scenario], [])
+
+
+@pytest.mark.parametrize(
+    ("alert", "changes"),
+    [
+        pytest.param("DkvBackupAgentAbsent", {BACKUP_LAG: "5x20 stale"}, id="target disappears"),
+        pytest.param("DkvBackupLag", {BACKUP_LAG: "900 stale _x6 " * 7 + "900 stale"}, id="crash loop"),
+        pytest.param("DkvBackupGap", {BACKUP_GAPS: "_x50 1x10"}, id="gap before the first scrape"),
+    ],
+)
+def test_backup_alert_fires_despite_missing_samples(alert: str, changes: dict[str, str], tmp_path: Path) -> None:
+    assert_firing(tmp_path, changes, [alert])
+
+
+@pytest.mark.parametrize(("gaps", "alerts"), [("1x240", []), ("1x200 2x39", ["DkvBackupGap"])])
+def test_only_recent_gaps_are_reported(gaps: str, alerts: list[str], tmp_path: Path) -> None:
+    assert_firing(tmp_path, {"dkv_raft_is_leader": "1x240", BACKUP_GAPS: gaps}, alerts, after="2h")
 
 
 @pytest.mark.parametrize("url", ["", "https://wiki.example/dkv"])

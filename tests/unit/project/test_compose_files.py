@@ -14,6 +14,7 @@ import pytest
 
 from dkv_actors.process.metrics import METRICS
 from dkv_cli.node.main import dkv
+from tests.support.alerts import RULES
 from tests.support.docker import COMPOSE_DIRECTORY, find_compose_command
 from tests.support.external_commands import MissingPrerequisiteError
 
@@ -35,7 +36,7 @@ def _option_defaults() -> dict[str, Any]:
 
 def test_env_file_defines_exactly_the_used_variables() -> None:
     references = {
-        name for file in COMPOSE_FILES for name in re.findall(r"\$\{(\w+)\}", file.read_text())
+        name for file in COMPOSE_FILES for name in re.findall(r"\$\{(\w+)", file.read_text())
     }
     assert references | {"COMPOSE_PROJECT_NAME"} == set(_read_env_file())
 
@@ -55,8 +56,8 @@ def test_node_settings_are_dkv_options_with_the_same_defaults() -> None:
         assert variables
         for name, value in variables:
             reference = re.fullmatch(r"\$\{(\w+)\}", value)
-            if name.startswith("DKV_CERT_"):
-                continue  # This configures the certificate service, not a node.
+            if name.startswith(("DKV_CERT_", "DKV_BACKUP_")):
+                continue  # This configures another service, not a node.
             assert name in options, f"{file}: {name} is not an option of dkv"
             if reference and name != "DKV_INITIAL_CLUSTER_TOKEN":
                 assert settings[reference[1]] == str(options[name]), name
@@ -71,7 +72,8 @@ def services() -> dict[str, Any]:
     except MissingPrerequisiteError as error:
         pytest.skip(str(error))
     files = [arg for name in ("compose", *OVERLAYS) for arg in ("-f", f"{name}.yaml")]
-    command = [*compose, *files, "--profile", "tools", "--profile", "chaos", "config"]
+    profiles = [f"--profile={name}" for name in ("tools", "chaos", "restore")]
+    command = [*compose, *files, *profiles, "config"]
     environment = {k: v for k, v in os.environ.items() if not k.startswith(("DKV", "COMPOSE"))}
     result = subprocess.run(
         command, cwd=COMPOSE_DIRECTORY, env=environment, capture_output=True, text=True
@@ -110,6 +112,19 @@ def test_only_the_certs_service_mounts_the_ca(services: dict[str, Any]) -> None:
     assert with_ca_volume == {"certs"}
 
 
+def test_no_service_pulls_an_image_that_another_builds(services: dict[str, Any]) -> None:
+    """Compose 1.29 builds or pulls images in the order of the services' dependencies."""
+
+    def is_built(image: str, service: dict[str, Any]) -> bool:
+        if "build" in service and service.get("image") == image:
+            return True
+        return any(is_built(image, services[name]) for name in service.get("depends_on", ()))
+
+    for name, service in services.items():
+        if service.get("image", "").startswith("dkv") and "profiles" not in service:
+            assert is_built(service["image"], service), name
+
+
 def test_dashboard_has_own_key_and_logs_no_link() -> None:
     """The dashboard's login link contains a secret, so it goes to a file instead of the log."""
     yaml = pytest.importorskip("yaml", reason="PyYAML is not installed")
@@ -132,9 +147,10 @@ def test_grafana_and_alerts_use_existing_metrics() -> None:
         )
 
 
-def test_no_alert_relies_on_the_up_metric() -> None:
+def test_no_node_alert_relies_on_the_up_metric() -> None:
     """A node that is waiting to join serves an empty /metrics, so `up` does not imply a member."""
-    assert not re.search(r"expr:.*\bup\b", (COMPOSE_DIRECTORY / "alerts.yml").read_text())
+    alerts = [alert for alert, rule in RULES.items() if re.search(r"\bup\b", rule["expr"])]
+    assert alerts == ["DkvBackupAgentAbsent"]
 
 
 # -- Grafana --------------------------------------------------------------------------------------

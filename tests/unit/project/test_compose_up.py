@@ -25,7 +25,7 @@ def _compose_up(directory: Path, fail_once: str, wait_s: int) -> subprocess.Comp
     return subprocess.run(
         ["make", "compose-up", f"WAIT_SECONDS={wait_s}"],
         cwd=COMPOSE_DIRECTORY.parent,
-        env={"PATH": f"{directory}:{os.environ['PATH']}", "FAIL_ONCE": fail_once},
+        env={"PATH": f"{directory}:{os.environ['PATH']}", "FAIL_ONCE": fail_once, "DKV_BACKUP_URL": "./backups"},
         capture_output=True,
         text=True,
     )
@@ -44,6 +44,7 @@ def test_waits_until_healthy_and_prints_link_and_command(tmp_path: Path) -> None
         ("up", "the cause"),
         ("health", "the cause\n\nError: the cluster did not become healthy within 0s"),
         ("dashboard", "the cause\n\nError: the dashboard did not start within 0s"),
+        ("backup", "Error: the cluster is running, but has no backup yet"),
     ],
 )
 def test_failure_is_reported_with_its_cause(tmp_path: Path, fail_once: str, message: str) -> None:

@@ -1,0 +1,100 @@
+#!/bin/sh
+# The entry point of the services backup-setup, backup and restore in compose.yaml.
+#
+# dkv-backup run|list|verify|log|export …   Run `dkvctl backup` on the repository at DKV_BACKUP_URL.
+# dkv-backup setup                          Prepare the backup directory and the Prometheus target.
+# dkv-backup wait SECONDS                   Wait until the agent in this container has a base snapshot.
+# dkv-backup stage [OPTION…]                Run `dkv restore` for each node, beside its current data.
+# dkv-backup activate                       Switch the stopped nodes to the staged data.
+set -eu
+
+fail() {
+    echo "Error: $*" >&2
+    exit 2
+}
+
+# Set $repository to what DKV_BACKUP_URL is called in this container.
+locate_repository() {
+    case ${DKV_BACKUP_URL#file://} in
+    "") fail "DKV_BACKUP_URL is not set; set it in compose/.env" ;;
+    *://*) repository=$DKV_BACKUP_URL ;;
+    "$DKV_BACKUP_DIRECTORY" | "${DKV_BACKUP_DIRECTORY#./}") repository=/backups ;;
+    *) fail "$DKV_BACKUP_URL is not mounted; set DKV_BACKUP_DIRECTORY to the same path in compose/.env" ;;
+    esac
+}
+
+setup() {
+    if [ -z "$DKV_BACKUP_URL" ]; then
+        echo '[]' >/targets/backup.json
+        return
+    fi
+    echo '[{"targets": ["backup:9381"]}]' >/targets/backup.json
+    locate_repository
+    # Docker creates a missing directory as root. One that is already in use keeps its owner.
+    if [ "$repository" = /backups ] && [ -z "$(ls -A /backups)" ]; then
+        chown dkv:dkv /backups
+    fi
+}
+
+has_snapshot() {
+    python3 -c "from urllib.request import urlopen
+print(urlopen('http://127.0.0.1:9381/metrics', timeout=5).read().decode())" 2>/dev/null |
+        awk '$1 == "dkv_backup_last_snapshot_timestamp_seconds" && $2 > 0 { found = 1 } END { exit !found }'
+}
+
+wait_for_agent() {
+    deadline=$(($(date +%s) + $1))
+    until has_snapshot; do
+        [ "$(date +%s)" -lt "$deadline" ] || exit 1
+        sleep 1
+    done
+}
+
+# Standard input holds the identity, if any. This user could not read a private file of the host.
+stage() {
+    locate_repository
+    for directory in /nodes/*/node; do
+        if [ -e "$directory" ] && [ "${REPLACE:-}" != 1 ]; then
+            fail "the cluster already has data; add REPLACE=1 to set it aside and restore the backup"
+        fi
+    done
+    (umask 077 && cat >/tmp/identity)
+    [ ! -s /tmp/identity ] || set -- "$@" --identity /tmp/identity
+    rm -rf /nodes/*/staged
+    salt=$(python3 -c "import secrets; print(secrets.token_hex(16))")
+    # Any other nodes join later, and receive their data from the initial members.
+    for name in $(echo "$DKV_INITIAL_CLUSTER" | tr , ' '); do
+        dkv restore "$repository" --name "$name" --data-dir "/nodes/$name/staged" --salt "$salt" "$@"
+    done
+}
+
+# All old data moves first, so that an interruption cannot leave members of two clusters.
+activate() {
+    replaced=replaced-$(date -u +%Y%m%dT%H%M%SZ)
+    for volume in /nodes/*; do
+        [ -e "$volume/node" ] || continue
+        mv -T "$volume/node" "$volume/$replaced"
+        echo "The previous data of ${volume##*/} is kept in its volume, as /data/$replaced"
+    done
+    for directory in /nodes/*/staged; do
+        mv -T "$directory" "${directory%/*}/node"
+    done
+    sync --file-system /nodes/*
+}
+
+command=$1
+shift
+if [ "$command" = run ] && [ $# = 0 ] && [ -z "$DKV_BACKUP_URL" ]; then
+    # Compose cannot leave out a service because a variable is empty, and would restart one that exits.
+    echo "Continuous backup is off. To turn it on, set DKV_BACKUP_URL in compose/.env."
+    exec sleep infinity
+fi
+case $command in
+setup | stage | activate) "$command" "$@" ;;
+wait) wait_for_agent "$@" ;;
+run | list | verify | log | export)
+    locate_repository
+    exec dkvctl backup "$command" "$repository" "$@"
+    ;;
+*) fail "unknown command $command; use list, verify, log or export" ;;
+esac

@@ -1,0 +1,116 @@
+"""Continuous backup and restore with the make targets, as in docs/operations/compose.md.
+
+The tests run in order on a cluster of their own, which starts without backups.
+"""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from pyrage.x25519 import Identity
+
+from tests.support.docker import find_base_image
+from tests.support.external_commands import MissingPrerequisiteError, run
+from tests.support.processes.metrics_cluster import http_get
+from tests.support.waiting import wait_until
+from tests.system.compose.project import ALL_NODES, WAIT_TIMEOUT_S, Project
+
+IDENTITY = Identity.generate()
+
+
+@pytest.fixture(scope="module")
+def project() -> Iterator[Project]:
+    try:
+        project = Project("dkv-backup-test", find_base_image())
+    except MissingPrerequisiteError as error:
+        pytest.skip(str(error))
+    try:
+        assert "Continuous backup: off" in project.make("compose-up")
+        project.fetch_certificates()
+        yield project
+    finally:
+        project.close()
+
+
+@pytest.fixture
+def identity(tmp_path: Path) -> Path:
+    """The private key, in a file that the containers' user cannot read."""
+    file = tmp_path / "backup.key"
+    file.touch(0o600)
+    file.write_text(f"{IDENTITY}\n")
+    return file
+
+
+def _prometheus_targets(project: Project) -> object:
+    volume = f"--volume={project.name}_backup-target:/targets"
+    cat = ("--user=nobody", "--entrypoint=cat", project.image, "/targets/backup.json")
+    return json.loads(run("docker", "run", "--rm", volume, *cat))
+
+
+def _list_timelines(project: Project) -> list[dict]:
+    return json.loads(project.compose("run", "--rm", "-T", "--no-deps", "backup", "list", "-ojson"))
+
+
+def _put_and_back_up(project: Project, value: str) -> tuple[str, int]:
+    """Write a key, wait until it can be restored, and return its timeline and revision."""
+    with project.client() as kv:
+        kv.put("greeting", value)
+        revision = kv.get("greeting").mod_revision
+
+    def find_timeline() -> str | None:
+        for timeline in _list_timelines(project):
+            if timeline["ranges"][-1]["last_revision"] >= revision:
+                return timeline["timeline"]
+        return None
+
+    return wait_until(find_timeline, "the write is backed up", timeout_s=WAIT_TIMEOUT_S), revision
+
+
+def test_url_turns_on_an_unprivileged_agent(project: Project, tmp_path: Path) -> None:
+    assert _prometheus_targets(project) == []
+    directory = str(tmp_path / "backups")
+    project.configure(DKV_BACKUP_URL=directory, DKV_BACKUP_RECIPIENT=str(IDENTITY.to_public()))
+    assert "Continuous backup: on" in project.make("compose-up")
+    project.configure(DKV_BACKUP_DIRECTORY=directory)  # For the commands that bypass make.
+
+    assert _prometheus_targets(project) == [{"targets": ["backup:9381"]}]
+    assert "dkv_backup_lag_seconds" in http_get(project.address("backup"), 9381, "/metrics").body
+    assert project.compose("exec", "-T", "backup", "id", "-u") == "10001"
+    with pytest.raises(AssertionError, match="denied"):
+        project.compose("exec", "-T", "backup", "dkvctl", "put", "greeting", "forged")
+
+
+def test_cluster_is_restored_after_losing_all_volumes(project: Project, identity: Path) -> None:
+    _put_and_back_up(project, "survivor")
+    project.make("compose-down", "VOLUMES=1")
+    project.make("compose-restore", f"IDENTITY={identity}")
+    project.fetch_certificates()
+    assert project.ctl("get", "greeting") == "survivor"
+
+
+def test_failed_restore_leaves_the_cluster_running(project: Project, identity: Path) -> None:
+    start_time = project.inspect("n1")["State"]["StartedAt"]
+    with pytest.raises(AssertionError, match="already has data"):
+        project.make("compose-restore", f"IDENTITY={identity}")
+    with pytest.raises(AssertionError, match="--timeline"):
+        project.make("compose-restore", f"IDENTITY={identity}", "REPLACE=1")
+    assert project.inspect("n1")["State"]["StartedAt"] == start_time
+    assert project.ctl("get", "greeting") == "survivor"
+
+
+def test_five_nodes_are_rewound_and_keep_their_old_data(project: Project, identity: Path) -> None:
+    project.files = ["compose.yaml", "five.yaml"]
+    project.compose("up", "--detach")
+    project.wait_voters(*ALL_NODES)
+    timeline, revision = _put_and_back_up(project, "right")
+    _put_and_back_up(project, "wrong")
+
+    options = (f"IDENTITY={identity}", f"TIMELINE={timeline}", f"TO_REVISION={revision}")
+    with pytest.raises(AssertionError, match="belongs to an overlay"):
+        project.make("compose-restore", *options, "REPLACE=1", "COMPOSE_FILE=compose.yaml")
+    project.make("compose-restore", *options, "REPLACE=1")
+    project.wait_voters(*ALL_NODES)
+    assert project.ctl("get", "greeting") == "right"
+    for node in ("n1", "n5"):
+        assert "state.db" in project.compose("exec", "-T", node, "sh", "-c", "ls /data/replaced-*")
