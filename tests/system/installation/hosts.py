@@ -183,7 +183,11 @@ class Hosts:
 def restore_cluster(hosts: Hosts, script: str) -> None:
     """Destroy all data once it is backed up, and run the guide's restore script on each host."""
     repository = hosts.work_dir / "hosts/n1/var/lib/dkv-backup"
-    wait_until(lambda: any(repository.glob("*/*snapshot*.age")), "a backup exists", timeout_s=WAIT_TIMEOUT_S)
+    wait_until(
+        lambda: any(repository.glob("*/*snapshot*.age")),
+        "a backup exists",
+        timeout_s=WAIT_TIMEOUT_S,
+    )
     hosts.execute("n1", "systemctl stop dkv-backup")
     for name in HOSTS:
         hosts.execute(name, f"systemctl stop dkv@{name}; rm -r /var/lib/dkv")

@@ -116,7 +116,9 @@ def run_promtool(directory: Path, changes: dict[str, str], **test: Any) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-def assert_firing(directory: Path, changes: dict[str, str], alerts: list[str], after: str = "30m") -> None:
+def assert_firing(
+    directory: Path, changes: dict[str, str], alerts: list[str], after: str = "30m"
+) -> None:
     check = {
         "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',
         "eval_time": after,
@@ -139,11 +141,15 @@ def test_no_alert_fires(scenario: str, tmp_path: Path) -> None:
     ("alert", "changes"),
     [
         pytest.param("DkvBackupAgentAbsent", {BACKUP_LAG: "5x20 stale"}, id="target disappears"),
-        pytest.param("DkvBackupLag", {BACKUP_LAG: "900 stale _x6 " * 7 + "900 stale"}, id="crash loop"),
+        pytest.param(
+            "DkvBackupLag", {BACKUP_LAG: "900 stale _x6 " * 7 + "900 stale"}, id="crash loop"
+        ),
         pytest.param("DkvBackupGap", {BACKUP_GAPS: "_x50 1x10"}, id="gap before the first scrape"),
     ],
 )
-def test_backup_alert_fires_despite_missing_samples(alert: str, changes: dict[str, str], tmp_path: Path) -> None:
+def test_backup_alert_fires_despite_missing_samples(
+    alert: str, changes: dict[str, str], tmp_path: Path
+) -> None:
     assert_firing(tmp_path, changes, [alert])
 
 

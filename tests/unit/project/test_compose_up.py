@@ -25,7 +25,11 @@ def _compose_up(directory: Path, fail_once: str, wait_s: int) -> subprocess.Comp
     return subprocess.run(
         ["make", "compose-up", f"WAIT_SECONDS={wait_s}"],
         cwd=COMPOSE_DIRECTORY.parent,
-        env={"PATH": f"{directory}:{os.environ['PATH']}", "FAIL_ONCE": fail_once, "DKV_BACKUP_URL": "./backups"},
+        env={
+            "PATH": f"{directory}:{os.environ['PATH']}",
+            "FAIL_ONCE": fail_once,
+            "DKV_BACKUP_URL": "./backups",
+        },
         capture_output=True,
         text=True,
     )
