@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import get_args
 
+from dkv.backup.agent.metrics import BACKUP_METRICS
 from dkv.errors import RULES, Code
 from dkv.etcd.metrics import ETCD_METRICS
 from dkv.messages.messages import LogLine, Reason
@@ -54,6 +55,7 @@ TABLES: dict[str, Callable[[], Iterator[Row]]] = {
     "reasons": log_reason_rows,
     "metrics": lambda: metric_rows(metrics.METRICS),
     "etcd_metrics": lambda: metric_rows(metric.description for metric in ETCD_METRICS),
+    "backup_metrics": lambda: metric_rows(BACKUP_METRICS),
     "codes": error_code_rows,
 }
 

@@ -82,8 +82,11 @@ class SnapshotDownload:
         self, file: IO[bytes], on_progress: ProgressCallback = lambda *_counts: None
     ) -> BackupSummary:
         """Download, verify and write the backup, as described for `download_backup`."""
-        parts = fetch_versions(self._kv, self._first_part, on_progress)
-        return save_backup(file, self.header, parts)
+        return save_backup(file, self.header, self.versions(on_progress))
+
+    def versions(self, on_progress: ProgressCallback) -> Iterator[list[Version]]:
+        """Download the versions in batches, without verifying them."""
+        return fetch_versions(self._kv, self._first_part, on_progress)
 
 
 def download_backup(kv: Client, file: IO[bytes], on_progress: ProgressCallback) -> BackupSummary:

@@ -6,6 +6,7 @@ import click
 
 from dkv.backup.encryption import Identity
 from dkv.host.output_files import is_stdout
+from dkv_cli.ctl.commands.backup_run import run
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.output import print_note, print_result, reserve_stdout_for
 from dkv_cli.parameter_types import FILE
@@ -18,6 +19,9 @@ def backup() -> None:
     URL is a directory, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX, and
     defaults to DKV_BACKUP_URL. To create a new cluster from a backup, use `dkv restore URL`.
     """
+
+
+backup.add_command(run)
 
 
 @backup.command()

@@ -1,0 +1,132 @@
+"""`dkvctl backup run`: the backup agent. See `dkv.backup.agent`."""
+
+import logging
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from threading import Event
+
+import click
+
+from dkv.backup.agent.agent import AgentSettings, BackupAgent
+from dkv.backup.download import ProgressCallback
+from dkv.backup.object_store import open_store
+from dkv.formatting.text import format_count, format_timestamp_ms
+from dkv.host.text import printable
+from dkv.ids import parse_address
+from dkv_cli.backup_options import encryption_options, resolve_recipients, url_argument
+from dkv_cli.ctl.options import CtlCommand, GlobalOptions
+from dkv_cli.output import print_note, print_result
+from dkv_cli.parameter_types import Duration
+from dkv_cli.progress import ProgressBar
+
+
+@click.command(cls=CtlCommand)
+@url_argument
+@encryption_options
+@click.option(
+    "--interval",
+    type=Duration(0.01),
+    default="5s",
+    show_default=True,
+    envvar="DKV_BACKUP_INTERVAL",
+    show_envvar=True,
+    help="How often to upload new changes.",
+)
+@click.option(
+    "--snapshot-interval",
+    type=Duration(1),
+    default="6h",
+    show_default=True,
+    envvar="DKV_BACKUP_SNAPSHOT_INTERVAL",
+    show_envvar=True,
+    help="How often to take a base snapshot, if anything has changed.",
+)
+@click.option(
+    "--retention",
+    type=Duration(1),
+    default="7d",
+    show_default=True,
+    envvar="DKV_BACKUP_RETENTION",
+    show_envvar=True,
+    help="How far back restores can go. The newest backup is never deleted.",
+)
+@click.option(
+    "--metrics-address",
+    metavar="HOST:PORT",
+    envvar="DKV_BACKUP_METRICS_ADDRESS",
+    show_envvar=True,
+    help="Serve Prometheus metrics at this address, such as :9381.",
+)
+@click.option("--once", is_flag=True, help="Bring the backup up to date, then exit.")
+@click.pass_obj
+def run(
+    global_options: GlobalOptions,
+    url: str,
+    recipient: tuple[str, ...],
+    recipients_file: Path | None,
+    no_encryption: bool,
+    interval: float,
+    snapshot_interval: float,
+    retention: float,
+    metrics_address: str | None,
+    once: bool,
+) -> None:
+    """Back up the cluster to URL continuously.
+
+    Requires the backup or admin role. Takes a base snapshot, then uploads new changes every few
+    seconds. It keeps no local state, resumes where the backup ends, and waits out failures of the
+    cluster or the storage. On SIGTERM or Ctrl-C, it uploads the last changes and exits.
+    """
+    recipients = resolve_recipients(url, recipient, recipients_file, no_encryption)
+    settings = AgentSettings(recipients, interval, snapshot_interval, retention)
+    store = open_store(url)
+    with ExitStack() as stack:
+        kv = stack.enter_context(global_options.client())
+        logger = stack.enter_context(_logging_to_stderr())
+        executor = stack.enter_context(ThreadPoolExecutor(1))
+        agent = BackupAgent(kv, store, settings, executor, show_progress=_show_progress)
+        if metrics_address:
+            from dkv.backup.agent.metrics import serving_metrics  # This import is slow.
+
+            address = parse_address(metrics_address, "--metrics-address", needs_host=False)
+            stack.enter_context(serving_metrics(address, agent.status))
+        logger.info("backing up to %s, %s", store.url, "encrypted" if recipients else "unencrypted")
+        if once:
+            agent.run_once()
+            revision = agent.status.revision
+            record = {"url": store.url, "revision": revision, "bytes": agent.status.uploaded_bytes}
+            message = f"Backed up revision {revision} to {store.url}"
+            print_result(global_options.output_format, record, message)
+        else:
+            agent.run(stop=Event())
+
+
+class _NoteHandler(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        timestamp = format_timestamp_ms(int(record.created * 1_000))
+        with suppress(OSError):  # Backups continue if the reader of the log goes away.
+            print_note(
+                printable(f"{timestamp} {record.levelname.lower():<7} {record.getMessage()}")
+            )
+
+
+@contextmanager
+def _logging_to_stderr() -> Iterator[logging.Logger]:
+    logger = logging.getLogger("dkv.backup.agent")
+    handler = _NoteHandler()
+    logger.setLevel(logging.INFO)
+    logger.addHandler(handler)
+    try:
+        yield logger
+    finally:
+        logger.removeHandler(handler)
+
+
+@contextmanager
+def _show_progress() -> Iterator[ProgressCallback]:
+    with ProgressBar() as bar:
+        yield lambda versions, done, total: bar.show(
+            f"saving base snapshot: {format_count(versions, 'key version')}", done, total
+        )

@@ -1,0 +1,1 @@
+"""The backup agent, a client that continuously copies a cluster to a repository."""

@@ -1,0 +1,173 @@
+"""Copy a cluster's new writes and access rules to the end of a timeline."""
+
+import logging
+import math
+
+from dkv.backup.agent.position import Position, find_position
+from dkv.backup.agent.status import AgentStatus
+from dkv.backup.agent.uploader import Uploader
+from dkv.backup.catalog import BackupObject, Kind, Timeline
+from dkv.backup.download import (
+    Changes,
+    ClusterChangedError,
+    RolledBackError,
+    fetch_changes,
+    fetch_head,
+)
+from dkv.client import Client
+from dkv.errors import Compacted
+from dkv.kv.reads.backup import ChangesMetadata
+
+logger = logging.getLogger(__name__)
+
+
+class Shipper:
+    """Appends to one timeline. Its methods may raise `RequestError` and `StorageError`.
+
+    The position advances only after an upload has succeeded. If an upload fails but the object
+    appears anyway, the next segment overlaps it, which is harmless.
+
+    Args:
+        kv: A client with the backup or admin role.
+        uploader: Writes to the repository.
+        status: Provides the clock, and counts uploads and gaps.
+        timeline: The objects that exist already.
+        head: The cluster's state. An empty timeline starts at its revision.
+
+    Attributes:
+        position: How far the timeline reaches. It is replaced by a new object after a gap.
+        caught_up_at_s: The last monotonic time at which all writes had been shipped.
+        last_write_ms: The time of the cluster's last write by the leader's clock, or 0 if unknown.
+    """
+
+    def __init__(
+        self,
+        kv: Client,
+        uploader: Uploader,
+        status: AgentStatus,
+        timeline: Timeline,
+        head: ChangesMetadata,
+    ) -> None:
+        self._kv = kv
+        self._uploader = uploader
+        self._status = status
+        self._rollback_message = ""
+        self.caught_up_at_s = -math.inf
+        if timeline.objects:
+            self.position = find_position(timeline, uploader.recipients_tag)
+        else:
+            self.position = Position(self._describe(Kind.ACCESS, head), head.index)
+        self.last_write_ms = head.last_write_wall or self.position.tip.max_write_ms
+
+    def ship(self) -> None:
+        """Upload everything that was committed before this call.
+
+        Raises:
+            ClusterChangedError: The cluster now has another id.
+            RolledBackError: The cluster has lost writes that the timeline contains.
+        """
+        started_s = self._status.clock.monotonic_s()
+        target = self._ship_segment()
+        while self.position.tip.revision < target:
+            self._ship_segment()
+        self.caught_up_at_s = started_s
+
+    def ship_access(self, access: bytes, tag: str, log_index: int) -> None:
+        """Upload the serialized access rules as of a log index, unless they are unchanged."""
+        position = self.position
+        if tag == position.access_tag:
+            return
+        item = position.tip._replace(
+            kind=Kind.ACCESS,
+            after=0,
+            log_index=log_index,
+            created_ms=self._status.clock.wall_ms(),
+            access_tag=tag,
+            recipients_tag=self._uploader.recipients_tag,
+        )
+        # If the upload fails, the repository's newest rules may be either the old or the new ones.
+        position.access_tag = ""
+        self._status.uploaded_bytes += self._uploader.write_access(item, access)
+        position.access_tag = tag
+
+    def _ship_segment(self) -> int:
+        """Upload at most one segment, and return the cluster's current revision."""
+        changes = self._fetch()
+        head = changes.head
+        self.last_write_ms = head.last_write_wall or self.last_write_ms
+        self.position.log_index = head.index
+        if head.access is not None:
+            self.ship_access(head.access, head.access_tag, head.index)
+        if changes.revision > changes.since:
+            write_times_ms = [version.wall_ms for version in changes.versions] or [0]
+            item = self._describe(Kind.CHANGES, head)._replace(
+                after=changes.since,
+                revision=changes.revision,
+                last_write_ms=write_times_ms[-1],
+                max_write_ms=max(write_times_ms),
+            )
+            size = self._uploader.write_segment(item, changes)
+            self.position.tip = item
+            self.position.bytes_since_base += size
+            self._status.uploaded_bytes += size
+        return head.revision
+
+    def _fetch(self) -> Changes:
+        if self._rollback_message:
+            # Later writes and compaction erase the evidence, so only a new cluster id ends this.
+            self._fetch_head()
+            raise RolledBackError(self._rollback_message)
+        while True:
+            tip = self.position.tip
+            try:
+                return fetch_changes(
+                    self._kv,
+                    tip.revision,
+                    cluster=tip.cluster,
+                    since_wall_ms=tip.last_write_ms,
+                    access_tag=self.position.access_tag,
+                )
+            except Compacted:
+                self._skip_compacted_revisions()
+            except RolledBackError as error:
+                self._rollback_message = str(error)
+                raise
+
+    def _skip_compacted_revisions(self) -> None:
+        tip = self.position.tip
+        timeline = self._uploader.list_timeline(tip.cluster)
+        if timeline.objects and timeline.objects[-1].revision > tip.revision:
+            # Another agent has got further, so there may be no gap.
+            self.position = find_position(timeline, self._uploader.recipients_tag)
+            return
+        marker = self._describe(Kind.GAP, self._fetch_head())._replace(after=tip.revision)
+        self._uploader.mark_gap(marker)
+        self.position = Position(marker, marker.log_index, self.position.access_tag)
+        self._status.gaps += 1
+        logger.warning(
+            "the backup has a gap from revision %d to %d, because the cluster compacted changes "
+            "before they were backed up; taking a new base snapshot. To tolerate longer outages, "
+            "let the cluster keep more history",
+            marker.after + 1,
+            marker.revision,
+        )
+
+    def _fetch_head(self) -> ChangesMetadata:
+        head = fetch_head(self._kv, self.position.access_tag)
+        if head.cluster != self.position.tip.cluster:
+            raise ClusterChangedError(f"the cluster id has changed to {head.cluster.hex()}")
+        return head
+
+    def _describe(self, kind: Kind, head: ChangesMetadata) -> BackupObject:
+        return BackupObject(
+            cluster=head.cluster,
+            kind=kind,
+            after=0,
+            revision=head.revision,
+            log_index=head.index,
+            created_ms=self._status.clock.wall_ms(),
+            last_write_ms=head.last_write_wall,
+            max_write_ms=head.last_write_wall,
+            access_tag=head.access_tag,
+            recipients_tag=self._uploader.recipients_tag,
+        )

@@ -1,0 +1,102 @@
+"""The agent's access to a repository. It writes, lists and deletes objects, but never reads one."""
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from dkv.backup.agent.retention import expired_objects
+from dkv.backup.catalog import BackupObject, Timeline, parse_name, tag_recipients
+from dkv.backup.download import Changes
+from dkv.backup.encryption import encrypting
+from dkv.backup.file_format import BackupError, BackupHeader, pack_backup
+from dkv.backup.object_store import ObjectStore
+from dkv.backup.segments import SegmentHeader, pack_segment
+from dkv.kv.store import SUM_MASK
+from dkv.kv.version import Version, version_bytes
+from dkv.messages.messages import CHUNK_BYTES
+
+
+class Uploader:
+    """Writes objects, from any thread. All methods may raise `StorageError`.
+
+    The `write_` methods return the number of bytes before encryption.
+
+    Args:
+        store: The repository's storage.
+        recipients: The age recipients to encrypt to. If there are none, objects are not encrypted.
+
+    Attributes:
+        recipients_tag: Identifies the recipients in object names.
+    """
+
+    def __init__(self, store: ObjectStore, recipients: Sequence[str]) -> None:
+        self._store = store
+        self._recipients = recipients
+        self.recipients_tag = tag_recipients(recipients)
+
+    def list_timeline(self, cluster: bytes) -> Timeline:
+        """List the objects of one cluster id."""
+        listing = self._store.list(f"{cluster.hex()}/")
+        return Timeline(cluster, filter(None, (parse_name(name, size) for name, size in listing)))
+
+    def delete_expired(self, timeline: Timeline, cutoff_ms: int) -> int:
+        """Delete what `expired_objects` selects, and return the number of objects."""
+        batches = expired_objects(timeline, cutoff_ms)
+        for batch in batches:
+            self._store.delete([item.name for item in batch])
+        return sum(map(len, batches))
+
+    def mark_gap(self, item: BackupObject) -> None:
+        """Store a gap marker."""
+        with self._store.open_write(item.name):
+            pass
+
+    def write_access(self, item: BackupObject, access: bytes) -> int:
+        """Store serialized access rules."""
+        return self._write(item, pack_segment(SegmentHeader(item.name, access=access)))
+
+    def write_segment(self, item: BackupObject, changes: Changes) -> int:
+        """Store a segment."""
+        header = SegmentHeader(item.name, changes.head.compacted, changes.leases)
+        return self._write(item, pack_segment(header, list(_split(changes.versions))))
+
+    def write_base(
+        self, item: BackupObject, header: BackupHeader, parts: Iterable[list[Version]]
+    ) -> int:
+        """Store a base snapshot while its parts are being downloaded.
+
+        Raises:
+            BackupError: The versions do not match the cluster's checksum. Nothing was stored.
+        """
+        return self._write(item, pack_backup(header, _check_sum(header, parts)))
+
+    def _write(self, item: BackupObject, chunks: Iterable[bytes]) -> int:
+        size = 0
+        with self._store.open_write(item.name) as raw, encrypting(raw, self._recipients) as stream:
+            for chunk in chunks:
+                stream.write(chunk)
+                size += len(chunk)
+        return size
+
+
+def _split(versions: list[Version]) -> Iterator[list[Version]]:
+    """Yield batches of bounded size, because one write may exceed the size limit of a record."""
+    start = 0
+    size = 0
+    for end, version_size in enumerate(map(version_bytes, versions), 1):
+        size += version_size
+        if size >= CHUNK_BYTES or end == len(versions):
+            yield versions[start:end]
+            start = end
+            size = 0
+
+
+def _check_sum(header: BackupHeader, parts: Iterable[list[Version]]) -> Iterator[list[Version]]:
+    # `verify_backup` would also check each key's history, but it holds all keys in memory.
+    id_sum = 0
+    for versions in parts:
+        id_sum += sum(version.id for version in versions)
+        yield versions
+    if id_sum & SUM_MASK != header.row_sum:
+        raise BackupError(
+            "the downloaded snapshot does not match the cluster's checksum; run `dkvctl check "
+            "hash` to compare the nodes"
+        )
