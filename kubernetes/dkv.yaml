@@ -9,6 +9,9 @@ metadata:
     app.kubernetes.io/name: dkv
     app.kubernetes.io/instance: dkv
     app.kubernetes.io/component: node
+    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: dkv-0.5.0
 spec:
   # Allow one eviction at a time, or none in a two-member cluster. Unlike maxUnavailable,
   # minAvailable stays correct if someone runs `kubectl scale`.
@@ -20,6 +23,53 @@ spec:
       app.kubernetes.io/component: node
 
 ---
+# Source: dkv/templates/service-account.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: dkv
+  labels:
+    app.kubernetes.io/name: dkv
+    app.kubernetes.io/instance: dkv
+    app.kubernetes.io/component: node
+    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: dkv-0.5.0
+automountServiceAccountToken: false
+---
+# Source: dkv/templates/service-account.yaml
+# A stopping pod reads its StatefulSet to tell a scale-down from a restart.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: dkv
+  labels:
+    app.kubernetes.io/name: dkv
+    app.kubernetes.io/instance: dkv
+    app.kubernetes.io/component: node
+    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: dkv-0.5.0
+rules:
+  - {apiGroups: [apps], resources: [statefulsets], resourceNames: [dkv], verbs: [get]}
+---
+# Source: dkv/templates/service-account.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: dkv
+  labels:
+    app.kubernetes.io/name: dkv
+    app.kubernetes.io/instance: dkv
+    app.kubernetes.io/component: node
+    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: dkv-0.5.0
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: dkv}
+subjects:
+  - {kind: ServiceAccount, name: dkv}
+
+---
 # Source: dkv/templates/services.yaml
 apiVersion: v1
 kind: Service
@@ -29,6 +79,9 @@ metadata:
     app.kubernetes.io/name: dkv
     app.kubernetes.io/instance: dkv
     app.kubernetes.io/component: clients
+    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: dkv-0.5.0
 spec:
   type: ClusterIP
   selector:
@@ -38,6 +91,7 @@ spec:
   ports:
     - name: client
       port: 3000
+      targetPort: 3000
 ---
 # Source: dkv/templates/services.yaml
 apiVersion: v1
@@ -48,6 +102,9 @@ metadata:
     app.kubernetes.io/name: dkv
     app.kubernetes.io/instance: dkv
     app.kubernetes.io/component: peers
+    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: dkv-0.5.0
 spec:
   clusterIP: None
   publishNotReadyAddresses: true # Pods must find each other before they can become ready.
@@ -71,6 +128,9 @@ metadata:
     app.kubernetes.io/name: dkv
     app.kubernetes.io/instance: dkv
     app.kubernetes.io/component: admin
+    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: dkv-0.5.0
 spec:
   strategy: {type: Recreate} # The backup volume can be attached to only one host at a time.
   selector:
@@ -81,9 +141,9 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: dkv
-        app.kubernetes.io/instance: dkv
         app.kubernetes.io/component: admin
+        app.kubernetes.io/instance: dkv
+        app.kubernetes.io/name: dkv
     spec:
       containers:
         - name: admin
@@ -93,9 +153,11 @@ spec:
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
-            readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false
-            capabilities: {drop: [ALL]}
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
           resources:
             limits:
               memory: 512Mi
@@ -113,16 +175,114 @@ spec:
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
             - {name: certs, mountPath: /certs, readOnly: true}
+      serviceAccountName: dkv
       automountServiceAccountToken: false
       enableServiceLinks: false # The injected DKV_* variables could be mistaken for node options.
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
-      terminationGracePeriodSeconds: 1 # PID 1 ignores SIGTERM, and a cancelled Job must stop promptly.
+        runAsGroup: 10001
+        runAsNonRoot: true
+        runAsUser: 10001
+        seccompProfile:
+          type: RuntimeDefault
+      terminationGracePeriodSeconds: 1 # PID 1 ignores SIGTERM, and a cancelled membership change must stop promptly.
+      volumes:
+        - {name: tmp, emptyDir: {}}
+        - {name: certs, secret: {secretName: dkv-admin, defaultMode: 288}} # 0440
+
+---
+# Source: dkv/templates/membership.yaml
+# Adds and removes members to match the number of replicas, and becomes ready when it has done so.
+# Unlike a Job, a Deployment can be updated in place, and never runs an old and a new member list at once.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: dkv-membership
+  labels:
+    app.kubernetes.io/name: dkv
+    app.kubernetes.io/instance: dkv
+    app.kubernetes.io/component: membership
+    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: dkv-0.5.0
+spec:
+  strategy: {type: Recreate}
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: dkv
+      app.kubernetes.io/instance: dkv
+      app.kubernetes.io/component: membership
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/component: membership
+        app.kubernetes.io/instance: dkv
+        app.kubernetes.io/name: dkv
+      annotations:
+        kubectl.kubernetes.io/default-container: member-set
+    spec:
+      initContainers:
+        - name: member-set # The long timeout avoids a restart backoff while there is no leader.
+          command: [dkvctl, member, set, --yes, --wait=1h, --no-wait, dkv-0, dkv-1, dkv-2]
+          workingDir: /tmp
+          image: "dkv:0.5.0"
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          resources:
+            limits:
+              memory: 512Mi
+            requests:
+              cpu: 10m
+              memory: 64Mi
+          env:
+            - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+            - {name: DKVCTL_CERTS, value: /certs}
+            - name: DKVCTL_ENDPOINT
+              value: >-
+                dkv-0.dkv-peers.$(NAMESPACE).svc:3000
+                dkv-1.dkv-peers.$(NAMESPACE).svc:3000
+                dkv-2.dkv-peers.$(NAMESPACE).svc:3000
+          volumeMounts:
+            - {name: tmp, mountPath: /tmp}
+            - {name: certs, mountPath: /certs, readOnly: true}
+      containers:
+        - name: done
+          command: [sleep, infinity]
+          workingDir: /
+          image: "dkv:0.5.0"
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          resources:
+            limits:
+              memory: 512Mi
+            requests:
+              cpu: 10m
+              memory: 64Mi
+      serviceAccountName: dkv
+      automountServiceAccountToken: false
+      enableServiceLinks: false # The injected DKV_* variables could be mistaken for node options.
+      securityContext:
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 10001
+        runAsNonRoot: true
+        runAsUser: 10001
+        seccompProfile:
+          type: RuntimeDefault
+      terminationGracePeriodSeconds: 1 # PID 1 ignores SIGTERM, and a cancelled membership change must stop promptly.
       volumes:
         - {name: tmp, emptyDir: {}}
         - {name: certs, secret: {secretName: dkv-admin, defaultMode: 288}} # 0440
@@ -137,6 +297,9 @@ metadata:
     app.kubernetes.io/name: dkv
     app.kubernetes.io/instance: dkv
     app.kubernetes.io/component: node
+    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: dkv-0.5.0
   annotations:
     dkv/members: "3" # The member count, which `kubectl scale` does not change.
 spec:
@@ -152,19 +315,22 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: dkv
-        app.kubernetes.io/instance: dkv
         app.kubernetes.io/component: node
+        app.kubernetes.io/instance: dkv
+        app.kubernetes.io/name: dkv
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false # The injected DKV_* variables could be mistaken for node options.
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+        runAsGroup: 10001
+        runAsNonRoot: true
+        runAsUser: 10001
+        seccompProfile:
+          type: RuntimeDefault
+      serviceAccountName: dkv
+      terminationGracePeriodSeconds: 120
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -190,9 +356,11 @@ spec:
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
-            readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false
-            capabilities: {drop: [ALL]}
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
           resources:
             limits:
               memory: 1Gi
@@ -214,28 +382,44 @@ spec:
             - {name: certs, mountPath: /certs, readOnly: true}
             # Mount only this pod's own private key.
             - {name: keys, mountPath: /key/node.key, subPathExpr: $(DKV_NAME).key, readOnly: true}
+            - {name: kubernetes-api, mountPath: /kubernetes-api, readOnly: true}
+          lifecycle:
+            preStop: # In a scale-down, keep voting until this member has been removed.
+              exec: {command: [python3, -m, dkv_cli.node.pre_stop]}
           ports:
             - {name: peer, containerPort: 2380}
             - {name: client, containerPort: 3000}
             - {name: metrics, containerPort: 9464}
           # /livez does not require a quorum, so a node is not restarted when its peers are down.
           startupProbe:
-            httpGet: {path: /livez, port: metrics}
+            failureThreshold: 600
+            httpGet:
+              path: /livez
+              port: metrics
             periodSeconds: 1
             timeoutSeconds: 5
-            failureThreshold: 600
           livenessProbe:
-            httpGet: {path: /livez, port: metrics}
-            periodSeconds: 10
-            timeoutSeconds: 5
             failureThreshold: 6
+            httpGet:
+              path: /livez
+              port: metrics
+            periodSeconds: 10
+            terminationGracePeriodSeconds: 30
+            timeoutSeconds: 5
           readinessProbe:
-            httpGet: {path: /readyz, port: metrics}
+            failureThreshold: 3
+            httpGet:
+              path: /readyz
+              port: metrics
             periodSeconds: 2
             timeoutSeconds: 3
-            failureThreshold: 3
       volumes:
         - {name: tmp, emptyDir: {}}
+        - name: kubernetes-api # Credentials for the preStop hook.
+          projected:
+            sources:
+              - serviceAccountToken: {path: token}
+              - configMap: {name: kube-root-ca.crt}
         - {name: certs, secret: {secretName: dkv-certs, defaultMode: 288}} # 0440
         - {name: keys, secret: {secretName: dkv-keys, defaultMode: 288}}
   volumeClaimTemplates:

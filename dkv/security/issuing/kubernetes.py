@@ -22,6 +22,7 @@ from dkv.security.files import read_file
 from dkv.security.secrets import is_encrypted
 from dkv.security.trust_file import load_trust
 
+BACKUP_AGENT = "backup-agent"  # The client name of the chart's backup agent.
 _DNS_LABEL = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")  # RFC 1123
 
 
@@ -40,7 +41,7 @@ def pod_names(release: str) -> list[str]:
 
 
 def render_cluster_secrets(directory: Path, release: str, namespace: str | None) -> str:
-    """Render the three Secrets that the chart needs."""
+    """Render the Secrets that the chart needs."""
     contents = {
         # The file "trust" is dkv's equivalent of a CA certificate.
         "certs": [
@@ -51,6 +52,7 @@ def render_cluster_secrets(directory: Path, release: str, namespace: str | None)
         ],
         "keys": [f"{pod}.key" for pod in pod_names(release)],
         "admin": ["trust", "admin.cert", "admin.key"],
+        BACKUP_AGENT: ["trust", f"{BACKUP_AGENT}.cert", f"{BACKUP_AGENT}.key"],
     }
     return "".join(
         _render_secret(directory, release, namespace, suffix, files)

@@ -1,8 +1,11 @@
-{{/* The labels of a component. Argument: (list $ "node"). The cluster's Services and PodDisruptionBudget select only "node". */}}
-{{- define "dkv.labels" -}}
-app.kubernetes.io/name: dkv
-app.kubernetes.io/instance: {{ (first .).Release.Name }}
-app.kubernetes.io/component: {{ last . }}
+{{/*
+After `helm upgrade --reuse-values`, Helm uses the previous chart's defaults instead of values.yaml.
+All templates must therefore tolerate the absence of any value that chart 0.4 did not have.
+*/}}
+
+{{/* The number of members. */}}
+{{- define "dkv.replicas" -}}
+{{ .Values.replicaCount | default .Values.replicas | int }}
 {{- end }}
 
 {{/*
@@ -13,28 +16,62 @@ may merely hold its default. After `helm upgrade --reuse-values` from 0.4, `init
 {{ .Values.founders | default .Values.initialMembers | int }}
 {{- end }}
 
-{{/* The comma-separated names of the StatefulSet's first N pods. Argument: (list $ N). */}}
-{{- define "dkv.podNames" -}}
-{{- $release := (first .).Release.Name }}
-{{- range $i := until (int (last .)) }}{{ if $i }},{{ end }}{{ $release }}-{{ $i }}{{ end }}
+{{/*
+Non-empty if Helm can see the release's namespace. Hooks are rendered only then, because `kubectl apply` would
+create them as ordinary, immutable objects, and Argo CD would run them before the first install.
+*/}}
+{{- define "dkv.isConnected" -}}
+{{ if lookup "v1" "ServiceAccount" .Release.Namespace "default" }}true{{ end }}
+{{- end }}
+
+{{/* Non-empty if the image is pinned to dkv 0.4, which lacks some commands and options. */}}
+{{- define "dkv.isImage04" -}}
+{{ regexFind `^v?0\.4\.` (toString .Values.image.tag) }}
+{{- end }}
+
+{{/* The client Service's settings as YAML. `outside` is the deprecated alias of `service`. */}}
+{{- define "dkv.service" -}}
+{{- $service := mergeOverwrite (dict "type" "ClusterIP" "port" 3000) (.Values.service | default dict | deepCopy) }}
+{{- if (.Values.outside).enabled }}
+{{- $service = merge $service .Values.outside }}
+{{- if eq $service.type "ClusterIP" }}
+{{- $_ := set $service "type" (.Values.outside.type | default "NodePort") }}
+{{- end }}
+{{- end }}
+{{- toYaml $service }}
+{{- end }}
+
+{{/* The security context of every pod. OpenShift assigns ids itself, and would reject the image's. */}}
+{{- define "dkv.podSecurityContext" -}}
+{{- $imageIds := dict "runAsUser" 10001 "runAsGroup" 10001 "fsGroup" 10001 }}
+{{- $context := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- $reusesOldDefaults := not (hasKey .Values "nameOverride") }}
+{{- $context = mergeOverwrite $context ($reusesOldDefaults | ternary $imageIds dict) (.Values.podSecurityContext | default dict) }}
+{{- range $field, $id := $imageIds }}
+{{- if and ($.Capabilities.APIVersions.Has "security.openshift.io/v1") (eq (get $context $field | int) $id) }}
+{{- $_ := unset $context $field }}
+{{- end }}
+{{- end }}
+{{- toYaml $context }}
 {{- end }}
 
 {{/* Settings of every pod. Together with "dkv.containerDefaults", they meet the `restricted` Pod Security profile. */}}
 {{- define "dkv.podDefaults" -}}
-automountServiceAccountToken: false
+automountServiceAccountToken: {{ (.Values.serviceAccount).automount | default false }}
 enableServiceLinks: false # The injected DKV_* variables could be mistaken for node options.
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 10001
-  runAsGroup: 10001
-  fsGroup: 10001
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: {type: RuntimeDefault}
-{{- with .Values.image.pullSecrets }}
-imagePullSecrets:
-  {{- range . }}
-  - name: {{ quote . }}
-  {{- end }}
+securityContext: {{- include "dkv.podSecurityContext" . | nindent 2 }}
+{{- /* `image.pullSecrets` is the deprecated alias of `imagePullSecrets`. */}}
+{{- $pullSecrets := list }}
+{{- range list .Values.imagePullSecrets .Values.image.pullSecrets (.Values.global).imagePullSecrets }}
+{{- range . }}
+{{- $pullSecrets = append $pullSecrets (kindIs "string" . | ternary (dict "name" .) .) }}
+{{- end }}
+{{- end }}
+{{- with $pullSecrets }}
+imagePullSecrets: {{ uniq . | toJson }}
+{{- end }}
+{{- with .Values.priorityClassName }}
+priorityClassName: {{ quote . }}
 {{- end }}
 {{- with .Values.nodeSelector }}
 nodeSelector: {{ toJson . }}
@@ -46,23 +83,48 @@ tolerations: {{ toJson . }}
 
 {{/* Settings of every container. */}}
 {{- define "dkv.containerDefaults" -}}
-image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+{{- $repository := .Values.image.repository }}
+{{- $hasRegistry := regexMatch `^(localhost|[^/]*[.:][^/]*)/` $repository }}
+{{- if and (.Values.global).imageRegistry (not $hasRegistry) }}
+{{- $repository = printf "%s/%s" .Values.global.imageRegistry $repository }}
+{{- end -}}
+image: "{{ $repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
-securityContext:
-  readOnlyRootFilesystem: true
-  allowPrivilegeEscalation: false
-  capabilities: {drop: [ALL]}
+{{- $context := dict "readOnlyRootFilesystem" true "allowPrivilegeEscalation" false "capabilities" (dict "drop" (list "ALL")) }}
+securityContext: {{- mergeOverwrite $context (.Values.securityContext | default dict) | toYaml | nindent 2 }}
 {{- end }}
 
-{{/* A container that runs a node or restores its volume. It must not depend on `replicas`, or scaling would restart the pods. */}}
+{{/* Converts a map to entries of a container's `env`, each on a new line. */}}
+{{- define "dkv.env" -}}
+{{- range $name, $value := . }}
+  - {name: {{ $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}}
+{{- end }}
+{{- end }}
+
+{{/* A node's probe. Argument: (list OVERRIDES "PATH" DEFAULTS). */}}
+{{- define "dkv.probe" -}}
+{{- $overrides := first . | default dict }}
+{{- $probe := last . }}
+{{- if not (pick $overrides "exec" "tcpSocket" "grpc") }}
+{{- $_ := set $probe "httpGet" (dict "path" (index . 1) "port" "metrics") }}
+{{- end }}
+{{- mergeOverwrite $probe $overrides | toYaml }}
+{{- end }}
+
+{{/*
+A container that runs a node or restores its volume. It must not depend on `replicas`, or scaling would restart the pods.
+Argument: (list $ EXTRA_ENV). `volumeMounts` comes last, so that a caller can append to it.
+*/}}
 {{- define "dkv.nodeContainer" -}}
+{{- $extraEnv := last . | default dict }}
+{{- with first . -}}
 {{ include "dkv.containerDefaults" . }}
 resources: {{- toYaml .Values.resources | nindent 2 }}
 env:
   - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
   - {name: DKV_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-  - {name: DKV_HOST, value: "{name}.{{ .Release.Name }}-peers.$(NAMESPACE).svc"}
+  - {name: DKV_HOST, value: "{name}.{{ include "dkv.fullname" . }}-peers.$(NAMESPACE).svc"}
   - {name: DKV_INITIAL_CLUSTER, value: "{{ include "dkv.podNames" (list . (include "dkv.initialMembers" .)) }}"}
   - {name: DKV_DATA_DIR, value: /data/node}
   - {name: DKV_CERTS, value: /certs}
@@ -91,9 +153,7 @@ env:
   - {name: DKV_ETCD_SHARED_USER, value: {{ quote . }}}
   {{- end }}
   {{- end }}
-  {{- range $name, $value := .Values.env }}
-  - {name: {{ $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}}
-  {{- end }}
+  {{- include "dkv.env" (merge dict $extraEnv .Values.env) }}
 volumeMounts:
   - {name: data, mountPath: /data}
   - {name: tmp, mountPath: /tmp}
@@ -103,41 +163,48 @@ volumeMounts:
   {{- if .Values.etcd.enabled }}
   - {name: etcd, mountPath: /etcd, readOnly: true} # A subPath mount would not receive renewed certificates.
   {{- end }}
+  {{- with .Values.volumeMounts }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
+{{- end }}
 {{- end }}
 
-{{/*
-A container that runs dkvctl. It connects directly to the initial members, because the Service has
-no ready pods while there is no quorum. `volumeMounts` comes last, so that a caller can append to it.
-*/}}
-{{- define "dkv.dkvctlContainer" -}}
-{{ include "dkv.containerDefaults" . }}
-resources: {{- toYaml .Values.toolResources | nindent 2 }}
+{{/* dkvctl connects directly to the initial members, because the Service has no ready pods while there is no quorum. */}}
+{{- define "dkv.dkvctlEnv" -}}
 env:
   - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
   - {name: DKVCTL_CERTS, value: /certs}
   - name: DKVCTL_ENDPOINT
     value: >-
       {{- range include "dkv.podNames" (list . (include "dkv.initialMembers" .)) | splitList "," }}
-      {{ . }}.{{ $.Release.Name }}-peers.$(NAMESPACE).svc:3000
+      {{ . }}.{{ include "dkv.fullname" $ }}-peers.$(NAMESPACE).svc:3000
       {{- end }}
+{{- end }}
+
+{{/* A container that runs dkvctl. `volumeMounts` comes last, so that a caller can append to it. */}}
+{{- define "dkv.dkvctlContainer" -}}
+{{ include "dkv.containerDefaults" . }}
+resources: {{- toYaml .Values.toolResources | nindent 2 }}
+{{ include "dkv.dkvctlEnv" . }}
 volumeMounts:
   - {name: tmp, mountPath: /tmp}
   - {name: certs, mountPath: /certs, readOnly: true}
 {{- end }}
 
-{{/* A pod for "dkv.dkvctlContainer" that has the admin's credentials. */}}
-{{- define "dkv.adminPod" -}}
-{{ include "dkv.clientPod" (list . "admin") }}
-{{- end }}
-
 {{/*
-A pod for "dkv.dkvctlContainer" that has the credentials in the Secret RELEASE-NAME. Argument: (list $ "NAME").
+A pod for "dkv.dkvctlContainer" that has the credentials in the Secret FULLNAME-SUFFIX. Argument: (list $ "SUFFIX").
 `volumes` comes last, so that a caller can append to it.
 */}}
 {{- define "dkv.clientPod" -}}
 {{ include "dkv.podDefaults" (first .) }}
-terminationGracePeriodSeconds: 1 # PID 1 ignores SIGTERM, and a cancelled Job must stop promptly.
+terminationGracePeriodSeconds: 1 # PID 1 ignores SIGTERM, and a cancelled membership change must stop promptly.
 volumes:
   - {name: tmp, emptyDir: {}}
-  - {name: certs, secret: {secretName: {{ (first .).Release.Name }}-{{ last . }}, defaultMode: 288}} # 0440
+  - {name: certs, secret: {secretName: {{ include "dkv.fullname" (first .) }}-{{ last . }}, defaultMode: 288}} # 0440
+{{- end }}
+
+{{/* A "dkv.clientPod" that has the admin's credentials. */}}
+{{- define "dkv.adminPod" -}}
+serviceAccountName: {{ include "dkv.serviceAccountName" . }}
+{{ include "dkv.clientPod" (list . "admin") }}
 {{- end }}

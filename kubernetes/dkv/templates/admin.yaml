@@ -1,19 +1,27 @@
+{{- $name := include "dkv.fullname" . }}
 {{- if .Values.admin.enabled }}
+{{- $selector := include "dkv.selectorLabels" (list . "admin") }}
 {{- $labels := include "dkv.labels" (list . "admin") -}}
-# A pod for running admin commands: kubectl exec deploy/{{ .Release.Name }}-admin -- dkvctl status
+# A pod for running admin commands: kubectl exec deploy/{{ $name }}-admin -- dkvctl status
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: {{ .Release.Name }}-admin
+  name: {{ $name }}-admin
   labels: {{- $labels | nindent 4 }}
 spec:
   strategy: {type: Recreate} # The backup volume can be attached to only one host at a time.
   selector:
-    matchLabels: {{- $labels | nindent 6 }}
+    matchLabels: {{- $selector | nindent 6 }}
   template:
     metadata:
-      labels: {{- $labels | nindent 8 }}
+      labels: {{- include "dkv.podLabels" (list . "admin") | nindent 8 }}
+        {{- if .Values.backup.enabled }}
+        dkv/backup-volume: {{ $name }}
+        {{- end }}
     spec:
+      {{- if .Values.backup.enabled }}
+      {{- include "dkv.backupVolumeAffinity" . | nindent 6 }}
+      {{- end }}
       containers:
         - name: admin
           command: [sleep, infinity]
@@ -24,6 +32,6 @@ spec:
             {{- end }}
       {{- include "dkv.adminPod" . | nindent 6 }}
         {{- if .Values.backup.enabled }}
-        - {name: backups, persistentVolumeClaim: {claimName: {{ .Release.Name }}-backups}}
+        - {name: backups, persistentVolumeClaim: {claimName: {{ $name }}-backups}}
         {{- end }}
 {{- end }}

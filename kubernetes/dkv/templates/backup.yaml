@@ -1,48 +1,105 @@
-{{- if .Values.backup.enabled }}
-{{- $labels := include "dkv.labels" (list . "backup") -}}
+{{- $name := include "dkv.fullname" . }}
+{{- $backup := .Values.backup }}
+{{- $selector := include "dkv.selectorLabels" (list . "backup") }}
+{{- $labels := include "dkv.labels" (list . "backup") }}
+{{- if $backup.enabled }}
+---
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
-  name: {{ .Release.Name }}-backups
+  name: {{ $name }}-backups
   labels: {{- $labels | nindent 4 }}
   annotations:
     helm.sh/resource-policy: keep # Keep the backups after `helm uninstall`.
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
 spec:
   accessModes: [ReadWriteOnce]
-  resources: {requests: {storage: {{ .Values.backup.size }}}}
-  {{- with .Values.backup.className }}
+  resources: {requests: {storage: {{ $backup.size }}}}
+  {{- with $backup.className }}
   storageClassName: {{ quote . }}
   {{- end }}
+{{- end }}
+{{- if include "dkv.backupUrl" . }}
+{{- $usesVolume := not $backup.url }}
 ---
-apiVersion: batch/v1
-kind: CronJob
+apiVersion: apps/v1
+kind: Deployment
 metadata:
-  name: {{ .Release.Name }}-backup
+  name: {{ $name }}-backup
   labels: {{- $labels | nindent 4 }}
 spec:
-  schedule: {{ quote .Values.backup.schedule }}
-  concurrencyPolicy: Forbid
-  successfulJobsHistoryLimit: 1
-  jobTemplate:
+  strategy: {type: Recreate} # A second agent would only upload everything twice.
+  selector:
+    matchLabels: {{- $selector | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "dkv.podLabels" (list . "backup") | nindent 8 }}
+        {{- if $usesVolume }}
+        dkv/backup-volume: {{ $name }}
+        {{- end }}
     spec:
-      backoffLimit: 2
-      activeDeadlineSeconds: 3000 # A stuck Job would block all later backups.
-      template:
-        metadata:
-          labels: {{- $labels | nindent 12 }}
-        spec:
-          restartPolicy: Never
-          affinity:
-            podAffinity: # Run on the same host as the admin pod, which also mounts the volume.
-              requiredDuringSchedulingIgnoredDuringExecution:
-                - topologyKey: kubernetes.io/hostname
-                  labelSelector:
-                    matchLabels: {{- include "dkv.labels" (list . "admin") | nindent 22 }}
-          containers:
-            - name: dkvctl
-              command: [dkvctl, snapshot, save, /backups, --keep={{ int .Values.backup.keep }}, --timeout=30s]
-              {{- include "dkv.dkvctlContainer" . | nindent 14 }}
-                - {name: backups, mountPath: /backups}
-          {{- include "dkv.adminPod" . | nindent 10 }}
-            - {name: backups, persistentVolumeClaim: {claimName: {{ .Release.Name }}-backups}}
+      serviceAccountName: {{ $backup.serviceAccountName | default (include "dkv.serviceAccountName" .) }}
+      {{- if $usesVolume }}
+      {{- include "dkv.backupVolumeAffinity" . | nindent 6 }}
+      {{- end }}
+      containers:
+        - name: agent
+          command:
+            - dkvctl
+            - backup
+            - run
+            - --metrics-address=:9381
+            {{- if not $usesVolume }}
+            - --cert=/certs/backup-agent.cert
+            - --key=/certs/backup-agent.key
+            {{- end }}
+            {{- range $backup.recipients }}
+            - --recipient={{ . }}
+            {{- end }}
+            {{- if $backup.noEncryption }}
+            - --no-encryption
+            {{- end }}
+            {{- range $option, $value := include "dkv.backupTiming" . | fromYaml }}
+            {{- if $value }}
+            - --{{ $option }}={{ $value }}
+            {{- end }}
+            {{- end }}
+          workingDir: /tmp
+          ports: [{name: metrics, containerPort: 9381}]
+          readinessProbe: {tcpSocket: {port: metrics}, periodSeconds: 5}
+          {{- include "dkv.containerDefaults" . | nindent 10 }}
+          resources: {{- $backup.resources | default .Values.toolResources | toYaml | nindent 12 }}
+          {{- with $backup.credentialsSecret }}
+          envFrom: [{secretRef: {name: {{ quote . }}}}]
+          {{- end }}
+          {{- include "dkv.dkvctlEnv" . | nindent 10 }}
+          {{- /* The URL is a variable, so that `kubectl exec ... dkvctl backup list` finds it too. */}}
+          {{- include "dkv.env" (merge (dict "DKV_BACKUP_URL" (include "dkv.backupUrl" .)) ($backup.env | default dict)) | trimPrefix "\n" | nindent 10 }}
+          volumeMounts:
+            - {name: tmp, mountPath: /tmp}
+            - {name: certs, mountPath: /certs, readOnly: true}
+            {{- if $usesVolume }}
+            - {name: backups, mountPath: /backups}
+            {{- end }}
+            {{- with .Values.volumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+      {{- /* A 0.4 release that backs up to the volume lacks the agent's Secret, and an upgrade must not stop its backups. */}}
+      {{- include "dkv.clientPod" (list . ($usesVolume | ternary "admin" "backup-agent")) | nindent 6 }}
+        {{- if $usesVolume }}
+        - {name: backups, persistentVolumeClaim: {claimName: {{ $name }}-backups}}
+        {{- end }}
+        {{- with .Values.volumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-backup
+  labels: {{- $labels | nindent 4 }}
+spec:
+  clusterIP: None
+  selector: {{- $selector | nindent 4 }}
+  ports: [{name: metrics, port: 9381}]
 {{- end }}

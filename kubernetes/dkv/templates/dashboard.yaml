@@ -1,30 +1,41 @@
+{{- $name := include "dkv.fullname" . }}
 {{- if .Values.dashboard.enabled }}
+{{- $selector := include "dkv.selectorLabels" (list . "dashboard") }}
 {{- $labels := include "dkv.labels" (list . "dashboard") -}}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: {{ .Release.Name }}-dashboard
+  name: {{ $name }}-dashboard
   labels: {{- $labels | nindent 4 }}
 spec:
   selector:
-    matchLabels: {{- $labels | nindent 6 }}
+    matchLabels: {{- $selector | nindent 6 }}
   template:
     metadata:
-      labels: {{- $labels | nindent 8 }}
+      labels: {{- include "dkv.podLabels" (list . "dashboard") | nindent 8 }}
     spec:
+      serviceAccountName: {{ include "dkv.serviceAccountName" . }}
       containers:
         - name: dashboard
           command:
             - dkvctl
             - dashboard
             - --listen=:8080
-            - --cluster-name={{ .Release.Namespace }}/{{ .Release.Name }}
+            {{- if not (include "dkv.isImage04" .) }}
+            - --cluster-name={{ .Release.Namespace }}/{{ $name }}
             - --link-file=/tmp/link # Keep the login secret out of the pod's log.
+            {{- end }}
             - --cert=/certs/dashboard.cert
             - --key=/certs/dashboard.key
             {{- range .Values.dashboard.hosts }}
             - "--host={{ . }}"
             {{- end }}
+            {{- if (.Values.ingress).enabled }}
+            {{- range .Values.ingress.hosts }}
+            - "--host={{ .host }}"
+            {{- end }}
+            {{- end }}
+          workingDir: /tmp
           ports: [{name: http, containerPort: 8080}]
           readinessProbe: {tcpSocket: {port: http}, periodSeconds: 5}
           {{- include "dkv.dkvctlContainer" . | nindent 10 }}
@@ -33,9 +44,9 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-dashboard
+  name: {{ $name }}-dashboard
   labels: {{- $labels | nindent 4 }}
 spec:
-  selector: {{- $labels | nindent 4 }}
+  selector: {{- $selector | nindent 4 }}
   ports: [{name: http, port: 8080}]
 {{- end }}

@@ -1,10 +1,11 @@
+{{- $name := include "dkv.fullname" . }}
 {{- if .Values.networkPolicy.enabled }}
-{{- $nodes := include "dkv.labels" (list . "node") -}}
+{{- $nodes := include "dkv.selectorLabels" (list . "node") -}}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {{ .Release.Name }}
-  labels: {{- $nodes | nindent 4 }}
+  name: {{ $name }}
+  labels: {{- include "dkv.labels" (list . "node") | nindent 4 }}
 spec:
   podSelector:
     matchLabels: {{- $nodes | nindent 6 }}
@@ -15,24 +16,39 @@ spec:
         - podSelector:
             matchLabels: {{- $nodes | nindent 14 }}
     - ports: [{port: 3000}{{ if .Values.etcd.enabled }}, {port: 2379}{{ end }}]
-      {{- if not .Values.outside.enabled }}
+      {{- if eq (include "dkv.service" . | fromYaml).type "ClusterIP" }}
       from:
-        - podSelector: # Allow the chart's own pods: Jobs, the dashboard and joining nodes.
+        - podSelector: # Allow the chart's own pods, such as the backup agent and joining nodes.
             matchLabels:
-              app.kubernetes.io/name: dkv
+              app.kubernetes.io/name: {{ include "dkv.name" . }}
               app.kubernetes.io/instance: {{ .Release.Name }}
         {{- toYaml .Values.networkPolicy.clients | nindent 8 }}
       {{- end }}
     - ports: [{port: 9464}]
       from: {{- toYaml .Values.networkPolicy.monitors | nindent 8 }}
-{{- if .Values.dashboard.enabled }}
-{{- $dashboard := include "dkv.labels" (list . "dashboard") }}
+{{- if include "dkv.backupUrl" . }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {{ .Release.Name }}-dashboard
-  labels: {{- $dashboard | nindent 4 }}
+  name: {{ $name }}-backup
+  labels: {{- include "dkv.labels" (list . "backup") | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels: {{- include "dkv.selectorLabels" (list . "backup") | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: 9381}]
+      from: {{- toYaml .Values.networkPolicy.monitors | nindent 8 }}
+{{- end }}
+{{- if .Values.dashboard.enabled }}
+{{- $dashboard := include "dkv.selectorLabels" (list . "dashboard") }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ $name }}-dashboard
+  labels: {{- include "dkv.labels" (list . "dashboard") | nindent 4 }}
 spec:
   podSelector:
     matchLabels: {{- $dashboard | nindent 6 }}

@@ -1,33 +1,50 @@
+{{- $name := include "dkv.fullname" . }}
+{{- $replicas := include "dkv.replicas" . | int }}
+{{- $restore := .Values.restore }}
+{{- $mountsIdentity := and $restore.url $restore.identitySecret }}
+{{- $selector := include "dkv.selectorLabels" (list . "node") }}
 {{- $labels := include "dkv.labels" (list . "node") -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
   labels: {{- $labels | nindent 4 }}
   annotations:
-    dkv/members: "{{ .Values.replicas }}" # The member count, which `kubectl scale` does not change.
+    dkv/members: "{{ $replicas }}" # The member count, which `kubectl scale` does not change.
 spec:
-  replicas: {{ .Values.replicas }}
-  serviceName: {{ .Release.Name }}-peers
+  replicas: {{ $replicas }}
+  serviceName: {{ $name }}-peers
   podManagementPolicy: Parallel # Pods must start together, because readiness requires a quorum.
   updateStrategy: {type: {{ .Values.updateStrategy }}}
   selector:
-    matchLabels: {{- $labels | nindent 6 }}
+    matchLabels: {{- $selector | nindent 6 }}
   template:
     metadata:
-      labels: {{- $labels | nindent 8 }}
+      labels: {{- include "dkv.podLabels" (list . "node") | nindent 8 }}
       {{- with .Values.podAnnotations }}
       annotations: {{ toJson . }}
       {{- end }}
     spec:
       {{- include "dkv.podDefaults" . | nindent 6 }}
+      serviceAccountName: {{ include "dkv.serviceAccountName" . }}
+      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds | default 120 | int }}
+      {{- with .Values.topologySpreadConstraints }}
+      topologySpreadConstraints:
+        {{- range . }}
+        - {{ set (deepCopy .) "labelSelector" (.labelSelector | default (dict "matchLabels" (fromYaml $selector))) | toJson }}
+        {{- end }}
+      {{- end }}
       affinity:
+        {{- with .Values.affinity }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+        {{- if not (hasKey (.Values.affinity | default dict) "podAntiAffinity") }}
         podAntiAffinity:
           {{- if eq .Values.spread "required" }}
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
-                matchLabels: {{- $labels | nindent 18 }}
+                matchLabels: {{- $selector | nindent 18 }}
           {{- end }}
           preferredDuringSchedulingIgnoredDuringExecution:
             {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
@@ -35,19 +52,53 @@ spec:
               podAffinityTerm:
                 topologyKey: {{ . }}
                 labelSelector:
-                  matchLabels: {{- $labels | nindent 20 }}
+                  matchLabels: {{- $selector | nindent 20 }}
             {{- end }}
-      {{- if .Values.restore.until }}
+        {{- end }}
+      {{- if $restore.url }}
+      initContainers:
+        - name: restore
+          args:
+            - restore
+            - {{ quote $restore.url }}
+            - --if-empty
+            - --until={{ $restore.until }}
+            {{- if $mountsIdentity }}
+            - --identity=/identity/identity
+            {{- end }}
+            {{- with $restore.toTime }}
+            - {{ printf "--to-time=%s" . | quote }}
+            {{- end }}
+            {{- with $restore.toRevision }}
+            - --to-revision={{ int64 . }}
+            {{- end }}
+            {{- with $restore.timeline }}
+            - --timeline={{ . }}
+            {{- end }}
+          {{- with $restore.credentialsSecret | default .Values.backup.credentialsSecret }}
+          envFrom: [{secretRef: {name: {{ quote . }}}}]
+          {{- end }}
+          {{- include "dkv.nodeContainer" (list . .Values.backup.env) | nindent 10 }}
+            {{- if $mountsIdentity }}
+            - {name: identity, mountPath: /identity, readOnly: true}
+            {{- end }}
+      {{- else if $restore.until }}
       initContainers:
         - name: restore # kubectl attach -i POD -c restore < FILE
-          args: [restore, "-", --if-empty, "--until={{ .Values.restore.until }}"]
+          args: [restore, "-", --if-empty, "--until={{ $restore.until }}"]
           stdin: true
           stdinOnce: true
-          {{- include "dkv.nodeContainer" . | nindent 10 }}
+          {{- include "dkv.nodeContainer" (list . dict) | nindent 10 }}
       {{- end }}
       containers:
         - name: dkv
-          {{- include "dkv.nodeContainer" . | nindent 10 }}
+          {{- include "dkv.nodeContainer" (list . dict) | nindent 10 }}
+            - {name: kubernetes-api, mountPath: /kubernetes-api, readOnly: true}
+          {{- if not (include "dkv.isImage04" .) }}
+          lifecycle:
+            preStop: # In a scale-down, keep voting until this member has been removed.
+              exec: {command: [python3, -m, dkv_cli.node.pre_stop]}
+          {{- end }}
           ports:
             - {name: peer, containerPort: 2380}
             - {name: client, containerPort: 3000}
@@ -56,30 +107,33 @@ spec:
             - {name: etcd, containerPort: 2379}
             {{- end }}
           # /livez does not require a quorum, so a node is not restarted when its peers are down.
-          startupProbe:
-            httpGet: {path: /livez, port: metrics}
-            periodSeconds: 1
-            timeoutSeconds: 5
-            failureThreshold: 600
-          livenessProbe:
-            httpGet: {path: /livez, port: metrics}
-            periodSeconds: 10
-            timeoutSeconds: 5
-            failureThreshold: 6
-          readinessProbe:
-            httpGet: {path: /readyz, port: metrics}
-            periodSeconds: 2
-            timeoutSeconds: 3
-            failureThreshold: 3
+          {{- $startup := dict "periodSeconds" 1 "timeoutSeconds" 5 "failureThreshold" 600 }}
+          {{- $liveness := dict "periodSeconds" 10 "timeoutSeconds" 5 "failureThreshold" 6 "terminationGracePeriodSeconds" 30 }}
+          {{- $readiness := dict "periodSeconds" 2 "timeoutSeconds" 3 "failureThreshold" 3 }}
+          startupProbe: {{- include "dkv.probe" (list .Values.startupProbe "/livez" $startup) | nindent 12 }}
+          livenessProbe: {{- include "dkv.probe" (list .Values.livenessProbe "/livez" $liveness) | nindent 12 }}
+          readinessProbe: {{- include "dkv.probe" (list .Values.readinessProbe "/readyz" $readiness) | nindent 12 }}
       volumes:
         - {name: tmp, emptyDir: {}}
-        - {name: certs, secret: {secretName: {{ .Release.Name }}-certs, defaultMode: 288}} # 0440
-        - {name: keys, secret: {secretName: {{ .Release.Name }}-keys, defaultMode: 288}}
+        - name: kubernetes-api # Credentials for the preStop hook.
+          projected:
+            sources:
+              - serviceAccountToken: {path: token}
+              - configMap: {name: kube-root-ca.crt}
+        - {name: certs, secret: {secretName: {{ $name }}-certs, defaultMode: 288}} # 0440
+        - {name: keys, secret: {secretName: {{ $name }}-keys, defaultMode: 288}}
         {{- if .Values.etcd.enabled }}
         - name: etcd
           secret:
-            secretName: {{ .Values.etcd.secretName | default (printf "%s-etcd" .Release.Name) | quote }}
+            secretName: {{ .Values.etcd.secretName | default (printf "%s-etcd" $name) | quote }}
             defaultMode: 288
+        {{- end }}
+        {{- if $mountsIdentity }}
+        # Optional, so that pods with data can still start after the Secret has been deleted.
+        - {name: identity, secret: {secretName: {{ quote $restore.identitySecret }}, defaultMode: 288, optional: true}}
+        {{- end }}
+        {{- with .Values.volumes }}
+        {{- toYaml . | nindent 8 }}
         {{- end }}
   volumeClaimTemplates:
     - apiVersion: v1
@@ -98,11 +152,11 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
   labels: {{- $labels | nindent 4 }}
 spec:
   # Allow one eviction at a time, or none in a two-member cluster. Unlike maxUnavailable,
   # minAvailable stays correct if someone runs `kubectl scale`.
-  minAvailable: {{ eq (int .Values.replicas) 2 | ternary 2 (sub .Values.replicas 1) }}
+  minAvailable: {{ eq $replicas 2 | ternary 2 (sub $replicas 1) }}
   selector:
-    matchLabels: {{- $labels | nindent 6 }}
+    matchLabels: {{- $selector | nindent 6 }}

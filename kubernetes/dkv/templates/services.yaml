@@ -1,20 +1,23 @@
-{{- $nodes := include "dkv.labels" (list . "node") -}}
+{{- $name := include "dkv.fullname" . }}
+{{- $service := include "dkv.service" . | fromYaml }}
+{{- $nodes := include "dkv.selectorLabels" (list . "node") -}}
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
   labels: {{- include "dkv.labels" (list . "clients") | nindent 4 }}
-  {{- if and .Values.outside.enabled .Values.outside.annotations }}
-  annotations: {{ toJson .Values.outside.annotations }}
+  {{- with $service.annotations }}
+  annotations: {{ toJson . }}
   {{- end }}
 spec:
-  type: {{ .Values.outside.enabled | ternary .Values.outside.type "ClusterIP" }}
+  type: {{ $service.type }}
   selector: {{- $nodes | nindent 4 }}
   ports:
     - name: client
-      port: 3000
-      {{- if and .Values.outside.enabled .Values.outside.nodePort }}
-      nodePort: {{ .Values.outside.nodePort }}
+      port: {{ $service.port }}
+      targetPort: 3000
+      {{- if and (ne $service.type "ClusterIP") $service.nodePort }}
+      nodePort: {{ $service.nodePort }}
       {{- end }}
     {{- if .Values.etcd.enabled }}
     - {name: etcd, port: 2379}
@@ -23,7 +26,7 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-peers
+  name: {{ $name }}-peers
   labels: {{- include "dkv.labels" (list . "peers") | nindent 4 }}
 spec:
   clusterIP: None

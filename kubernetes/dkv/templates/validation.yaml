@@ -1,13 +1,16 @@
 {{- /* This template renders nothing. It rejects values with which the cluster would be unsafe or never start. */}}
-{{- $name := .Release.Name }}
-{{- $replicas := int .Values.replicas }}
+{{- $name := include "dkv.fullname" . }}
+{{- $replicas := int (include "dkv.replicas" .) }}
 {{- $initialMembers := int (include "dkv.initialMembers" .) }}
 
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,39}$" $name) }}
-{{- fail (printf "Release name %q cannot be used as a host name. It must start with a letter and contain at most 40 lower-case letters, digits and hyphens." $name) }}
+{{- fail (printf "The name %q cannot be used as a host name. It must start with a letter and contain at most 40 lower-case letters, digits and hyphens. Change the release name, or set fullnameOverride." $name) }}
 {{- end }}
 
-{{- /* A template cannot distinguish an explicit initialMembers=3 from the default, so 3 never conflicts with the alias. */}}
+{{- /* A template cannot distinguish an explicit 3 from the default, so 3 never conflicts with an alias. */}}
+{{- if not (has (int .Values.replicas) (list 3 $replicas)) }}
+{{- fail "replicas conflicts with its alias, replicaCount. Set only one of them." }}
+{{- end }}
 {{- if and .Values.initialMembers (not (has (int .Values.initialMembers) (list 3 $initialMembers))) }}
 {{- fail (printf "initialMembers=%d conflicts with its deprecated alias, founders=%d. Set only initialMembers, which cannot change after the first install." (int .Values.initialMembers) $initialMembers) }}
 {{- end }}
@@ -24,13 +27,47 @@ An annotation on the volumes preserves `initialMembers`, even after `helm uninst
 {{- end }}
 
 {{- if and .Release.IsInstall (not $installedInitialMembers) (lt $replicas $initialMembers) }}
-{{- fail (printf "Bootstrapping the cluster needs all %d initial members, but replicas is %d. Increase replicas, or add --set initialMembers=%d." $initialMembers $replicas $replicas) }}
+{{- fail (printf "Bootstrapping the cluster needs all %d initial members, but replicas is %d. Increase replicas, or add --set initialMembers=%d. To render manifests for an existing cluster, add --is-upgrade." $initialMembers $replicas $replicas) }}
 {{- end }}
 
 {{- if and (eq $initialMembers 1) (gt $replicas 1) }}
 {{- fail "A cluster with one initial member cannot grow: if that pod lost its volume, it would bootstrap a second cluster. Install a release with initialMembers=3, and restore a backup into it (docs/kubernetes.md)." }}
 {{- end }}
 
-{{- if and .Values.backup.enabled (not .Values.admin.enabled) }}
-{{- fail "Backups need admin.enabled=true, because the admin pod mounts the backup volume." }}
+{{- $backup := .Values.backup }}
+{{- /* A pattern in the schema would print the rejected value, which may be a private key. */}}
+{{- range $backup.recipients }}
+{{- if not (regexMatch "^age1[0-9a-z]+$" .) }}
+{{- fail "backup.recipients contains something other than a public key. Use the age1... value that `dkvctl backup keygen` prints." }}
+{{- end }}
+{{- end }}
+{{- if and $backup.recipients $backup.noEncryption }}
+{{- fail "backup.recipients conflicts with backup.noEncryption. Set only one of them." }}
+{{- end }}
+{{- if $backup.url }}
+{{- $isDirectory := or (hasPrefix "file://" $backup.url) (not (contains "://" $backup.url)) }}
+{{- $isMounted := false }}
+{{- range .Values.volumeMounts }}
+{{- $isMounted = or $isMounted (hasPrefix (printf "%s/" (clean .mountPath)) (printf "%s/" (trimPrefix "file://" $backup.url))) }}
+{{- end }}
+{{- if and $isDirectory (not $isMounted) }}
+{{- fail "backup.url is neither a bucket nor a directory in volumeMounts. Use a URL such as s3://BUCKET/PATH, or set only backup.enabled=true to back up to a volume." }}
+{{- end }}
+{{- if not (or $isDirectory $backup.recipients $backup.noEncryption) }}
+{{- fail "Backups in a bucket need a public key. Create one with `dkvctl backup keygen FILE` and add it to backup.recipients, or set backup.noEncryption=true." }}
+{{- end }}
+{{- end }}
+{{- if and $backup.url (include "dkv.isAtLevel3" .) }}
+{{- fail "backup.url needs dkv 0.5 and feature level 4. Upgrade the image and set featureLevelMax=0, or use backup.enabled=true until then." }}
+{{- end }}
+
+{{- if and .Values.restore.url (not .Values.restore.until) }}
+{{- fail "restore.url needs a deadline. Set restore.until to a time within the next 24 hours, or clear both values if the restore has finished." }}
+{{- end }}
+{{- if and .Values.restore.toTime .Values.restore.toRevision }}
+{{- fail "restore.toTime conflicts with restore.toRevision. Set only one of them." }}
+{{- end }}
+
+{{- if and (.Values.ingress).enabled (not (and .Values.dashboard.enabled .Values.ingress.hosts)) }}
+{{- fail "The Ingress serves the dashboard. Set dashboard.enabled=true and ingress.hosts." }}
 {{- end }}

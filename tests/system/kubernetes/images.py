@@ -1,9 +1,10 @@
-"""Builds the images of this checkout and of release 0.4.0, and loads them into the cluster.
+"""Builds images of this checkout, release 0.4.0 and SeaweedFS, and loads them into the cluster.
 
 KUBE_IMAGE sets their repository name. The latest builds stay in Docker to speed up the next run.
 """
 
 import os
+import shutil
 import subprocess
 import tempfile
 from pathlib import Path
@@ -14,11 +15,12 @@ from tests.support.kubernetes.cluster import Cluster
 from tests.support.processes.releases import COMMIT_0_4_0
 
 ROOT = Path(__file__).resolve().parents[3]
+_DKV_DOCKERFILE = "--file=compose/Dockerfile"
 
 
 def build_current_image(cluster: Cluster) -> str:
     """Build and load the image of this checkout, and return its name."""
-    return _build_and_load(cluster, ROOT, "checkout")
+    return _build_and_load(cluster, ROOT, "checkout", _DKV_DOCKERFILE)
 
 
 def build_0_4_0_image(cluster: Cluster) -> str:
@@ -33,12 +35,26 @@ def build_0_4_0_image(cluster: Cluster) -> str:
             )
         run("tar", "-x", "--no-same-owner", "-C", directory, input=archive.stdout)
         # COMPILE=0 skips that release's slow compilation to C extensions.
-        return _build_and_load(cluster, Path(directory), "0.4.0", "--build-arg", "COMPILE=0")
+        return _build_and_load(
+            cluster, Path(directory), "0.4.0", _DKV_DOCKERFILE, "--build-arg", "COMPILE=0"
+        )
+
+
+def build_seaweedfs_image(cluster: Cluster) -> str:
+    """Build and load an image with this machine's `weed` program, and return its name."""
+    weed = shutil.which("weed")
+    if weed is None:
+        raise MissingPrerequisiteError("weed (SeaweedFS) is not installed")
+    with tempfile.TemporaryDirectory(prefix="dkv-seaweedfs-") as directory:
+        shutil.copy(weed, directory)
+        dockerfile = "ARG BASE_IMAGE\nFROM $BASE_IMAGE\nCOPY weed /usr/local/bin/\n"
+        Path(directory, "Dockerfile").write_text(dockerfile)
+        return _build_and_load(cluster, Path(directory), "seaweedfs")
 
 
 def _build_and_load(cluster: Cluster, source: Path, tag: str, *options: str) -> str:
     cache_tag = f"{os.environ.get('KUBE_IMAGE') or 'dkv-kubernetes-test'}:{tag}"
-    options += ("--build-arg", f"BASE_IMAGE={find_base_image()}", "--file", "compose/Dockerfile")
+    options += ("--build-arg", f"BASE_IMAGE={find_base_image()}")
     image_id = run("docker", "build", "--quiet", "--tag", cache_tag, *options, ".", cwd=source)
     # The name includes the image id, so that a reused cluster never runs a stale build.
     name = f"{cache_tag}-{image_id[-12:]}"

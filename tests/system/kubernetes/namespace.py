@@ -12,6 +12,12 @@ from tests.support.external_commands import RETRY_TIMEOUT_S, eventually
 from tests.support.kubernetes.cluster import Cluster
 
 INITIAL_MEMBERS = ("dkv-0", "dkv-1", "dkv-2")
+# Chart values for ids like those that OpenShift assigns: an unnamed user in the root group.
+ASSIGNED_IDS = (
+    "podSecurityContext.runAsUser=1000680000",
+    "podSecurityContext.runAsGroup=null",
+    "podSecurityContext.fsGroup=1000680000",
+)
 _TIMEOUT = f"--timeout={RETRY_TIMEOUT_S}s"
 _CHART = str(Path(__file__).resolve().parents[3] / "kubernetes" / "dkv")
 _CLIENT_MANIFEST = Path(__file__).with_name("client.yaml")
@@ -80,11 +86,20 @@ class Namespace:
         self.install_chart(*values)
         self.wait_healthy()
 
-    def install_chart(self, *values: str, wait: bool = True) -> None:
-        repository, tag = self.image.rsplit(":", 1)
-        values += (f"image.repository={repository}", f"image.tag={tag}")
-        self.helm("install", "dkv", _CHART, *_set_options(values), *(["--wait"] if wait else []))
+    def install_chart(self, *values: str, wait: bool = True, chart: str = _CHART) -> None:
+        values += self._image_values()
+        self.helm("install", "dkv", chart, *_set_options(values), *(["--wait"] if wait else []))
         self._admin_pod = "deploy/dkv-admin"
+
+    def apply_chart(self, *values: str) -> None:
+        """Run `helm template | kubectl apply`, without waiting for the result."""
+        options = _set_options(values + self._image_values())
+        self.apply(self.helm("template", "dkv", _CHART, *options))
+        self._admin_pod = "deploy/dkv-admin"
+
+    def _image_values(self) -> tuple[str, ...]:
+        repository, tag = self.image.rsplit(":", 1)
+        return f"image.repository={repository}", f"image.tag={tag}"
 
     def upgrade(self, *values: str, wait: bool = True) -> None:
         options = ["--reuse-values", *(["--wait"] if wait else [])]
@@ -109,8 +124,8 @@ class Namespace:
     def wait_healthy(self) -> None:
         eventually(lambda: self.ctl("health"), "health succeeds")
 
-    def wait_rollout(self) -> None:
-        self.kubectl("rollout", "status", "statefulset/dkv", _TIMEOUT)
+    def wait_rollout(self, workload: str = "statefulset/dkv") -> None:
+        self.kubectl("rollout", "status", workload, _TIMEOUT)
 
     def uid(self, pod: str) -> str:
         return str(self.get("pod", pod)["metadata"]["uid"])

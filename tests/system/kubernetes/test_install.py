@@ -25,7 +25,7 @@ def test_fresh_install_serves_requests_and_passes_helm_test(dkv: Namespace) -> N
 
 
 def test_dkvctl_works_through_a_single_node_port(dkv: Namespace) -> None:
-    dkv.install("outside.enabled=true", "outside.type=NodePort")
+    dkv.install("service.type=NodePort")
     ports = dkv.kubectl("get", "services", "-o", "jsonpath={..nodePort}")
     [port] = ports.split()
     outside = ("--endpoint", f"{dkv.cluster.node_address()}:{port}", "--certs", "certs")

@@ -62,7 +62,10 @@ def test_cronjob_backup_is_restored_into_new_namespace(
 ) -> None:
     backup = tmp_path / "backup.dkv"
     old = new_namespace()
-    old.install("backup.enabled=true", "backup.keep=1", "backup.schedule=0 0 29 2 *")
+    # The chart has a CronJob only at feature level 3, which does not support the agent.
+    old.install(
+        "featureLevelMax=3", "backup.enabled=true", "backup.keep=1", "backup.schedule=0 0 29 2 *"
+    )
     with checked_load(old) as load:
         with load.step("a backup"):
             _back_up(old, "first")

@@ -3,6 +3,7 @@
 import re
 import shutil
 import subprocess
+import tempfile
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -15,18 +16,28 @@ from dkv import __version__
 from dkv_cli.ctl.main import cli as dkvctl
 from dkv_cli.entry_point import LazyCommand
 from dkv_cli.node.main import dkv
+from tests.support.kubernetes.old_chart import extract_0_4_0_chart
 
 ROOT = Path(__file__).resolve().parents[3]
 CHART = ROOT / "kubernetes/dkv"
-# The optional parts of the chart. "outside" exposes the nodes to clients outside Kubernetes.
-FEATURES = ("outside", "etcd", "dashboard", "backup", "networkPolicy", "monitoring")
+# The optional parts of the chart.
+FEATURES = ("etcd", "dashboard", "backup", "networkPolicy", "monitoring")
 ALL_FEATURES = (
     *(f"{feature}.enabled=true" for feature in FEATURES),
     "replicas=5",
-    "featureLevelMax=3",  # Caps the cluster version, which keeps a downgrade possible.
+    "service.type=NodePort",
+    "featureLevelMax=4",
     "restore.until=2030-01-31T12:00:00Z",
     "dashboard.hosts={dkv.example}",
 )
+BUCKET = ("backup.url=s3://b/p", "backup.recipients={age1a,age1b}", "backup.credentialsSecret=s3")
+RESTORE = (
+    "restore.url=s3://b/p",
+    "restore.identitySecret=key",
+    "restore.timeline=ab12",
+    "restore.toRevision=123456789012345",
+)
+ID_FIELDS = {"runAsUser", "runAsGroup", "fsGroup"}
 
 Objects = dict[str, Any]  # by "Kind/name"
 
@@ -42,17 +53,40 @@ def _parse(text: str) -> Objects:
 
 
 @cache
-def _render(*values: str, options: tuple[str, ...] = ()) -> Objects:
-    result = _template("dkv", str(CHART), *options, *(f"--set={value}" for value in values))
+def _render(*values: str, options: tuple[str, ...] = (), chart: Path = CHART) -> Objects:
+    result = _template("dkv", str(chart), *options, *(f"--set={value}" for value in values))
     assert result.returncode == 0, result.stderr
     return _parse(result.stdout)
+
+
+@cache
+def _render_with_hooks(*values: str, options: tuple[str, ...] = ()) -> Objects:
+    """Render the chart as if Helm were connected to a cluster."""
+    with tempfile.TemporaryDirectory() as directory:
+        chart = shutil.copytree(CHART, Path(directory, "dkv"))
+        helpers = chart / "templates/_helpers.tpl"
+        helpers.write_text(re.sub(r"if lookup [^}]*", "if true ", helpers.read_text()))
+        return _render(*values, options=options, chart=chart)
+
+
+def _secrets(pod: Any) -> list[str]:
+    return [v["secret"]["secretName"] for v in pod["spec"]["volumes"] if "secret" in v]
+
+
+def _variables(container: Any) -> dict[str, str | None]:
+    return {variable["name"]: variable.get("value") for variable in container.get("env", ())}
+
+
+def _alerts(objects: Objects) -> dict[str, str]:
+    groups = objects["PrometheusRule/dkv"]["spec"]["groups"]
+    return {rule["alert"]: rule["expr"] for group in groups for rule in group["rules"]}
 
 
 def _pods(objects: Objects) -> Objects:
     """Return each pod or pod template, keyed by the object that defines it."""
     pods = {}
     for name, manifest in objects.items():
-        spec = manifest["spec"].get("jobTemplate", manifest)["spec"]
+        spec = manifest.get("spec", {}).get("jobTemplate", manifest).get("spec", {})
         if "template" in spec or "containers" in spec:
             pods[name] = spec.get("template", manifest)
     return pods
@@ -90,7 +124,7 @@ def test_static_manifest_has_no_hooks_and_fits_any_namespace() -> None:
 
 
 def test_every_pod_is_restricted_and_runs_no_shell() -> None:
-    pods = _pods(_render(*ALL_FEATURES))
+    pods = _pods(_render_with_hooks(*ALL_FEATURES))
     assert len(pods) == 8
     for pod in pods.values():
         spec = pod["spec"]
@@ -98,19 +132,20 @@ def test_every_pod_is_restricted_and_runs_no_shell() -> None:
         assert spec["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
         assert spec["enableServiceLinks"] is spec["automountServiceAccountToken"] is False
         kinds = {kind for volume in spec["volumes"] for kind in volume}
-        assert kinds <= {"name", "emptyDir", "secret", "persistentVolumeClaim"}
+        assert kinds <= {"name", "emptyDir", "secret", "projected", "persistentVolumeClaim"}
         for container in _containers(pod):
             assert container["securityContext"]["allowPrivilegeEscalation"] is False
             assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
             assert container.get("command", ["dkv"])[0] in ("dkv", "dkvctl", "sleep")
 
 
-def test_every_variable_command_and_option_exists() -> None:
+@pytest.mark.parametrize("values", [(), (*BUCKET, *RESTORE), ("featureLevelMax=3",)])
+def test_every_variable_command_and_option_exists(values: tuple[str, ...]) -> None:
     variables = {f"DKV_{str(p.name).upper()}" for p in dkv.params}
-    variables |= {"NAMESPACE", *(str(p.envvar) for p in dkvctl.params)}
-    for pod in _pods(_render(*ALL_FEATURES)).values():
+    variables |= {"NAMESPACE", "DKV_BACKUP_URL", *(str(p.envvar) for p in dkvctl.params)}
+    for pod in _pods(_render_with_hooks(*ALL_FEATURES, *values)).values():
         for container in _containers(pod):
-            assert {variable["name"] for variable in container["env"]} <= variables
+            assert set(_variables(container)) <= variables
             program, *arguments = container.get("command", ["dkv"]) + container.get("args", [])
             command: Any = {"dkv": dkv, "dkvctl": dkvctl}.get(program)
             while arguments and isinstance(command, click.Group):
@@ -134,6 +169,7 @@ def test_services_and_disruption_budget_select_only_their_pods() -> None:
         "Service/dkv": ["StatefulSet/dkv"],
         "Service/dkv-peers": ["StatefulSet/dkv"],
         "PodDisruptionBudget/dkv": ["StatefulSet/dkv"],
+        "Service/dkv-backup": ["Deployment/dkv-backup"],
         "Service/dkv-dashboard": ["Deployment/dkv-dashboard"],
     }
 
@@ -153,8 +189,7 @@ def test_dashboard_has_own_key_and_network_policy_and_logs_no_link() -> None:
     """The dashboard's login link contains a secret, so it goes to a file instead of the log."""
     objects = _render(*ALL_FEATURES)
     pod = _pods(objects)["Deployment/dkv-dashboard"]
-    secrets = [v["secret"]["secretName"] for v in pod["spec"]["volumes"] if "secret" in v]
-    assert secrets == ["dkv-client-dashboard"]
+    assert _secrets(pod) == ["dkv-client-dashboard"]
     assert "--link-file=/tmp/link" in _containers(pod)[0]["command"]
     assert objects["NetworkPolicy/dkv-dashboard"]["spec"] == {
         "podSelector": {"matchLabels": pod["metadata"]["labels"]},
@@ -218,11 +253,11 @@ def test_scaling_changes_members_and_budget_but_restarts_no_pod(
 ) -> None:
     features = "dashboard.enabled=true,etcd.enabled=true"
     before = _render(features)
-    after = _render(features, f"replicas={replicas}", options=("--is-upgrade",))
+    after = _render_with_hooks(features, f"replicas={replicas}", options=("--is-upgrade",))
     for name in ("StatefulSet/dkv", "Deployment/dkv-admin", "Deployment/dkv-dashboard"):
         assert _pods(after)[name] == _pods(before)[name]
     assert after["PodDisruptionBudget/dkv"]["spec"]["minAvailable"] == min_available
-    for name in ("Job/dkv-scale", "Job/dkv-await-members"):
+    for name in ("Deployment/dkv-membership", "Job/dkv-scale", "Job/dkv-await-members"):
         command = _containers(_pods(after)[name])[0]["command"]
         assert [arg for arg in command if arg.startswith("dkv-")] == [
             f"dkv-{i}" for i in range(replicas)
@@ -230,25 +265,26 @@ def test_scaling_changes_members_and_budget_but_restarts_no_pod(
 
 
 def test_members_are_added_before_helm_waits_for_pods() -> None:
-    objects = _render("replicas=5")
+    objects = _render_with_hooks(*ALL_FEATURES)
     jobs = {
         (frozenset(_hooks(objects[name])), "--no-wait" in _containers(pod)[0]["command"])
         for name, pod in _pods(objects).items()
         if name.startswith("Job/")
     }
     assert jobs == {
-        (frozenset(), True),  # an ordinary Job, for the first install
         (frozenset({"pre-upgrade", "pre-rollback"}), True),
         (frozenset({"post-upgrade", "post-rollback"}), False),
     }
-    # dkv-invite is that ordinary Job. It adds the replicas beyond the initial members.
-    assert "Job/dkv-invite" not in _render("replicas=5", options=("--is-upgrade",))
 
 
 def test_terminated_job_does_not_linger() -> None:
     """A lingering Job would keep changing the membership, and race with the next upgrade."""
-    jobs = [pod for name, pod in _pods(_render(*ALL_FEATURES)).items() if name.startswith("Job/")]
-    assert [job["spec"].get("terminationGracePeriodSeconds") for job in jobs] == [1, 1, 1]
+    jobs = [
+        pod
+        for name, pod in _pods(_render_with_hooks(*ALL_FEATURES)).items()
+        if name.startswith("Job/")
+    ]
+    assert [job["spec"].get("terminationGracePeriodSeconds") for job in jobs] == [1, 1]
 
 
 def test_alert_metrics_are_scoped_to_the_release() -> None:
@@ -286,16 +322,199 @@ def test_deprecated_alias_sets_initial_members(count: int) -> None:
     assert _render(*values, f"founders={count}", f"initialMembers={count}") == expected
 
 
-def test_upgrade_can_reuse_values_that_have_only_the_alias(tmp_path: Path) -> None:
+@pytest.fixture(scope="module")
+def chart_0_4_0(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return extract_0_4_0_chart(tmp_path_factory.mktemp("chart"))
+
+
+def test_upgrade_from_0_4_0_keeps_names_and_immutable_fields(chart_0_4_0: Path) -> None:
+    values = [f"{feature}.enabled=true" for feature in (*FEATURES, "outside")]
+    before = _render(*values, options=("--no-hooks",), chart=chart_0_4_0)
+    after = _render(*values)
+    assert before.keys() - after.keys() == {"CronJob/dkv-backup"}
+    for name in before.keys() & after.keys():
+        for field in (
+            "selector",
+            "serviceName",
+            "volumeClaimTemplates",
+            "podManagementPolicy",
+            "type",
+        ):
+            assert after[name]["spec"].get(field) == before[name]["spec"].get(field)
+
+
+def test_upgrade_can_reuse_the_values_of_0_4_0(chart_0_4_0: Path, tmp_path: Path) -> None:
     """`helm upgrade --reuse-values` replaces the chart's defaults with the release's values."""
     chart = shutil.copytree(CHART, tmp_path / "dkv")
-    values = yaml.safe_load((chart / "values.yaml").read_text())
-    del values["initialMembers"]
-    values["founders"] = 5
-    (chart / "values.yaml").write_text(yaml.safe_dump(values))
-    result = _template("dkv", str(chart), "--is-upgrade")
-    assert result.returncode == 0, result.stderr
-    assert _parse(result.stdout) == _render("initialMembers=5", options=("--is-upgrade",))
+    shutil.copy(chart_0_4_0 / "values.yaml", chart)
+    values = (*ALL_FEATURES, *BUCKET, *RESTORE)
+    expected = _render(*values, "initialMembers=5", "backup.resources=null")
+    assert _render(*values, "founders=5", chart=chart) == expected
+
+
+def test_deprecated_service_and_pull_secret_values_still_work() -> None:
+    old = (
+        "outside.enabled=true,outside.nodePort=30000,outside.annotations.a=b,image.pullSecrets={s}"
+    )
+    new = "service.type=NodePort,service.nodePort=30000,service.annotations.a=b"
+    new += ",imagePullSecrets[0].name=s"
+    objects = _render(new, "networkPolicy.enabled=true")
+    assert _render(old, "networkPolicy.enabled=true") == objects
+    assert objects["Service/dkv"]["spec"]["ports"][0]["nodePort"] == 30000
+    assert "from" not in objects["NetworkPolicy/dkv"]["spec"]["ingress"][1]
+
+
+def test_rendering_without_a_cluster_gives_only_objects_that_can_be_reapplied() -> None:
+    objects = _render(*ALL_FEATURES)
+    assert not any(map(_hooks, objects.values()))
+    assert not {manifest["kind"] for manifest in objects.values()} & {"Job", "Pod"}
+    assert objects == _render(*ALL_FEATURES, options=("--is-upgrade",))
+
+
+@pytest.mark.parametrize(
+    ("options", "ids"),
+    [
+        ((), dict.fromkeys(ID_FIELDS, 10001)),
+        (("--api-versions=security.openshift.io/v1",), {}),
+        (("--set=podSecurityContext=null",), {}),
+        (
+            ("--set=podSecurityContext.runAsUser=null,podSecurityContext.fsGroup=7",),
+            {"runAsGroup": 10001, "fsGroup": 7},
+        ),
+    ],
+)
+def test_ids_can_be_left_to_the_platform(options: tuple[str, ...], ids: dict[str, int]) -> None:
+    for pod in _pods(_render_with_hooks(*ALL_FEATURES, options=options)).values():
+        context = pod["spec"]["securityContext"]
+        assert {field: context[field] for field in ID_FIELDS & context.keys()} == ids
+        assert context["runAsNonRoot"]
+
+
+@pytest.mark.parametrize(
+    ("value", "name"), [("fullnameOverride=kv", "kv"), ("nameOverride=db", "dkv-db")]
+)
+def test_name_override_renames_objects_members_and_secrets(value: str, name: str) -> None:
+    objects = _render_with_hooks(*ALL_FEATURES, *BUCKET, value)
+    assert all(manifest["metadata"]["name"].startswith(name) for manifest in objects.values())
+    assert not re.search(
+        r"\bdkv-(\d,|peers|certs|keys|admin|etcd|client|backups|backup-)", str(objects)
+    )
+
+
+def test_conventional_values_reach_the_pods_of_a_subchart(tmp_path: Path) -> None:
+    shutil.copytree(CHART, tmp_path / "charts/dkv")
+    (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: parent, version: 1.0.0}")
+    (tmp_path / "values.yaml").write_text("""
+        global: {imageRegistry: registry.example, imagePullSecrets: [login]}
+        dkv:
+          enabled: true
+          replicaCount: 5
+          podLabels: {team: a, app.kubernetes.io/name: ignored}
+          priorityClassName: high
+          serviceAccount: {create: false, name: mine}
+          securityContext: {readOnlyRootFilesystem: false}
+          affinity: {nodeAffinity: {}}
+          topologySpreadConstraints: [{maxSkew: 1}]
+          livenessProbe: {failureThreshold: 9}
+          readinessProbe: {tcpSocket: {port: client}}
+          volumes: [{name: nfs, emptyDir: {}}]
+          volumeMounts: [{name: nfs, mountPath: /nfs}]
+          backup: {url: /nfs/dkv}
+          dashboard: {enabled: true}
+          ingress: {enabled: true, hosts: [{host: dkv.example}]}
+    """)
+    objects = _render(chart=tmp_path)
+    pods = _pods(objects)
+    assert "ServiceAccount/mine" not in objects
+    assert objects["RoleBinding/dkv"]["subjects"][0]["name"] == "mine"
+    assert all("helm.sh/chart" in manifest["metadata"]["labels"] for manifest in objects.values())
+    for pod in pods.values():
+        assert pod["metadata"]["labels"].items() >= {
+            ("team", "a"),
+            ("app.kubernetes.io/name", "dkv"),
+        }
+        assert pod["spec"]["priorityClassName"] == "high"
+        assert pod["spec"]["serviceAccountName"] == "mine"
+        assert pod["spec"]["imagePullSecrets"] == [{"name": "login"}]
+        for container in _containers(pod):
+            assert container["image"] == f"registry.example/dkv:{__version__}"
+            assert container["securityContext"]["readOnlyRootFilesystem"] is False
+    for name in ("StatefulSet/dkv", "Deployment/dkv-backup"):
+        assert {"name": "nfs", "emptyDir": {}} in pods[name]["spec"]["volumes"]
+        assert {"name": "nfs", "mountPath": "/nfs"} in _containers(pods[name])[0]["volumeMounts"]
+
+    stateful_set = objects["StatefulSet/dkv"]["spec"]
+    spec = stateful_set["template"]["spec"]
+    assert stateful_set["replicas"] == 5
+    assert set(spec["affinity"]) == {"nodeAffinity", "podAntiAffinity"}
+    assert spec["topologySpreadConstraints"][0]["labelSelector"] == stateful_set["selector"]
+    [node] = spec["containers"]
+    assert node["livenessProbe"]["failureThreshold"] == 9
+    assert node["livenessProbe"]["httpGet"]["path"] == "/livez"
+    assert "httpGet" not in node["readinessProbe"]
+    assert objects["Ingress/dkv-dashboard"]["spec"]["rules"][0]["host"] == "dkv.example"
+    assert "--host=dkv.example" in _containers(pods["Deployment/dkv-dashboard"])[0]["command"]
+
+
+def test_backup_url_adds_an_agent_without_admin_key_and_restarts_nothing() -> None:
+    objects = _render(*BUCKET, "backup.env.AWS_REGION=eu")
+    assert {name: objects[name] for name in _render()} == _render()
+    assert objects.keys() - _render().keys() == {"Deployment/dkv-backup", "Service/dkv-backup"}
+    pod = _pods(objects)["Deployment/dkv-backup"]
+    [agent] = _containers(pod)
+    assert _secrets(pod) == ["dkv-backup-agent"]
+    assert {"--recipient=age1a", "--recipient=age1b"} <= set(agent["command"])
+    assert _variables(agent).items() >= {("DKV_BACKUP_URL", "s3://b/p"), ("AWS_REGION", "eu")}
+    assert agent["envFrom"] == [{"secretRef": {"name": "s3"}}]
+
+
+@pytest.mark.parametrize(
+    ("schedule", "hours"),
+    [("17 * * * *", 1), ("0 */4 * * *", 4), ("0 3 * * *", 24), ("@weekly", 168)],
+)
+def test_deprecated_schedule_keeps_its_reach_and_needs_no_new_secret(
+    schedule: str, hours: int
+) -> None:
+    objects = _render("backup.enabled=true,backup.keep=30", f"backup.schedule={schedule}")
+    pod = _pods(objects)["Deployment/dkv-backup"]
+    assert _secrets(pod) == ["dkv-admin"]
+    assert {f"--snapshot-interval={hours}h", f"--retention={30 * hours}h"} <= set(
+        _containers(pod)[0]["command"]
+    )
+
+
+@pytest.mark.parametrize("value", ["featureLevelMax=3", "image.tag=0.4.0"])
+def test_snapshots_continue_until_the_cluster_supports_the_agent(value: str) -> None:
+    objects = _render(*ALL_FEATURES, value)
+    assert [name for name in objects if name.endswith("-backup")] == ["CronJob/dkv-backup"]
+    assert "DkvBackupAgentAbsent" not in _alerts(objects)
+
+
+def test_dashboard_of_0_4_0_gets_no_newer_options() -> None:
+    [dashboard] = _containers(
+        _pods(_render(*ALL_FEATURES, "image.tag=0.4.0"))["Deployment/dkv-dashboard"]
+    )
+    options = {argument.split("=")[0] for argument in dashboard["command"][2:]}
+    assert options == {"--listen", "--cert", "--key", "--host"}
+
+
+def test_absent_agent_alerts_only_in_a_release_with_backups() -> None:
+    assert not any("Backup" in name for name in _alerts(_render("monitoring.enabled=true")))
+    assert _alerts(_render(*ALL_FEATURES))["DkvBackupAgentAbsent"] == (
+        'absent(dkv_backup_lag_seconds{namespace="default",service="dkv-backup"})'
+    )
+
+
+def test_only_the_restore_container_gets_the_identity_and_bucket_credentials() -> None:
+    pods = _pods(_render_with_hooks(*ALL_FEATURES, *BUCKET, *RESTORE))
+    assert [name for name, pod in pods.items() if "key" in _secrets(pod)] == ["StatefulSet/dkv"]
+    restore, node = _containers(pods["StatefulSet/dkv"])
+    assert {"s3://b/p", "--timeline=ab12", "--to-revision=123456789012345"} <= set(restore["args"])
+    assert restore["envFrom"] == [{"secretRef": {"name": "s3"}}]
+    assert "envFrom" not in node
+    assert "identity" in [mount["name"] for mount in restore["volumeMounts"]]
+    assert "identity" not in [mount["name"] for mount in node["volumeMounts"]]
+    assert _variables(node)["DKV_INITIAL_CLUSTER_STATE"] == "existing"
 
 
 def test_volume_claim_metadata_is_stable() -> None:
@@ -316,7 +535,12 @@ def test_large_number_in_env_keeps_its_notation(tmp_path: Path) -> None:
     [
         ("dkv", "replicas=2", "needs all 3 initial members"),
         ("dkv", "initialMembers=1,replicas=2", "one initial member cannot grow"),
-        ("dkv", "backup.enabled=true,admin.enabled=false", "need admin.enabled"),
+        ("dkv", "backup.url=s3://b", "need a public key"),
+        ("dkv", "backup.url=/tmp/b", "neither a bucket nor a directory in volumeMounts"),
+        ("dkv", "backup.recipients={AGE-SECRET-KEY-1A}", "other than a public key"),
+        ("dkv", "backup.url=s3://b,backup.noEncryption=true,featureLevelMax=3", "feature level 4"),
+        ("dkv", "restore.url=s3://b", "needs a deadline"),
+        ("dkv", "ingress.enabled=true", "dashboard.enabled"),
         ("dkv", "founders=1,replicas=2", "one initial member cannot grow"),
         ("dkv", "founders=3,initialMembers=5,replicas=5", "conflicts with its deprecated alias"),
         ("dkv", "initialMembers=null", "initialMembers"),

@@ -34,6 +34,7 @@ from dkv.security.issuing.directory import (
     ensure_cluster_certificates,
 )
 from dkv.security.issuing.kubernetes import (
+    BACKUP_AGENT,
     check_dns_label,
     pod_names,
     render_client_secret,
@@ -184,7 +185,7 @@ def kubernetes(
     dkvctl certs kubernetes | kubectl apply -f -
 
     NAME is the Helm release (default: dkv). The Secrets NAME-certs and NAME-keys cover up to nine
-    pods, and NAME-admin is used by the chart's Jobs.
+    pods. NAME-admin is used to manage the members, and NAME-backup-agent to take backups.
 
     No Secret contains the CA key, so keep the CA directory. To update the Secrets after `dkvctl
     certs renew`, rerun this command with the same directory. A different directory gets a new CA,
@@ -220,7 +221,9 @@ def kubernetes(
             _print_authority(
                 ca, ca.ensure_authority(new_passphrase=lambda: _prompt_new_passphrase(lock))
             )
-            for result in ensure_cluster_certificates(ca, pod_names(name), days):
+            results = list(ensure_cluster_certificates(ca, pod_names(name), days))
+            results.append(ca.certify(BACKUP_AGENT, "backup", days))
+            for result in results:
                 if result.action:  # Empty if the certificate is unchanged.
                     _print_issued(ca, result)
             secrets = render_cluster_secrets(directory, name, namespace)

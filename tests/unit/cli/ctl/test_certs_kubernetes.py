@@ -32,7 +32,9 @@ def test_secrets_contain_all_files_except_ca_key(
         "dkv-certs": select_files(certs, "trust", "server.cert", "server.key", *node_certs),
         "dkv-keys": select_files(certs, *keys),
         "dkv-admin": select_files(certs, "trust", "admin.cert", "admin.key"),
+        "dkv-backup-agent": select_files(certs, "trust", "backup-agent.cert", "backup-agent.key"),
     }
+    assert "name backup-agent, role backup" in result.stderr
     assert "namespace" not in result.stdout
     assert "authority.key  CA private key" in result.stderr
 
@@ -42,7 +44,7 @@ def test_output_is_stable_until_a_renewal(
 ) -> None:
     args = ("kubernetes", "store", "--namespace=123")
     before = certs.run(*args)
-    assert before.stdout.count('  namespace: "123"\n') == 3
+    assert before.stdout.count('  namespace: "123"\n') == 4
     assert certs.run(*args).stdout == before.stdout
     certs.run_ok("renew", "store-1")
     expected = parse_secrets(before)

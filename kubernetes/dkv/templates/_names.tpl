@@ -1,0 +1,50 @@
+{{/* The application's name in labels. */}}
+{{- define "dkv.name" -}}
+{{ .Values.nameOverride | default "dkv" }}
+{{- end }}
+
+{{/*
+The prefix of all object names. Unlike in `helm create`, the default has no "-dkv" suffix: pod names are also
+member names, which certificates and data directories record, so they must stay the same for existing releases.
+*/}}
+{{- define "dkv.fullname" -}}
+{{- if .Values.fullnameOverride }}
+{{- .Values.fullnameOverride }}
+{{- else if contains (.Values.nameOverride | default "") .Release.Name }}
+{{- .Release.Name }}
+{{- else }}
+{{- .Release.Name }}-{{ .Values.nameOverride }}
+{{- end }}
+{{- end }}
+
+{{/* The comma-separated names of the StatefulSet's first N pods. Argument: (list $ N). */}}
+{{- define "dkv.podNames" -}}
+{{- $name := include "dkv.fullname" (first .) }}
+{{- range $i := until (int (last .)) }}{{ if $i }},{{ end }}{{ $name }}-{{ $i }}{{ end }}
+{{- end }}
+
+{{- define "dkv.serviceAccountName" -}}
+{{- $account := .Values.serviceAccount | default dict }}
+{{- $account.name | default (dig "create" true $account | ternary (include "dkv.fullname" .) "default") }}
+{{- end }}
+
+{{/* The labels that select a component. Selectors are immutable. Argument: (list $ "node"). */}}
+{{- define "dkv.selectorLabels" -}}
+app.kubernetes.io/name: {{ include "dkv.name" (first .) }}
+app.kubernetes.io/instance: {{ (first .).Release.Name }}
+app.kubernetes.io/component: {{ last . }}
+{{- end }}
+
+{{/* The labels of a component's objects. Argument: (list $ "node"). */}}
+{{- define "dkv.labels" -}}
+{{- $chart := (first .).Chart -}}
+{{ include "dkv.selectorLabels" . }}
+app.kubernetes.io/version: {{ quote $chart.AppVersion }}
+app.kubernetes.io/managed-by: {{ (first .).Release.Service }}
+helm.sh/chart: {{ printf "%s-%s" $chart.Name $chart.Version | replace "+" "_" | trunc 63 | trimSuffix "-" }}
+{{- end }}
+
+{{/* The labels of a component's pods. `podLabels` cannot override the selector. Argument: (list $ "node"). */}}
+{{- define "dkv.podLabels" -}}
+{{ merge (include "dkv.selectorLabels" . | fromYaml) ((first .).Values.podLabels | default dict) | toYaml }}
+{{- end }}

@@ -1,0 +1,48 @@
+"""`helm template | kubectl apply`, which has neither hooks nor access to the cluster's state.
+
+The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `checked_load`
+runs clients during its block, and then checks that their history is linearizable.
+"""
+
+from tests.support.external_commands import eventually
+from tests.system.kubernetes.load import checked_load
+from tests.system.kubernetes.namespace import ASSIGNED_IDS, INITIAL_MEMBERS, Namespace
+
+
+def _apply_and_wait(dkv: Namespace, replicas: int, *values: str) -> None:
+    dkv.apply_chart(*ASSIGNED_IDS, f"replicas={replicas}", *values)
+    dkv.wait_rollout("deployment/dkv-membership")
+    eventually(
+        lambda: dkv.get("statefulset/dkv")["status"]["replicas"] == replicas,
+        f"there are {replicas} pods",
+    )
+    dkv.wait_rollout()
+    voters = f"{replicas} of {replicas} voters"
+    eventually(lambda: voters in dkv.ctl("health"), f"{voters} are healthy")
+
+
+def test_apply_installs_scales_and_upgrades_under_an_assigned_uid(dkv: Namespace) -> None:
+    dkv.apply_secrets()
+    dkv.start_client()
+    _apply_and_wait(dkv, 3)
+    uid = dkv.uid("dkv-0")
+    with checked_load(dkv) as load:
+        # Three of six are not a quorum, so the surplus pods must vote on their own removal.
+        for replicas in (6, 3):
+            with load.step(f"replicas={replicas}"):
+                _apply_and_wait(dkv, replicas)
+        assert dkv.uid("dkv-0") == uid
+        with load.step("an upgrade that changes every pod"):
+            _apply_and_wait(dkv, 3, "image.pullPolicy=Never")
+        assert dkv.uid("dkv-0") != uid
+    assert load.failed_puts() == []
+    assert "FailedPreStopHook" not in dkv.kubectl("events", "--for=pod/dkv-0")
+
+
+def test_apply_repairs_a_cluster_without_quorum_and_then_adds_members(dkv: Namespace) -> None:
+    dkv.apply_secrets()
+    dkv.apply_chart("replicas=4", "env.DKV_QUOTA=nonsense")
+    eventually(lambda: "nonsense" in dkv.kubectl("logs", "dkv-0"), "dkv-0 fails to start")
+    dkv.apply_chart("replicas=4")
+    dkv.kubectl("delete", "pod", "--ignore-not-found", *INITIAL_MEMBERS, "dkv-3")
+    eventually(lambda: "4 of 4 voters" in dkv.ctl("health"), "all members are healthy")
