@@ -40,6 +40,7 @@ subtrees:
     entries:
       - file: docs/operations/monitoring
       - file: docs/dashboard
+      - file: docs/operations/backup
       - file: docs/operations/snapshots
       - file: docs/operations/etcd-snapshots
       - file: docs/operations/import-export

@@ -23,6 +23,9 @@ pytestmark = pytest.mark.skipif(find_chromium() is None, reason="chromium is not
 ROOT = Path(__file__).parents[3]
 EXPECTED_PAGES = {
     "backup": "operations/backup",
+    "point in time restore": "operations/backup",
+    "audit trail": "operations/backup",
+    "s3": "operations/backup",
     "add member": "operations/members",
     "lost quorum": "operations/disaster-recovery",
     "rbac": "access-control",
