@@ -38,8 +38,13 @@ class ProgressBar:
         _error: BaseException | None,
         _trace: TracebackType | None,
     ) -> None:
+        self.hide()
+
+    def hide(self) -> None:
+        """Erase the bar, and ignore further updates."""
         if self._progress is not None:
             self._progress.stop()
+            self._progress = None
 
     def show(self, message: str, done: float = 0, total: float | None = None) -> None:
         """Update the label and the progress. `total` is None if the amount of work is unknown."""

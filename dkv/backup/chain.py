@@ -40,6 +40,7 @@ def verify_chain(
     repository: Repository,
     plan: RestorePlan,
     on_progress: Callable[[int, int], None] = lambda *_sizes: None,
+    on_versions: Callable[[list[Version]], None] = lambda _batch: None,
 ) -> RestorePoint:
     """Read all objects of a plan, and check that they form one consistent history.
 
@@ -47,11 +48,12 @@ def verify_chain(
         repository: The repository.
         plan: What to read.
         on_progress: Called with the number of bytes read, and the total.
+        on_versions: Called with each batch of versions, before the chain is known to be valid.
 
     Raises:
         ObjectError: An object is damaged, or does not continue the history before it.
     """
-    reader = _ChainReader(repository, plan, on_progress)
+    reader = _ChainReader(repository, plan, on_progress, on_versions)
     try:
         summary = verify_backup(reader)
     except ObjectError:
@@ -136,11 +138,16 @@ class _ChainReader:
     has_leases_field = True
 
     def __init__(
-        self, repository: Repository, plan: RestorePlan, on_progress: Callable[[int, int], None]
+        self,
+        repository: Repository,
+        plan: RestorePlan,
+        on_progress: Callable[[int, int], None],
+        on_versions: Callable[[list[Version]], None],
     ) -> None:
         self._repository = repository
         self._plan = plan
         self._on_progress = on_progress
+        self._on_versions = on_versions
         self._total_bytes = plan.base.size + sum(item.size for item in plan.segments)
         self._leases = _LeaseTracker()
         self._hash = blake2b(digest_size=BACKUP_DIGEST_BYTES)
@@ -171,6 +178,7 @@ class _ChainReader:
             for batch in map(check_batch, base.versions()):
                 self._leases.apply(batch)
                 self._on_progress(base.offset, self._total_bytes)
+                self._on_versions(batch)
                 yield batch
         self._finish_object(base.digest)
 
@@ -186,6 +194,7 @@ class _ChainReader:
             for batch in map(check_batch, segment.versions()):
                 if wanted := _between(batch, after, last):
                     self._advance(wanted)
+                    self._on_versions(wanted)
                     yield wanted
                 self._leases.look_ahead(_between(batch, last, item.revision))
             _check_complete(self.header.revision, last)

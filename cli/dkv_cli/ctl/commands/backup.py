@@ -6,6 +6,7 @@ import click
 
 from dkv.backup.encryption import Identity
 from dkv.host.output_files import is_stdout
+from dkv_cli.ctl.commands.backup_inspect import export, list_timelines, log, verify
 from dkv_cli.ctl.commands.backup_run import run
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.output import print_note, print_result, reserve_stdout_for
@@ -21,7 +22,8 @@ def backup() -> None:
     """
 
 
-backup.add_command(run)
+for _command in (run, list_timelines, verify, log, export):
+    backup.add_command(_command)
 
 
 @backup.command()

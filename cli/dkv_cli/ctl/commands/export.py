@@ -6,7 +6,7 @@ import click
 
 from dkv.formatting.text import format_count
 from dkv.host.output_files import open_output
-from dkv.import_export.exporter import write_export
+from dkv.import_export.exporter import ExportResult, write_export
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.output import print_note
 from dkv_cli.parameter_types import BYTES, FILE
@@ -45,6 +45,11 @@ def export_keys(
         ProgressBar() as bar,
     ):
         result = write_export(client, file, prefix, revision, bar)
+    print_export_summary(result)
+
+
+def print_export_summary(result: ExportResult) -> None:
+    """Report on standard error how many keys were exported and skipped."""
     message = f"exported {format_count(result.key_count, 'key')} as of revision {result.revision}"
     if result.leased_count:
         leased_keys = format_count(result.leased_count, "key")

@@ -1,0 +1,211 @@
+"""`dkvctl backup list`, `verify`, `log` and `export`, which read a repository without a cluster."""
+
+import os
+import sys
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import click
+
+from dkv.backup.audit_trail import AuditTrail, ChangeFilter, EventKind
+from dkv.backup.catalog import Timeline
+from dkv.backup.coverage import Span, Status
+from dkv.backup.encryption import Identity
+from dkv.backup.key_export import read_prefix
+from dkv.backup.object_store import open_store
+from dkv.backup.repository import Repository
+from dkv.backup.restore_point import Target, select_timeline
+from dkv.backup.verification import verify_timeline
+from dkv.formatting.json_values import dump_json
+from dkv.formatting.text import format_count
+from dkv.host.output_files import open_output
+from dkv_cli.backup_options import (
+    TIME,
+    URL,
+    check_target,
+    identity_option,
+    target_options,
+    timeline_option,
+    url_argument,
+)
+from dkv_cli.ctl.backup_report import (
+    log_entry_to_json,
+    print_timelines,
+    timeline_to_json,
+    verification_to_json,
+)
+from dkv_cli.ctl.commands.export import print_export_summary
+from dkv_cli.ctl.options import CtlCommand, GlobalOptions
+from dkv_cli.exit_codes import CommandError, Exit
+from dkv_cli.output import print_note, write_raw
+from dkv_cli.parameter_types import BYTES, FILE
+from dkv_cli.progress import ProgressBar
+
+
+def _select_timelines(repository: Repository, abbreviation: str | None) -> list[Timeline]:
+    """Return the named timeline, or else all of them. An empty repository is an error."""
+    with ProgressBar() as bar:
+        bar.show("listing objects")
+        timelines = repository.timelines()
+    if timelines and not abbreviation:
+        return timelines
+    return [select_timeline(timelines, abbreviation, Target())]
+
+
+@click.command(name="list", cls=CtlCommand)
+@url_argument
+@timeline_option
+@click.pass_obj
+def list_timelines(global_options: GlobalOptions, url: str, timeline: str | None) -> None:
+    """Show the times and revisions that the backup at URL can restore.
+
+    Also shows gaps and missing objects. Reads only the names of the objects, so it needs no
+    private key and cannot detect corruption; use `dkvctl backup verify` for that.
+    """
+    timelines = _select_timelines(Repository(open_store(url)), timeline)
+    print_timelines(global_options.output_format, list(map(timeline_to_json, timelines)))
+
+
+@click.command(cls=CtlCommand)
+@url_argument
+@identity_option
+@timeline_option
+@click.pass_obj
+def verify(
+    global_options: GlobalOptions, url: str, identities: Sequence[Identity], timeline: str | None
+) -> None:
+    """Read the whole backup at URL, and check it as a restore would.
+
+    Reports every missing or corrupt object, and what can still be restored. Exits with code 8 if
+    the backup is damaged. A gap that compaction caused is shown, but does not count as damage.
+    """
+    repository = Repository(open_store(url), identities)
+    records = []
+    for selected in _select_timelines(repository, timeline):
+        with ProgressBar() as bar:
+            on_progress = partial(bar.show, f"verifying {selected.cluster.hex()}")
+            records.append(verification_to_json(verify_timeline(repository, selected, on_progress)))
+    print_timelines(global_options.output_format, records)
+    if count := sum(len(record["problems"]) for record in records):
+        raise CommandError(
+            f"the backup has {format_count(count, 'problem')}; put back intact copies of these "
+            "objects, or move the corrupt ones away and restart the agent",
+            Exit.UNHEALTHY,
+        )
+    print_note("all objects are intact")
+
+
+@click.command(cls=CtlCommand)
+@url_argument
+@click.option(
+    "--prefix", type=BYTES, default=b"", metavar="PREFIX", help="Show only keys with this prefix."
+)
+@click.option("--author", metavar="NAME", help="Show only the changes by this client.")
+@click.option(
+    "--event",
+    "events",
+    type=click.Choice(EventKind, case_sensitive=False),
+    multiple=True,
+    help="Show only this kind of change. Can be repeated.",
+)
+@click.option(
+    "--since",
+    "since_ms",
+    type=TIME,
+    help="Start at this time, such as 2026-11-24T09:30:00Z, or 10m for ten minutes ago.",
+)
+@click.option("--until", "until_ms", type=TIME, help="Show no changes after this time.")
+@click.option(
+    "--since-revision",
+    type=click.IntRange(0),
+    metavar="N",
+    help="Start after revision N, for example the last one that an earlier run printed.",
+)
+@click.option("--values", is_flag=True, help="Include the values, which may be secret.")
+@identity_option
+@timeline_option
+def log(
+    url: str, values: bool, identities: Sequence[Identity], timeline: str | None, **filters: Any
+) -> None:
+    """Print who changed which key and when, from the backup at URL.
+
+    Prints JSON lines, oldest first. To undo a series of changes, pass the undo_revision of its
+    first line to `dkvctl backup export --to-revision`.
+
+    A line with the event "gap" or "missing" stands for changes that the backup lacks. After
+    "missing", which means that the backup is damaged, the command exits with code 8.
+    """
+    wanted = ChangeFilter(**filters)
+    if wanted.since_ms and wanted.until_ms and wanted.since_ms > wanted.until_ms:
+        raise click.UsageError("--since is later than --until; swap the two times")
+    repository = Repository(open_store(url), identities)
+    selected = select_timeline(_select_timelines(repository, timeline), None, Target())
+    is_damaged = False
+    # Unless the lines go to a file, they may reach the terminal, where the bar would garble them.
+    is_file = sys.stdout.seekable() and not sys.stdout.isatty()
+    with ProgressBar() as bar:
+        bar.show("reading")
+        trail = AuditTrail(repository, selected, wanted, partial(bar.show, "reading"), bar.note)
+        for entry in trail.read():
+            if not is_file:
+                bar.hide()
+            write_raw(dump_json(log_entry_to_json(entry, values)).encode() + b"\n")
+            if bar.is_shown:  # Someone is watching, and the next match may be minutes away.
+                sys.stdout.buffer.flush()
+            is_damaged |= isinstance(entry, Span) and entry.status is Status.MISSING
+    if is_damaged:
+        sys.stdout.flush()
+        message = "the log is incomplete because the backup is damaged; run `dkvctl backup verify`"
+        raise CommandError(message, Exit.UNHEALTHY)
+
+
+def _url_or_variable(ctx: click.Context, param: click.Parameter, urls: Sequence[str]) -> str:
+    # In click, only a variadic argument can be omitted in front of a required one.
+    variable = os.environ.get("DKV_BACKUP_URL")
+    if not urls and variable:
+        return URL.convert(variable, param, ctx)
+    if len(urls) != 1:
+        raise click.UsageError('expected URL and PREFIX; use "" as PREFIX to export all keys')
+    return urls[0]
+
+
+@click.command(cls=CtlCommand)
+@click.argument("url", type=URL, nargs=-1, metavar="URL", callback=_url_or_variable)
+@click.argument("prefix", type=BYTES)
+@target_options
+@click.option(
+    "--file", type=FILE, default="-", help="Write to this file instead of standard output."
+)
+@click.option("--force", is_flag=True, help="Overwrite the file if it exists.")
+@identity_option
+@timeline_option
+def export(
+    url: str,
+    prefix: bytes,
+    to_time: int | None,
+    to_revision: int | None,
+    file: Path,
+    force: bool,
+    identities: Sequence[Identity],
+    timeline: str | None,
+) -> None:
+    """Export the keys under PREFIX from the backup at URL.
+
+    Writes what `dkvctl export` would have written at the chosen point, so keys attached to a lease
+    are omitted. Use "" as PREFIX for all keys. The keys are held in memory, and nothing is written
+    until the objects have been verified.
+
+    To undo a deletion, pipe the output to `dkvctl import - --if-absent`.
+    """
+    check_target(to_time, to_revision)
+    target = Target(to_time, to_revision)
+    repository = Repository(open_store(url), identities)
+    selected = select_timeline(_select_timelines(repository, timeline), None, target)
+    with open_output(file, replace=force, exists_hint="use --force to overwrite it") as stream:
+        with ProgressBar() as bar:
+            on_progress = partial(bar.show, "reading")
+            state = read_prefix(repository, selected, prefix, target, on_progress, bar.note)
+        result = state.write(stream)
+    print_export_summary(result)
