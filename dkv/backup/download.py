@@ -5,6 +5,7 @@ backup consists of the versions after a given revision.
 """
 
 from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
 from typing import IO, Any, NamedTuple
 
 from msgspec import convert
@@ -21,6 +22,7 @@ from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, MIB
 ProgressCallback = Callable[[int, int, int], None]
 
 _DEFAULT_CHANGES_BYTES = 4 * MIB
+_ABANDON_TIMEOUT_S = 1.0
 
 
 class ClusterChangedError(DkvError):
@@ -73,6 +75,7 @@ class SnapshotDownload:
     def __init__(self, kv: Client) -> None:
         self._kv = kv
         self._first_part = kv.snapshot_part()
+        self._is_finished = not self._first_part["versions"]
         metadata = self._first_part["of"]
         self.header = parse_header(metadata, now_ms())
         self.last_write_wall_ms: int = metadata.get("last_write_wall", 0)
@@ -82,11 +85,24 @@ class SnapshotDownload:
         self, file: IO[bytes], on_progress: ProgressCallback = lambda *_counts: None
     ) -> BackupSummary:
         """Download, verify and write the backup, as described for `download_backup`."""
-        return save_backup(file, self.header, self.versions(on_progress))
+        with closing(self):
+            return save_backup(file, self.header, self.versions(on_progress))
 
     def versions(self, on_progress: ProgressCallback) -> Iterator[list[Version]]:
         """Download the versions in batches, without verifying them."""
-        return fetch_versions(self._kv, self._first_part, on_progress)
+        yield from fetch_versions(self._kv, self._first_part, on_progress)
+        self._is_finished = True
+
+    def close(self) -> None:
+        """End an unfinished download, so that the node stops keeping compacted versions for it."""
+        if self._is_finished:
+            return
+        self._is_finished = True
+        # The node also has a timeout, so a failure only delays the deletion.
+        with suppress(DkvError):
+            self._kv.snapshot_part(
+                revision=self.header.revision, after=INT_MAX - 1, timeout=_ABANDON_TIMEOUT_S
+            )
 
 
 def download_backup(kv: Client, file: IO[bytes], on_progress: ProgressCallback) -> BackupSummary:

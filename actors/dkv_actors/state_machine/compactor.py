@@ -7,14 +7,20 @@ whole time slice (`TURN_WORK_US`) on a busy node.
 
 from dkv.counters import Counters
 from dkv.kv.compaction import compact, is_compaction_due
+from dkv.kv.reads.backup import is_past_last_part
 from dkv.kv.retention import HistoryRetention, RetentionPolicy
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, TURN_WORK_US
+from dkv.limits import SECOND
 from dkv.messages.entries import pack_request
-from dkv.protocol.ops import operation
+from dkv.protocol.ops import Snapshot, operation
 from dkv_actors.state_machine.commit_scheduler import NOMINAL_OPERATION_BYTES, CommitScheduler
 from dkv_actors.state_machine.job_runner import Job, JobRunner
 from dkv_actors.state_machine.snapshot_sender import TRANSFER_TIMEOUT_US
+
+# How long a client may take between two parts of a backup. One that streams the backup to an object
+# store stops reading while it uploads several megabytes, which takes long on a slow link.
+BACKUP_TIMEOUT_US = 60 * SECOND
 
 
 class Compactor:
@@ -34,6 +40,8 @@ class Compactor:
         self._retention = HistoryRetention(policy)
         self._updates_per_step = updates_per_step
         self._paused_until_us = 0
+        # A running backup is identified by its connection and its revision.
+        self._backup_deadlines_us: dict[tuple[bytes, int], int] = {}
 
     def compaction_requests(self, is_full: bool) -> tuple[bytes, ...]:
         """Return the requests for the leader to propose: one `compact` if it is due, or none.
@@ -61,11 +69,34 @@ class Compactor:
         return (pack_request(author="", session=0, first=0, lowest=0, ops=(op,)),)
 
     def pause(self) -> None:
-        """Suspend deletions for a while, because a backup or snapshot is being read.
+        """Suspend deletions for a while, because a snapshot is being sent to another member.
 
         Deleting versions during the transfer would make its final checksums mismatch.
         """
         self._paused_until_us = self._runner.now_us + TRANSFER_TIMEOUT_US
+
+    def track_backup(self, client: bytes, op: Snapshot) -> None:
+        """Suspend deletions from the first part of a full backup until it ends or times out.
+
+        Args:
+            client: The id of the connection.
+            op: The request that is about to be served.
+        """
+        if op.since is not None:
+            return  # An agent never stops polling for changes, so nothing would ever be deleted.
+        now_us = self._runner.now_us
+        backup = (client, op.revision or self._runner.state.revision)
+        deadlines = {
+            other: deadline_us
+            for other, deadline_us in self._backup_deadlines_us.items()
+            if other != backup and deadline_us > now_us
+        }
+        if not is_past_last_part(self._runner.state, op):
+            deadlines[backup] = now_us + BACKUP_TIMEOUT_US
+        self._backup_deadlines_us = deadlines
+
+    def _pause_end_us(self) -> int:
+        return max([self._paused_until_us, *self._backup_deadlines_us.values()])
 
     def start_if_due(self) -> None:
         """Start the background job if it has work to do and is not running."""
@@ -79,8 +110,10 @@ class Compactor:
         last_applied_index = state.applied_index
         while True:
             # `has_capacity` is false while too many changes wait to be committed to disk.
-            while runner.now_us < self._paused_until_us or not self._commits.has_capacity:
-                yield max(self._paused_until_us, runner.now_us + TURN_WORK_US)
+            while runner.now_us < self._pause_end_us() or not self._commits.has_capacity:
+                # A backup usually ends long before its deadline, so check again earlier.
+                wake_us = min(self._pause_end_us(), runner.now_us + TRANSFER_TIMEOUT_US)
+                yield max(wake_us, runner.now_us + TURN_WORK_US)
             deleted_count = next(steps, None)
             if deleted_count is None:
                 return

@@ -92,17 +92,17 @@ class ReadQueue:
 
     Args:
         runner: Provides the state and runs the jobs.
-        pause_compaction: Called for every part of a backup (`Snapshot`) that is read, so that the
-            history which the backup needs is kept.
+        track_backup: Called with the connection and the request for every part of a backup, so
+            that the history which the backup needs is kept.
 
     Attributes:
         queues: The non-empty queues.
     """
 
-    def __init__(self, runner: JobRunner, pause_compaction: Callable[[], None]) -> None:
+    def __init__(self, runner: JobRunner, track_backup: Callable[[bytes, Snapshot], None]) -> None:
         self._runner = runner
         self._backpressure = Backpressure()
-        self._pause_compaction = pause_compaction
+        self._track_backup = track_backup
         self.queues: defaultdict[_QueueId, deque[_PendingRead]] = defaultdict(deque)
         # The queues that `serve` examines, in round-robin order. The queues of congested
         # connections are left out until their backpressure is lifted, or until the next sweep.
@@ -249,8 +249,8 @@ class ReadQueue:
             if read.read_index > applied_index or self._is_paused(queue_id):
                 self._active[queue_id] = queue
                 return
-            if isinstance(read.ops[0], Snapshot) and read.ops[0].since is None:
-                self._pause_compaction()
+            if isinstance(read.ops[0], Snapshot):
+                self._track_backup(queue_id.client, read.ops[0])
             steps = execute_read(state, read.ops[0], read.caller)
             try:
                 next(steps)

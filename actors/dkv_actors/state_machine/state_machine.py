@@ -99,7 +99,7 @@ class StateMachine:
         self._quota = Quota(policy.quota)
         # `compaction_drops` is how many batches of old key versions one step deletes.
         self._compactor = Compactor(runner, commits, counters, policy, sizes.compaction_drops)
-        self._reads = ReadQueue(runner, self._compactor.pause)
+        self._reads = ReadQueue(runner, self._compactor.track_backup)
         self._watches = Watches(runner)
         self._sender = SnapshotSender(sizes.chunk_bytes)
         # `staged_bytes` is how much of an incoming snapshot is received between two commits.

@@ -147,6 +147,13 @@ def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
     return _pack_part(state, versions, metadata)
 
 
+def is_past_last_part(state: State, op: ops.Snapshot) -> bool:
+    """Return whether a request gets the empty part that ends a full backup."""
+    after_id = op.after if op.revision else 0
+    last_id = last_id_in(min(op.revision or state.revision, state.revision))
+    return after_id >= last_id or not state.store.scan(after_id, 1, last_id)
+
+
 def _read_changes(state: State, op: ops.Snapshot, since: int) -> bytes:
     last_id = last_id_in(op.revision or state.revision)
     after_id = max(last_id_in(since), op.after)

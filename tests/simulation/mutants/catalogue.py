@@ -39,6 +39,7 @@ from dkv_actors.state_machine.commit_scheduler import CommitScheduler
 from dkv_actors.state_machine.entry_queue import EntryQueue
 from dkv_actors.storage import start_checks
 from tests.simulation.mutants import Edit, Mutant
+from tests.simulation.mutants.backup import BACKUP
 from tests.simulation.mutants.data_model import DATA_MODEL, EXPIRY_FORGOTTEN
 from tests.simulation.mutants.failover import FAILOVER
 from tests.simulation.mutants.health import HEALTH
@@ -984,6 +985,7 @@ CATALOGUE = (
     *JOINING,
     *SPACE,
     *RECIPES,
+    *BACKUP,
 )
 
 BY_NAME = {mutant.name: mutant for mutant in CATALOGUE}

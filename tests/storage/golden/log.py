@@ -83,6 +83,7 @@ def generate_records() -> list[dict[str, Any]]:
     _revoke_certificates(log)
     _add_users(log)
     _queue_for_lock(log)
+    _write_several_revisions(log)
     _use_roles(log)
     return log.records
 
@@ -487,6 +488,7 @@ def _add_users(log: _LogBuilder) -> None:
         _request_from(ADMIN, (*add[:2], "reader"), (*add[:2], "x")),
         put,
     )
+    log.write("a user cannot have the backup role", _request_from(ADMIN, (*add[:2], "backup")))
     log.write("a user is removed", _request_from(ADMIN, add[:2], add[:2]))
 
 
@@ -495,6 +497,19 @@ def _queue_for_lock(log: _LogBuilder) -> None:
         put = ("put", b"lock/%x" % lease, b"", None, lease)
         body = pack(((), (("grant", lease, 9_000), put, ("lock_queue", b"lock")), ()))
         log.write("a contender finds its predecessor", _request_from(ADMIN, ("txn", body)))
+
+
+def _write_several_revisions(log: _LogBuilder) -> None:
+    lease = 2**63 - 1
+    log.write("a lease id of 63 bits", _request_from(ADMIN, ("grant", lease, 9_000)))
+    puts = [("put", b"seed/%d" % number, b"", None, lease) for number in range(65)]
+    log.write("keys to copy", _request_from(ADMIN, *puts))
+    copies = [
+        _request_from(ADMIN, ("copy", b"seed/", b"many/%d/" % number)) for number in range(64)
+    ]
+    log.write("more keys than fit into a revision", *copies)
+    body = pack(((), (("delete_range", b"many/", b"many0"), _put(b"with the deletion")), ()))
+    log.write("one write takes two revisions", _request_from(ADMIN, ("txn", body)))
 
 
 def _revoke_certificates(log: _LogBuilder) -> None:

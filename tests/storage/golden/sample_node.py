@@ -95,7 +95,9 @@ def _write_leases_and_txns(cluster: Cluster) -> list[dict[str, Any]]:
         _versions, token, *_ = expect_ok(connection.request("history", key=b"key/3", limit=1))
         session_txn = txn(("add", b"sum", -2), ("list", b"key/", b"", 7), ("delete", b"key/7"))
         first = exchange(connection, session_txn, open_session(connection))
-        _succeeded, (_sum, (_items, _count, list_token), _deleted) = from_json(first["result"])
+        _succeeded, (_sum, (_items, _count, list_token, *_), _deleted), *_ = from_json(
+            first["result"]
+        )
         # The watch must come after the last write. A node caches the events that it has read for
         # a watch, and later responses stop at the end of that cache.
         _events, cursor, *_ = expect_ok(
@@ -119,6 +121,9 @@ def _write_access_rules(cluster: Cluster) -> dict[str, Any]:
         ("access_remove", "former"),
         ("access_revoke", "thief", 7, 2**45, b"t" * 32),
         ("access_user", "pg", "writer", "hash"),
+        ("access_role_add", "app"),
+        ("access_role_grant", "app", b"app/", b"app0", True),
+        ("access_assign", "pg", "app"),
         # Deny all keys to principals that have no grants.
         ("access_require", True),
     )

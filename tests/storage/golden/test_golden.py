@@ -214,6 +214,6 @@ def test_message_fields_keep_their_positions(release: Path) -> None:
 def test_the_golden_files_exist() -> None:
     """If the files were missing, the parametrized tests would silently not run."""
     names = {path.parent.name for path in RELEASES.glob("*/backup.dkv")}
-    assert names >= {"0.1", "0.2", "0.3", "0.4"}
+    assert names >= {"0.1", "0.2", "0.3", "0.4", "0.5"}
     logs = {path.parent.name for path in RELEASES.glob("*/log.jsonl")}
     assert logs == names - {"0.1", "0.2", "0.3"}

@@ -100,6 +100,7 @@ def sample_messages() -> Iterator[tuple[str, Any]]:
         "a full list with its total": ("list", *[None] * 8, True, True),
         "a watch with a cursor": ("watch", b"a", b"a\0", None, _CURSOR, 4_000),
         "a watch with a credit": ("watch", b"a", b"a\0", None, _CURSOR, 4_000, *[None] * 5, 65_536),
+        "an incremental backup": ("snapshot", *[None] * 4, bytes(range(16)), None, 7, "0f" * 8),
     }.items():
         yield name, (PROTOCOL_VERSION, 1, 0, 0, 0, 5_000, (op,))
 

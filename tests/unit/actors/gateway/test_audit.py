@@ -76,3 +76,14 @@ def test_flood_of_denials_does_not_hide_other_principals() -> None:
         principals = [line.message.split()[0] for line in harness.log_lines]
         assert principals == ["web"] * MAX_DENIED_LINES_PER_S + ["attacker"]
         harness.wait(SECOND)
+
+
+def test_each_backup_agent_is_logged_once_per_hour() -> None:
+    harness = create_secure_gateway()
+    harness.present("agent", "backup", "a")
+    for _ in range(2):
+        harness.log_lines.clear()
+        for user in "arar":
+            harness.send(operation("snapshot", since=7), user=user, client=user.encode())
+        assert [line.message.split()[0] for line in harness.log_lines] == ["agent", "root"]
+        harness.wait(3_600 * SECOND)

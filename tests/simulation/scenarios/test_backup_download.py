@@ -1,0 +1,285 @@
+"""Full and incremental backups, downloaded by the real client code from a simulated cluster."""
+
+import io
+from collections.abc import Callable
+from random import Random
+from typing import Any, cast
+from unittest.mock import patch
+
+import pytest
+
+from dkv.backup.download import (
+    ClusterChangedError,
+    RolledBackError,
+    SnapshotDownload,
+    fetch_changes,
+    fetch_head,
+)
+from dkv.backup.file_format import BackupReader
+from dkv.client import Client, SnapshotPart
+from dkv.errors import Compacted, Misconfigured, RequestError, parse_error
+from dkv.kv.retention import RetentionPolicy
+from dkv.kv.version import Version
+from dkv.limits import MS, SECOND
+from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
+from dkv_actors.state_machine.compactor import BACKUP_TIMEOUT_US
+from tests.simulation.scenarios.backups import restore_node, take_backup
+from tests.support.requests import txn
+from tests.support.simulator.plans import update_plan
+from tests.support.simulator.world import World
+
+KEY_COUNT = 8
+# With two versions per part, even small backups have many parts, which end inside revisions.
+with_tiny_parts = patch("tests.support.stores.state_store._MAX_VERSIONS_PER_SCAN", 2)
+
+
+class _SimulatedClient:
+    def __init__(self, world: World, choose_node: Callable[[], str]) -> None:
+        self._world = world
+        self._choose_node = choose_node
+
+    def snapshot_part(
+        self, consistency: str = "linearizable", timeout: float = 2, **fields: Any
+    ) -> SnapshotPart:
+        fields["serializable"] = consistency == "serializable"
+        header = {"ttl_ms": int(timeout * 1_000)}
+        outcome = self._world.call(self._choose_node(), "snapshot", header, **fields)
+        if outcome.error:
+            raise parse_error(outcome.error)
+        versions, next_id, metadata = outcome.result
+        return SnapshotPart(versions=versions, next=next_id, of=metadata)
+
+
+def connect(world: World, choose_node: Callable[[], str] = lambda: "n1") -> Client:
+    """Return a client that calls `choose_node` before each request."""
+    return cast(Client, _SimulatedClient(world, choose_node))
+
+
+def single_node(seed: int = 1, **plan: Any) -> World:
+    world = World(seed=seed, names=["n1"])
+    world.nodes["n1"].plan = update_plan(world.nodes["n1"].plan, **plan)
+    world.serve()
+    return world
+
+
+def is_purged(world: World) -> bool:
+    state = world.nodes["n1"].state
+    return bool(state.purged_id == state.compacted_id > 0)
+
+
+class _Workload:
+    """Writes, compacts and injects faults, and records what each revision changed."""
+
+    def __init__(self, world: World, rng: Random) -> None:
+        self._world = world
+        self._rng = rng
+        self._live_keys: set[bytes] = set()
+        self.changes: list[tuple[int, bytes, bytes | None]] = []
+
+    def step(self) -> str:
+        """Do something at random, and return a random node."""
+        world = self._world
+        action = self._rng.choice(["write"] * 6 + ["nothing"] * 4 + ["restart", "compact"])
+        if action == "write":
+            self.write()
+        elif action == "compact":
+            assert world.call("n1", "compact", keep=self._rng.randrange(5)).ok
+            world.run(self._rng.randrange(20 * MS))
+        elif action == "restart":
+            world.restart(self._rng.choice([str(world.leader()), *world.names]))
+            world.run_until(world.is_serving)
+        return self._rng.choice(world.names)
+
+    def write(self) -> None:
+        values: dict[bytes, bytes | None] = {}
+        for key in self._rng.sample([b"a", b"b", b"c", b"d"], 3):
+            is_deleted = key in self._live_keys and self._rng.random() < 0.3
+            value = self._rng.randbytes(4)
+            values[key] = None if is_deleted else value
+        ops = [("put", key, value) if value else ("delete", key) for key, value in values.items()]
+        [outcome] = self._world.call_many("n1", txn(*ops))
+        assert outcome.ok
+        self.changes += [(outcome.revision, *item) for item in values.items()]
+        self._live_keys -= values.keys()
+        self._live_keys |= {key for key, value in values.items() if value}
+
+
+def download_base(kv: Client) -> tuple[int, list[Version]]:
+    file = io.BytesIO()
+    revision = SnapshotDownload(kv).save(file).header.revision
+    file.seek(0)
+    return revision, [version for part in BackupReader(file, "").versions() for version in part]
+
+
+@with_tiny_parts
+def base_and_changes_equal_the_store(seed: int) -> None:
+    world = World(seed=seed)
+    world.serve()
+    rng = Random(seed)
+    workload = _Workload(world, rng)
+    kv = connect(world, workload.step)
+    cluster = fetch_head(kv).cluster
+    revision, versions = download_base(connect(world))
+    for _ in range(20):
+        workload.write()
+        try:
+            changes = fetch_changes(kv, revision, cluster=cluster, max_bytes=rng.choice([1, 10**7]))
+        except Compacted:
+            assert fetch_head(kv).compacted > revision + 1, "nothing was compacted"
+            revision, versions = download_base(connect(world))
+            continue
+        expected = [row for row in workload.changes if revision < row[0] <= changes.revision]
+        actual = [(version.revision, version.key, version.value) for version in changes.versions]
+        is_complete = bool(actual) and sorted(actual) == sorted(expected)
+        assert is_complete, "the changes differ from the writes"
+        revision = changes.revision
+        versions += changes.versions
+    if fetch_head(connect(world)).compacted <= revision + 1:
+        versions += fetch_changes(connect(world), revision, cluster=cluster).versions
+        for key, value in {version.key: version.value for version in versions}.items():
+            outcome = world.get("n1", key)
+            assert (outcome.item.value if outcome.result else None) == value
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_base_and_changes_equal_the_store_under_faults(seed: int) -> None:
+    base_and_changes_equal_the_store(seed)
+
+
+def partitioned_leader_fails_the_poll(seed: int) -> None:
+    world = World(seed=seed)
+    leader = world.serve()
+    kv = connect(world, lambda: leader)
+    head = fetch_head(kv)
+    world.partition(leader)
+    try:
+        fetch_changes(kv, head.revision, cluster=head.cluster)
+    except RequestError:
+        return
+    raise AssertionError("a partitioned node claimed that the backup is up to date")
+
+
+def test_partitioned_leader_does_not_confirm_that_the_backup_is_current() -> None:
+    partitioned_leader_fails_the_poll(1)
+
+
+def large_write_is_not_split(seed: int) -> None:
+    world = single_node(seed)
+    world.call_many("n1", *[("put", b"seed/%d" % number, b"") for number in range(700)])
+    for number in range(6):
+        assert world.call("n1", "copy", prefix=b"seed/", to=b"k/%d/" % number).ok
+    head = fetch_head(connect(world))
+    world.call_many("n1", txn(("delete_range", b"k/", b"k0")))
+    world.run(SECOND)
+    world.put("n1", b"later", b"")
+    changes = fetch_changes(connect(world), head.revision, cluster=head.cluster, max_bytes=1)
+    assert (changes.revision, len(changes.versions)) == (head.revision + 2, 4_200)
+    assert not changes.is_caught_up
+
+
+def test_changes_do_not_end_inside_a_write_of_several_revisions() -> None:
+    large_write_is_not_split(1)
+
+
+def polling_does_not_prevent_purging(seed: int) -> None:
+    world = single_node(seed)
+    for _ in range(8):
+        world.put("n1", b"k", b"v")
+    head = fetch_head(connect(world))
+    fetch_changes(connect(world), head.revision, cluster=head.cluster)
+    world.call("n1", "compact")
+    world.run(SECOND)
+    assert is_purged(world), "polling for changes keeps compacted versions"
+
+
+def test_polling_for_changes_does_not_prevent_purging() -> None:
+    polling_does_not_prevent_purging(1)
+
+
+@with_tiny_parts
+def slow_backup_survives_auto_compaction(seed: int) -> None:
+    world = single_node(seed, policy=RetentionPolicy(keep_revisions=2, keep_age_ms=0))
+
+    def overwrite_keys() -> None:
+        world.call_many("n1", *[("put", b"%d" % number, b"v") for number in range(KEY_COUNT)])
+
+    def upload_slowly(*_counts: int) -> None:
+        overwrite_keys()
+        world.run(20 * SECOND)
+
+    overwrite_keys()
+    assert SnapshotDownload(connect(world)).save(io.BytesIO(), upload_slowly).keys == KEY_COUNT
+    world.run_until(lambda: is_purged(world), BACKUP_TIMEOUT_US // 6)
+
+
+def test_slow_full_backup_survives_auto_compaction() -> None:
+    slow_backup_survives_auto_compaction(1)
+
+
+@pytest.mark.parametrize("is_closed", [True, False])
+def test_purging_resumes_when_a_backup_is_closed_or_times_out(is_closed: bool) -> None:
+    world = single_node()
+    world.call_many("n1", *[("put", b"k", b"v")] * 3)
+    download = SnapshotDownload(connect(world))
+    world.call("n1", "compact")
+    if is_closed:
+        download.close()
+    world.run(BACKUP_TIMEOUT_US // 6)
+    assert is_purged(world) == is_closed
+    world.run_until(lambda: is_purged(world), BACKUP_TIMEOUT_US)
+
+
+def test_changes_need_all_members_to_be_upgraded() -> None:
+    world = World(seed=1)
+    world.install("n3", Release(FEATURE_LEVEL_3, "0.4.0"))
+    world.serve()
+    with pytest.raises(Misconfigured, match="upgrade all members"):
+        fetch_head(connect(world))
+    assert download_base(connect(world)) == (0, [])
+    world.reinstall("n3", CURRENT_RELEASE)
+    world.run(10 * SECOND)
+    assert fetch_head(connect(world)).revision == 0
+
+
+def test_changes_continue_after_the_revisions_that_a_restore_skipped() -> None:
+    world = single_node()
+    kv = connect(world)
+    world.put("n1", b"old", b"v")
+    old = fetch_head(kv)
+    restore_node(world, "n1", take_backup(world, lambda _part: "n1"))
+    world.reset_history()
+    world.serve()
+    with pytest.raises(ClusterChangedError):
+        fetch_changes(kv, old.revision, cluster=old.cluster)
+    new = fetch_head(kv)
+    with pytest.raises(Compacted):
+        fetch_changes(kv, old.revision + 1, cluster=new.cluster)
+    world.put("n1", b"new", b"v")
+    [version] = fetch_changes(kv, new.revision, cluster=new.cluster).versions
+    assert (version.key, version.revision) == (b"new", new.revision + 1)
+
+
+def test_rolled_back_history_is_detected() -> None:
+    world = single_node()
+    kv = connect(world)
+    world.put("n1", b"k", b"v")
+    base = SnapshotDownload(kv)
+    cluster = base.header.cluster
+    assert fetch_changes(kv, 1, cluster=cluster, since_wall_ms=base.last_write_wall_ms).is_caught_up
+    with pytest.raises(RolledBackError):
+        fetch_changes(kv, 1, cluster=cluster, since_wall_ms=base.last_write_wall_ms - 1)
+    with pytest.raises(RolledBackError):
+        fetch_changes(kv, 2, cluster=cluster)
+
+
+def test_changes_include_only_used_leases_and_changed_access_rules() -> None:
+    world = single_node()
+    kv = connect(world)
+    head = fetch_head(kv)
+    world.call_many("n1", ("grant", 1, 9_000), ("grant", 2, 8_000), ("put", b"k", b"", None, 2))
+    changes = fetch_changes(kv, 0, cluster=head.cluster, access_tag=head.access_tag)
+    assert [(record.lease, record.ttl_ms) for record in changes.leases] == [(2, 8_000)]
+    assert changes.head.access is None
+    world.call("n1", "access_require", on=True)
+    changes = fetch_changes(kv, 1, cluster=head.cluster, access_tag=head.access_tag)
+    assert changes.head.access == SnapshotDownload(kv).header.access != b""

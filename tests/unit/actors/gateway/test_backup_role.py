@@ -1,0 +1,55 @@
+"""The backup role can take backups and view the cluster's status, and nothing else."""
+
+import io
+
+import pytest
+
+from dkv.backup.download import SnapshotDownload, fetch_changes, fetch_head
+from dkv.errors import Denied, Invalid
+from dkv.protocol.ops import OPERATIONS
+from dkv.testing import MemoryCluster
+from tests.support.gateway_harness import GatewayHarness
+from tests.system.conformance.vectors import sample_messages
+
+
+def permitted_operations(role: str, **header: int) -> set[str]:
+    """Send an example of every operation, and return those that the gateway does not deny."""
+    messages = dict(sample_messages())
+    permitted = set()
+    for name in OPERATIONS.keys() - {"present"}:
+        harness = GatewayHarness(secure=True)
+        harness.present("agent", role, "key")
+        harness.send(*messages[name][-1], user="key", client=b"c1", **header)
+        if harness.codes() != ["denied"] or harness.actor_messages:
+            permitted.add(name)
+    return permitted
+
+
+def test_backup_role_permits_only_snapshots_and_status() -> None:
+    assert permitted_operations("backup") == {"snapshot", "members", "member_list", "status"}
+    assert permitted_operations("backup", session=1, first=1, lowest=1) == set()
+
+
+@pytest.mark.parametrize("role", ["reader", "writer"])
+def test_readers_and_writers_cannot_take_snapshots(role: str) -> None:
+    assert "snapshot" not in permitted_operations(role)
+
+
+def test_backup_role_ignores_grants_but_can_be_revoked() -> None:
+    with MemoryCluster() as cluster:
+        admin = cluster.client()
+        admin.put("secret", "v")
+        admin.execute("access_require", on=True)
+        admin.execute("access_grant", name="agent", prefix=b"other/")
+        agent = cluster.client(name="agent", role="backup")
+        summary = SnapshotDownload(agent).save(io.BytesIO())
+        assert summary.keys == 1
+        assert len(fetch_changes(agent, 0, cluster=summary.header.cluster).versions) == 1
+        cluster.revoke("agent")
+        with pytest.raises(Denied, match="revoked"):
+            fetch_head(agent)
+
+
+def test_etcd_user_cannot_have_the_backup_role() -> None:
+    with MemoryCluster() as cluster, pytest.raises(Invalid, match="admin, writer or reader"):
+        cluster.client().access_user("agent", "backup")
