@@ -8,7 +8,7 @@ change none of the agent's state: `step` applies their results.
 import logging
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future, wait
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from threading import Event
@@ -260,14 +260,17 @@ class BackupAgent:
     def _start_base(self, shipper: Shipper) -> None:
         position = shipper.position
         download = SnapshotDownload(self._kv)
-        header = download.header
-        if header.cluster == position.tip.cluster:
-            shipper.ship_access(header.access, download.access_tag, header.index)
-        # A base that appeared before the segments leading up to it would look like damage.
-        shipper.ship()
-        if shipper.position is not position:
-            return  # There has just been a gap, so this snapshot would not reach the tip.
-        future = self._executor.submit(self._upload_base, download)
+        with ExitStack() as cleanup:
+            cleanup.callback(download.close)
+            header = download.header
+            if header.cluster == position.tip.cluster:
+                shipper.ship_access(header.access, download.access_tag, header.index)
+            # A base that appeared before the segments leading up to it would look like damage.
+            shipper.ship()
+            if shipper.position is not position:
+                return  # There has just been a gap, so this snapshot would not reach the tip.
+            future = self._executor.submit(self._upload_base, download)
+            cleanup.pop_all()  # The upload closes the download from now on.
         finish = partial(self._finish_base, position, position.bytes_since_base)
         self._job = _Job(self._bases, future, finish)
 
@@ -285,7 +288,7 @@ class BackupAgent:
             access_tag=download.access_tag,
             recipients_tag=self._uploader.recipients_tag,
         )
-        with self._show_progress() as show:
+        with closing(download), self._show_progress() as show:
 
             def on_progress(*counts: int) -> None:
                 if self._is_stopping:
