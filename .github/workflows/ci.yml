@@ -45,6 +45,11 @@ jobs:
       - uses: azure/setup-helm@v5
         with:
           version: v4.2.0
+      # .ci/run installs SeaweedFS with micromamba.
+      - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - run: .ci/run
         env:
           PYTHON: /usr/local/bin/python3 # make would otherwise use Debian's Python

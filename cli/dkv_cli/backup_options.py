@@ -23,7 +23,7 @@ class BackupUrl(click.ParamType[str]):
     name = "url"
 
     def convert(self, value: Any, param: Any, ctx: Any) -> str:
-        """Return the URL of a bucket in its canonical form, or else a path."""
+        """Return the URL of a bucket, or else a path."""
         try:
             location = parse_url(str(value))
         except Misconfigured as error:
@@ -31,7 +31,7 @@ class BackupUrl(click.ParamType[str]):
         if "://" not in str(value):
             FILE_OR_DIRECTORY.convert(value, param, ctx)
             return str(value)
-        return IDENTIFIER.convert(location, param, ctx)
+        return IDENTIFIER.convert(location if isinstance(location, Path) else value, param, ctx)
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> Any:
         """Complete local paths."""

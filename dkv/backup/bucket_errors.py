@@ -17,7 +17,7 @@ from dkv.backup.object_store import (
 from dkv.formatting.text import escape
 from dkv.redaction import redact
 
-CREDENTIAL_VARIABLES = {
+_CREDENTIAL_VARIABLES = {
     "s3": "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
     "gs": "GOOGLE_APPLICATION_CREDENTIALS",
     "az": "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY",
@@ -46,7 +46,7 @@ def to_storage_error(error: Exception, action: str, location: BucketUrl, name: s
     text = str(error)
     url = f"{location}/{name}".removesuffix("/")
     failed = f"cannot {action} {url}"
-    variables = CREDENTIAL_VARIABLES[location.scheme]
+    variables = _CREDENTIAL_VARIABLES[location.scheme]
     status = _find(r"status code: (\d{3})", text)
     code = _find(r"(?:<Code>|\(code: )([\w.]{1,64})", text)
     reason = code or (f"HTTP status {status}" if status else summarize_error(error))
@@ -61,7 +61,8 @@ def to_storage_error(error: Exception, action: str, location: BucketUrl, name: s
         failure = StorageFullError(f"{failed}: {reason}; raise the quota or keep fewer backups")
     elif status in ("401", "403") or code in ("AccessDenied", "ExpiredToken", "InvalidToken"):
         failure = StorageDeniedError(
-            f"{failed}: access denied ({reason}); check {variables}, and the bucket's permissions"
+            f"{failed}: access denied ({reason}); check {variables}, and the bucket's name and "
+            "permissions"
         )
     elif code == "AuthorizationHeaderMalformed" or "incorrectly configured region" in text:
         failure = StorageError(f"{failed}: the bucket is in another region; set AWS_REGION")

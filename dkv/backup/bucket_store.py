@@ -4,17 +4,17 @@ obstore speaks the protocols, and finds the credentials in each cloud's usual en
 or at its metadata service.
 """
 
-import os
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
-from functools import cached_property, partial
+from functools import cache, partial
 from itertools import chain, islice
 from typing import IO, TYPE_CHECKING
 
 import obstore.store
 from obstore.exceptions import AlreadyExistsError, BaseError
 
+from dkv.backup.bucket_environment import has_http_endpoint, prepare_environment
 from dkv.backup.bucket_errors import summarize_error, to_storage_error
 from dkv.backup.object_store import BucketUrl, StoredObject
 from dkv.backup.streams import CHUNK_BYTES, Feeder, reader_from, writer_to
@@ -29,13 +29,7 @@ PART_BYTES = 8 * 2**20
 _CONCURRENT_PARTS = 2
 _NAMES_PER_REQUEST = 1_000
 _RESPONSE_TIMEOUT_S = 15
-# The server is silent until it has received a whole part. This allows for 55 KiB/s.
-_LARGE_UPLOAD_TIMEOUT_S = 300
-_ENDPOINT_VARIABLES = {
-    "s3": ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"),
-    "gs": ("GOOGLE_BASE_URL",),
-    "az": ("AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT"),
-}
+_RETRIES = 5
 # obstore reports some failures with built-in exceptions.
 _OBSTORE_ERRORS = (BaseError, OSError, ValueError, NotImplementedError)
 
@@ -55,12 +49,10 @@ class BucketStore:
         self.url = str(location)
         self._location = location
         self._root = f"{location.path}/" if location.path else ""
-        self._client = _create_client(location, timeout_s, retries=3)
-
-    @cached_property
-    def _large_upload_client(self) -> "obstore.store.ObjectStore":
-        # One failed part fails the whole upload, so it deserves more attempts.
-        return _create_client(self._location, _LARGE_UPLOAD_TIMEOUT_S, retries=8)
+        self._timeout_s = timeout_s
+        prepare_environment(location.scheme)
+        self._client_with_timeout = cache(partial(_create_client, location))
+        self._client = self._client_with_timeout(timeout_s)
 
     def list(self, prefix: str = "") -> Iterator[StoredObject]:
         """Yield the objects whose names start with `prefix`."""
@@ -113,7 +105,10 @@ class BucketStore:
     def _upload(self, name: str, chunks: Iterator[bytes]) -> None:
         path = self._root + name
         head = b"".join(islice(chunks, PART_BYTES // CHUNK_BYTES))
-        client = self._client if len(head) <= CHUNK_BYTES else self._large_upload_client
+        # The server is silent until it has received a whole request, so the timeout applies per
+        # MiB. Rounding up to a power of two keeps the number of clients small.
+        mebibytes = 2 ** (len(head) // 2**20).bit_length()
+        client = self._client_with_timeout(self._timeout_s * mebibytes)
         with self._storage_errors("write", name):
             if len(head) < PART_BYTES:
                 client.put(path, head, use_multipart=False)
@@ -150,13 +145,10 @@ class BucketStore:
             raise to_storage_error(error, action, self._location, name) from None
 
 
-def _create_client(
-    location: BucketUrl, timeout_s: float, retries: int
-) -> "obstore.store.ObjectStore":
-    endpoints = (os.environ.get(name, "") for name in _ENDPOINT_VARIABLES[location.scheme])
+def _create_client(location: BucketUrl, timeout_s: float) -> "obstore.store.ObjectStore":
     # By default obstore retries for three minutes, during which callers could report nothing.
     retry_config: RetryConfig = {
-        "max_retries": retries,
+        "max_retries": _RETRIES,
         "retry_timeout": timedelta(seconds=timeout_s),
         "backoff": {"max_backoff": timedelta(seconds=2)},
     }
@@ -164,7 +156,7 @@ def _create_client(
         return obstore.store.from_url(
             f"{location.scheme}://{location.bucket}",
             client_options={
-                "allow_http": any(url.startswith("http://") for url in endpoints),
+                "allow_http": has_http_endpoint(location.scheme),
                 "read_timeout": timedelta(seconds=timeout_s),
                 "timeout": timedelta(days=1),  # This limit includes the whole of a download.
             },

@@ -34,7 +34,8 @@ class DirectoryStore:
     def __init__(self, root: Path) -> None:
         self.url = str(root)
         self._root = root
-        self._cleaned_directories: set[Path] = set()
+        # The root may be shared with other programs, so its temporary files are left alone.
+        self._directories_to_skip = {root}
 
     def list(self, prefix: str = "") -> Iterator[StoredObject]:
         """Yield the complete files whose names start with `prefix`."""
@@ -114,9 +115,9 @@ class DirectoryStore:
     def _prepare(self, directory: Path) -> None:
         create_private_directory(directory)
         # Scanning for every write would be slow. Once is enough, as a killed writer is restarted.
-        if directory not in self._cleaned_directories:
+        if directory not in self._directories_to_skip:
             remove_abandoned_temp_files(str(directory), lambda _name: True)
-            self._cleaned_directories.add(directory)
+            self._directories_to_skip.add(directory)
 
 
 @contextmanager

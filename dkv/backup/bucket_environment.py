@@ -1,0 +1,59 @@
+"""Prepare the environment variables from which obstore reads endpoints and credentials.
+
+obstore takes them literally, and panics on an empty endpoint or a key that ends with a newline.
+Both are common: Compose passes unset variables as empty, and `echo` adds a newline to a Secret.
+"""
+
+import os
+import re
+
+from dkv.errors import Misconfigured
+
+_PREFIXES = {"s3": "AWS_", "gs": "GOOGLE_", "az": "AZURE_"}
+_ENDPOINT_VARIABLES = {
+    "s3": ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"),
+    "gs": ("GOOGLE_BASE_URL",),
+    "az": ("AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT"),
+}
+_ENDPOINT = r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:(?P<port>\d{1,5}))?(/[\w./~%-]*)?"
+# These values become part of a host name or of an HTTP header.
+_VALUE_PATTERNS = {
+    "AWS_REGION": r"[\w.-]+",
+    "AWS_DEFAULT_REGION": r"[\w.-]+",
+    "AWS_ACCESS_KEY_ID": r"[ -~]+",
+    "AWS_SESSION_TOKEN": r"[ -~]+",
+    "AZURE_STORAGE_ACCOUNT_NAME": r"[\w.-]+",
+}
+
+
+def prepare_environment(scheme: str) -> None:
+    """Strip white space from a cloud's variables in this process, and unset the empty ones.
+
+    Args:
+        scheme: "s3", "gs" or "az".
+
+    Raises:
+        Misconfigured: A value is invalid. The message does not contain it.
+    """
+    for name in [name for name in os.environ if name.startswith(_PREFIXES[scheme])]:
+        value = os.environ[name].strip()
+        if not value:
+            del os.environ[name]
+            continue
+        if value != os.environ[name]:
+            os.environ[name] = value
+        if name in _ENDPOINT_VARIABLES[scheme] and not _is_valid_endpoint(value):
+            raise Misconfigured(f"{name} is invalid; use the form https://HOST or http://HOST:PORT")
+        if name in _VALUE_PATTERNS and not re.fullmatch(_VALUE_PATTERNS[name], value, re.ASCII):
+            raise Misconfigured(f"{name} contains invalid characters; check its value")
+
+
+def has_http_endpoint(scheme: str) -> bool:
+    """Return whether the user has chosen an endpoint without TLS for a cloud."""
+    endpoints = (os.environ.get(name, "") for name in _ENDPOINT_VARIABLES[scheme])
+    return any(endpoint.startswith("http://") for endpoint in endpoints)
+
+
+def _is_valid_endpoint(value: str) -> bool:
+    match = re.fullmatch(_ENDPOINT, value, re.ASCII)
+    return match is not None and int(match["port"] or 0) < 2**16

@@ -1,0 +1,157 @@
+"""Write, find and read single snapshots: files, pipes or objects, possibly encrypted."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
+from itertools import chain
+from os.path import isdir
+from pathlib import Path
+from typing import IO
+
+from dkv.backup.catalog import find_timelines
+from dkv.backup.encryption import AGE_MAGIC, Identity, decrypting
+from dkv.backup.object_store import (
+    BucketUrl,
+    ObjectNotFoundError,
+    ObjectStore,
+    StorageDeniedError,
+    open_store,
+    parse_url,
+)
+from dkv.backup.rotation import newest_of_each_cluster
+from dkv.backup.streams import CHUNK_BYTES, reader_from
+from dkv.errors import Misconfigured
+from dkv.host.files import input_name, open_input
+from dkv.host.output_files import is_stream, open_output
+
+_EXISTS_HINT = "use --force to overwrite it"
+
+
+@contextmanager
+def create_snapshot(url: str, replace: bool) -> Iterator[IO[bytes]]:
+    """Open a stream that becomes a file or an object when the `with` block succeeds.
+
+    Args:
+        url: A path, `-` for standard output, or the URL of an object.
+        replace: Whether to overwrite an existing file or object.
+
+    Raises:
+        Misconfigured: The name is taken, or the file cannot be written.
+        StorageError: The object cannot be written.
+    """
+    location = parse_url(url)
+    if isinstance(location, Path):
+        with open_output(location, replace=replace, exists_hint=_EXISTS_HINT) as stream:
+            yield stream
+        return
+    store, name = _locate_object(location)
+
+    def check_name_is_free() -> None:
+        if not replace and _has_data(store, name):
+            raise Misconfigured(f"{url} already exists; choose another name or {_EXISTS_HINT}")
+
+    check_name_is_free()
+    with store.open_write(name) as stream:
+        yield stream
+        check_name_is_free()  # obstore cannot make a multipart upload conditional.
+
+
+def find_snapshot(url: str) -> str | None:
+    """Return the URL of the single snapshot that `url` stands for.
+
+    Returns:
+        `url` itself for a file, a pipe or an object. The newest snapshot for a directory or prefix
+        that `snapshot save --keep` writes to. None if it holds a continuous backup, or nothing.
+
+    Raises:
+        Misconfigured: There are snapshots of several clusters.
+        StorageError: The store cannot be read.
+    """
+    location = parse_url(url)
+    if isinstance(location, Path) and (is_stream(location) or not isdir(location)):
+        return url
+    store = open_store(url)
+    may_be_object = isinstance(location, BucketUrl) and location.path
+    names = []
+    try:
+        for entry in store.list():
+            if find_timelines([entry]):
+                return None
+            names.append(entry.name)
+    except StorageDeniedError:
+        if may_be_object:  # Reading an object does not require the permission to list.
+            return url
+        raise
+    newest = [f"{store.url}/{name}" for name in newest_of_each_cluster(names)]
+    if len(newest) > 1:
+        # The very newest may be that of an empty cluster, which replaced the lost one.
+        raise Misconfigured(
+            f"{url} has snapshots of {len(newest)} clusters; specify the newest of the cluster "
+            f"that you want: {', '.join(newest)}"
+        )
+    if newest:
+        return newest[0]
+    if isinstance(location, BucketUrl) and location.path and _has_data(*_locate_object(location)):
+        return url
+    return None
+
+
+def snapshot_name(url: str) -> str:
+    """Return how messages should refer to a snapshot that is being read."""
+    location = parse_url(url)
+    return input_name(location) if isinstance(location, Path) else url
+
+
+@contextmanager
+def open_snapshot(url: str, identities: Sequence[Identity]) -> Iterator[IO[bytes]]:
+    """Open a snapshot, and decrypt it if necessary. Only an unencrypted file can seek.
+
+    Args:
+        url: A path, `-` for standard input, or the URL of an object.
+        identities: The keys to try if the snapshot is encrypted.
+
+    Raises:
+        Misconfigured: The file cannot be read, or the snapshot cannot be decrypted.
+        StorageError: The object cannot be read.
+    """
+    with open_stored(url) as stored, decrypting_if_needed(stored, identities, url) as stream:
+        yield stream
+
+
+def open_stored(url: str) -> AbstractContextManager[IO[bytes]]:
+    """Like `open_snapshot`, but without decryption."""
+    location = parse_url(url)
+    if isinstance(location, Path):
+        return open_input(location)
+    store, name = _locate_object(location)
+    return store.open_read(name)
+
+
+@contextmanager
+def decrypting_if_needed(
+    stream: IO[bytes], identities: Sequence[Identity], url: str
+) -> Iterator[IO[bytes]]:
+    """Like `open_snapshot`, for a stream that is already open. The stream stays open."""
+    start = stream.read(len(AGE_MAGIC))
+    if stream.seekable():
+        stream.seek(max(0, stream.tell() - len(start)))
+    else:
+        stream = reader_from(chain([start], iter(partial(stream.read, CHUNK_BYTES), b"")))
+    if start == AGE_MAGIC:
+        with decrypting(stream, identities, snapshot_name(url)) as plaintext:
+            yield plaintext
+    else:
+        yield stream
+
+
+def _locate_object(location: BucketUrl) -> tuple[ObjectStore, str]:
+    prefix, _slash, name = location.path.rpartition("/")
+    return open_store(str(location._replace(path=prefix))), name
+
+
+def _has_data(store: ObjectStore, name: str) -> bool:
+    try:
+        with store.open_read(name) as stream:
+            return bool(stream.read(1))  # Some servers present a prefix as an empty object.
+    except ObjectNotFoundError:
+        return False
