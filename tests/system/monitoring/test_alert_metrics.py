@@ -70,6 +70,8 @@ def test_rules_use_only_exported_metrics_and_labels(node: MonitoredNode) -> None
         kv.put("k", "v")
         wait_until(lambda: node.samples(CLIENT_CERTIFICATES), "the client is reported")
         for alert, rule in RULES.items():
+            if alert.startswith("DkvBackup"):
+                continue  # The agent exports these metrics, which have no labels.
             labels = {"instance"}  # Added by Prometheus.
             for metric, matchers in re.findall(r"(dkv_\w+)(?:\{([^}]*)\})?", rule["expr"]):
                 samples = node.samples(metric)

@@ -9,8 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from dkv.backup.agent.metrics import serving_metrics
+from dkv.backup.agent.status import AgentStatus
 from dkv.client import ConditionFailed, Denied
+from dkv.ids import Address
 from tests.support.processes.metrics_cluster import MetricsCluster
+from tests.support.processes.ports import free_ports
 from tests.support.prometheus import Prometheus
 from tests.support.waiting import wait_until
 
@@ -38,6 +42,14 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MetricsCluster
         yield cluster
 
 
+@pytest.fixture
+def agent_target() -> Iterator[str]:
+    """The address of a backup agent's metrics."""
+    [port] = free_ports(1)
+    with serving_metrics(Address("127.0.0.1", port), AgentStatus()):
+        yield f"127.0.0.1:{port}"
+
+
 def _generate_traffic(cluster: MetricsCluster) -> None:
     """Cause writes, reads, a failed condition and a denied request."""
     with cluster.client() as kv, cluster.client(principal="reader") as reader:
@@ -50,14 +62,18 @@ def _generate_traffic(cluster: MetricsCluster) -> None:
             reader.put("a", "y")
 
 
-def test_every_dashboard_query_returns_data(cluster: MetricsCluster, tmp_path: Path) -> None:
+def test_every_dashboard_query_returns_data(
+    cluster: MetricsCluster, agent_target: str, tmp_path: Path
+) -> None:
     targets = [
         {"targets": [f"127.0.0.1:{port}"], "labels": {"node": name}}
         for name, port in cluster.metrics_ports.items()
     ]
-    prometheus = Prometheus(
-        tmp_path / "prometheus", [{"job_name": "dkv", "static_configs": targets}]
-    )
+    jobs = [
+        {"job_name": "dkv", "static_configs": targets},
+        {"job_name": "dkv-backup", "static_configs": [{"targets": [agent_target]}]},
+    ]
+    prometheus = Prometheus(tmp_path / "prometheus", jobs)
     try:
         pending_queries = _load_dashboard_queries()
         assert len(pending_queries) > 30
