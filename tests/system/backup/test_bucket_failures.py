@@ -1,0 +1,149 @@
+"""How the clients of all three clouds handle a server that fails in scripted ways."""
+
+import json
+import os
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from random import Random
+
+import pytest
+
+from dkv.backup.bucket_store import BucketStore
+from dkv.backup.object_store import (
+    BucketUrl,
+    ObjectNotFoundError,
+    StorageDeniedError,
+    StorageError,
+    StorageFullError,
+    StorageUnreachableError,
+    open_store,
+)
+from dkv.backup.streams import CHUNK_BYTES
+from dkv.errors import Misconfigured
+from tests.support.backup.store_contract import read_object, write_object
+
+SECRET = "hunter22"
+Respond = Callable[[BaseHTTPRequestHandler], None]
+Serve = Callable[[Respond], None]
+each_cloud = pytest.mark.parametrize("scheme", ["s3", "gs", "az"])
+
+
+def use_endpoint(monkeypatch: pytest.MonkeyPatch, port: int) -> None:
+    """Direct all requests, including those for credentials, to a local port."""
+    for name in list(os.environ):
+        if name.startswith(("AWS_", "GOOGLE_", "AZURE_")):
+            monkeypatch.delenv(name)
+    for name in ("AWS_ENDPOINT_URL", "AWS_METADATA_ENDPOINT", "GOOGLE_BASE_URL", "AZURE_ENDPOINT"):
+        monkeypatch.setenv(name, f"http://127.0.0.1:{port}")
+    account = {"private_key": "", "private_key_id": "", "client_email": "", "disable_oauth": True}
+    monkeypatch.setenv("GOOGLE_SERVICE_ACCOUNT_KEY", json.dumps(account))
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "key")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
+    monkeypatch.setenv("AZURE_STORAGE_ACCOUNT_NAME", "account")
+    monkeypatch.setenv("AZURE_STORAGE_SAS_TOKEN", f"sig={SECRET}")
+
+
+@pytest.fixture
+def serve(monkeypatch: pytest.MonkeyPatch) -> Iterator[Serve]:
+    """Run a server, and provide a function that sets how it responds."""
+    responders: list[Respond] = []
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            responders[-1](self)
+
+        def do_PUT(self) -> None:
+            responders[-1](self)
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        use_endpoint(monkeypatch, server.server_port)
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield responders.append
+        server.shutdown()
+
+
+def error_response(status: int, code: str) -> Respond:
+    def respond(request: BaseHTTPRequestHandler) -> None:
+        request.send_response(status)
+        request.end_headers()
+        request.wfile.write(f"<Error><Code>{code}</Code><Token>{SECRET}</Token></Error>".encode())
+
+    return respond
+
+
+@each_cloud
+@pytest.mark.parametrize(
+    ("status", "code", "expected", "message"),
+    [
+        (404, "NoSuchKey", ObjectNotFoundError, "bucket/a does not exist"),
+        (404, "ContainerNotFound", StorageError, "the bucket does not exist"),
+        (403, "AuthenticationFailed", StorageDeniedError, "access denied"),
+        (403, "QuotaExceeded", StorageFullError, "raise the quota"),
+        (400, "", StorageError, "HTTP status 400"),
+    ],
+)
+def test_errors_are_short_and_have_no_secrets(
+    serve: Serve, scheme: str, status: int, code: str, expected: type[Exception], message: str
+) -> None:
+    serve(error_response(status, code))
+    with pytest.raises(expected, match=message) as caught:
+        read_object(open_store(f"{scheme}://bucket"), "a")
+    assert caught.type is expected
+    assert SECRET not in str(caught.value)
+    assert len(str(caught.value)) < 200
+
+
+def test_absent_credentials_are_reported(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+    serve(error_response(404, ""))
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+    with pytest.raises(StorageDeniedError, match="no credentials found; set AWS_ACCESS_KEY_ID"):
+        read_object(open_store("s3://bucket"), "a")
+
+
+@pytest.mark.usefixtures("serve")
+@pytest.mark.parametrize(
+    ("scheme", "variable", "value"),
+    [
+        ("s3", "AWS_ENDPOINT_URL", "localhost:9000"),
+        ("s3", "AWS_ENDPOINT_URL", f"http://user:{SECRET}@localhost"),
+        ("s3", "AWS_SESSION_TOKEN", f"{SECRET}\nmore"),
+        ("s3", "AWS_ACCESS_KEY_ID", ""),
+        ("gs", "GOOGLE_SERVICE_ACCOUNT_KEY", f'"{SECRET}"'),
+        ("az", "AZURE_STORAGE_ACCOUNT_NAME", ""),
+    ],
+)
+def test_invalid_variables_are_rejected(
+    monkeypatch: pytest.MonkeyPatch, scheme: str, variable: str, value: str
+) -> None:
+    monkeypatch.setenv(variable, value)
+    with pytest.raises(Misconfigured) as caught:
+        open_store(f"{scheme}://bucket")
+    assert SECRET not in str(caught.value)
+
+
+@each_cloud
+def test_silent_server_times_out(monkeypatch: pytest.MonkeyPatch, scheme: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        use_endpoint(monkeypatch, listener.getsockname()[1])
+        store = BucketStore(BucketUrl(scheme, "bucket", ""), timeout_s=0.1)
+        with pytest.raises(StorageUnreachableError, match="timed out; check the connection"):
+            write_object(store, "a")
+
+
+def test_download_survives_more_disconnections_than_retries(serve: Serve) -> None:
+    data = Random(0).randbytes(8 * CHUNK_BYTES)
+
+    def send_one_chunk(request: BaseHTTPRequestHandler) -> None:
+        start = int(request.headers.get("Range", "0").removeprefix("bytes=").partition("-")[0])
+        request.send_response(206 if "Range" in request.headers else 200)
+        request.send_header("Content-Length", str(len(data) - start))
+        request.send_header("Content-Range", f"bytes {start}-{len(data) - 1}/{len(data)}")
+        request.send_header("ETag", '"1"')
+        request.end_headers()
+        request.wfile.write(data[start : start + CHUNK_BYTES])
+
+    serve(send_one_chunk)
+    assert read_object(open_store("s3://bucket"), "a") == data

@@ -1,0 +1,105 @@
+"""Buckets and single snapshots on a real S3 server."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from dkv.backup.encryption import AGE_MAGIC
+from dkv.backup.object_store import ObjectStore, StorageDeniedError, StorageError, open_store
+from dkv_cli.exit_codes import Exit
+from tests.support.backup.s3_server import READ_ONLY_ACCESS_KEY, S3Server
+from tests.support.backup.store_contract import (
+    LARGE_BYTES,
+    StoreContract,
+    fail_to_write,
+    list_names,
+    read_object,
+    write_object,
+)
+from tests.support.dkvctl import Ctl
+from tests.support.processes.cluster import Cluster
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
+    with S3Server(tmp_path_factory.mktemp("s3")) as server:
+        yield server
+
+
+@pytest.fixture
+def store(server: S3Server, monkeypatch: pytest.MonkeyPatch) -> ObjectStore:
+    for name, value in server.environment.items():
+        monkeypatch.setenv(name, value)
+    return open_store(server.new_url())
+
+
+class TestS3(StoreContract):
+    pass
+
+
+def test_sibling_prefix_is_never_touched(store: ObjectStore) -> None:
+    sibling = open_store(f"{store.url}-2")
+    write_object(sibling, "a")
+    assert list_names(store) == []
+    store.delete(["a", "-2/a"])
+    assert list_names(sibling) == ["a"]
+
+
+def test_failed_writer_aborts_its_upload(store: ObjectStore, server: S3Server) -> None:
+    before = server.unfinished_uploads()
+    with pytest.raises(ConnectionError):
+        fail_to_write(store, "a", LARGE_BYTES)
+    assert server.unfinished_uploads() == before
+
+
+@pytest.mark.usefixtures("store")
+def test_missing_bucket_is_not_an_empty_store() -> None:
+    with pytest.raises(StorageError, match="the bucket does not exist"):
+        list_names(open_store("s3://missing/prefix"))
+
+
+@pytest.mark.parametrize(
+    ("variable", "value"),
+    [("AWS_SECRET_ACCESS_KEY", "wrong"), ("AWS_ACCESS_KEY_ID", READ_ONLY_ACCESS_KEY)],
+)
+def test_insufficient_credentials_are_reported(
+    store: ObjectStore, monkeypatch: pytest.MonkeyPatch, variable: str, value: str
+) -> None:
+    monkeypatch.setenv(variable, value)
+    denied = open_store(store.url)
+    with pytest.raises(StorageDeniedError, match=variable):
+        denied.create("a", b"")
+    with pytest.raises(StorageDeniedError):
+        write_object(denied, "a", bytes(LARGE_BYTES))
+    with pytest.raises(StorageDeniedError):
+        denied.delete(["a"])
+
+
+def test_empty_variables_and_trailing_newlines_are_ignored(
+    store: ObjectStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_object(store, "a")
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", f"{READ_ONLY_ACCESS_KEY}\n")
+    monkeypatch.setenv("AWS_ENDPOINT_URL_S3", "")
+    assert list_names(open_store(store.url)) == ["a"]
+
+
+def test_snapshots_are_encrypted_rotated_and_never_overwritten(
+    store: ObjectStore, node: Cluster, tmp_path: Path
+) -> None:
+    ctl = Ctl(node, tmp_path)
+    recipient = ctl.run("backup", "keygen", "key").output.split()[0]
+    save = ("snapshot", "save", f"--recipient={recipient}")
+    url = f"{store.url}/single.dkv"
+    write_object(store, "single.dkv")
+    assert "already exists" in ctl.run(*save, url).output
+    assert ctl.run(*save, url, "--force").code == Exit.DONE
+    assert read_object(store, "single.dkv").startswith(AGE_MAGIC)
+    assert ctl.run("snapshot", "inspect", url, "--identity=key").code == Exit.DONE
+    for _ in range(2):
+        assert ctl.run(*save, store.url, "--keep=1").code == Exit.DONE
+    newest, _single = list_names(store)
+    result = ctl.run("snapshot", "inspect", store.url, "--identity=key")
+    assert result.code == Exit.DONE
+    assert newest in result.output

@@ -1,0 +1,36 @@
+"""Tests for the options that the backup commands share."""
+
+import click
+import pytest
+
+from dkv.backup.encryption import Identity
+from dkv.errors import Misconfigured
+from dkv_cli.backup_options import TIME, resolve_recipients
+
+
+@pytest.mark.parametrize(
+    "text", ["1970-01-01T00:00:01.001Z", "1970-01-01 01:00:01.001+01:00", "10m", "600s ago"]
+)
+def test_times_are_exact(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
+    monkeypatch.setattr("dkv_cli.backup_options.now_ms", lambda: 601_001)
+    assert TIME(text) == 1_001
+
+
+@pytest.mark.parametrize("text", ["", "600", "1.2.3m", "yesterday", "2026-11-24T09:30:00"])
+def test_invalid_and_ambiguous_times_are_rejected(text: str) -> None:
+    with pytest.raises(click.BadParameter):
+        TIME(text)
+
+
+def test_bucket_needs_either_recipients_or_an_opt_out() -> None:
+    pytest.importorskip("pyrage")
+    keys = sorted(Identity.generate().recipient for _ in range(2))
+    assert resolve_recipients("s3://b", [keys[1], ", ".join(keys)], None, False) == tuple(keys)
+    assert resolve_recipients("s3://b", [], None, True) == ()
+    assert resolve_recipients("directory", [], None, False) == ()
+    with pytest.raises(click.UsageError, match="needs a recipient"):
+        resolve_recipients("s3://b", [], None, False)
+    with pytest.raises(click.UsageError, match="cannot be used with"):
+        resolve_recipients("s3://b", keys, None, True)
+    with pytest.raises(Misconfigured, match="invalid recipient"):
+        resolve_recipients("directory", [""], None, False)
