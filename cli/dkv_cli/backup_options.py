@@ -3,6 +3,7 @@
 import re
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -65,26 +66,29 @@ URL = BackupUrl()
 TIME = Time()
 
 
-def _load_identities(
-    _ctx: click.Context, _param: click.Parameter, paths: Sequence[Path]
-) -> tuple[Identity, ...]:
+def load_identities(paths: Sequence[Path]) -> tuple[Identity, ...]:
+    """Read the files of --identity, or raise a usage error."""
     try:
         return tuple(identity for path in paths for identity in read_identities(path))
     except Misconfigured as error:
-        raise click.BadParameter(str(error)) from None
+        raise click.BadParameter(str(error), param_hint="'--identity'") from None
 
 
 url_argument = click.argument("url", type=URL, envvar="DKV_BACKUP_URL")
-identity_option = click.option(
+_identity_option = partial(
+    click.option,
     "--identity",
-    "identities",
     type=FILE,
     multiple=True,
     envvar="DKV_BACKUP_IDENTITY",
     show_envvar=True,
-    callback=_load_identities,
     help="Decrypt with the private keys in this file. Can be repeated.",
 )
+identity_option = _identity_option(
+    "identities", callback=lambda _ctx, _param, paths: load_identities(paths)
+)
+# For commands that may not need the files, which then do not have to exist.
+identity_files_option = _identity_option("identity_files")
 timeline_option = click.option(
     "--timeline",
     type=IDENTIFIER,

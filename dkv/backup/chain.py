@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from dkv.backup.catalog import BackupObject
 from dkv.backup.file_format import BackupError, BackupSummary, verify_backup
-from dkv.backup.repository import ObjectError, Repository, check_batch
+from dkv.backup.repository import ObjectError, Repository
 from dkv.backup.restore_point import RestorePlan
 from dkv.ids import BACKUP_DIGEST_BYTES
 from dkv.kv.leases import LeasedKeys
@@ -175,7 +175,7 @@ class _ChainReader:
     def _read_base(self) -> Iterator[list[Version]]:
         with self._repository.open_base(self._plan.base) as base:
             self._leases.begin_object(base.header.leases)
-            for batch in map(check_batch, base.versions()):
+            for batch in base.versions():
                 self._leases.apply(batch)
                 self._on_progress(base.offset, self._total_bytes)
                 self._on_versions(batch)
@@ -191,7 +191,7 @@ class _ChainReader:
             compacted = max(self.header.compacted, min(segment.header.compacted, last))
             self.header = self.header._replace(compacted=compacted)
             self._leases.begin_object(segment.header.leases)
-            for batch in map(check_batch, segment.versions()):
+            for batch in segment.versions():
                 if wanted := _between(batch, after, last):
                     self._advance(wanted)
                     self._on_versions(wanted)

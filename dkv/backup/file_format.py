@@ -24,6 +24,7 @@ from hashlib import blake2b
 from typing import IO, Any, NamedTuple, Protocol, cast
 from zlib import crc32
 
+from dkv.backup.batches import decode_batch
 from dkv.errors import Misconfigured
 from dkv.ids import BACKUP_DIGEST_BYTES
 from dkv.kv.access import unpack_access
@@ -32,7 +33,7 @@ from dkv.kv.keys import Keys, VersionChainError
 from dkv.kv.reads.backup import ACCESS_LIMIT, BackupLease
 from dkv.kv.revision_gaps import Gap, merge_gaps
 from dkv.kv.store import SUM_MASK
-from dkv.kv.version import Version, last_compacted_id, pack_versions, unpack_versions
+from dkv.kv.version import Version, last_compacted_id, pack_versions
 from dkv.limits import MAX_LEASE_ID, MAX_LEASE_TTL_MS, MAX_SUB_REVISIONS, MIB, ClusterLimits
 from dkv.packing import pack, unpack
 
@@ -122,7 +123,7 @@ def parse_header(fields: Mapping[str, Any], wall: int = 0) -> BackupHeader:
     # the rules, then reject the backup for its unknown limit.
     limits.pop(ACCESS_LIMIT, None)
     values["limits"] = ClusterLimits(**limits)
-    values["leases"] = tuple(_parse_lease(*lease) for lease in fields.get("leases", ()))
+    values["leases"] = tuple(parse_lease(*lease) for lease in fields.get("leases", ()))
     values["gaps"] = tuple(Gap(*pair) for pair in fields.get("gaps", ()))
     header = BackupHeader(**values)
     for value, (name, kind) in zip(header, BackupHeader.__annotations__.items(), strict=True):
@@ -137,7 +138,8 @@ def parse_header(fields: Mapping[str, Any], wall: int = 0) -> BackupHeader:
     return header
 
 
-def _parse_lease(lease: Any, ttl_ms: Any, owner: Any, *_future_fields: Any) -> BackupLease:
+def parse_lease(lease: Any, ttl_ms: Any, owner: Any, *_future_fields: Any) -> BackupLease:
+    """Return a lease from the header of a backup, or raise `ValueError`."""
     has_valid_types = type(lease) is type(ttl_ms) is int and type(owner) is str
     if not (has_valid_types and 0 < lease <= MAX_LEASE_ID and 0 < ttl_ms <= MAX_LEASE_TTL_MS):
         raise ValueError("invalid lease record")
@@ -253,7 +255,7 @@ class RecordReader:
                 if kind == _TRAILER:
                     trailer = dict(unpack(content))
                     break
-                versions = unpack_versions(content)
+                versions = decode_batch(content)
                 self._row_sum += sum(version.id for version in versions)
             except (ValueError, TypeError, LookupError) as error:
                 raise self._error(

@@ -7,8 +7,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from typing import IO
 
-import msgspec
-
 from dkv.backup.catalog import BackupObject, Kind, Timeline, find_timelines
 from dkv.backup.download_cache import DownloadCache
 from dkv.backup.encryption import DecryptionError, Identity, WrongIdentityError, decrypting
@@ -17,15 +15,12 @@ from dkv.backup.object_store import ObjectNotFoundError, ObjectStore
 from dkv.backup.segments import SegmentReader
 from dkv.errors import Misconfigured
 from dkv.kv.reads.backup import access_rules_tag
-from dkv.kv.version import Version, version_bytes
+from dkv.kv.version import Version
 from dkv.limits import MIB
 
 _PREFETCHED_OBJECTS = 16
 # Larger objects are streamed, because the latency of a request no longer dominates their download.
 _MAX_PREFETCHED_OBJECT_BYTES = 2 * MIB
-# A record stores a repeated value only once, so its size does not bound the size of its versions.
-_MAX_BATCH_BYTES = 256 * MIB
-_BATCH_DECODER = msgspec.msgpack.Decoder(list[Version])
 
 
 class ObjectError(BackupError):
@@ -106,7 +101,7 @@ class Repository:
     def versions(self, item: BackupObject) -> Iterator[list[Version]]:
         """Yield an object's versions in batches, and verify its hash after the last batch."""
         with self.open(item) as reader:
-            yield from map(check_batch, reader.versions())
+            yield from reader.versions()
 
     def read_access(self, item: BackupObject) -> bytes:
         """Return the serialized access rules in an `access` object or a base snapshot."""
@@ -193,17 +188,3 @@ class Repository:
                 stream = exit_stack.enter_context(decrypting(stream, self._identities))
             yield stream
         self._readable_recipients_tags.add(item.recipients_tag)
-
-
-def check_batch(batch: list[Version]) -> list[Version]:
-    """Return a batch with validated field types. Checksums alone do not stop a forged object.
-
-    Raises:
-        BackupError: The batch is malformed or implausibly large.
-    """
-    try:
-        if sum(map(version_bytes, batch)) > _MAX_BATCH_BYTES:
-            raise BackupError("a batch of key versions is too large")
-        return _BATCH_DECODER.decode(msgspec.msgpack.encode(batch))
-    except (TypeError, msgspec.MsgspecError) as error:
-        raise BackupError("a key version is malformed") from error

@@ -11,7 +11,7 @@ from typing import IO
 import msgspec
 
 from dkv.backup.catalog import BackupObject
-from dkv.backup.file_format import BackupError, RecordReader, pack_records
+from dkv.backup.file_format import BackupError, RecordReader, pack_records, parse_lease
 from dkv.kv.access import unpack_access
 from dkv.kv.reads.backup import BackupLease
 from dkv.kv.version import Version
@@ -64,7 +64,9 @@ class SegmentReader(RecordReader):
         try:
             self.header = msgspec.msgpack.decode(content, type=SegmentHeader)
             unpack_access(self.header.access)
-        except (ValueError, TypeError) as error:
+            for lease in self.header.leases:
+                parse_lease(*lease)
+        except (ValueError, TypeError, RecursionError) as error:
             raise self._error(f"cannot parse the header ({error})") from error
         if self.header.name != item.name:
             raise self._error(f"the object was stored as {self.header.name!r} and later renamed")

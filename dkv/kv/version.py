@@ -169,7 +169,11 @@ def unpack_versions(packed: bytes) -> list[Version]:
         ValueError: The data is not msgpack, or has the wrong number or length of columns.
         TypeError: The data is not an array of columns.
     """
-    columns = _unpack_columns(packed)
+    return versions_from_columns(_unpack_columns(packed))
+
+
+def versions_from_columns(columns: Sequence[Any]) -> list[Version]:
+    """Like `unpack_versions`, for columns that have already been decoded into tuples."""
     ids = columns[0]
     if type(ids) is int:
         # Ids are unique, so their column collapses only if there is a single version.

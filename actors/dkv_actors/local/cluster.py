@@ -21,15 +21,21 @@ from dkv.errors import DkvError, ExitCode, FatalError
 from dkv.host.file_lock import lock_file
 from dkv.host.parent_death import ParentWatchdog
 from dkv.host.tcp_port import listen
-from dkv.ids import Address
+from dkv.ids import Address, ClusterSeed
 from dkv.security.errors import CertificateError
 from dkv.security.identity import AUTHORITY_KEY_FILE
 from dkv.security.issuing.provisioning import provision_cluster
 from dkv_actors.backoff_timer import BackoffTimer
 from dkv_actors.local.console import Console
 from dkv_actors.local.etcd_ports import LocalEtcd
+from dkv.security.trust_file import load_trust
+from dkv_actors.local.backup_agent import LocalAgent
+from dkv_actors.local.restore import restore_nodes
+from dkv_actors.storage.restore_file import RestoreResult, generate_salt
+from dkv_actors.storage.restore_source import Reporter, RestoreSource
 
 _NODE_NAMES = ("n1", "n2", "n3")
+_CLUSTER_TOKEN = "local"
 _RESTART_DELAY_S = 1.0
 _STOP_TIMEOUT_S = 15.0
 # A node that exits with one of these codes would fail again after a restart. 2 is a usage error.
@@ -112,6 +118,7 @@ class LocalCluster:
         context_name: The name under which the connection settings are saved for dkvctl.
         node_command: The command that starts a node, without the node's options.
         console: Receives the output.
+        agent_command: The command that starts the backup agent (see `LocalAgent`), if any.
 
     Raises:
         FatalError: Another local cluster uses the directory, or a port is unavailable.
@@ -128,6 +135,7 @@ class LocalCluster:
         context_name: str,
         node_command: Sequence[str],
         console: Console,
+        agent_command: Sequence[str] = (),
     ) -> None:
         _lock_directory(directory)
         _check_ports(peer_port, client_port)
@@ -157,6 +165,16 @@ class LocalCluster:
         self._is_ready = False
         self._is_stopping = False
         self._log_backoff = BackoffTimer(_now_us())
+        self._agent: LocalAgent | None = None
+        if agent_command:
+            endpoints = self.context().endpoints
+            self._agent = LocalAgent(agent_command, directory / "certs", endpoints, console)
+
+    def restore(self, source: RestoreSource, reporter: Reporter) -> RestoreResult:
+        """Create the nodes' data from a backup, before `run`. See `restore_nodes`."""
+        authority = load_trust(self._directory / "certs" / "trust").authority
+        seed = ClusterSeed(authority, _CLUSTER_TOKEN, _NODE_NAMES, generate_salt())
+        return restore_nodes(source, self._directory, seed, reporter)
 
     def context(self) -> Context:
         """Return the admin's connection settings."""
@@ -176,8 +194,12 @@ class LocalCluster:
                     self._is_ready = self._announce_if_ready()
                 if self._is_ready and not is_etcd_ready:
                     is_etcd_ready = self._etcd.announce_if_ready(self._connect)
+                if self._is_ready and self._agent and (code := self._agent.supervise()):
+                    self._fail(f"the backup agent exited with code {code}", code)
                 time.sleep(0.1)
         finally:
+            if self._agent:
+                self._agent.stop()
             self._stop_nodes()
         # Report the error last, so that it is not lost among the nodes' shutdown messages.
         if self._error:
@@ -190,6 +212,8 @@ class LocalCluster:
         if self._is_stopping:  # A second signal skips the graceful shutdown.
             for node in self._nodes.values():
                 node.kill()
+            if self._agent:
+                self._agent.kill()
         self._is_stopping = True
 
     def _supervise(self) -> None:
@@ -253,7 +277,7 @@ class LocalCluster:
                 f"{member}={peer}/{self._client_addresses[member].rpartition(':')[2]}"
                 for member, peer in self._peer_addresses.items()
             ),
-            "initial-cluster-token": "local",
+            "initial-cluster-token": _CLUSTER_TOKEN,
             "certs": self._directory / "certs",
             **self._etcd.options(name),
         }

@@ -105,6 +105,12 @@ def restore(
     return True
 
 
+def check_restorable_into(directory: Path) -> None:
+    """Raise `Misconfigured` if a new restore would refuse the directory, without changing it."""
+    if not (directory / _MARKER_FILE).exists():
+        check_no_node_files(directory)
+
+
 def clear_if_unused(directory: Path) -> bool:
     """Delete the leftovers of an interrupted restore or of a node that never joined.
 

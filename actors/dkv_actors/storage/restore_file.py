@@ -1,4 +1,4 @@
-"""Restore a member from a backup file. `dkv_actors.storage.restore` writes the directory.
+"""Restore a member from a verified backup. `dkv_actors.storage.restore` writes the directory.
 
 The restored members form a new cluster. Its id is derived from a `ClusterSeed`, the bootstrap
 settings, which include a salt so that the id differs from the old cluster's.
@@ -6,78 +6,86 @@ settings, which include a salt so that the id differs from the old cluster's.
 
 import secrets
 import select
-import shutil
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from hashlib import blake2b
 from pathlib import Path
 from random import SystemRandom
-from tempfile import TemporaryFile
-from typing import IO, NamedTuple
+from types import MappingProxyType
+from typing import NamedTuple
 
-from dkv.backup.file_format import BackupSummary, verify_backup
+from dkv.backup.file_format import BackupSummary
 from dkv.errors import Misconfigured
-from dkv.etcd.snapshot.detection import open_backup
-from dkv.host.files import inherited_descriptor, input_name, open_input
+from dkv.host.files import inherited_descriptor
 from dkv.ids import ClusterSeed, check_name
+from dkv.kv.version import Version
 from dkv.limits import MAX_RESTORE_AHEAD_HOURS, ClusterLimits, Timing, check_limits
 from dkv_actors.storage.restore import clear_if_unused, restore
+from dkv_actors.storage.restore_source import Coordination, Reporter, VerifiedBackup
 
 SALT_BYTES = 16
 
 
 class RestoreResult(NamedTuple):
-    """The outcome of `restore_from_file`.
+    """The outcome of `restore_verified`.
 
     Attributes:
+        backup: What was restored.
         summary: The backup's summary, with the new cluster's limits.
         seed: The new cluster's identity.
         is_new: False if the directory already contained this restore.
     """
 
+    backup: VerifiedBackup
     summary: BackupSummary
     seed: ClusterSeed
     is_new: bool
 
 
-def restore_from_file(
-    file: Path,
+def restore_verified(
+    backup: VerifiedBackup,
     directory: Path,
     name: str,
     seed: ClusterSeed,
-    until: datetime | None,
-    limit_overrides: Mapping[str, int],
-    skip_hash_check: bool = False,
+    reporter: Reporter,
+    until: datetime | None = None,
+    limit_overrides: Mapping[str, int] = MappingProxyType({}),
 ) -> RestoreResult:
-    """Verify a backup, then create a data directory from it. This is idempotent.
+    """Create a data directory from a backup. This is idempotent.
 
     Args:
-        file: A dkv backup or an etcd snapshot, which may be a pipe.
+        backup: The result of `open_verified`.
         directory: The data directory to create.
         name: The member's name.
         seed: The new cluster's identity.
+        reporter: Receives the progress.
         until: The deadline of a conditional restore (see `find_skip_reason`). If set, the seed's
             salt is derived from the deadline and the backup. All members then get the same cluster
             id without communicating, while any other restore gets a different id.
         limit_overrides: Higher values for fields of `ClusterLimits`.
-        skip_hash_check: Accept an etcd database that has no hash.
 
     Raises:
-        Misconfigured: The backup or a limit is invalid, or the directory contains other data.
+        Misconfigured: A limit is invalid, or the directory contains other data.
     """
-    with _open_seekable(file) as stream:
-        start = stream.tell()
-        summary = verify_backup(open_backup(stream, input_name(file), skip_hash_check))
-        limits = _override_limits(summary.header.limits, limit_overrides)
-        summary = summary._replace(header=summary.header._replace(limits=limits))
-        if until is not None:
-            source = b"%d " % until.timestamp() + summary.digest
-            seed = seed._replace(salt=blake2b(source, digest_size=SALT_BYTES).digest())
-        stream.seek(start)
-        parts = open_backup(stream, input_name(file), skip_hash_check).versions()
-        is_new = restore(directory, name, seed, summary, parts, SystemRandom())
-    return RestoreResult(summary, seed, is_new)
+    summary = backup.summary
+    limits = _override_limits(summary.header.limits, limit_overrides)
+    summary = summary._replace(header=summary.header._replace(limits=limits))
+    if until is not None:
+        source = b"%d " % until.timestamp() + summary.digest
+        seed = seed._replace(salt=blake2b(source, digest_size=SALT_BYTES).digest())
+    parts = _read_with_progress(backup, f"Writing {name}", reporter)
+    is_new = restore(directory, name, seed, summary, parts, SystemRandom())
+    return RestoreResult(backup, summary, seed, is_new)
+
+
+def _read_with_progress(
+    backup: VerifiedBackup, step: str, reporter: Reporter
+) -> Iterator[list[Version]]:
+    count = 0
+    for batch in backup.read_versions():
+        yield batch
+        count += len(batch)
+        reporter.progress(step, count, backup.summary.versions)
 
 
 def _override_limits(
@@ -96,17 +104,21 @@ def _override_limits(
     return limits
 
 
-@contextmanager
-def _open_seekable(file: Path) -> Iterator[IO[bytes]]:
-    """Open a file so that it can be read twice. A pipe is copied to a temporary file."""
-    with open_input(file) as stream:
-        if stream.seekable():
-            yield stream
-            return
-        with TemporaryFile(prefix="dkv-restore-") as copy:
-            shutil.copyfileobj(stream, copy)
-            copy.seek(0)
-            yield copy
+def plan_coordination(
+    seed: ClusterSeed, until: datetime | None, *, is_new_salt: bool
+) -> Coordination | None:
+    """Return how the members agree on a restore point, or None if there is only one member.
+
+    Args:
+        seed: The new cluster's identity. Its salt is empty in a conditional restore.
+        until: The deadline of a conditional restore.
+        is_new_salt: Whether this member has generated the salt.
+    """
+    if len(seed.names) == 1:
+        return None
+    if until is None:
+        return Coordination(seed.salt, is_first=is_new_salt)
+    return Coordination(b"%d " % until.timestamp() + seed.cluster_id(), is_unattended=True)
 
 
 def generate_salt() -> bytes:

@@ -3,9 +3,16 @@
 import sys
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import click
+from click.core import ParameterSource
 
+from dkv.backup.object_store import is_bucket
+from dkv.backup.restore_point import Target
+from dkv_actors.storage.restore_source import RestoreSource
+from dkv_cli.backup_options import URL, check_target, encryption_options, identity_files_option, load_identities, resolve_recipients, target_options, timeline_option
+from dkv_cli.node.restore_output import print_result, show_progress
 from dkv.ids import check_name
 from dkv_actors.local.console import Console
 from dkv_cli.entry_point import PosixCommand
@@ -14,6 +21,7 @@ from dkv_cli.prompts import prompt_passphrase
 
 # -P keeps modules in the working directory from shadowing dkv's, and --env-file disables .env.
 _NODE_COMMAND = (sys.executable, "-P", "-m", "dkv_cli.node.main", "--env-file=/dev/null")
+_AGENT_COMMAND = (sys.executable, "-P", "-m", "dkv_cli.ctl.main", "backup", "run")
 
 
 @click.command(cls=PosixCommand)
@@ -56,7 +64,36 @@ _NODE_COMMAND = (sys.executable, "-P", "-m", "dkv_cli.node.main", "--env-file=/d
     help="Name of the dkvctl context to save for this cluster. A context that belongs to another "
     "cluster is not overwritten.",
 )
-def local(directory: Path, peer_port: int, client_port: int, etcd_port: int, context: str) -> None:
+@click.option(
+    "--backup",
+    type=URL,
+    help="Back the cluster up continuously to this directory or bucket. The variables of `dkvctl "
+    "backup run`, such as DKV_BACKUP_INTERVAL, apply.",
+)
+@encryption_options
+@click.option(
+    "--restore",
+    type=URL,
+    help="Create the cluster from this continuous backup or snapshot. Fails if --dir already "
+    "contains a cluster's data.",
+)
+@target_options
+@timeline_option
+@identity_files_option
+def local(
+    directory: Path,
+    peer_port: int,
+    client_port: int,
+    etcd_port: int,
+    context: str,
+    backup: str | None,
+    restore: str | None,
+    to_time: int | None,
+    to_revision: int | None,
+    timeline: str | None,
+    identity_files: tuple[Path, ...],
+    **encryption: Any,
+) -> None:
     """Run a secure three-node cluster on this machine until interrupted.
 
     Data persists between runs. A node that crashes is restarted after one second. If a node
@@ -66,6 +103,9 @@ def local(directory: Path, peer_port: int, client_port: int, etcd_port: int, con
     from dkv_actors.local.cluster import LocalCluster
 
     check_name(context, "--context")
+    check_target(to_time, to_revision)
+    _check_depend_on("restore", "to_time", "to_revision", "timeline", "identity_files")
+    _check_depend_on("backup", *encryption)
     console = Console(
         info=click.echo, warn=partial(click.echo, err=True), get_passphrase=prompt_passphrase
     )
@@ -77,5 +117,27 @@ def local(directory: Path, peer_port: int, client_port: int, etcd_port: int, con
         context_name=context,
         node_command=_NODE_COMMAND,
         console=console,
+        agent_command=_agent_command(backup, **encryption) if backup else (),
     )
+    if restore:
+        identities = load_identities(identity_files)
+        source = RestoreSource(restore, identities, Target(to_time, to_revision), timeline)
+        with show_progress() as reporter:
+            result = cluster.restore(source, reporter)
+        print_result(result, source, ", ".join(result.seed.names), directory)
     sys.exit(cluster.run())
+
+
+def _check_depend_on(required: str, *dependents: str) -> None:
+    """Reject options that would be ignored without another. All are given by parameter name."""
+    ctx = click.get_current_context()
+    for param in ctx.command.params:
+        is_given = ctx.get_parameter_source(param.name) is ParameterSource.COMMANDLINE
+        if is_given and param.name in dependents and not ctx.params[required]:
+            raise click.UsageError(f"{param.opts[0]} requires --{required} URL")
+
+
+def _agent_command(url: str, **encryption: Any) -> list[str]:
+    options = [f"--recipient={key}" for key in resolve_recipients(url, **encryption)]
+    location = url if is_bucket(url) else str(Path(url).absolute())
+    return [*_AGENT_COMMAND, location, *(options or ["--no-encryption"])]

@@ -21,6 +21,7 @@ from dkv_actors.storage.quorum_loss import (
 from dkv_actors.storage.restore_file import generate_salt
 from dkv_actors.storage.survivors import back_up_directory, compare_directories
 from dkv_cli.entry_point import PosixCommand
+from dkv_actors.storage.restore_source import RestoreSource
 from dkv_cli.node.restore import cluster_options, parse_restore_options, restore_member
 from dkv_cli.output import reserve_stdout_for
 from dkv_cli.parameter_types import DIRECTORY, FILE
@@ -84,7 +85,7 @@ def recover(
             _save(source_directory, backup)
         if new_directory and seed:
             click.echo()
-            restore_member(backup, new_directory, params["name"], seed)
+            restore_member(RestoreSource(str(backup)), new_directory, params["name"], seed)
             others = ", ".join(name for name in seed.names if name != params["name"])
             if others:
                 salt = seed.salt.hex()

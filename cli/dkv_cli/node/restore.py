@@ -12,14 +12,10 @@ from typing import Any, NamedTuple
 
 import click
 
+from dkv.backup.restore_point import Target
+from dkv.backup.shared_plan import format_options
 from dkv.errors import Misconfigured
-from dkv.formatting.text import format_count
-from dkv.host.clock import now_ms
-from dkv.host.files import input_name
 from dkv.ids import ClusterSeed, check_name
-from dkv.kv.access import Access, unpack_access
-from dkv.kv.access_summary import access_summary
-from dkv.kv.revision_gaps import clock_revision
 from dkv.limits import MAX_RESTORE_AHEAD_HOURS
 from dkv.security.trust_file import load_trust
 from dkv_actors.storage.restore_file import (
@@ -27,13 +23,19 @@ from dkv_actors.storage.restore_file import (
     describe_missed_deadline,
     find_skip_reason,
     generate_salt,
-    restore_from_file,
+    RestoreResult,
+    plan_coordination,
+    restore_verified,
     wait_for_input,
 )
 from dkv_cli.entry_point import PosixCommand
 from dkv_cli.exclusive_options import resolve_exclusive_options
 from dkv_cli.node.addresses import parse_initial_cluster
-from dkv_cli.output import print_note
+from dkv_actors.storage.restore import check_restorable_into
+from dkv_actors.storage.restore_source import Coordination, RestoreSource, open_verified
+from dkv.backup.snapshot_files import snapshot_name
+from dkv_cli.backup_options import URL, check_target, identity_files_option, load_identities, target_options, timeline_option
+from dkv_cli.node.restore_output import print_result, show_progress
 from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER, SIZE
 
 Command = Callable[..., None]
@@ -145,7 +147,10 @@ def parse_restore_options(params: dict[str, Any]) -> RestoreOptions:
 
 
 @click.command(cls=PosixCommand)
-@click.argument("file", type=FILE)
+@click.argument("url", type=URL)
+@target_options
+@timeline_option
+@identity_files_option
 @click.option(
     "--data-dir",
     type=DIRECTORY,
@@ -202,7 +207,11 @@ def parse_restore_options(params: dict[str, Any]) -> RestoreOptions:
     "from a stopped etcd.",
 )
 def restore(
-    file: Path,
+    url: str,
+    to_time: int | None,
+    to_revision: int | None,
+    timeline: str | None,
+    identity_files: tuple[Path, ...],
     data_dir: Path | None,
     salt: str | None,
     if_empty: bool,
@@ -212,17 +221,20 @@ def restore(
 ) -> None:
     """Restore a backup into a new data directory.
 
-    FILE is a backup from `dkvctl snapshot save`, or a snapshot from `etcdctl snapshot save`.
+    URL is the directory or bucket of a continuous backup (`dkvctl backup run`), or a snapshot from
+    `dkvctl snapshot save` or `etcdctl snapshot save`. A continuous backup is restored to its newest
+    state, unless you pass --to-time or --to-revision. Its access rules are always the newest.
 
     Run this command once for each member of the new cluster. The first run prints a salt, which you
     must pass to the other runs with --salt. Then start the nodes; the cluster becomes available
-    once all of them are running. If FILE is -, the backup is read from standard input.
+    once all of them are running. If URL is -, a snapshot is read from standard input.
 
     Keys, values, revisions, grants and revocations are restored. Check the members' clocks first:
     new revisions are derived from the cluster's start time, so that fencing tokens keep increasing.
     Leases restart with their full TTL, and sessions are discarded. The new cluster never
     communicates with members of the old one. If the command is interrupted, rerun it.
     """
+    check_target(to_time, to_revision)
     sizes = {
         limit: params.pop(limit)
         for limit in ("value_bytes_max", "request_bytes_max", "txn_ops_max")
@@ -244,84 +256,52 @@ def restore(
             return
         # No salt is given, because --until, which all members share, takes its place.
         seed = options.seed(b"")
-        click.echo(f"{name} has no data; waiting for the backup from {input_name(file)}")
-        if wait_for_input(file, until):
-            restore_member(file, directory, name, seed, until, limit_overrides, skip_hash_check)
-        else:
+        click.echo(f"{name} has no data; waiting for the backup from {snapshot_name(url)}")
+        if not wait_for_input(Path(url), until):
             click.echo(f"Skipping restore: {describe_missed_deadline(name, until)}")
-        return
-    seed = options.seed(generate_salt() if salt is None else _parse_salt(salt))
-    restore_member(file, directory, name, seed, None, limit_overrides, skip_hash_check)
-    others = [other for other in seed.names if other != name]
-    if others and salt is None:
-        click.echo(
-            f"\nNext, restore the same backup on {', '.join(others)} with --salt {seed.salt.hex()}"
-        )
+            return
+    elif salt is None:
+        seed = options.seed(generate_salt())
+        check_restorable_into(directory)  # Fail before a long download.
+    else:
+        seed = options.seed(_parse_salt(salt))
+    identities = load_identities(identity_files)
+    source = RestoreSource(url, identities, Target(to_time, to_revision), timeline, skip_hash_check)
+    coordination = plan_coordination(seed, until, is_new_salt=salt is None)
+    result = restore_member(source, directory, name, seed, until, limit_overrides, coordination)
+    if coordination and coordination.is_first:
+        _print_next_step(result, name)
 
 
 def restore_member(
-    file: Path,
+    source: RestoreSource,
     directory: Path,
     name: str,
     seed: ClusterSeed,
     until: datetime | None = None,
     limit_overrides: Mapping[str, int] = MappingProxyType({}),
-    skip_hash_check: bool = False,
-) -> None:
+    coordination: Coordination | None = None,
+) -> RestoreResult:
     """Create a member's data directory from a backup, and print a summary.
 
-    `until` is the value of --until. `limit_overrides` replaces size limits of the backup, by name.
+    `open_verified` and `restore_verified` describe the arguments.
     """
-    summary, seed, is_new = restore_from_file(
-        file, directory, name, seed, until, limit_overrides, skip_hash_check
-    )
-    for warning in summary.warnings:
-        print_note(f"warning: {warning}")
-    limits = summary.header.limits
-    message = "" if is_new else " (already restored; no changes made)"
-    keys = format_count(summary.keys, "key")
-    click.echo(
-        f"Restored {name} in {directory}: {keys}, revision {summary.header.revision}{message}"
-    )
-    if summary.orphans:  # Orphans are keys whose lease no longer exists.
-        keys = format_count(len(summary.orphans), "key")
-        click.echo(
-            f"orphans     {keys} will be deleted (attached to a lease that no longer exists)"
-        )
-    access = access_summary(summary.header.access)
-    grants = format_count(access["grants"], "grant")
-    revocations = format_count(access["revocations"], "revocation")
-    click.echo(
-        f"access      {grants}, {revocations}; reapply any revocations made since the backup"
-    )
-    _print_users(unpack_access(summary.header.access), is_secured=bool(seed.authority))
-    click.echo(
-        f"limits      --value-bytes-max {limits.value_bytes_max} "
-        f"--request-bytes-max {limits.request_bytes_max}"
-    )
-    click.echo("revisions   will jump forward on first start, based on the leader's clock")
-    # The old cluster may have issued revisions after the backup. To avoid reusing them, the new
-    # cluster jumps to a revision computed from the time. Warn if this clock is unusable for that.
-    if clock_revision(summary.header.revision, now_ms()) is None:
-        print_note(
-            "warning: cannot derive new revisions from the system clock, as a restore normally "
-            "does. Either the clock is wrong, or an earlier restore already advanced the revision "
-            "too far. New revisions and fencing tokens will be higher than those in the backup, "
-            "but clients may have seen even higher ones after another restore. Check the clocks "
-            "on all members before you start the cluster"
-        )
-    click.echo(f"salt        {seed.salt.hex()}")
+    with (
+        show_progress() as reporter,
+        open_verified(source, directory, reporter, coordination) as backup,
+    ):
+        result = restore_verified(backup, directory, name, seed, reporter, until, limit_overrides)
+    print_result(result, source, name, directory)
+    click.echo(f"salt        {result.seed.salt.hex()}")
+    return result
 
 
-def _print_users(access: Access, *, is_secured: bool) -> None:
-    if access.users or access.roles:
-        users = format_count(len(access.users), "user")
-        click.echo(f"etcd        {users}, {format_count(len(access.roles), 'role')}")
-    if access.auth_enabled and not is_secured:
-        print_note(
-            "warning: the backup has authentication enabled, but a node with --insecure cannot "
-            "authenticate users; restore with --certs to enforce their permissions"
-        )
+def _print_next_step(result: RestoreResult, name: str) -> None:
+    others = ", ".join(other for other in result.seed.names if other != name)
+    options = f"--salt {result.seed.salt.hex()}"
+    if point := result.backup.point:
+        options = f"{format_options(point.plan)} {options}"
+    click.echo(f"\nNext, restore the same backup on {others} with {options}")
 
 
 def _parse_salt(text: str) -> bytes:

@@ -47,15 +47,15 @@ class Local:
         """Everything that the process has printed since the last `start`."""
         return self._output_path.read_text()
 
-    def start(self) -> None:
+    def start(self, *options: str) -> None:
         """Start the cluster, and wait until it is up."""
         with self._output_path.open("wb") as output:
-            self.process = self.launch(output)
+            self.process = self.launch(output, *options)
         self.wait_for("The cluster is up")
 
-    def launch(self, output: IO[bytes]) -> subprocess.Popen[bytes]:
+    def launch(self, output: IO[bytes], *options: str) -> subprocess.Popen[bytes]:
         """Start a process that writes to `output`. The caller must stop it."""
-        command = [sys.executable, "-m", "dkv_cli.node.main", "local", *self.ports]
+        command = [sys.executable, "-m", "dkv_cli.node.main", "local", *self.ports, *options]
         return subprocess.Popen(
             command, stdout=output, stderr=output, cwd=self.directory, env=self.environment
         )

@@ -20,7 +20,8 @@ from dkv.kv.access import UNRESTRICTED, Grant, Revocation, unpack_access
 from dkv.kv.reads.backup import BackupLease
 from dkv.kv.version import Version, id_at
 from dkv.limits import MAX_LEASE_ID, MAX_SUB_REVISIONS, MIB, ClusterLimits
-from dkv_actors.storage.restore_file import restore_from_file
+from dkv_actors.storage.restore_file import restore_verified
+from dkv_actors.storage.restore_source import Reporter, RestoreSource, open_verified
 from tests.support.sample_backup import SEED
 
 PAGE = 4_096
@@ -187,7 +188,8 @@ def assert_rejected(directory: Path, content: bytes, message: str) -> None:
     file = directory / "snapshot.db"
     file.write_bytes(content)
     with pytest.raises(BackupError, match=message):
-        restore_from_file(file, directory / "data", "n1", SEED, None, {})
+        with open_verified(RestoreSource(str(file)), directory, Reporter()) as backup:
+            restore_verified(backup, directory / "data", "n1", SEED, Reporter())
     assert list(directory.iterdir()) == [file]
 
 

@@ -1,0 +1,231 @@
+"""Open and verify what a restore reads: a snapshot, or a point in a continuous backup.
+
+A restore reads its source twice: first to verify it, then to write the data directory. Whatever
+cannot be read twice is kept in an anonymous temporary file. That file is on the data volume,
+because a container often has little or no other writable space.
+"""
+
+import shutil
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import IO, NamedTuple
+
+from dkv.backup.catalog import Timeline
+from dkv.backup.chain import RestorePoint, read_versions, verify_chain
+from dkv.backup.download_cache import DownloadCache
+from dkv.backup.encryption import Identity
+from dkv.backup.file_format import BackupError, BackupSummary, verify_backup
+from dkv.backup.object_store import StorageDeniedError, StorageFullError, open_store
+from dkv.backup.repository import ObjectError, Repository
+from dkv.backup.restore_point import RestorePlan, Target, read_point, select_timeline
+from dkv.backup.shared_plan import START_OVER_ADVICE, SharedPlan
+from dkv.backup.snapshot_files import find_snapshot, open_snapshot, snapshot_name
+from dkv.errors import ExitCode, FatalError, Misconfigured
+from dkv.etcd.snapshot.detection import open_backup
+from dkv.kv.version import Version
+
+
+class RestoreSource(NamedTuple):
+    """What to restore.
+
+    Attributes:
+        url: A repository, a snapshot, a directory of snapshots, or "-" for standard input.
+        identities: The private keys, if the backup is encrypted.
+        target: The point in a repository.
+        timeline: The abbreviated cluster id in a repository.
+        skip_hash_check: Accept an etcd database that has no hash.
+    """
+
+    url: str
+    identities: Sequence[Identity] = ()
+    target: Target = Target()
+    timeline: str | None = None
+    skip_hash_check: bool = False
+
+
+class Coordination(NamedTuple):
+    """How members that are restored separately agree on a point (see `dkv.backup.shared_plan`).
+
+    Attributes:
+        restore_id: A value that all members of this restore share, and no other restore.
+        is_first: Whether the operator will pass this member's output on to the others.
+        is_unattended: Whether the members run without an operator, in any order.
+    """
+
+    restore_id: bytes
+    is_first: bool = False
+    is_unattended: bool = False
+
+
+class Reporter(NamedTuple):
+    """Callbacks for the output of a running restore. The defaults discard it.
+
+    Attributes:
+        warn: Shows a warning.
+        progress: Shows the current step, the amount of its work that is done, and the total.
+    """
+
+    warn: Callable[[str], None] = lambda _message: None
+    progress: Callable[[str, int, int | None], None] = lambda _step, _done, _total: None
+
+
+class VerifiedBackup(NamedTuple):
+    """A backup that is ready to be restored, any number of times.
+
+    Attributes:
+        url: The snapshot or repository that was read.
+        summary: The state that it restores.
+        read_versions: Returns its key versions in batches.
+        highest_revision: The highest revision that clients are known to have seen.
+        point: The restore point, or None for a snapshot.
+    """
+
+    url: str
+    summary: BackupSummary
+    read_versions: Callable[[], Iterator[list[Version]]]
+    highest_revision: int
+    point: RestorePoint | None = None
+
+
+@contextmanager
+def open_verified(
+    source: RestoreSource,
+    directory: Path,
+    reporter: Reporter,
+    coordination: Coordination | None = None,
+) -> Iterator[VerifiedBackup]:
+    """Download and verify a backup.
+
+    Args:
+        source: What to read.
+        directory: A path on the volume for temporary data. It need not exist.
+        reporter: Receives warnings and progress.
+        coordination: None if no other process takes part in this restore.
+
+    Raises:
+        Misconfigured: The backup is invalid, cannot be decrypted, or does not reach the target.
+        StorageError: The backup cannot be downloaded.
+        FatalError: The volume cannot be written.
+    """
+    snapshot_url = find_snapshot(source.url)
+    if snapshot_url is None:
+        with _open_temporary_file(directory) as file:
+            cache = DownloadCache(file, partial(reporter.progress, "Downloading"))
+            repository = Repository(open_store(source.url), source.identities, cache)
+            yield _PointFinder(repository, source, reporter).find(coordination)
+        return
+    if source.target != Target() or source.timeline:
+        raise Misconfigured(
+            f"{snapshot_name(snapshot_url)} is a single snapshot; --to-time, --to-revision and "
+            "--timeline need the URL that `dkvctl backup run` was given"
+        )
+    with ExitStack() as exit_stack:
+        stream = exit_stack.enter_context(open_snapshot(snapshot_url, source.identities))
+        if not stream.seekable():
+            reporter.progress("Reading", 0, None)
+            copy = exit_stack.enter_context(_open_temporary_file(directory))
+            shutil.copyfileobj(stream, copy)
+            copy.seek(0)
+            stream = copy
+        reporter.progress("Verifying", 0, None)
+        yield _verify_snapshot(stream, snapshot_url, source.skip_hash_check)
+
+
+@contextmanager
+def _open_temporary_file(directory: Path) -> Iterator[IO[bytes]]:
+    parent = next(path for path in (directory, *directory.absolute().parents) if path.exists())
+    try:
+        with TemporaryFile(prefix="dkv-restore-", dir=parent) as file:
+            yield file
+    except OSError as error:
+        raise FatalError(
+            ExitCode.DISK_UNWRITABLE,
+            f"cannot restore into {directory}: {error.strerror}; check its permissions, and that "
+            "its volume has room for both the data and a temporary copy of the backup",
+        ) from error
+
+
+def _verify_snapshot(stream: IO[bytes], url: str, skip_hash_check: bool) -> VerifiedBackup:
+    start = stream.tell()
+    summary = verify_backup(open_backup(stream, snapshot_name(url), skip_hash_check))
+
+    def read_again() -> Iterator[list[Version]]:
+        stream.seek(start)
+        return open_backup(stream, snapshot_name(url), skip_hash_check).versions()
+
+    return VerifiedBackup(url, summary, read_again, summary.header.revision)
+
+
+class _PointFinder:
+    """Chooses a point in a repository, or follows another member's choice, and verifies it."""
+
+    def __init__(self, repository: Repository, source: RestoreSource, reporter: Reporter) -> None:
+        self._repository = repository
+        self._source = source
+        self._reporter = reporter
+        reporter.progress("Listing", 0, None)
+        self._timelines: list[Timeline] = repository.timelines()
+
+    def find(self, coordination: Coordination | None) -> VerifiedBackup:
+        point = self._choose() if coordination is None else self._agree(coordination)
+        newest = self._timelines[-1].cluster
+        if newest != point.plan.base.cluster:
+            self._reporter.warn(
+                f"timeline {newest.hex()} is newer than the one being restored, and its access "
+                "rules are not included; reapply any revocations that were made in it"
+            )
+        return VerifiedBackup(
+            url=self._source.url,
+            summary=point.summary,
+            read_versions=partial(read_versions, self._repository, point.plan),
+            highest_revision=max(timeline.revision for timeline in self._timelines),
+            point=point,
+        )
+
+    def _verify(self, plan: RestorePlan) -> RestorePoint:
+        return verify_chain(self._repository, plan, partial(self._reporter.progress, "Verifying"))
+
+    def _choose(self) -> RestorePoint:
+        target = self._source.target
+        timeline = select_timeline(self._timelines, self._source.timeline, target)
+        return read_point(self._repository, timeline, target, self._verify, self._reporter.warn)
+
+    def _follow(self, plan: RestorePlan) -> RestorePoint:
+        try:
+            return self._verify(plan)
+        except ObjectError as error:
+            raise BackupError(
+                f"{error}; the first member was restored from this object, so put it back, or, "
+                f"{START_OVER_ADVICE}"
+            ) from error
+
+    def _agree(self, coordination: Coordination) -> RestorePoint:
+        source = self._source
+        store = self._repository.store
+        shared = SharedPlan(store, coordination.restore_id, source.target, source.timeline)
+        if plan := shared.load():
+            return self._follow(plan)
+        # Verify first, so that the other members never follow a plan that cannot succeed.
+        point = self._choose()
+        try:
+            plan = shared.propose(point.plan)
+        except (StorageDeniedError, StorageFullError) as error:
+            self._proceed_without_plan(coordination, error)
+            return point
+        return point if plan == point.plan else self._follow(plan)
+
+    def _proceed_without_plan(self, coordination: Coordination, error: Exception) -> None:
+        problem = f"cannot record the restore point for the other members ({error})"
+        if coordination.is_unattended:
+            raise Misconfigured(f"{problem}; --until needs write access to the prefix restores/")
+        if not coordination.is_first and self._source.target.revision is None:
+            raise Misconfigured(
+                f"{problem}; pass the --timeline and --to-revision that the first member printed"
+            )
+        self._reporter.warn(
+            f"{problem}; stop the backup agent, and restore all members with the same --timeline "
+            "and --to-revision"
+        )

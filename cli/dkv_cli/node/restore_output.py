@@ -1,0 +1,84 @@
+"""The progress and the summary that `dkv restore`, `dkv recover` and `dkv local` print."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import click
+
+from dkv.formatting.text import format_count, format_timestamp_ms
+from dkv.host.clock import now_ms
+from dkv.kv.access import Access, unpack_access
+from dkv.kv.access_summary import access_summary
+from dkv.kv.revision_gaps import clock_revision
+from dkv_actors.storage.restore_file import RestoreResult
+from dkv_actors.storage.restore_source import Reporter, RestoreSource
+from dkv_cli.output import print_note
+from dkv_cli.progress import ProgressBar
+
+
+@contextmanager
+def show_progress() -> Iterator[Reporter]:
+    """Show the warnings and the progress of a restore on standard error."""
+    with ProgressBar() as bar:
+        yield Reporter(warn=lambda message: bar.note(f"warning: {message}"), progress=bar.show)
+
+
+def print_result(result: RestoreResult, source: RestoreSource, name: str, directory: Path) -> None:
+    """Print what has been restored for the member or members called `name`."""
+    backup, summary, seed, is_new = result
+    for warning in summary.warnings:
+        print_note(f"warning: {warning}")
+    limits = summary.header.limits
+    message = "" if is_new else " (already restored; no changes made)"
+    keys = format_count(summary.keys, "key")
+    click.echo(
+        f"Restored {name} in {directory}: {keys}, revision {summary.header.revision}{message}"
+    )
+    if point := backup.point:
+        click.echo(f"point       {format_timestamp_ms(point.time_ms)}, revision {point.plan.revision}")
+        click.echo(f"timeline    {point.plan.base.cluster.hex()}")
+    elif backup.url != source.url:
+        click.echo(f"snapshot    {backup.url}")
+    if summary.orphans:  # Orphans are keys whose lease no longer exists.
+        keys = format_count(len(summary.orphans), "key")
+        click.echo(
+            f"orphans     {keys} will be deleted (attached to a lease that no longer exists)"
+        )
+    access = access_summary(summary.header.access)
+    grants = format_count(access["grants"], "grant")
+    revocations = format_count(access["revocations"], "revocation")
+    if point:
+        advice = " (the timeline's newest); reapply any revocations made after its last upload"
+    else:
+        advice = "; reapply any revocations made since the backup"
+    click.echo(f"access      {grants}, {revocations}{advice}")
+    _print_users(unpack_access(summary.header.access), is_secured=bool(seed.authority))
+    click.echo(
+        f"limits      --value-bytes-max {limits.value_bytes_max} "
+        f"--request-bytes-max {limits.request_bytes_max}"
+    )
+    click.echo("revisions   will jump forward on first start, based on the leader's clock")
+    # The old cluster may have issued revisions after the backup. To avoid reusing them, the new
+    # cluster jumps to a revision computed from the time. Warn if this clock is unusable for that.
+    if clock_revision(backup.highest_revision, now_ms()) is None:
+        print_note(
+            "warning: cannot derive new revisions from the system clock, as a restore normally "
+            "does. Either the clock is wrong, or an earlier restore already advanced the revision "
+            "too far. New revisions and fencing tokens will be higher than the restored ones, "
+            "but clients may have seen even higher ones since then. Check the clocks "
+            "on all members before you start the cluster"
+        )
+
+
+def _print_users(access: Access, *, is_secured: bool) -> None:
+    if access.users or access.roles:
+        users = format_count(len(access.users), "user")
+        click.echo(f"etcd        {users}, {format_count(len(access.roles), 'role')}")
+    if access.auth_enabled and not is_secured:
+        print_note(
+            "warning: the backup has authentication enabled, but a node with --insecure cannot "
+            "authenticate users; restore with --certs to enforce their permissions"
+        )
+
+

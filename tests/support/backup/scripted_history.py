@@ -1,0 +1,125 @@
+"""A history whose times, leases and division into objects a test dictates."""
+
+from collections.abc import Iterable
+
+from dkv.backup.catalog import BackupObject, Kind, tag_recipients
+from dkv.backup.encryption import encrypting
+from dkv.backup.file_format import BackupHeader, pack_backup
+from dkv.backup.object_store import ObjectStore
+from dkv.backup.segments import SegmentHeader, pack_segment
+from dkv.kv.reads.backup import BackupLease, access_rules_tag
+from dkv.kv.version import Version, first_id_of_write, revisions_for
+from dkv.limits import ClusterLimits
+
+
+class ScriptedHistory:
+    """Records writes, and uploads them on request. It starts with a base at revision 1.
+
+    Attributes:
+        versions: All versions so far.
+        latest: The last version of each key. Removing a tombstone simulates its compaction.
+        revision: The current revision.
+    """
+
+    def __init__(
+        self, store: ObjectStore, cluster: bytes = b"\xaa" * 16, recipients: tuple[str, ...] = ()
+    ) -> None:
+        self._store = store
+        self._cluster = cluster
+        self._recipients = recipients
+        self._index = 0
+        self.versions: list[Version] = []
+        self.latest: dict[bytes, Version] = {}
+        self.revision = 0
+        self.write(b"first")
+        self._shipped = self.revision
+        self.first_access = self.upload_access(b"")
+        self.first_base = self.upload_base()
+
+    def write(
+        self, *keys: bytes, value: bytes | None = b"v", lease: int = 0, wall_ms: int = 0
+    ) -> None:
+        """Put or delete keys in one write by alice. Its default time is a second per revision."""
+        self.revision += revisions_for(len(keys))
+        for version_id, key in enumerate(keys, first_id_of_write(self.revision, len(keys))):
+            old = self.latest.get(key, Version(0, key, None, 0, 0, 0, "", 0, 0))
+            self.latest[key] = Version(
+                id=version_id,
+                key=key,
+                value=value,
+                created=0 if value is None else old.created or self.revision,
+                version=0 if value is None else old.version + 1,
+                lease=lease,
+                author="alice",
+                cluster_time_ms=self.revision,
+                wall_ms=wall_ms or self.revision * 1_000,
+                previous_id=old.id,
+            )
+            self.versions.append(self.latest[key])
+
+    def append_segment(self, writes: int = 2) -> BackupObject:
+        """Make some writes, and upload them."""
+        for _ in range(writes):
+            self.write(b"k", value=b"%d" % self.revision)
+        return self.upload_segment()
+
+    def upload_segment(
+        self, *leases: BackupLease, after: int = 0, compacted: int = 0
+    ) -> BackupObject:
+        """Upload the writes since the last segment, or since the revision `after`."""
+        after = after or self._shipped
+        self._shipped = self.revision
+        versions = [version for version in self.versions if version.revision > after]
+        max_write_ms = max(version.wall_ms for version in versions)
+        item = self._describe(Kind.CHANGES)._replace(after=after, max_write_ms=max_write_ms)
+        header = SegmentHeader(item.name, compacted, leases)
+        return self._upload(item, pack_segment(header, [versions]))
+
+    def upload_access(self, access: bytes) -> BackupObject:
+        """Change the serialized access rules, and upload them."""
+        self._access = access
+        item = self._describe(Kind.ACCESS)
+        return self._upload(item, pack_segment(SegmentHeader(item.name, access=access)))
+
+    def upload_base(self, *leases: BackupLease) -> BackupObject:
+        """Upload a base snapshot of the current revision."""
+        item = self._describe(Kind.SNAPSHOT)
+        header = BackupHeader(
+            cluster=self._cluster,
+            index=item.log_index,
+            term=1,
+            revision=self.revision,
+            compacted=0,
+            row_sum=sum(version.id for version in self.versions),
+            state_hash=0,
+            sessions=0,
+            limits=ClusterLimits(),
+            wall=item.created_ms,
+            leases=leases,
+            access=self._access,
+        )
+        return self._upload(item, pack_backup(header, [self.versions]))
+
+    def upload_gap(self) -> None:
+        """Mark the writes since the last segment as lost."""
+        self._upload(self._describe(Kind.GAP)._replace(after=self._shipped), ())
+        self._shipped = self.revision
+
+    def _describe(self, kind: Kind) -> BackupObject:
+        self._index += 1
+        return BackupObject(
+            cluster=self._cluster,
+            kind=kind,
+            after=0,
+            revision=self.revision,
+            log_index=self._index,
+            created_ms=self.versions[-1].wall_ms,
+            last_write_ms=self.versions[-1].wall_ms,
+            access_tag=access_rules_tag(self._access),
+            recipients_tag=tag_recipients(self._recipients),
+        )
+
+    def _upload(self, item: BackupObject, chunks: Iterable[bytes]) -> BackupObject:
+        with self._store.open_write(item.name) as file, encrypting(file, self._recipients) as plain:
+            plain.write(b"".join(chunks))
+        return item

@@ -1,0 +1,257 @@
+"""Choosing a restore point, and reading its chain of objects."""
+
+import io
+from collections import Counter
+from functools import partial
+
+import pytest
+from msgspec.structs import astuple, replace
+
+from dkv.backup.batches import decode_batch
+from dkv.backup.catalog import BackupObject
+from dkv.backup.chain import DEFAULT_LEASE_TTL_MS, RestorePoint, read_versions, verify_chain
+from dkv.backup.download import fetch_head
+from dkv.backup.download_cache import DownloadCache
+from dkv.backup.encryption import Identity
+from dkv.backup.file_format import BackupError
+from dkv.backup.repository import IdentityError, Repository
+from dkv.backup.restore_point import NotRestorableError, Target, read_point, select_timeline
+from dkv.kv.reads.backup import BackupLease
+from dkv.kv.version import Version
+from dkv.limits import MAX_SUB_REVISIONS, MIB
+from dkv.packing import pack
+from dkv.testing import MemoryCluster
+from tests.support.backup.memory_store import MemoryStore
+from tests.support.backup.scripted_history import ScriptedHistory
+
+LEASE = BackupLease(7, 5_000, "owner")
+LEASE_WITH_REUSED_ID = BackupLease(7, 9_000_000, "bob")
+DEFAULT_LEASE = BackupLease(7, DEFAULT_LEASE_TTL_MS, "alice")
+
+
+class Backup(ScriptedHistory):
+    def __init__(self, *identities: Identity) -> None:
+        self.store = MemoryStore()
+        self.identities = identities
+        self.warnings: list[str] = []
+        super().__init__(self.store, recipients=tuple(key.recipient for key in identities))
+
+    def restore(self, **target: int) -> RestorePoint:
+        """Read a point, and check that it has exactly the history up to its revision."""
+        repository = Repository(self.store, self.identities, DownloadCache(io.BytesIO()))
+        [timeline] = repository.timelines()
+        verify = partial(verify_chain, repository)
+        point = read_point(repository, timeline, Target(**target), verify, self.warnings.append)
+        expected = [item for item in self.versions if item.revision <= point.plan.revision]
+        assert [item for part in read_versions(repository, point.plan) for item in part] == expected
+        assert point.summary.header.row_sum == point.summary.row_sum
+        assert point.summary.header.revision == point.plan.revision
+        assert not point.summary.orphans
+        return point
+
+    def failure(self, **target: int) -> str:
+        with pytest.raises(NotRestorableError) as caught:
+            self.restore(**target)
+        return str(caught.value)
+
+    def corrupt(self, item: BackupObject, offset: int = -10) -> None:
+        data = bytearray(self.store.objects[item.name])
+        data[offset] ^= 1
+        self.store.objects[item.name] = bytes(data)
+
+
+def test_every_point_is_restored_from_overlapping_objects() -> None:
+    backup = Backup()
+    backup.append_segment(3)
+    backup.write(b"a", b"b")
+    backup.upload_base()
+    backup.write(b"a", value=None)
+    backup.upload_segment(after=2)
+    backup.append_segment()
+    digests = set()
+    for revision in range(1, backup.revision + 1):
+        point = backup.restore(revision=revision)
+        assert (point.plan.revision, point.time_ms) == (revision, revision * 1_000)
+        assert backup.restore(time_ms=point.time_ms) == point
+        digests.add(point.summary.digest)
+    assert len(digests) == backup.revision
+    assert backup.restore() == point
+    assert not backup.warnings
+
+
+def test_each_object_is_downloaded_once() -> None:
+    backup = Backup()
+    for _ in range(40):
+        backup.append_segment()
+    operations: list[tuple[str, str]] = []
+    backup.store.on_operation = lambda operation, name: operations.append((operation, name))
+    assert backup.restore(time_ms=80_500).plan.revision == 80
+    reads = Counter(name for operation, name in operations if operation == "read")
+    assert reads == dict.fromkeys(backup.store.objects, 1)
+
+
+def test_time_stops_at_first_later_write_when_clock_steps_back() -> None:
+    backup = Backup()
+    for wall_ms in (2_000, 9_000, 3_000):
+        backup.write(b"k", wall_ms=wall_ms)
+    backup.upload_segment()
+    backup.upload_base()
+    backup.append_segment()
+    assert backup.restore(time_ms=5_000).plan.revision == 2
+
+
+def test_write_of_several_revisions_is_not_split() -> None:
+    backup = Backup()
+    backup.write(b"before")
+    backup.write(*(b"%d" % number for number in range(2 * MAX_SUB_REVISIONS + 1)))
+    backup.append_segment(1)
+    assert [backup.restore(revision=n).plan.revision for n in (2, 3, 4, 5)] == [2, 2, 2, 5]
+    assert len(backup.warnings) == 2
+
+
+def test_unreachable_target_names_the_nearest_points() -> None:
+    backup = Backup()
+    backup.append_segment()
+    backup.write(b"lost")
+    backup.write(b"lost")
+    backup.upload_gap()
+    assert "--to-revision 3 " in backup.failure()
+    backup.upload_base()
+    for message in (backup.failure(revision=4), backup.failure(time_ms=3_001)):
+        assert "has a gap" in message
+        assert "--to-revision 3 " in message
+        assert "--to-revision 5 " in message
+    assert "--to-revision 1 " in backup.failure(time_ms=999)
+    assert "--to-revision 5 " in backup.failure(time_ms=5_001)
+    assert "--to-revision 5 " in backup.failure(revision=6)
+
+
+@pytest.mark.parametrize("position", range(3))
+@pytest.mark.parametrize("damage", ["flipped", "empty", "swapped", "vanished"])
+def test_damaged_segment_is_named_with_last_restorable_point(damage: str, position: int) -> None:
+    backup = Backup()
+    segments = [backup.append_segment() for _ in range(3)]
+    item = segments[position]
+    objects = backup.store.objects
+    if damage == "flipped":
+        backup.corrupt(item)
+    elif damage == "vanished":
+        backup.store.on_operation = lambda _operation, name: name == item.name and objects.pop(name)
+    else:
+        objects[item.name] = b"" if damage == "empty" else objects[segments[position - 1].name]
+    message = backup.failure()
+    assert item.name in message
+    assert f"--to-revision {item.after} " in message
+    backup.restore(revision=item.after)
+
+
+def test_other_objects_replace_damaged_ones() -> None:
+    backup = Backup()
+    backup.append_segment()
+    base = backup.upload_base()
+    backup.append_segment()
+    overlapping = backup.upload_segment(after=1)
+    damaged = (backup.first_access, base, overlapping)
+    for item in damaged:
+        backup.corrupt(item)
+    assert backup.restore().plan.revision == backup.revision
+    assert all(item.name in str(backup.warnings) for item in damaged)
+
+
+@pytest.mark.parametrize("change", [{"previous_id": 5}, {"author": 5}, {"id": 1.5 * 2**13}, None])
+def test_forged_segment_is_rejected(change: dict[str, object] | None) -> None:
+    backup = Backup()
+    backup.write(b"a")
+    backup.write(b"b")
+    version = backup.versions.pop()
+    if change:
+        backup.versions.append(replace(version, **change))
+    assert backup.append_segment().name in backup.failure()
+
+
+@pytest.mark.parametrize(("count", "value_bytes"), [(0, 1), (2**20, 1), (1_000, MIB)])
+def test_batch_of_implausible_size_is_rejected(count: int, value_bytes: int) -> None:
+    _id, *columns = astuple(Version(1, b"k", bytes(value_bytes), 1, 1, 0, "", 0, 0))
+    assert len(decode_batch(pack([[1, 2], *columns]))) == 2
+    with pytest.raises(ValueError, match=r"too large|length"):
+        decode_batch(pack([[1] * count, *columns]))
+
+
+def test_compaction_is_kept_but_never_passes_the_target() -> None:
+    backup = Backup()
+    backup.write(b"first", value=None)
+    del backup.latest[b"first"]
+    backup.write(b"first")
+    backup.write(b"k")
+    backup.upload_segment(compacted=4)
+    assert backup.restore(revision=3).summary.header.compacted == 3
+
+
+def test_lease_is_not_confused_with_a_later_one_that_has_its_id() -> None:
+    backup = Backup()
+    backup.write(b"a", lease=7)
+    backup.upload_segment(LEASE)
+    backup.write(b"b", lease=7)
+    backup.write(b"a", b"b", value=None, lease=7)
+    backup.write(b"c", lease=7)
+    backup.write(b"c", value=None, lease=7)
+    backup.write(b"d", lease=7)
+    backup.write(b"d")
+    backup.upload_segment(LEASE_WITH_REUSED_ID)
+    leases = [backup.restore(revision=n).summary.header.leases for n in range(2, 9)]
+    assert leases == [(LEASE,), (LEASE,), (), (DEFAULT_LEASE,), (), (LEASE_WITH_REUSED_ID,), ()]
+
+
+def test_lease_comes_from_the_base_or_gets_the_default() -> None:
+    backup = Backup()
+    backup.write(b"a", lease=7)
+    backup.upload_base(LEASE)
+    backup.write(b"b", lease=8)
+    backup.upload_segment()
+    assert backup.restore().summary.header.leases == (LEASE, DEFAULT_LEASE._replace(lease=8))
+
+
+def test_access_rules_are_the_newest_and_never_silently_older() -> None:
+    with MemoryCluster() as cluster:
+        cluster.client(name="thief")
+        cluster.revoke("thief")
+        access = fetch_head(cluster.client()).access
+    assert access
+    backup = Backup()
+    backup.append_segment()
+    item = backup.upload_access(access)
+    assert backup.restore(revision=1).summary.header.access == access
+    backup.corrupt(item)
+    assert item.name in backup.failure()
+    backup.append_segment()
+    backup.store.delete([item.name])
+    assert "newest access rules" in backup.failure()
+
+
+def test_wrong_identity_is_told_from_corruption() -> None:
+    backup = Backup(Identity.generate())
+    item = backup.append_segment()
+    backup.restore()
+    for offset in (26, 80, -1):  # The recipient's type, the wrapped key, and the payload.
+        backup.corrupt(item, offset)
+        assert "corrupt" in backup.failure()
+        backup.corrupt(item, offset)
+    backup.identities = (Identity.generate(),)
+    with pytest.raises(IdentityError, match="does not match"):
+        backup.restore()
+    backup.identities = ()
+    with pytest.raises(IdentityError, match="no identity"):
+        backup.restore()
+
+
+def test_timeline_must_be_unambiguous() -> None:
+    backup = Backup()
+    ScriptedHistory(backup.store, b"\xaa" * 15 + b"\xbb").append_segment()
+    timelines = Repository(backup.store).timelines()
+    assert select_timeline(timelines, "BB", Target()) is timelines[1]
+    assert select_timeline(timelines, None, Target(revision=2)) is timelines[1]
+    assert select_timeline(timelines, None, Target(time_ms=2_000)) is timelines[1]
+    for abbreviation in (None, "aa", "cc"):
+        for target in (Target(), Target(revision=1), Target(revision=9)):
+            with pytest.raises(BackupError, match="choose one with --timeline"):
+                select_timeline(timelines, abbreviation, target)
