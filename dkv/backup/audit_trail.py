@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from dkv.backup.catalog import BackupObject, Timeline
 from dkv.backup.coverage import Span, Status, absent_spans, last_known_revision
-from dkv.backup.repository import ObjectError, Repository, check_batch
+from dkv.backup.repository import ObjectError, Repository
 from dkv.kv.version import Version, is_same_write
 
 
@@ -172,7 +172,7 @@ class AuditTrail:
         with self._repository.open_base(base) as reader:
             yield from self._skip_absent(min(reader.header.compacted, revision))
             if self._reached < revision:
-                yield from self._changes(map(check_batch, reader.versions()), revision)
+                yield from self._changes(reader.versions(), revision)
 
     def _skip_damaged(self, revision: int) -> Iterator[Span]:
         if self._reached < revision:

@@ -25,11 +25,11 @@ from dkv.ids import Address, ClusterSeed
 from dkv.security.errors import CertificateError
 from dkv.security.identity import AUTHORITY_KEY_FILE
 from dkv.security.issuing.provisioning import provision_cluster
+from dkv.security.trust_file import load_trust
 from dkv_actors.backoff_timer import BackoffTimer
+from dkv_actors.local.backup_agent import LocalAgent
 from dkv_actors.local.console import Console
 from dkv_actors.local.etcd_ports import LocalEtcd
-from dkv.security.trust_file import load_trust
-from dkv_actors.local.backup_agent import LocalAgent
 from dkv_actors.local.restore import restore_nodes
 from dkv_actors.storage.restore_file import RestoreResult, generate_salt
 from dkv_actors.storage.restore_source import Reporter, RestoreSource

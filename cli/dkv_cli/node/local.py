@@ -10,12 +10,21 @@ from click.core import ParameterSource
 
 from dkv.backup.object_store import is_bucket
 from dkv.backup.restore_point import Target
-from dkv_actors.storage.restore_source import RestoreSource
-from dkv_cli.backup_options import URL, check_target, encryption_options, identity_files_option, load_identities, resolve_recipients, target_options, timeline_option
-from dkv_cli.node.restore_output import print_result, show_progress
 from dkv.ids import check_name
 from dkv_actors.local.console import Console
+from dkv_actors.storage.restore_source import RestoreSource
+from dkv_cli.backup_options import (
+    URL,
+    check_target,
+    encryption_options,
+    identity_files_option,
+    load_identities,
+    resolve_recipients,
+    target_options,
+    timeline_option,
+)
 from dkv_cli.entry_point import PosixCommand
+from dkv_cli.node.restore_output import print_result, show_progress
 from dkv_cli.parameter_types import DIRECTORY, IDENTIFIER
 from dkv_cli.prompts import prompt_passphrase
 

@@ -19,9 +19,9 @@ from dkv_actors.storage.quorum_loss import (
     compute_loss,
 )
 from dkv_actors.storage.restore_file import generate_salt
+from dkv_actors.storage.restore_source import RestoreSource
 from dkv_actors.storage.survivors import back_up_directory, compare_directories
 from dkv_cli.entry_point import PosixCommand
-from dkv_actors.storage.restore_source import RestoreSource
 from dkv_cli.node.restore import cluster_options, parse_restore_options, restore_member
 from dkv_cli.output import reserve_stdout_for
 from dkv_cli.parameter_types import DIRECTORY, FILE

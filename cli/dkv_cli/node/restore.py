@@ -14,27 +14,34 @@ import click
 
 from dkv.backup.restore_point import Target
 from dkv.backup.shared_plan import format_options
+from dkv.backup.snapshot_files import snapshot_name
 from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed, check_name
 from dkv.limits import MAX_RESTORE_AHEAD_HOURS
 from dkv.security.trust_file import load_trust
+from dkv_actors.storage.restore import check_restorable_into
 from dkv_actors.storage.restore_file import (
     SALT_BYTES,
+    RestoreResult,
     describe_missed_deadline,
     find_skip_reason,
     generate_salt,
-    RestoreResult,
     plan_coordination,
     restore_verified,
     wait_for_input,
 )
+from dkv_actors.storage.restore_source import Coordination, RestoreSource, open_verified
+from dkv_cli.backup_options import (
+    URL,
+    check_target,
+    identity_files_option,
+    load_identities,
+    target_options,
+    timeline_option,
+)
 from dkv_cli.entry_point import PosixCommand
 from dkv_cli.exclusive_options import resolve_exclusive_options
 from dkv_cli.node.addresses import parse_initial_cluster
-from dkv_actors.storage.restore import check_restorable_into
-from dkv_actors.storage.restore_source import Coordination, RestoreSource, open_verified
-from dkv.backup.snapshot_files import snapshot_name
-from dkv_cli.backup_options import URL, check_target, identity_files_option, load_identities, target_options, timeline_option
 from dkv_cli.node.restore_output import print_result, show_progress
 from dkv_cli.parameter_types import DIRECTORY, FILE, IDENTIFIER, SIZE
 

@@ -36,7 +36,9 @@ def print_result(result: RestoreResult, source: RestoreSource, name: str, direct
         f"Restored {name} in {directory}: {keys}, revision {summary.header.revision}{message}"
     )
     if point := backup.point:
-        click.echo(f"point       {format_timestamp_ms(point.time_ms)}, revision {point.plan.revision}")
+        click.echo(
+            f"point       {format_timestamp_ms(point.time_ms)}, revision {point.plan.revision}"
+        )
         click.echo(f"timeline    {point.plan.base.cluster.hex()}")
     elif backup.url != source.url:
         click.echo(f"snapshot    {backup.url}")
@@ -80,5 +82,3 @@ def _print_users(access: Access, *, is_secured: bool) -> None:
             "warning: the backup has authentication enabled, but a node with --insecure cannot "
             "authenticate users; restore with --certs to enforce their permissions"
         )
-
-

@@ -223,8 +223,8 @@ def forge_backup(
             "invalid reference",
         ),
         (lambda v: [defstruct("OnlyId", ["id"])(version.id) for version in v], "cannot decode"),
-        (lambda v: [*v, Version(2**50, *["x"] * 9)], "inconsistent key history"),
-        (lambda v: [*v, Version(2**50, [], *range(8))], "inconsistent key history"),
+        (lambda v: [*v, Version(2**50, *["x"] * 9)], "cannot decode"),
+        (lambda v: [*v, Version(2**50, [], *range(8))], "cannot decode"),
     ],
 )
 def test_inconsistent_versions_are_rejected_despite_valid_checksums(

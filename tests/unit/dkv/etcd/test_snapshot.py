@@ -187,9 +187,11 @@ def test_import_omits_and_names_what_dkv_cannot_express() -> None:
 def assert_rejected(directory: Path, content: bytes, message: str) -> None:
     file = directory / "snapshot.db"
     file.write_bytes(content)
-    with pytest.raises(BackupError, match=message):
-        with open_verified(RestoreSource(str(file)), directory, Reporter()) as backup:
-            restore_verified(backup, directory / "data", "n1", SEED, Reporter())
+    with (
+        pytest.raises(BackupError, match=message),
+        open_verified(RestoreSource(str(file)), directory, Reporter()) as backup,
+    ):
+        restore_verified(backup, directory / "data", "n1", SEED, Reporter())
     assert list(directory.iterdir()) == [file]
 
 
