@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from dkv.backup.agent.metrics import serving_metrics
-from dkv.backup.agent.status import AgentStatus
+from dkv.backup.agent.status import AgentStatus, Clock
 from dkv.client import ConditionFailed, Denied
 from dkv.ids import Address
 from tests.support.processes.metrics_cluster import MetricsCluster
@@ -46,7 +46,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MetricsCluster
 def agent_target() -> Iterator[str]:
     """The address of a backup agent's metrics."""
     [port] = free_ports(1)
-    with serving_metrics(Address("127.0.0.1", port), AgentStatus()):
+    with serving_metrics(Address("127.0.0.1", port), AgentStatus(Clock())):
         yield f"127.0.0.1:{port}"
 
 
