@@ -52,13 +52,13 @@ def verify_timeline(
     damage = _Verifier(repository, timeline, on_progress).run()
     if damage:
         timeline = _without_expired(repository, timeline)
+    intact = Timeline(timeline.cluster, [item for item in timeline.objects if item not in damage])
     problems = find_missing_objects(timeline) + [
-        Problem(item.name, damage[item], None if item.kind is Kind.ACCESS else item.revision)
+        Problem(item.name, damage[item], _first_affected_revision(item, intact))
         for item in timeline.objects
         if item in damage
     ]
     problems.sort(key=lambda problem: problem.revision or 0)
-    intact = Timeline(timeline.cluster, [item for item in timeline.objects if item not in damage])
     ranges = intact.ranges
     if ranges:
         # Every point needs the same access rules, so one plan shows whether they are available.
@@ -68,6 +68,16 @@ def verify_timeline(
         except NotRestorableError:
             ranges = []
     return Verification(problems, intact, ranges)
+
+
+def _first_affected_revision(item: BackupObject, intact: Timeline) -> int | None:
+    if item.kind is Kind.ACCESS:
+        return None
+    if item.kind is Kind.SNAPSHOT:
+        return item.revision
+    # Overlapping objects may make up for the beginning of a segment.
+    ends = [span.last_revision for span in intact.ranges if span.first_revision <= item.after]
+    return min(max([item.after, *ends]) + 1, item.revision)
 
 
 def _without_expired(repository: Repository, timeline: Timeline) -> Timeline:

@@ -19,6 +19,7 @@ class Terminal(ExitStack):
 
     Attributes:
         steps: The remaining commands, each with its expected output lines.
+        varying_text: A pattern for output that differs between runs, such as times.
     """
 
     def __init__(self, page: str, directory: Path, environment: dict[str, str]) -> None:
@@ -31,6 +32,7 @@ class Terminal(ExitStack):
             for block in re.findall(r"```console\n(.*?)```", text, re.DOTALL)
             for command, expected_output in STEP.findall(block)
         ]
+        self.varying_text = ""
         self._directory = directory
         self._environment = {k: v for k, v in environment.items() if not k.startswith("DKV")} | {
             "PATH": f"{Path(sys.executable).parent}:{environment['PATH']}",
@@ -48,7 +50,7 @@ class Terminal(ExitStack):
             output, _ = process.communicate()
             assert bool(process.returncode) == "".join(expected_output).startswith("Error"), output
             if expected_output:
-                assert output.splitlines() == expected_output, command
+                assert self._mask(output.splitlines()) == self._mask(expected_output), command
 
     def leave_running(self) -> Popen[str]:
         """Start the next command in the background, and check its first lines of output."""
@@ -56,6 +58,9 @@ class Terminal(ExitStack):
         process = self._start(shlex.split(command))
         assert [process.stdout.readline().rstrip() for _ in expected_output] == expected_output
         return process
+
+    def _mask(self, lines: list[str]) -> list[str]:
+        return [re.sub(self.varying_text, "", line) for line in lines]
 
     def _start(self, args: list[str]) -> Popen[str]:
         process = Popen(

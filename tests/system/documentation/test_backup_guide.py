@@ -1,0 +1,43 @@
+"""Follows the continuous backup guide on a `dkv local` cluster."""
+
+import json
+import shlex
+from pathlib import Path
+
+import pytest
+
+from tests.support.processes.local import Local
+from tests.support.waiting import wait_until
+
+pytest.importorskip("pyrage", reason="pyrage is not installed")
+
+
+def wait_for_backup(local: Local, revision: int) -> None:
+    def is_restorable() -> bool:
+        timelines = json.loads(local.ctl("backup", "list", "backups", "-o", "json").stdout or "[]")
+        return any(r["last_revision"] >= revision for t in timelines for r in t["ranges"])
+
+    wait_until(is_restorable, f"revision {revision} is backed up")
+
+
+def test_continuous_backup_guide(tmp_path: Path) -> None:
+    local = Local(tmp_path)
+    with local.terminal("operations/backup.md") as terminal:
+        terminal.callback(lambda: local.process and local.stop())
+        terminal.varying_text = r"[0-9a-f]{16,}|[\d-]+T[\d:.]+Z|\d segments?, [\d.,]+ \w+"
+        local.start()
+        terminal.run_until("dkvctl backup run")
+        terminal.leave_running()
+        wait_for_backup(local, 0)
+        terminal.run_until("dkvctl backup list")
+        wait_for_backup(local, 2)
+        terminal.run_until("dkvctl backup log")
+        wait_for_backup(local, 3)
+        terminal.run_until("mv ")
+        wait_for_backup(local, 5)
+        assert local.stop() == 0
+        terminal.run_until("dkv local")
+        command, _output = terminal.steps.pop(0)
+        local.ports += shlex.split(command.removeprefix("dkv local"))
+        local.start()
+        terminal.run_until()

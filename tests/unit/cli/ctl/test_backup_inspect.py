@@ -1,0 +1,239 @@
+"""`dkvctl backup list`, `verify`, `log` and `export`, on backups of an in-memory cluster."""
+
+import io
+import json
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner, Result
+
+from dkv.backup.agent.agent import AgentSettings, BackupAgent
+from dkv.backup.catalog import BackupObject, Timeline
+from dkv.backup.repository import Repository
+from dkv.backup.segments import SegmentHeader, pack_segment
+from dkv.import_export.exporter import write_export
+from dkv.kv.version import Version, first_id_of_write, id_at
+from dkv.limits import MAX_SUB_REVISIONS
+from dkv.testing import MemoryCluster
+from dkv_cli.ctl.commands import backup_inspect
+from dkv_cli.ctl.main import cli
+from dkv_cli.exit_codes import Exit
+from dkv_cli.progress import ProgressBar
+from tests.support.backup.memory_store import MemoryStore
+
+
+class Backup:
+    """A cluster, its repository, and the commands that read it."""
+
+    def __init__(self, cluster: MemoryCluster, directory: Path) -> None:
+        self.cluster = cluster
+        self.kv = cluster.client()
+        self.store = MemoryStore()
+        self.file = directory / "export.jsonl"
+
+    @property
+    def timeline(self) -> Timeline:
+        return Repository(self.store).timelines()[-1]
+
+    def ship(self, base: bool = False) -> None:
+        settings = AgentSettings(snapshot_interval_s=0) if base else AgentSettings()
+        with ThreadPoolExecutor(1) as executor:
+            BackupAgent(self.kv, self.store, settings, executor).run_once()
+
+    def write(self, count: int) -> None:
+        for number in range(count):
+            self.cluster.advance(1)
+            self.kv.put(f"a/{number}", "secret")
+
+    def append_segment(self, versions: list[Version]) -> BackupObject:
+        last = self.timeline.segments[-1]
+        item = last._replace(after=versions[0].revision - 1, revision=versions[-1].revision)
+        self.store.objects[item.name] = b"".join(pack_segment(SegmentHeader(item.name), [versions]))
+        return item
+
+    def corrupt(self, item: BackupObject) -> None:
+        self.store.objects[item.name] = self.store.objects[item.name][:-1]
+
+    def run(self, line: str, code: Exit = Exit.DONE) -> Result:
+        environment = {"DKV_BACKUP_URL": self.store.url}
+        arguments = ["backup", *line.replace("FILE", str(self.file)).split()]
+        result = CliRunner().invoke(cli, arguments, env=environment, catch_exceptions=False)
+        assert result.exit_code == code, result.output
+        return result
+
+    def records(self, line: str, code: Exit = Exit.DONE) -> list[Any]:
+        return list(map(json.loads, self.run(f"{line} -o jsonl", code).stdout.splitlines()))
+
+    def log(self, options: str = "", code: Exit = Exit.DONE) -> list[object]:
+        """Return the revision of each change, and a tuple for each absent range."""
+        return [
+            line["revision"] if "key" in line else tuple(line.values())
+            for line in self.records(f"log {options}", code)
+        ]
+
+
+def ranges(record: Any) -> list[tuple[str, int, int]]:
+    return [(r["status"], r["first_revision"], r["last_revision"]) for r in record["ranges"]]
+
+
+@pytest.fixture
+def backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Backup]:
+    """A base at revision 2, and segments that end at revisions 4, 6, 8 and 10."""
+    with MemoryCluster() as cluster:
+        backup = Backup(cluster, tmp_path)
+        monkeypatch.setattr(backup_inspect, "open_store", lambda _url: backup.store)
+        for _ in range(5):
+            backup.write(2)
+            backup.ship()
+        yield backup
+
+
+def test_list_shows_every_missing_object_without_reading_any(backup: Backup) -> None:
+    first, _, third, _ = backup.timeline.segments
+    backup.store.delete([first.name, third.name, backup.timeline.access_objects[0].name])
+    backup.store.on_operation = lambda operation, name: operation == "list" or pytest.fail(name)
+    [record] = backup.records("list")
+    assert ranges(record) == [("restorable", 2, 2), ("missing", 3, 4), ("missing", 7, 8)]
+    assert len(record["problems"]) == 3
+    assert record["size_bytes"] == sum(map(len, backup.store.objects.values()))
+
+
+def test_repository_without_a_base_never_verifies(backup: Backup) -> None:
+    backup.store.delete([backup.timeline.bases[0].name])
+    assert "no base snapshot" in backup.run("verify", Exit.UNHEALTHY).stdout
+    assert backup.log(code=Exit.UNHEALTHY) == [("missing", 1, 2), *range(3, 11)]
+    backup.store.objects.clear()
+    backup.run("verify", Exit.USAGE)
+
+
+def test_verify_names_whichever_object_is_corrupt(backup: Backup) -> None:
+    backup.ship(base=True)
+    backup.run("verify")
+    intact = backup.store.objects.copy()
+    for item in backup.timeline.objects:
+        backup.store.objects = intact.copy()
+        backup.corrupt(item)
+        [record] = backup.records("verify", Exit.UNHEALTHY)
+        assert [problem["object"] for problem in record["problems"]] == [item.name]
+
+
+def test_verify_reports_all_problems_with_the_last_restorable_point(backup: Backup) -> None:
+    _, second, third, fourth = backup.timeline.segments
+    backup.ship(base=True)
+    backup.corrupt(second)
+    backup.store.delete([third.name])
+    backup.corrupt(fourth)
+    [record] = backup.records("verify", Exit.UNHEALTHY)
+    assert [problem["last_restorable_revision"] for problem in record["problems"]] == [4, 4, 4]
+    assert ranges(record) == [("restorable", 2, 4), ("missing", 5, 10), ("restorable", 10, 10)]
+
+
+def test_verify_detects_a_valid_segment_of_another_history(backup: Backup) -> None:
+    item = backup.append_segment([Version(id_at(11, 0), b"a/0", b"", 11, 1, 0, "eve", 0, 0)])
+    assert item.name in backup.run("verify", Exit.UNHEALTHY).stdout
+
+
+def test_verify_ignores_objects_that_expire_while_it_runs(backup: Backup) -> None:
+    expired = [item.name for item in backup.timeline.bases + backup.timeline.segments]
+    backup.ship(base=True)
+    backup.store.on_operation = lambda action, _: action == "read" and backup.store.delete(expired)
+    assert ranges(*backup.records("verify")) == [("restorable", 10, 10)]
+
+
+def test_log_prints_each_change_once_from_any_revision(backup: Backup) -> None:
+    batches = [next(Repository(backup.store).versions(s)) for s in backup.timeline.segments]
+    backup.append_segment(batches[0][1:] + batches[1] + batches[2][:1])
+    backup.ship(base=True)
+    for after in range(11):
+        assert backup.log(f"--since-revision {after}") == list(range(after + 1, 11))
+
+
+def test_log_describes_and_filters_changes(backup: Backup) -> None:
+    backup.kv.put(b"b/\xff", "1", ttl=5)
+    backup.cluster.advance(10)
+    with backup.kv.lease(60) as lease:
+        backup.kv.put("b/held", "2", lease=lease)
+    backup.cluster.client(name="eve", role="admin").delete("a/0")
+    backup.ship()
+    lines = backup.records("log --prefix b/ --values")
+    assert [(line["event"], line["key"], line["value"]) for line in lines] == [
+        ("put", {"base64": "Yi//"}, "1"),
+        ("expire", {"base64": "Yi//"}, None),
+        ("put", "b/held", "2"),
+        ("revoke", "b/held", None),
+    ]
+    assert backup.log("--author eve") == backup.log("--event delete") == [15]
+    assert "secret" not in backup.run("log").output
+
+
+def test_log_reads_only_the_objects_in_its_time_range(backup: Backup) -> None:
+    times = {line["revision"]: line["time"] for line in backup.records("log")}
+    names = set()
+    backup.store.on_operation = lambda operation, name: operation == "read" and names.add(name)
+    assert backup.log(f"--since {times[6]} --until {times[7]}") == [6, 7]
+    assert names == {item.name for item in backup.timeline.segments[1:3]}
+
+
+def test_gap_is_always_shown_but_is_not_damage(backup: Backup) -> None:
+    backup.write(3)
+    backup.cluster.compact()
+    backup.write(2)
+    backup.ship()
+    assert backup.log("--since-revision 9") == [10, ("gap", 11, 13), 14, 15]
+    assert backup.log("--author nobody") == [("gap", 11, 13)]
+    expected = [("restorable", 2, 10), ("gap", 11, 15), ("restorable", 15, 15)]
+    assert ranges(*backup.records("verify")) == expected
+    assert "gap" in backup.run("export a/ --file FILE --to-revision 12", Exit.USAGE).stderr
+
+
+def test_resumed_log_shows_changes_that_have_expired(backup: Backup) -> None:
+    backup.store.objects.clear()
+    backup.cluster.compact()
+    backup.write(1)
+    backup.ship()
+    assert backup.log() == [11]
+    assert backup.log("--since-revision 4") == [("gap", 5, 10), 11]
+
+
+def test_log_continues_after_damage_and_fills_in_from_a_base(backup: Backup) -> None:
+    backup.corrupt(backup.timeline.segments[1])
+    assert backup.log(code=Exit.UNHEALTHY) == [1, 2, 3, 4, 5, ("missing", 6, 6), 7, 8, 9, 10]
+    backup.ship(base=True)
+    assert backup.log() == list(range(1, 11))
+
+
+def test_undo_revision_precedes_a_write_of_several_revisions(backup: Backup) -> None:
+    count = MAX_SUB_REVISIONS + 1
+    first_id = first_id_of_write(12, count)
+    backup.append_segment(
+        [Version(first_id + n, b"%04d" % n, None, 0, 0, 0, "eve", 0, 0) for n in range(count)]
+    )
+    [line] = backup.records("log --prefix 4000 --since-revision 11")
+    assert (line["revision"], line["undo_revision"]) == (12, 10)
+
+
+def test_export_equals_that_of_the_cluster_at_every_revision(backup: Backup) -> None:
+    backup.kv.put("a/0", "leased", ttl=60)
+    backup.kv.put(b"a/\xff", b"")
+    backup.kv.put("a/0", "permanent")
+    backup.kv.put("b", "outside")
+    backup.kv.delete("a/1")
+    backup.ship()
+    for revision in range(1, 16):
+        expected = io.BytesIO()
+        summary = write_export(backup.kv, expected, b"a/", revision, ProgressBar())
+        notes = backup.run(f"export a/ --file FILE --force --to-revision {revision}").stderr
+        assert backup.file.read_bytes() == expected.getvalue()
+        assert ("skipped 1 key" in notes) == bool(summary.leased_count)
+        assert ("deleted 1 key" in notes) == (revision == 15)
+
+
+def test_failed_export_writes_nothing(backup: Backup, capfd: pytest.CaptureFixture[str]) -> None:
+    backup.corrupt(backup.timeline.segments[-1])
+    assert "--to-revision 8" in backup.run("export a/", Exit.USAGE).stderr
+    assert not capfd.readouterr().out
+    backup.run("export a/ --to-revision 8")
+    assert "dkv_export_end" in capfd.readouterr().out
