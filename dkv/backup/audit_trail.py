@@ -52,7 +52,7 @@ class ChangeFilter(NamedTuple):
     Attributes:
         prefix: The start of the key.
         author: The principal that made the change.
-        events: The accepted kinds of change, or none for all.
+        events: The accepted `EventKind` values, or none for all.
         since_ms: The earliest Unix time, inclusive.
         until_ms: The latest Unix time, inclusive.
         since_revision: The revision after which to start.
@@ -60,7 +60,7 @@ class ChangeFilter(NamedTuple):
 
     prefix: bytes = b""
     author: str | None = None
-    events: tuple[EventKind, ...] = ()
+    events: tuple[str, ...] = ()
     since_ms: int | None = None
     until_ms: int | None = None
     since_revision: int | None = None
@@ -89,7 +89,7 @@ class AuditTrail:
         timeline: The timeline to read.
         wanted: Selects changes. Objects outside its times and revisions are not downloaded.
         on_progress: Called with the number of segments read, and the total.
-        warn: Receives a message about each damaged object, and about history that has expired.
+        warn: Receives a message about each damaged object, and about the limits of the history.
     """
 
     def __init__(
@@ -116,6 +116,9 @@ class AuditTrail:
             IdentityError: No identity can decrypt one of the objects.
             StorageError: The store failed.
         """
+        end = last_known_revision(self._timeline)
+        if self._reached > end:
+            self._warn(f"the backup ends at revision {end}, before revision {self._reached}")
         segments = [item for item in self._timeline.segments if item.revision > self._reached]
         segments.sort(key=attrgetter("after"))
         selected = set(self._select_by_time(segments))
@@ -129,7 +132,7 @@ class AuditTrail:
                 yield from self._read_segment(segment)
             else:
                 self._advance(segment.revision, segment)
-        yield from self._fill(last_known_revision(self._timeline), float("inf"))
+        yield from self._fill(end, float("inf"))
 
     def _select_by_time(self, segments: list[BackupObject]) -> Iterator[BackupObject]:
         # A name lacks the time of the first write, so use that of the write before the segment.

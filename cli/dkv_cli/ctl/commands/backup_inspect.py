@@ -106,7 +106,7 @@ def verify(
 @click.option(
     "--event",
     "events",
-    type=click.Choice(EventKind, case_sensitive=False),
+    type=click.Choice([kind.value for kind in EventKind]),
     multiple=True,
     help="Show only this kind of change. Can be repeated.",
 )

@@ -149,6 +149,7 @@ def test_log_prints_each_change_once_from_any_revision(backup: Backup) -> None:
     backup.ship(base=True)
     for after in range(11):
         assert backup.log(f"--since-revision {after}") == list(range(after + 1, 11))
+    assert "ends at revision 10" in backup.run("log --since-revision 11").stderr
 
 
 def test_log_describes_and_filters_changes(backup: Backup) -> None:
