@@ -27,6 +27,8 @@ def test_continuous_backup_guide(tmp_path: Path) -> None:
         terminal.varying_text = r"[0-9a-f]{16,}|[\d-]+T[\d:.]+Z|\d segments?, [\d.,]+ \w+"
         local.start()
         terminal.run_until("dkvctl backup run")
+        command, output = terminal.steps[0]
+        terminal.steps[0] = (f"{command} --interval 200ms", output)
         terminal.leave_running()
         wait_for_backup(local, 0)
         terminal.run_until("dkvctl backup list")
