@@ -215,8 +215,12 @@ $(VENV)/bin/pip:
 
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --use-pep517
 
+# pyrage has no wheels for some platforms, such as Alpine Linux, where building it needs Rust.
 $(INSTALLED)-runtime: requirements/runtime.txt pyproject.toml | $(VENV)/bin/pip
-	@$(PIP_INSTALL) --requirement $< --editable .
+	@grep -v '^pyrage==' $< >$(VENV)/required.txt
+	@$(PIP_INSTALL) --requirement $(VENV)/required.txt --editable .
+	@$(PIP_INSTALL) --constraint $< --only-binary pyrage pyrage || \
+		echo "warning: backups cannot be encrypted until you run \`$(BIN)/pip install pyrage\`" >&2
 	@$(BYTECODE)
 	@touch $@
 

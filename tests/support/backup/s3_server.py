@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import os
 import shutil
 import subprocess
 import uuid
@@ -70,8 +71,12 @@ class S3Server:
             *("-s3", "-s3.config=s3.json", "-s3.port.iceberg=0", "-s3.localSocket=s3.sock"),
             *(f"-{option}={port}" for option, port in self._ports.items()),
         ]
+        # By default a bucket gets seven volumes, and writes stall for 15 s until they exist.
+        environment = os.environ | {"WEED_MASTER_VOLUME_GROWTH_COPY_1": "1"}
         with (self._directory / "weed.log").open("ab") as log:
-            self._process = subprocess.Popen(command, cwd=self._directory, stdout=log, stderr=log)
+            self._process = subprocess.Popen(
+                command, cwd=self._directory, env=environment, stdout=log, stderr=log
+            )
         try:
             wait_until(self._is_ready, "SeaweedFS accepts writes", timeout_s=120, interval_s=0.1)
         except BaseException:
@@ -84,11 +89,6 @@ class S3Server:
             self._process.kill()
             self._process.wait()
             self._process = None
-
-    def unfinished_uploads(self) -> int:
-        """Return the number of multipart uploads that were neither completed nor aborted."""
-        status, body = self._request("filer", "GET", f"/buckets/{BUCKET}/.uploads/")
-        return 0 if status == 404 else len(json.loads(body)["Entries"] or ())
 
     def _write_identities(self) -> None:
         # Neither is an administrator, for whom SeaweedFS would create missing buckets.
@@ -108,17 +108,14 @@ class S3Server:
         assert self._process.poll() is None, (self._directory / "weed.log").read_text()[-2000:]
         try:
             self._request("s3", "GET", "/status")
-            # This also creates the bucket and allocates its volumes.
-            status, _body = self._request("filer", "PUT", f"/buckets/{BUCKET}/ready", b"ready")
+            # This also creates the bucket and allocates its volume.
+            status = self._request("filer", "PUT", f"/buckets/{BUCKET}/ready", b"ready")
         except OSError:
             return False
         return status == 201
 
-    def _request(
-        self, service: str, method: str, path: str, body: bytes = b""
-    ) -> tuple[int, bytes]:
+    def _request(self, service: str, method: str, path: str, body: bytes = b"") -> int:
         port = self._ports[f"{service}.port"]
         with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=20)) as connection:
-            connection.request(method, path, body, {"Accept": "application/json"})
-            response = connection.getresponse()
-            return response.status, response.read()
+            connection.request(method, path, body)
+            return connection.getresponse().status

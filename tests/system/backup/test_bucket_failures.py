@@ -4,8 +4,9 @@ import json
 import os
 import socket
 import threading
+import time
 from collections.abc import Callable, Iterator
-from http.server import BaseHTTPRequestHandler, HTTPServer
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from random import Random
 
 import pytest
@@ -22,7 +23,12 @@ from dkv.backup.object_store import (
 )
 from dkv.backup.streams import CHUNK_BYTES
 from dkv.errors import Misconfigured
-from tests.support.backup.store_contract import read_object, write_object
+from tests.support.backup.store_contract import (
+    LARGE_BYTES,
+    fail_to_write,
+    read_object,
+    write_object,
+)
 
 SECRET = "hunter22"
 Respond = Callable[[BaseHTTPRequestHandler], None]
@@ -55,9 +61,15 @@ def serve(monkeypatch: pytest.MonkeyPatch) -> Iterator[Serve]:
             responders[-1](self)
 
         def do_PUT(self) -> None:
-            responders[-1](self)
+            self.do_GET()
 
-    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        def do_POST(self) -> None:
+            self.do_GET()
+
+        def do_DELETE(self) -> None:
+            self.do_GET()
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         use_endpoint(monkeypatch, server.server_port)
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         yield responders.append
@@ -147,3 +159,37 @@ def test_download_survives_more_disconnections_than_retries(serve: Serve) -> Non
 
     serve(send_one_chunk)
     assert read_object(open_store("s3://bucket"), "a") == data
+
+
+def accept_upload(request: BaseHTTPRequestHandler) -> None:
+    request.rfile.read(int(request.headers.get("Content-Length", 0)))
+    request.send_response(200)
+    request.send_header("ETag", '"1"')
+    request.end_headers()
+    request.wfile.write(b"<Result><UploadId>7</UploadId><ETag>1</ETag></Result>")
+
+
+def test_failed_writer_aborts_its_multipart_upload(serve: Serve) -> None:
+    requests = []
+
+    def record(request: BaseHTTPRequestHandler) -> None:
+        requests.append(f"{request.command} {request.path}")
+        accept_upload(request)
+
+    serve(record)
+    with pytest.raises(ConnectionError):
+        fail_to_write(open_store("s3://bucket"), "a", LARGE_BYTES)
+    assert "DELETE /bucket/a?uploadId=7" in requests
+
+
+def test_large_upload_may_take_longer_than_the_timeout(serve: Serve) -> None:
+    def accept_slowly(request: BaseHTTPRequestHandler) -> None:
+        if request.command == "PUT":
+            time.sleep(0.7)
+        accept_upload(request)
+
+    serve(accept_slowly)
+    store = BucketStore(BucketUrl("s3", "bucket", ""), timeout_s=0.5)
+    write_object(store, "a", bytes(LARGE_BYTES))
+    with pytest.raises(StorageUnreachableError):
+        write_object(store, "a", b"small")

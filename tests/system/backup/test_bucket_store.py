@@ -12,7 +12,6 @@ from tests.support.backup.s3_server import READ_ONLY_ACCESS_KEY, S3Server
 from tests.support.backup.store_contract import (
     LARGE_BYTES,
     StoreContract,
-    fail_to_write,
     list_names,
     read_object,
     write_object,
@@ -44,13 +43,6 @@ def test_sibling_prefix_is_never_touched(store: ObjectStore) -> None:
     assert list_names(store) == []
     store.delete(["a", "-2/a"])
     assert list_names(sibling) == ["a"]
-
-
-def test_failed_writer_aborts_its_upload(store: ObjectStore, server: S3Server) -> None:
-    before = server.unfinished_uploads()
-    with pytest.raises(ConnectionError):
-        fail_to_write(store, "a", LARGE_BYTES)
-    assert server.unfinished_uploads() == before
 
 
 @pytest.mark.usefixtures("store")

@@ -4,6 +4,7 @@ A backup contains every retained version of every key.
 """
 
 import os
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import IO
@@ -11,7 +12,7 @@ from typing import IO
 import click
 from rich.filesize import decimal
 
-from dkv.backup.download import download_backup
+from dkv.backup.download import SnapshotDownload, download_backup
 from dkv.backup.encryption import Identity, encrypting
 from dkv.backup.file_format import (
     BackupSummary,
@@ -85,8 +86,8 @@ def save(
                 return download_backup(kv, plaintext, partial(_show_progress, bar))
 
         if keep:
-            # The field "of" holds the metadata of the snapshot that a part belongs to.
-            cluster = kv.snapshot_part()["of"]["cluster"]
+            with closing(SnapshotDownload(kv)) as probe:
+                cluster = probe.header.cluster
             rotation = Rotation(open_store(file), cluster, now_ms(), bool(recipients))
             file = rotation.url
             summary = rotation.save(

@@ -328,3 +328,16 @@ def test_backup_that_fails_verification_is_not_saved(ctl: Ctl, tmp_path: Path) -
     ctl.kv.put("b", "2")
     assert "no backup was saved" in ctl.run(f"snapshot save {file} --force", Exit.USAGE).stderr
     assert [path.read_bytes() for path in tmp_path.iterdir()] == [valid_backup]
+
+
+def test_encrypted_backup_needs_its_identity(ctl: Ctl, tmp_path: Path) -> None:
+    pytest.importorskip("pyrage")
+    key = tmp_path / "key"
+    file = tmp_path / "backup"
+    [recipient] = ctl.lines(f"backup keygen {key}")
+    assert "already exists" in ctl.run(f"backup keygen {key}", Exit.USAGE).stderr
+    ctl.kv.put("name", "plaintext")
+    summary = ctl.json(f"snapshot save {file} --recipient {recipient}")
+    assert b"plaintext" not in file.read_bytes()
+    assert "--identity" in ctl.run(f"snapshot inspect {file}", Exit.USAGE).stderr
+    assert ctl.json(f"snapshot inspect {file} --identity {key}")["hash"] == summary["hash"]
