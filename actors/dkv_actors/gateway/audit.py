@@ -25,7 +25,7 @@ AUDITED_OPERATIONS = frozenset(
     name for name, kind in OPERATIONS.items() if kind.role is Role.ADMIN and name != "tail"
 )
 # The allowlist, by the argument names in `dkv.protocol.ops`.
-_KEY_ARGUMENTS = {"key", "start", "end", "prefix", "to", "lease", "revision", "keep", "since"}
+_KEY_ARGUMENTS = {"key", "start", "end", "prefix", "to", "lease", "revision", "keep"}
 _ACCESS_ARGUMENTS = {"name", "role", "write", "on", "serial", "until"}
 _MEMBER_ARGUMENTS = {"peer_address", "client_address", "learner", "force"}
 _LOGGED_ARGUMENTS = _KEY_ARGUMENTS | _ACCESS_ARGUMENTS | _MEMBER_ARGUMENTS

@@ -9,6 +9,8 @@ those of the release that introduced them.
     expected.json      The expected contents of that directory.
     backup.dkv         That node's data, from `dkvctl snapshot save`.
     export.jsonl       That node's data, from `dkvctl export`.
+    repository.zip     An encrypted continuous backup, from 0.5 on (see sample_repository.py).
+    repository.json    Its expected contents. repository.identity is the key that decrypts it.
 
 For releases before 0.4, only the formats that are still read or explicitly refused are included
 (see test_obsolete_formats.py). `python -m tests.storage.golden` records the current release.

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from dkv import __version__
-from tests.storage.golden import RELEASES, log, peer_messages, sample_node
+from tests.storage.golden import RELEASES, log, peer_messages, sample_node, sample_repository
 
 
 def main() -> None:
@@ -27,6 +27,9 @@ def main() -> None:
         staging.mkdir()
         _write_json(staging / "expected.json", sample_node.record_node(Path(scratch), staging))
         _write_json(staging / "messages.json", peer_messages.generate_records())
+        with tempfile.TemporaryDirectory() as node_directory:
+            contents = sample_repository.record_repository(Path(node_directory), staging)
+        _write_json(staging / "repository.json", contents)
         lines = (json.dumps(record, ensure_ascii=False) + "\n" for record in log.generate_records())
         (staging / "log.jsonl").write_text("".join(lines))
         shutil.copytree(staging, directory)  # Copy last, so that a failure leaves nothing behind.

@@ -11,6 +11,7 @@ The JSON keys of the recorded files are fixed: "about" is a description, "answer
 
 import json
 import re
+import shutil
 import subprocess
 import sys
 from inspect import getsource
@@ -31,7 +32,7 @@ from dkv.packing import unpack
 from dkv.protocol import txn as txn_protocol
 from dkv.protocol import validation
 from dkv.protocol.ops import OPERATIONS
-from tests.storage.golden import RELEASES, log, peer_messages, sample_node
+from tests.storage.golden import RELEASES, log, peer_messages, sample_node, sample_repository
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.insecure_dkvctl import run_dkvctl
 
@@ -140,19 +141,38 @@ def check_access_rules(cluster: Cluster, release: Path) -> None:
         assert contains(sample_node.read_access(cluster), expected["access"])
 
 
+def restore(cluster: Cluster, *args: str) -> None:
+    options = ("--name", "--data-dir", "--initial-cluster=", "--insecure")
+    flags = [flag for flag in cluster.flags("n1") if flag.startswith(options)]
+    subprocess.run([sys.executable, "-m", "dkv_cli.node.main", "restore", *args, *flags], check=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("position", [1, -1], ids=["before the gap", "newest"])
+@for_each_release_with("repository.json")
+def test_backup_repository_restores_recorded_state(
+    release: Path, position: int, tmp_path: Path
+) -> None:
+    pytest.importorskip("pyrage")
+    expected = json.loads((release / "repository.json").read_text())
+    point = expected.pop("points")[position]
+    shutil.unpack_archive(release / "repository.zip", tmp_path / "repository")
+    args = [str(tmp_path / "repository"), f"--identity={release / 'repository.identity'}"]
+    if position != -1:
+        args.append(f"--to-revision={point['revision']}")
+        expected["leases"] = []
+    with Cluster(tmp_path, size=1, secure=False) as cluster:
+        restore(cluster, *args)
+        cluster.start()
+        with cluster.client() as kv:
+            assert sample_repository.read_keys(kv) == point["keys"]
+        assert contains(sample_repository.read_leases_and_rules(cluster), expected)
+
+
 @for_each_release_with("backup.dkv")
 def test_backup_and_export_restore_the_same_keys(release: Path, tmp_path: Path) -> None:
     with Cluster(tmp_path, size=1, secure=False) as cluster:
-        options = ("--name", "--data-dir", "--initial-cluster=", "--insecure")
-        flags = [flag for flag in cluster.flags("n1") if flag.startswith(options)]
-        command = [
-            sys.executable,
-            "-m",
-            "dkv_cli.node.main",
-            "restore",
-            str(release / "backup.dkv"),
-        ]
-        subprocess.run([*command, *flags], check=True)
+        restore(cluster, str(release / "backup.dkv"))
         cluster.start()
         with cluster.client() as kv:
             restored = {item.key: item.value for item in kv.list()}
@@ -217,3 +237,5 @@ def test_the_golden_files_exist() -> None:
     assert names >= {"0.1", "0.2", "0.3", "0.4", "0.5"}
     logs = {path.parent.name for path in RELEASES.glob("*/log.jsonl")}
     assert logs == names - {"0.1", "0.2", "0.3"}
+    repositories = {path.parent.name for path in RELEASES.glob("*/repository.json")}
+    assert repositories == logs - {"0.4"}
