@@ -1,25 +1,30 @@
 """The backup role can take backups and view the cluster's status, and nothing else."""
 
 import io
+import json
+from pathlib import Path
 
 import pytest
 
 from dkv.backup.download import SnapshotDownload, fetch_changes, fetch_head
 from dkv.errors import Denied, Invalid
+from dkv.packing import unpack
 from dkv.protocol.ops import OPERATIONS
 from dkv.testing import MemoryCluster
 from tests.support.gateway_harness import GatewayHarness
-from tests.system.conformance.vectors import sample_messages
+
+VECTORS = Path(__file__).parents[4] / "docs" / "vectors"
 
 
 def permitted_operations(role: str, **header: int) -> set[str]:
     """Send an example of every operation, and return those that the gateway does not deny."""
-    messages = dict(sample_messages())
+    frames = {vector["name"]: bytes.fromhex(vector["frame"]) for path in VECTORS.glob("*.json") for vector in json.loads(path.read_text())}
     permitted = set()
     for name in OPERATIONS.keys() - {"present"}:
         harness = GatewayHarness(secure=True)
         harness.present("agent", role, "key")
-        harness.send(*messages[name][-1], user="key", client=b"c1", **header)
+        *_header, ops = unpack(frames[f"message: {name}"], use_list=False)
+        harness.send(*ops, user="key", client=b"c1", **header)
         if harness.codes() != ["denied"] or harness.actor_messages:
             permitted.add(name)
     return permitted
