@@ -144,7 +144,9 @@ def check_access_rules(cluster: Cluster, release: Path) -> None:
 def restore(cluster: Cluster, *args: str) -> None:
     options = ("--name", "--data-dir", "--initial-cluster=", "--insecure")
     flags = [flag for flag in cluster.flags("n1") if flag.startswith(options)]
-    subprocess.run([sys.executable, "-m", "dkv_cli.node.main", "restore", *args, *flags], check=True)
+    subprocess.run(
+        [sys.executable, "-m", "dkv_cli.node.main", "restore", *args, *flags], check=True
+    )
 
 
 @pytest.mark.slow

@@ -18,7 +18,11 @@ VECTORS = Path(__file__).parents[4] / "docs" / "vectors"
 
 def permitted_operations(role: str, **header: int) -> set[str]:
     """Send an example of every operation, and return those that the gateway does not deny."""
-    frames = {vector["name"]: bytes.fromhex(vector["frame"]) for path in VECTORS.glob("*.json") for vector in json.loads(path.read_text())}
+    frames = {
+        vector["name"]: bytes.fromhex(vector["frame"])
+        for path in VECTORS.glob("*.json")
+        for vector in json.loads(path.read_text())
+    }
     permitted = set()
     for name in OPERATIONS.keys() - {"present"}:
         harness = GatewayHarness(secure=True)
