@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import IO, NamedTuple, Protocol
 
 from dkv.errors import DkvError, Misconfigured
-from dkv.host.extras import require_backup_extra
 from dkv.tool_errors import AccessDeniedError, UnreachableError
 
 _BUCKET_SCHEMES = ("s3", "gs", "az")
@@ -138,21 +137,3 @@ def _parse_file_url(host: str, path: str) -> Path:
 def is_bucket(url: str) -> bool:
     """Return whether the URL refers to a bucket. Raises `Misconfigured` if it is invalid."""
     return isinstance(parse_url(url), BucketUrl)
-
-
-def open_store(url: str) -> ObjectStore:
-    """Return the store at a URL or path, without accessing it yet.
-
-    Raises:
-        Misconfigured: The URL or the cloud's environment variables are invalid, or the `backup`
-            extra is needed and not installed.
-    """
-    location = parse_url(url)
-    if isinstance(location, Path):
-        from dkv.backup.directory_store import DirectoryStore
-
-        return DirectoryStore(location)
-    require_backup_extra(f"access to {location.scheme}:// URLs", "obstore")
-    from dkv.backup.bucket_store import BucketStore
-
-    return BucketStore(location)

@@ -15,10 +15,10 @@ from dkv.backup.object_store import (
     ObjectNotFoundError,
     ObjectStore,
     StorageDeniedError,
-    open_store,
     parse_url,
 )
 from dkv.backup.rotation import newest_of_each_cluster
+from dkv.backup.stores import open_store
 from dkv.backup.streams import CHUNK_BYTES, reader_from
 from dkv.errors import Misconfigured
 from dkv.host.files import input_name, open_input

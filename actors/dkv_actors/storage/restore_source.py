@@ -18,11 +18,12 @@ from dkv.backup.chain import RestorePoint, read_versions, verify_chain
 from dkv.backup.download_cache import DownloadCache
 from dkv.backup.encryption import Identity
 from dkv.backup.file_format import BackupError, BackupSummary, verify_backup
-from dkv.backup.object_store import StorageDeniedError, StorageFullError, open_store
+from dkv.backup.object_store import StorageDeniedError, StorageFullError
 from dkv.backup.repository import ObjectError, Repository
 from dkv.backup.restore_point import RestorePlan, Target, read_point, select_timeline
 from dkv.backup.shared_plan import START_OVER_ADVICE, SharedPlan
 from dkv.backup.snapshot_files import find_snapshot, open_snapshot, snapshot_name
+from dkv.backup.stores import open_store
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.etcd.snapshot.detection import open_backup
 from dkv.kv.version import Version

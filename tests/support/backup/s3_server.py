@@ -2,7 +2,6 @@
 
 import http.client
 import json
-import os
 import shutil
 import subprocess
 import uuid
@@ -71,12 +70,8 @@ class S3Server:
             *("-s3", "-s3.config=s3.json", "-s3.port.iceberg=0", "-s3.localSocket=s3.sock"),
             *(f"-{option}={port}" for option, port in self._ports.items()),
         ]
-        # By default a bucket gets seven volumes, and writes stall for 15 s until they exist.
-        environment = os.environ | {"WEED_MASTER_VOLUME_GROWTH_COPY_1": "1"}
         with (self._directory / "weed.log").open("ab") as log:
-            self._process = subprocess.Popen(
-                command, cwd=self._directory, env=environment, stdout=log, stderr=log
-            )
+            self._process = subprocess.Popen(command, cwd=self._directory, stdout=log, stderr=log)
         try:
             wait_until(self._is_ready, "SeaweedFS accepts writes", timeout_s=120, interval_s=0.1)
         except BaseException:
@@ -108,11 +103,12 @@ class S3Server:
         assert self._process.poll() is None, (self._directory / "weed.log").read_text()[-2000:]
         try:
             self._request("s3", "GET", "/status")
-            # This also creates the bucket and allocates its volume.
-            status = self._request("filer", "PUT", f"/buckets/{BUCKET}/ready", b"ready")
+            # The first write creates the bucket. SeaweedFS holds back the next one until it has
+            # run for 15 s, which would make a test's request time out.
+            path = f"/buckets/{BUCKET}/ready"
+            return all(self._request("filer", "PUT", path, b"ready") == 201 for _ in range(2))
         except OSError:
             return False
-        return status == 201
 
     def _request(self, service: str, method: str, path: str, body: bytes = b"") -> int:
         port = self._ports[f"{service}.port"]

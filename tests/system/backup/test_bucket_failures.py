@@ -19,8 +19,8 @@ from dkv.backup.object_store import (
     StorageError,
     StorageFullError,
     StorageUnreachableError,
-    open_store,
 )
+from dkv.backup.stores import open_store
 from dkv.backup.streams import CHUNK_BYTES
 from dkv.errors import Misconfigured
 from tests.support.backup.store_contract import (

@@ -14,9 +14,9 @@ from dkv.backup.catalog import Timeline
 from dkv.backup.coverage import Span, Status
 from dkv.backup.encryption import Identity
 from dkv.backup.key_export import read_prefix
-from dkv.backup.object_store import open_store
 from dkv.backup.repository import Repository
 from dkv.backup.restore_point import Target, select_timeline
+from dkv.backup.stores import open_store
 from dkv.backup.verification import verify_timeline
 from dkv.formatting.json_values import dump_json
 from dkv.formatting.text import format_count

@@ -11,7 +11,7 @@ import click
 
 from dkv.backup.agent.agent import AgentSettings, BackupAgent
 from dkv.backup.download import ProgressCallback
-from dkv.backup.object_store import open_store
+from dkv.backup.stores import open_store
 from dkv.formatting.text import format_count, format_timestamp_ms
 from dkv.host.text import printable
 from dkv.ids import parse_address

@@ -18,9 +18,10 @@ from dkv.backup.file_format import (
     BackupSummary,
     verify_backup,
 )
-from dkv.backup.object_store import open_store, parse_url
+from dkv.backup.object_store import parse_url
 from dkv.backup.rotation import Rotation
 from dkv.backup.snapshot_files import create_snapshot, find_snapshot, open_snapshot, snapshot_name
+from dkv.backup.stores import open_store
 from dkv.errors import Misconfigured
 from dkv.etcd.snapshot.detection import open_backup
 from dkv.formatting.json_values import JsonObject

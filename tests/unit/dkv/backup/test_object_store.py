@@ -14,9 +14,9 @@ from dkv.backup.object_store import (
     StorageDeniedError,
     StorageError,
     StorageFullError,
-    open_store,
     parse_url,
 )
+from dkv.backup.stores import open_store
 from dkv.errors import Misconfigured
 from tests.support.backup.memory_store import MemoryStore
 from tests.support.backup.store_contract import StoreContract, write_object
