@@ -15,7 +15,7 @@ GROUPS := test docs dev plots release build
 .PHONY: help run test test-as-macos test-system test-long sim mutants chaos check certs format clean
 .PHONY: compose-up compose-restore compose-test compose-down kubernetes-yaml kubernetes-test
 .PHONY: bindings docs docs-serve docs-tables screenshots etcd-test windows-test
-.PHONY: bench bench-check bench-scale bench-tail bench-plots wheel
+.PHONY: bench bench-check bench-scale bench-tail bench-backup bench-plots wheel
 .PHONY: check-workflows packages pins proto
 
 FROM ?= 1
@@ -82,6 +82,9 @@ bench-scale: $(INSTALLED)-test  ## Measure memory, and scaling with keys, value 
 
 bench-tail: $(INSTALLED)-runtime  ## Measure tail latency under steady load, and with mixed value sizes.
 	@$(BIN)/python -m benchmarks.tail $(BENCH)
+
+bench-backup: $(INSTALLED)-test  ## Measure continuous backup: lost writes, throughput and restore time (BENCH="--parts …").
+	@$(BIN)/python -m benchmarks.backup $(if $(ROUNDS),--rounds $(ROUNDS)) $(BENCH)
 
 bench-plots: $(INSTALLED)-plots  ## Plot build/bench*.json into docs/plots/.
 	@$(BIN)/python -m benchmarks.plots $(FILES)

@@ -6,6 +6,7 @@ These modules are the commands behind the Makefile's targets:
     check      `make bench-check`: CPU regression check against an earlier commit
     scale      `make bench-scale`: cost by data size, cluster size and connections
     tail       `make bench-tail`: tail latency
+    backup     `make bench-backup`: data loss, cost and restore time of continuous backup
     plots      `make bench-plots`: charts of the results
 
 `compare` prints two tables. `clients` measures what a Python program gets from the client

@@ -140,6 +140,11 @@ def anonymous_memory_mib(pid: int) -> float:
     return round(int(_read_status(pid, "RssAnon").removesuffix("kB")) / 1024, 1)
 
 
+def peak_memory_mib(pid: int) -> float:
+    """Return the highest resident memory (MiB) that a process has had."""
+    return round(int(_read_status(pid, "VmHWM").removesuffix("kB")) / 1024, 1)
+
+
 def _read_status(pid: int, name: str) -> str:
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     return dict(line.split(":", 1) for line in lines)[name].strip()

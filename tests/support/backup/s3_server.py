@@ -54,6 +54,11 @@ class S3Server:
     def __exit__(self, *_exception: object) -> None:
         self.stop()
 
+    @property
+    def pid(self) -> int:
+        assert self._process
+        return self._process.pid
+
     def new_url(self) -> str:
         """Return the URL of an unused prefix."""
         return f"s3://{BUCKET}/{uuid.uuid4().hex[:12]}"

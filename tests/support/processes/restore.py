@@ -18,11 +18,16 @@ def run_dkv(*args: str | Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, env=env, check=False)
 
 
+def restore_flags(cluster: Cluster, name: str) -> list[str]:
+    """Return the options of `dkv restore` that describe the node `name`."""
+    return [flag for flag in cluster.flags(name) if flag.startswith(_RESTORE_FLAGS)]
+
+
 def restore(
     cluster: Cluster, file: Path, name: str, *extra_args: str, directory: Path | None = None
 ) -> subprocess.CompletedProcess[str]:
     """Run `dkv restore` for the node `name`, into `directory` or the node's data directory."""
-    flags = [flag for flag in cluster.flags(name) if flag.startswith(_RESTORE_FLAGS)]
+    flags = restore_flags(cluster, name)
     if directory is not None:
         flags = [flag for flag in flags if not flag.startswith("--data-dir")]
         flags.append(f"--data-dir={directory}")
