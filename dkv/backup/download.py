@@ -126,7 +126,7 @@ def fetch_versions(
 ) -> Iterator[list[Version]]:
     """Yield the versions of the first part, then request and yield each remaining part."""
     metadata = first_part["of"]  # This field describes the snapshot that the part belongs to.
-    # Every request identifies the snapshot, so any node can serve the next part.
+    # Every request identifies the snapshot, so another node can take over from a failed one.
     snapshot_id = {name: metadata[name] for name in ("cluster", "index", "revision", "compacted")}
     # Restoring a cluster skips a range of revisions, a "gap". Gaps do not count as progress:
     # `count_through` counts only the revisions outside them, up to the given revision.

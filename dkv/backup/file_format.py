@@ -455,8 +455,8 @@ def save_backup(
     except BackupError as error:
         message = f"no backup was saved because the downloaded data failed verification ({error})"
         hint = (
-            "Run `dkvctl check hash` to compare the nodes, then back up a healthy one with "
-            "--endpoint ADDRESS --pin"
+            "If a node failed during the download, try again. Otherwise, run `dkvctl check hash` "
+            "to compare the nodes, then back up a healthy one with --endpoint ADDRESS --pin"
         )
         raise BackupError(f"{message}. {hint}") from error
 

@@ -1,7 +1,7 @@
 """Choose the node to which a message is sent.
 
-The choice only matters for speed: every node accepts every message. It depends on the message's
-`CallGroup`, the batch of calls that it carries.
+Every node accepts every message, so the choice mostly matters for speed. It depends on the
+message's `CallGroup`, the batch of calls that it carries.
 """
 
 from random import Random
@@ -74,6 +74,7 @@ class NodeSelector:
         self.feature_level = 0
         self._round_robin = rng.randrange(len(addresses))
         self._leader_endpoint = 0
+        self._backup_endpoint = NO_ENDPOINT
         self._spread_watches_until_us = 0
 
     def add(self, address: str) -> int:
@@ -173,8 +174,8 @@ class NodeSelector:
 
         Writes go to the leader if it is known. So does a single linearizable read of keys, for
         which a follower would need a round trip to the leader, and a watch, because the leader
-        learns of a commit first. Other reads are distributed round-robin. Endpoints that have
-        recently failed are used only if there is no alternative.
+        learns of a commit first. Backups stay on one node, and other reads are distributed
+        round-robin. Endpoints that have recently failed are used only if there is no alternative.
         """
         if group.pinned_endpoint is not None:
             endpoint = self.endpoints.get(group.pinned_endpoint)
@@ -209,6 +210,19 @@ class NodeSelector:
                 if self.leader and self.endpoints[i].node == self.leader:
                     self._leader_endpoint = i
                     return i
+        if group.calls[0].name == "snapshot":
+            return self._choose_for_backup(candidates)
+        return self._next_in_turn(candidates)
+
+    def _choose_for_backup(self, candidates: list[int]) -> int:
+        # Each node purges compacted versions at its own pace, and stops while it serves a backup.
+        # Parts from different nodes may therefore not add up to the backup's checksum.
+        if self._backup_endpoint not in candidates:
+            followers = [i for i in candidates if not self.is_leader(i)]
+            self._backup_endpoint = self._next_in_turn(followers or candidates)
+        return self._backup_endpoint
+
+    def _next_in_turn(self, candidates: list[int]) -> int:
         self._round_robin += 1
         return candidates[self._round_robin % len(candidates)]
 

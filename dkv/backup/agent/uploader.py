@@ -97,6 +97,7 @@ def _check_sum(header: BackupHeader, parts: Iterable[list[Version]]) -> Iterator
         yield versions
     if id_sum & SUM_MASK != header.row_sum:
         raise BackupError(
-            "the downloaded snapshot does not match the cluster's checksum; run `dkvctl check "
-            "hash` to compare the nodes"
+            "the downloaded snapshot does not match the cluster's checksum, which can happen if a "
+            "node fails during the download; if it recurs, compare the nodes with "
+            "`dkvctl check hash`"
         )

@@ -112,6 +112,8 @@ class FaultyRun:
         self._agent.start()
         self._agent.wait_until_caught_up()
         assert self._agent.read_metric("gaps_total") == 1
+        # The nodes were still purging, each at its own pace, when the agent took the new base.
+        assert self._agent.read_metric("errors_total") == 0
         return range(first_lost, self.workload.history.revision)
 
 

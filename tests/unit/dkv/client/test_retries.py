@@ -540,6 +540,23 @@ def test_watches_are_spread_for_a_while_after_the_leader_was_busy() -> None:
     assert route("watch") == {1}
 
 
+def test_backup_stays_on_one_follower_until_it_fails() -> None:
+    client = _client_with_leader_n2()
+
+    def read_part() -> int:
+        client.start("snapshot")
+        sent = client.take("snapshot")
+        client.respond(sent)
+        return sent.endpoint
+
+    (first,) = {read_part() for _ in NODES}
+    client.retries.nodes.endpoints[first].connected = False
+    second = read_part()
+    assert {NODES[first], NODES[second]} == {"n1", "n3"}
+    client.retries.nodes.endpoints[first].connected = True
+    assert {read_part() for _ in NODES} == {second}
+
+
 def test_reads_are_spread_over_the_nodes() -> None:
     client = ClientHarness()
     for _ in range(6):
