@@ -5,6 +5,7 @@
 # dkv-backup setup                          Prepare the backup directory and the Prometheus target.
 # dkv-backup wait SECONDS                   Wait until the agent in this container has a base snapshot.
 # dkv-backup stage [OPTION…]                Run `dkv restore` for each node, beside its current data.
+#                                           Takes REPLACE and TO_TIME as restore.sh does.
 # dkv-backup activate                       Switch the stopped nodes to the staged data.
 set -eu
 
@@ -64,7 +65,10 @@ stage() {
     salt=$(python3 -c "import secrets; print(secrets.token_hex(16))")
     # Any other nodes join later, and receive their data from the initial members.
     for name in $(echo "$DKV_INITIAL_CLUSTER" | tr , ' '); do
-        dkv restore "$repository" --name "$name" --data-dir "/nodes/$name/staged" --salt "$salt" "$@"
+        dkv restore "$repository" --name "$name" --data-dir "/nodes/$name/staged" --salt "$salt" \
+            ${TO_TIME:+"--to-time=$TO_TIME"} "$@"
+        # The others follow the first member's choice. A time such as "10m" would have moved on.
+        TO_TIME=
     done
 }
 

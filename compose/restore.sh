@@ -34,7 +34,7 @@ require_all_overlays
 $compose build certs
 $compose run --rm -T certs </dev/null
 # The cluster is left alone until the backup has been restored for every node.
-$compose run --rm -T --no-deps -e "REPLACE=${REPLACE:-}" restore stage ${TO_TIME:+"--to-time=$TO_TIME"} \
+$compose run --rm -T --no-deps -e "REPLACE=${REPLACE:-}" -e "TO_TIME=${TO_TIME:-}" restore stage \
     ${TO_REVISION:+"--to-revision=$TO_REVISION"} ${TIMELINE:+"--timeline=$TIMELINE"} <&3
 $compose stop
 $compose run --rm -T --no-deps restore activate </dev/null
