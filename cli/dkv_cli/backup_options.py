@@ -13,7 +13,7 @@ from dkv.backup.encryption import Identity, parse_recipient, read_identities, re
 from dkv.backup.object_store import is_bucket, parse_url
 from dkv.errors import Misconfigured
 from dkv.host.clock import now_ms
-from dkv_cli.parameter_types import DURATION, FILE, FILE_OR_DIRECTORY, IDENTIFIER, REVISION
+from dkv_cli.parameter_types import DURATION, FILE, FILE_OR_DIRECTORY, IDENTIFIER, Integer
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -107,7 +107,7 @@ def target_options(command: Command) -> Command:
         "ago. The default is the newest state.",
     )
     to_revision = click.option(
-        "--to-revision", type=REVISION, metavar="N", help="Use the state at this revision."
+        "--to-revision", type=Integer(0), metavar="N", help="Use the state at this revision."
     )
     return to_time(to_revision(command))
 

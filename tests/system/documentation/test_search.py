@@ -17,6 +17,7 @@ pytest.importorskip("playwright", reason="playwright is not installed")
 from playwright.sync_api import Page, expect
 
 from tests.support.dashboard.browser import find_chromium, launch_browser, new_page
+from tests.support.waiting import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.skipif(find_chromium() is None, reason="chromium is not installed")
 
@@ -90,7 +91,10 @@ def page() -> Iterator[Page]:
 def search(page: Page, query: str) -> list[str]:
     """Type a query into the search page, and return the paths of the results."""
     page.fill("#search-query", query)
-    expect(page.locator("#search-results")).to_have_attribute("aria-busy", "false")
+    expect(page.locator("#search-results")).to_have_attribute(
+        "aria-busy", "false", timeout=WAIT_TIMEOUT_S * 1_000
+    )
+    assert "Search failed" not in page.inner_text("#search-status")
     links = page.locator("#search-results li > a")
     return links.evaluate_all("links => links.map(a => a.getAttribute('href').split('#')[0])")
 

@@ -230,6 +230,7 @@ def test_export_equals_that_of_the_cluster_at_every_revision(backup: Backup) -> 
         assert backup.file.read_bytes() == expected.getvalue()
         assert ("skipped 1 key" in notes) == bool(summary.leased_count)
         assert ("deleted 1 key" in notes) == (revision == 15)
+    assert "0 keys" in backup.run("export a/ --file FILE --force --to-revision 0").stderr
 
 
 def test_failed_export_writes_nothing(backup: Backup, capfd: pytest.CaptureFixture[str]) -> None:
