@@ -1,0 +1,261 @@
+"""The backup agent's schedule, its reaction to failures, and what it reports."""
+
+import math
+from collections.abc import Iterator
+from functools import partial
+from threading import Event
+from typing import Any
+
+import pytest
+
+from dkv.backup.agent.agent import MAINTENANCE_INTERVAL_S
+from dkv.backup.catalog import Break, Kind, find_timelines
+from dkv.backup.download import fetch_changes, fetch_head
+from dkv.backup.encryption import Identity
+from dkv.backup.object_store import StorageDeniedError, StorageUnreachableError
+from dkv.errors import Denied
+from dkv.testing import MemoryCluster
+from tests.support.backup.agent_harness import AgentHarness, SteppedAgent, agent_harness
+
+DAY_S = 86_400
+
+
+@pytest.fixture
+def harness() -> Iterator[AgentHarness]:
+    with agent_harness() as harness:
+        harness.kv.put("a", "1")
+        yield harness
+
+
+def back_up_for_days(harness: AgentHarness, agent: SteppedAgent, days: int) -> None:
+    for day in range(days):
+        harness.elapsed_s += DAY_S
+        harness.kv.put("a", f"day {day}")
+        agent.settle()
+
+
+def test_idle_cluster_causes_no_uploads_and_few_listings(harness: AgentHarness) -> None:
+    agent = harness.start_agent()
+    operations: list[str] = []
+    harness.store.on_operation = lambda operation, _name: operations.append(operation)
+    for _ in range(10):
+        agent.settle()
+    assert not operations
+    agent.settle(30 * DAY_S)
+    restarted = harness.start_agent()
+    assert operations == ["list", "list"]
+    assert restarted.status.lag_s == 0
+    assert restarted.status.last_snapshot_ms == harness.timeline.bases[0].created_ms
+
+
+def test_changes_are_shipped_while_a_base_is_uploaded(harness: AgentHarness) -> None:
+    agent = SteppedAgent(harness)
+    agent.step()
+    harness.kv.put("a", "2")
+    harness.elapsed_s += 5
+    agent.step()
+    assert harness.timeline.revision == 2
+    assert (agent.status.revision, agent.status.lag_s) == (0, 5)
+    agent.settle(0)
+    assert (agent.status.revision, agent.status.lag_s) == (2, 0)
+    assert harness.restore() == {b"a": b"2"}
+
+
+def test_large_backlog_is_split_and_followed_by_a_base(
+    harness: AgentHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dkv.backup.agent.agent.MIN_BYTES_BETWEEN_BASES", 2_000)
+    small_fetch = partial(fetch_changes, max_bytes=1_000)
+    monkeypatch.setattr("dkv.backup.agent.shipper.fetch_changes", small_fetch)
+    agent = harness.start_agent()
+    for key in "bcd":
+        harness.kv.put(key, bytes(1_000))
+    agent.settle()
+    harness.kv.put("a", "2")
+    agent.settle()
+    assert [segment.revision for segment in harness.timeline.segments] == [2, 3, 4, 5]
+    assert [base.revision for base in harness.timeline.bases] == [1, 4]
+
+
+def test_reverted_rules_replace_an_upload_that_seemed_to_fail(harness: AgentHarness) -> None:
+    def lose_response(operation: str, _name: str) -> None:
+        if operation == "written":
+            raise StorageUnreachableError("timed out")
+
+    agent = harness.start_agent()
+    harness.store.on_operation = lose_response
+    for is_required in (True, False):
+        harness.kv.access_require(is_required)
+        agent.settle()
+        newest = harness.timeline.newest_access()
+        assert newest
+        assert newest.access_tag == fetch_head(harness.kv).access_tag
+
+
+def test_compaction_causes_a_gap_and_a_base(harness: AgentHarness) -> None:
+    agent = harness.start_agent()
+    second_agent = harness.start_agent()
+    for value in "234":
+        harness.kv.put("a", value)
+    harness.cluster.compact()
+    agent.settle()
+    second_agent.settle()
+    assert harness.timeline.breaks == [Break(1, 4, is_gap=True)]
+    assert (agent.status.gaps, second_agent.status.gaps) == (1, 0)
+    assert harness.restore() == {b"a": b"4"}
+
+
+@pytest.mark.parametrize("kind", [Kind.SNAPSHOT, Kind.CHANGES, Kind.ACCESS])
+def test_deleted_object_is_replaced(harness: AgentHarness, kind: Kind) -> None:
+    agent = harness.start_agent()
+    for value in "23":
+        harness.kv.put("a", value)
+        agent.settle()
+    harness.store.delete([next(item.name for item in harness.timeline.objects if item.kind is kind)])
+    agent.settle(MAINTENANCE_INTERVAL_S)
+    assert harness.restore() == {b"a": b"3"}
+    assert agent.status.errors == 1
+
+
+def test_outage_is_retried_with_backoff_and_logged_once(
+    harness: AgentHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    agent = harness.start_agent()
+    harness.kv.put("a", "2")
+    harness.store.is_down = True
+    delays_s = []
+    for _ in range(6):
+        delays_s.append(agent.step())
+        harness.elapsed_s += delays_s[-1]
+    assert delays_s == [5, 1, 2, 4, 8, 8]
+    assert agent.status.lag_s == sum(delays_s)
+    assert caplog.text.count("cannot back up changes") == 1
+    assert harness.start_agent().status.lag_s == math.inf
+    harness.store.is_down = False
+    agent.settle()
+    assert (agent.status.revision, agent.status.lag_s, agent.status.errors) == (2, 0, 5)
+
+
+def test_lag_of_an_idle_cluster_grows_without_storage(harness: AgentHarness) -> None:
+    agent = harness.start_agent()
+    harness.store.is_down = True
+    agent.settle(MAINTENANCE_INTERVAL_S)
+    agent.settle(400)
+    assert agent.status.lag_s == 400
+
+
+def test_crashes_during_the_first_base_do_not_reset_the_lag(harness: AgentHarness) -> None:
+    for elapsed_s in (0, 100, 200):
+        harness.elapsed_s = elapsed_s
+        agent = SteppedAgent(harness)
+        agent.step()
+        assert agent.status.lag_s == elapsed_s
+
+
+def test_denied_storage_is_fatal_only_at_the_start(harness: AgentHarness) -> None:
+    agent = harness.start_agent()
+    harness.kv.put("a", "2")
+    harness.store.is_read_only = True
+    agent.settle()
+    with pytest.raises(StorageDeniedError):
+        harness.start_agent()
+
+
+def test_revoked_certificate_is_fatal(harness: AgentHarness) -> None:
+    agent = harness.start_agent()
+    harness.cluster.revoke("agent")
+    with pytest.raises(Denied):
+        agent.settle()
+
+
+def test_lower_retention_frees_full_storage(
+    harness: AgentHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    agent = harness.start_agent()
+    back_up_for_days(harness, agent, 4)
+    harness.store.capacity = sum(map(len, harness.store.objects.values()))
+    harness.kv.put("a", "last")
+    agent.settle()
+    assert "lower --retention" in caplog.text
+    assert harness.start_agent(retention_s=DAY_S).status.errors == 0
+    assert harness.restore() == {b"a": b"last"}
+
+
+def test_failing_retention_does_not_stop_the_backup(harness: AgentHarness) -> None:
+    def deny_deletion(operation: str, _name: str) -> None:
+        if operation == "delete":
+            raise StorageDeniedError("access denied")
+
+    back_up_for_days(harness, harness.start_agent(), 3)
+    harness.store.on_operation = deny_deletion
+    status = harness.start_agent(retention_s=1).status
+    assert (status.errors, status.lag_s) == (1, 0)
+
+
+@pytest.mark.parametrize("skew_days", [-365, 365])
+def test_wrong_clock_expires_nothing(harness: AgentHarness, skew_days: int) -> None:
+    agent = harness.start_agent()
+    for days in (0, skew_days, 0):
+        harness.agent_skew_ms = days * DAY_S * 1_000
+        back_up_for_days(harness, agent, 2)
+    assert len(harness.timeline.bases) == 7
+
+
+def test_newest_identity_alone_can_restore(harness: AgentHarness) -> None:
+    pytest.importorskip("pyrage")
+    harness.start_agent()
+    first = Identity.generate()
+    for identity in (first, Identity.generate(), first):
+        harness.start_agent(recipients=[identity.recipient])
+        assert harness.timeline.bases[-1].is_encrypted
+        assert harness.restore(identity) == {b"a": b"1"}
+
+
+def test_new_cluster_id_starts_a_timeline(
+    harness: AgentHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    agent = harness.start_agent()
+    with MemoryCluster() as other:
+        kv = other.client()
+        kv.put("b", "1")
+        monkeypatch.setattr(harness.agent_kv, "snapshot_part", kv.snapshot_part)
+        agent.settle()
+    assert len(find_timelines(harness.store.list())) == 2
+    assert harness.restore() == {b"b": b"1"}
+
+
+def test_rolled_back_history_is_not_appended_to(
+    harness: AgentHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    harness.start_agent()
+    lost_write = harness.timeline.bases[0]._replace(kind=Kind.CHANGES, after=1, revision=2)
+    harness.store.objects[lost_write.name] = b""
+    objects = harness.store.objects.copy()
+    for value in "234":
+        harness.kv.put("a", value)
+    agent = harness.start_agent()
+    harness.cluster.compact()
+    agent.settle(DAY_S)
+    assert harness.store.objects == objects
+    assert agent.status.lag_s > DAY_S
+    assert "no longer has the write" in caplog.text
+
+
+def test_base_with_a_wrong_checksum_is_not_stored(
+    harness: AgentHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def without_versions(**fields: Any) -> dict[str, Any]:
+        return {**harness.kv.snapshot_part(**fields), "versions": []}
+
+    monkeypatch.setattr(harness.agent_kv, "snapshot_part", without_versions)
+    assert harness.start_agent().status.errors == 1
+    assert not harness.timeline.bases
+
+
+def test_stopping_ships_the_last_changes(harness: AgentHarness) -> None:
+    agent = harness.start_agent()
+    harness.kv.put("a", "2")
+    stop = Event()
+    stop.set()
+    agent.run(stop)
+    assert harness.restore() == {b"a": b"2"}
