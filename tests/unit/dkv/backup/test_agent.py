@@ -111,7 +111,9 @@ def test_deleted_object_is_replaced(harness: AgentHarness, kind: Kind) -> None:
     for value in "23":
         harness.kv.put("a", value)
         agent.settle()
-    harness.store.delete([next(item.name for item in harness.timeline.objects if item.kind is kind)])
+    harness.store.delete(
+        [next(item.name for item in harness.timeline.objects if item.kind is kind)]
+    )
     agent.settle(MAINTENANCE_INTERVAL_S)
     assert harness.restore() == {b"a": b"3"}
     assert agent.status.errors == 1

@@ -135,6 +135,7 @@ def run_with_fault(call_number: int, fault: BaseException) -> list[str]:
     return operations
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [Crash(), StorageUnreachableError("timed out")], ids=repr)
 def test_agent_recovers_from_a_fault_at_every_store_call(fault: BaseException) -> None:
     for call_number in count(1):

@@ -17,7 +17,13 @@ def test_name_format_is_stable() -> None:
 
 @pytest.mark.parametrize(
     ("old", "new"),
-    [(".age", ".age.tmp"), ("0a0b", "x/0a0b"), ("changes", "other"), ("1114", "1314"), ("a4", "a04")],
+    [
+        (".age", ".age.tmp"),
+        ("0a0b", "x/0a0b"),
+        ("changes", "other"),
+        ("1114", "1314"),
+        ("a4", "a04"),
+    ],
 )
 def test_similar_names_are_ignored(old: str, new: str) -> None:
     assert parse_name(NAME.replace(old, new)) is None
