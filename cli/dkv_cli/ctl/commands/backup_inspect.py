@@ -13,7 +13,6 @@ from dkv.backup.audit_trail import AuditTrail, ChangeFilter, EventKind
 from dkv.backup.catalog import Timeline
 from dkv.backup.coverage import Span, Status
 from dkv.backup.encryption import Identity
-from dkv.backup.key_export import read_prefix
 from dkv.backup.repository import Repository
 from dkv.backup.restore_point import Target, select_timeline
 from dkv.backup.stores import open_store
@@ -21,6 +20,7 @@ from dkv.backup.verification import verify_timeline
 from dkv.formatting.json_values import dump_json
 from dkv.formatting.text import format_count
 from dkv.host.output_files import open_output
+from dkv.import_export.backup_exporter import read_prefix
 from dkv_cli.backup_options import (
     TIME,
     URL,
