@@ -82,9 +82,10 @@ def test_reverted_rules_replace_an_upload_that_seemed_to_fail(harness: AgentHarn
         if operation == "written":
             raise StorageUnreachableError("timed out")
 
+    harness.kv.access_require(True)
     agent = harness.start_agent()
     harness.store.on_operation = lose_response
-    for is_required in (True, False):
+    for is_required in (False, True):
         harness.kv.access_require(is_required)
         agent.settle()
         newest = harness.timeline.newest_access()
