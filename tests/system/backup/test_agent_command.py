@@ -6,7 +6,7 @@ from pathlib import Path
 from urllib.request import urlopen
 
 from dkv.backup.catalog import find_timelines
-from dkv.backup.object_store import open_store
+from dkv.backup.stores import open_store
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
