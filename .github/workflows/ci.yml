@@ -46,7 +46,7 @@ jobs:
         with:
           version: v4.2.0
       # .ci/run installs SeaweedFS with micromamba.
-      - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
+      - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
