@@ -1,6 +1,5 @@
 """Buckets and single snapshots on a real S3 server."""
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -19,12 +18,6 @@ from tests.support.backup.store_contract import (
 )
 from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster
-
-
-@pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
-    with S3Server(tmp_path_factory.mktemp("s3")) as server:
-        yield server
 
 
 @pytest.fixture

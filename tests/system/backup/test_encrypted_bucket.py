@@ -4,7 +4,6 @@ import base64
 import json
 import shutil
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 
@@ -17,12 +16,6 @@ from tests.support.processes.restore import restore_flags
 from tests.system.backup.workload import Workload
 
 INTERVAL = "--interval=200ms"
-
-
-@pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
-    with S3Server(tmp_path_factory.mktemp("s3")) as server:
-        yield server
 
 
 @pytest.fixture

@@ -4,7 +4,6 @@ The tests of this module share one run, whose cluster is gone by the time they r
 """
 
 import json
-from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from random import Random
@@ -86,13 +85,15 @@ class FaultyRun:
         """Kill the S3 server, and restart it once the agent has reported an error."""
         errors = self._agent.read_metric("errors_total")
         server.stop()
-        wait_until(
-            lambda: self._agent.read_metric("errors_total") > errors,
-            "an upload fails",
-            timeout_s=120,
-            interval_s=0.1,
-        )
-        server.start()
+        try:
+            wait_until(
+                lambda: self._agent.read_metric("errors_total") > errors,
+                "an upload fails",
+                timeout_s=120,
+                interval_s=0.1,
+            )
+        finally:
+            server.start()
 
     def delete_many_keys(self) -> int:
         """Make a write that takes two revisions, and return the second."""
@@ -139,13 +140,11 @@ class Backup(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def backup(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Backup]:
+def backup(server: S3Server, tmp_path_factory: pytest.TempPathFactory) -> Backup:
     directory = tmp_path_factory.mktemp("point-in-time")
-    with S3Server(directory / "s3") as server:
-        with Cluster(directory / "cluster") as cluster:
-            cluster.start()
-            backup = run_with_faults(cluster, server, EncryptedRepository(server, directory))
-        yield backup
+    with Cluster(directory / "cluster") as cluster:
+        cluster.start()
+        return run_with_faults(cluster, server, EncryptedRepository(server, directory))
 
 
 def run_with_faults(cluster: Cluster, server: S3Server, repository: EncryptedRepository) -> Backup:
