@@ -39,6 +39,10 @@ class BackupUrl(click.ParamType[str]):
         return FILE_OR_DIRECTORY.shell_complete(ctx, param, incomplete)
 
 
+class RelativeTime(int):
+    """A Unix time in milliseconds that was given as a duration before now."""
+
+
 class Time(click.ParamType[int]):
     """A time in RFC 3339 format, or a duration before now, such as 10m."""
 
@@ -50,7 +54,7 @@ class Time(click.ParamType[int]):
             return value
         # The unit is required, because a bare number could be a Unix time or a revision.
         if match := re.fullmatch(r"([0-9.]+(?:ms|s|m|h|d))(?: ago)?", value):
-            return now_ms() - round(DURATION.convert(match[1], param, ctx) * 1_000)
+            return RelativeTime(now_ms() - round(DURATION.convert(match[1], param, ctx) * 1_000))
         try:
             moment = datetime.fromisoformat(value.upper())
         except ValueError:

@@ -11,9 +11,9 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from dkv.backup.catalog import BackupObject, Timeline
-from dkv.backup.coverage import Span, Status, absent_spans, last_known_revision
+from dkv.backup.coverage import Span, Status, absent_spans
 from dkv.backup.repository import ObjectError, Repository
-from dkv.kv.version import Version, is_same_write
+from dkv.kv.version import Version, continues_write
 
 
 class EventKind(StrEnum):
@@ -116,7 +116,7 @@ class AuditTrail:
             IdentityError: No identity can decrypt one of the objects.
             StorageError: The store failed.
         """
-        end = last_known_revision(self._timeline)
+        end = self._timeline.revision
         if self._reached > end:
             self._warn(f"the backup ends at revision {end}, before revision {self._reached}")
         segments = [item for item in self._timeline.segments if item.revision > self._reached]
@@ -199,7 +199,7 @@ class AuditTrail:
         for revision, group in groupby(chain.from_iterable(batches), attrgetter("revision")):
             # Yield only whole revisions, so that another object can take over from a damaged one.
             versions = list(group)
-            if previous is None or not is_same_write(previous, versions[0]):
+            if previous is None or not continues_write(previous, versions[-1]):
                 undo_revision = revision - 1
             previous = versions[-1]
             if self._reached < revision <= last:

@@ -13,7 +13,6 @@ Segments may overlap, and a base's revision may lie inside a segment.
 
 import re
 import sys
-from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta
@@ -52,7 +51,7 @@ class BackupObject(NamedTuple):
         cluster: The cluster id.
         kind: What the object contains.
         after: A segment or a gap covers the revisions above this one. 0 for the other kinds.
-        revision: The last revision covered. For access rules, it only determines the sort order.
+        revision: The last revision covered. For access rules, the last one backed up by then.
         log_index: The index of the last applied log entry when the object was read from a node.
         created_ms: When that happened, by the agent's clock.
         last_write_ms: The time of the write at `revision` by the leader's clock, or 0 if unknown.
@@ -138,20 +137,6 @@ class RestorableRange(NamedTuple):
     last_ms: int
 
 
-class Break(NamedTuple):
-    """An interruption of the segments after a restorable range.
-
-    Attributes:
-        after: The last restorable revision before the break.
-        revision: The last revision whose changes are absent.
-        is_gap: True if compaction outran the agent, False if an object is missing.
-    """
-
-    after: int
-    revision: int
-    is_gap: bool
-
-
 class Chain(NamedTuple):
     """A base snapshot, and the segments to apply to it in order. They may overlap."""
 
@@ -194,8 +179,8 @@ class Timeline:
 
     @property
     def revision(self) -> int:
-        """The highest revision in any base or segment, whether or not it is restorable."""
-        return max((item.revision for item in self.bases[-1:] + self.segments[-1:]), default=0)
+        """The highest revision that the cluster is known to have reached, restorable or not."""
+        return self.objects[-1].revision if self.objects else 0
 
     @cached_property
     def newest(self) -> BackupObject | None:
@@ -231,30 +216,18 @@ class Timeline:
             if ranges and base.revision <= ranges[-1].last_revision:
                 continue
             reached = base.revision
-            last_ms = base.time_ms
+            # The agent's clock stands in only if the base does not have the time of its last write.
+            first_ms = base.time_ms
+            last_ms = base.last_write_ms
             while position < len(segments) and segments[position].after <= reached:
                 segment = segments[position]
                 position += 1
                 if segment.revision > reached:
                     reached = segment.revision
-                    last_ms = max(last_ms, segment.time_ms)
-            ranges.append(RestorableRange(base.revision, reached, base.time_ms, last_ms))
+                    first_ms = base.last_write_ms or min(first_ms, segment.time_ms)
+                    last_ms = max(last_ms, segment.max_write_ms)
+            ranges.append(RestorableRange(base.revision, reached, first_ms, last_ms or first_ms))
         return ranges
-
-    @cached_property
-    def breaks(self) -> list[Break]:
-        """What ends each restorable range, other than the end of the timeline."""
-        starts = sorted(
-            [base.revision for base in self.bases] + [segment.after for segment in self.segments]
-        )
-        breaks = []
-        for restorable in self.ranges:
-            end = restorable.last_revision
-            gap_ends = [gap.revision for gap in self.gaps if gap.after <= end < gap.revision]
-            position = bisect_right(starts, end)
-            if candidates := starts[position : position + 1] or gap_ends:
-                breaks.append(Break(end, candidates[0], is_gap=bool(gap_ends)))
-        return breaks
 
     def chain_to(self, revision: int) -> Chain | None:
         """Return the chain from the newest usable base, or None if `revision` is not restorable.

@@ -26,11 +26,6 @@ class Span(NamedTuple):
     last_ms: int | None = None
 
 
-def last_known_revision(timeline: Timeline) -> int:
-    """Return the highest revision that the cluster is known to have reached."""
-    return max([timeline.revision, *(gap.revision for gap in timeline.gaps)])
-
-
 def absent_spans(timeline: Timeline, after: int, revision: int) -> Iterator[Span]:
     """Classify the absent changes above `after`, up to and including `revision`."""
     # Retention deletes what precedes the oldest base, in any order, so nothing there is missing.
@@ -49,7 +44,7 @@ def find_spans(timeline: Timeline) -> list[Span]:
     if not timeline.bases:
         return []
     spans: list[Span] = []
-    end = last_known_revision(timeline)
+    end = timeline.revision
     covered = [(item.after, item.revision) for item in timeline.segments]
     covered += [(base.revision, base.revision) for base in timeline.bases]
     reached = timeline.bases[0].revision
@@ -75,17 +70,22 @@ class Problem(NamedTuple):
     revision: int | None = None
 
 
+def describe_missing_changes(timeline: Timeline, span: Span) -> Problem:
+    """Return the problem for a span whose status is `MISSING`."""
+    return Problem(
+        f"{timeline.cluster.hex()}/*-changes-*-a{span.first_revision - 1}-*",
+        f"the changes of revisions {span.first_revision} to {span.last_revision} are missing",
+        span.first_revision,
+    )
+
+
 def find_missing_objects(timeline: Timeline) -> list[Problem]:
     """Return a problem for each object that the names of the others show to be missing."""
     directory = timeline.cluster.hex()
     if not timeline.bases:
         return [Problem(f"{directory}/*-snapshot-*", "the timeline has no base snapshot")]
     problems = [
-        Problem(
-            f"{directory}/*-changes-*-a{span.first_revision - 1}-*",
-            f"the changes of revisions {span.first_revision} to {span.last_revision} are missing",
-            span.first_revision,
-        )
+        describe_missing_changes(timeline, span)
         for span in find_spans(timeline)
         if span.status is Status.MISSING
     ]

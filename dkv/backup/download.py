@@ -61,6 +61,7 @@ class SnapshotDownload:
 
     Args:
         kv: A client with the admin or backup role.
+        consistency: The consistency of the read that fixes the revision. Default: the client's.
 
     Attributes:
         header: The backup's header.
@@ -72,9 +73,9 @@ class SnapshotDownload:
         RequestError: The request for the first part failed.
     """
 
-    def __init__(self, kv: Client) -> None:
+    def __init__(self, kv: Client, consistency: str | None = None) -> None:
         self._kv = kv
-        self._first_part = kv.snapshot_part()
+        self._first_part = kv.snapshot_part(consistency=consistency)
         self._is_finished = not self._first_part["versions"]
         metadata = self._first_part["of"]
         self.header = parse_header(metadata, now_ms())

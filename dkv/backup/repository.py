@@ -38,7 +38,15 @@ class ObjectError(BackupError):
 
 
 class IdentityError(Misconfigured):
-    """An object is encrypted, and no identity was given that can decrypt it."""
+    """An object is encrypted, and no identity was given that can decrypt it.
+
+    Attributes:
+        object: The object.
+    """
+
+    def __init__(self, item: BackupObject, message: str) -> None:
+        super().__init__(message)
+        self.object = item
 
 
 class Repository:
@@ -162,8 +170,9 @@ class Repository:
             if item.recipients_tag in self._readable_recipients_tags:
                 raise ObjectError(item, "the encryption header is corrupt") from error
             raise IdentityError(
+                item,
                 f"cannot decrypt {item.name}: the identity does not match any of its recipients; "
-                "pass --identity with the private key of a recipient that the agent was given"
+                "pass --identity with the private key of a recipient that the agent was given",
             ) from error
         except DecryptionError as error:
             raise ObjectError(item, "the encrypted data is corrupt or truncated") from error
@@ -175,8 +184,9 @@ class Repository:
     def _open_decrypted(self, item: BackupObject) -> Iterator[IO[bytes]]:
         if item.is_encrypted and not self._identities:
             raise IdentityError(
+                item,
                 "the backup is encrypted, but no identity was given; pass the file from `dkvctl "
-                "backup keygen` with --identity FILE, or set DKV_BACKUP_IDENTITY"
+                "backup keygen` with --identity FILE, or set DKV_BACKUP_IDENTITY",
             )
         with ExitStack() as exit_stack:
             stream: IO[bytes]

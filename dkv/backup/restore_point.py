@@ -1,14 +1,15 @@
 """Choose the objects that restore a repository to a given time or revision."""
 
-from collections.abc import Callable, Iterator, Sequence
-from itertools import chain, pairwise
+from collections.abc import Callable, Collection, Iterator, Sequence
+from itertools import chain
 from typing import NamedTuple, TypeVar
 
 from dkv.backup.catalog import BackupObject, Kind, RestorableRange, Timeline
+from dkv.backup.coverage import Status, describe_missing_changes, find_spans
 from dkv.backup.file_format import BackupError
-from dkv.backup.repository import ObjectError, Repository
+from dkv.backup.repository import IdentityError, ObjectError, Repository
 from dkv.formatting.text import format_timestamp_ms
-from dkv.kv.version import Version, is_same_write
+from dkv.kv.version import Version, continues_write
 
 _Result = TypeVar("_Result")
 
@@ -71,6 +72,9 @@ def select_timeline(
         problem = f"the repository has {len(timelines)} timelines"
         if not matches:
             problem += ", and the target is in none of them"
+        elif len(matches) == 1:
+            # The user may mean another cluster that was merely idle, or whose objects have expired.
+            matches += [item for item in timelines if _ran_side_by_side(item, matches[0])]
     if len(matches) == 1:
         return matches[0]
     choices = "".join(f"\n  {_describe_timeline(item)}" for item in matches or timelines)
@@ -94,6 +98,15 @@ def _spans(timeline: Timeline, target: Target) -> bool:
     return target.revision is None or first_revision <= target.revision <= timeline.revision
 
 
+def _ran_side_by_side(first: Timeline, second: Timeline) -> bool:
+    """Return whether each of two timelines was still written to after the other had begun."""
+    return (
+        first is not second
+        and first.objects[0].created_ms < second.objects[-1].created_ms
+        and second.objects[0].created_ms < first.objects[-1].created_ms
+    )
+
+
 def _describe_timeline(timeline: Timeline) -> str:
     if not timeline.ranges:
         return f"{timeline.cluster.hex()}  nothing restorable"
@@ -113,7 +126,7 @@ def read_point(
     read: Callable[[RestorePlan], _Result],
     warn: Callable[[str], None],
 ) -> _Result:
-    """Plan a restore and read it, working around damaged objects if others reach the target.
+    """Plan a restore and read it, working around unreadable objects if others reach the target.
 
     Args:
         repository: The repository.
@@ -128,36 +141,61 @@ def read_point(
     Raises:
         NotRestorableError: The target cannot be reached. The message names the damaged objects and
             the nearest restorable points.
+        IdentityError: The target cannot be reached with the objects that can be decrypted.
     """
     damage: list[ObjectError] = []
+    identity_error: IdentityError | None = None
+    unreadable: set[BackupObject] = set()
     while True:
         try:
-            plan = plan_restore(repository, timeline, target, [error.object for error in damage])
+            plan = plan_restore(repository, timeline, target, unreadable)
             result = read(plan)
             break
         except ObjectError as error:
             damage.append(error)
+            unreadable.add(error.object)
+        except IdentityError as error:
+            # An agent with other recipients may have saved the same changes.
+            identity_error = identity_error or error
+            unreadable.update(timeline.encrypted_to(error.object.recipients_tag).objects)
         except NotRestorableError as error:
-            raise NotRestorableError("\n".join(map(str, [*damage, error]))) from error
+            message = "\n".join(map(str, [*damage, identity_error or error]))
+            if identity_error:
+                raise IdentityError(identity_error.object, message) from error
+            raise NotRestorableError(message) from error
     for problem in damage:
         warn(f"{problem}; other objects were used to reach the same point")
+    for message in _plan_warnings(timeline, target, plan):
+        warn(message)
+    return result
+
+
+def _plan_warnings(timeline: Timeline, target: Target, plan: RestorePlan) -> Iterator[str]:
     if plan.access.kind is Kind.SNAPSHOT:
-        warn(f"no access object is usable, so the same rules were read from {plan.access.name}")
+        yield f"no access object is usable, so the same rules were read from {plan.access.name}"
     if target.revision not in (None, plan.revision):
-        warn(
+        yield (
             f"revision {target.revision} is in the middle of a write that spans several revisions; "
             f"stopping before that write, at revision {plan.revision}"
         )
-    return result
+    if target.time_ms is None:
+        return
+    in_time = [item for item in timeline.objects if 0 < item.last_write_ms <= target.time_ms]
+    if in_time and in_time[-1].revision > plan.revision:
+        yield (
+            f"stopping at revision {plan.revision}, although revision {in_time[-1].revision} is "
+            "not after the target time either; a leader's clock may have been wrong, so check "
+            "`dkvctl backup log`, and use --to-revision if you need a later point"
+        )
 
 
 def plan_restore(
     repository: Repository,
     timeline: Timeline,
     target: Target,
-    damaged: Sequence[BackupObject] = (),
+    unreadable: Collection[BackupObject] = (),
 ) -> RestorePlan:
-    """Choose the objects for a target, avoiding the `damaged` ones.
+    """Choose the objects for a target, avoiding the `unreadable` ones.
 
     Only the segment in which the target lies is read.
 
@@ -166,9 +204,9 @@ def plan_restore(
         ObjectError: That segment is damaged.
     """
     intact = timeline
-    if damaged:
+    if unreadable:
         intact = Timeline(
-            timeline.cluster, [item for item in timeline.objects if item not in damaged]
+            timeline.cluster, [item for item in timeline.objects if item not in unreadable]
         )
     if not intact.bases:
         raise NotRestorableError(
@@ -179,7 +217,7 @@ def plan_restore(
     elif target.revision is not None:
         revision = _round_to_write(repository, intact, target.revision)
     else:
-        revision = max([timeline.revision, *(gap.revision for gap in timeline.gaps)])
+        revision = timeline.revision
     found = intact.chain_to(revision)
     if found is None:
         earlier = [span for span in intact.ranges if span.last_revision < revision]
@@ -239,15 +277,14 @@ def _round_to_write(repository: Repository, timeline: Timeline, revision: int) -
     found = timeline.chain_to(revision)
     if found is None or found.revision == revision:  # Every object ends with a complete write.
         return revision
-    segment = found.segments[-1]
-    boundary = segment.after
-    is_split = False
-    for earlier, later in pairwise(_versions(repository, segment)):
-        if earlier.revision <= revision and not is_same_write(earlier, later):
-            boundary = earlier.revision
-        elif earlier.revision == revision < later.revision:
-            is_split = True
-    return max(boundary, found.base.revision) if is_split else revision
+    last_versions = {item.revision: item for item in _versions(repository, found.segments[-1])}
+    while revision > found.base.revision:
+        earlier = last_versions.get(revision)
+        later = last_versions.get(revision + 1)
+        if not (earlier and later and continues_write(earlier, later)):
+            break
+        revision -= 1
+    return revision
 
 
 def _unreachable(timeline: Timeline, target: str, passed_ranges: int) -> NotRestorableError:
@@ -271,11 +308,15 @@ def _unreachable(timeline: Timeline, target: str, passed_ranges: int) -> NotRest
 
 
 def _describe_end(timeline: Timeline, span: RestorableRange) -> str:
-    found = next((item for item in timeline.breaks if item.after == span.last_revision), None)
-    if found is None:
+    absent = next(
+        (item for item in find_spans(timeline) if item.first_revision > span.last_revision), None
+    )
+    if absent is None:
         return "it is after the last write that the backup can restore"
-    revisions = f"revisions {found.after + 1} to {found.revision}"
-    if found.is_gap:
-        return f"the backup has a gap, because {revisions} were compacted before they were saved"
-    pattern = f"{timeline.cluster.hex()}/*-changes-*-a{found.after}-*"
-    return f"the changes of {revisions} ({pattern}) are missing"
+    if absent.status is Status.MISSING:
+        problem = describe_missing_changes(timeline, absent)
+        return f"{problem.reason} ({problem.name})"
+    return (
+        f"the backup has a gap, because revisions {absent.first_revision} to "
+        f"{absent.last_revision} were compacted before they were saved"
+    )

@@ -80,14 +80,3 @@ class SegmentReader(RecordReader):
 
     def _error(self, message: str) -> BackupError:
         return BackupError(f"{self._name}: {message}")
-
-
-def read_access(file: IO[bytes], item: BackupObject) -> bytes:
-    """Return the serialized access rules in the decrypted content of an `access` object.
-
-    Raises:
-        BackupError: The object is corrupt, or does not match its name.
-    """
-    reader = SegmentReader(file, item)
-    list(reader.versions())  # There are none, but this verifies the trailer.
-    return reader.header.access

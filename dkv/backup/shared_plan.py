@@ -37,12 +37,12 @@ class SharedPlan:
     Args:
         store: The repository's storage.
         restore_id: A value that all members of this restore share, and no other restore.
-        target: The point that this member was asked to restore.
+        target: The point that this member was asked to restore, or None to accept any.
         timeline: The abbreviated cluster id that this member was given, if any.
     """
 
     def __init__(
-        self, store: ObjectStore, restore_id: bytes, target: Target, timeline: str | None
+        self, store: ObjectStore, restore_id: bytes, target: Target | None, timeline: str | None
     ) -> None:
         self._store = store
         self._name = f"restores/{blake2b(restore_id, digest_size=_NAME_BYTES).hexdigest()}.json"
@@ -67,7 +67,7 @@ class SharedPlan:
             segments=tuple(map(_to_stored, plan.segments)),
             access=_to_stored(plan.access),
             revision=plan.revision,
-            target=self._target,
+            target=self._target or Target(),
         )
         return plan if self._store.create(self._name, msgspec.json.encode(stored)) else self._read()
 
@@ -80,7 +80,7 @@ class SharedPlan:
         except (ValueError, RecursionError) as error:
             message = f"the restore plan {self._name} is corrupt; {START_OVER_ADVICE}"
             raise BackupError(message) from error
-        is_same_target = self._target in (Target(), stored.target, Target(revision=plan.revision))
+        is_same_target = self._target in (None, stored.target, Target(revision=plan.revision))
         if not is_same_target or not abbreviates(self._timeline, plan.base.cluster):
             raise BackupError(
                 "this restore was started with other options, and all members must restore the "

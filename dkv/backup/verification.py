@@ -64,7 +64,7 @@ def verify_timeline(
         # Every point needs the same access rules, so one plan shows whether they are available.
         target = Target(revision=ranges[0].first_revision)
         try:
-            plan_restore(repository, timeline, target, list(damage))
+            plan_restore(repository, timeline, target, damage)
         except NotRestorableError:
             ranges = []
     return Verification(problems, intact, ranges)

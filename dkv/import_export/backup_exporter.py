@@ -15,7 +15,7 @@ from dkv.backup.restore_point import NotRestorableError, RestorePlan, Target, re
 from dkv.formatting.text import format_count
 from dkv.import_export.export_format import ExportWriter
 from dkv.import_export.exporter import ExportResult
-from dkv.kv.version import Version, is_same_write
+from dkv.kv.version import Version, continues_write
 
 
 class PrefixState:
@@ -40,8 +40,8 @@ class PrefixState:
         """Replay the next versions of the history."""
         for version in versions:
             if version.revision > self.revision:
-                self.splits_write |= self._last is not None and is_same_write(self._last, version)
-                return
+                self.splits_write |= self._last is not None and continues_write(self._last, version)
+                continue
             self._last = version
             if version.key.startswith(self._prefix):
                 self._replace(version)

@@ -107,11 +107,25 @@ def is_same_write(earlier: Version, later: Version) -> bool:
     """Return whether two adjacent versions of the history may belong to one write.
 
     A write that ends with a full revision cannot be told from its author's next write in the same
-    millisecond, so the two count as one.
+    millisecond, so the two count as one. `continues_write` is more precise, but has to look ahead.
     """
     return earlier.revision == later.revision or (
-        earlier.id + 1 == later.id
-        and earlier.author == later.author
+        earlier.id + 1 == later.id and _have_same_origin(earlier, later)
+    )
+
+
+def continues_write(earlier: Version, later: Version) -> bool:
+    """Return whether two versions end consecutive revisions that may belong to one write."""
+    return (
+        earlier.id == last_id_in(earlier.revision)
+        and later.id == last_id_in(earlier.revision + 1)
+        and _have_same_origin(earlier, later)
+    )
+
+
+def _have_same_origin(earlier: Version, later: Version) -> bool:
+    return (
+        earlier.author == later.author
         and earlier.cluster_time_ms == later.cluster_time_ms
         and earlier.wall_ms == later.wall_ms
     )

@@ -206,7 +206,10 @@ class _PointFinder:
     def _agree(self, coordination: Coordination) -> RestorePoint:
         source = self._source
         store = self._repository.store
-        shared = SharedPlan(store, coordination.restore_id, source.target, source.timeline)
+        # Unattended members all get the same options, so another target is from an earlier restore.
+        accepts_any = source.target == Target() and not coordination.is_unattended
+        target = None if accepts_any else source.target
+        shared = SharedPlan(store, coordination.restore_id, target, source.timeline)
         if plan := shared.load():
             return self._follow(plan)
         # Verify first, so that the other members never follow a plan that cannot succeed.

@@ -16,6 +16,7 @@ from dkv.backup.restore_point import Target
 from dkv.backup.shared_plan import format_options
 from dkv.backup.snapshot_files import snapshot_name
 from dkv.errors import Misconfigured
+from dkv.formatting.text import format_timestamp_ms
 from dkv.ids import ClusterSeed, check_name
 from dkv.limits import MAX_RESTORE_AHEAD_HOURS
 from dkv.security.trust_file import load_trust
@@ -33,6 +34,7 @@ from dkv_actors.storage.restore_file import (
 from dkv_actors.storage.restore_source import Coordination, RestoreSource, open_verified
 from dkv_cli.backup_options import (
     URL,
+    RelativeTime,
     check_target,
     identity_files_option,
     load_identities,
@@ -250,14 +252,8 @@ def restore(
     options = parse_restore_options(params)
     name = options.name
     directory = data_dir or Path(f"{options.name}.dkv")
-    if if_empty != (until is not None):
-        raise Misconfigured(
-            "--if-empty and --until must be used together; without a deadline, a member would "
-            "restore the outdated backup again if it ever lost its disk"
-        )
+    _check_deadline_options(if_empty, until, salt, to_time)
     if until is not None:
-        if salt is not None:
-            raise Misconfigured("--until and --salt cannot be used together")
         if reason := find_skip_reason(name, options.initial_members(), directory, until):
             click.echo(f"Skipping restore: {reason}")
             return
@@ -278,6 +274,23 @@ def restore(
     result = restore_member(source, directory, name, seed, until, limit_overrides, coordination)
     if coordination and coordination.is_first:
         _print_next_step(result, name)
+
+
+def _check_deadline_options(
+    if_empty: bool, until: datetime | None, salt: str | None, to_time: int | None
+) -> None:
+    if if_empty != (until is not None):
+        raise Misconfigured(
+            "--if-empty and --until must be used together; without a deadline, a member would "
+            "restore the outdated backup again if it ever lost its disk"
+        )
+    if until and salt is not None:
+        raise Misconfigured("--until and --salt cannot be used together")
+    if until and isinstance(to_time, RelativeTime):
+        raise Misconfigured(
+            "with --until, a relative --to-time would be a different time on each member; use an "
+            f"absolute time, such as {format_timestamp_ms(to_time)}"
+        )
 
 
 def restore_member(

@@ -259,7 +259,8 @@ class BackupAgent:
 
     def _start_base(self, shipper: Shipper) -> None:
         position = shipper.position
-        download = SnapshotDownload(self._kv)
+        # A stale snapshot might end before the first segment, and would have outdated rules.
+        download = SnapshotDownload(self._kv, consistency="linearizable")
         with ExitStack() as cleanup:
             cleanup.callback(download.close)
             header = download.header

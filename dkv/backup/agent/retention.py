@@ -4,6 +4,9 @@ from operator import attrgetter
 
 from dkv.backup.catalog import BackupObject, Kind, Timeline
 
+# The agent cannot read a base to check it, so it never relies on a single one.
+_MIN_BASES = 2
+
 _base_order = attrgetter("revision", "log_index", "created_ms")
 
 
@@ -11,8 +14,8 @@ def expired_objects(timeline: Timeline, cutoff_ms: int) -> list[list[BackupObjec
     """Return the objects that no restore point since the cutoff needs.
 
     The newest base at or before the cutoff is kept, with everything after it. An object is thus
-    only ever deleted in favour of a newer base, so agents with different listings or cutoffs
-    cannot delete all bases between them.
+    only ever deleted in favour of newer bases, so agents with different listings or cutoffs cannot
+    delete all bases between them.
 
     Args:
         timeline: The objects.
@@ -22,17 +25,32 @@ def expired_objects(timeline: Timeline, cutoff_ms: int) -> list[list[BackupObjec
         Non-empty batches, each of which must be deleted completely before the next. Bases come
         first, because a base that outlived its segments would look like a damaged backup.
     """
-    # A base has to be old by both the agent's clock and the leader's.
-    old_bases = [base for base in timeline.bases if max(base.created_ms, base.time_ms) <= cutoff_ms]
-    if not old_bases:
+    oldest_kept = _oldest_needed_base(timeline, cutoff_ms)
+    if oldest_kept is None:
         return []
-    oldest_kept = old_bases[-1]
     bases = [base for base in timeline.bases if _base_order(base) < _base_order(oldest_kept)]
     history = [
         item for item in timeline.segments + timeline.gaps if item.revision <= oldest_kept.revision
     ]
     unused_rules = _unused_access_objects(timeline, oldest_kept, {*bases, *history})
     return [batch for batch in (bases, history, unused_rules) if batch]
+
+
+def _oldest_needed_base(timeline: Timeline, cutoff_ms: int) -> BackupObject | None:
+    # A base has to be old by both the agent's clock and the leader's.
+    old_bases = [base for base in timeline.bases if max(base.created_ms, base.time_ms) <= cutoff_ms]
+    if not old_bases:
+        return None
+    needed = [old_bases[-1], *timeline.bases[-_MIN_BASES:]]
+    # A base is of no use to the recipients of another agent, who cannot decrypt it.
+    newest_by_recipients = {base.recipients_tag: base for base in old_bases}
+    active_recipients = {
+        segment.recipients_tag
+        for segment in timeline.segments
+        if min(segment.created_ms, segment.time_ms) > cutoff_ms
+    }
+    needed += [base for tag, base in newest_by_recipients.items() if tag in active_recipients]
+    return min(needed, key=_base_order)
 
 
 def _unused_access_objects(

@@ -80,7 +80,9 @@ class Shipper:
         item = position.tip._replace(
             kind=Kind.ACCESS,
             after=0,
-            log_index=log_index,
+            # The rules with the highest index are restored. The cluster's index goes back if its
+            # data directories are replaced with copies, even ones that have all revisions.
+            log_index=max(log_index, position.log_index),
             created_ms=self._status.clock.wall_ms(),
             access_tag=tag,
             recipients_tag=self._uploader.recipients_tag,
@@ -95,7 +97,7 @@ class Shipper:
         changes = self._fetch()
         head = changes.head
         self.last_write_ms = head.last_write_wall or self.last_write_ms
-        self.position.log_index = head.index
+        self.position.log_index = max(self.position.log_index, head.index)
         if head.access is not None:
             self.ship_access(head.access, head.access_tag, head.index)
         if changes.revision > changes.since:
@@ -142,7 +144,7 @@ class Shipper:
             return
         marker = self._describe(Kind.GAP, self._fetch_head())._replace(after=tip.revision)
         self._uploader.mark_gap(marker)
-        self.position = Position(marker, marker.log_index, self.position.access_tag)
+        self.position = Position(marker, self.position.log_index, self.position.access_tag)
         self._status.gaps += 1
         logger.warning(
             "the backup has a gap from revision %d to %d, because the cluster compacted changes "

@@ -7,13 +7,15 @@ from functools import partial
 from typing import Any
 from unittest.mock import patch
 
+import pytest
+
 from dkv.backup.agent.agent import AgentSettings, BackupAgent
 from dkv.backup.agent.status import Clock
 from dkv.backup.catalog import Timeline, find_timelines
 from dkv.backup.chain import read_versions, verify_chain
 from dkv.backup.encryption import Identity
 from dkv.backup.repository import Repository
-from dkv.backup.restore_point import Target, plan_restore
+from dkv.backup.restore_point import Target, read_point
 from dkv.errors import DkvError
 from dkv.messages.address import Instant
 from dkv.testing import MemoryCluster, node
@@ -100,11 +102,16 @@ class AgentHarness:
         agent.settle()
         return agent
 
-    def restore(self, *identities: Identity, revision: int | None = None) -> dict[bytes, bytes]:
+    def restore(
+        self,
+        *identities: Identity,
+        revision: int | None = None,
+        warn: Callable[[str], None] = pytest.fail,
+    ) -> dict[bytes, bytes]:
         """Verify a restore point, and return its keys and values."""
         repository = Repository(self.store, identities)
-        plan = plan_restore(repository, self.timeline, Target(revision=revision))
-        verify_chain(repository, plan)
+        verify = partial(verify_chain, repository)
+        plan = read_point(repository, self.timeline, Target(revision=revision), verify, warn).plan
         batches = read_versions(repository, plan)
         values = {version.key: version.value for batch in batches for version in batch}
         return {key: value for key, value in values.items() if value is not None}

@@ -113,7 +113,7 @@ def test_failure_leaves_nothing_behind(history: ScriptedHistory) -> None:
     (REPOSITORY / history.append_segment().name).unlink()
     history.append_segment()
     files = set(Path().rglob("*"))
-    with pytest.raises(Misconfigured, match=r"revisions 4 to 5 .* missing; use --to-revision 3 "):
+    with pytest.raises(Misconfigured, match=r"revisions 4 to 5 are missing .* --to-revision 3 "):
         run("n1")
     assert set(Path().rglob("*")) == files
 
@@ -134,3 +134,14 @@ def test_base_is_an_ordinary_snapshot(history: ScriptedHistory) -> None:
 @pytest.mark.parametrize("option", ["--to-revision=1", "--identity=key", "--no-encryption"])
 def test_local_rejects_options_without_effect(option: str) -> None:
     assert "requires --" in CliRunner().invoke(local, [option]).output
+
+
+def test_unattended_restore_does_not_follow_the_plan_for_another_target() -> None:
+    run("n1", *UNATTENDED, "--to-revision=2")
+    with pytest.raises(Misconfigured, match="started with other options"):
+        run("n2", *UNATTENDED)
+
+
+def test_unattended_members_need_an_absolute_time() -> None:
+    with pytest.raises(Misconfigured, match="different time on each member"):
+        run("n1", *UNATTENDED, "--to-time=10m")

@@ -9,10 +9,12 @@ from typing import Any
 import pytest
 
 from dkv.backup.agent.agent import MAINTENANCE_INTERVAL_S
-from dkv.backup.catalog import Break, Kind, find_timelines
+from dkv.backup.catalog import Kind, find_timelines
+from dkv.backup.coverage import Span, Status, find_spans
 from dkv.backup.download import fetch_changes, fetch_head
 from dkv.backup.encryption import Identity
 from dkv.backup.object_store import StorageDeniedError, StorageUnreachableError
+from dkv.backup.repository import IdentityError
 from dkv.errors import Denied
 from dkv.testing import MemoryCluster
 from tests.support.backup.agent_harness import AgentHarness, SteppedAgent, agent_harness
@@ -32,6 +34,12 @@ def back_up_for_days(harness: AgentHarness, agent: SteppedAgent, days: int) -> N
         harness.elapsed_s += DAY_S
         harness.kv.put("a", f"day {day}")
         agent.settle()
+
+
+def assert_rules_are_current(harness: AgentHarness) -> None:
+    newest = harness.timeline.newest_access()
+    assert newest
+    assert newest.access_tag == fetch_head(harness.kv).access_tag
 
 
 def test_idle_cluster_causes_no_uploads_and_few_listings(harness: AgentHarness) -> None:
@@ -88,9 +96,7 @@ def test_reverted_rules_replace_an_upload_that_seemed_to_fail(harness: AgentHarn
     for is_required in (False, True):
         harness.kv.access_require(is_required)
         agent.settle()
-        newest = harness.timeline.newest_access()
-        assert newest
-        assert newest.access_tag == fetch_head(harness.kv).access_tag
+        assert_rules_are_current(harness)
 
 
 def test_compaction_causes_a_gap_and_a_base(harness: AgentHarness) -> None:
@@ -101,7 +107,7 @@ def test_compaction_causes_a_gap_and_a_base(harness: AgentHarness) -> None:
     harness.cluster.compact()
     agent.settle()
     second_agent.settle()
-    assert harness.timeline.breaks == [Break(1, 4, is_gap=True)]
+    assert find_spans(harness.timeline)[1:-1] == [Span(Status.GAP, 2, 4)]
     assert (agent.status.gaps, second_agent.status.gaps) == (1, 0)
     assert harness.restore() == {b"a": b"4"}
 
@@ -261,4 +267,58 @@ def test_stopping_ships_the_last_changes(harness: AgentHarness) -> None:
     stop = Event()
     stop.set()
     agent.run(stop)
+    assert harness.restore() == {b"a": b"2"}
+
+
+def test_retention_keeps_a_second_base_in_case_the_newest_is_corrupt(harness: AgentHarness) -> None:
+    agent = harness.start_agent()
+    back_up_for_days(harness, agent, 3)
+    harness.store.objects[harness.timeline.bases[-1].name] = b"dkv"
+    harness.elapsed_s += 30 * DAY_S
+    harness.kv.put("a", "last")
+    agent.step()
+    agent.jobs.run_jobs()  # Retention runs before the next base is taken.
+    assert len(harness.timeline.bases) == 2
+    assert harness.restore(warn=lambda _message: None) == {b"a": b"last"}
+
+
+def test_agents_with_different_recipients_each_keep_a_backup(harness: AgentHarness) -> None:
+    pytest.importorskip("pyrage")
+    rare = Identity.generate()
+    daily = Identity.generate()
+    rare_agent = harness.start_agent(recipients=[rare.recipient], snapshot_interval_s=30 * DAY_S)
+    daily_agent = harness.start_agent(recipients=[daily.recipient], retention_s=2 * DAY_S)
+    for _ in range(5):
+        back_up_for_days(harness, rare_agent, 1)
+        daily_agent.settle()
+        assert harness.restore(rare) == harness.restore(daily) == {b"a": b"day 0"}
+    back_up_for_days(harness, daily_agent, 4)
+    assert len({item.recipients_tag for item in harness.timeline.objects}) == 1
+    with pytest.raises(IdentityError):
+        harness.restore(rare)
+
+
+def test_rules_are_saved_after_a_rollback_that_lost_no_revision(harness: AgentHarness) -> None:
+    harness.start_agent()
+    before_rollback = harness.timeline.access_objects[0]._replace(log_index=1_000)
+    harness.store.objects[before_rollback.name] = b""
+    agent = harness.start_agent()
+    for is_required in (True, False, True):
+        harness.kv.access_require(is_required)
+        agent.settle()
+        assert_rules_are_current(harness)
+
+
+def test_base_is_never_read_from_a_stale_node(
+    harness: AgentHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stale_part = harness.kv.snapshot_part()
+
+    def read_part(consistency: str | None = None, **fields: Any) -> object:
+        is_stale = consistency != "linearizable" and not fields
+        return stale_part if is_stale else harness.kv.snapshot_part(**fields)
+
+    monkeypatch.setattr(harness.agent_kv, "snapshot_part", read_part)
+    harness.kv.put("a", "2")
+    assert harness.start_agent().status.revision == 2
     assert harness.restore() == {b"a": b"2"}

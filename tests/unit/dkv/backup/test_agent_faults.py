@@ -7,6 +7,7 @@ import pytest
 
 from dkv.backup.agent.agent import MAINTENANCE_INTERVAL_S
 from dkv.backup.catalog import BackupObject, Kind
+from dkv.backup.coverage import Status, find_spans
 from dkv.backup.download import fetch_head
 from dkv.backup.object_store import StorageUnreachableError
 from dkv.backup.repository import Repository
@@ -73,7 +74,7 @@ class Run:
             self.agents[0].settle(MAINTENANCE_INTERVAL_S)
         assert self.agents[0].status.lag_s == 0
         assert max(self.restorable()) == max(self.states)
-        assert all(interruption.is_gap for interruption in harness.timeline.breaks)
+        assert all(span.status is not Status.MISSING for span in find_spans(harness.timeline))
         for revision in self.restorable():
             assert harness.restore(revision=revision) == self.states[revision]
         access = harness.timeline.newest_access()
@@ -130,7 +131,7 @@ def run_with_fault(call_number: int, fault: BaseException) -> list[str]:
                 harness.kv.compact()
                 harness.kv.access_require(True)
             run.step(0)
-            assert all(interruption.is_gap for interruption in harness.timeline.breaks)
+            assert all(span.status is not Status.MISSING for span in find_spans(harness.timeline))
         run.check_recovery()
     return operations
 

@@ -5,6 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dkv.backup.catalog import BackupObject, Kind, Timeline, parse_name
+from dkv.backup.coverage import Status, find_spans
 
 NAME = "0a0b/0000000000000009-changes-20231114T221320.012Z-a4-i20-w5-m6-pab-ecd.dkv.age"
 
@@ -37,11 +38,14 @@ def test_ranges_and_chains_match_a_model(bases: set[int], spans: list[tuple[int,
     objects = [BackupObject(b"c", Kind.SNAPSHOT, 0, revision, 1, 1) for revision in bases]
     objects += [BackupObject(b"c", Kind.CHANGES, after, after + n, 1, 1) for after, n in spans]
     timeline = Timeline(b"c", objects)
+    missing = [span for span in find_spans(timeline) if span.status is Status.MISSING]
     is_restorable = False
     for revision in range(28):
         is_covered = any(after < revision <= after + length for after, length in spans)
-        has_break = is_restorable and not is_covered and revision <= timeline.revision
-        assert has_break == any(found.after == revision - 1 for found in timeline.breaks)
+        is_missing = not is_covered and min(bases, default=28) < revision <= timeline.revision
+        assert is_missing == any(
+            span.first_revision <= revision <= span.last_revision for span in missing
+        )
         is_restorable = revision in bases or (is_restorable and is_covered)
         assert is_restorable == any(
             span.first_revision <= revision <= span.last_revision for span in timeline.ranges

@@ -98,6 +98,8 @@ def test_time_stops_at_first_later_write_when_clock_steps_back() -> None:
     backup.upload_base()
     backup.append_segment()
     assert backup.restore(time_ms=5_000).plan.revision == 2
+    [warning] = backup.warnings
+    assert "revision 4 " in warning
 
 
 def test_write_of_several_revisions_is_not_split() -> None:
@@ -255,3 +257,40 @@ def test_timeline_must_be_unambiguous() -> None:
         for target in (Target(), Target(revision=1), Target(revision=9)):
             with pytest.raises(BackupError, match="choose one with --timeline"):
                 select_timeline(timelines, abbreviation, target)
+
+
+def test_target_does_not_choose_between_clusters_that_ran_side_by_side() -> None:
+    idle = Backup()
+    idle.append_segment()
+    ScriptedHistory(idle.store, b"\xbb" * 16).append_segment(9)
+    timelines = Repository(idle.store).timelines()
+    for target in (Target(time_ms=8_000), Target(revision=8)):
+        with pytest.raises(BackupError, match="choose one with --timeline"):
+            select_timeline(timelines, None, target)
+
+
+def test_later_access_object_reveals_the_loss_of_the_last_segment() -> None:
+    backup = Backup()
+    segment = backup.append_segment()
+    backup.upload_access(b"")
+    backup.store.delete([segment.name])
+    assert "revisions 2 to 3" in backup.failure()
+
+
+def test_large_write_is_told_from_the_next_write_in_its_log_entry() -> None:
+    backup = Backup()
+    backup.write(*(b"%d" % number for number in range(MAX_SUB_REVISIONS + 1)))
+    backup.write(b"next", wall_ms=3_000)
+    backup.versions[-1] = replace(backup.versions[-1], cluster_time_ms=3)
+    backup.upload_segment()
+    assert [backup.restore(revision=n).plan.revision for n in (2, 3)] == [1, 3]
+
+
+def test_fast_agent_clock_does_not_hide_the_first_writes_of_a_cluster() -> None:
+    backup = Backup()
+    base = backup.first_base._replace(last_write_ms=0, created_ms=3_600_000)
+    backup.store.objects[base.name] = backup.store.objects.pop(backup.first_base.name)
+    backup.append_segment()
+    backup.append_segment()
+    assert backup.restore(time_ms=4_000).plan.revision == 4
+    assert "after the last write" in backup.failure(time_ms=3_600_000)
