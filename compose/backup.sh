@@ -74,6 +74,7 @@ stage() {
 
 # All old data moves first, so that an interruption cannot leave members of two clusters.
 activate() {
+    ls -d /nodes/*/staged >/dev/null 2>&1 || fail "no restored data is staged; run make compose-restore"
     replaced=replaced-$(date -u +%Y%m%dT%H%M%SZ)
     for volume in /nodes/*; do
         [ -e "$volume/node" ] || continue

@@ -10,7 +10,8 @@ from typing import Any, TypeVar
 import click
 
 from dkv.backup.encryption import Identity, parse_recipient, read_identities, read_recipients
-from dkv.backup.object_store import is_bucket, parse_url
+from dkv.backup.object_store import parse_url
+from dkv.backup.snapshot_files import has_encrypted_snapshots
 from dkv.errors import Misconfigured
 from dkv.host.clock import now_ms
 from dkv_cli.parameter_types import DURATION, FILE, FILE_OR_DIRECTORY, IDENTIFIER, Integer
@@ -63,6 +64,8 @@ class Time(click.ParamType[int]):
         if moment.tzinfo is None:
             hint = f"write {moment.isoformat()}Z for UTC, or use an offset such as +01:00"
             self.fail(f"{value!r} has no time zone; {hint}", param, ctx)
+        if moment.timestamp() < 0:  # Windows cannot format such times.
+            self.fail(f"{value!r} is before 1970; check the year", param, ctx)
         return (moment - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1)
 
 
@@ -135,46 +138,59 @@ def encryption_options(command: Command) -> Command:
     recipients_file = click.option(
         "--recipients-file",
         type=FILE,
-        help="Encrypt to the public keys in this file, one per line.",
+        multiple=True,
+        help="Encrypt to the public keys in this file, one per line. Can be repeated.",
     )
     no_encryption = click.option(
         "--no-encryption",
         is_flag=True,
         envvar="DKV_BACKUP_NO_ENCRYPTION",
         show_envvar=True,
-        help="Allow unencrypted backups in a bucket.",
+        help="Allow unencrypted backups in a bucket, or beside encrypted ones.",
     )
     return recipient(recipients_file(no_encryption(command)))
 
 
 def resolve_recipients(
-    url: str, recipient: Sequence[str], recipients_file: Path | None, no_encryption: bool
+    url: str, recipient: Sequence[str], recipients_file: Sequence[Path], no_encryption: bool
 ) -> tuple[str, ...]:
     """Return the distinct public keys to encrypt to, sorted. There are none for no encryption.
 
     Args:
         url: Where the backup goes.
         recipient: The values of --recipient. Commas or spaces separate several keys in a value.
-        recipients_file: The value of --recipients-file.
+        recipients_file: The values of --recipients-file.
         no_encryption: The value of --no-encryption.
 
     Raises:
-        click.UsageError: The options conflict, or none is set although `url` is a bucket.
+        click.UsageError: The options conflict, or none is set although `url` is a bucket or
+            already has encrypted backups.
         Misconfigured: A key is invalid.
     """
     # `--recipient "$KEY"` with an unset variable must not turn encryption off.
     texts = " ".join(recipient).replace(",", " ").split() or recipient
     keys = set(map(parse_recipient, texts))
-    if recipients_file:
-        keys.update(read_recipients(recipients_file))
+    for path in recipients_file:
+        keys.update(read_recipients(path))
     if keys and no_encryption:
         raise click.UsageError(
             "--no-encryption cannot be used with a recipient; remove one of them from the "
             "command line or the environment"
         )
-    if not keys and not no_encryption and is_bucket(url):
+    if not keys and not no_encryption:
+        _check_encryption_is_optional(url)
+    return tuple(sorted(keys))
+
+
+def _check_encryption_is_optional(url: str) -> None:
+    location = parse_url(url)
+    if not isinstance(location, Path):
         raise click.UsageError(
             "a backup in a bucket needs a recipient; create a key with `dkvctl backup keygen "
             "FILE` and pass --recipient (DKV_BACKUP_RECIPIENT), or pass --no-encryption"
         )
-    return tuple(sorted(keys))
+    if has_encrypted_snapshots(location):
+        raise click.UsageError(
+            f"{url} contains encrypted backups, but no recipient is set; pass --recipient "
+            "(DKV_BACKUP_RECIPIENT), or turn encryption off with --no-encryption"
+        )

@@ -126,6 +126,11 @@ def reserve_stdout_for(file: Path | None) -> AbstractContextManager[object]:
     return redirect_stdout(sys.stderr) if file and is_stdout(file) else nullcontext()
 
 
+def print_warning(message: str) -> None:
+    """Like `print_note`, for a warning."""
+    print_note(f"warning: {message}")
+
+
 def print_note(message: str) -> None:
     """Print a diagnostic line on standard error, with secrets redacted."""
     click.echo(redact(message), err=True)

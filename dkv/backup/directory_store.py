@@ -51,7 +51,8 @@ class DirectoryStore:
                     yield from self._list_entry(entry, parent + slash + entry.name)
 
     def _list_entry(self, entry: os.DirEntry[str], name: str) -> Iterator[StoredObject]:
-        if entry.is_dir(follow_symlinks=False):
+        # A timeline may have been moved to another disk. Deeper links could form a loop.
+        if entry.is_dir(follow_symlinks="/" not in name):
             if entry.name != "lost+found":  # Most volumes have one, and only root can read it.
                 yield from self.list(f"{name}/")
         elif entry.is_file() and not name.endswith(TEMP_SUFFIX):

@@ -22,6 +22,10 @@ from dkv.redaction import contains_secret_key
 
 AGE_MAGIC = b"age-encryption.org/"
 _MAX_KEY_FILE_BYTES = 2**20
+# pyrage parses a header in quadratic time, and cannot be interrupted meanwhile.
+_MAX_HEADER_BYTES = 16 * 1024
+_HEADER_END = b"\n--- "
+_MAX_RECIPIENTS = 100  # Each takes 98 bytes of the header.
 
 T = TypeVar("T")
 
@@ -151,7 +155,12 @@ def encrypting(stream: IO[bytes], recipients: Sequence[str]) -> Iterator[IO[byte
     Args:
         stream: The output. It stays open.
         recipients: Valid public keys. If there are none, the data is written unencrypted.
+
+    Raises:
+        Misconfigured: There are more than 100 recipients.
     """
+    if len(recipients) > _MAX_RECIPIENTS:
+        raise Misconfigured(f"too many recipients; use at most {_MAX_RECIPIENTS}")
     if not recipients:
         yield stream
         return
@@ -187,8 +196,18 @@ def decrypting(
         yield reader_from(_decrypt_chunks(stream, cipher, name))
 
 
+def unencrypted_warning(name: str) -> str:
+    """Return the warning for a backup that was expected to be encrypted, but is not."""
+    return (
+        f"{name} is not encrypted, although an identity was given; unless encryption was off "
+        "at the time, treat it as forged"
+    )
+
+
 def _decrypt_chunks(stream: IO[bytes], cipher: _Cipher, name: str) -> Iterator[bytes]:
     chunk = stream.read(CHUNK_BYTES)
+    if len(chunk) > _MAX_HEADER_BYTES and _HEADER_END not in chunk[:_MAX_HEADER_BYTES]:
+        raise DecryptionError(f"{name} is corrupt: its encryption header is too long")
     while True:
         next_chunk = stream.read(CHUNK_BYTES)
         try:

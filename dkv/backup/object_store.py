@@ -12,6 +12,8 @@ from dkv.tool_errors import AccessDeniedError, UnreachableError
 _BUCKET_SCHEMES = ("s3", "gs", "az")
 # A scheme has at least two characters, unlike a drive letter on Windows.
 _URL = r"(?s)([A-Za-z][A-Za-z0-9+.-]+)://(.*)"
+# A scheme that lacks its colon or a slash, or follows something else, such as a quote or a space.
+_MISTYPED_URL = rf"(?is)({'|'.join(_BUCKET_SCHEMES)}|file)(:|//)|..+://"
 _EXPECTED = "use a path, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX"
 
 
@@ -104,7 +106,7 @@ def parse_url(url: str) -> BucketUrl | Path:
     match = re.fullmatch(_URL, url)
     if match is None:
         # A mistyped URL must not send unencrypted backups to a local directory named "s3:".
-        if not url or url.lower().startswith(tuple(f"{s}:" for s in (*_BUCKET_SCHEMES, "file"))):
+        if not url or re.match(_MISTYPED_URL, url):
             raise Misconfigured(f"invalid backup URL; {_EXPECTED}")
         return Path(url)
     scheme = match[1].lower()

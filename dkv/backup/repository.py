@@ -2,14 +2,14 @@
 
 import io
 from collections import deque
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from typing import IO
 
 from dkv.backup.catalog import BackupObject, Kind, Timeline, find_timelines
 from dkv.backup.download_cache import DownloadCache
-from dkv.backup.encryption import DecryptionError, Identity, WrongIdentityError, decrypting
+from dkv.backup.encryption import DecryptionError, Identity, WrongIdentityError, decrypting, unencrypted_warning
 from dkv.backup.file_format import OTHER_BACKUP_ADVICE, BackupError, BackupReader
 from dkv.backup.object_store import ObjectNotFoundError, ObjectStore
 from dkv.backup.segments import SegmentReader
@@ -58,6 +58,7 @@ class Repository:
         store: The storage at the URL.
         identities: The private keys for encrypted objects.
         cache: Keeps what has been read, so that no object is downloaded twice.
+        warn: Is told about the first unencrypted object that is read, if there are identities.
 
     Attributes:
         store: The storage at the URL.
@@ -68,10 +69,13 @@ class Repository:
         store: ObjectStore,
         identities: Sequence[Identity] = (),
         cache: DownloadCache | None = None,
+        warn: Callable[[str], None] = lambda _message: None,
     ) -> None:
         self.store = store
         self._identities = identities
         self._cache = cache
+        self._warn = warn
+        self._expects_encryption = bool(identities)
         self._downloads: dict[BackupObject, Future[bytes]] = {}
         self._readable_recipients_tags: set[str] = set()
 
@@ -188,6 +192,9 @@ class Repository:
                 "the backup is encrypted, but no identity was given; pass the file from `dkvctl "
                 "backup keygen` with --identity FILE, or set DKV_BACKUP_IDENTITY",
             )
+        if self._expects_encryption and not item.is_encrypted:
+            self._expects_encryption = False
+            self._warn(unencrypted_warning(item.name))
         with ExitStack() as exit_stack:
             stream: IO[bytes]
             if download := self._downloads.pop(item, None):

@@ -1,15 +1,16 @@
 """Write, find and read single snapshots: files, pipes or objects, possibly encrypted."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
+from glob import glob
 from itertools import chain
 from os.path import isdir
 from pathlib import Path
 from typing import IO
 
 from dkv.backup.catalog import find_timelines
-from dkv.backup.encryption import AGE_MAGIC, Identity, decrypting
+from dkv.backup.encryption import AGE_MAGIC, Identity, decrypting, unencrypted_warning
 from dkv.backup.object_store import (
     BucketUrl,
     ObjectNotFoundError,
@@ -103,23 +104,36 @@ def snapshot_name(url: str) -> str:
 
 
 @contextmanager
-def open_snapshot(url: str, identities: Sequence[Identity]) -> Iterator[IO[bytes]]:
+def open_snapshot(url: str, identities: Sequence[Identity], warn: Callable[[str], None]) -> Iterator[IO[bytes]]:
     """Open a snapshot, and decrypt it if necessary. Only an unencrypted file can seek.
 
     Args:
         url: A path, `-` for standard input, or the URL of an object.
         identities: The keys to try if the snapshot is encrypted.
+        warn: Is told if there are identities, but the snapshot is not encrypted.
 
     Raises:
         Misconfigured: The file cannot be read, or the snapshot cannot be decrypted.
         StorageError: The object cannot be read.
     """
-    with open_stored(url) as stored, decrypting_if_needed(stored, identities, url) as stream:
-        yield stream
+    with _open_stored(url) as stored:
+        start, stream = _peek(stored, len(AGE_MAGIC))
+        if start == AGE_MAGIC:
+            with decrypting(stream, identities, snapshot_name(url)) as plaintext:
+                yield plaintext
+        else:
+            if identities:
+                warn(unencrypted_warning(snapshot_name(url)))
+            yield stream
 
 
-def open_stored(url: str) -> AbstractContextManager[IO[bytes]]:
-    """Like `open_snapshot`, but without decryption."""
+def has_encrypted_snapshots(directory: Path) -> bool:
+    """Return whether the agent or `snapshot save --keep` has left encrypted backups here."""
+    patterns = ("dkv-*.dkv.age", "*/*-snapshot-*.dkv.age")
+    return any(glob(pattern, root_dir=directory) for pattern in patterns)
+
+
+def _open_stored(url: str) -> AbstractContextManager[IO[bytes]]:
     location = parse_url(url)
     if isinstance(location, Path):
         return open_input(location)
@@ -127,21 +141,13 @@ def open_stored(url: str) -> AbstractContextManager[IO[bytes]]:
     return store.open_read(name)
 
 
-@contextmanager
-def decrypting_if_needed(
-    stream: IO[bytes], identities: Sequence[Identity], url: str
-) -> Iterator[IO[bytes]]:
-    """Like `open_snapshot`, for a stream that is already open. The stream stays open."""
-    start = stream.read(len(AGE_MAGIC))
+def _peek(stream: IO[bytes], size: int) -> tuple[bytes, IO[bytes]]:
+    """Return the first bytes of a stream, and a stream that still starts with them."""
+    start = stream.read(size)
     if stream.seekable():
         stream.seek(max(0, stream.tell() - len(start)))
-    else:
-        stream = reader_from(chain([start], iter(partial(stream.read, CHUNK_BYTES), b"")))
-    if start == AGE_MAGIC:
-        with decrypting(stream, identities, snapshot_name(url)) as plaintext:
-            yield plaintext
-    else:
-        yield stream
+        return start, stream
+    return start, reader_from(chain([start], iter(partial(stream.read, CHUNK_BYTES), b"")))
 
 
 def _locate_object(location: BucketUrl) -> tuple[ObjectStore, str]:

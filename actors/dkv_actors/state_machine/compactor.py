@@ -21,6 +21,9 @@ from dkv_actors.state_machine.snapshot_sender import TRANSFER_TIMEOUT_US
 # How long a client may take between two parts of a backup. One that streams the backup to an object
 # store stops reading while it uploads several megabytes, which takes long on a slow link.
 BACKUP_TIMEOUT_US = 60 * SECOND
+# Without this limit, a client that keeps starting backups could fill the disk.
+_MAX_BACKUP_DELAY_US = 3_600 * SECOND
+_MAX_TRACKED_BACKUPS = 64
 
 
 class Compactor:
@@ -42,6 +45,7 @@ class Compactor:
         self._paused_until_us = 0
         # A running backup is identified by its connection and its revision.
         self._backup_deadlines_us: dict[tuple[bytes, int], int] = {}
+        self._wait_for_backups_until_us = 0
 
     def compaction_requests(self, is_full: bool) -> tuple[bytes, ...]:
         """Return the requests for the leader to propose: one `compact` if it is due, or none.
@@ -93,10 +97,13 @@ class Compactor:
         }
         if not is_past_last_part(self._runner.state, op):
             deadlines[backup] = now_us + BACKUP_TIMEOUT_US
+        if len(deadlines) > _MAX_TRACKED_BACKUPS:
+            del deadlines[next(iter(deadlines))]  # This one would have timed out first.
         self._backup_deadlines_us = deadlines
 
     def _pause_end_us(self) -> int:
-        return max([self._paused_until_us, *self._backup_deadlines_us.values()])
+        backups_end_us = max(self._backup_deadlines_us.values(), default=0)
+        return max(self._paused_until_us, min(backups_end_us, self._wait_for_backups_until_us))
 
     def start_if_due(self) -> None:
         """Start the background job if it has work to do and is not running."""
@@ -108,7 +115,12 @@ class Compactor:
         runner = self._runner
         steps = compact(state, self._updates_per_step)
         last_applied_index = state.applied_index
+        overdue_id = 0
         while True:
+            # Backups may delay the job again only once it has deleted what they last held up.
+            if state.purged_id >= overdue_id:
+                overdue_id = state.compacted_id
+                self._wait_for_backups_until_us = runner.now_us + _MAX_BACKUP_DELAY_US
             # `has_capacity` is false while too many changes wait to be committed to disk.
             while runner.now_us < self._pause_end_us() or not self._commits.has_capacity:
                 # A backup usually ends long before its deadline, so check again earlier.

@@ -115,7 +115,7 @@ def open_verified(
     if snapshot_url is None:
         with _open_temporary_file(directory) as file:
             cache = DownloadCache(file, partial(reporter.progress, "Downloading"))
-            repository = Repository(open_store(source.url), source.identities, cache)
+            repository = Repository(open_store(source.url), source.identities, cache, reporter.warn)
             yield _PointFinder(repository, source, reporter).find(coordination)
         return
     if source.target != Target() or source.timeline:
@@ -124,7 +124,7 @@ def open_verified(
             "--timeline need the URL that `dkvctl backup run` was given"
         )
     with ExitStack() as exit_stack:
-        stream = exit_stack.enter_context(open_snapshot(snapshot_url, source.identities))
+        stream = exit_stack.enter_context(open_snapshot(snapshot_url, source.identities, reporter.warn))
         if not stream.seekable():
             reporter.progress("Reading", 0, None)
             copy = exit_stack.enter_context(_open_temporary_file(directory))

@@ -229,6 +229,19 @@ def test_purging_resumes_when_a_backup_is_closed_or_times_out(is_closed: bool) -
     world.run_until(lambda: is_purged(world), BACKUP_TIMEOUT_US)
 
 
+def test_endless_backups_cannot_prevent_purging(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dkv_actors.state_machine.compactor._MAX_BACKUP_DELAY_US", 20 * SECOND)
+    world = single_node()
+    world.call_many("n1", *[("put", b"k", b"v")] * 3)
+    SnapshotDownload(connect(world))
+    world.call("n1", "compact")
+    for _ in range(3):
+        assert not is_purged(world)
+        SnapshotDownload(connect(world))
+        world.run(8 * SECOND)
+    assert is_purged(world)
+
+
 def test_changes_need_all_members_to_be_upgraded() -> None:
     world = World(seed=1)
     world.install("n3", Release(FEATURE_LEVEL_3, "0.4.0"))

@@ -36,6 +36,7 @@ class S3Server:
         if not shutil.which("weed"):
             pytest.skip("weed (SeaweedFS) is not installed")
         pytest.importorskip("obstore")
+        pytest.importorskip("pyrage")
         options = [f"{service}.{port}" for service in _SERVICES for port in ("port", "port.grpc")]
         self._ports = dict(zip(options, free_ports(len(options)), strict=True))
         self._directory = directory

@@ -32,6 +32,7 @@ def test_back_up_and_restore(local: Local, tmp_path: Path) -> None:
     def count(pattern: str) -> int:
         return len(list(tmp_path.glob(f"repository/*/0{pattern}.age")))
 
+    pytest.importorskip("pyrage")
     identity = Identity.generate()
     identity.save(tmp_path / "key")
     backup = ("--backup=repository", f"--recipient={identity.recipient}")

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from pyrage.x25519 import Identity
 
 from tests.support.docker import find_base_image
 from tests.support.external_commands import MissingPrerequisiteError, run
@@ -16,7 +15,7 @@ from tests.support.processes.metrics_cluster import http_get
 from tests.support.waiting import wait_until
 from tests.system.compose.project import ALL_NODES, WAIT_TIMEOUT_S, Project
 
-IDENTITY = Identity.generate()
+IDENTITY = pytest.importorskip("pyrage").x25519.Identity.generate()
 
 
 @pytest.fixture(scope="module")

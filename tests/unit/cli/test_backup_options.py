@@ -16,7 +16,7 @@ def test_times_are_exact(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
     assert TIME(text) == 1_001
 
 
-@pytest.mark.parametrize("text", ["", "600", "1.2.3m", "yesterday", "2026-11-24T09:30:00"])
+@pytest.mark.parametrize("text", ["", "600", "1.2.3m", "yesterday", "1926-11-24T09:30:00Z", "2026-11-24T09:30:00"])
 def test_invalid_and_ambiguous_times_are_rejected(text: str) -> None:
     with pytest.raises(click.BadParameter):
         TIME(text)
@@ -25,12 +25,12 @@ def test_invalid_and_ambiguous_times_are_rejected(text: str) -> None:
 def test_bucket_needs_either_recipients_or_an_opt_out() -> None:
     pytest.importorskip("pyrage")
     keys = sorted(Identity.generate().recipient for _ in range(2))
-    assert resolve_recipients("s3://b", [keys[1], ", ".join(keys)], None, False) == tuple(keys)
-    assert resolve_recipients("s3://b", [], None, True) == ()
-    assert resolve_recipients("directory", [], None, False) == ()
+    assert resolve_recipients("s3://b", [keys[1], ", ".join(keys)], [], False) == tuple(keys)
+    assert resolve_recipients("s3://b", [], [], True) == ()
+    assert resolve_recipients("directory", [], [], False) == ()
     with pytest.raises(click.UsageError, match="needs a recipient"):
-        resolve_recipients("s3://b", [], None, False)
+        resolve_recipients("s3://b", [], [], False)
     with pytest.raises(click.UsageError, match="cannot be used with"):
-        resolve_recipients("s3://b", keys, None, True)
+        resolve_recipients("s3://b", keys, [], True)
     with pytest.raises(Misconfigured, match="invalid recipient"):
-        resolve_recipients("directory", [""], None, False)
+        resolve_recipients("directory", [""], [], False)

@@ -39,7 +39,7 @@ from dkv_cli.ctl.backup_report import (
 from dkv_cli.ctl.commands.export import print_export_summary
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
-from dkv_cli.output import print_note, write_raw
+from dkv_cli.output import print_note, print_warning, write_raw
 from dkv_cli.parameter_types import BYTES, FILE
 from dkv_cli.progress import ProgressBar
 
@@ -81,7 +81,7 @@ def verify(
     Reports every missing or corrupt object, and what can still be restored. Exits with code 8 if
     the backup is damaged. A gap that compaction caused is shown, but does not count as damage.
     """
-    repository = Repository(open_store(url), identities)
+    repository = Repository(open_store(url), identities, warn=print_warning)
     records = []
     for selected in _select_timelines(repository, timeline):
         with ProgressBar() as bar:
@@ -140,7 +140,7 @@ def log(
     wanted = ChangeFilter(**filters)
     if wanted.since_ms and wanted.until_ms and wanted.since_ms > wanted.until_ms:
         raise click.UsageError("--since is later than --until; swap the two times")
-    repository = Repository(open_store(url), identities)
+    repository = Repository(open_store(url), identities, warn=print_warning)
     selected = select_timeline(_select_timelines(repository, timeline), None, Target())
     is_damaged = False
     # Unless the lines go to a file, they may reach the terminal, where the bar would garble them.
@@ -201,7 +201,7 @@ def export(
     """
     check_target(to_time, to_revision)
     target = Target(to_time, to_revision)
-    repository = Repository(open_store(url), identities)
+    repository = Repository(open_store(url), identities, warn=print_warning)
     selected = select_timeline(_select_timelines(repository, timeline), None, target)
     with open_output(file, replace=force, exists_hint="use --force to overwrite it") as stream:
         with ProgressBar() as bar:

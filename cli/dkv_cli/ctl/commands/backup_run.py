@@ -65,7 +65,7 @@ def run(
     global_options: GlobalOptions,
     url: str,
     recipient: tuple[str, ...],
-    recipients_file: Path | None,
+    recipients_file: tuple[Path, ...],
     no_encryption: bool,
     interval: float,
     snapshot_interval: float,

@@ -31,7 +31,7 @@ from dkv.host.output_files import is_stdout
 from dkv.kv.access_summary import access_summary
 from dkv_cli.backup_options import URL, encryption_options, identity_option, resolve_recipients
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
-from dkv_cli.output import print_note, print_result, reserve_stdout_for
+from dkv_cli.output import print_note, print_result, print_warning, reserve_stdout_for
 from dkv_cli.progress import ProgressBar
 
 
@@ -61,7 +61,7 @@ def save(
     force: bool,
     keep: int | None,
     recipient: tuple[str, ...],
-    recipients_file: Path | None,
+    recipients_file: tuple[Path, ...],
     no_encryption: bool,
 ) -> None:
     """Save a backup of all keys, history, grants and revocations to FILE.
@@ -173,7 +173,7 @@ def inspect(global_options: GlobalOptions, file: str, identities: tuple[Identity
         )
     if url != file:
         print_note(f"the newest snapshot is {url}")
-    with open_snapshot(url, identities) as stream:
+    with open_snapshot(url, identities, print_warning) as stream:
         summary = verify_backup(open_backup(stream, snapshot_name(url)))
     record = _to_json(summary)
     width = max(map(len, record))
@@ -186,7 +186,7 @@ def inspect(global_options: GlobalOptions, file: str, identities: tuple[Identity
     message = "\n".join((*lines, "\nChecksum OK"))
     print_result(global_options.output_format, record | {"orphans": summary.orphans}, message)
     for warning in summary.warnings:
-        print_note(f"warning: {warning}")
+        print_warning(warning)
     _warn_about_orphans(summary)
 
 

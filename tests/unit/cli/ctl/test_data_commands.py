@@ -341,3 +341,27 @@ def test_encrypted_backup_needs_its_identity(ctl: Ctl, tmp_path: Path) -> None:
     assert b"plaintext" not in file.read_bytes()
     assert "--identity" in ctl.run(f"snapshot inspect {file}", Exit.USAGE).stderr
     assert ctl.json(f"snapshot inspect {file} --identity {key}")["hash"] == summary["hash"]
+
+
+def test_every_recipients_file_is_used(ctl: Ctl, tmp_path: Path) -> None:
+    pytest.importorskip("pyrage")
+    keys = [tmp_path / "first", tmp_path / "second"]
+    for key in keys:
+        key.with_suffix(".pub").write_text(ctl.lines(f"backup keygen {key}")[0])
+    options = " ".join(f"--recipients-file {key}.pub" for key in keys)
+    ctl.run(f"snapshot save {tmp_path}/backup {options}")
+    for key in keys:
+        ctl.run(f"snapshot inspect {tmp_path}/backup --identity {key}")
+
+
+@pytest.mark.parametrize("command", ["backup run --once", "snapshot save --keep 1"])
+def test_forgotten_recipient_does_not_turn_encryption_off(
+    ctl: Ctl, tmp_path: Path, command: str
+) -> None:
+    pytest.importorskip("pyrage")
+    [recipient] = ctl.lines(f"backup keygen {tmp_path}/key")
+    ctl.run(f"{command} {tmp_path} --recipient {recipient}")
+    assert "contains encrypted backups" in ctl.run(f"{command} {tmp_path}", Exit.USAGE).stderr
+    assert not list(tmp_path.rglob("*.dkv"))
+    ctl.run(f"{command} {tmp_path} --no-encryption")
+    assert list(tmp_path.rglob("*.dkv"))

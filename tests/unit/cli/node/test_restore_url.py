@@ -15,6 +15,8 @@ from dkv_cli.node.restore import restore
 from tests.support.backup.scripted_history import ScriptedHistory
 from tests.support.sample_backup import read_genesis_entry, until_option
 
+pytest.importorskip("pyrage")
+
 REPOSITORY = Path("repository")
 UNATTENDED = ("--if-empty", until_option(1))
 SALT = "--salt=" + "12" * 16
@@ -145,3 +147,12 @@ def test_unattended_restore_does_not_follow_the_plan_for_another_target() -> Non
 def test_unattended_members_need_an_absolute_time() -> None:
     with pytest.raises(Misconfigured, match="different time on each member"):
         run("n1", *UNATTENDED, "--to-time=10m")
+
+
+def test_planted_unencrypted_objects_are_reported() -> None:
+    assert "not encrypted" not in run("n1")
+    forged = ScriptedHistory(DirectoryStore(REPOSITORY))
+    forged.append_segment(5)
+    assert run("n2").count("is not encrypted, although") == 1
+    snapshot = str(REPOSITORY / forged.first_base.name)
+    assert "is not encrypted, although" in run("n1", "--data-dir=other", url=snapshot)

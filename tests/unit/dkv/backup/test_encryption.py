@@ -20,7 +20,7 @@ from dkv.backup.encryption import (
     read_identities,
     read_recipients,
 )
-from dkv.backup.streams import CHUNK_BYTES
+from dkv.backup.streams import CHUNK_BYTES, Feeder
 from dkv.errors import Misconfigured
 from dkv.redaction import redact
 
@@ -112,3 +112,25 @@ def test_empty_recipients_file_does_not_turn_encryption_off(tmp_path: Path) -> N
     (tmp_path / "keys").write_text("# nobody\n\n")
     with pytest.raises(Misconfigured, match="contains no keys"):
         read_recipients(tmp_path / "keys")
+
+
+def test_oversized_header_is_neither_parsed_nor_written() -> None:
+    with pytest.raises(DecryptionError, match="header is too long"):
+        decrypt(b"age-encryption.org/v1\n" + b"-> unknown\n\n" * 1_500, KEY)
+    assert decrypt(encrypt(DATA, *[OTHER_KEY] * 99, KEY), KEY) == DATA
+    with pytest.raises(Misconfigured, match="too many recipients"):
+        encrypt(b"", *[KEY] * 101)
+
+
+def test_abandoned_input_does_not_look_complete() -> None:
+    completed: list[bytes] = []
+    feeder = Feeder(lambda chunks: completed.append(b"".join(chunks)))
+    feeder.feed(b"part", is_last=False)
+    feeder.close()
+    assert completed == []
+
+
+@pytest.mark.posix
+def test_identity_file_is_private(tmp_path: Path) -> None:
+    KEY.save(tmp_path / "key")
+    assert (tmp_path / "key").stat().st_mode & 0o077 == 0

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from dkv.backup.bucket_errors import to_storage_error
 from dkv.backup.object_store import (
     BucketUrl,
     ObjectStore,
@@ -41,6 +42,9 @@ def test_urls_are_parsed(tmp_path: Path) -> None:
         "",
         "s3://",
         "s3:/bucket",
+        "s3//bucket",
+        " s3://bucket",
+        '"s3://key:hunter2@bucket"',
         "s3://bucket/../a",
         "s3://key:hunter2/x@bucket",
         "az://container/a?sig=hunter2",
@@ -93,3 +97,35 @@ def test_failed_sync_leaves_no_file(
     with pytest.raises(expected, match="cannot write"):
         write_object(open_store(str(tmp_path)), "a")
     assert os.listdir(tmp_path) == []
+
+
+@pytest.mark.posix
+def test_linked_timeline_is_listed_without_following_loops(tmp_path: Path) -> None:
+    (tmp_path / "root").mkdir()
+    (tmp_path / "disk").mkdir()
+    (tmp_path / "root/timeline").symlink_to(tmp_path / "disk")
+    (tmp_path / "disk/loop").symlink_to(tmp_path / "root")
+    store = open_store(str(tmp_path / "root"))
+    write_object(store, "timeline/object")
+    assert [entry.name for entry in store.list()] == ["timeline/object"]
+
+
+def test_temporary_files_of_other_programs_are_kept(tmp_path: Path) -> None:
+    theirs = tmp_path / "download.01234567.partial"
+    theirs.touch()
+    write_object(open_store(str(tmp_path)), "a")
+    assert theirs.exists()
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "unexpected response from https://host/a?sig=hunter2",
+        "GET https://user:hunter2@host/a?sig=hunter2 - HTTP error",
+        'invalid type: string "hunter2"',
+        "status code: 403 <Code>InvalidToken</Code><Token>hunter2</Token>",
+    ],
+)
+def test_bucket_errors_omit_credentials(text: str) -> None:
+    error = to_storage_error(ValueError(text), "read", BucketUrl("az", "b", ""), "a")
+    assert "hunter2" not in str(error)

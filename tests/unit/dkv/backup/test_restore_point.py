@@ -231,6 +231,7 @@ def test_access_rules_are_the_newest_and_never_silently_older() -> None:
 
 
 def test_wrong_identity_is_told_from_corruption() -> None:
+    pytest.importorskip("pyrage")
     backup = Backup(Identity.generate())
     item = backup.append_segment()
     backup.restore()

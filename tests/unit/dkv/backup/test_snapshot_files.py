@@ -1,12 +1,22 @@
 """Tests for finding and creating single snapshots."""
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from dkv.backup.snapshot_files import create_snapshot, find_snapshot
+from dkv.backup.object_store import StorageDeniedError
+from dkv.backup.snapshot_files import create_snapshot, find_snapshot, open_snapshot
 from dkv.errors import Misconfigured
 from tests.support.backup.memory_store import MemoryStore
+from tests.support.backup.scripted_history import ScriptedHistory
+
+
+@pytest.fixture
+def store(monkeypatch: pytest.MonkeyPatch) -> MemoryStore:
+    store = MemoryStore()
+    monkeypatch.setattr("dkv.backup.snapshot_files.open_store", lambda _url: store)
+    return store
 
 
 def test_newest_snapshot_is_chosen_only_among_those_of_one_cluster(tmp_path: Path) -> None:
@@ -20,9 +30,31 @@ def test_newest_snapshot_is_chosen_only_among_those_of_one_cluster(tmp_path: Pat
         find_snapshot(str(tmp_path))
 
 
-def test_object_that_appears_during_a_save_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    store = MemoryStore()
-    monkeypatch.setattr("dkv.backup.snapshot_files.open_store", lambda _url: store)
+def test_object_that_appears_during_a_save_is_kept(store: MemoryStore) -> None:
     with pytest.raises(Misconfigured, match="--force"), create_snapshot("s3://b/x", replace=False):
         store.create("x", b"theirs")
     assert store.objects == {"x": b"theirs"}
+
+
+def test_taken_name_is_rejected_before_the_download(store: MemoryStore, tmp_path: Path) -> None:
+    store.create("x", b"theirs")
+    (tmp_path / "x").touch()
+    for url in ("s3://b/x", str(tmp_path / "x")):
+        with pytest.raises(Misconfigured, match="--force"), create_snapshot(url, replace=False):
+            pytest.fail("the download has started")
+
+
+def test_object_is_read_without_permission_to_list(
+    store: MemoryStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store.create("x", bytes(range(100)))
+    monkeypatch.setattr(store, "list", Mock(side_effect=StorageDeniedError("denied")))
+    assert find_snapshot("s3://b/x") == "s3://b/x"
+    with open_snapshot("s3://b/x", (), warn=pytest.fail) as stream:
+        assert stream.read() == bytes(range(100))
+
+
+def test_continuous_backup_takes_precedence_over_snapshots(store: MemoryStore) -> None:
+    store.create("dkv-20260101T000000.000Z-aaaaaaaa.dkv", b"old")
+    ScriptedHistory(store)
+    assert find_snapshot("s3://b") is None
