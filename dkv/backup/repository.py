@@ -9,7 +9,13 @@ from typing import IO
 
 from dkv.backup.catalog import BackupObject, Kind, Timeline, find_timelines
 from dkv.backup.download_cache import DownloadCache
-from dkv.backup.encryption import DecryptionError, Identity, WrongIdentityError, decrypting, unencrypted_warning
+from dkv.backup.encryption import (
+    DecryptionError,
+    Identity,
+    WrongIdentityError,
+    decrypting,
+    unencrypted_warning,
+)
 from dkv.backup.file_format import OTHER_BACKUP_ADVICE, BackupError, BackupReader
 from dkv.backup.object_store import ObjectNotFoundError, ObjectStore
 from dkv.backup.segments import SegmentReader

@@ -104,7 +104,9 @@ def snapshot_name(url: str) -> str:
 
 
 @contextmanager
-def open_snapshot(url: str, identities: Sequence[Identity], warn: Callable[[str], None]) -> Iterator[IO[bytes]]:
+def open_snapshot(
+    url: str, identities: Sequence[Identity], warn: Callable[[str], None]
+) -> Iterator[IO[bytes]]:
     """Open a snapshot, and decrypt it if necessary. Only an unencrypted file can seek.
 
     Args:

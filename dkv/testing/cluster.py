@@ -261,10 +261,7 @@ class MemoryCluster:
     def compact(self) -> None:
         """Delete all history before the current revision."""
         with self._mutex:
-            self._node.write(ops.Compact())
-            # Compacted versions are deleted (purged) incrementally, so run until all are gone.
-            while self._node.state.purged_id < self._node.state.compacted_id:
-                self._node.run()
+            self._node.compact()
 
     def reset(self) -> None:
         """Delete all keys, leases and grants, and stop all faults, so that another test can start.

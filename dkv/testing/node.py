@@ -183,6 +183,12 @@ class MemoryNode:
         self._append(EntryKind.COMMANDS, pack_batch("", 0, 0, (encode(request),)))
         self.run()
 
+    def compact(self) -> None:
+        """Compact the history, and delete it now unless an unfinished backup still needs it."""
+        self.write(ops.Compact())
+        while self.state.purged_id < self.state.compacted_id and not self._machine.is_purge_paused:
+            self.run()
+
     def expire(self) -> None:
         """Expire the leases that are due."""
         while 0 < self.state.leases.next_expiry() <= self.cluster_time_ms:

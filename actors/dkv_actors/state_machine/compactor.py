@@ -101,6 +101,11 @@ class Compactor:
             del deadlines[next(iter(deadlines))]  # This one would have timed out first.
         self._backup_deadlines_us = deadlines
 
+    @property
+    def is_paused(self) -> bool:
+        """Whether deletions are waiting for a backup or a snapshot."""
+        return self._runner.now_us < self._pause_end_us()
+
     def _pause_end_us(self) -> int:
         backups_end_us = max(self._backup_deadlines_us.values(), default=0)
         return max(self._paused_until_us, min(backups_end_us, self._wait_for_backups_until_us))
@@ -122,7 +127,7 @@ class Compactor:
                 overdue_id = state.compacted_id
                 self._wait_for_backups_until_us = runner.now_us + _MAX_BACKUP_DELAY_US
             # `has_capacity` is false while too many changes wait to be committed to disk.
-            while runner.now_us < self._pause_end_us() or not self._commits.has_capacity:
+            while self.is_paused or not self._commits.has_capacity:
                 # A backup usually ends long before its deadline, so check again earlier.
                 wake_us = min(self._pause_end_us(), runner.now_us + TRANSFER_TIMEOUT_US)
                 yield max(wake_us, runner.now_us + TURN_WORK_US)

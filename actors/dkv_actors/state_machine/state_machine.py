@@ -329,6 +329,11 @@ class StateMachine:
         )
         runner.outbox += [(Local.CONSENSUS, msg), (GATEWAY, msg)]
 
+    @property
+    def is_purge_paused(self) -> bool:
+        """Whether compacted versions are being kept for a backup or a snapshot."""
+        return self._compactor.is_paused
+
     def status(self) -> dict[str, Any]:
         """Return this actor's section of the node's status report."""
         state = self._runner.state

@@ -124,7 +124,9 @@ def open_verified(
             "--timeline need the URL that `dkvctl backup run` was given"
         )
     with ExitStack() as exit_stack:
-        stream = exit_stack.enter_context(open_snapshot(snapshot_url, source.identities, reporter.warn))
+        stream = exit_stack.enter_context(
+            open_snapshot(snapshot_url, source.identities, reporter.warn)
+        )
         if not stream.seekable():
             reporter.progress("Reading", 0, None)
             copy = exit_stack.enter_context(_open_temporary_file(directory))

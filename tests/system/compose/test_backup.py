@@ -19,7 +19,12 @@ IDENTITY = pytest.importorskip("pyrage").x25519.Identity.generate()
 
 
 @pytest.fixture(scope="module")
-def project() -> Iterator[Project]:
+def directory(tmp_path_factory: pytest.TempPathFactory) -> str:
+    return str(tmp_path_factory.mktemp("compose") / "backups")
+
+
+@pytest.fixture(scope="module")
+def project(directory: str) -> Iterator[Project]:
     try:
         project = Project("dkv-backup-test", find_base_image())
     except MissingPrerequisiteError as error:
@@ -30,6 +35,9 @@ def project() -> Iterator[Project]:
         yield project
     finally:
         project.close()
+        # The backups belong to the containers' user, so pytest could not delete them.
+        volume = f"--volume={Path(directory).parent}:/host"
+        run("docker", "run", "--rm", volume, project.base, "rm", "-rf", "/host/backups")
 
 
 @pytest.fixture
@@ -66,9 +74,8 @@ def _put_and_back_up(project: Project, value: str) -> tuple[str, int]:
     return wait_until(find_timeline, "the write is backed up", timeout_s=WAIT_TIMEOUT_S), revision
 
 
-def test_url_turns_on_an_unprivileged_agent(project: Project, tmp_path: Path) -> None:
+def test_url_turns_on_an_unprivileged_agent(project: Project, directory: str) -> None:
     assert _prometheus_targets(project) == []
-    directory = str(tmp_path / "backups")
     project.configure(DKV_BACKUP_URL=directory, DKV_BACKUP_RECIPIENT=str(IDENTITY.to_public()))
     assert "Continuous backup: on" in project.make("compose-up")
     project.configure(DKV_BACKUP_DIRECTORY=directory)  # For the commands that bypass make.

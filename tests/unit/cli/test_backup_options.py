@@ -16,7 +16,9 @@ def test_times_are_exact(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
     assert TIME(text) == 1_001
 
 
-@pytest.mark.parametrize("text", ["", "600", "1.2.3m", "yesterday", "1926-11-24T09:30:00Z", "2026-11-24T09:30:00"])
+@pytest.mark.parametrize(
+    "text", ["", "600", "1.2.3m", "yesterday", "1926-11-24T09:30:00Z", "2026-11-24T09:30:00"]
+)
 def test_invalid_and_ambiguous_times_are_rejected(text: str) -> None:
     with pytest.raises(click.BadParameter):
         TIME(text)
