@@ -20,7 +20,7 @@ from click.core import ParameterSource
 from dkv.errors import DkvError
 from dkv.host.platforms import normalise_standard_streams, require_posix
 from dkv.host.signals import existing_signals
-from dkv.host.text import printable
+from dkv.host.text import printable_lines
 from dkv.redaction import redact
 from dkv_cli.exit_codes import CommandError, Exit
 
@@ -121,7 +121,7 @@ def _sanitize(error: Exception) -> Exception:
     """Redact secrets and escape control characters, because the message may quote user input."""
     if isinstance(error, click.ClickException):
         message = redact(_hide_password_argument(error))
-        message = "\n".join(map(printable, message.split("\n"))) + _describe_value_source(error)
+        message = printable_lines(message) + _describe_value_source(error)
         error.message = message  # type: ignore[misc]
     return error
 

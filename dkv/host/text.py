@@ -17,6 +17,11 @@ def printable(text: str) -> str:
     return "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
 
 
+def printable_lines(text: str) -> str:
+    """Like `printable`, but keep the line breaks."""
+    return "\n".join(map(printable, text.split("\n")))
+
+
 def quote_key(key: bytes | str) -> str:
     """Quote, escape and truncate a key for use in an error message."""
     data = key.encode(errors="backslashreplace") if isinstance(key, str) else bytes(key)

@@ -18,7 +18,7 @@ from dkv.errors import DkvError, ExitCode, Misconfigured
 from dkv.etcd.version import DEFAULT_VERSION
 from dkv.host.files import open_input
 from dkv.host.platforms import require_posix
-from dkv.host.text import printable
+from dkv.host.text import printable_lines
 from dkv.kv.retention import RetentionPolicy
 from dkv.limits import MIB, MS, RETENTION, ClusterLimits, Timing
 from dkv.redaction import redact
@@ -470,7 +470,7 @@ def _exit_with_error(error: "DkvError | ActorCrashError", log_format: str = "tex
         # "ended" is the documented log reason for a node that exits with an error.
         log_event("error", "ended", str(error))
     else:
-        sys.stderr.write(f"dkv: {printable(redact(str(error)))}\n")
+        sys.stderr.write(f"dkv: {printable_lines(redact(str(error)))}\n")
         sys.stderr.flush()
     os._exit(code)
 
