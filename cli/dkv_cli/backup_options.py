@@ -53,6 +53,9 @@ class Time(click.ParamType[int]):
         """Return the Unix time in milliseconds."""
         if isinstance(value, int):
             return value
+        if value.lower() in ("now", "latest"):
+            hint = "to include the newest changes in the backup, omit this option"
+            self.fail(f"{value!r} is not a valid time; {hint}", param, ctx)
         # The unit is required, because a bare number could be a Unix time or a revision.
         if match := re.fullmatch(r"([0-9.]+(?:ms|s|m|h|d))(?: ago)?", value):
             return RelativeTime(now_ms() - round(DURATION.convert(match[1], param, ctx) * 1_000))

@@ -8,6 +8,7 @@ import io
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
+from os.path import isfile
 from pathlib import Path
 from types import ModuleType
 from typing import IO, Any, Self, TypeVar
@@ -70,8 +71,10 @@ class Identity:
         try:
             return cls(str(pyrage.x25519.Identity.from_str(secret).to_public()), secret)
         except pyrage.IdentityError:
+            is_public = secret.startswith("age1")
+            problem = "a public key cannot decrypt" if is_public else "not an age identity"
             raise Misconfigured(
-                "not an age identity; use a file from `dkvctl backup keygen` or `age-keygen`"
+                f"{problem}; use the private key file from `dkvctl backup keygen` or `age-keygen`"
             ) from None
 
     def save(self, path: Path) -> None:
@@ -86,6 +89,8 @@ def parse_recipient(text: str) -> str:
     try:
         return str(pyrage.x25519.Recipient.from_str(text))
     except (pyrage.RecipientError, UnicodeError):
+        if isfile(text):
+            raise Misconfigured("the recipient is a file; pass it with --recipients-file") from None
         problem = (
             "a private key is not a recipient" if contains_secret_key(text) else "invalid recipient"
         )

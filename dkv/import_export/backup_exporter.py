@@ -13,6 +13,7 @@ from dkv.backup.chain import verify_chain
 from dkv.backup.repository import Repository
 from dkv.backup.restore_point import NotRestorableError, RestorePlan, Target, read_point
 from dkv.formatting.text import format_count
+from dkv.host.text import quote_key
 from dkv.import_export.export_format import ExportWriter
 from dkv.import_export.exporter import ExportResult
 from dkv.kv.version import Version, continues_write
@@ -35,6 +36,11 @@ class PrefixState:
         self._values: dict[bytes, bytes] = {}
         self._leased_keys: set[bytes] = set()
         self._last: Version | None = None
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether there are no keys, with or without a lease."""
+        return not self._values and not self._leased_keys
 
     def apply(self, versions: list[Version]) -> None:
         """Replay the next versions of the history."""
@@ -112,6 +118,8 @@ def read_prefix(
             "which the export lacks; to go back further, pass the undo_revision of the first "
             "deletion in `dkvctl backup log` as --to-revision"
         )
+    elif prefix and state.is_empty:
+        warn(f"no keys start with {quote_key(prefix)} at this point; check the prefix")
     return state
 
 

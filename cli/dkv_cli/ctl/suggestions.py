@@ -52,7 +52,8 @@ EQUIVALENTS = {
         ("check perf", "dkvctl bench --help"),
         ("compaction", "dkvctl compact REVISION"),
         ("snapshot status", "dkvctl snapshot inspect FILE"),
-        ("snapshot restore", "dkv restore --help"),
+        ("snapshot restore, backup restore, restore", "dkv restore --help"),
+        ("backup status, backup ls", "dkvctl backup list URL"),
         ("user, role, auth, acl", "dkvctl access --help"),
         # the program
         ("help", "dkvctl --help"),

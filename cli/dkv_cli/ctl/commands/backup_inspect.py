@@ -143,18 +143,26 @@ def log(
     repository = Repository(open_store(url), identities, warn=print_warning)
     selected = select_timeline(_select_timelines(repository, timeline), None, Target())
     is_damaged = False
+    is_empty = True
     # Unless the lines go to a file, they may reach the terminal, where the bar would garble them.
     is_file = sys.stdout.seekable() and not sys.stdout.isatty()
     with ProgressBar() as bar:
         bar.show("reading")
         trail = AuditTrail(repository, selected, wanted, partial(bar.show, "reading"), bar.note)
         for entry in trail.read():
+            is_empty = False
             if not is_file:
                 bar.hide()
             write_raw(dump_json(log_entry_to_json(entry, values)).encode() + b"\n")
             if bar.is_shown:  # Someone is watching, and the next match may be minutes away.
                 sys.stdout.buffer.flush()
             is_damaged |= isinstance(entry, Span) and entry.status is Status.MISSING
+    # A periodic run with --since-revision often finds nothing, and should stay silent.
+    if is_empty and wanted.since_revision is None:
+        print_note(
+            f"no matching changes up to revision {selected.revision}, the newest in the backup; "
+            "later changes appear after the agent's next upload"
+        )
     if is_damaged:
         sys.stdout.flush()
         message = "the log is incomplete because the backup is damaged; run `dkvctl backup verify`"

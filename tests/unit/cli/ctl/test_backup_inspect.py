@@ -170,6 +170,35 @@ def test_log_describes_and_filters_changes(backup: Backup) -> None:
     assert "secret" not in backup.run("log").output
 
 
+def test_empty_log_says_how_far_the_backup_reaches(backup: Backup) -> None:
+    result = backup.run("log --event delete")
+    assert not result.stdout
+    assert "no matching changes up to revision 10" in result.stderr
+    assert not backup.run("log --event put").stderr
+    assert not backup.run("log --since-revision 10").stderr
+
+
+def test_empty_export_names_the_prefix(backup: Backup) -> None:
+    assert 'no keys start with "typo/"' in backup.run("export typo/ --file FILE").stderr
+    backup.kv.put("leased/a", "1", ttl=60)
+    backup.ship()
+    for prefix in ("a/", "leased/"):
+        assert "no keys" not in backup.run(f"export {prefix} --file FILE --force").stderr
+
+
+@pytest.mark.parametrize(
+    ("line", "advice"),
+    [
+        ("restore", "dkv restore --help"),
+        ("status", "dkvctl backup list URL"),
+        ("export a/ --to-time now", "omit this option"),
+        ("log --until latest", "omit this option"),
+    ],
+)
+def test_common_guesses_get_advice(backup: Backup, line: str, advice: str) -> None:
+    assert advice in backup.run(line, Exit.USAGE).stderr
+
+
 def test_log_reads_only_the_objects_in_its_time_range(backup: Backup) -> None:
     times = {line["revision"]: line["time"] for line in backup.records("log")}
     names = set()

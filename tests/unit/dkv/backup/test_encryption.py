@@ -17,6 +17,7 @@ from dkv.backup.encryption import (
     WrongIdentityError,
     decrypting,
     encrypting,
+    parse_recipient,
     read_identities,
     read_recipients,
 )
@@ -52,6 +53,15 @@ def test_only_recipients_can_decrypt(size: int) -> None:
     for keys in ([], [stranger]):
         with pytest.raises(WrongIdentityError, match="--identity"):
             decrypt(encrypted, *keys)
+
+
+def test_misplaced_public_key_file_is_explained(tmp_path: Path) -> None:
+    path = tmp_path / "backup.pub"
+    path.write_text(KEY.recipient)
+    with pytest.raises(Misconfigured, match="a public key cannot decrypt"):
+        read_identities(path)
+    with pytest.raises(Misconfigured, match="--recipients-file"):
+        parse_recipient(str(path))
 
 
 def test_truncation_and_modification_are_detected() -> None:
