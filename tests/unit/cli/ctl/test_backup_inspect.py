@@ -2,6 +2,7 @@
 
 import io
 import json
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -45,7 +46,7 @@ class Backup:
 
     def write(self, count: int) -> None:
         for number in range(count):
-            self.cluster.advance(1)
+            time.sleep(0.002)  # Writes are stamped by the real clock, and need distinct times.
             self.kv.put(f"a/{number}", "secret")
 
     def append_segment(self, versions: list[Version]) -> BackupObject:
