@@ -26,7 +26,8 @@ PATH = re.compile(
 MODULE = re.compile(r"(?:python -m|from) ((?:dkv|tests)(?:\.[a-z_0-9]+)+)")
 # A line of the directory tree in ARCHITECTURE.md: its indentation and its file names.
 TREE_LINE = re.compile(r"^( *)(\S+(?: \S+)*)", re.MULTILINE)
-EXTERNAL_PATHS = ("dkv/dkv",)  # The installation guide creates a directory dkv on each host.
+# The reader creates these while following the installation and Compose guides.
+EXTERNAL_PATHS = ("dkv/dkv", "dkv/backup.identity", "compose/backups", "compose/secrets.env")
 
 
 class Problem(NamedTuple):
