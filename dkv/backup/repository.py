@@ -86,8 +86,18 @@ class Repository:
         self._readable_recipients_tags: set[str] = set()
 
     def timelines(self) -> list[Timeline]:
-        """List the repository, and return its timelines with the most recently written last."""
-        return find_timelines(self.store.list(""))
+        """List the repository, and return its timelines with the most recently written last.
+
+        Raises:
+            BackupError: There are none.
+        """
+        timelines = find_timelines(self.store.list(""))
+        if not timelines:
+            raise BackupError(
+                f"no continuous backup was found at {self.store.url}; check that this is the URL "
+                "that `dkvctl backup run` was given"
+            )
+        return timelines
 
     @contextmanager
     def open_base(self, item: BackupObject) -> Iterator[BackupReader]:

@@ -59,11 +59,6 @@ def select_timeline(
     Raises:
         BackupError: No timeline matches, or several do.
     """
-    if not timelines:
-        raise BackupError(
-            "no continuous backup was found at this location; check that it is the URL that "
-            "`dkvctl backup run` was given"
-        )
     if abbreviation:
         matches = [item for item in timelines if abbreviates(abbreviation, item.cluster)]
         problem = f"--timeline {abbreviation} matches {len(matches) or 'no'} timelines"

@@ -24,6 +24,7 @@ from dkv.limits import MS, SECOND, ClusterLimits
 from dkv.packing import pack
 from dkv.protocol.ops import OPERATIONS, named_arguments, operation
 from dkv.protocol.schema import RawOp
+from dkv_actors.state_machine.compactor import BACKUP_TIMEOUT_US
 from tests.support.random_operations import KEYS, WRITES, RandomOperations
 from tests.support.requests import execute_op, leased_put
 from tests.support.seeds import seeds
@@ -131,7 +132,7 @@ class ReadWorkload(RandomOperations):
                 == (states[0].applied_index, state.compacted_id)
                 for state in states
             ),
-            60 * SECOND,
+            BACKUP_TIMEOUT_US + 60 * SECOND,  # An abandoned backup postpones purging.
         )
         contents = []
         for state in states:

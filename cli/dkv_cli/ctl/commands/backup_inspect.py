@@ -49,7 +49,7 @@ def _select_timelines(repository: Repository, abbreviation: str | None) -> list[
     with ProgressBar() as bar:
         bar.show("listing objects")
         timelines = repository.timelines()
-    if timelines and not abbreviation:
+    if not abbreviation:
         return timelines
     return [select_timeline(timelines, abbreviation, Target())]
 

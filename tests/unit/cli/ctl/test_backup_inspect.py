@@ -107,7 +107,7 @@ def test_repository_without_a_base_never_verifies(backup: Backup) -> None:
     assert "no base snapshot" in backup.run("verify", Exit.UNHEALTHY).stdout
     assert backup.log(code=Exit.UNHEALTHY) == [("missing", 1, 2), *range(3, 11)]
     backup.store.objects.clear()
-    backup.run("verify", Exit.USAGE)
+    assert f"found at {backup.store.url};" in backup.run("verify", Exit.USAGE).stderr
 
 
 def test_verify_names_whichever_object_is_corrupt(backup: Backup) -> None:
