@@ -83,7 +83,7 @@ class BackupBenchmark:
         """Destroy the nodes, their disks and the agent under load, and see what a restore lacks."""
         for number in range(rounds):
             # The loss depends on the time since the last upload, so the rounds spread over the
-            # interval. The first ends shortly before an upload, which is the worst case.
+            # interval.
             seconds = _UPLOAD_INTERVAL_S * (1.95 - number / rounds)
             with self._deployment() as (nodes, repository):
                 with AgentProcess(repository, nodes.cluster) as agent:
