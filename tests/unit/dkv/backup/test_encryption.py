@@ -48,9 +48,9 @@ def decrypt(data: bytes, *keys: Identity) -> bytes:
 @pytest.mark.parametrize("size", [0, 1, CHUNK_BYTES, CHUNK_BYTES + 1, len(DATA)])
 def test_only_recipients_can_decrypt(size: int) -> None:
     encrypted = encrypt(DATA[:size], KEY, OTHER_KEY)
-    stranger = Identity.generate()
-    assert decrypt(encrypted, KEY) == decrypt(encrypted, stranger, OTHER_KEY) == DATA[:size]
-    for keys in ([], [stranger]):
+    wrong_key = Identity.generate()
+    assert decrypt(encrypted, KEY) == decrypt(encrypted, wrong_key, OTHER_KEY) == DATA[:size]
+    for keys in ([], [wrong_key]):
         with pytest.raises(WrongIdentityError, match="--identity"):
             decrypt(encrypted, *keys)
 
