@@ -119,4 +119,4 @@ def test_five_nodes_are_rewound_and_keep_their_old_data(project: Project, identi
     project.wait_voters(*ALL_NODES)
     assert project.ctl("get", "greeting") == "right"
     for node in ("n1", "n5"):
-        assert "state.db" in project.compose("exec", "-T", node, "sh", "-c", "ls /data/replaced-*")
+        assert "log.db" in project.compose("exec", "-T", node, "sh", "-c", "ls /data/replaced-*")
