@@ -4,10 +4,10 @@
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: dkv
+  name: "dkv"
   labels:
-    app.kubernetes.io/name: dkv
-    app.kubernetes.io/instance: dkv
+    app.kubernetes.io/name: "dkv"
+    app.kubernetes.io/instance: "dkv"
     app.kubernetes.io/component: node
     app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
@@ -18,8 +18,8 @@ spec:
   minAvailable: 2
   selector:
     matchLabels:
-      app.kubernetes.io/name: dkv
-      app.kubernetes.io/instance: dkv
+      app.kubernetes.io/name: "dkv"
+      app.kubernetes.io/instance: "dkv"
       app.kubernetes.io/component: node
 
 ---
@@ -27,10 +27,10 @@ spec:
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: dkv
+  name: "dkv"
   labels:
-    app.kubernetes.io/name: dkv
-    app.kubernetes.io/instance: dkv
+    app.kubernetes.io/name: "dkv"
+    app.kubernetes.io/instance: "dkv"
     app.kubernetes.io/component: node
     app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
@@ -42,42 +42,42 @@ automountServiceAccountToken: false
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: dkv
+  name: "dkv"
   labels:
-    app.kubernetes.io/name: dkv
-    app.kubernetes.io/instance: dkv
+    app.kubernetes.io/name: "dkv"
+    app.kubernetes.io/instance: "dkv"
     app.kubernetes.io/component: node
     app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
     helm.sh/chart: dkv-0.5.0
 rules:
-  - {apiGroups: [apps], resources: [statefulsets], resourceNames: [dkv], verbs: [get]}
+  - {apiGroups: [apps], resources: [statefulsets], resourceNames: ["dkv"], verbs: [get]}
 ---
 # Source: dkv/templates/service-account.yaml
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: dkv
+  name: "dkv"
   labels:
-    app.kubernetes.io/name: dkv
-    app.kubernetes.io/instance: dkv
+    app.kubernetes.io/name: "dkv"
+    app.kubernetes.io/instance: "dkv"
     app.kubernetes.io/component: node
     app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
     helm.sh/chart: dkv-0.5.0
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: dkv}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: "dkv"}
 subjects:
-  - {kind: ServiceAccount, name: dkv}
+  - {kind: ServiceAccount, name: "dkv"}
 
 ---
 # Source: dkv/templates/services.yaml
 apiVersion: v1
 kind: Service
 metadata:
-  name: dkv
+  name: "dkv"
   labels:
-    app.kubernetes.io/name: dkv
-    app.kubernetes.io/instance: dkv
+    app.kubernetes.io/name: "dkv"
+    app.kubernetes.io/instance: "dkv"
     app.kubernetes.io/component: clients
     app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
@@ -85,8 +85,8 @@ metadata:
 spec:
   type: ClusterIP
   selector:
-    app.kubernetes.io/name: dkv
-    app.kubernetes.io/instance: dkv
+    app.kubernetes.io/name: "dkv"
+    app.kubernetes.io/instance: "dkv"
     app.kubernetes.io/component: node
   ports:
     - name: client
@@ -99,8 +99,8 @@ kind: Service
 metadata:
   name: dkv-peers
   labels:
-    app.kubernetes.io/name: dkv
-    app.kubernetes.io/instance: dkv
+    app.kubernetes.io/name: "dkv"
+    app.kubernetes.io/instance: "dkv"
     app.kubernetes.io/component: peers
     app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
@@ -109,8 +109,8 @@ spec:
   clusterIP: None
   publishNotReadyAddresses: true # Pods must find each other before they can become ready.
   selector:
-    app.kubernetes.io/name: dkv
-    app.kubernetes.io/instance: dkv
+    app.kubernetes.io/name: "dkv"
+    app.kubernetes.io/instance: "dkv"
     app.kubernetes.io/component: node
   ports:
     - {name: peer, port: 2380}
@@ -125,8 +125,8 @@ kind: Deployment
 metadata:
   name: dkv-admin
   labels:
-    app.kubernetes.io/name: dkv
-    app.kubernetes.io/instance: dkv
+    app.kubernetes.io/name: "dkv"
+    app.kubernetes.io/instance: "dkv"
     app.kubernetes.io/component: admin
     app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
@@ -135,8 +135,8 @@ spec:
   strategy: {type: Recreate} # The backup volume can be attached to only one host at a time.
   selector:
     matchLabels:
-      app.kubernetes.io/name: dkv
-      app.kubernetes.io/instance: dkv
+      app.kubernetes.io/name: "dkv"
+      app.kubernetes.io/instance: "dkv"
       app.kubernetes.io/component: admin
   template:
     metadata:
@@ -175,7 +175,7 @@ spec:
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
             - {name: certs, mountPath: /certs, readOnly: true}
-      serviceAccountName: dkv
+      serviceAccountName: "dkv"
       automountServiceAccountToken: false
       enableServiceLinks: false # The injected DKV_* variables could be mistaken for node options.
       securityContext:
@@ -200,8 +200,8 @@ kind: Deployment
 metadata:
   name: dkv-membership
   labels:
-    app.kubernetes.io/name: dkv
-    app.kubernetes.io/instance: dkv
+    app.kubernetes.io/name: "dkv"
+    app.kubernetes.io/instance: "dkv"
     app.kubernetes.io/component: membership
     app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
@@ -210,8 +210,8 @@ spec:
   strategy: {type: Recreate}
   selector:
     matchLabels:
-      app.kubernetes.io/name: dkv
-      app.kubernetes.io/instance: dkv
+      app.kubernetes.io/name: "dkv"
+      app.kubernetes.io/instance: "dkv"
       app.kubernetes.io/component: membership
   template:
     metadata:
@@ -271,7 +271,7 @@ spec:
             requests:
               cpu: 10m
               memory: 64Mi
-      serviceAccountName: dkv
+      serviceAccountName: "dkv"
       automountServiceAccountToken: false
       enableServiceLinks: false # The injected DKV_* variables could be mistaken for node options.
       securityContext:
@@ -292,10 +292,10 @@ spec:
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: dkv
+  name: "dkv"
   labels:
-    app.kubernetes.io/name: dkv
-    app.kubernetes.io/instance: dkv
+    app.kubernetes.io/name: "dkv"
+    app.kubernetes.io/instance: "dkv"
     app.kubernetes.io/component: node
     app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
@@ -309,8 +309,8 @@ spec:
   updateStrategy: {type: RollingUpdate}
   selector:
     matchLabels:
-      app.kubernetes.io/name: dkv
-      app.kubernetes.io/instance: dkv
+      app.kubernetes.io/name: "dkv"
+      app.kubernetes.io/instance: "dkv"
       app.kubernetes.io/component: node
   template:
     metadata:
@@ -329,7 +329,7 @@ spec:
         runAsUser: 10001
         seccompProfile:
           type: RuntimeDefault
-      serviceAccountName: dkv
+      serviceAccountName: "dkv"
       terminationGracePeriodSeconds: 120
       affinity:
         podAntiAffinity:
@@ -339,16 +339,16 @@ spec:
                 topologyKey: kubernetes.io/hostname
                 labelSelector:
                   matchLabels:
-                    app.kubernetes.io/name: dkv
-                    app.kubernetes.io/instance: dkv
+                    app.kubernetes.io/name: "dkv"
+                    app.kubernetes.io/instance: "dkv"
                     app.kubernetes.io/component: node
             - weight: 100
               podAffinityTerm:
                 topologyKey: topology.kubernetes.io/zone
                 labelSelector:
                   matchLabels:
-                    app.kubernetes.io/name: dkv
-                    app.kubernetes.io/instance: dkv
+                    app.kubernetes.io/name: "dkv"
+                    app.kubernetes.io/instance: "dkv"
                     app.kubernetes.io/component: node
       containers:
         - name: dkv

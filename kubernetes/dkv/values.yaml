@@ -36,6 +36,7 @@ serviceAccount:
   create: true
   # Defaults to the release's full name, or to "default" if `create` is false.
   name: ""
+  # A cloud role set here reaches every pod. For the backup bucket, use backup.serviceAccountName.
   annotations: {}
   # Mount its API token at the standard path. dkv does not need this.
   automount: false
@@ -175,6 +176,7 @@ restore:
   # To restore from a backup, set a deadline within the next 24 hours, such as 2030-01-31T12:00:00Z.
   # Until then, each initial member with an empty volume restores the backup.
   # While this value is set, the pods never bootstrap an empty cluster.
+  # Use a new deadline for each restore, and clear all of these values afterwards.
   until: ""
   # The backup's URL. Without it, the pods wait for you to send a file with `kubectl attach`.
   url: ""

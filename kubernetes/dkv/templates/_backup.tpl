@@ -20,7 +20,7 @@ affinity:
     requiredDuringSchedulingIgnoredDuringExecution:
       - topologyKey: kubernetes.io/hostname
         labelSelector:
-          matchLabels: {dkv/backup-volume: {{ include "dkv.fullname" . }}}
+          matchLabels: {dkv/backup-volume: {{ include "dkv.fullname" . | quote }}}
 {{- end }}
 
 {{/* The hours between two runs of a cron schedule. An irregular schedule is rounded up to a day, week or month. */}}

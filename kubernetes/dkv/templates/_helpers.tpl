@@ -24,6 +24,11 @@ create them as ordinary, immutable objects, and Argo CD would run them before th
 {{ if lookup "v1" "ServiceAccount" .Release.Namespace "default" }}true{{ end }}
 {{- end }}
 
+{{/* Non-empty if Helm can see the backup agent's Secret. */}}
+{{- define "dkv.hasAgentSecret" -}}
+{{ if lookup "v1" "Secret" .Release.Namespace (printf "%s-backup-agent" (include "dkv.fullname" .)) }}true{{ end }}
+{{- end }}
+
 {{/* Non-empty if the image is pinned to dkv 0.4, which lacks some commands and options. */}}
 {{- define "dkv.isImage04" -}}
 {{ regexFind `^v?0\.4\.` (toString .Values.image.tag) }}
@@ -98,7 +103,7 @@ securityContext: {{- mergeOverwrite $context (.Values.securityContext | default 
 {{/* Converts a map to entries of a container's `env`, each on a new line. */}}
 {{- define "dkv.env" -}}
 {{- range $name, $value := . }}
-  - {name: {{ $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}}
+  - {name: {{ $name | quote }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}}
 {{- end }}
 {{- end }}
 
@@ -205,6 +210,6 @@ volumes:
 
 {{/* A "dkv.clientPod" that has the admin's credentials. */}}
 {{- define "dkv.adminPod" -}}
-serviceAccountName: {{ include "dkv.serviceAccountName" . }}
+serviceAccountName: {{ include "dkv.serviceAccountName" . | quote }}
 {{ include "dkv.clientPod" (list . "admin") }}
 {{- end }}

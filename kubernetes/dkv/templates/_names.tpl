@@ -1,6 +1,9 @@
-{{/* The application's name in labels. */}}
+{{/*
+The application's name in labels. .Chart.Name is a subchart's alias, which keeps the selectors of two clusters in one
+release apart. A cluster that is named after its release may date from chart 0.4, whose selectors always had "dkv".
+*/}}
 {{- define "dkv.name" -}}
-{{ .Values.nameOverride | default "dkv" }}
+{{ .Values.nameOverride | default (eq (include "dkv.fullname" .) .Release.Name | ternary "dkv" .Chart.Name) }}
 {{- end }}
 
 {{/*
@@ -30,8 +33,8 @@ member names, which certificates and data directories record, so they must stay 
 
 {{/* The labels that select a component. Selectors are immutable. Argument: (list $ "node"). */}}
 {{- define "dkv.selectorLabels" -}}
-app.kubernetes.io/name: {{ include "dkv.name" (first .) }}
-app.kubernetes.io/instance: {{ (first .).Release.Name }}
+app.kubernetes.io/name: {{ include "dkv.name" (first .) | quote }}
+app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
 app.kubernetes.io/component: {{ last . }}
 {{- end }}
 

@@ -16,7 +16,7 @@ spec:
     metadata:
       labels: {{- include "dkv.podLabels" (list . "admin") | nindent 8 }}
         {{- if .Values.backup.enabled }}
-        dkv/backup-volume: {{ $name }}
+        dkv/backup-volume: {{ $name | quote }}
         {{- end }}
     spec:
       {{- if .Values.backup.enabled }}

@@ -17,7 +17,7 @@ spec:
       template:
         metadata:
           labels: {{- include "dkv.podLabels" (list . "snapshot") | nindent 12 }}
-            dkv/backup-volume: {{ $name }}
+            dkv/backup-volume: {{ $name | quote }}
         spec:
           restartPolicy: Never
           {{- include "dkv.backupVolumeAffinity" . | nindent 10 }}

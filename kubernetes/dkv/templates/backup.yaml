@@ -21,6 +21,8 @@ spec:
 {{- end }}
 {{- if include "dkv.backupUrl" . }}
 {{- $usesVolume := not $backup.url }}
+{{- /* A 0.4 release that backs up to the volume lacks the agent's Secret, and an upgrade must not stop its backups. */}}
+{{- $usesAdminKey := and $usesVolume (not (include "dkv.hasAgentSecret" .)) }}
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -35,10 +37,10 @@ spec:
     metadata:
       labels: {{- include "dkv.podLabels" (list . "backup") | nindent 8 }}
         {{- if $usesVolume }}
-        dkv/backup-volume: {{ $name }}
+        dkv/backup-volume: {{ $name | quote }}
         {{- end }}
     spec:
-      serviceAccountName: {{ $backup.serviceAccountName | default (include "dkv.serviceAccountName" .) }}
+      serviceAccountName: {{ $backup.serviceAccountName | default (include "dkv.serviceAccountName" .) | quote }}
       {{- if $usesVolume }}
       {{- include "dkv.backupVolumeAffinity" . | nindent 6 }}
       {{- end }}
@@ -49,7 +51,7 @@ spec:
             - backup
             - run
             - --metrics-address=:9381
-            {{- if not $usesVolume }}
+            {{- if not $usesAdminKey }}
             - --cert=/certs/backup-agent.cert
             - --key=/certs/backup-agent.key
             {{- end }}
@@ -84,8 +86,7 @@ spec:
             {{- with .Values.volumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
-      {{- /* A 0.4 release that backs up to the volume lacks the agent's Secret, and an upgrade must not stop its backups. */}}
-      {{- include "dkv.clientPod" (list . ($usesVolume | ternary "admin" "backup-agent")) | nindent 6 }}
+      {{- include "dkv.clientPod" (list . ($usesAdminKey | ternary "admin" "backup-agent")) | nindent 6 }}
         {{- if $usesVolume }}
         - {name: backups, persistentVolumeClaim: {claimName: {{ $name }}-backups}}
         {{- end }}

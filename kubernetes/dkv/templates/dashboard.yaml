@@ -14,7 +14,7 @@ spec:
     metadata:
       labels: {{- include "dkv.podLabels" (list . "dashboard") | nindent 8 }}
     spec:
-      serviceAccountName: {{ include "dkv.serviceAccountName" . }}
+      serviceAccountName: {{ include "dkv.serviceAccountName" . | quote }}
       containers:
         - name: dashboard
           command:

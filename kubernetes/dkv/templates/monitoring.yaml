@@ -4,7 +4,7 @@
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
-  name: {{ $name }}
+  name: {{ $name | quote }}
   labels: {{- toYaml $labels | nindent 4 }}
 spec:
   selector: # Use the headless Service, so that pods are scraped even when they are not ready.
@@ -59,7 +59,7 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: {{ $name }}
+  name: {{ $name | quote }}
   labels: {{- toYaml $labels | nindent 4 }}
 spec:
   groups: {{- toYaml $groups | nindent 4 }}

@@ -4,7 +4,7 @@
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {{ $name }}
+  name: {{ $name | quote }}
   labels: {{- include "dkv.labels" (list . "node") | nindent 4 }}
 spec:
   podSelector:
@@ -20,8 +20,8 @@ spec:
       from:
         - podSelector: # Allow the chart's own pods, such as the backup agent and joining nodes.
             matchLabels:
-              app.kubernetes.io/name: {{ include "dkv.name" . }}
-              app.kubernetes.io/instance: {{ .Release.Name }}
+              app.kubernetes.io/name: {{ include "dkv.name" . | quote }}
+              app.kubernetes.io/instance: {{ .Release.Name | quote }}
         {{- toYaml .Values.networkPolicy.clients | nindent 8 }}
       {{- end }}
     - ports: [{port: 9464}]

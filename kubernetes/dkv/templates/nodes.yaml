@@ -7,7 +7,7 @@
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ $name }}
+  name: {{ $name | quote }}
   labels: {{- $labels | nindent 4 }}
   annotations:
     dkv/members: "{{ $replicas }}" # The member count, which `kubectl scale` does not change.
@@ -26,7 +26,7 @@ spec:
       {{- end }}
     spec:
       {{- include "dkv.podDefaults" . | nindent 6 }}
-      serviceAccountName: {{ include "dkv.serviceAccountName" . }}
+      serviceAccountName: {{ include "dkv.serviceAccountName" . | quote }}
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds | default 120 | int }}
       {{- with .Values.topologySpreadConstraints }}
       topologySpreadConstraints:
@@ -152,7 +152,7 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ $name }}
+  name: {{ $name | quote }}
   labels: {{- $labels | nindent 4 }}
 spec:
   # Allow one eviction at a time, or none in a two-member cluster. Unlike maxUnavailable,

@@ -30,7 +30,7 @@ spec:
       {{- /* A hook can run before the release's service account is created. */}}
       {{- $account := include "dkv.serviceAccountName" .root }}
       {{- if lookup "v1" "ServiceAccount" .root.Release.Namespace $account }}
-      serviceAccountName: {{ $account }}
+      serviceAccountName: {{ $account | quote }}
       {{- end }}
       containers:
         - name: dkvctl

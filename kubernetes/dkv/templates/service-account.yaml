@@ -6,7 +6,7 @@
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: {{ include "dkv.serviceAccountName" . }}
+  name: {{ include "dkv.serviceAccountName" . | quote }}
   labels: {{- $labels | nindent 4 }}
   {{- with $account.annotations }}
   annotations: {{ toJson . }}
@@ -19,17 +19,17 @@ automountServiceAccountToken: {{ $account.automount | default false }}
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: {{ $name }}
+  name: {{ $name | quote }}
   labels: {{- $labels | nindent 4 }}
 rules:
-  - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}], verbs: [get]}
+  - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name | quote }}], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: {{ $name }}
+  name: {{ $name | quote }}
   labels: {{- $labels | nindent 4 }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name | quote }}}
 subjects:
-  - {kind: ServiceAccount, name: {{ include "dkv.serviceAccountName" . }}}
+  - {kind: ServiceAccount, name: {{ include "dkv.serviceAccountName" . | quote }}}
 {{- end }}

@@ -4,7 +4,7 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ $name }}
+  name: {{ $name | quote }}
   labels: {{- include "dkv.labels" (list . "clients") | nindent 4 }}
   {{- with $service.annotations }}
   annotations: {{ toJson . }}

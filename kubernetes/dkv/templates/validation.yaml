@@ -64,6 +64,12 @@ An annotation on the volumes preserves `initialMembers`, even after `helm uninst
 {{- if and .Values.restore.url (not .Values.restore.until) }}
 {{- fail "restore.url needs a deadline. Set restore.until to a time within the next 24 hours, or clear both values if the restore has finished." }}
 {{- end }}
+{{- /* A forgotten value would make the next restore silently return to the same old point. */}}
+{{- range list "toTime" "toRevision" "timeline" }}
+{{- if and (get $.Values.restore .) (not $.Values.restore.url) }}
+{{- fail (printf "restore.%s needs restore.url. If the restore has finished, clear this value too." .) }}
+{{- end }}
+{{- end }}
 {{- if and .Values.restore.toTime .Values.restore.toRevision }}
 {{- fail "restore.toTime conflicts with restore.toRevision. Set only one of them." }}
 {{- end }}

@@ -401,6 +401,32 @@ def test_name_override_renames_objects_members_and_secrets(value: str, name: str
     )
 
 
+@pytest.mark.parametrize("value", ["featureLevelMax=3", "backup.serviceAccountName=on"])
+def test_name_that_looks_like_a_boolean_stays_a_string(value: str) -> None:
+    values = ",".join((*ALL_FEATURES, "nameOverride=on", value))
+    result = _template("on", str(CHART), f"--set={values}")
+    assert result.returncode == 0, result.stderr
+    assert str(_parse(result.stdout)).count("True") == str(_render(*ALL_FEATURES, value)).count(
+        "True"
+    )
+
+
+def test_two_aliases_of_a_subchart_select_only_their_own_pods(tmp_path: Path) -> None:
+    shutil.copytree(CHART, tmp_path / "charts/dkv")
+    (tmp_path / "Chart.yaml").write_text("""
+        apiVersion: v2
+        name: parent
+        version: 1.0.0
+        dependencies:
+          - {name: dkv, version: ">=0.0.0-0", alias: old}
+          - {name: dkv, version: ">=0.0.0-0", alias: locks}
+    """)
+    objects = _render("locks.fullnameOverride=locks", chart=tmp_path)
+    selector = objects["Service/dkv"]["spec"]["selector"]
+    assert selector != objects["Service/locks"]["spec"]["selector"]
+    assert selector == _render()["Service/dkv"]["spec"]["selector"], "selectors are immutable"
+
+
 def test_conventional_values_reach_the_pods_of_a_subchart(tmp_path: Path) -> None:
     shutil.copytree(CHART, tmp_path / "charts/dkv")
     (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: parent, version: 1.0.0}")
@@ -466,6 +492,12 @@ def test_backup_url_adds_an_agent_without_admin_key_and_restarts_nothing() -> No
     assert {"--recipient=age1a", "--recipient=age1b"} <= set(agent["command"])
     assert _variables(agent).items() >= {("DKV_BACKUP_URL", "s3://b/p"), ("AWS_REGION", "eu")}
     assert agent["envFrom"] == [{"secretRef": {"name": "s3"}}]
+
+
+def test_agent_on_the_volume_uses_its_own_secret_if_helm_finds_it() -> None:
+    pod = _pods(_render_with_hooks(*ALL_FEATURES))["Deployment/dkv-backup"]
+    assert _secrets(pod) == ["dkv-backup-agent"]
+    assert "--key=/certs/backup-agent.key" in _containers(pod)[0]["command"]
 
 
 @pytest.mark.parametrize(
@@ -540,6 +572,9 @@ def test_large_number_in_env_keeps_its_notation(tmp_path: Path) -> None:
         ("dkv", "backup.recipients={AGE-SECRET-KEY-1A}", "other than a public key"),
         ("dkv", "backup.url=s3://b,backup.noEncryption=true,featureLevelMax=3", "feature level 4"),
         ("dkv", "restore.url=s3://b", "needs a deadline"),
+        ("dkv", "restore.toTime=2030-01-31T12:00:00Z", "needs restore.url"),
+        ("dkv", "restore.toRevision=7", "needs restore.url"),
+        ("dkv", "restore.timeline=ab12", "needs restore.url"),
         ("dkv", "ingress.enabled=true", "dashboard.enabled"),
         ("dkv", "founders=1,replicas=2", "one initial member cannot grow"),
         ("dkv", "founders=3,initialMembers=5,replicas=5", "conflicts with its deprecated alias"),
