@@ -215,8 +215,8 @@ def test_lease_comes_from_the_base_or_gets_the_default() -> None:
 
 def test_access_rules_are_the_newest_and_never_silently_older() -> None:
     with MemoryCluster() as cluster:
-        cluster.client(name="thief")
-        cluster.revoke("thief")
+        cluster.client(name="attacker")
+        cluster.revoke("attacker")
         access = fetch_head(cluster.client()).access
     assert access
     backup = Backup()
