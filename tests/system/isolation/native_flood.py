@@ -138,11 +138,19 @@ def _connect(
     return sockets
 
 
-def open_all_sessions(node: SharedNode) -> list[int]:
-    """Open as many sessions as the attacker may have, and return their ids."""
-    # The attacker's requests wait behind what is left of its previous flood.
+def _wait_for_backlog(node: SharedNode) -> None:
+    """Wait for a request of the attacker, which queues behind what is left of its last flood."""
     with node.client(principal=ATTACKER, timeout=SETUP_TIMEOUT_S) as kv:
         kv.get(ATTACKER_PREFIX)
+
+
+@contextmanager
+def open_all_sessions(node: SharedNode) -> Iterator[list[int]]:
+    """Open as many sessions as the attacker may have, and yield their ids.
+
+    They are closed after the block, because the next test needs a session to store its data.
+    """
+    _wait_for_backlog(node)
     sessions = []
     with ProtocolClient(node, "n1", ATTACKER) as client:
         for _ in range(ClusterLimits().sessions_per_name_max):
@@ -152,7 +160,14 @@ def open_all_sessions(node: SharedNode) -> list[int]:
             if not reply.errors:
                 session, _ttl_ms = reply.results[0]
                 sessions.append(session)
-    return sessions
+        try:
+            yield sessions
+        finally:
+            _wait_for_backlog(node)
+            for session in sessions:
+                client.send(operation("close_session", session=session), ttl_ms=60_000)
+            for _ in sessions:
+                client.receive()
 
 
 def unacknowledged_writes(sessions: list[int]) -> Iterator[bytes]:

@@ -85,11 +85,11 @@ def test_session_exhaustion_does_not_block_other_users(node: SharedNode, victim:
 
     # A session deduplicates retries by storing each response until the client acknowledges it. The
     # attacker opens as many sessions as it may, and acknowledges nothing.
-    sessions = open_all_sessions(node)
-    assert sessions
     attacker = Attacker(authenticated=True, reads=True, connections=20, burst=100)
-    with flood_with(node, unacknowledged_writes(sessions), [attacker]):
-        assert_isolated(node, victim, lock_in_a_new_session)
+    with open_all_sessions(node) as sessions:
+        assert sessions
+        with flood_with(node, unacknowledged_writes(sessions), [attacker]):
+            assert_isolated(node, victim, lock_in_a_new_session)
 
 
 @pytest.mark.long
