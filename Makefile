@@ -30,7 +30,7 @@ run: $(INSTALLED)-runtime  ## Start a secured three-node cluster on this machine
 # Under PYTHONDONTWRITEBYTECODE, each process that a test starts would compile the source again.
 BYTECODE := $(BIN)/python -m compileall -q -x /test_ actors cli dkv tests
 
-test: $(INSTALLED)-test  ## Unit tests, simulated clusters, and smoke tests with real processes (3 minutes).
+test: $(INSTALLED)-test  ## Unit tests, simulated clusters, and smoke tests with real processes (4 minutes).
 	@$(BYTECODE)
 	$(PYTEST) $(PARALLEL)
 
@@ -47,7 +47,7 @@ define run-suite
 	$(PYTEST) --suite $(1) tests/system/chaos
 endef
 
-test-system: $(INSTALLED)-dev  ## Real processes, attacks, fault injection and all mutants (15 minutes).
+test-system: $(INSTALLED)-dev  ## Real processes, attacks, fault injection and all mutants (25 minutes).
 	$(call run-suite,system)
 
 test-long: export DKV_LONG = 1

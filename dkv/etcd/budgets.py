@@ -12,6 +12,7 @@ require authentication, its anonymous callers count as one user. A budget covers
     memory                 the user's stalled or largest calls and connections are evicted
     connections            the user with the most connections loses one (transport/connection.py)
     watches                new watches are rejected (services/watch_feed.py)
+    lease renewals         each stream renews one lease at a time (services/leases.py)
 
 Each connection and each call has a `ResourceAccount`, to which it charges memory before keeping it.
 The size of a response from the node is not known in advance, so each request in flight counts as a
@@ -145,6 +146,7 @@ class Budget:
         queued_event_bytes: The part of `used_bytes` that is queued watch events.
         abandoned_bytes: Size of cancelled or failed requests that the node may not have read yet.
         watches: The number of watches, weighted by key length (`watch_feed.watch_weight`).
+        pending_renewals: Lease renewals that the user's streams have read but not answered.
     """
 
     def __init__(self, pool: Budgets, user: str | None) -> None:
@@ -161,6 +163,7 @@ class Budget:
         self.queued_event_bytes = 0
         self.abandoned_bytes = 0
         self.watches = 0
+        self.pending_renewals = 0
 
     def shrink_to(self, size: int) -> None:
         """Evict accounts until the budget uses at most `size` bytes."""

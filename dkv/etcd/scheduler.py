@@ -148,8 +148,9 @@ class RunQueue:
             if not self._debt_s:
                 if self._backlogged_turns % _MAX_TURNS_WITHOUT_INPUT == 0:
                     self._parse_sources()
-                _run_steps(self._urgent)
-                is_done = _run_steps(self._normal)
+                is_urgent_done = _run_steps(self._urgent)
+                is_normal_done = _run_steps(self._normal)
+                is_done = is_urgent_done and is_normal_done
                 self._backlogged_turns = 0 if is_done else self._backlogged_turns + 1
                 self._debt_s = perf_counter() - start_s
             self._debt_s = max(self._debt_s - _TURN_S, 0)

@@ -12,15 +12,19 @@ from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.results import LeaseRow
 from dkv.etcd.services.validation import check_lease
-from dkv.limits import ETCD_MAX_RENEWALS, KIB, MAX_LEASE_TTL_MS, MAX_LEVEL_3_LEASE_ID
+from dkv.limits import (
+    ETCD_MAX_RENEWALS,
+    ETCD_MAX_USER_RENEWALS,
+    KIB,
+    MAX_LEASE_TTL_MS,
+    MAX_LEVEL_3_LEASE_ID,
+)
 from dkv.protocol import ops
 
 # Each user has a memory budget, to which `call.account` charges this much per pending renewal. It
 # is twice the size of the renewal's task and request, to allow for fragmentation: a few surviving
 # small objects keep Python from reusing a whole block.
 _RENEWAL_BYTES = 12 * KIB
-# The limit of pending renewals per stream while its user has used up half of the memory budget.
-_MAX_RENEWALS_UNDER_PRESSURE = 32
 # A lease ID is 52 bits of Unix microseconds, which last until 2112, followed by random bits.
 _RANDOM_BITS = 10
 
@@ -90,8 +94,10 @@ async def keep_alive(
     pending_count = 0
 
     def has_capacity() -> bool:
-        if budget.used_bytes > budget.pool.limits.user_bytes // 2:
-            return pending_count < _MAX_RENEWALS_UNDER_PRESSURE
+        # The memory budget alone does not bound the tasks. An evicted stream's charges are released
+        # at once, but its tasks end later, and meanwhile other streams would keep creating more.
+        if budget.pending_renewals >= ETCD_MAX_USER_RENEWALS:
+            return pending_count == 0
         return pending_count < ETCD_MAX_RENEWALS
 
     async def read_requests() -> None:
@@ -101,6 +107,7 @@ async def keep_alive(
                 call.account.charge(_RENEWAL_BYTES)
                 renewals.put_nowait(asyncio.create_task(_renew(call, request.ID)))
                 pending_count += 1
+                budget.pending_renewals += 1
                 while not has_capacity():
                     response_sent.clear()
                     await response_sent.wait()
@@ -113,6 +120,7 @@ async def keep_alive(
             yield await renewal
             call.account.charge(-_RENEWAL_BYTES)
             pending_count -= 1
+            budget.pending_renewals -= 1
             response_sent.set()
         await reader  # Raises if a request was invalid.
     finally:
@@ -122,7 +130,10 @@ async def keep_alive(
                 tasks.append(renewal)
         for task in tasks:
             task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        try:
+            await asyncio.gather(*tasks, return_exceptions=True)
+        finally:
+            budget.pending_renewals -= pending_count
 
 
 async def time_to_live(

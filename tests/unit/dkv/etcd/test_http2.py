@@ -1,6 +1,8 @@
 """The HTTP/2 server against h2's client, without sockets."""
 
 import asyncio
+import gc
+import weakref
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -72,6 +74,31 @@ def test_stream_that_is_reset_before_it_starts_is_released_and_not_served() -> N
         assert (serve.call_count, client.connection.account.used_bytes) == (1, 0)
 
     asyncio.run(scenario())
+
+
+def test_cancelled_stream_is_freed_without_a_garbage_collection() -> None:
+    streams: weakref.WeakSet[Stream] = weakref.WeakSet()
+
+    async def wait_forever(stream: Stream) -> None:
+        streams.add(stream)
+        deadline = asyncio.timeout(None)  # Refers to the task, like the dispatcher's deadline.
+        async with deadline:
+            await asyncio.Future()
+
+    async def scenario() -> None:
+        client = Client(Budgets(), wait_forever)
+        stream_id = client.request()
+        client.flush()
+        await async_wait_until(lambda: bool(streams), "the call starts")
+        client.h2.reset_stream(stream_id)
+        client.flush()
+        await async_wait_until(lambda: not streams, "the stream is freed")
+
+    gc.disable()
+    try:
+        asyncio.run(scenario())
+    finally:
+        gc.enable()
 
 
 def test_finished_streams_are_forgotten() -> None:

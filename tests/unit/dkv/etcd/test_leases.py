@@ -8,7 +8,7 @@ its user's `budget`. A user may have `SEQUENCE_WINDOW` writes in flight.
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import aclosing
+from contextlib import AsyncExitStack, aclosing
 from itertools import count
 from typing import Any
 from unittest.mock import patch
@@ -154,6 +154,33 @@ async def test_renewals_run_concurrently_up_to_stream_limit(port: PortFixture) -
         assert next(lease_ids) == ETCD_MAX_RENEWALS + 1
         ids = [(await anext(replies)).ID for _ in range(ETCD_MAX_RENEWALS)]
         assert ids == [*range(2, ETCD_MAX_RENEWALS + 1), ETCD_MAX_RENEWALS + 2]
+
+
+@with_port
+async def test_streams_of_one_user_share_a_limit_of_pending_renewals(port: PortFixture) -> None:
+    """The limit is scaled to 10 renewals. Above it, each stream still gets one at a time."""
+
+    async def count_pending_renewals(stream_count: int) -> list[int]:
+        counts = [0] * stream_count
+
+        async def flood(stream: int) -> AsyncIterator[pb.LeaseKeepAliveRequest]:
+            while True:
+                counts[stream] += 1
+                yield pb.LeaseKeepAliveRequest(ID=1)
+
+        async with AsyncExitStack() as streams:
+            for stream in range(stream_count):
+                call = Call(port.node, port.node.kv, "greedy", timeout=30)
+                replies = leases.keep_alive(call, flood(stream))
+                streams.push_async_callback(replies.aclose)
+                await anext(replies)
+            pending = counts.copy()
+            await anext(replies)  # The last stream makes progress although the others are stuck.
+        return pending
+
+    with patch("dkv.etcd.services.leases.ETCD_MAX_USER_RENEWALS", 10):
+        assert await count_pending_renewals(3) == [10, 1, 1]
+        assert await count_pending_renewals(1) == [10], "closed streams must release their share"
 
 
 @with_port

@@ -1,12 +1,17 @@
-"""The order in which the etcd port parses the input of unauthenticated connections.
+"""The order in which the etcd port parses input and runs tasks.
 
 The etcd port is the process that serves the etcd API by forwarding calls to a dkv node.
 """
 
 import asyncio
+from contextvars import Context
 from dataclasses import dataclass
+from unittest.mock import patch
 
-from dkv.etcd.scheduler import RunQueue
+import pytest
+
+from dkv.etcd.budgets import Budgets, ResourceAccount
+from dkv.etcd.scheduler import SLICE_S, TASK_OWNER, FairLoop, RunQueue
 
 
 @dataclass
@@ -44,3 +49,30 @@ def test_a_login_in_progress_goes_before_new_and_flooding_connections() -> None:
         return [await parsed.get() for _ in sources]
 
     assert asyncio.run(parse_order()) == ["logging in", "new", "flooding"]
+
+
+@pytest.mark.parametrize("is_urgent", [False, True], ids=["normal", "urgent"])
+def test_a_backlog_of_tasks_delays_new_input_but_does_not_starve_it(is_urgent: bool) -> None:
+    order: asyncio.Queue[str] = asyncio.Queue()
+    account = ResourceAccount(Budgets().for_user("busy"))
+    account.is_urgent = is_urgent
+    context = Context()
+    context.run(TASK_OWNER.set, account)
+
+    def slow_step() -> None:
+        clock.return_value += 2 * SLICE_S
+        order.put_nowait("step")
+
+    async def count_steps_before_input() -> int:
+        loop = asyncio.get_running_loop()
+        source = RecordingSource("input", order)
+        loop.call_soon(account.run_queue.add_source, loop, source, context=context)
+        for _ in range(20):
+            loop.call_soon(slow_step, context=context)
+        return [await order.get() for _ in range(21)].index("input")
+
+    with (
+        patch("dkv.etcd.scheduler.perf_counter", return_value=0.0) as clock,
+        asyncio.Runner(loop_factory=FairLoop) as runner,
+    ):
+        assert 1 < runner.run(count_steps_before_input()) < 20
