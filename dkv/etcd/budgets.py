@@ -12,7 +12,7 @@ require authentication, its anonymous callers count as one user. A budget covers
     memory                 the user's stalled or largest calls and connections are evicted
     connections            the user with the most connections loses one (transport/connection.py)
     watches                new watches are rejected (services/watch_feed.py)
-    lease renewals         each stream renews one lease at a time (services/leases.py)
+    lease renewals         streams read fewer requests ahead (services/leases.py)
 
 Each connection and each call has a `ResourceAccount`, to which it charges memory before keeping it.
 The size of a response from the node is not known in advance, so each request in flight counts as a
@@ -60,6 +60,7 @@ class RequestKind(IntEnum):
     WRITE = auto()
     RENEWAL = auto()  # A lease renewal.
     CATCH_UP = auto()  # All reads for one batch of history of a lagging watch.
+    ENQUEUE = auto()  # All requests that add a contender to a lock or election.
 
 
 _MAX_IN_FLIGHT = {
@@ -68,6 +69,7 @@ _MAX_IN_FLIGHT = {
     RequestKind.WRITE: limits.SEQUENCE_WINDOW,  # As many as one dkv client may have in flight.
     RequestKind.RENEWAL: limits.ETCD_MAX_USER_RENEWALS,
     RequestKind.CATCH_UP: limits.ETCD_MAX_USER_CATCH_UPS,
+    RequestKind.ENQUEUE: limits.ETCD_MAX_USER_READS // 2,
 }
 
 
@@ -384,7 +386,7 @@ class RequestLimiter:
     def _has_spare_slot(self) -> bool:
         if self._in_flight >= self._size or self._port_in_flight[self._kind] >= 2 * self._size:
             return False
-        if self._kind not in (RequestKind.READ, RequestKind.READ_WRITE):
+        if self._kind not in (RequestKind.READ, RequestKind.READ_WRITE, RequestKind.ENQUEUE):
             return True
         pool = self._budget.pool
         port_reads = pool.in_flight[RequestKind.READ] + pool.in_flight[RequestKind.READ_WRITE]

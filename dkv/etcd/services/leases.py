@@ -96,9 +96,10 @@ async def keep_alive(
     def has_capacity() -> bool:
         # The memory budget alone does not bound the tasks. An evicted stream's charges are released
         # at once, but its tasks end later, and meanwhile other streams would keep creating more.
-        if budget.pending_renewals >= ETCD_MAX_USER_RENEWALS:
-            return pending_count == 0
-        return pending_count < ETCD_MAX_RENEWALS
+        # So a stream's limit shrinks as the user's other streams fill a shared limit. It shrinks
+        # gradually, which keeps a few stalled streams from taking all of the capacity.
+        free_fraction = 1 - (budget.pending_renewals - pending_count) / ETCD_MAX_USER_RENEWALS
+        return pending_count < max(ETCD_MAX_RENEWALS * free_fraction, 1)
 
     async def read_requests() -> None:
         nonlocal pending_count

@@ -233,7 +233,12 @@ async def _acquire(
     # needs the put's result to delete that key, so the put gets at least the default timeout.
     put_call = copy(call)
     put_call.timeout = max(call.timeout, DEFAULT_REQUEST_TTL_MS / 1_000)
+    # The put outlives an aborted call, whose memory is no longer charged. Limit the number of such
+    # puts, so that all other calls wait here, where aborting them frees their memory.
+    limiter = call.limiter(RequestKind.ENQUEUE)
+    await limiter.acquire(put_call.timeout)
     enqueue_task = asyncio.create_task(_enqueue(put_call, key, lease, value))
+    enqueue_task.add_done_callback(lambda _task: limiter.release())
     has_waited = False
     try:
         create_revision = (await asyncio.shield(enqueue_task)).create_revision

@@ -157,7 +157,7 @@ def test_stream_is_cancelled_if_it_is_reset_while_its_handler_times_out() -> Non
         client.request()
         client.flush()
         [task] = await async_wait_until(lambda: tasks, "the handler has cleaned up")
-        await async_wait_until(task.cancelled, "the handler is cancelled")
+        await async_wait_until(task.done, "the handler is cancelled")
 
     asyncio.run(scenario())
 

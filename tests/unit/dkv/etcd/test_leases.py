@@ -158,7 +158,7 @@ async def test_renewals_run_concurrently_up_to_stream_limit(port: PortFixture) -
 
 @with_port
 async def test_streams_of_one_user_share_a_limit_of_pending_renewals(port: PortFixture) -> None:
-    """The limit is scaled to 10 renewals. Above it, each stream still gets one at a time."""
+    """The limits are scaled to 8 renewals per stream and 16 per user."""
 
     async def count_pending_renewals(stream_count: int) -> list[int]:
         counts = [0] * stream_count
@@ -178,9 +178,9 @@ async def test_streams_of_one_user_share_a_limit_of_pending_renewals(port: PortF
             await anext(replies)  # The last stream makes progress although the others are stuck.
         return pending
 
-    with patch("dkv.etcd.services.leases.ETCD_MAX_USER_RENEWALS", 10):
-        assert await count_pending_renewals(3) == [10, 1, 1]
-        assert await count_pending_renewals(1) == [10], "closed streams must release their share"
+    with patch.multiple(leases, ETCD_MAX_RENEWALS=8, ETCD_MAX_USER_RENEWALS=16):
+        assert await count_pending_renewals(7) == [8, 4, 2, 1, 1, 1, 1]
+        assert await count_pending_renewals(1) == [8], "closed streams must release their share"
 
 
 @with_port

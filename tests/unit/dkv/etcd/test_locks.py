@@ -18,7 +18,7 @@ from dkv.etcd.errors import INVALID_ARGUMENT, UNAVAILABLE, UNKNOWN
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services import leases, locks
 from dkv.etcd.services.watch_feed import Feed, WatchLimits
-from dkv.limits import DEFAULT_LIST_LIMIT
+from dkv.limits import DEFAULT_LIST_LIMIT, ETCD_MAX_USER_READS
 from tests.support.etcd.handlers import DENIED, NO_LEASE, PortFixture, expect_error, with_port
 
 EXPIRED = (UNKNOWN, "mutex: session is expired")
@@ -321,3 +321,22 @@ async def test_a_deadline_during_the_put_leaves_no_key(port: PortFixture) -> Non
 async def test_existing_key_without_lease_does_not_win_election(port: PortFixture) -> None:
     await port.kv.put("a/2", "old")  # dkv's own elections ignore this key, and may have a leader.
     assert await expect_error(await contend(port.call, 2, value=b"new")) == EXPIRED
+
+
+@with_port
+async def test_only_a_limited_number_of_puts_outlive_their_aborted_calls(port: PortFixture) -> None:
+    call = Call(port.node, port.client(), timeout=600)
+    await leases.grant(call, pb.LeaseGrantRequest(ID=1, TTL=60))
+    port.cluster.disconnect(call.kv)
+    requests = [pb.CampaignRequest(name=b"a/%d" % number, lease=1) for number in range(100)]
+    campaigns = [asyncio.create_task(locks.campaign(call, request)) for request in requests]
+    await asyncio.sleep(0)
+    for campaign in campaigns:
+        campaign.cancel()
+    await asyncio.sleep(0)
+    assert sum(not campaign.done() for campaign in campaigns) == ETCD_MAX_USER_READS // 2
+
+    port.cluster.reconnect(call.kv)
+    await asyncio.wait(campaigns)
+    assert await list_keys(port) == []
+    assert (await acquire(call, 1)).key == b"a/1"
