@@ -32,6 +32,17 @@ sed -i 's|^/|Z:/|' "$packages"/*dkv*.pth
 export WINEPREFIX="$directory/wine" WINEDEBUG=-all
 wine winecfg -v win10
 
+# Extensions written in Rust (cryptography, obstore, pyrage) import ProcessPrng from a library that
+# Wine 8 lacks. Forward it to RtlGenRandom, which takes the same arguments.
+if [ ! -e "$WINEPREFIX/drive_c/windows/system32/bcryptprimitives.dll" ]; then
+    if ! command -v x86_64-w64-mingw32-ld >/dev/null; then
+        echo "this Wine lacks bcryptprimitives.dll; install binutils-mingw-w64-x86-64 to build it" >&2
+        exit 2
+    fi
+    echo "EXPORTS ProcessPrng = advapi32.SystemFunction036" >"$directory/forward.def"
+    x86_64-w64-mingw32-ld --shared --entry 0 -o "$prefix/bcryptprimitives.dll" "$directory/forward.def"
+fi
+
 cat >"$directory/python" <<END
 #!/bin/sh
 unset PYTHONDONTWRITEBYTECODE

@@ -11,8 +11,7 @@ from pathlib import Path
 
 import pytest
 
-# Wine 8 lacks bcryptprimitives.dll, which this library needs.
-pytest.importorskip("cryptography.x509", exc_type=ImportError)
+pytest.importorskip("cryptography.x509")
 
 
 pytest.importorskip("cryptography", reason="cryptography is not installed")
