@@ -41,13 +41,15 @@ def parse_summary(text: str) -> Summary:
     requests = re.search(
         r"^requests: .* (\d+) succeeded, (\d+) failed, (\d+) errored, (\d+) timeout", text, re.M
     )
-    statuses = re.search(r"^status codes: (\d+) 2xx", text, re.M)
+    statuses = re.search(r"^status codes: \d+ 2xx, (\d+) 3xx", text, re.M)
     traffic = re.search(r"^traffic: .* \((\d+)\) data$", text, re.M)
     if requests is None or statuses is None or traffic is None:
         raise ParseError(f"cannot parse the h2load summary: {text[-200:]!r}")
     succeeded, *failures = map(int, requests.groups())
-    http_errors = succeeded - int(statuses[1])
-    return Summary(succeeded - http_errors, sum(failures) + http_errors, int(traffic[1]))
+    # h2load counts redirects as successes. Its count of 2xx responses is of no use here, because it
+    # includes responses of which only the headers had arrived when the time was up.
+    redirects = int(statuses[1])
+    return Summary(succeeded - redirects, sum(failures) + redirects, int(traffic[1]))
 
 
 def parse_latencies(log: str) -> list[float]:
