@@ -106,6 +106,22 @@ def test_waiting_watch_misses_no_event_across_snapshot_install() -> None:
     assert world.nodes[lagging].state.meta().snapshot_index
 
 
+def test_lagging_node_serves_history_until_it_has_applied_the_compaction() -> None:
+    world = World(4)
+    leader = serve(world)
+    lagging = pick_follower(world)
+    world.put(leader, b"k", b"1")
+    world.put(leader, b"k", b"2")
+    world.run(SECOND)
+    world.partition(lagging)
+    assert world.call(leader, "compact").ok
+    assert world.call(leader, "watch", revision=1).code == "compacted"
+    assert event_keys(world.call(lagging, "watch", revision=1)) == [b"k", b"k"]
+    world.heal()
+    world.run(SECOND)
+    assert world.call(lagging, "watch", revision=1).code == "compacted"
+
+
 def test_lagging_node_does_not_repeat_events() -> None:
     world = World(4)
     leader = serve(world)

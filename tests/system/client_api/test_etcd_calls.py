@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from dkv.client import Client, Code, Compacted, Do, If, LeaseLost, Rejected
-from tests.support.waiting import WAIT_TIMEOUT_S
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 
 def test_every_documented_rpc_has_a_test() -> None:
@@ -74,10 +74,19 @@ def test_compact(kv: Client) -> None:
     assert kv.compact(kv.delete("k").revision) == kv.compact(old) == old + 1
     with pytest.raises(Compacted):
         kv.get("k", revision=old)
-    with pytest.raises(Compacted) as exc_info:
-        kv.watch("k", revision=old)
+
+    def watch_error() -> Compacted | None:
+        try:
+            kv.watch("k", revision=old).close()
+        except Compacted as error:
+            return error
+        return None
+
+    # Unlike the get, a watch is not linearizable. A follower that has not yet applied the
+    # compaction still has the history, and accepts the watch.
+    error = wait_until(watch_error, "the watch is rejected as compacted")
     # `first` is the oldest revision that is still available.
-    assert kv.watch("k", revision=exc_info.value.first).next(WAIT_TIMEOUT_S).kind == "delete"
+    assert kv.watch("k", revision=error.first).next(WAIT_TIMEOUT_S).kind == "delete"
 
 
 @pytest.mark.smoke
