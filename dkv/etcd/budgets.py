@@ -60,7 +60,6 @@ class RequestKind(IntEnum):
     WRITE = auto()
     RENEWAL = auto()  # A lease renewal.
     CATCH_UP = auto()  # All reads for one batch of history of a lagging watch.
-    ENQUEUE = auto()  # All requests that add a contender to a lock or election.
 
 
 _MAX_IN_FLIGHT = {
@@ -69,7 +68,6 @@ _MAX_IN_FLIGHT = {
     RequestKind.WRITE: limits.SEQUENCE_WINDOW,  # As many as one dkv client may have in flight.
     RequestKind.RENEWAL: limits.ETCD_MAX_USER_RENEWALS,
     RequestKind.CATCH_UP: limits.ETCD_MAX_USER_CATCH_UPS,
-    RequestKind.ENQUEUE: limits.ETCD_MAX_USER_READS // 2,
 }
 
 
@@ -148,7 +146,7 @@ class Budget:
         queued_event_bytes: The part of `used_bytes` that is queued watch events.
         abandoned_bytes: Size of cancelled or failed requests that the node may not have read yet.
         watches: The number of watches, weighted by key length (`watch_feed.watch_weight`).
-        pending_renewals: Lease renewals that the user's streams have read but not answered.
+        running_renewals: The number of unfinished tasks that renew the user's leases.
     """
 
     def __init__(self, pool: Budgets, user: str | None) -> None:
@@ -165,7 +163,7 @@ class Budget:
         self.queued_event_bytes = 0
         self.abandoned_bytes = 0
         self.watches = 0
-        self.pending_renewals = 0
+        self.running_renewals = 0
 
     def shrink_to(self, size: int) -> None:
         """Evict accounts until the budget uses at most `size` bytes."""
@@ -386,7 +384,7 @@ class RequestLimiter:
     def _has_spare_slot(self) -> bool:
         if self._in_flight >= self._size or self._port_in_flight[self._kind] >= 2 * self._size:
             return False
-        if self._kind not in (RequestKind.READ, RequestKind.READ_WRITE, RequestKind.ENQUEUE):
+        if self._kind not in (RequestKind.READ, RequestKind.READ_WRITE):
             return True
         pool = self._budget.pool
         port_reads = pool.in_flight[RequestKind.READ] + pool.in_flight[RequestKind.READ_WRITE]

@@ -95,12 +95,8 @@ class Call:
                 requests in flight.
             RequestError: The request failed.
         """
-        node = self.node
-        if not (node.has_leader or arguments.get("serializable") or op in _LEADERLESS_OPERATIONS):
-            raise no_leader()
-        # The first call fetches the cluster id and moves an empty store to revision 1, as in etcd.
-        if not node.is_initialized and node.has_leader:
-            await node.initialize()
+        is_local = arguments.get("serializable") or op in _LEADERLESS_OPERATIONS
+        await self.ensure_ready(needs_leader=not is_local)
         limiter = self.limiter(_classify_request(op, arguments))
         await limiter.acquire(self.timeout, self._has_partial_result)
         try:
@@ -114,6 +110,19 @@ class Call:
         if op in _CHARGED_OPERATIONS:
             self.charge_response(estimate_result_bytes(reply.result))
         return reply
+
+    async def ensure_ready(self, *, needs_leader: bool = True) -> None:
+        """Prepare the node for a request. Call this before using `kv` directly.
+
+        Raises:
+            EtcdError: The request needs a leader, and there is none.
+        """
+        node = self.node
+        if needs_leader and not node.has_leader:
+            raise no_leader()
+        # The first call fetches the cluster id and moves an empty store to revision 1, as in etcd.
+        if not node.is_initialized and node.has_leader:
+            await node.initialize()
 
     def limiter(self, kind: RequestKind) -> RequestLimiter:
         """Return the user's in-flight limiter. Acquire it when using `kv` directly."""

@@ -91,24 +91,32 @@ async def keep_alive(
     renewals: asyncio.Queue[asyncio.Task[pb.LeaseKeepAliveResponse] | None] = asyncio.Queue()
     budget = call.account.budget
     response_sent = asyncio.Event()
-    pending_count = 0
+    pending_count = 0  # Requests that have been read but not answered.
+    running_count = 0  # Those of them whose task has not ended.
 
     def has_capacity() -> bool:
         # The memory budget alone does not bound the tasks. An evicted stream's charges are released
         # at once, but its tasks end later, and meanwhile other streams would keep creating more.
-        # So a stream's limit shrinks as the user's other streams fill a shared limit. It shrinks
-        # gradually, which keeps a few stalled streams from taking all of the capacity.
-        free_fraction = 1 - (budget.pending_renewals - pending_count) / ETCD_MAX_USER_RENEWALS
+        # So a stream's limit shrinks as the tasks of the user's other streams fill a shared limit.
+        # Finished tasks do not count, or clients that stop reading would slow down all others.
+        free_fraction = 1 - (budget.running_renewals - running_count) / ETCD_MAX_USER_RENEWALS
         return pending_count < max(ETCD_MAX_RENEWALS * free_fraction, 1)
+
+    def count_running(change: int) -> None:
+        nonlocal running_count
+        running_count += change
+        budget.running_renewals += change
 
     async def read_requests() -> None:
         nonlocal pending_count
         try:
             async for request in requests:
                 call.account.charge(_RENEWAL_BYTES)
-                renewals.put_nowait(asyncio.create_task(_renew(call, request.ID)))
+                task = asyncio.create_task(_renew(call, request.ID))
+                count_running(1)
+                task.add_done_callback(lambda _task: count_running(-1))
+                renewals.put_nowait(task)
                 pending_count += 1
-                budget.pending_renewals += 1
                 while not has_capacity():
                     response_sent.clear()
                     await response_sent.wait()
@@ -121,7 +129,6 @@ async def keep_alive(
             yield await renewal
             call.account.charge(-_RENEWAL_BYTES)
             pending_count -= 1
-            budget.pending_renewals -= 1
             response_sent.set()
         await reader  # Raises if a request was invalid.
     finally:
@@ -131,10 +138,7 @@ async def keep_alive(
                 tasks.append(renewal)
         for task in tasks:
             task.cancel()
-        try:
-            await asyncio.gather(*tasks, return_exceptions=True)
-        finally:
-            budget.pending_renewals -= pending_count
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def time_to_live(

@@ -233,9 +233,10 @@ async def _acquire(
     # needs the put's result to delete that key, so the put gets at least the default timeout.
     put_call = copy(call)
     put_call.timeout = max(call.timeout, DEFAULT_REQUEST_TTL_MS / 1_000)
-    # The put outlives an aborted call, whose memory is no longer charged. Limit the number of such
-    # puts, so that all other calls wait here, where aborting them frees their memory.
-    limiter = call.limiter(RequestKind.ENQUEUE)
+    # The put outlives an aborted call, whose memory is no longer charged. So wait for the put's
+    # slot here, where aborting the call frees its memory, and not in the shielded task.
+    await call.ensure_ready()
+    limiter = call.limiter(RequestKind.READ_WRITE)
     await limiter.acquire(put_call.timeout)
     enqueue_task = asyncio.create_task(_enqueue(put_call, key, lease, value))
     enqueue_task.add_done_callback(lambda _task: limiter.release())
@@ -266,13 +267,16 @@ async def _acquire(
 
 
 async def _enqueue(call: Call, key: bytes, lease: int, value: bytes | None) -> _Contender:
-    """Create a contender's key, or take over the key of an earlier call with the same lease."""
+    """Create a contender's key, or take over the key of an earlier call with the same lease.
+
+    The caller must hold a slot of the user's `READ_WRITE` limiter.
+    """
     txn = TxnBody(
         compares=(Compare("created", "=", 0, key),),
         then=(ops.Put(key=key, value=value or b"", lease=lease),),
         otherwise=(ops.Get(key),),
     )
-    result = TxnResult(*(await call.request("txn", body=txn)).result)
+    result = TxnResult(*(await call.kv.request("txn", call.timeout, body=txn)).result)
     if result.succeeded:
         return _Contender(result.revision, result.revision, is_new=True)
     (get_result,) = result.results

@@ -156,31 +156,50 @@ async def test_renewals_run_concurrently_up_to_stream_limit(port: PortFixture) -
         assert ids == [*range(2, ETCD_MAX_RENEWALS + 1), ETCD_MAX_RENEWALS + 2]
 
 
+async def count_renewals_read_ahead(call: Call, stream_count: int) -> list[int]:
+    """Flood streams whose responses are not read, and return how many requests each accepts.
+
+    The limits are scaled to 8 renewals per stream and 16 per user.
+    """
+    counts = [0] * stream_count
+
+    async def flood(stream: int) -> AsyncIterator[pb.LeaseKeepAliveRequest]:
+        while True:
+            counts[stream] += 1
+            yield pb.LeaseKeepAliveRequest(ID=1)
+
+    async with AsyncExitStack() as streams:
+        streams.enter_context(
+            patch.multiple(leases, ETCD_MAX_RENEWALS=8, ETCD_MAX_USER_RENEWALS=16)
+        )
+        for stream in range(stream_count):
+            replies = leases.keep_alive(call, flood(stream))
+            streams.push_async_callback(replies.aclose)
+            first_reply = asyncio.ensure_future(anext(replies))
+            streams.push_async_callback(asyncio.wait, [first_reply])
+            streams.callback(first_reply.cancel)
+            # Let the stream read its requests, and let the renewals that do not block finish.
+            for _ in range(10):
+                await asyncio.sleep(0)
+    return counts
+
+
 @with_port
-async def test_streams_of_one_user_share_a_limit_of_pending_renewals(port: PortFixture) -> None:
-    """The limits are scaled to 8 renewals per stream and 16 per user."""
+async def test_streams_of_one_user_share_a_limit_of_running_renewals(port: PortFixture) -> None:
+    call = Call(port.node, port.client(), "greedy", timeout=30)
+    port.cluster.disconnect(call.kv)  # Keeps all renewals in flight.
+    assert await count_renewals_read_ahead(call, 7) == [8, 4, 2, 1, 1, 1, 1]
+    assert await count_renewals_read_ahead(call, 1) == [8], "closed streams release theirs"
 
-    async def count_pending_renewals(stream_count: int) -> list[int]:
-        counts = [0] * stream_count
 
-        async def flood(stream: int) -> AsyncIterator[pb.LeaseKeepAliveRequest]:
-            while True:
-                counts[stream] += 1
-                yield pb.LeaseKeepAliveRequest(ID=1)
+@with_port
+async def test_unread_responses_do_not_slow_down_the_users_other_streams(port: PortFixture) -> None:
+    class InstantCall(Call):
+        async def request(self, _op: str, **_arguments: Any) -> Response:
+            return Response(result=0, revision=1)
 
-        async with AsyncExitStack() as streams:
-            for stream in range(stream_count):
-                call = Call(port.node, port.node.kv, "greedy", timeout=30)
-                replies = leases.keep_alive(call, flood(stream))
-                streams.push_async_callback(replies.aclose)
-                await anext(replies)
-            pending = counts.copy()
-            await anext(replies)  # The last stream makes progress although the others are stuck.
-        return pending
-
-    with patch.multiple(leases, ETCD_MAX_RENEWALS=8, ETCD_MAX_USER_RENEWALS=16):
-        assert await count_pending_renewals(7) == [8, 4, 2, 1, 1, 1, 1]
-        assert await count_pending_renewals(1) == [8], "closed streams must release their share"
+    call = InstantCall(port.node, port.node.kv, "slow reader")
+    assert await count_renewals_read_ahead(call, 7) == [8] * 7
 
 
 @with_port

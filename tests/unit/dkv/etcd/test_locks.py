@@ -6,13 +6,16 @@ the port, and `node` is the state that all calls share. A call's `account` track
 """
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from contextlib import aclosing
+from copy import copy
 from typing import Any
 from unittest.mock import patch
 
 from google.protobuf.message import Message
 
-from dkv.client import Do, Response
+from dkv.client import AsyncClient, Do, Response
+from dkv.etcd.budgets import RequestKind
 from dkv.etcd.call import Call
 from dkv.etcd.errors import INVALID_ARGUMENT, UNAVAILABLE, UNKNOWN
 from dkv.etcd.proto import etcd_pb2 as pb
@@ -40,6 +43,19 @@ async def contend(call: Call, lease: int, value: bytes | None = None) -> asyncio
 
 async def list_keys(port: PortFixture) -> list[bytes]:
     return [item.key async for item in port.kv.list("a/")]
+
+
+def after_each_txn(kv: AsyncClient, hook: Callable[[], Awaitable[None]]) -> None:
+    """Make a client run `hook` before it returns the response to a transaction."""
+    send = kv.request
+
+    async def request(op: str, *args: Any, **arguments: Any) -> Response:
+        reply = await send(op, *args, **arguments)
+        if op == "txn":
+            await hook()
+        return reply
+
+    kv.request = request
 
 
 async def cancel_and_wait(task: asyncio.Task[Message]) -> None:
@@ -91,19 +107,18 @@ async def test_call_cancelled_during_put_deletes_only_a_new_key(port: PortFixtur
     put_applied = asyncio.Event()
     may_respond = asyncio.Event()
 
-    class DelayedCall(Call):
-        async def request(self, op: str, **arguments: Any) -> Response:
-            reply = await super().request(op, **arguments)
-            put_applied.set()
-            await may_respond.wait()
-            return reply
+    async def delay_response() -> None:
+        put_applied.set()
+        await may_respond.wait()
 
+    call = Call(port.node, port.client())
+    after_each_txn(call.kv, delay_response)
     await leases.grant(port.call, pb.LeaseGrantRequest(ID=1))
     request = pb.LockRequest(name=b"a", lease=1)
     for is_held in False, True:
         put_applied.clear()
         may_respond.clear()
-        task = asyncio.create_task(locks.lock(DelayedCall(port.node, port.node.kv), request))
+        task = asyncio.create_task(locks.lock(call, request))
         await put_applied.wait()
         task.cancel()
         await port.kv.get("k")
@@ -120,15 +135,12 @@ async def test_call_cancelled_during_put_deletes_only_a_new_key(port: PortFixtur
 
 @with_port
 async def test_waiter_keeps_queue_position_during_outage(port: PortFixture) -> None:
-    class PartitionedCall(Call):
-        async def request(self, op: str, **arguments: Any) -> Response:
-            reply = await super().request(op, **arguments)
-            if op == "txn":
-                port.cluster.disconnect(self.kv)
-                has_joined.set()
-            return reply
+    async def partition() -> None:
+        port.cluster.disconnect(call.kv)
+        has_joined.set()
 
-    call = PartitionedCall(port.node, port.client(timeout=0.1))
+    call = Call(port.node, port.client(timeout=0.1))
+    after_each_txn(call.kv, partition)
     has_joined = asyncio.Event()
     await (await contend(port.call, 1))
     waiter = await contend(call, 2)
@@ -340,3 +352,21 @@ async def test_only_a_limited_number_of_puts_outlive_their_aborted_calls(port: P
     await asyncio.wait(campaigns)
     assert await list_keys(port) == []
     assert (await acquire(call, 1)).key == b"a/1"
+
+
+@with_port
+async def test_lock_calls_wait_only_once_behind_their_users_transactions(port: PortFixture) -> None:
+    """Later transactions must not overtake a burst of lock calls, which would then time out."""
+    call = Call(port.node, port.client(), timeout=600)
+    await leases.grant(port.call, pb.LeaseGrantRequest(ID=1, TTL=60))
+    limiter = call.limiter(RequestKind.READ_WRITE)
+    slot_count = ETCD_MAX_USER_READS // 2
+    for _ in range(slot_count):
+        await limiter.acquire()
+    requests = [pb.LockRequest(name=b"a/%d" % number, lease=1) for number in range(2 * slot_count)]
+    acquisitions = asyncio.gather(*(locks.lock(copy(call), request) for request in requests))
+    await asyncio.sleep(0)  # Let the calls queue up.
+    limiter.release()
+    async with limiter:
+        assert len(await list_keys(port)) == len(requests)
+    await acquisitions
