@@ -307,7 +307,10 @@ def _describe_end(timeline: Timeline, span: RestorableRange) -> str:
         (item for item in find_spans(timeline) if item.first_revision > span.last_revision), None
     )
     if absent is None:
-        return "it is after the last write that the backup can restore"
+        return (
+            "it is after the last write that the backup can restore, so either the cluster has "
+            "been idle since then, or the backup lacks the later writes"
+        )
     if absent.status is Status.MISSING:
         problem = describe_missing_changes(timeline, absent)
         return f"{problem.reason} ({problem.name})"
