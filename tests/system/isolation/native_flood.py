@@ -55,12 +55,14 @@ class Attacker(NamedTuple):
         reads: Whether they read their responses.
         connections: The number of connections.
         burst: The number of messages that each connection sends without a pause.
+        user: The user whose certificate the connections present.
     """
 
     authenticated: bool
     reads: bool
     connections: int
     burst: int = 1
+    user: str = ATTACKER
 
 
 def store_data(node: SharedNode) -> None:
@@ -118,7 +120,7 @@ def _connect(
     context: zmq.Context[Any], node: SharedNode, attacker: Attacker
 ) -> list[zmq.Socket[bytes]]:
     """Open the connections, and wait until the node has responded on each."""
-    pair = read_key_pair(node, ATTACKER) if attacker.authenticated else generate_curve_pair()
+    pair = read_key_pair(node, attacker.user) if attacker.authenticated else generate_curve_pair()
     options = [
         *curve_options(pair, read_key_pair(node, "server").public),
         (zmq.SNDHWM, 4 * attacker.burst),
@@ -126,7 +128,7 @@ def _connect(
     if not attacker.reads:  # otherwise libzmq and the kernel would read on the attacker's behalf
         options += [(zmq.RCVHWM, 1), (zmq.RCVBUF, 4 * KIB)]
     # `present` sends a certificate. The node rejects it if it does not match the connection's key.
-    present = pack_message(1, (("present", read_certificate_file(node, ATTACKER)),))
+    present = pack_message(1, (("present", read_certificate_file(node, attacker.user)),))
     sockets = [context.socket(zmq.DEALER) for _ in range(attacker.connections)]
     for socket in sockets:
         for option, value in options:
@@ -138,21 +140,10 @@ def _connect(
     return sockets
 
 
-def _wait_for_backlog(node: SharedNode) -> None:
-    """Wait for a request of the attacker, which queues behind what is left of its last flood."""
-    with node.client(principal=ATTACKER, timeout=SETUP_TIMEOUT_S) as kv:
-        kv.get(ATTACKER_PREFIX)
-
-
-@contextmanager
-def open_all_sessions(node: SharedNode) -> Iterator[list[int]]:
-    """Open as many sessions as the attacker may have, and yield their ids.
-
-    They are closed after the block, because the next test needs a session to store its data.
-    """
-    _wait_for_backlog(node)
+def open_all_sessions(node: SharedNode, user: str) -> list[int]:
+    """Open as many sessions as a user may have, and return their ids."""
     sessions = []
-    with ProtocolClient(node, "n1", ATTACKER) as client:
+    with ProtocolClient(node, "n1", user) as client:
         for _ in range(ClusterLimits().sessions_per_name_max):
             client.send(operation("open_session"), ttl_ms=60_000)
         for _ in range(ClusterLimits().sessions_per_name_max):
@@ -160,14 +151,7 @@ def open_all_sessions(node: SharedNode) -> Iterator[list[int]]:
             if not reply.errors:
                 session, _ttl_ms = reply.results[0]
                 sessions.append(session)
-        try:
-            yield sessions
-        finally:
-            _wait_for_backlog(node)
-            for session in sessions:
-                client.send(operation("close_session", session=session), ttl_ms=60_000)
-            for _ in sessions:
-                client.receive()
+    return sessions
 
 
 def unacknowledged_writes(sessions: list[int]) -> Iterator[bytes]:

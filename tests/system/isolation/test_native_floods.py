@@ -85,11 +85,14 @@ def test_session_exhaustion_does_not_block_other_users(node: SharedNode, victim:
 
     # A session deduplicates retries by storing each response until the client acknowledges it. The
     # attacker opens as many sessions as it may, and acknowledges nothing.
-    attacker = Attacker(authenticated=True, reads=True, connections=20, burst=100)
-    with open_all_sessions(node) as sessions:
-        assert sessions
-        with flood_with(node, unacknowledged_writes(sessions), [attacker]):
-            assert_isolated(node, victim, lock_in_a_new_session)
+    attacker = Attacker(authenticated=True, reads=True, connections=20, burst=100, user="hoarder")
+    # It is a separate user, because later tests need a session for the usual attacker. Besides, the
+    # node may still disconnect that attacker for the unread messages of its previous flood.
+    node.add_user(attacker.user, ATTACKER_PREFIX)
+    sessions = open_all_sessions(node, attacker.user)
+    assert sessions
+    with flood_with(node, unacknowledged_writes(sessions), [attacker]):
+        assert_isolated(node, victim, lock_in_a_new_session)
 
 
 @pytest.mark.long
