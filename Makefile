@@ -53,7 +53,7 @@ test-system: $(INSTALLED)-dev  ## Real processes, attacks, fault injection and a
 test-long: export DKV_LONG = 1
 test-long: export DKV_SEEDS ?= 20
 test-long: export PYTEST_TIMEOUT = 3600
-test-long: $(INSTALLED)-dev  ## Many more seeds, crash images and kills, and the bindings (2 hours).
+test-long: $(INSTALLED)-dev  ## Many more seeds, crash images, floods and kills, and the bindings (2 to 4 hours).
 	$(call run-suite,long)
 	$(BIN)/python -m tests.simulation.random --from 21 --seeds 200
 	$(BIN)/python -m tests.simulation.mutants --control 20
@@ -115,7 +115,7 @@ kubernetes-test: $(INSTALLED)-dev  ## Test the chart on real Kubernetes under lo
 	@test -n "$(KUBE_CLUSTER)" || sh tests/support/kubernetes/cluster.sh check
 	@$(PYTEST) tests/system/kubernetes -vv -s -rsf --tb short --timeout 1200 -k "$(TESTS)"
 
-etcd-test: $(INSTALLED)-dev  ## Test the etcd port with Kubernetes, Patroni, crashes and fuzzing (30 minutes): TESTS=word.
+etcd-test: $(INSTALLED)-dev  ## Test the etcd port with Kubernetes, Patroni, crashes and fuzzing (up to an hour): TESTS=word.
 	@$(PYTEST) --suite etcd tests/system/etcd -vv -s -rsf --tb short \
 		--timeout 1800 -k "$(TESTS)"
 
