@@ -36,7 +36,11 @@ def test_client_moves_between_loops_and_leaves_no_thread() -> None:
         with asyncio.Runner(loop_factory=LoopWithoutReaders) as runner:
             runner.run(put_and_watch(kv, "1"))
         with asyncio.Runner(loop_factory=LoopWithoutReaders) as runner:
-            runner.run(put_and_watch(kv, "2"))
-            assert poll_threads() - other_threads
-            runner.run(kv.close())
+            try:
+                runner.run(put_and_watch(kv, "2"))
+                # The client also reads right after it sends. On a busy machine it can get all its
+                # responses that way, before the new thread has run for the first time.
+                wait_until(lambda: poll_threads() - other_threads, "a thread polls the sockets")
+            finally:
+                runner.run(kv.close())
     wait_until(lambda: poll_threads() <= other_threads, "the threads exit")
