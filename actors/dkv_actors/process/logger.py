@@ -31,10 +31,19 @@ LEVELS = {
 _RATE_LIMIT_INTERVAL_S = 1.0
 # These reasons are exempt from the rate limit. If the leader changed twice within a second and the
 # second "leader" line were dropped, the log would name the wrong leader. Audit lines ("denied" and
-# "admin") and lines from the etcd API's process are already limited by the code that emits them.
-# A change in a peer's reachability is logged only once, so that line must not be dropped either.
-# The same goes for the cause of an election.
-_UNLIMITED_REASONS = ("leader", "election", "denied", "admin", "etcd", "unreachable", "reached")
+# "admin"), slow requests and lines from the etcd API's process are already limited by the code that
+# emits them. A change in a peer's reachability is logged only once, so that line must not be
+# dropped either. The same goes for the cause of an election.
+_UNLIMITED_REASONS = (
+    "leader",
+    "election",
+    "denied",
+    "admin",
+    "slow_request",
+    "etcd",
+    "unreachable",
+    "reached",
+)
 
 _logger = logging.getLogger("dkv_actors")
 

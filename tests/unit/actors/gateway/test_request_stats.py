@@ -108,6 +108,15 @@ def test_json_log_line_has_fixed_fields(
     assert third["message"] == "n1 serves (similar messages suppressed: 1)"
 
 
+def test_logger_does_not_limit_slow_request_lines_again(capsys: pytest.CaptureFixture[str]) -> None:
+    """A dropped line would take the gateway's count of suppressed requests with it."""
+    times = (1_700_000_000 + offset_s for offset_s in (0.002, 1.001))
+    configure_logging_with_clock(lambda: next(times), "text")
+    log_event("warning", "slow_request", "put")
+    log_event("warning", "slow_request", "put (40 similar messages suppressed)")
+    assert capsys.readouterr().err.endswith("put (40 similar messages suppressed)\n")
+
+
 def test_text_log_line_includes_request_id(capsys: pytest.CaptureFixture[str]) -> None:
     configure_logging_with_clock(lambda: 1_700_000_001)
     log_event("warning", "slow_request", "put", b"\x00\xff")
