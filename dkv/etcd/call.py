@@ -114,6 +114,9 @@ class Call:
     async def ensure_ready(self, *, needs_leader: bool = True) -> None:
         """Prepare the node for a request. Call this before using `kv` directly.
 
+        Args:
+            needs_leader: False for a request that the node can serve from its own state.
+
         Raises:
             EtcdError: The request needs a leader, and there is none.
         """

@@ -62,7 +62,8 @@ def list_timelines(global_options: GlobalOptions, url: str, timeline: str | None
     """Show the times and revisions that the backup at URL can restore.
 
     Also shows gaps and missing objects. Reads only the names of the objects, so it needs no
-    private key and cannot detect corruption; use `dkvctl backup verify` for that.
+    private key and cannot detect corruption; use `dkvctl backup verify` for that. Of several
+    timelines, the most recently written one comes last.
     """
     timelines = _select_timelines(Repository(open_store(url)), timeline)
     print_timelines(global_options.output_format, list(map(timeline_to_json, timelines)))
