@@ -8,6 +8,7 @@ Urgent items, which are lease renewals, overtake the other items of the same use
 to that user like any other item, so marking items as urgent takes nothing from other users.
 """
 
+import math
 from collections import deque
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush, heapreplace
@@ -143,14 +144,24 @@ class FairQueue(Generic[T]):
         """Return all queued items."""
         return [entry.item for entries in self.flows.values() for entry in entries]
 
-    def serve(self, budget: int) -> None:
-        """Serve items until their total cost reaches `budget`, or the queue is empty."""
+    def serve(self, budget: int, max_cost: float = math.inf) -> int:
+        """Serve items until their total cost reaches `budget`, or the queue is empty.
+
+        Args:
+            budget: The total cost to serve. The last item may exceed it.
+            max_cost: Stop early if the next item is expected to cost more than this.
+
+        Returns:
+            The rest of the budget, which is negative if it was exceeded.
+        """
         while budget > 0 and self.flows:
             user_name = self._schedule.heap[0].key
             user = self._users[user_name]
             schedule = user.next_schedule()
             flow = schedule.heap[0].key
             entries = self.flows[flow]
+            if entries[0].expected_cost > max_cost:
+                break
             cost = self._serve(entries.popleft().item)
             budget -= cost
 
@@ -175,6 +186,7 @@ class FairQueue(Generic[T]):
                 self._schedule_flow(flow, entries[0])
         if not self.flows:
             self._user_debts.clear()
+        return budget
 
     def retain(self, predicate: Callable[[T], bool]) -> None:
         """Remove the items for which `predicate` is false."""

@@ -4,6 +4,11 @@ In each turn (one call of `Gateway.handle`), messages are decoded in arrival ord
 exhausts the turn's budget. The rest wait undecoded in a `FairQueue`, with a cost that is estimated
 from their first bytes.
 
+One message can cost several budgets. The next such message then waits until later turns have made
+up for the excess, whereas cheaper messages proceed. Otherwise a flood would make every turn long,
+and the node, which reads its socket only between turns, would fall behind. The socket serves all
+connections equally, so a user with one busy connection would starve there.
+
 Each principal (authenticated client name) may have a limited number of bytes in the queue. Its
 lease renewals overtake its other messages, even on the same connection, but still count against
 that limit. This is because a queued message is classified only by its first operation. If renewals
@@ -13,6 +18,7 @@ If the queue is full, a message is rejected with `busy`, which is very cheap. Th
 read as fast as clients send, and a client that sends too much is throttled, not disconnected.
 """
 
+import math
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -37,6 +43,8 @@ from dkv_actors.unsent import UnsentResponses
 
 # The cost, in small operations, that one turn admits. It amounts to a few milliseconds of work.
 TURN_BUDGET = 256
+# The large messages of all principals wait for an overdraft, so it must be repaid in a few turns.
+_MAX_OVERDRAFT = 4 * TURN_BUDGET
 # The memory that a queued message needs in addition to its frame.
 _MESSAGE_OVERHEAD_BYTES = 512
 # A frame that contains only lease renewals never exceeds this size.
@@ -71,6 +79,7 @@ class Intake:
         self._unsent = unsent
         self._accept = accept
         self._budget = TURN_BUDGET
+        self._overdraft = 0  # The cost by which earlier turns have exceeded their budgets.
         self._queue: FairQueue[_QueuedMessage] = FairQueue(self._process_queued)
         self._limiter = ClientLimiter(
             "queued requests",
@@ -116,7 +125,11 @@ class Intake:
     def finish_turn(self) -> bool:
         """Spend the rest of the turn's budget on queued messages. Return whether any remain."""
         if self._queue.flows:
-            self._queue.serve(self._budget)
+            max_cost = TURN_BUDGET if self._overdraft else math.inf
+            unspent = self._queue.serve(self._budget, max_cost)
+            self._overdraft = min(max(self._overdraft - unspent, 0), _MAX_OVERDRAFT)
+        else:
+            self._overdraft = 0
         self._budget = TURN_BUDGET
         return bool(self._queue.flows)
 

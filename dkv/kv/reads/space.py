@@ -25,6 +25,7 @@ from dkv.protocol.errors import InvalidRequestError
 
 _SEPARATOR = b"/"
 _SCANNED_BYTES_PER_PAGE = 2 * MAX_LIST_BYTES
+_US_PER_MATCH = 2  # The time to add one version to its row.
 
 
 class _PageToken(NamedTuple):
@@ -55,13 +56,13 @@ def read_space_usage(state: State, op: ops.Space) -> Steps[bytes]:
     next_token = b""
     scanned_bytes = 0
     while versions := state.store.scan(after_id, SLICE_BYTES, through_id):
-        # A long read yields to other requests after about STEP_US of CPU time, which `state.budget`
-        # adds up. Scanning SLICE_BYTES is assumed to take that long.
-        state.budget.charge(STEP_US)
-        for version in versions:
-            if version.key.startswith(op.prefix):
-                prefix = _group_prefix(version.key, op)
-                _add_usage(state, rows.setdefault(prefix, SpaceRow(prefix)), version)
+        matches = [version for version in versions if version.key.startswith(op.prefix)]
+        # A long read yields to other requests once `state.budget` has added up enough CPU time.
+        # Scanning SLICE_BYTES takes about STEP_US, but a slice may hold over 1,000 small versions.
+        state.budget.charge(STEP_US + len(matches) * _US_PER_MATCH)
+        for version in matches:
+            prefix = _group_prefix(version.key, op)
+            _add_usage(state, rows.setdefault(prefix, SpaceRow(prefix)), version)
         after_id = versions[-1].id
         scanned_bytes += SLICE_BYTES
         if scanned_bytes >= _SCANNED_BYTES_PER_PAGE or len(rows) >= MAX_SPACE_PREFIXES:

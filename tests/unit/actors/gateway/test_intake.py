@@ -74,6 +74,27 @@ def test_flood_on_many_connections_delays_put_by_at_most_one_turn(
     assert harness.gateway.deadline == 0, "part of the flood should still be queued"
 
 
+def test_flood_of_large_messages_keeps_to_turn_budget_on_average() -> None:
+    harness = create_secure_gateway()
+    harness.handle(*build_messages(*[MEMBERS] * MAX_OPERATIONS_PER_MESSAGE, count=50, user="a"))
+    turns = 40
+    for _ in range(turns - 1):
+        harness.handle()
+    excess = len(harness.codes()) - turns * TURN_BUDGET
+    assert abs(excess) <= MAX_OPERATIONS_PER_MESSAGE
+
+
+def test_very_costly_message_delays_large_message_of_another_user_only_briefly() -> None:
+    harness = create_secure_gateway()
+    harness.handle(
+        *build_messages(*[("status",)] * MAX_OPERATIONS_PER_MESSAGE, count=2, user="a"),
+        *build_messages(*[PUT] * MAX_OPERATIONS_PER_MESSAGE, client=LIGHT_CLIENT, user="b"),
+    )
+    for _ in range(10):
+        harness.handle()
+    assert take_proposed_requests(harness)
+
+
 @pytest.mark.parametrize("user", ["a", "unauthenticated"])
 def test_turn_verifies_few_certificates(user: str) -> None:
     """The `present` operation is small but expensive, because it needs a signature check."""

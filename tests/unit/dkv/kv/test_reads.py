@@ -298,3 +298,15 @@ def test_count_matches_model_for_any_range_and_revision(seed: int) -> None:
         expected = sorted(key for key in keys_by_revision[revision] if start <= key < (end or b"z"))
         assert ListResult(*unpack_op_responses(packed)[0].result).count == len(expected)
         assert list_keys(replica, start=start, end=end, revision=revision) == expected
+
+
+def test_space_is_charged_for_each_version_that_it_adds_up() -> None:
+    """A scan of tiny versions would otherwise take several times as long as a turn should."""
+    replica = create_replica(*[b"a/%d" % number for number in range(1_000)])
+
+    def measure_cost_us(prefix: bytes) -> int:
+        start_us = replica.state.budget.spent_us
+        replica.read("space", prefix=prefix)
+        return replica.state.budget.spent_us - start_us
+
+    assert measure_cost_us(b"a/") >= measure_cost_us(b"b/") + 1_000
