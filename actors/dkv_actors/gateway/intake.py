@@ -4,10 +4,11 @@ In each turn (one call of `Gateway.handle`), messages are decoded in arrival ord
 exhausts the turn's budget. The rest wait undecoded in a `FairQueue`, with a cost that is estimated
 from their first bytes.
 
-One message can cost several budgets. The next such message then waits until later turns have made
-up for the excess, whereas cheaper messages proceed. Otherwise a flood would make every turn long,
-and the node, which reads its socket only between turns, would fall behind. The socket serves all
-connections equally, so a user with one busy connection would starve there.
+A queued message with many operations can take several budgets to decode. The queue then stops at
+the next such message until later turns have made up for the excess. Small messages usually sort
+ahead of it, and proceed. Without this pause a flood would make every turn long, and the node, which
+reads its socket only between turns, would fall behind. The socket serves all connections equally,
+so a user with one busy connection would starve there.
 
 Each principal (authenticated client name) may have a limited number of bytes in the queue. Its
 lease renewals overtake its other messages, even on the same connection, but still count against
@@ -43,7 +44,7 @@ from dkv_actors.unsent import UnsentResponses
 
 # The cost, in small operations, that one turn admits. It amounts to a few milliseconds of work.
 TURN_BUDGET = 256
-# The large messages of all principals wait for an overdraft, so it must be repaid in a few turns.
+# An overdraft can hold up the messages of all principals, so it must be repaid in a few turns.
 _MAX_OVERDRAFT = 4 * TURN_BUDGET
 # The memory that a queued message needs in addition to its frame.
 _MESSAGE_OVERHEAD_BYTES = 512
@@ -125,7 +126,7 @@ class Intake:
     def finish_turn(self) -> bool:
         """Spend the rest of the turn's budget on queued messages. Return whether any remain."""
         if self._queue.flows:
-            max_cost = TURN_BUDGET if self._overdraft else math.inf
+            max_cost = TURN_BUDGET if self._overdraft >= TURN_BUDGET else math.inf
             unspent = self._queue.serve(self._budget, max_cost)
             self._overdraft = min(max(self._overdraft - unspent, 0), _MAX_OVERDRAFT)
         else:

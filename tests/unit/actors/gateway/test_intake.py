@@ -74,9 +74,10 @@ def test_flood_on_many_connections_delays_put_by_at_most_one_turn(
     assert harness.gateway.deadline == 0, "part of the flood should still be queued"
 
 
-def test_flood_of_large_messages_keeps_to_turn_budget_on_average() -> None:
+@pytest.mark.parametrize("op_count", [TURN_BUDGET + 1, MAX_OPERATIONS_PER_MESSAGE])
+def test_flood_of_large_messages_keeps_to_turn_budget_on_average(op_count: int) -> None:
     harness = create_secure_gateway()
-    harness.handle(*build_messages(*[MEMBERS] * MAX_OPERATIONS_PER_MESSAGE, count=50, user="a"))
+    harness.handle(*build_messages(*[MEMBERS] * op_count, count=50, user="a"))
     turns = 40
     for _ in range(turns - 1):
         harness.handle()
