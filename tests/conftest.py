@@ -68,8 +68,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         config.hook.pytest_deselected(items=[item for item in items if suite not in _suites(item)])
         items[:] = [item for item in items if suite in _suites(item)]
     for item in items:
-        if IS_WINDOWS and (marker := item.get_closest_marker("posix")):
-            item.add_marker(pytest.mark.skip(reason=f"not on Windows: {marker.args[0]}"))
+        if marker := item.get_closest_marker("posix"):
+            # Require the reason on every platform, or its absence would show only on Windows.
+            assert marker.args, f"{item.nodeid}: the posix marker needs a reason"
+            reason = f"not on Windows: {marker.args[0]}"
+            item.add_marker(pytest.mark.skipif(IS_WINDOWS, reason=reason))
         if item.get_closest_marker("long") and not IS_LONG:
             item.add_marker(pytest.mark.skip(reason="needs DKV_LONG=1, which make test-long sets"))
         if item.get_closest_marker("etcd_long") and suite != "etcd":

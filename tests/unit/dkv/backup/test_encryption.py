@@ -140,7 +140,7 @@ def test_abandoned_input_does_not_look_complete() -> None:
     assert completed == []
 
 
-@pytest.mark.posix
+@pytest.mark.posix("checks file modes")
 def test_identity_file_is_private(tmp_path: Path) -> None:
     KEY.save(tmp_path / "key")
     assert (tmp_path / "key").stat().st_mode & 0o077 == 0

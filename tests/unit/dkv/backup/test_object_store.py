@@ -65,7 +65,7 @@ def test_only_buckets_need_the_extra(tmp_path: Path, monkeypatch: pytest.MonkeyP
         open_store("s3://bucket")
 
 
-@pytest.mark.posix
+@pytest.mark.posix("checks file modes")
 def test_files_and_directories_are_private(tmp_path: Path) -> None:
     write_object(open_store(str(tmp_path / "root")), "timeline/object")
     modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in tmp_path.rglob("*")}
@@ -99,7 +99,7 @@ def test_failed_sync_leaves_no_file(
     assert os.listdir(tmp_path) == []
 
 
-@pytest.mark.posix
+@pytest.mark.posix("needs symbolic links")
 def test_linked_timeline_is_listed_without_following_loops(tmp_path: Path) -> None:
     (tmp_path / "root").mkdir()
     (tmp_path / "disk").mkdir()
