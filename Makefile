@@ -38,13 +38,16 @@ test-as-macos: $(INSTALLED)-test  ## Like test, but on Linux with a simulation o
 	@$(BYTECODE)
 	$(BIN)/python -m tests.support.macos $(PARALLEL)
 
-# Tests with real processes get two workers on any machine, and the chaos tests use all cores by
-# themselves. One fixture runs all conformance cases of a file, so a file stays on one worker.
+# Tests with real processes get two workers on any machine. The chaos tests and the flood over both
+# protocols use all cores by themselves. One fixture runs all conformance cases of a file, so a file
+# stays on one worker.
+DOUBLE_FLOOD := tests/system/isolation/test_etcd_floods.py::test_large_reads_over_both_protocols_harm_no_other_user
 define run-suite
 	@$(BYTECODE)
 	$(PYTEST) --suite $(1) $(PARALLEL) --ignore tests/system
-	$(PYTEST) --suite $(1) -n 2 --dist loadfile tests/system --ignore tests/system/chaos
-	$(PYTEST) --suite $(1) tests/system/chaos
+	$(PYTEST) --suite $(1) -n 2 --dist loadfile tests/system --ignore tests/system/chaos \
+		--deselect $(DOUBLE_FLOOD)
+	$(PYTEST) --suite $(1) tests/system/chaos $(DOUBLE_FLOOD)
 endef
 
 test-system: $(INSTALLED)-dev  ## Real processes, attacks, fault injection and all mutants (25 minutes).
