@@ -53,6 +53,7 @@ class PeerLinks:
             handler's thread adds entries, and `poll` removes them.
         resolver: Performs DNS lookups in the background.
         log: Receives log lines about unreachable members.
+        clock: Returns the monotonic time in microseconds.
 
     Attributes:
         due_us: When to call `poll` next, on the monotonic clock.
@@ -68,6 +69,7 @@ class PeerLinks:
         incoming_peers: dict[str, str],
         resolver: Resolver,
         log: Callable[[LogLine], None],
+        clock: Callable[[], int] = _now_us,
     ) -> None:
         self.counters = counters
         self.due_us = NEVER_US
@@ -79,6 +81,7 @@ class PeerLinks:
         self._incoming_peers = incoming_peers
         self._resolver = resolver
         self._log = log
+        self._clock = clock
         self._logged: dict[str, str] = {}  # The last logged failure of each unreachable member.
         self._links: dict[str, Link] = {}
         self._without_key: set[str] = set()  # Members whose certificate this node does not have.
@@ -104,7 +107,7 @@ class PeerLinks:
             has_rejoined = link is not None and link.is_distrusted and name not in self._removed
             if link is None or link.target != target or has_rejoined:
                 self._connect(name, target)
-        now_us = _now_us()
+        now_us = self._clock()
         self._trust_until_us = {
             name: self._trust_until_us.get(name, now_us + _REMOVAL_GRACE_US)
             for name, link in self._links.items()
@@ -140,7 +143,7 @@ class PeerLinks:
                 self._log(LogLine(severity="warning", reason="unreachable", message=message))
         elif not link.send(frame):
             self.counters.add("frames_dropped_pipe_full")
-            link.note_send_failure(_now_us())
+            link.note_send_failure(self._clock())
         elif link.down_since_us:
             link.down_since_us = 0
             if self._logged.pop(member, ""):
@@ -157,7 +160,7 @@ class PeerLinks:
         self._close_probe()
         link = self._links.get(request.member)
         if link is not None and link.ip:
-            self._pending_probe = _PendingProbe(request, PortProbe(link.ip, _now_us()))
+            self._pending_probe = _PendingProbe(request, PortProbe(link.ip, self._clock()))
             self.due_us = 0
 
     def _poll_probe(self, now_us: int) -> PeerDown | None:
@@ -189,7 +192,7 @@ class PeerLinks:
         Returns:
             The message for the consensus actor, if a probe has just been refused.
         """
-        now_us = _now_us()
+        now_us = self._clock()
         for name, until_us in list(self._trust_until_us.items()):
             if now_us >= until_us:
                 del self._trust_until_us[name]
@@ -212,7 +215,7 @@ class PeerLinks:
 
     def unreachable(self) -> dict[str, str]:
         """Return the address and failure reason of each unreachable member, by name."""
-        now_us = _now_us()
+        now_us = self._clock()
         reasons = {name: link.failure_reason(now_us) for name, link in self._links.items()}
         return {
             name: reason for name, reason in reasons.items() if reason and name not in self._removed
