@@ -1,20 +1,30 @@
 # Every target sets up what it needs. Run `make` to list the targets.
 # Set PYTHON=... to choose the interpreter. By default, tools/venv.sh prefers the system Python.
 .DEFAULT_GOAL := help
+# The suites use all cores by themselves.
+.NOTPARALLEL:
 SHELL := /bin/sh
 PYTHON ?=
 VENV := .venv
 BIN := $(VENV)/bin
-PYTEST := $(BIN)/python -m pytest
+# pytest recompiles every package in which it discovers a plugin, which would include all of dkv.
+PYTEST := $(BIN)/python -m pytest --disable-plugin-autoload -p anyio -p random_order -p timeout -p xdist
 PARALLEL := -n auto --maxprocesses 8 --dist worksteal
+
+# Without bytecode caches, every process that a test starts would compile the source again.
+unexport PYTHONDONTWRITEBYTECODE
+
+# The programs that .ci/run installs for the tests. Debian 12's own etcd is too old.
+TOOLS := $(CURDIR)/build/tools
+export PATH := $(TOOLS)/etcd/bin:$(PATH):$(TOOLS)/helm/bin:$(TOOLS)/weed/bin
 
 # A target that depends on $(INSTALLED)-NAME gets dkv and the packages of requirements/NAME.txt.
 INSTALLED := $(VENV)/.installed
 GROUPS := test docs dev plots release build
 
-.PHONY: help run test test-as-macos test-system test-long sim mutants chaos check certs format clean
-.PHONY: compose-up compose-restore compose-test compose-down kubernetes-yaml kubernetes-test
-.PHONY: bindings docs docs-serve docs-tables screenshots etcd-test windows-test
+.PHONY: help run test ci nightly nightly-parts sim mutants chaos check certs format clean
+.PHONY: compose-up compose-restore compose-down kubernetes-yaml
+.PHONY: bindings docs docs-serve docs-tables screenshots
 .PHONY: bench bench-check bench-scale bench-tail bench-backup bench-plots wheel
 .PHONY: check-workflows packages pins proto
 
@@ -27,39 +37,69 @@ help:  ## List the targets.
 run: $(INSTALLED)-runtime  ## Start a secured three-node cluster on this machine (Ctrl-C stops it).
 	@$(BIN)/dkv local
 
-# Under PYTHONDONTWRITEBYTECODE, each process that a test starts would compile the source again.
-BYTECODE := $(BIN)/python -m compileall -q -x /test_ actors cli dkv tests
-
-test: $(INSTALLED)-test  ## Unit tests, simulated clusters, and smoke tests with real processes (4 minutes).
-	@$(BYTECODE)
+test: $(INSTALLED)-test  ## Unit tests, simulated clusters, and a smoke test with real nodes (a minute).
 	$(PYTEST) $(PARALLEL)
 
-test-as-macos: $(INSTALLED)-test  ## Like test, but on Linux with a simulation of what Python sees on macOS.
-	@$(BYTECODE)
-	$(BIN)/python -m tests.support.macos $(PARALLEL)
+# Tests with real processes get two workers on any machine. A file stays on one worker, because its
+# tests share clusters.
+ci: check test  ## All that must pass before a merge; .ci/run first installs its tools (15 minutes).
+	$(PYTEST) --suite ci -m 'not alone' $(PARALLEL) --ignore tests/system
+	$(PYTEST) --suite ci -m 'not alone' -n 2 --dist loadfile tests/system
+	$(PYTEST) --suite ci -m alone
 
-# Tests with real processes get two workers on any machine. The chaos tests and the flood over both
-# protocols use all cores by themselves. One fixture runs all conformance cases of a file, so a file
-# stays on one worker.
-DOUBLE_FLOOD := tests/system/isolation/test_etcd_floods.py::test_large_reads_over_both_protocols_harm_no_other_user
-define run-suite
-	@$(BYTECODE)
-	$(PYTEST) --suite $(1) $(PARALLEL) --ignore tests/system
-	$(PYTEST) --suite $(1) -n 2 --dist loadfile tests/system --ignore tests/system/chaos \
-		--deselect $(DOUBLE_FLOOD)
-	$(PYTEST) --suite $(1) tests/system/chaos $(DOUBLE_FLOOD)
-endef
+# `make PART-test` runs the nightly tests under PART_PATHS. The part with the longest matching path
+# owns a test, so each test is in exactly one part.
+PARALLEL_PARTS := simulation seeds mutants components
+SERIAL_PARTS := system floods chaos bindings etcd etcd-applications compose kubernetes
+PARTS := $(PARALLEL_PARTS) $(SERIAL_PARTS) order macos windows
+.PHONY: $(PARTS:%=%-test)
 
-test-system: $(INSTALLED)-dev  ## Real processes, attacks, fault injection and all mutants (25 minutes).
-	$(call run-suite,system)
+simulation_PATHS := tests/simulation
+seeds_PATHS := tests/simulation/random
+mutants_PATHS := tests/simulation/mutants
+components_PATHS := tests
+system_PATHS := tests/system
+floods_PATHS := $(addprefix tests/system/,isolation attacks network)
+chaos_PATHS := $(addprefix tests/system/,chaos guarantees)
+bindings_PATHS := $(addprefix tests/system/,bindings conformance)
+etcd_PATHS := tests/system/etcd
+etcd-applications_PATHS := tests/system/etcd/applications
+compose_PATHS := tests/system/compose
+kubernetes_PATHS := tests/system/kubernetes
 
-test-long: export DKV_LONG = 1
-test-long: export DKV_SEEDS ?= 20
-test-long: export PYTEST_TIMEOUT = 3600
-test-long: $(INSTALLED)-dev  ## Many more seeds, crash images, floods and kills, and the bindings (2 to 4 hours).
-	$(call run-suite,long)
-	$(BIN)/python -m tests.simulation.random --from 21 --seeds 200
-	$(BIN)/python -m tests.simulation.mutants --control 20
+ALL_PATHS := $(foreach part,$(PARALLEL_PARTS) $(SERIAL_PARTS),$($(part)_PATHS))
+NESTED_PATHS = $(filter $(addsuffix /%,$($*_PATHS)),$(ALL_PATHS))
+PART_OPTIONS = -k "$(TESTS)" --junitxml build/reports/$@.xml
+RUN_PART = $(PYTEST) --suite nightly --timeout 1200 $(PART_OPTIONS) $($*_PATHS) $(NESTED_PATHS:%=--ignore %)
+
+nightly:  ## All other tests, one part after another. `make PART-test` runs one part: TESTS=word.
+	@$(MAKE) --keep-going $(PARTS:%=%-test)
+
+nightly-parts:  ## List those parts, each of which takes at most 20 minutes.
+	@echo $(PARTS)
+
+$(PARALLEL_PARTS:%=%-test): %-test: $(INSTALLED)-dev
+	$(RUN_PART) $(PARALLEL)
+
+$(SERIAL_PARTS:%=%-test): %-test: $(INSTALLED)-dev
+	$(RUN_PART) -vv
+
+# With -v, pytest prints the seed of the order.
+order-test: $(INSTALLED)-test
+	$(PYTEST) $(PARALLEL) $(PART_OPTIONS) -v --random-order-bucket global
+
+macos-test: $(INSTALLED)-test
+	$(BIN)/python -m tests.support.macos $(PARALLEL) $(PART_OPTIONS)
+
+WINDOWS_PYTHON ?= 3.11
+WINDOWS := build/windows-$(WINDOWS_PYTHON)
+
+windows-test: $(INSTALLED)-test $(WINDOWS)/python
+	$(BIN)/python -u -m tests.support.processes.wine $(WINDOWS)/python $(PART_OPTIONS)
+
+$(WINDOWS)/python: tools/windows_python.sh pyproject.toml requirements/runtime.txt \
+		requirements/test.txt | $(INSTALLED)-release
+	@sh tools/windows_python.sh $(WINDOWS) $(WINDOWS_PYTHON) $(BIN)/uv
 
 mutants: $(INSTALLED)-dev  ## Search for a seed that detects each mutant: NAMES=… (long).
 	@nice $(BIN)/python -m tests.simulation.mutants $(NAMES)
@@ -102,9 +142,6 @@ compose-restore:  ## Restore that cluster from DKV_BACKUP_URL: TO_TIME=… TO_RE
 	@base=$$(sh compose/base.sh "$(BASE_IMAGE)") \
 		&& DKV_BASE_IMAGE=$$base sh compose/restore.sh $(COMPOSE)
 
-compose-test: $(INSTALLED)-dev  ## Test a separate compose cluster under faults (needs a Docker engine).
-	@BASE_IMAGE="$(BASE_IMAGE)" $(PYTEST) tests/system/compose -s -rs --timeout 1200
-
 compose-down:  ## Remove the containers of compose-up; VOLUMES=1 also deletes data and certificates, but no backups.
 	@cd compose && $(COMPOSE) down --remove-orphans $(if $(VOLUMES),--volumes)
 
@@ -113,24 +150,6 @@ kubernetes-yaml:  ## Render kubernetes/dkv.yaml from the chart, and copy the ale
 	@plain=$$(helm template dkv kubernetes/dkv --no-hooks) && printf '%s\n' \
 		'# A three-node dkv cluster; see docs/kubernetes.md. Generated by `make kubernetes-yaml`: do not edit.' \
 		"$$plain" >kubernetes/dkv.yaml
-
-kubernetes-test: $(INSTALLED)-dev  ## Test the chart on real Kubernetes under load (15 minutes): TESTS=word.
-	@test -n "$(KUBE_CLUSTER)" || sh tests/support/kubernetes/cluster.sh check
-	@$(PYTEST) tests/system/kubernetes -vv -s -rsf --tb short --timeout 1200 -k "$(TESTS)"
-
-etcd-test: $(INSTALLED)-dev  ## Test the etcd port with Kubernetes, Patroni, crashes and fuzzing (up to an hour): TESTS=word.
-	@$(PYTEST) --suite etcd tests/system/etcd -vv -s -rsf --tb short \
-		--timeout 1800 -k "$(TESTS)"
-
-WINDOWS_PYTHON ?= 3.11
-WINDOWS := build/windows-$(WINDOWS_PYTHON)
-
-windows-test: $(INSTALLED)-test $(WINDOWS)/python  ## Test the Windows client under Wine, against Linux nodes: TESTS=word.
-	@$(BIN)/python -u -m tests.support.processes.wine $(WINDOWS)/python -k "$(TESTS)"
-
-$(WINDOWS)/python: tools/windows_python.sh pyproject.toml requirements/runtime.txt \
-		requirements/test.txt | $(INSTALLED)-release
-	@sh tools/windows_python.sh $(WINDOWS) $(WINDOWS_PYTHON) $(BIN)/uv
 
 # Build from scratch: Sphinx only warns about pages that it rereads, and keeps deleted pages.
 SITE = rm -rf build/site && $(BIN)/sphinx-build --quiet --fail-on-warning --conf-dir docs/site . build/site
@@ -227,7 +246,7 @@ $(INSTALLED)-runtime: requirements/runtime.txt pyproject.toml | $(VENV)/bin/pip
 	@$(PIP_INSTALL) --requirement $(VENV)/required.txt --editable .
 	@$(PIP_INSTALL) --constraint $< --only-binary pyrage pyrage || \
 		echo "warning: backups cannot be encrypted until you run \`$(BIN)/pip install pyrage\`" >&2
-	@$(BYTECODE)
+	@$(BIN)/python -m compileall -q -j 0 actors cli dkv
 	@touch $@
 
 $(GROUPS:%=$(INSTALLED)-%): $(INSTALLED)-%: requirements/%.txt | $(INSTALLED)-runtime

@@ -1,18 +1,21 @@
 """Assigns tests to suites, and runs all tests without Linux capabilities.
 
-Plain `pytest` runs the quick suite, and `pytest --suite NAME` runs another one:
+Each test belongs to one suite, which `pytest --suite NAME` selects:
 
-    quick       tests without a marker, and `smoke` tests in tests/system  (make test)
-    system      `slow` tests, and the rest of tests/system                 (make test-system)
-    long        `long` tests, and `scalable` tests at full size            (make test-long)
-    etcd        `etcd_long` tests                                          (make etcd-test)
-    containers  tests that need Docker or Kubernetes                       (make compose-test, ...)
+    quick     tests without a marker, outside tests/system         (make test)
+    ci        tests marked `ci` or `alone`, and tests/system       (make ci, after the quick suite)
+    nightly   tests marked `nightly`, and those in containers      (make nightly)
 
-`pytest PATH` runs all tests under the path, but skips those of the long and etcd suites.
+Plain `pytest` runs the quick suite. `pytest PATH` runs all tests under the path, except the
+nightly ones.
 
 On Windows, plain `pytest` runs the tests in `_WINDOWS_PATHS`, and skips those marked `posix`.
 """
 
+import gc
+import os
+import signal
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -20,9 +23,9 @@ import pytest
 from dkv.host.platforms import IS_WINDOWS
 from dkv.host.resources import request_open_files
 from tests.support.privileges import drop_capabilities
-from tests.support.sizes import IS_LONG
 
 _SYSTEM = Path(__file__).parent / "system"
+_CONTAINER_PATHS = [_SYSTEM / "compose", _SYSTEM / "kubernetes"]
 _WINDOWS_PATHS = [
     Path(__file__).parent / path
     for path in (
@@ -43,7 +46,21 @@ _WINDOWS_PATHS = [
 ]
 
 
-def pytest_ignore_collect(collection_path: Path) -> bool | None:
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--suite",
+        choices=["quick", "ci", "nightly"],
+        help="run only this suite (default: quick, unless paths are given)",
+    )
+
+
+def pytest_configure() -> None:
+    gc.set_threshold(50_000)  # With the default, collections take a tenth of the tests' time.
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    if collection_path == _SYSTEM and _selected_suites(config) == {"quick"}:
+        return True  # Importing these tests takes seconds, and needs more packages.
     if IS_WINDOWS and not any(
         collection_path.is_relative_to(path) or path.is_relative_to(collection_path)
         for path in _WINDOWS_PATHS
@@ -52,45 +69,47 @@ def pytest_ignore_collect(collection_path: Path) -> bool | None:
     return None
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--suite",
-        choices=["quick", "system", "long", "etcd", "containers"],
-        help="run only this suite (default: quick, unless paths are given)",
-    )
-
-
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    suite = config.getoption("suite")
-    if suite is None and not config.getoption("file_or_dir") and not IS_WINDOWS:
-        suite = "quick"
-    if suite is not None:
-        config.hook.pytest_deselected(items=[item for item in items if suite not in _suites(item)])
-        items[:] = [item for item in items if suite in _suites(item)]
+    suites = _selected_suites(config)
+    selected, deselected = [], []
     for item in items:
+        (selected if _suite_of(item) in suites else deselected).append(item)
         if marker := item.get_closest_marker("posix"):
             # Require the reason on every platform, or its absence would show only on Windows.
             assert marker.args, f"{item.nodeid}: the posix marker needs a reason"
             reason = f"not on Windows: {marker.args[0]}"
             item.add_marker(pytest.mark.skipif(IS_WINDOWS, reason=reason))
-        if item.get_closest_marker("long") and not IS_LONG:
-            item.add_marker(pytest.mark.skip(reason="needs DKV_LONG=1, which make test-long sets"))
-        if item.get_closest_marker("etcd_long") and suite != "etcd":
-            item.add_marker(pytest.mark.skip(reason="needs --suite etcd, as in make etcd-test"))
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = selected
 
 
-def _suites(item: pytest.Item) -> set[str]:
-    """Return the names of the suites that include a test."""
+def pytest_collection_finish() -> None:
+    # Otherwise each full garbage collection would traverse all tests, and stall one of them.
+    gc.freeze()
+
+
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """Fail a nightly part that has skipped all its tests, for example because Docker is missing."""
+    reporter = session.config.pluginmanager.get_plugin("terminalreporter")
+    if reporter is None or session.config.getoption("suite") != "nightly":
+        return
+    if "skipped" in reporter.stats and "passed" not in reporter.stats:
+        session.exitstatus = pytest.ExitCode.TESTS_FAILED
+
+
+def _selected_suites(config: pytest.Config) -> set[str]:
+    if suite := config.getoption("suite"):
+        return {suite}
+    return {"quick", "ci"} if config.getoption("file_or_dir") or IS_WINDOWS else {"quick"}
+
+
+def _suite_of(item: pytest.Item) -> str:
     markers = {marker.name for marker in item.iter_markers()}
-    if item.path.parent in (_SYSTEM / "compose", _SYSTEM / "kubernetes") and "smoke" not in markers:
-        return {"containers"}
-    if "etcd_long" in markers:
-        return {"etcd"}
-    if "long" in markers:
-        return {"long"}
-    is_system_test = item.path.is_relative_to(_SYSTEM) and "smoke" not in markers
-    suite = "system" if is_system_test or "slow" in markers else "quick"
-    return {suite, "long"} if "scalable" in markers else {suite}
+    if "nightly" in markers or item.path.parent in _CONTAINER_PATHS:
+        return "nightly"
+    if markers & {"ci", "alone"} or item.path.is_relative_to(_SYSTEM):
+        return "ci"
+    return "quick"
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -101,3 +120,21 @@ def _without_capabilities() -> None:
 @pytest.fixture(scope="session", autouse=True)
 def _enough_open_files() -> None:
     request_open_files(4_096)
+
+
+@pytest.fixture(autouse=True)
+def _restore_process_state() -> Iterator[None]:
+    """Undo what `dkv` and `dkvctl` change when a test runs them in this process.
+
+    Later tests, and the programs that they start, would otherwise inherit it.
+    """
+    environment = dict(os.environ)
+    blocked_signals = None if IS_WINDOWS else signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    yield
+    for name in os.environ.keys() - environment.keys():
+        del os.environ[name]
+    os.environ.update(environment)
+    if blocked_signals is not None:
+        left_blocked = signal.pthread_sigmask(signal.SIG_SETMASK, blocked_signals)
+        # The thread that waits for these signals cannot be stopped.
+        assert left_blocked == blocked_signals, "run this command in a subprocess"

@@ -26,7 +26,7 @@ from dkv.etcd.dispatcher import CallMetadata, Exchange
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.transport.port import Port
 from dkv.limits import ETCD_MAX_REQUEST_BYTES
-from tests.support.etcd.cluster import EtcdCluster
+from tests.support.processes.cluster import Cluster
 
 _WORKLOAD = Workload("put", 32)
 _PUTS_PER_ROUND = 4_000
@@ -64,8 +64,8 @@ def _measure_cpu_ms_per_put(pid: int, port: int) -> float:
 
 def main() -> None:
     with ExitStack() as stack:
-        cluster = EtcdCluster(
-            cleanup.create_scratch_directory(stack), secure=True, options=["--etcd-open"]
+        cluster = Cluster(
+            cleanup.create_scratch_directory(stack), etcd="http", options=["--etcd-open"]
         )
         leader = stack.enter_context(cluster).serve().leader()
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
@@ -75,7 +75,9 @@ def main() -> None:
         rounds = []
         for number in range(1 + int(sys.argv[1] if sys.argv[1:] else 9)):
             framing = _measure_cpu_ms_per_put(stub.pid, listener.getsockname()[1])
-            total = _measure_cpu_ms_per_put(cluster.etcd_pid(leader), cluster.etcd_ports[leader])
+            total = _measure_cpu_ms_per_put(
+                cluster.etcd.pid(leader), cluster.nodes[leader].etcd_port
+            )
             if number:  # The first round is a warm-up.
                 rounds.append((total, framing, total - framing))
     for name, values in zip(

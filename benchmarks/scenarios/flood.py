@@ -34,7 +34,8 @@ _PAUSE_S = 0.02
 
 def flood(directory: Path, node: str, port: int, rate: float, seconds: float, reads: bool) -> None:
     """Send up to `rate` operations per second and print the count of each outcome as JSON."""
-    cluster_stub: Any = SimpleNamespace(directory=directory, client_ports={node: port})
+    nodes = {node: SimpleNamespace(client_port=port)}
+    cluster_stub: Any = SimpleNamespace(directory=directory, nodes=nodes)
     op = operation("get", key=b"f") if reads else operation("put", key=b"f", value=_VALUE)
     outcomes: dict[str, int] = {"sent": 0, "not sent": 0}
     with ProtocolClient(cluster_stub, node, "writer", options=[(zmq.SNDHWM, 1_000)]) as client:
@@ -63,7 +64,7 @@ def _count_responses(client: ProtocolClient, outcomes: dict[str, int]) -> None:
 def start_flood(
     cluster: Cluster, node: str, rate: float, seconds: float, reads: bool
 ) -> "subprocess.Popen[str]":
-    args = (cluster.directory, node, cluster.client_ports[node], rate, seconds, int(reads))
+    args = (cluster.directory, node, cluster.nodes[node].client_port, rate, seconds, int(reads))
     command = [sys.executable, "-m", "benchmarks.scenarios.flood", "--flood", *map(str, args)]
     return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
 

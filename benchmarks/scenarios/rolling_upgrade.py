@@ -1,125 +1,107 @@
-"""Test a rolling upgrade from an earlier commit to the working tree, under load.
+"""Test and time a rolling upgrade from an earlier commit to the working tree, under load.
 
     python -m benchmarks.scenarios.rolling_upgrade COMMIT
 
 The old version bootstraps the cluster, because default limits differ between versions. After each
 node is upgraded, leadership is transferred to every node in turn. Meanwhile a client of each
-version writes, holds locks and watches (see rolling_upgrade_load.py). No call may fail, every node
-must have every acknowledged write, and each watch must deliver every write once and in order.
+version runs the checked workload of the tests, with locks and watches. No call may fail, and every
+node must have every acknowledged write.
+
+Each step prints its duration and the longest gap between two writes. With HEAD as the commit, this
+measures a rolling restart. The commit must be release 0.5.0 or later.
 """
 
 import argparse
-import json
 import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from pathlib import Path
 
 from dkv.client import Client
 from dkv.release import CURRENT_RELEASE
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator
-from tests.support.processes.releases import ROOT, MixedVersionCluster, extract_commit
+from tests.support.processes.releases import ROOT, extract_commit, use_source
 from tests.support.waiting import wait_until
-
-# The number of keys that each activity of each client must write between two upgrade steps.
-KEYS_PER_STEP = {"write": 40, "hold": 20, "contend": 2}
-
-
-@contextmanager
-def running_load(cluster: Cluster, name: str, source: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """Run rolling_upgrade_load.py with the client library from the source tree `source`."""
-    options = cluster.client_options("writer") | {"timeout": cluster.wait_timeout_s}
-    command = [sys.executable, "-P", Path(__file__).with_name("rolling_upgrade_load.py"), name]
-    command += [",".join(cluster.endpoints()), json.dumps(options, default=str)]
-    environment = os.environ | {"PYTHONPATH": str(source)}
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen(command, env=environment, **pipes) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
+from tests.support.workload.checks import check_mutual_exclusion
+from tests.support.workload.process import PYTHON_ARGUMENTS, Settings, WorkloadProcess, workload_in
 
 
-def wait_for_progress(kv: Client) -> None:
-    steps = {
-        f"load/{name}/{kind}/": n for name in ("old", "new") for kind, n in KEYS_PER_STEP.items()
-    }
-    goals = {prefix: kv.count(prefix) + step for prefix, step in steps.items()}
-    for prefix, goal in goals.items():
-        wait_until(lambda prefix=prefix, goal=goal: kv.count(prefix) >= goal, f"keys in {prefix}")
+def checked_workload(
+    cluster: Cluster, name: str, source: Path
+) -> AbstractContextManager[WorkloadProcess]:
+    """Run the workload with the client library from the source tree `source`."""
+    process = subprocess.Popen(
+        [sys.executable, *PYTHON_ARGUMENTS],
+        env=os.environ | {"PYTHONPATH": f"{source}:{ROOT}"},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    )
+    client = cluster.client_options("writer") | {"endpoints": cluster.endpoints()}
+    settings = Settings(
+        [client, client], max_pause_s=0.01, watches=True, contends=True, own_lock=f"held-by-{name}"
+    )
+    return workload_in(process, settings)
 
 
-def upgrade(cluster: MixedVersionCluster, kv: Client) -> None:
+def upgrade(cluster: Cluster, kv: Client, old: WorkloadProcess, new: WorkloadProcess) -> None:
     operator = Operator(cluster)
-    wait_for_progress(kv)
     for name in cluster.names:
-        assert cluster.stop(name) == {name: 0}
-        wait_for_progress(kv)
-        cluster.old_nodes -= {name}
-        cluster.start(name)
-        cluster.wait_serving(name)
+        role = "leader" if name == cluster.leader() else "follower"
+        with new.step(f"{role} {name} stops"):
+            assert cluster.stop(name) == {name: 0}
+        old.wait_for_progress()
+        use_source(cluster, None, name)
+        with new.step(f"{name} starts"):
+            cluster.serve(name)
         for leader in cluster.names:
-            while cluster.leader() != leader:
-                operator.transfer(leader)
-            wait_for_progress(kv)
+            with new.step(f"{leader} takes the lead"):
+                while cluster.leader() != leader:
+                    operator.transfer(leader)
+            old.wait_for_progress()
         versions = {member: info["version"] for member, info in operator.members().items()}
         print(f"upgraded {name} and tested each node as leader; versions: {versions}", flush=True)
     wait_until(
         lambda: kv.execute("member_list")["level"] == CURRENT_RELEASE.level,
         "the feature level is raised",
     )
-    wait_for_progress(kv)
+    old.wait_for_progress()
+    new.wait_for_progress()
 
 
-def verify(cluster: Cluster, kv: Client, *loads: subprocess.Popen[bytes]) -> str:
-    """Stop the clients, check their reports against the nodes' data, and return a summary."""
-    for process in loads:
-        process.stdin.close()
-    reports = [json.loads(process.stdout.readline()) for process in loads]
-    writes = {key: revision for report in reports for key, revision in report["writes"].items()}
+def verify(cluster: Cluster, old: WorkloadProcess, new: WorkloadProcess) -> str:
+    """Make the checks that involve both workloads, which have finished, and return a summary."""
+    errors = old.report.errors + new.report.errors
+    assert not errors, errors
+    holds = old.report.holds + new.report.holds
+    check_mutual_exclusion(holds)
+    puts = old.report.acknowledged_puts | new.report.acknowledged_puts
     for name in cluster.names:
-        with cluster.client(name) as client:
-            assert {
-                item.value.decode(): item.key_revision for item in client.list("load/")
-            } == writes
-    kv.put("load/end", "")
-    expected_events = sorted(map(list, writes.items()), key=lambda write: write[1])
-    for process in loads:
-        assert json.loads(process.stdout.readline()) == expected_events, (
-            "watch events differ from the writes"
-        )
-    increments = sum("/contend/" in key for key in writes)
-    assert int(kv.get("counter").value) == increments, "the lock had two holders at once"
-    per_client = " and ".join(f"{len(r['writes'])} by client {r['version']}" for r in reports)
-    return (
-        f"{len(writes)} writes ({per_client}), none failed or lost; both watches delivered each "
-        f"once and in order; two locks held throughout, a third acquired {increments} times; "
-        f"longest put {max(report['max_latency_s'] for report in reports):.2f} s"
-    )
+        with cluster.client(name) as kv:
+            items = (item for item in kv.list("load/") if b"/once/" in item.key)
+            assert {item.key.decode(): item.text for item in items} == puts, f"{name} differs"
+    return f"{len(puts)} keys created, the lock acquired {len(holds)} times, and no call failed"
 
 
 def run(commit: str) -> None:
     with (
         tempfile.TemporaryDirectory() as directory,
-        MixedVersionCluster(Path(directory) / "nodes") as cluster,
+        Cluster(Path(directory) / "nodes") as cluster,
     ):
-        cluster.old_source = extract_commit(commit, Path(directory) / "earlier")
-        cluster.old_nodes = frozenset(cluster.names)
-        cluster.start()
-        cluster.wait_serving()
-        with cluster.client() as kv:
-            kv.put("counter", "0")
+        old_source = extract_commit(commit, Path(directory) / "earlier")
+        use_source(cluster, old_source)
+        cluster.serve()
+        with (
+            cluster.client() as kv,
+            checked_workload(cluster, "old", old_source) as old,
+            checked_workload(cluster, "new", ROOT) as new,
+        ):
             old_level = kv.execute("member_list")["level"]
-            with (
-                running_load(cluster, "old", cluster.old_source) as old,
-                running_load(cluster, "new", ROOT) as new,
-            ):
-                upgrade(cluster, kv)
-                summary = verify(cluster, kv, old, new)
+            upgrade(cluster, kv, old, new)
+        summary = verify(cluster, old, new)
         print(f"Upgraded from level {old_level} to {CURRENT_RELEASE.level}: {summary}.")
 
 

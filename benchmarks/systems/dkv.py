@@ -33,7 +33,7 @@ from dkv.client.grouping import MAX_GROUP_CALLS
 from dkv.errors import DkvError, RequestError
 from dkv.limits import SECOND
 from tests.support.processes.cluster import Cluster
-from tests.support.processes.releases import node_command_for
+from tests.support.processes.releases import use_source
 
 _FILL_CONCURRENCY = 256
 _CONNECT_TIMEOUT_US = 60 * SECOND
@@ -48,17 +48,6 @@ class Load(NamedTuple):
     value_bytes: int = VALUE_BYTES
 
 
-class SourceTreeCluster(Cluster):
-    """A cluster whose nodes run the code of the tree `source`."""
-
-    def __init__(self, directory: Path, source: Path, size: int) -> None:
-        super().__init__(directory, size)
-        self._source = source
-
-    def node_command(self, name: str) -> list[str]:
-        return node_command_for(self._source)
-
-
 class Dkv:
     """dkv over its native protocol. Implements `benchmarks.raw.System`."""
 
@@ -67,7 +56,8 @@ class Dkv:
     def __init__(self, directory: Path, *, source: Path = machine.ROOT, size: int = 3) -> None:
         self.directory = directory
         self._request_numbers = count()
-        self.cluster = SourceTreeCluster(directory, source, size)
+        self.cluster = Cluster(directory, size)
+        use_source(self.cluster, source)
 
     @staticmethod
     def missing_packages() -> list[str]:

@@ -25,7 +25,7 @@ from benchmarks.harness.workloads import (
 )
 from benchmarks.systems import h2load, http2, kubernetes
 from dkv.errors import DkvError
-from tests.support.etcd.cluster import EtcdCluster
+from tests.support.processes.cluster import Cluster
 from tests.support.processes.ports import free_ports
 
 _NODES = 3
@@ -173,8 +173,8 @@ class EtcdPort(Etcd):
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.cluster = EtcdCluster(directory, _NODES, secure=True, options=["--etcd-open"])
-        self._client_ports = list(self.cluster.etcd_ports.values())
+        self.cluster = Cluster(directory, _NODES, etcd="http", options=["--etcd-open"])
+        self._client_ports = [node.etcd_port for node in self.cluster.nodes.values()]
 
     @staticmethod
     def missing_packages() -> list[str]:
@@ -187,7 +187,7 @@ class EtcdPort(Etcd):
     @property
     def pids(self) -> list[int]:
         nodes = self.cluster.processes
-        return [*(node.pid for node in nodes.values()), *map(self.cluster.etcd_pid, nodes)]
+        return [*(node.pid for node in nodes.values()), *map(self.cluster.etcd.pid, nodes)]
 
     def version(self) -> str:
         return machine.commit()

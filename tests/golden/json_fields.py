@@ -7,17 +7,20 @@ The list is compared with a checked-in (golden) file, to detect incompatible cha
 
 import json
 import os
-import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import chdir, contextmanager
 from itertools import islice
 from pathlib import Path
 from threading import Event, Thread
 from typing import Any
+from unittest.mock import patch
+
+from click.testing import CliRunner
 
 from dkv.client import Do
+from dkv_cli.ctl.main import cli
 from tests.support.processes.cluster import Cluster
 
 TYPE_NAMES = {str: "string", bytes: "binary", bool: "boolean", int: "number", float: "number"}
@@ -181,9 +184,11 @@ def _build_environment(cluster: Cluster) -> dict[str, str]:
 
 
 def _run_dkvctl(directory: Path, environment: dict[str, str], command: str) -> str:
-    return _run(
-        directory, environment, [sys.executable, "-m", "dkv_cli.ctl.main", *shlex.split(command)]
-    )
+    """Run a command in this process, because starting Python takes longer than most commands."""
+    with chdir(directory), patch.dict(os.environ, environment, clear=True):
+        result = CliRunner().invoke(cli, command, catch_exceptions=False)
+    assert result.exit_code == 0, f"{command}: {result.stderr}"
+    return result.stdout
 
 
 def _run(directory: Path, environment: dict[str, str], command: list[str]) -> str:

@@ -31,6 +31,6 @@ def test_public_api_matches_golden_file(name: str) -> None:
     assert_matches_golden(name, filter_stable(GENERATORS[name]()))
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_json_output_keeps_its_fields(tmp_path: Path) -> None:
     assert_matches_golden("json_fields", filter_stable(describe_json_fields(tmp_path)))

@@ -27,6 +27,7 @@ from dkv.raft.core import Raft, RecoveredState
 from dkv.raft.log_writer import WriteRequest
 from dkv.raft.roles import Leader
 from dkv.raft.settings import RaftSettings
+from dkv.release import CURRENT_RELEASE
 
 # Each peer has a name, the id of its data directory (disk id) and the id of its run (boot id).
 N1 = Peer("n1", 11, 101)
@@ -35,7 +36,13 @@ N3 = Peer("n3", 13, 103)
 MEMBERS = (("n1", 11), ("n2", 12), ("n3", 13))
 # Stands in for the checksum of the entry that holds the initial configuration.
 BOOTSTRAP_CHECKSUM = bytes(7) + b"f"
-CONFIG = Configuration(tuple(MemberRecord(*member) for member in MEMBERS), 1, BOOTSTRAP_CHECKSUM, 1)
+CONFIG = Configuration(
+    tuple(MemberRecord(*member) for member in MEMBERS),
+    1,
+    BOOTSTRAP_CHECKSUM,
+    1,
+    feature_level=CURRENT_RELEASE.level,
+)
 
 
 def build_log(*terms: int) -> list[Entry]:

@@ -1,53 +1,56 @@
-"""Random seeds as test parameters.
+"""Random seeds as test parameters, divided among the suites.
 
-The seeds are fixed, unless an environment variable overrides them:
+To run only one seed, for example to reproduce a failure:
 
-    DKV_SEED=71 pytest ...      Run only seed 71, for example to reproduce a failure.
-    DKV_SEEDS=500 pytest ...    Run seeds 1 to 500, in tests that use `seeds`.
+    DKV_SEED=71 pytest ...
 """
 
 import os
+from random import SystemRandom
 from typing import Any
 
 import pytest
 
+_REQUESTED_SEED = int(os.environ.get("DKV_SEED") or 0)
 
-def seeds(count: int) -> list[Any]:
-    """Return the seeds 1 to `count`, for `pytest.mark.parametrize`.
 
-    `make test` runs seed 1, and `make test-system` runs the rest. `make test-long` sets DKV_SEEDS
-    and runs the seeds above `count`.
+def seeds(ci: int, nightly: int = 20) -> list[Any]:
+    """Return fixed seeds, one per test case. `make test` runs seed 1.
+
+    Args:
+        ci: The last seed that `make ci` runs.
+        nightly: The last seed that `make nightly` runs.
     """
-    if "DKV_SEED" in os.environ:
-        return [int(os.environ["DKV_SEED"])]
-    extra_seeds = range(2, int(os.environ.get("DKV_SEEDS", count)) + 1)
-    slow = pytest.mark.slow
-    # `make test-long` selects the tests with this marker.
-    scalable = pytest.mark.scalable
+    if _REQUESTED_SEED:
+        return [_REQUESTED_SEED]
     return [
         1,
-        *(pytest.param(seed, marks=slow if seed <= count else scalable) for seed in extra_seeds),
+        *(pytest.param(seed, marks=pytest.mark.ci) for seed in range(2, ci + 1)),
+        *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(ci + 1, nightly + 1)),
     ]
 
 
-def seed_ranges(quick: int, slow: int, long: int) -> list[Any]:
-    """Return three consecutive ranges of seeds, for `pytest.mark.parametrize`.
-
-    If DKV_SEED is set, the result is a single range that contains only that seed.
+def seed_ranges(quick: int, ci: int, nightly: int) -> list[Any]:
+    """Return one range of seeds per suite. The test must print the seed that fails.
 
     Args:
         quick: The last seed that `make test` runs. The first is 1.
-        slow: The last seed that `make test-system` runs.
-        long: The last seed that `make test-long` runs.
+        ci: The last seed that `make ci` runs.
+        nightly: The number of fresh seeds that `make nightly` runs.
     """
-    if "DKV_SEED" in os.environ:
-        seed = int(os.environ["DKV_SEED"])
-        return [pytest.param(range(seed, seed + 1), id=str(seed))]
+    if _REQUESTED_SEED:
+        return [pytest.param(fresh_seeds(1), id=str(_REQUESTED_SEED))]
     return [
-        pytest.param(range(first, last + 1), id=f"{first} to {last}", marks=marks)
-        for first, last, marks in (
-            (1, quick, ()),
-            (quick + 1, slow, pytest.mark.slow),
-            (slow + 1, long, pytest.mark.long),
-        )
+        pytest.param(range(1, quick + 1), id=f"1 to {quick}"),
+        pytest.param(range(quick + 1, ci + 1), id=f"{quick + 1} to {ci}", marks=pytest.mark.ci),
+        # Parallel workers draw different seeds, but must agree on the id.
+        pytest.param(fresh_seeds(nightly), id="fresh", marks=pytest.mark.nightly),
     ]
+
+
+def fresh_seeds(count: int) -> range:
+    """Return consecutive seeds that differ in every run, or only the one in DKV_SEED."""
+    if _REQUESTED_SEED:
+        return range(_REQUESTED_SEED, _REQUESTED_SEED + 1)
+    first = SystemRandom().randrange(1, 10**9)
+    return range(first, first + count)

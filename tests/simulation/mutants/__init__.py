@@ -5,8 +5,8 @@ fragment of a function's source, compiles the result, and temporarily swaps it i
 no longer exists, applying the mutant raises `StaleEditError`.
 
 `catalogue` lists the mutants, and `tests.support.simulator.fault_profiles` defines the faults that
-expose them. `make mutants` searches for a seed that detects each mutant, and records it with the
-expected failure in detections.json. test_mutants.py replays the recorded seeds.
+expose them. `runner` searches for a seed that detects a mutant, starting at the one that
+`make mutants` has recorded in seeds.json.
 """
 
 import inspect
@@ -21,7 +21,7 @@ from tests.simulation.mutants.matching import replace_fragment
 from tests.support.simulator.randomized.focus import Focus
 from tests.support.simulator.scripting.generator import Profile
 
-MAX_SEEDS = 2_000
+Simulation = Profile | Focus | Callable[[int], object]
 
 
 class StaleEditError(Exception):
@@ -51,7 +51,7 @@ class Mutant(NamedTuple):
 
     name: str
     description: str
-    profile: Profile | Focus | Callable[[int], object]
+    profile: Simulation
     edits: tuple[Edit, ...]
 
 

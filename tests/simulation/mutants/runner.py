@@ -1,87 +1,79 @@
-"""Runs one seed with or without a mutant, and reports which check fails.
-
-A mutant is a deliberate bug, made of edits to the source, that a simulation must detect. Its
-profile selects the workload and faults of that simulation. A `Focus` is a profile that runs client
-applications instead of a generated script.
-"""
+"""Searches for a seed that fails with a mutant, and passes without it."""
 
 import re
-import traceback
-from collections.abc import Callable
 from typing import NamedTuple
 
-from tests.simulation.mutants import Mutant, apply_mutant
+from dkv.errors import DkvError
+from tests.simulation.mutants import Mutant, Simulation, StaleEditError, apply_mutant
 from tests.support.simulator.randomized.focus import Focus
-from tests.support.simulator.randomized.plan import generate_plan
 from tests.support.simulator.randomized.runner import SeedRun
 from tests.support.simulator.scripting.generator import ScheduleGenerator
 from tests.support.simulator.scripting.schedule import replay
 
+MAX_SEEDS = 2_000
+# Matched against text, because a node or a check may quote such an error instead of raising it.
 _STALE_EDIT_ERRORS = re.compile(r"\b(Type|Name|Attribute|UnboundLocal|Import)Error\b")
 
 
-class Failure(NamedTuple):
-    """How a simulation failed.
+class SurvivedError(Exception):
+    """No seed has detected a mutant."""
 
-    Attributes:
-        reason: The exception's type and the function that raised it, such as
-            "AssertionError in SeedRun._report". Helpers that set pytest's `__tracebackhide__` are
-            skipped, so that the reason names the check that called them.
-        message: The types and texts of the exception and its causes.
-    """
 
-    reason: str
+class FalseAlarmError(Exception):
+    """A seed fails even without the mutant, because of a bug in dkv or in the simulation."""
+
+
+class Detection(NamedTuple):
+    """A seed that detects a mutant, and the message of the resulting failure."""
+
+    seed: int
     message: str
 
-    @property
-    def is_stale_edit(self) -> bool:
-        """Whether this looks like an error caused by an outdated edit, which proves nothing."""
-        return _STALE_EDIT_ERRORS.search(self.message) is not None
 
-    def matches(self, expected_reason: str | None) -> bool:
-        """Return whether this detects a mutant. None accepts any reason but a stale edit."""
-        return not self.is_stale_edit and expected_reason in (None, self.reason)
+def detect(mutant: Mutant, first_seed: int, max_seeds: int = MAX_SEEDS) -> Detection:
+    """Try consecutive seeds until one detects the mutant.
 
+    Only a failed assertion or one of dkv's own errors counts. Any other exception shows that the
+    mutant can crash, but not that a check would notice its bug.
 
-def run_mutant(mutant: Mutant, seed: int) -> Failure | None:
-    """Return the failure that the mutant causes with this seed, or None if there is none."""
+    Raises:
+        StaleEditError: The mutant no longer fits the code.
+        SurvivedError: None of the seeds detects the mutant.
+        FalseAlarmError: The detecting seed also fails without the mutant.
+    """
     with apply_mutant(mutant):
-        return run_profile(mutant, seed)
-
-
-def run_mutant_wide(mutant: Mutant, seed: int) -> Failure | None:
-    """Like `run_mutant`, but use the general randomized simulation instead of the profile."""
-    with apply_mutant(mutant):
-        return _capture_failure(lambda: SeedRun(generate_plan(seed)).run())
-
-
-def run_profile(mutant: Mutant, seed: int) -> Failure | None:
-    """Run the mutant's profile without applying its edits, and return the failure, if any."""
-    profile = mutant.profile
-    if callable(profile):
-        return _capture_failure(lambda: profile(seed))
-    if isinstance(profile, Focus):
-        return _capture_failure(lambda: SeedRun(profile.plan(seed)).run())
-    return _capture_failure(lambda: replay(ScheduleGenerator(profile, seed).schedule()))
-
-
-def _capture_failure(simulate: Callable[[], object]) -> Failure | None:
+        detection = _search(mutant.profile, range(first_seed, first_seed + max_seeds))
     try:
-        simulate()
+        simulate(mutant.profile, detection.seed)
     except Exception as error:
-        return Failure(f"{type(error).__name__} in {_raising_function(error)}", _describe(error))
-    return None
+        message = f"seed {detection.seed} also fails without the mutant: {_describe(error)}"
+        raise FalseAlarmError(message) from error
+    return detection
 
 
-def _raising_function(error: Exception) -> str:
-    names = [
-        frame.f_code.co_qualname
-        for frame, _line in traceback.walk_tb(error.__traceback__)
-        if frame.f_globals.get("__name__", "").startswith(("dkv", "tests."))
-        and "__tracebackhide__" not in frame.f_code.co_varnames
-    ]
-    # Whether a comprehension has a frame of its own depends on the version of Python.
-    return names[-1].partition(".<locals>")[0]
+def simulate(profile: Simulation, seed: int) -> None:
+    """Run one seed of a simulation, which raises an exception if a check fails."""
+    if callable(profile):
+        profile(seed)
+    elif isinstance(profile, Focus):
+        SeedRun(profile.plan(seed)).run()
+    else:
+        replay(ScheduleGenerator(profile, seed).schedule())
+
+
+def _search(profile: Simulation, seeds: range) -> Detection:
+    last_crash = None
+    for seed in seeds:
+        try:
+            simulate(profile, seed)
+        except Exception as error:
+            message = _describe(error)
+            if _STALE_EDIT_ERRORS.search(message):
+                raise StaleEditError(f"seed {seed}: {message}") from error
+            if isinstance(error, AssertionError | DkvError):
+                return Detection(seed, message)
+            last_crash = error
+    raise SurvivedError(f"no check fails with seeds {seeds[0]} to {seeds[-1]}") from last_crash
 
 
 def _describe(error: BaseException) -> str:

@@ -31,7 +31,7 @@ def stale_edits(mutant: Mutant) -> list[str]:
 
 
 @cache
-def project_identifiers() -> frozenset[str]:
+def _project_identifiers() -> frozenset[str]:
     """Return all words in the imported modules of dkv and its tests, except the mutants."""
     words: set[str] = set()
     for name, module in list(sys.modules.items()):
@@ -48,7 +48,7 @@ def _undefined_names(code: CodeType, defined: set[str]) -> Iterator[str]:
             yield name
         # The type of the object is unknown here, so only attributes that exist nowhere are found.
         is_attribute = instruction.opname in ("LOAD_ATTR", "LOAD_METHOD", "STORE_ATTR")
-        if is_attribute and name not in project_identifiers():
+        if is_attribute and name not in _project_identifiers():
             yield name
     for constant in code.co_consts:
         if isinstance(constant, CodeType):

@@ -19,6 +19,8 @@ from tests.support.simulator.scripting.schedule import Schedule, Step, as_script
 from tests.support.simulator.scripting.seeds import explain_seed, format_seed_script
 from tests.support.simulator.scripting.shrink import normalize_failure, shrink
 
+pytestmark = pytest.mark.nightly
+
 
 def test_shrinking_keeps_exactly_the_steps_that_fail() -> None:
     attempts = []

@@ -8,9 +8,11 @@ from tests.simulation.permissions.workload import find_coverage_gaps, run_worklo
 from tests.support.seeds import seed_ranges
 
 
-# The numbers are the last random seeds of the quick, slow and long test suites.
-@pytest.mark.parametrize("seeds", seed_ranges(3, 20, 300))
+@pytest.mark.parametrize("seeds", seed_ranges(quick=1, ci=20, nightly=300))
 def test_responses_match_permission_model(seeds: range) -> None:
-    counts = sum(map(run_workload, seeds), Counter[str]())
+    counts = Counter[str]()
+    for seed in seeds:
+        print(f"DKV_SEED={seed}")
+        counts += run_workload(seed)
     assert counts["put ok"]
     assert len(seeds) < 10 or not find_coverage_gaps(counts)

@@ -122,7 +122,8 @@ def check_no_leak(seed: int) -> None:
 
 
 # The numbers are the last random seeds of the quick, slow and long test suites.
-@pytest.mark.parametrize("seeds", seed_ranges(2, 10, 200))
+@pytest.mark.parametrize("seeds", seed_ranges(quick=1, ci=10, nightly=200))
 def test_hidden_keys_do_not_affect_responses(seeds: range) -> None:
     for seed in seeds:
+        print(f"DKV_SEED={seed}")
         check_no_leak(seed)

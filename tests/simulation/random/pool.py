@@ -24,6 +24,7 @@ def run_one(seed: int, run: Callable[[int], Report] = run_seed) -> Report | Fail
         return Failure(seed, traceback.format_exc(limit=-3))
     finally:
         gc.collect(0 if seed % 100 else 2)  # Nearly all garbage is in the youngest generation.
+        gc.enable()
 
 
 def run_all(seeds: Iterable[int], processes: int) -> Iterator[Report | Failure]:

@@ -21,24 +21,28 @@ from tests.support.simulator.randomized.runner import run_seed
 from tests.support.simulator.world import World
 from tests.support.stores import SimDisk
 
-REPORT = run_seed(3, traced=True)
+pytestmark = pytest.mark.ci
 
 
-def test_a_seed_has_enough_operations_and_faults() -> None:
-    assert REPORT.seconds >= 30
-    assert REPORT.operations >= 300
-    assert sum(REPORT.faults.values()) >= 5
-    assert all(REPORT.checked[name] for name in ("transactions", "events", "renewals", "locks"))
+@pytest.fixture(scope="module")
+def report() -> Report:
+    return run_seed(3, traced=True)
 
 
-def test_the_same_seed_gives_the_same_run() -> None:
-    assert run_seed(3) == REPORT._replace(trace="")
-    assert run_seed(1, traced=True).trace != REPORT.trace
+def test_a_seed_has_enough_operations_and_faults(report: Report) -> None:
+    assert report.seconds >= 30
+    assert report.operations >= 300
+    assert sum(report.faults.values()) >= 5
+    assert all(report.checked[name] for name in ("transactions", "events", "renewals", "locks"))
+
+
+def test_the_same_seed_gives_the_same_run(report: Report) -> None:
+    assert run_seed(3) == report._replace(trace="")
+    assert run_seed(1, traced=True).trace != report.trace
 
 
 @pytest.mark.parametrize("hash_seed", ["1", "2"])
-@pytest.mark.slow
-def test_the_trace_does_not_depend_on_hash_seeds(hash_seed: str) -> None:
+def test_the_trace_does_not_depend_on_hash_seeds(report: Report, hash_seed: str) -> None:
     """The order of sets depends on how an interpreter hashes strings, which no seed controls."""
     process = subprocess.run(
         [
@@ -52,13 +56,12 @@ def test_the_trace_does_not_depend_on_hash_seeds(hash_seed: str) -> None:
         check=True,
         text=True,
     )
-    assert process.stdout.strip() == REPORT.trace
+    assert process.stdout.strip() == report.trace
 
 
-@pytest.mark.slow
-def test_a_plan_can_run_with_fewer_steps() -> None:
+def test_a_plan_can_run_with_fewer_steps(report: Report) -> None:
     steps = generate_plan(3).steps[:4]
-    assert run_seed(3, steps, traced=True).trace != REPORT.trace
+    assert run_seed(3, steps, traced=True).trace != report.trace
 
 
 def test_seeds_generate_varied_fault_mixes() -> None:
@@ -75,26 +78,26 @@ def test_seeds_generate_varied_fault_mixes() -> None:
 CHECKED = dict.fromkeys(MUST_BE_CHECKED, 1)
 
 
-def _create_totals(checked: dict[str, int] = CHECKED, **counts: int) -> Totals:
+def _create_totals(report: Report, checked: dict[str, int] = CHECKED, **counts: int) -> Totals:
     totals = Totals()
     for _ in range(200):
-        totals.add(REPORT._replace(checked=checked, **{**dict.fromkeys(MUST_OCCUR, 0), **counts}))
+        totals.add(report._replace(checked=checked, **{**dict.fromkeys(MUST_OCCUR, 0), **counts}))
     return totals
 
 
-def test_a_run_reports_events_that_were_too_rare() -> None:
+def test_a_run_reports_events_that_were_too_rare(report: Report) -> None:
     counts = {**dict.fromkeys(MUST_OCCUR, 1), "fatal_exits": 0}
-    assert _create_totals(**counts).missing() == ["fatal_exits"]
-    totals = _create_totals(**counts)
-    totals.add(REPORT._replace(fatal_exits=1))
+    assert _create_totals(report, **counts).missing() == ["fatal_exits"]
+    totals = _create_totals(report, **counts)
+    totals.add(report._replace(fatal_exits=1))
     assert totals.missing() == ["fatal_exits"]  # One seed of 201 is below the required 1%.
-    assert _create_totals(**dict.fromkeys(MUST_OCCUR, 1)).missing() == []
+    assert _create_totals(report, **dict.fromkeys(MUST_OCCUR, 1)).missing() == []
 
 
-def test_low_oracle_coverage_is_reported() -> None:
-    totals = _create_totals(**dict.fromkeys(MUST_OCCUR, 1))
+def test_low_oracle_coverage_is_reported(report: Report) -> None:
+    totals = _create_totals(report, **dict.fromkeys(MUST_OCCUR, 1))
     for _ in range(50):
-        totals.add(REPORT._replace(checked=CHECKED | {"locks": 0}))
+        totals.add(report._replace(checked=CHECKED | {"locks": 0}))
     assert totals.missing() == ["locks"]
 
 

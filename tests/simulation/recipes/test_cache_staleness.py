@@ -12,7 +12,6 @@ from tests.support.simulator.world import World
 _NAMES = ["n1", "n2", "n3"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", [World.pause, World.partition])
 @pytest.mark.parametrize("victim", _NAMES)
 def test_is_stale_or_current_when_a_node_falls_silent(

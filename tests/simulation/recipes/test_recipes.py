@@ -13,13 +13,13 @@ from tests.support.seeds import seeds
 pytestmark = pytest.mark.parametrize("workload", WORKLOADS)
 
 
-@pytest.mark.parametrize("seed", seeds(3))
+@pytest.mark.parametrize("seed", seeds(1))
 @pytest.mark.parametrize(
     "fault",
     [
         kill_clients,
-        pytest.param(kill_leaders, marks=pytest.mark.slow),
-        pytest.param(pause_clients, marks=pytest.mark.slow),
+        pytest.param(kill_leaders, marks=pytest.mark.ci),
+        pytest.param(pause_clients, marks=pytest.mark.ci),
     ],
 )
 def test_random_faults(
@@ -28,12 +28,12 @@ def test_random_faults(
     fault(workload, seed)
 
 
-@pytest.mark.slow
-def test_cancellation_at_every_point(workload: type[Workload]) -> None:
-    # The mutation tests run seed 1.
-    cancel_clients(workload, seed=2)
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", seeds(1))
+def test_cancellation_at_every_point(workload: type[Workload], seed: int) -> None:
+    cancel_clients(workload, seed)
 
 
-@pytest.mark.long
+@pytest.mark.nightly
 def test_cancellation_at_every_pair_of_points(workload: type[Workload]) -> None:
     cancel_clients_twice(workload, seed=1)

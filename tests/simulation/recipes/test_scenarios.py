@@ -22,7 +22,7 @@ def _world_with_client() -> Iterator[tuple[World, ClientProcess]]:
         yield world, anna
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_registration_starts_despite_a_pause_at_any_time() -> None:
     for delay_us in count(0, MS // 2):
         with _world_with_client() as (world, anna):

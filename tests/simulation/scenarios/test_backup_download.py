@@ -25,6 +25,7 @@ from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
 from dkv_actors.state_machine.compactor import BACKUP_TIMEOUT_US
 from tests.simulation.scenarios.backups import restore_node, take_backup
 from tests.support.requests import txn
+from tests.support.seeds import seeds
 from tests.support.simulator.plans import update_plan
 from tests.support.simulator.world import World
 
@@ -141,7 +142,8 @@ def base_and_changes_equal_the_store(seed: int) -> None:
             assert (outcome.item.value if outcome.result else None) == value
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", seeds(4))
 def test_base_and_changes_equal_the_store_under_faults(seed: int) -> None:
     base_and_changes_equal_the_store(seed)
 

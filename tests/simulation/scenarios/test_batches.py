@@ -7,6 +7,7 @@ its `peer_filter` returns False.
 from typing import Any, NamedTuple
 
 import msgspec
+import pytest
 
 from dkv.limits import FRAME_MARGIN_BYTES, KIB, MIB, MS, SECOND
 from dkv.messages.codec import max_peer_frame_bytes
@@ -30,6 +31,7 @@ def batch_sizes(world: World, name: str) -> list[BatchSize]:
     return batches
 
 
+@pytest.mark.ci
 def test_large_burst_is_split_into_entries_that_fit_in_frames() -> None:
     world = World(seed=1)
     leader = world.serve()

@@ -57,6 +57,7 @@ def _cancel_repeatedly(task: "asyncio.Future[None]") -> None:
         task.get_loop().call_soon(_cancel_repeatedly, task)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "action", [_hold_lock, _lead_election, _wait_for_lock, _hold_lease, _revoke, _close]
 )

@@ -142,6 +142,7 @@ def test_leader_compacts_automatically_by_retention_policy() -> None:
     assert count_versions(world, leader) < 50 + 2 * len(KEYS)
 
 
+@pytest.mark.ci
 def test_auto_compaction_keeps_history_younger_than_retention_age() -> None:
     world = create_world(RetentionPolicy(keep_revisions=10, keep_age_ms=60_000), seed=4)
     leader = world.serve()
@@ -166,6 +167,7 @@ def put_large_value(world: World, node: str, number: int) -> Any:
     return world.put(node, b"big%d" % number, bytes(2_000))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(2))
 @pytest.mark.parametrize("endpoint", ["leader", "follower"])
 def test_puts_over_quota_are_rejected_until_space_is_freed(endpoint: str, seed: int) -> None:

@@ -59,6 +59,7 @@ async def read_without_quorum(kv: AsyncClient) -> None:
         await asyncio.sleep(0.5)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("work", [watch, hold_lease, listen, write, read_without_quorum])
 def test_lost_quorum_and_recovery_are_each_reported_once(
     world: World,
@@ -84,6 +85,7 @@ def test_lost_quorum_and_recovery_are_each_reported_once(
     assert "secret" not in caplog.text
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("fault", [World.crash, World.pause])
 def test_failover_is_logged_but_is_no_outage(
     world: World,
@@ -101,6 +103,7 @@ def test_failover_is_logged_but_is_no_outage(
     assert "retrying put" in caplog.text
 
 
+@pytest.mark.ci
 def test_long_outage_names_the_lost_lock_and_logs_once_a_minute(
     world: World, app: ClientProcess, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -71,6 +71,7 @@ def test_corrupt_disk_is_rejected_at_start(corruption: str, seed: int) -> None:
     assert world.put(other, b"more", b"").ok
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(3))
 @pytest.mark.parametrize("corruption", sorted(CORRUPTIONS))
 def test_running_node_never_serves_corrupt_data(corruption: str, seed: int) -> None:
@@ -90,6 +91,7 @@ def test_running_node_never_serves_corrupt_data(corruption: str, seed: int) -> N
     assert world.put(other, b"and more", b"").ok
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("file", [LOG, STATE, WATERMARK])
 @pytest.mark.parametrize("is_data_written", [False, True])
 def test_node_exits_on_fsync_failure_and_can_restart(file: str, is_data_written: bool) -> None:

@@ -76,6 +76,7 @@ def test_scenario_covers_every_kind_of_disk_operation() -> None:
     assert STEPS[commit_step + 1] == "watermark.write"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("step", range(len(STEPS)), ids=lambda i: f"{i}-{STEPS[i]}")
 def test_power_loss_at_any_step_loses_no_data(step: int, after: bool) -> None:

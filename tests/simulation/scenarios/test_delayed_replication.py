@@ -74,6 +74,7 @@ def start_idle_cluster(seed: int) -> tuple[World, str, str, str]:
     return world, leader, follower, other
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("op", ["put", "get"])
 def test_request_at_leader_contacts_only_one_follower(op: str) -> None:
     world, leader, *followers = start_idle_cluster(11)
@@ -147,6 +148,7 @@ def batches_stay_short_at_level_3(seed: int) -> None:
     assert max(measure_apply_intervals(world, leader)) < world.timing.append_delay_us + 4 * MS
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "scenario", [followers_apply_steady_writes_in_batches, batches_stay_short_at_level_3]
 )
@@ -164,6 +166,7 @@ def test_follower_with_clients_is_not_delayed(op: str) -> None:
         assert measure_latency(world, follower, op) < 4 * MS
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("op", ["put", "get"])
 @pytest.mark.parametrize("crash_index", [0, 1])
 def test_follower_crash_delays_only_one_request(op: str, crash_index: int) -> None:
@@ -176,6 +179,7 @@ def test_follower_crash_delays_only_one_request(op: str, crash_index: int) -> No
     assert latencies_us[-2] < 3 * MS
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("op", ["put", "get"])
 def test_leader_switches_to_faster_follower_within_a_heartbeat(op: str) -> None:
     """The slower follower still responds within the append delay, so it never times out."""
@@ -232,6 +236,7 @@ def test_single_node_commits_without_delay() -> None:
     assert measure_max_put_latency(world, "n1") <= 2 * MS
 
 
+@pytest.mark.ci
 def test_read_index_heartbeats_do_not_wake_follower_gateway() -> None:
     """The client-facing actor gets `LeaderAlive` regularly, but at most twice per heartbeat."""
     world = World(seed=7)

@@ -12,6 +12,7 @@ components) are dropped if `message_filter` returns False.
 
 from typing import Any
 
+import pytest
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 
@@ -88,6 +89,7 @@ def force_collisions(world: World) -> None:
     world.message_filter = should_deliver
 
 
+@pytest.mark.ci
 def test_digest_collision_neither_crashes_node_nor_changes_state() -> None:
     # Only operations below feature level 3 (dkv 0.4's cluster version) can have a short digest.
     old_types = [kind for kind in OPERATIONS.values() if kind.level < FEATURE_LEVEL_3]

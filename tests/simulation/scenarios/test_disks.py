@@ -23,6 +23,7 @@ def fail_next(world: World, name: str, kind: str) -> None:
     world.nodes[name].disk.injector.fail_next = kind
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", ["state.add", "state.commit", "log.replace", "log.commit"])
 @pytest.mark.parametrize("victim", ["the leader", "a follower"])
 def test_failed_disk_write_exits_node_without_data_loss(kind: str, victim: str) -> None:
@@ -207,6 +208,7 @@ def test_leader_stalled_in_fsync_serves_no_stale_read(seed: int) -> None:
     world.run_until(world.is_serving)
 
 
+@pytest.mark.ci
 def test_repeated_disk_stalls_block_event_loop_only_once() -> None:
     world, leader, _other = start_with_fast_disks(1)
     for earlier_stalls in range(3):

@@ -53,7 +53,7 @@ def test_killed_leader_is_replaced_in_one_term(seed: int) -> None:
     world.kill(leader)
     world.run_until(world.is_serving, FAILOVER_US)
     assert {world.nodes[name].raft.term for name in followers} == {term + 1}
-    assert f"leader {leader} disconnected" in election_log(world)
+    assert f"starting an election, because leader {leader} disconnected" in election_log(world)
 
 
 @pytest.mark.parametrize("seed", seeds(5))

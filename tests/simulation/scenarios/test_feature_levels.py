@@ -51,7 +51,8 @@ def start_upgraded_cluster(seed: int) -> tuple[World, str]:
     return world, leader
 
 
-@pytest.mark.parametrize("seed", seeds(6))
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", seeds(3))
 def test_level_stays_until_last_old_node_is_replaced(seed: int) -> None:
     world = create_world(seed, n1=NEXT, n2=NEXT, n3=CURRENT_RELEASE)
     leader = world.serve()

@@ -21,6 +21,7 @@ from dkv.monitoring.member_probe import poll_member_list
 from tests.support.simulator.world import World
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("age_ms", [5, 90, 600, 1_500])
 @pytest.mark.parametrize("leader_dies", ["never", "before", "meanwhile"])
 def test_only_running_members_are_reported_alive(leader_dies: str, age_ms: int) -> None:
@@ -177,6 +178,7 @@ def test_dkvctl_checks_quorum_for_older_leader() -> None:
         )
 
 
+@pytest.mark.ci
 def test_slow_member_that_makes_progress_is_healthy() -> None:
     world = World(seed=1)
     leader = world.serve()
@@ -202,6 +204,7 @@ def stalled_leader_hands_over(seed: int) -> None:
     assert world.leader() == followers[1]
     (line,) = [line for line in world.nodes[leader].log_lines if line.reason == "disk_stalled"]
     assert "state.db" in line.message
+    assert "this node is stalled on disk I/O" in line.message
 
 
 def test_stalled_leader_transfers_leadership_and_logs_reason() -> None:

@@ -16,8 +16,6 @@ from tests.support.requests import leased_put
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
 
-pytestmark = pytest.mark.slow
-
 
 def _fill(app: ClientProcess, count: int) -> None:
     for start in range(0, count, 128):
@@ -69,14 +67,17 @@ def check_nobody_sees_a_part(seed: int) -> None:
     app.kill()
 
 
+@pytest.mark.ci
 def test_leases_outlive_slow_delete() -> None:
     check_leases_outlive_slow_delete(1)
 
 
+@pytest.mark.ci
 def test_nobody_sees_a_part() -> None:
     check_nobody_sees_a_part(1)
 
 
+@pytest.mark.ci
 def test_repeated_slow_entries_do_not_prevent_expiry() -> None:
     world = World(1, names=("n1",))
     node = world.nodes[world.serve()]
@@ -114,6 +115,7 @@ def test_slow_cache_publishes_while_writers_are_ahead() -> None:
     app.kill()
 
 
+@pytest.mark.ci
 def test_backup_keeps_large_lease_with_63_bit_id_and_roles() -> None:
     lease = 2**63 - 1
     keys = tuple(b"k/%04d" % number for number in range(5_000))

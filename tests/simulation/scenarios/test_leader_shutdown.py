@@ -42,6 +42,7 @@ def stop_and_write(world: World, leader: str, endpoint: str, crashing_node: str 
     assert world.now_us - start_us < 500 * MS
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(3))
 def test_followers_that_missed_each_others_restart_elect_successor(seed: int) -> None:
     """The successor addresses its vote requests to outdated boot ids.

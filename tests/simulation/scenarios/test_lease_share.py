@@ -12,18 +12,15 @@ import pytest
 
 from dkv.errors import Code
 from dkv.limits import MAX_LEASES
-from dkv.messages.entries import EntryKind, pack_bootstrapped
-from dkv.release import FEATURE_LEVEL_3
-from tests.support.replica import Replica
+from dkv.messages.entries import EntryKind
+from tests.support.replica import create_bootstrapped_replica
 from tests.support.seeds import seeds
 
 
 def check_lease_fair_share(seed: int) -> None:
     """Grant, renew and revoke leases at random while one principal is close to its share."""
     rng = Random(seed)
-    replica = Replica()
-    # Bootstrap at the cluster version of dkv 0.4. The nonce is the random part of the cluster id.
-    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3, b"nonce"))
+    replica = create_bootstrapped_replica()
     # These leases never expire. The loop below uses only the ids 1 to 20.
     permanent_count = MAX_LEASES // 2 - 4
     replica.request(*[("grant", 100 + n, 10**9) for n in range(permanent_count)], author="greedy")

@@ -67,6 +67,7 @@ def test_lease_expires_on_time_despite_later_session_expiry() -> None:
     assert 4.98 < wait_for_expiry(world) < 5.2
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(2))
 def test_restart_of_idle_cluster_does_not_reset_ttl(seed: int) -> None:
     world = World(seed)
@@ -142,6 +143,7 @@ def test_renewals_are_batched_into_four_entries_per_second() -> None:
     assert world.nodes["n1"].raft.commit_index - before == 5
 
 
+@pytest.mark.ci
 def test_mass_expiry_is_split_across_entries() -> None:
     world = World(6, ["n1"])
     world.serve()
@@ -152,6 +154,7 @@ def test_mass_expiry_is_split_across_entries() -> None:
     assert [entry.kind for entry in node.disk.entries.values()].count(EntryKind.EXPIRE) == 13
 
 
+@pytest.mark.ci
 def test_lease_keys_are_deleted_in_order_in_one_revision() -> None:
     world = World(7, ["n1"])
     keys = [b"%d" % number for number in range(4_095)]
@@ -178,6 +181,7 @@ def test_plain_put_detaches_key_from_lease_even_after_restart() -> None:
     assert [replica.value(key) for key in (b"a", b"b", b"c")] == [b"plain", b"plain", None]
 
 
+@pytest.mark.ci
 def test_snapshot_includes_leases_and_their_keys() -> None:
     world = World(8, retention=SHORT_LOG)
     leader = start_with_leased_key(world, 15)
@@ -192,6 +196,7 @@ def test_snapshot_includes_leases_and_their_keys() -> None:
     assert world.get(lagging, b"k").item is None
 
 
+@pytest.mark.ci
 def test_restored_lease_does_not_expire_before_cluster_serves() -> None:
     old = World(9)
     world = World(10)

@@ -44,6 +44,7 @@ def scenario(request: pytest.FixtureRequest) -> Iterator[Scenario]:
         process.kill()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("lease_fate", ["expired", "revoked"])
 def test_waiter_with_lost_lease_does_not_get_lock(scenario: Scenario, lease_fate: str) -> None:
     world, anna, ben, carl = scenario
@@ -67,6 +68,7 @@ def test_waiter_with_lost_lease_does_not_get_lock(scenario: Scenario, lease_fate
     assert ben.run(acquire_task) > token
 
 
+@pytest.mark.ci
 def test_campaign_of_former_leader_waits_out_cluster_outage(scenario: Scenario) -> None:
     world, anna, ben, _carl = scenario
     election = anna.kv.election("job")
@@ -103,6 +105,7 @@ def test_response_after_lease_expiry_does_not_grant_lock(
     assert not acquire_task.done()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("failure", ["timeout", "cancelled", "partitioned", "response lost"])
 def test_failed_acquire_leaves_no_key_in_queue(scenario: Scenario, failure: str) -> None:
     world, anna, ben, _carl = scenario

@@ -59,6 +59,7 @@ def scenario() -> Iterator[Scenario]:
         process.kill()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(3))
 def test_locks_stay_safe_and_live_under_random_writes_to_their_keys(seed: int) -> None:
     # Run the randomized simulation, and make sure that it has checked some lock acquisitions.
@@ -121,6 +122,7 @@ def test_in_flight_proclaims_do_not_fail_fenced_write(scenario: Scenario) -> Non
     assert scenario.values() == {b"2", b"ben"}
 
 
+@pytest.mark.ci
 def test_proclaiming_leader_survives_compaction(scenario: Scenario) -> None:
     """The leader's watch starts at a compacted revision, so it rereads its key while writing it."""
 
@@ -180,6 +182,7 @@ def test_holder_loses_lock_when_restore_brings_back_predecessor(scenario: Scenar
         scenario.bens_election.check()
 
 
+@pytest.mark.ci
 def test_restore_takes_back_a_later_semaphore_permit(scenario: Scenario) -> None:
     world = scenario.world
     annas, bens, olgas = (AsyncSemaphore(each.kv, "s", 1, ttl=30) for each in scenario.processes)

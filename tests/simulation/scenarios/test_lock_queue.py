@@ -61,6 +61,7 @@ def measure_handover(waiter_count: int) -> Cost:
     )
 
 
+@pytest.mark.ci
 def test_handover_cost_does_not_grow_with_queue() -> None:
     measure_handover(4)  # The first use of an operation builds its schema.
     short = measure_handover(4)

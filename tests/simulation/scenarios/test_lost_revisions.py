@@ -56,6 +56,7 @@ def with_recorded_gaps(data: bytes, *gaps: Gap) -> bytes:
     return b"".join(pack_backup(reader.header._replace(gaps=gaps), reader.versions()))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(2))
 def test_no_client_continues_from_lost_revision(seed: int) -> None:
     check_lost_revisions(seed)

@@ -41,6 +41,7 @@ def get_cap_log_severities(world: World, name: str) -> list[str]:
     return [line.severity for line in world.nodes[name].log_lines if line.reason == "level_held"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(4))
 def test_capped_cluster_can_be_downgraded_under_load(seed: int) -> None:
     # Compare the replicas' state hashes every 64 entries. With `SHORT_LOG`, lagging members need
@@ -65,6 +66,7 @@ def test_capped_cluster_can_be_downgraded_under_load(seed: int) -> None:
     assert world.exits == []
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_leader", [True, False], ids=["the leader", "a follower"])
 def test_one_member_caps_level_until_option_is_removed(is_leader: bool) -> None:
     world = World(3)

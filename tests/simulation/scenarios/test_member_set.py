@@ -99,6 +99,7 @@ def voters(names: list[str]) -> dict[str, str]:
     return dict.fromkeys(names, "voter")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("size", [5, MAX_MEMBERS])
 def test_all_new_members_are_invited_before_any_starts(size: int) -> None:
     harness = MemberSetHarness(1, 3)
@@ -145,6 +146,7 @@ def test_command_waits_for_bootstrap() -> None:
     assert harness.roles() == voters(node_names(3)) | {"n4": "invited"}
 
 
+@pytest.mark.ci
 def test_voter_with_full_disk_does_not_count_for_quorum() -> None:
     """The voter responds but stores no entries, so a change that needs it would never commit."""
     harness = MemberSetHarness(1, 3)
@@ -159,6 +161,7 @@ def test_voter_with_full_disk_does_not_count_for_quorum() -> None:
     assert harness.changes == [("member_remove", full), ("member_remove", other)]
 
 
+@pytest.mark.ci
 def test_only_targets_that_lose_quorum_are_rejected() -> None:
     """Two of five nodes have only just crashed, so the leader still considers them alive."""
     harness = MemberSetHarness(1, 5)
@@ -184,6 +187,7 @@ def test_only_targets_that_lose_quorum_are_rejected() -> None:
     assert harness.world.put(leader, b"k", b"v").ok
 
 
+@pytest.mark.ci
 def test_cluster_at_member_limit_removes_before_adding() -> None:
     harness = MemberSetHarness(1, MAX_MEMBERS)
     harness.world.serve()
@@ -192,6 +196,7 @@ def test_cluster_at_member_limit_removes_before_adding() -> None:
     assert harness.world.voters() == target
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(6))
 def test_target_is_reached_despite_leader_and_command_crashes(seed: int) -> None:
     harness = MemberSetHarness(seed, 3)

@@ -251,7 +251,8 @@ def test_removed_follower_exits_without_disrupting_cluster(seed: int) -> None:
     ]
     world.run_until(lambda: world.nodes[removed_node].exit_error is not None)
     assert get_exit_code(world, removed_node) is ExitCode.REMOVED
-    assert f"{removed_node} was removed" in str(world.nodes[removed_node].exit_error)
+    message = str(world.nodes[removed_node].exit_error)
+    assert f"{removed_node} was removed from the cluster (log entry" in message
     for _ in range(2):
         world.start(removed_node)
         world.run_until(lambda: world.nodes[removed_node].exit_error is not None)
@@ -261,6 +262,7 @@ def test_removed_follower_exits_without_disrupting_cluster(seed: int) -> None:
     assert world.put(leader, b"k", b"v").ok
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(3))
 def test_evicting_old_disk_of_reinvited_name_requires_majority(seed: int) -> None:
     world, leader = start_cluster(seed, "n1", "n2", "n3", "n4", "n5")
@@ -325,6 +327,7 @@ def test_removed_learner_exits(seed: int) -> None:
     assert (world.leader(), world.nodes[leader].raft.term) == (leader, term)
 
 
+@pytest.mark.ci
 def test_node_unaware_of_its_removal_does_not_raise_term() -> None:
     world, leader = start_cluster(5)
     removed_node = next(name for name in world.names if name != leader)

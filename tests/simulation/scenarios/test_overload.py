@@ -191,16 +191,19 @@ def slow_leader_refuses_puts(seed: int) -> None:
     assert codes.index("busy") >= (MAX_BACKLOG_BYTES - _SLACK_BYTES) // MIB
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(1))
 def test_follower_with_slow_state_machine_has_bounded_memory(seed: int) -> None:
     slow_follower_has_bounded_memory(seed)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(1))
 def test_leader_with_slow_state_machine_rejects_puts_but_accepts_renewals(seed: int) -> None:
     slow_leader_refuses_puts(seed)
 
 
+@pytest.mark.ci
 def test_leader_with_hung_state_machine_is_replaced() -> None:
     world = World(1, traced=False)
     leader = world.serve()
@@ -253,6 +256,7 @@ def lease_survives_request_flood(seed: int) -> None:
     assert world.get(min(set(world.names) - {endpoint}), b"held").item
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(2))
 def test_lease_survives_request_flood(seed: int) -> None:
     lease_survives_request_flood(seed)
@@ -272,6 +276,7 @@ def renewals_respect_principal_limit(seed: int) -> None:
     )
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(1))
 def test_renewals_respect_principal_limit(seed: int) -> None:
     renewals_respect_principal_limit(seed)

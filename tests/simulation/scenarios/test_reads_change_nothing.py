@@ -159,7 +159,8 @@ def read_at_one_replica(seed: int) -> set[str]:
     return workload.successful_reads
 
 
-@pytest.mark.parametrize("seed", seeds(2))
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", seeds(1))
 def test_reads_change_nothing(seed: int) -> None:
     # `present` authenticates a client. It needs a real certificate, and never reads the state.
     expected = {*READS, *[f"{name} continued" for name in PAGINATED_READS]}

@@ -21,6 +21,7 @@ from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.plans import update_plan
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(4))
 def test_recreated_cluster_rejects_client_state_from_old_cluster(seed: int) -> None:
     check_recreated_cluster(seed)

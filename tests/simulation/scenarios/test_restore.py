@@ -13,6 +13,7 @@ from tests.simulation.scenarios.backups import restore_node, take_backup
 from tests.simulation.scenarios.helpers import set_max_feature_level
 from tests.support.requests import leased_put, session_header
 from tests.support.results import parse_list
+from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 
 NAMES = ("n1", "n2", "n3")
@@ -32,7 +33,7 @@ def list_items(world: World, node: str) -> Any:
     return parse_list(world.call(node, "list")).items
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 def test_restored_cluster_has_keys_revisions_and_hash_of_backup(seed: int) -> None:
     world = start_with_data(seed)
     index, state_hash = world.call("n2", "hash").result
@@ -87,6 +88,7 @@ def test_access_rules_are_restored() -> None:
     assert world.call("n2", "access").result == expected
 
 
+@pytest.mark.ci
 def test_backup_stays_consistent_across_node_failover() -> None:
     world = start_with_data(4, keys=1_300)  # The backup then takes three reads.
     expected = list_items(world, "n1")
@@ -142,6 +144,7 @@ def test_restored_cluster_waits_for_all_members() -> None:
     world.run_until(world.is_serving)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "mismatch", ["an old member", "an empty one", "another salt", "another file"]
 )

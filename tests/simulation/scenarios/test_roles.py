@@ -11,6 +11,7 @@ from dkv.kv.access import ANONYMOUS_KEY
 from dkv.protocol.schema import RawOp
 from tests.simulation.scenarios.etcd_user_world import GET, PUT, EtcdUserWorld
 from tests.simulation.scenarios.secured_world import WEB
+from tests.support.seeds import seeds
 
 # "web" is also the name in the certificate WEB.
 _USERS = ("web", "a:b@c")
@@ -121,7 +122,7 @@ def check_auth_enable_on_lagging_node(_seed: int) -> None:
     assert {world.wait_for_outcome(request_id).code for request_id in request_ids} == {"denied"}
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in (2, 3, 4))])
+@pytest.mark.parametrize("seed", seeds(4))
 def test_roles_match_the_model(seed: int) -> None:
     check_roles(seed)
 

@@ -281,6 +281,7 @@ def test_new_replaced_and_lagging_disks_are_not_mistaken_for_rollback(seed: int)
     assert [name for name in world.names if world.nodes[name].exit_error] == []
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", [10, 11, 12])
 def test_rolled_back_disk_neither_acknowledges_nor_votes_before_it_is_detected(
     seed: int,
@@ -361,6 +362,7 @@ def test_state_of_another_directory_is_rejected() -> None:
     assert "different data directories" in expect_storage_fault(scenario, scenario.current_disk)
 
 
+@pytest.mark.ci
 def test_state_older_than_base_of_its_log_is_rejected() -> None:
     world = World(seed=15, limits=ClusterLimits())
     leader = world.serve()

@@ -6,6 +6,8 @@ Each log line has a reason tag: "open" when the node begins to serve, and "waiti
 its `peer_filter` returns False.
 """
 
+import pytest
+
 from dkv.limits import MS, SECOND
 from dkv.messages.messages import PreVoteResponse
 from tests.support.simulator.world import World, accept_all
@@ -15,6 +17,7 @@ def get_log_messages(world: World, name: str, reason: str) -> list[str]:
     return [line.message for line in world.nodes[name].log_lines if line.reason == reason]
 
 
+@pytest.mark.ci
 def test_node_without_quorum_logs_unreachable_members() -> None:
     world = World(seed=3)
     world.serve()

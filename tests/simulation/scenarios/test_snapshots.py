@@ -124,6 +124,7 @@ def test_receiver_resumes_transfer_after_restart(seed: int) -> None:
     check_convergence(world)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(6))
 def test_sender_accepts_writes_and_trims_log_during_transfer(seed: int) -> None:
     world = World(seed, retention=SHORT_LOG, sizes=SMALL_CHUNKS)
@@ -174,6 +175,7 @@ def test_late_snapshot_does_not_replace_newer_state() -> None:
     assert world.leader() == leader
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(3))
 def test_two_members_get_snapshots_at_same_time(seed: int) -> None:
     world = World(seed, ("n1", "n2", "n3", "n4", "n5"), retention=SHORT_LOG, sizes=SMALL_CHUNKS)
@@ -267,6 +269,7 @@ def test_install_covers_every_kind_of_disk_operation(steps: list[str]) -> None:
     assert {"log.set_hard_state", "log.replace", "log.commit"} <= set(steps)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 def test_node_recovers_from_power_loss_at_any_install_step(steps: list[str], after: bool) -> None:
     for step in range(len(steps)):

@@ -195,6 +195,7 @@ def test_space_follows_live_data_in_any_order(seed: int) -> None:
     space_follows_live_data(seed)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("size", "stride"), [(200, 6), (1, 2), (2_050, 4)])
 def test_deleting_some_keys_clears_quota_alarm(tmp_path: Path, size: int, stride: int) -> None:
     harness = StateMachineHarness(tmp_path, quota=256 * KIB)

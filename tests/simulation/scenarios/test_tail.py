@@ -198,6 +198,7 @@ def test_restarted_node_shows_only_entries_applied_since_restart() -> None:
     assert [command.key for command in reader.commands] == [b"after"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(6))
 def test_reader_matches_node_log_after_random_faults(seed: int) -> None:
     """Nodes crash and are partitioned, so leaders change."""

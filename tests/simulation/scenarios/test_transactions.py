@@ -51,6 +51,7 @@ def test_replicated_results_contain_no_error_text() -> None:
     assert {response.message for response in responses} == {""}
 
 
+@pytest.mark.ci
 def test_deleted_keys_do_not_count_against_txn_limit() -> None:
     # Both replicas compact, but only the first goes on to delete (purge) the compacted versions.
     purged_replica = create_bootstrapped_replica()

@@ -96,7 +96,8 @@ class NewFeatureClient:
         self._is_stopped = True
 
 
-@pytest.mark.parametrize("seed", seeds(10))
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", seeds(3))
 def test_new_features_are_rejected_until_last_node_is_upgraded(seed: int) -> None:
     """Nodes are upgraded one by one under load, with random crashes, restarts and downgrades."""
     # The replicas compare their state hashes every 64 entries.
@@ -159,6 +160,7 @@ def test_upgraded_cluster_keeps_feature_level_after_restart() -> None:
     )
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(4))
 @pytest.mark.parametrize("retention", [RETENTION, SHORT_LOG], ids=["from log", "from snapshot"])
 def test_downgraded_node_exits_without_applying_new_entries(

@@ -37,6 +37,7 @@ def test_admin_cannot_impersonate_user() -> None:
     assert EtcdUserWorld().call_as_user("pg", GET, sender=ROOT).code == "denied"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("op", [PUT, GET])
 @pytest.mark.parametrize(
     ("change", "values"),

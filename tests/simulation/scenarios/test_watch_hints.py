@@ -184,7 +184,7 @@ def test_change_that_overtakes_the_hint_is_prompt() -> None:
     assert world.wait_for_outcome(poll, MAX_EVENT_DELAY_US).ok
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_leader_without_watches_of_its_own_keeps_recording_changes() -> None:
     world = WatchedWorld(6)
     poll = world.start_poll()

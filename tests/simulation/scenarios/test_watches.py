@@ -12,6 +12,8 @@ A response's `through_revision` is the last revision whose events have all been 
 
 from cProfile import Profile
 
+import pytest
+
 from dkv.kv.response import pack_response
 from dkv.limits import KIB, MAX_WATCHES_PER_CONNECTION, MIB, MS, SECOND
 from dkv.messages.messages import DiskPressure, LeaderAlive, ReadResponse
@@ -46,6 +48,7 @@ def prefix_range(start: bytes) -> dict[str, bytes]:
     return {"start": start, "end": end_of_prefix(start)}
 
 
+@pytest.mark.ci
 def test_catching_up_watches_share_history_scans() -> None:
     world = start_single_node(1)
     execute_writes(
@@ -78,6 +81,7 @@ def test_watch_of_few_keys_does_not_scan_other_history() -> None:
     assert state.budget.spent_us - start_us < MS
 
 
+@pytest.mark.ci
 def test_many_watchers_of_one_key_do_not_delay_others() -> None:
     world = start_single_node(2)
     hot_polls = [poll(world, "n1", revision=1, **prefix_range(b"hot")) for _ in range(2_000)]
@@ -161,6 +165,7 @@ def test_deletion_at_compacted_revision_is_delivered() -> None:
     assert world.nodes["n1"].state.store.sizes()["live_bytes"] == 1
 
 
+@pytest.mark.ci
 def test_next_compaction_deletes_tombstones_that_were_kept() -> None:
     replica = create_bootstrapped_replica()
     put = ("put", b"0", b"")
@@ -267,6 +272,7 @@ def test_withdrawn_poll_is_removed_without_response() -> None:
     assert world.get_outcome(withdrawn_poll) is None
 
 
+@pytest.mark.ci
 def test_watch_of_all_keys_keeps_up_with_few_polls() -> None:
     world = start_single_node(14)
     cursor = parse_watch(world.call("n1", "watch")).cursor

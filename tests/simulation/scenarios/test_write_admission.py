@@ -42,6 +42,7 @@ def last_index(world: World) -> int:
     return max(int(world.nodes[name].raft.tail.last.index) for name in world.running())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("release", [RELEASE_0_4, CURRENT_RELEASE], ids=["level 3", "this level"])
 @pytest.mark.parametrize("seed", seeds(1))
 def test_only_writers_can_cause_log_entries(seed: int, release: Release) -> None:

@@ -173,7 +173,8 @@ def test_leader_drops_expired_proposals() -> None:
     assert world.nodes[leader].raft.counters.get("proposals_expired") == 1
 
 
-@pytest.mark.parametrize("seed", seeds(12))
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", seeds(6))
 def test_definitely_rejected_write_is_never_applied_later(seed: int) -> None:
     """Every write reported as applied must exist, and none reported as not applied.
 
@@ -207,7 +208,8 @@ def test_definitely_rejected_write_is_never_applied_later(seed: int) -> None:
     assert counts["unknown"] > 5
 
 
-@pytest.mark.parametrize("seed", seeds(4))
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", seeds(2))
 def test_every_sequence_is_executed_once_under_loss_and_duplication(seed: int) -> None:
     world = World(seed)
     world.serve()

@@ -1,6 +1,6 @@
 """The simulator's in-memory stores behave like the real stores, including across crashes.
 
-Simulation results only apply to real nodes if this holds. More than 100,000 random steps run on
+Simulation results only apply to real nodes if this holds. The same random steps run on
 both implementations, and their visible state is compared after each step. A failure prints a
 minimal sequence of steps and the seed that reproduces it:
 
@@ -13,9 +13,6 @@ The log store holds the Raft log, and the state store the versions of all keys. 
 step on both implementations, and its `weights` are the relative frequencies of the steps.
 """
 
-from functools import partial
-from multiprocessing import Pool
-
 import pytest
 
 from dkv.kv.version import Version
@@ -25,16 +22,10 @@ from dkv_actors.storage.state_db import SqliteStateStore
 from tests.storage.contract.log import LogPair
 from tests.storage.contract.state import StatePair
 from tests.storage.contract.steps import PairFactory, check_seed
-from tests.support.cores import count_cores
 from tests.support.seeds import seed_ranges
 from tests.support.stores import MemoryLogStore, MemoryStateStore
 
 STEPS_PER_SEED = 100
-SEEDS = 520  # For each pair of stores, in `make test` and `make test-system` combined.
-
-
-def run_seed(pair: type[LogPair | StatePair], seed: int) -> str:
-    return check_seed(pair, seed, pair.weights, STEPS_PER_SEED)
 
 
 def find_first_mismatch(factory: PairFactory, weights: dict[str, int], seeds: range) -> str:
@@ -48,16 +39,11 @@ def find_first_mismatch(factory: PairFactory, weights: dict[str, int], seeds: ra
     )
 
 
-def test_the_number_of_steps_is_large_enough() -> None:
-    assert 2 * SEEDS * STEPS_PER_SEED >= 100_000
-
-
 @pytest.mark.parametrize("pair", [LogPair, StatePair], ids=["log and watermark", "state"])
-@pytest.mark.parametrize("seeds", seed_ranges(quick=48, slow=SEEDS, long=4_000))
+@pytest.mark.parametrize("seeds", seed_ranges(quick=10, ci=100, nightly=4_000))
 def test_in_memory_store_matches_real_store(pair: type[LogPair | StatePair], seeds: range) -> None:
-    with Pool(count_cores()) as pool:
-        for report in pool.imap_unordered(partial(run_seed, pair), seeds, chunksize=8):
-            assert report == ""
+    report = find_first_mismatch(pair, pair.weights, seeds)
+    assert not report, report
 
 
 # The following stores have deliberate bugs that the contract test must detect.
@@ -133,6 +119,7 @@ class _DurableDropStateStore(MemoryStateStore):
         return result
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("factory", "weights"),
     [

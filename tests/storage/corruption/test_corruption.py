@@ -30,7 +30,6 @@ from tests.support.scratch import scratch_directory
 from tests.support.seeds import seed_ranges
 
 BASELINES_PER_MODE = 8
-INTACT_RUNS = 100
 EXPECTED_EXIT_CODES = {
     "STORAGE_FAULT",
     "WRONG_DIRECTORY",
@@ -38,6 +37,8 @@ EXPECTED_EXIT_CODES = {
     "DISK_UNWRITABLE",
     "MISCONFIGURED",
 }
+
+pytestmark = pytest.mark.ci  # Creating the baselines takes seconds.
 
 
 @pytest.fixture(scope="module")
@@ -61,8 +62,7 @@ def generate_case(baselines: list[Baseline], seed: int) -> tuple[Baseline, str, 
     return baseline, *corrupt_directory(baseline, rng)
 
 
-# The arguments are the last seed that `make test`, `make test-system` and `make test-long` run.
-@pytest.mark.parametrize("seeds", seed_ranges(quick=400, slow=3_000, long=20_000))
+@pytest.mark.parametrize("seeds", seed_ranges(quick=400, ci=800, nightly=20_000))
 def test_corrupt_directory_recovers_fully_or_is_refused(
     scratch: Path, baselines: list[Baseline], seeds: range
 ) -> None:
@@ -87,11 +87,11 @@ def test_corrupt_directory_recovers_fully_or_is_refused(
 
 
 def test_intact_directory_starts(scratch: Path, baselines: list[Baseline]) -> None:
-    for seed in range(INTACT_RUNS):
-        baseline = baselines[seed % len(baselines)]
+    for baseline in baselines:
         assert check_startup(scratch, baseline, baseline.files) == (STARTED, "")
 
 
+@pytest.mark.nightly
 def test_checker_detects_wrong_values(scratch: Path, baselines: list[Baseline]) -> None:
     """Another node's directory is intact, but does not match this node's history."""
     # `dispatched_index` is the last entry that the node has passed to its state machine.
@@ -102,6 +102,7 @@ def test_checker_detects_wrong_values(scratch: Path, baselines: list[Baseline]) 
         check_startup(scratch, shortest, longest.files)
 
 
+@pytest.mark.nightly
 def test_checker_detects_unnoticed_data_loss(scratch: Path, baselines: list[Baseline]) -> None:
     """Revert all files and simulate a leader that fails to send the match index."""
     baseline = baselines[0]

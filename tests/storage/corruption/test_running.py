@@ -7,10 +7,8 @@ prints its seed:
     DKV_SEED=71 pytest tests/storage/corruption
 
 A baseline is an intact data directory, with an older copy and a record of its expected contents.
-Tests marked `scalable` run at a larger size under `make test-long`, which sets `IS_LONG`.
 """
 
-import os
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -29,10 +27,9 @@ from tests.storage.corruption.baseline import Baseline, Files, create_baseline, 
 from tests.storage.corruption.checker import READS, Node
 from tests.storage.corruption.injection import CONTENT_CORRUPTIONS, Target
 from tests.support.scratch import scratch_directory
-from tests.support.sizes import IS_LONG
+from tests.support.seeds import seed_ranges
 
 BASELINES = 3
-CASES_PER_BASELINE = 2_000 if IS_LONG else 120
 STATE_FILES = ("state.db", "state.db-wal")
 
 
@@ -77,17 +74,18 @@ def generate_corruption(node: RunningNode, rng: Random) -> tuple[str, Files]:
     return description, target.corrupted_files()
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def scratch() -> Iterator[Path]:
     with scratch_directory() as path:
         yield path
 
 
 @pytest.mark.parametrize("baseline_seed", range(1, BASELINES + 1))
-@pytest.mark.scalable
-def test_reads_from_corrupt_files_are_correct_or_fail(scratch: Path, baseline_seed: int) -> None:
+@pytest.mark.parametrize("seeds", seed_ranges(quick=20, ci=120, nightly=2_000))
+def test_reads_from_corrupt_files_are_correct_or_fail(
+    scratch: Path, baseline_seed: int, seeds: range
+) -> None:
     outcomes: Counter[str] = Counter()
-    fixed_seed = os.environ.get("DKV_SEED")
     (scratch / str(baseline_seed)).mkdir()
     with ExitStack() as open_files:
         node = RunningNode(
@@ -96,7 +94,7 @@ def test_reads_from_corrupt_files_are_correct_or_fail(scratch: Path, baseline_se
             open_files,
         )
         node.read_all()
-        for seed in [int(fixed_seed)] if fixed_seed else range(CASES_PER_BASELINE):
+        for seed in seeds:
             description, files = generate_corruption(node, Random(f"running {seed}"))
             node.overwrite(files)
             try:
@@ -111,5 +109,5 @@ def test_reads_from_corrupt_files_are_correct_or_fail(scratch: Path, baseline_se
                 node.overwrite(node.intact_files)
         node.read_all()  # The restored files must be readable again.
     # Both outcomes must be common, or the corruptions are too mild or too severe.
-    if not fixed_seed:
-        assert min(outcomes.values()) > CASES_PER_BASELINE // 20, outcomes
+    if len(seeds) >= 100:
+        assert min(outcomes["correct"], outcomes["refused"]) > len(seeds) // 20, outcomes

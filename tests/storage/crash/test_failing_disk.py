@@ -33,7 +33,7 @@ FAULTS = {
     "fail_write": (EventKind.WRITE, EventKind.FAILED_WRITE),
 }
 
-pytestmark = NEEDS_PRELOAD
+pytestmark = [*NEEDS_PRELOAD, pytest.mark.ci]
 
 
 @pytest.fixture(scope="module")

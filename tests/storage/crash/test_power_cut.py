@@ -2,15 +2,13 @@
 
 The real stores run while their system calls are traced. The trace is used to build thousands of
 crash images: directories as a power cut could have left them. The real startup code then opens each
-image.
+image. A failure prints its seed:
 
-    DKV_SEED=7 DKV_IMAGES=100000 pytest tests/storage/crash
+    DKV_SEED=7 pytest --suite nightly tests/storage/crash
 
 The workload records its progress, such as acknowledgements, as "marks" in a file of that name.
-Tests marked `scalable` run at a larger size under `make test-long`, which sets `IS_LONG`.
 """
 
-import os
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
@@ -24,23 +22,20 @@ from tests.storage.crash.recording import Event, EventKind, Recording, build_rec
 from tests.storage.crash.replay import check_crash_image, replay_event
 from tests.support.c_compiler import NEEDS_PRELOAD
 from tests.support.scratch import scratch_directory
-from tests.support.sizes import IS_LONG
+from tests.support.seeds import fresh_seeds
 from tests.support.storage_workload.history import History
 from tests.support.storage_workload.marks import PersistCompleted, unpack
 from tests.support.storage_workload.workload import WAL_BYTES, Workload
 
-SEED = int(os.environ.get("DKV_SEED") or 0) or Random().randrange(1, 2**32)
-IMAGES = int(os.environ.get("DKV_IMAGES") or (20_000 if IS_LONG else 5_000))
-QUICK_IMAGES = 300
+SEED = 1
 CONTROL_IMAGES = 200  # For the negative control, in which syncing is disabled.
-DIRECTORIES = 4  # Each directory is recorded with a different seed.
 RUNS_PER_DIRECTORY = 6
 MIN_IMAGES_PER_PREALLOCATION = 50
 # At startup, a node preallocates the WAL of log.db. After a clean shutdown, this is the number of
 # the sync call that precedes the preallocation.
 _SYNC_BEFORE_PREALLOCATION = 6
 
-pytestmark = NEEDS_PRELOAD
+pytestmark = [*NEEDS_PRELOAD, pytest.mark.ci]
 
 
 @pytest.fixture
@@ -122,25 +117,21 @@ def check_crash_points(
 
 
 @pytest.mark.parametrize(
-    ("directory", "images"),
+    ("seed", "images"),
     [
-        (DIRECTORIES, QUICK_IMAGES),
+        (SEED, 300),
         *(
-            pytest.param(
-                n, -(-IMAGES // DIRECTORIES), marks=(pytest.mark.slow, pytest.mark.scalable)
-            )
-            for n in range(DIRECTORIES)
+            pytest.param(seed, 5_000, id=f"fresh {number}", marks=pytest.mark.nightly)
+            for number, seed in enumerate(fresh_seeds(4), 1)
         ),
     ],
 )
-def test_acknowledged_data_survives_power_cut(scratch: Path, directory: int, images: int) -> None:
-    seed = SEED + directory
+def test_acknowledged_data_survives_power_cut(scratch: Path, seed: int, images: int) -> None:
     events = record_runs(scratch, seed, "concurrent")
     problems = check_crash_points(events, scratch, seed, choose_crash_points(events, seed, images))
     assert not problems, f"{len(problems)} of {images} images:\n" + "\n".join(problems[:10])
 
 
-@pytest.mark.slow
 def test_power_cut_during_wal_preallocation_loses_nothing(scratch: Path) -> None:
     recording = Recording(build_recorder(scratch), scratch, SEED)
     assert recording.run()
@@ -159,7 +150,7 @@ def test_power_cut_during_wal_preallocation_loses_nothing(scratch: Path) -> None
     )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_checker_detects_data_loss_if_commits_do_not_sync(scratch: Path) -> None:
     events = record_runs(scratch, SEED, "unsynced")
     problems = check_crash_points(

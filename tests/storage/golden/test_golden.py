@@ -65,7 +65,7 @@ def contains(actual: Any, expected: Any) -> bool:
     return bool(actual == expected)
 
 
-@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.ci)])
 @for_each_release_with("log.jsonl")
 def test_replayed_log_gives_recorded_hashes_and_responses(release: Path, restarts: bool) -> None:
     records = read_log(release)
@@ -101,6 +101,7 @@ def test_golden_log_covers_all_entry_kinds_writes_and_errors() -> None:
     assert error_codes == set(re.findall(r"\bCode\.([A-Z_]+)", sources))
 
 
+@pytest.mark.ci
 @for_each_release_with("directory.tar.gz")
 def test_node_serves_recorded_data_directory(release: Path, tmp_path: Path) -> None:
     expected = json.loads((release / "expected.json").read_text())
@@ -149,7 +150,7 @@ def restore(cluster: Cluster, *args: str) -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("position", [1, -1], ids=["before the gap", "newest"])
 @for_each_release_with("repository.json")
 def test_backup_repository_restores_recorded_state(
@@ -171,6 +172,7 @@ def test_backup_repository_restores_recorded_state(
         assert contains(sample_repository.read_leases_and_rules(cluster), expected)
 
 
+@pytest.mark.ci
 @for_each_release_with("backup.dkv")
 def test_backup_and_export_restore_the_same_keys(release: Path, tmp_path: Path) -> None:
     with Cluster(tmp_path, size=1, secure=False) as cluster:

@@ -2,8 +2,7 @@
 
 "Level" is the cluster's feature level, like etcd's cluster version. Level 2 is no longer supported.
 
-The members in `cluster.old_nodes` run dkv 0.4.0. `RELEASES` holds files that old releases wrote,
-and `sample_node` describes their contents.
+`RELEASES` holds files that old releases wrote, and `sample_node` describes their contents.
 """
 
 import json
@@ -17,32 +16,38 @@ import pytest
 from dkv.errors import ExitCode
 from tests.storage.golden import RELEASES, sample_node
 from tests.support.platforms import linux_only
+from tests.support.processes.cluster import Cluster
 from tests.support.processes.insecure_dkvctl import run_dkvctl
 from tests.support.processes.releases import (
     COMMIT_0_4_0,
-    MixedVersionCluster,
     extract_commit,
     has_commit,
+    use_source,
 )
 from tests.support.waiting import wait_until
 
 pytestmark = [
+    pytest.mark.nightly,
     pytest.mark.skipif(not has_commit(COMMIT_0_4_0), reason="git lacks dkv 0.4.0"),
     linux_only("dkv 0.4.0"),
 ]
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[MixedVersionCluster]:
-    with MixedVersionCluster(tmp_path, size=1, secure=False) as cluster:
-        cluster.old_source = extract_commit(COMMIT_0_4_0, tmp_path / "0.4.0")
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    with Cluster(tmp_path, size=1, secure=False) as cluster:
+        extract_commit(COMMIT_0_4_0, tmp_path / "0.4.0")
         yield cluster
 
 
-def restore(cluster: MixedVersionCluster, backup: Path) -> subprocess.CompletedProcess[str]:
+def use_0_4(cluster: Cluster) -> None:
+    use_source(cluster, cluster.directory / "0.4.0")
+
+
+def restore(cluster: Cluster, backup: Path) -> subprocess.CompletedProcess[str]:
     options = ("--name", "--data-dir", "--initial-cluster=", "--insecure")
     flags = [flag for flag in cluster.flags("n1") if flag.startswith(options)]
-    command = [*cluster.node_command("n1"), "restore", str(backup), *flags]
+    command = [*cluster.launcher("n1"), "restore", str(backup), *flags]
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
@@ -51,26 +56,24 @@ def read_data_files(directory: Path) -> list[bytes]:
     return [(directory / name).read_bytes() for name in ("log.db", "state.db", "watermark")]
 
 
-def raise_level_with_0_4(cluster: MixedVersionCluster) -> None:
-    cluster.old_nodes = frozenset(cluster.names)
+def raise_level_with_0_4(cluster: Cluster) -> None:
+    use_0_4(cluster)
     cluster.start()
     with cluster.client() as kv:
         wait_until(lambda: kv.execute("member_list")["level"] == 3, "level 3")
     cluster.wait_serving()
     assert set(cluster.stop().values()) == {0}
-    cluster.old_nodes = frozenset()
+    use_source(cluster, None)
 
 
-def test_backup_format_1_is_refused_until_0_4_converts_it(
-    cluster: MixedVersionCluster, tmp_path: Path
-) -> None:
+def test_backup_format_1_is_refused_until_0_4_converts_it(cluster: Cluster, tmp_path: Path) -> None:
     backup = RELEASES / "0.1" / "backup.dkv"
     result = restore(cluster, backup)
     assert result.returncode == ExitCode.MISCONFIGURED
     assert "restore it with dkv 0.4" in result.stderr
     assert not cluster.data_dir("n1").exists()
 
-    cluster.old_nodes = frozenset(cluster.names)
+    use_0_4(cluster)
     restore(cluster, backup).check_returncode()
     cluster.start()
     cluster.wait_serving()
@@ -78,7 +81,7 @@ def test_backup_format_1_is_refused_until_0_4_converts_it(
     cluster.kill("n1")
     shutil.rmtree(cluster.data_dir("n1"))
 
-    cluster.old_nodes = frozenset()
+    use_source(cluster, None)
     restore(cluster, tmp_path / "new.dkv").check_returncode()
     cluster.start()
     with cluster.client() as kv:
@@ -89,7 +92,7 @@ def test_backup_format_1_is_refused_until_0_4_converts_it(
 
 
 def test_a_directory_at_level_2_is_refused_until_0_4_upgrades_it(
-    cluster: MixedVersionCluster,
+    cluster: Cluster,
 ) -> None:
     directory = cluster.data_dir("n1")
     sample_node.extract_directory(RELEASES / "0.3" / "directory.tar.gz", directory)
@@ -114,14 +117,14 @@ def test_a_directory_at_level_2_is_refused_until_0_4_upgrades_it(
         assert kv.put(b"new", b"v").revision == expected["revision"] + 1
 
 
-def test_a_new_member_never_replays_entries_of_level_2(cluster: MixedVersionCluster) -> None:
+def test_a_new_member_never_replays_entries_of_level_2(cluster: Cluster) -> None:
     def add_member(name: str) -> None:
         cluster.prepare_join(name)
         with cluster.client("n1") as kv:
             kv.execute("member_add", name=name, learner=True)
         cluster.start(name)
 
-    cluster.old_nodes = frozenset(cluster.names)
+    use_0_4(cluster)
     cluster.start(feature_level_max="2")
     with cluster.client() as kv:
         kv.put(b"key", b"value")

@@ -10,7 +10,7 @@ from typing import Self
 
 from tests.support.backup.s3_server import BUCKET, S3Server
 from tests.support.processes.cluster import Cluster, issue
-from tests.support.processes.metrics_cluster import http_get
+from tests.support.processes.metrics import http_get
 from tests.support.processes.ports import free_ports
 from tests.support.processes.restore import restore_flags
 from tests.support.processes.shell import Shell

@@ -56,8 +56,11 @@ class WatchStream:
     def unread_requests(self) -> int:
         return self._requests.qsize()
 
-    async def read_within(self, seconds: float) -> MessageDict | None:
-        """Like `read`, but return None after a timeout."""
+    async def read_nowait(self) -> MessageDict | None:
+        """Like `read`, but return None if no response is ready. The read then stays pending."""
+        return await self._read_within(0)
+
+    async def _read_within(self, seconds: float) -> MessageDict | None:
         if self._pending_read is None:
             self._pending_read = asyncio.ensure_future(anext(self._responses))
         done, _pending = await asyncio.wait([self._pending_read], timeout=seconds)
@@ -71,7 +74,7 @@ class WatchStream:
 
     async def read(self) -> MessageDict:
         """Return the next response as a dict, with a "revision" instead of its header."""
-        message = await self.read_within(WAIT_TIMEOUT_S)
+        message = await self._read_within(WAIT_TIMEOUT_S)
         assert message is not None, "no message has come"
         return message
 
@@ -100,8 +103,8 @@ class WatchFixture:
     def __init__(self, cluster: MemoryCluster, stack: AsyncExitStack) -> None:
         self.cluster = cluster
         self._stack = stack
-        self.kv = cluster.async_client()
-        port_client = cluster.async_client()
+        self.kv = cluster.async_client(timeout=WAIT_TIMEOUT_S)
+        port_client = cluster.async_client(timeout=WAIT_TIMEOUT_S)
         stack.push_async_callback(self.kv.close)
         stack.push_async_callback(port_client.close)
         self.node = NodeView(port_client, PortSettings("memory", cluster.endpoint, Address("", 0)))
@@ -117,9 +120,14 @@ class WatchFixture:
         if user:
             kv = self.cluster.async_client(name=user, **grants)
             self._stack.push_async_callback(kv.close)
-        stream = WatchStream(CountingCall(self.node, kv, user))
+        stream = WatchStream(CountingCall(self.node, kv, user, timeout=WAIT_TIMEOUT_S))
         self._stack.push_async_callback(stream.close)
         return stream
+
+    async def settle(self) -> None:
+        """Let the port's pending reads finish, by making several round trips on its connection."""
+        for _ in range(10):
+            await self.node.kv.get("unused")
 
     async def count_polls(self) -> int:
         """Return the number of long polls that are waiting at the node."""

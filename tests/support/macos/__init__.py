@@ -1,4 +1,4 @@
-"""Simulates on Linux what Python can see of macOS. `make test-as-macos` uses it.
+"""Simulates on Linux what Python can see of macOS. `make macos-test` uses it.
 
 The simulation is a virtual environment that shares this one's packages, and imports `simulation` at
 startup. It thus reaches every Python process of a test, whatever its environment variables.

@@ -5,6 +5,9 @@ import subprocess
 import sys
 from typing import Any, NamedTuple
 
+from click.testing import CliRunner
+
+from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
@@ -31,23 +34,20 @@ class AdminShell:
         self._cluster = cluster
         self._options = cert_options or ["--insecure"]
 
-    def command(self, *args: str) -> list[str]:
+    def _arguments(self, *args: str) -> list[str]:
         running_nodes = [n for n in self._cluster.names if n in self._cluster.processes]
         endpoints = ",".join(self._cluster.endpoints(*running_nodes))
-        global_options = [f"--endpoint={endpoints}", *self._options, "--timeout=10", "-o", "json"]
-        return [sys.executable, "-m", "dkv_cli.ctl.main", *global_options, *args]
+        global_options = [f"--endpoint={endpoints}", *self._options, "-o", "json"]
+        return [*global_options, f"--timeout={self._cluster.wait_timeout_s}", *args]
+
+    def command(self, *args: str) -> list[str]:
+        return [sys.executable, "-m", "dkv_cli.ctl.main", *self._arguments(*args)]
 
     def run(self, *args: str) -> AdminResult:
-        result = subprocess.run(
-            self.command(*args),
-            capture_output=True,
-            text=True,
-            timeout=COMMAND_TIMEOUT_S,
-            check=False,
-        )
-        assert "Traceback" not in result.stderr, result.stderr
+        """Run a command in this process, which saves the time for its imports."""
+        result = CliRunner().invoke(cli, self._arguments(*args), catch_exceptions=False)
         output = json.loads(result.stdout) if result.stdout else None
-        return AdminResult(result.returncode, output, result.stderr)
+        return AdminResult(result.exit_code, output, result.stderr)
 
     def roles(self) -> dict[str, str]:
         code, members, _ = self.run("member", "list")
@@ -61,7 +61,6 @@ class AdminShell:
             wait_until(
                 lambda: name in self.roles(), f"{name} is listed", timeout_s=COMMAND_TIMEOUT_S
             )
-            # Give the node ports and a certificate, and make it start with --join.
             self._cluster.prepare_join(name)
             self._cluster.start(name)
             _, stderr = process.communicate(timeout=COMMAND_TIMEOUT_S)

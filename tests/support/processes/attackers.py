@@ -134,7 +134,7 @@ class ProtocolClient(Dealer):
     ) -> None:
         pair = pair or (read_key_pair(cluster, principal) if principal else generate_curve_pair())
         keys = curve_options(pair, read_key_pair(cluster, "server").public)
-        super().__init__(cluster.client_ports[node], [*keys, *options])
+        super().__init__(cluster.nodes[node].client_port, [*keys, *options])
         self._ids = itertools.count(1)
         self._replies: deque[Reply] = deque()
         if principal:
@@ -195,7 +195,7 @@ class PeerImpersonator(Dealer):
 
     def __init__(self, cluster: Cluster, name: str, target: str, envelope: Envelope) -> None:
         keys = curve_options(read_key_pair(cluster, name), read_key_pair(cluster, target).public)
-        super().__init__(cluster.peer_ports[target], keys)
+        super().__init__(cluster.nodes[target].peer_port, keys)
         self.envelope = envelope
 
     def __enter__(self) -> "PeerImpersonator":
@@ -219,7 +219,7 @@ def capture_envelope(cluster: Cluster, name: str) -> Envelope:
     listener = context.socket(zmq.ROUTER)
     listener.set(zmq.CURVE_SERVER, 1)
     listener.set(zmq.CURVE_SECRETKEY, z85.encode(read_key_pair(cluster, name).secret))
-    listener.bind(f"tcp://127.0.0.1:{cluster.peer_ports[name]}")
+    listener.bind(f"tcp://127.0.0.1:{cluster.nodes[name].peer_port}")
     assert listener.poll(int(WAIT_TIMEOUT_S * 1_000)), "no peer sent a frame"
     envelope, _messages = decode_frame(listener.recv_multipart()[-1])
     context.destroy(0)

@@ -38,7 +38,7 @@ def reload_certificates(cluster: Cluster) -> None:
     """Send SIGHUP to all nodes, and wait until each has reloaded its certificates."""
 
     def count_reloads(name: str) -> int:
-        return cluster.read_log(name).count("reloaded certificates and keys")
+        return len(cluster.log_messages(name, "reload", "info"))
 
     counts_before = {name: count_reloads(name) for name in cluster.names}
     for name in cluster.names:

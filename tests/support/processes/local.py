@@ -26,7 +26,7 @@ _STRAY_VARIABLES = {
 class Local:
     """A `dkv local` process with its own working directory, ports and saved contexts."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, etcd: bool = False) -> None:
         self.directory = directory
         self.environment = {k: v for k, v in os.environ.items() if not k.startswith("DKV")}
         self.environment |= {
@@ -35,10 +35,16 @@ class Local:
         }
         self.environment |= _STRAY_VARIABLES
         (directory / ".env").write_text("DKV_METRICS_ADDRESS=127.0.0.1:9464\n")
-        # The three nodes use consecutive ports, starting at each of these two.
-        peer_port, client_port = free_ports(6)[::3]
-        self.peer_port = peer_port
-        self.ports = [f"--peer-port={peer_port}", f"--client-port={client_port}", "--etcd-port=0"]
+        # The three nodes use consecutive ports. As with the defaults (2379 and 2380), the peer
+        # ports directly follow the first etcd port.
+        ports = free_ports(9)
+        self.etcd_port = ports[0] if etcd else 0
+        self.peer_port = ports[1]
+        self.ports = [
+            f"--peer-port={self.peer_port}",
+            f"--client-port={ports[6]}",
+            f"--etcd-port={self.etcd_port}",
+        ]
         self.process: subprocess.Popen[bytes] | None = None
         self._output_path = directory / "local.out"
 

@@ -96,9 +96,8 @@ class Operator:
             process = cluster.processes[name]
 
             def has_noticed_removal() -> bool:
-                return process.poll() is not None or f"{name} was removed;" in cluster.read_log(
-                    name
-                )
+                refusals = cluster.log_messages(name, "joining", "warning")
+                return process.poll() is not None or any("removed" in text for text in refusals)
 
             wait_until(has_noticed_removal, f"{name} knows that it was removed")
             assert process.poll() in (None, ExitCode.REMOVED), cluster.read_log(name)[-500:]

@@ -9,7 +9,7 @@ Besides common standard modules and everything in `dkv.client`, a snippet can us
 * `pause_node()`: send SIGSTOP, and wait until every thread of the node has stopped.
 * `signal_when_blocked(signum)`: start and return a thread that signals this process as soon as the
   main thread is blocked in a call of the synchronous client.
-* `outcome(function, ...)`: call a function, and return its `DkvError` as text, or "done".
+* `outcome(function, ...)`: call a function, and return the class name of its `DkvError`, or "done".
 """
 
 import os
@@ -28,9 +28,9 @@ from dkv.errors import DkvError
 ENDPOINT = os.environ["ENDPOINT"]
 NODE = int(os.environ["NODE"])
 def client(**options):
-    return Client(ENDPOINT, **{"insecure": True, "timeout": 10, **options})
+    return Client(ENDPOINT, **{"insecure": True, "timeout": 30, **options})
 def async_client(**options):
-    return AsyncClient(ENDPOINT, **{"insecure": True, "timeout": 10, **options})
+    return AsyncClient(ENDPOINT, **{"insecure": True, "timeout": 30, **options})
 def resource_counts():
     return len(os.listdir("/proc/self/fd")), sum(map(is_live, os.listdir("/proc/self/task")))
 def is_live(thread):
@@ -78,7 +78,7 @@ def outcome(call, *args, **options):
     try:
         call(*args, **options)
     except DkvError as error:
-        return f"{type(error).__name__}: {error}"
+        return type(error).__name__
     return "done"
 """
 _ROOT = Path(__file__).parents[3]
@@ -91,7 +91,7 @@ class Programs:
         self._cluster = cluster
 
     def run(
-        self, source: str, *options: str, before_imports: str = "", timeout_s: float = 60.0
+        self, source: str, *options: str, before_imports: str = "", timeout_s: float = 150.0
     ) -> list[str]:
         """Run a snippet, check that it exits with 0 and an empty stderr, and return its output.
 

@@ -4,30 +4,16 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.processes.cluster import Cluster
+from tests.support.processes.cluster import NODE_COMMAND, Cluster
 
 ROOT = Path(__file__).resolve().parents[3]
 COMMIT_0_4_0 = "c654c61a57cde61771fc16910e0fe66c5e9d3ef6"
 
 
-class MixedVersionCluster(Cluster):
-    """A cluster in which some nodes run another version. Changes apply at a node's next start.
-
-    Attributes:
-        old_source: The source tree of the other version. If None, all nodes run the current code.
-        old_nodes: The names of the nodes that run from `old_source`.
-        variables: Environment variables for every node, as NAME=VALUE.
-    """
-
-    old_source: Path | None = None
-    old_nodes = frozenset[str]()
-    variables: tuple[str, ...] = ()
-
-    def node_command(self, name: str) -> list[str]:
-        command = super().node_command(name)
-        if name in self.old_nodes and self.old_source is not None:
-            command = node_command_for(self.old_source)
-        return ["env", *self.variables, *command]
+def use_source(cluster: Cluster, source: Path | None, *names: str) -> None:
+    """Run these nodes (default: all) from `source` at their next start. None means this tree."""
+    for name in names or cluster.names:
+        cluster.nodes[name].command = node_command_for(source) if source else NODE_COMMAND
 
 
 def node_command_for(source: Path) -> list[str]:

@@ -81,16 +81,16 @@ def test_node_exits_without_data_loss_when_its_files_disappear(
 ) -> None:
     directory = node.data_dir("n1")
     acknowledged_keys = []
-    with node.client(timeout=5.0) as kv:
+    with node.client() as kv:
         for number in range(40):
             kv.put(b"%02d" % number, b"v" * 1_000)
             acknowledged_keys.append(b"%02d" % number)
         tamper(directory)
         if not is_idle:
             with pytest.raises(RequestError):
-                kv.put(b"99", b"must not be acknowledged")
+                kv.put(b"99", b"must not be acknowledged", timeout=1.0)
     assert node.wait("n1") == ExitCode.FILES_CHANGED
-    assert "while the node was running" in node.read_log("n1").splitlines()[-1]
+    assert str(directory) in node.read_log("n1").splitlines()[-1]
     repair(directory)
     node.start()
     assert [key for key in list_keys(node) if key != b"99"] == acknowledged_keys
@@ -105,6 +105,6 @@ def test_corrupt_local_settings_file_is_renamed_at_startup(node: Cluster) -> Non
     path.write_bytes(content)
     node.start()
     node.wait_serving()
-    node.wait_for_log("n1", "to local_settings.db.damaged")
+    node.wait_for_log("n1", "local_settings.db.damaged")
     node.signal("n1", signal.SIGTERM)
     assert node.wait("n1") == 0

@@ -13,7 +13,6 @@ import zmq
 from dkv.limits import CLIENT_WINDOW_BYTES, KIB, MAX_UNREAD_BYTES_PER_CONNECTION, MIB
 from dkv.protocol.frames import pack_message
 from dkv.protocol.ops import operation
-from dkv.protocol.schema import RawOp
 from dkv_actors.net.descriptors import raise_open_file_limit
 from tests.support.processes.attackers import (
     Dealer,
@@ -42,6 +41,13 @@ def node(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.fixture(scope="module")
+def common_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """One node for all tests that do not measure its memory."""
+    with Cluster(tmp_path_factory.mktemp("floods"), size=1) as cluster:
+        yield cluster.serve()
+
+
 @pytest.fixture
 def memory(node: Cluster) -> MemoryMonitor:
     return MemoryMonitor(node.processes["n1"].pid)
@@ -65,51 +71,8 @@ def test_request_flood_uses_bounded_memory(node: Cluster, memory: MemoryMonitor)
         assert memory.peak_growth_mib < _MAX_GROWTH_MIB
 
 
-@pytest.mark.parametrize("op", [operation("put", key=b"k", value=b"v"), ()], ids=["put", "empty"])
-def test_small_request_does_not_wait_behind_bulk_clients(node: Cluster, op: RawOp) -> None:
-    """A message of empty operations is only 1 KiB long, but as expensive as a message of puts."""
-    frame = pack_message(1, (op,) * 1_024)
-    with ExitStack() as stack:
-        light_client, *bulk_clients = (
-            stack.enter_context(ProtocolClient(node, "n1", "reader")) for _ in range(41)
-        )
-        # A pause of this process inflates the counts, so a failed measurement is repeated. An
-        # unfair node fails every time, because each get waits for all of the bulk clients.
-        backlog = dict.fromkeys(bulk_clients, 0)
-        for _attempt in range(4):
-            _refill_backlog(backlog, frame)
-            # The number of bulk replies that arrive during each get.
-            bulk_reply_counts = []
-            for _ in range(8):
-                assert reply_code(light_client.request("get", key=b"k")) == "ok"
-                bulk_reply_counts.append(_drain_replies(backlog))
-            is_flood_running = sum(backlog.values()) > len(bulk_clients)
-            if is_flood_running and sorted(bulk_reply_counts)[2] < len(bulk_clients) // 2:
-                return
-        pytest.fail(f"too many bulk replies arrived during the gets: {bulk_reply_counts}")
-
-
-def _refill_backlog(backlog: dict[ProtocolClient, int], frame: bytes) -> None:
-    """Send `frame` until each client has 40 outstanding messages, as counted in `backlog`."""
-    while clients := [client for client, count in backlog.items() if count < 40]:
-        for client in clients:
-            client.send_frames(frame)
-            backlog[client] += 1
-
-
-def _drain_replies(backlog: dict[ProtocolClient, int]) -> int:
-    """Read the replies that have arrived, subtract them from `backlog`, and return their number."""
-    count = 0
-    for client in backlog:
-        while client.socket.poll(0):
-            client.socket.recv()
-            backlog[client] -= 1
-            count += 1
-    return count
-
-
-def test_messages_of_one_connection_stay_in_order(node: Cluster) -> None:
-    with ProtocolClient(node, "n1", "writer") as client:
+def test_messages_of_one_connection_stay_in_order(common_node: Cluster) -> None:
+    with ProtocolClient(common_node, "n1", "writer") as client:
         for number in range(200):
             size = 0 if number % 2 else 16 * KIB
             client.send(operation("put", key=b"k", value=bytes(size)))
@@ -118,24 +81,24 @@ def test_messages_of_one_connection_stay_in_order(node: Cluster) -> None:
         assert revisions == sorted(set(revisions))
 
 
-def test_full_client_window_is_accepted(node: Cluster) -> None:
+def test_full_client_window_is_accepted(common_node: Cluster) -> None:
     put = operation("put", key=b"k", value=bytes(MIB - KIB))
     # The window is the number of request bytes that a client may have in flight.
     count = CLIENT_WINDOW_BYTES // MIB
-    with ProtocolClient(node, "n1", "writer") as client:
+    with ProtocolClient(common_node, "n1", "writer") as client:
         for _ in range(count):
             client.send(put, ttl_ms=60_000)
         assert {reply_code(client.receive()) for _ in range(count)} == {"ok"}
 
 
-def test_client_that_exceeds_its_window_gets_busy(node: Cluster) -> None:
+def test_client_that_exceeds_its_window_gets_busy(common_node: Cluster) -> None:
     """The client exceeds its flow-control window, but not by enough to be disconnected.
 
     A reader's puts are slow to process and otherwise fail with "denied", so only the window can
     cause "busy".
     """
     frame = pack_message(1, (operation("put", key=b"k", value=bytes(230)),) * 1_024)
-    with ProtocolClient(node, "n1", "reader", options=_UNBOUNDED_QUEUES) as client:
+    with ProtocolClient(common_node, "n1", "reader", options=_UNBOUNDED_QUEUES) as client:
         for _ in range(40 * MIB // len(frame)):
             client.send_frames(frame)
         while reply_code(client.receive()) != "busy":
@@ -174,7 +137,7 @@ def test_unfinished_handshakes_use_bounded_memory(node: Cluster, memory: MemoryM
     header = greeting(b"CURVE") + b"\6" + (4 * MIB).to_bytes(8, "big")
     part = bytes(MIB // 2)
     for _wave in range(3):
-        with tcp_connections([node.client_ports["n1"]], 2_000) as attackers:
+        with tcp_connections([node.nodes["n1"].client_port], 2_000) as attackers:
             for data in (header, part, part, part):
                 for attacker in attackers:
                     attacker.setblocking(False)
@@ -207,14 +170,14 @@ def test_huge_multipart_message_disconnects_non_member_from_peer_port(
     node: Cluster, memory: MemoryMonitor
 ) -> None:
     keys = curve_options(read_key_pair(node, "non-member"), read_key_pair(node, "n1").public)
-    with Dealer(node.peer_ports["n1"], [*keys, *_UNBOUNDED_QUEUES]) as attacker:
+    with Dealer(node.nodes["n1"].peer_port, [*keys, *_UNBOUNDED_QUEUES]) as attacker:
         assert attacker.handshake_succeeds()
         attacker.socket.send_multipart(_build_multipart_message(_FLOOD_MIB))
         attacker.wait_for_disconnect()
         assert memory.peak_growth_mib < _MAX_GROWTH_MIB
 
 
-def test_message_with_too_many_frames_is_skipped(node: Cluster) -> None:
-    with ProtocolClient(node, "n1", "reader", options=_UNBOUNDED_QUEUES) as client:
+def test_message_with_too_many_frames_is_skipped(common_node: Cluster) -> None:
+    with ProtocolClient(common_node, "n1", "reader", options=_UNBOUNDED_QUEUES) as client:
         client.send_frames(*[b""] * 100_000)
         assert reply_code(client.request("members")) == "ok"

@@ -197,4 +197,4 @@ def test_address_reported_by_one_peer_is_not_persisted(cluster: Cluster) -> None
     local_settings = LocalSettings(cluster.data_dir("n1") / "local_settings.db", warn=pytest.fail)
     saved_ports = {name: port for name, (_host, port) in local_settings.get("members").items()}
     local_settings.close()
-    assert saved_ports == cluster.peer_ports
+    assert saved_ports == {name: node.peer_port for name, node in cluster.nodes.items()}

@@ -33,7 +33,7 @@ def test_member_replace_can_be_interrupted_and_repeated(
         admin.command(*replace_args), stderr=subprocess.PIPE, text=True
     )
     assert first_attempt.stderr is not None
-    assert "start it with an empty" in first_attempt.stderr.readline()
+    assert f"--name {name}" in first_attempt.stderr.readline()
     first_attempt.send_signal(signal.SIGINT)
     first_attempt.communicate()
     assert admin.run(*replace_args, "--wait", "0").code == Exit.DONE
@@ -55,7 +55,7 @@ def test_member_replace_can_be_interrupted_and_repeated(
     assert len(admin.roles()) == 3
 
 
-@pytest.mark.long  # It transfers a 20 MB snapshot.
+@pytest.mark.nightly  # It transfers a 20 MB snapshot.
 def test_health_fails_until_replacement_is_voter(tmp_path: Path) -> None:
     """A script that replaces one node after another relies on `health` to know when to continue."""
     with Cluster(tmp_path, options=["--log-keep-entries=16"]) as cluster:

@@ -14,7 +14,7 @@ import zmq
 from dkv.limits import MAX_OPERATIONS_PER_MESSAGE, MIB
 from dkv.protocol.ops import operation
 from tests.support.processes.attackers import ProtocolClient, reply_code
-from tests.support.processes.cluster import Cluster, issue
+from tests.support.processes.cluster import Cluster, issue, ulimit
 from tests.support.waiting import wait_until
 
 _REQUEST_TIMEOUT_MS = 600_000
@@ -54,12 +54,14 @@ def test_requests_of_closed_connection_are_released(node: Cluster) -> None:
     wait_until(lambda: count_in_flight(node) <= 1, "the requests are released")
 
 
-@pytest.mark.parametrize("principal", ["reader", "non-member"])
+@pytest.mark.parametrize(
+    "principal", ["reader", pytest.param("non-member", marks=pytest.mark.nightly)]
+)
 def test_one_key_cannot_keep_an_admin_from_connecting(tmp_path: Path, principal: str) -> None:
     """The principal "non-member" has a node certificate, but was never added to the cluster."""
     with Cluster(tmp_path, size=1) as cluster, ExitStack() as stack:
         issue(cluster.authority, tmp_path / "certs", "non-member", "node")
-        cluster.ulimit = "-n 200"
+        cluster.nodes["n1"].wrapper = ulimit("-n 200")
         cluster.start()
         with ProtocolClient(cluster, "n1", "writer") as existing_client:
             max_connections = existing_client.request("status").results[0]["node"]["connections"][
@@ -67,6 +69,6 @@ def test_one_key_cannot_keep_an_admin_from_connecting(tmp_path: Path, principal:
             ]
             for _ in range(max_connections - 1):
                 stack.enter_context(ProtocolClient(cluster, "n1", principal))
-            with cluster.client(timeout=8.0) as kv:
+            with cluster.client() as kv:
                 kv.put(b"k", b"v")
             assert reply_code(existing_client.request("members")) == "ok"

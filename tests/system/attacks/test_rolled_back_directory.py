@@ -55,6 +55,6 @@ def test_rolled_back_node_exits_and_cluster_keeps_serving(cluster: Cluster) -> N
     for _ in range(2):
         cluster.start(name)
         assert cluster.wait(name) == ExitCode.STORAGE_FAULT
-    assert "this node has lost acknowledged log entries" in cluster.read_log(name)
+    assert f"dkvctl member replace {name}" in cluster.read_log(name)
     with cluster.client() as kv:
         assert kv.count(b"") == 20

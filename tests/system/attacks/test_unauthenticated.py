@@ -14,7 +14,6 @@ import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 
-import pytest
 import zmq
 
 from dkv.counters import Counters
@@ -34,18 +33,13 @@ from tests.support.processes.attackers import (
     read_key_pair,
     reply_code,
 )
-from tests.support.processes.cluster import Cluster, issue
-from tests.support.sizes import IS_LONG
+from tests.support.processes.cluster import Cluster, issue, ulimit
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 # An upper bound on the number of ROUTER sockets in a node.
 _MAX_ROUTER_SOCKETS = 12
 _HANDSHAKE_BATCH_SIZE = 50
 _REQUEST = pack_message(1, (("members",),))
-# How long a flood may delay a new client. Only `make test-long`, which repeats the tests marked
-# `scalable` with `IS_LONG` set, checks latency. Otherwise only a locked-out client fails a test.
-_IDLE_FLOOD_TIMEOUT_S = 2.0 if IS_LONG else WAIT_TIMEOUT_S
-_RECONNECT_FLOOD_TIMEOUT_S = 3.0 if IS_LONG else WAIT_TIMEOUT_S
 
 
 class UnauthenticatedClients:
@@ -54,7 +48,7 @@ class UnauthenticatedClients:
     def __init__(self, node: Cluster) -> None:
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._context.set(zmq.MAX_SOCKETS, 4_000)
-        self._port = node.client_ports["n1"]
+        self._port = node.nodes["n1"].client_port
         self._server_key = read_key_pair(node, "server").public
         self._sockets: list[zmq.Socket[bytes]] = []
 
@@ -247,10 +241,9 @@ def test_too_many_unauthenticated_messages_close_connection(node: Cluster) -> No
         assert kv.status()["gateway"]["counters"]["guests_ended"] == 1
 
 
-@pytest.mark.scalable
 def test_idle_unauthenticated_connections_do_not_block_new_clients(single_node: Cluster) -> None:
     """The node starts with the common soft limit of 1,024 open files."""
-    single_node.ulimit = "-S -n 1024"
+    single_node.nodes["n1"].wrapper = ulimit("-S -n 1024")
     single_node.start()
     single_node.wait_serving()
     with single_node.client() as kv, closing(UnauthenticatedClients(single_node)) as attackers:
@@ -258,7 +251,7 @@ def test_idle_unauthenticated_connections_do_not_block_new_clients(single_node: 
         wait_until(
             lambda: kv.status()["node"]["connections"]["clients"] > 2_000, "all are connected"
         )
-        with single_node.client(principal="writer", timeout=_IDLE_FLOOD_TIMEOUT_S) as new_client:
+        with single_node.client(principal="writer") as new_client:
             new_client.put(b"k", b"v")
 
 
@@ -268,7 +261,7 @@ def test_unauthenticated_connections_cannot_exhaust_file_descriptors(single_node
     The node evicts unauthenticated connections to admit a new client, keeps authenticated
     connections, and logs a warning.
     """
-    single_node.ulimit = "-n 256"
+    single_node.nodes["n1"].wrapper = ulimit("-n 256")
     with closing(UnauthenticatedClients(single_node)) as attackers, single_node.client() as kv:
         attackers.connect(400)
         single_node.start()
@@ -284,19 +277,16 @@ def _is_full(connections: dict[str, int]) -> bool:
     return connections["clients"] > connections["clients_max"]
 
 
-@pytest.mark.scalable
 def test_reconnect_flood_does_not_block_new_clients(single_node: Cluster) -> None:
     """The flood takes every connection slot without ever completing a handshake."""
-    single_node.ulimit = "-n 256"
+    single_node.nodes["n1"].wrapper = ulimit("-n 256")
     names = [f"client-{number}" for number in range(10)]
     for name in names:
         issue(single_node.authority, single_node.directory / "certs", name, "writer")
-    with closing(TcpFlood(single_node.client_ports["n1"], 400)), single_node.client() as kv:
+    with closing(TcpFlood(single_node.nodes["n1"].client_port, 400)), single_node.client() as kv:
         single_node.start()
         kv.put(b"k", b"v")
         wait_until(lambda: _is_full(kv.status()["node"]["connections"]), "all slots are taken")
         for name in names:
-            with single_node.client(
-                principal=name, timeout=_RECONNECT_FLOOD_TIMEOUT_S
-            ) as new_client:
+            with single_node.client(principal=name) as new_client:
                 new_client.put(b"k", b"v")

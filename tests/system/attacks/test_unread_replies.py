@@ -62,7 +62,10 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
         yield Node(cluster, index_before_long_keys)
 
 
-@pytest.mark.parametrize("op", _ARGUMENTS_BY_OP)
+@pytest.mark.parametrize(
+    "op",
+    ["get", *(pytest.param(op, marks=pytest.mark.nightly) for op in ("list", "snapshot", "tail"))],
+)
 def test_unread_replies_use_bounded_memory(node: Node, op: str) -> None:
     fields = {"after": node.index_before_long_keys} if op == "tail" else _ARGUMENTS_BY_OP[op]
     with ProtocolClient(node.cluster, "n1", "admin", options=_TINY_RECEIVE_BUFFERS) as client:

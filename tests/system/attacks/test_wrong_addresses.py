@@ -16,23 +16,25 @@ def test_restart_with_correct_address_replaces_mistyped_address(
     """Node n1 learns the wrong address of n2, and must reach n2 again to form a quorum."""
     cluster.stop("n3")
     cluster.stop("n2")
-    correct_port = cluster.peer_ports["n2"]
+    correct_port = cluster.nodes["n2"].peer_port
     listen_address = f"127.0.0.1:{correct_port}"
-    (cluster.peer_ports["n2"],) = free_ports(1)
+    (cluster.nodes["n2"].peer_port,) = free_ports(1)
     cluster.start("n2", listen_peer_address=listen_address)
     with cluster.client("n1") as kv:
-        wrong_address = f"127.0.0.1:{cluster.peer_ports['n2']}"
+        wrong_address = f"127.0.0.1:{cluster.nodes['n2'].peer_port}"
         wait_until(
             lambda: wrong_address in str(kv.status()["node"]["unreachable"]),
             "n1 tries the wrong address",
         )
     cluster.stop("n2")
-    cluster.peer_ports["n2"] = correct_port
+    cluster.nodes["n2"].peer_port = correct_port
     cluster.start("n2")
     cluster.wait_serving("n1", "n2")
 
 
-@pytest.mark.parametrize("is_copy_up_to_date", [False, True])
+@pytest.mark.parametrize(
+    "is_copy_up_to_date", [False, pytest.param(True, marks=pytest.mark.nightly)]
+)
 def test_clone_of_running_node_does_not_displace_original(
     cluster: Cluster, is_copy_up_to_date: bool
 ) -> None:
@@ -54,8 +56,8 @@ def test_clone_of_running_node_does_not_displace_original(
         write()
     cluster.wait_serving(name)
     original = cluster.processes.pop(name)
-    original_ports = cluster.peer_ports[name], cluster.client_ports[name]
-    cluster.peer_ports[name], cluster.client_ports[name] = free_ports(2)
+    original_ports = cluster.nodes[name].peer_port, cluster.nodes[name].client_port
+    cluster.nodes[name].peer_port, cluster.nodes[name].client_port = free_ports(2)
     cluster.start(name, data_dir=str(copy))
     if is_copy_up_to_date:
         wait_until(
@@ -66,7 +68,7 @@ def test_clone_of_running_node_does_not_displace_original(
     # The clone lacks entries that the original acknowledged, so it concludes that it lost data.
     assert cluster.wait(name) == ExitCode.STORAGE_FAULT
     cluster.processes[name] = original
-    cluster.peer_ports[name], cluster.client_ports[name] = original_ports
+    cluster.nodes[name].peer_port, cluster.nodes[name].client_port = original_ports
     with cluster.client() as kv:
         kv.put(b"k", b"v")
     # A linearizable read proves that the leader reaches the original node again.

@@ -10,8 +10,6 @@ from collections.abc import Iterable
 from io import TextIOWrapper
 from pathlib import Path
 
-import pytest
-
 from dkv.client import Client, Item
 from dkv.errors import ExitCode
 from dkv.kv.revision_gaps import FIXED_JUMP
@@ -64,7 +62,6 @@ def fill(kv: Client, count: int, size: int) -> None:
             pipeline.put(b"key/%05d" % number, os.urandom(size))
 
 
-@pytest.mark.smoke
 def test_backup_taken_under_load_restores_to_the_same_hash(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -156,7 +153,7 @@ def test_save_requires_an_admin_and_overwrites_only_with_force(
     assert ctl.run("snapshot", "save", "b.dkv", *writer).code == Exit.DENIED
     assert ctl.run("snapshot", "save", "none/b.dkv").code == Exit.USAGE
     node.stop()
-    assert ctl.run("snapshot", "save", "b.dkv", "--timeout=1").code == Exit.UNAVAILABLE
+    assert ctl.run("snapshot", "save", "b.dkv", "--timeout=0.1").code == Exit.UNAVAILABLE
     assert [p.name for p in tmp_path.glob("b.dkv*")] == []
 
 
@@ -174,7 +171,7 @@ def test_rotation_keeps_the_newest_backups_even_if_a_save_fails(
     assert ctl.run("snapshot", "inspect", str(max(backups))).code == Exit.DONE
     node.stop()
     assert (
-        ctl.run("snapshot", "save", "backups", "--keep=1", "--timeout=1").code == Exit.UNAVAILABLE
+        ctl.run("snapshot", "save", "backups", "--keep=1", "--timeout=0.1").code == Exit.UNAVAILABLE
     )
     assert sorted(directory.iterdir()) == sorted(backups)[1:]
 
@@ -191,7 +188,7 @@ def test_export_and_import_round_trip(node: Cluster, tmp_path: Path) -> None:
     code, output = ctl.run("export", "-", "--prefix=a/", "-o", "table")
     assert (code, output.count('"key"'), "later" in output) == (Exit.DONE, 3, True)
     code, output = ctl.run("export", "-", "--revision=99999")
-    assert (code, "does not exist yet" in output) == (Exit.FAILED, True), output
+    assert (code, "99999" in output) == (Exit.FAILED, True), output
     with node.client() as kv:
         kv.delete_prefix(b"")
     assert ctl.run("import", "all.jsonl").code == Exit.DONE

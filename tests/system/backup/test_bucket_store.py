@@ -41,7 +41,7 @@ def test_sibling_prefix_is_never_touched(store: ObjectStore) -> None:
 
 @pytest.mark.usefixtures("store")
 def test_missing_bucket_is_not_an_empty_store() -> None:
-    with pytest.raises(StorageError, match="the bucket does not exist"):
+    with pytest.raises(StorageError, match="s3://missing"):
         list_names(open_store("s3://missing/prefix"))
 
 
@@ -72,14 +72,14 @@ def test_empty_variables_and_trailing_newlines_are_ignored(
 
 
 def test_snapshots_are_encrypted_rotated_and_never_overwritten(
-    store: ObjectStore, node: Cluster, tmp_path: Path
+    store: ObjectStore, shared_node: Cluster, tmp_path: Path
 ) -> None:
-    ctl = Ctl(node, tmp_path)
+    ctl = Ctl(shared_node, tmp_path)
     recipient = ctl.run("backup", "keygen", "key").output.split()[0]
     save = ("snapshot", "save", f"--recipient={recipient}")
     url = f"{store.url}/single.dkv"
     write_object(store, "single.dkv")
-    assert "already exists" in ctl.run(*save, url).output
+    assert "--force" in ctl.run(*save, url).output
     assert ctl.run(*save, url, "--force").code == Exit.DONE
     assert read_object(store, "single.dkv").startswith(AGE_MAGIC)
     assert ctl.run("snapshot", "inspect", url, "--identity=key").code == Exit.DONE

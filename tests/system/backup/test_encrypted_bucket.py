@@ -15,6 +15,8 @@ from tests.support.processes.cluster import Cluster
 from tests.support.processes.restore import restore_flags
 from tests.system.backup.workload import Workload
 
+pytestmark = pytest.mark.nightly
+
 INTERVAL = "--interval=200ms"
 
 
@@ -79,11 +81,11 @@ def test_members_restored_while_objects_arrive_form_a_cluster_with_a_new_timelin
 
 @pytest.mark.skipif(not shutil.which("age"), reason="age is not installed")
 def test_bucket_is_readable_only_after_decryption_with_the_age_tool(
-    repository: EncryptedRepository, cluster: Cluster, tmp_path: Path
+    repository: EncryptedRepository, node: Cluster, tmp_path: Path
 ) -> None:
-    with cluster.client() as kv:
+    with node.client() as kv:
         kv.put(b"key-in-base", b"value-in-base")
-        with AgentProcess(repository, cluster, INTERVAL) as agent:
+        with AgentProcess(repository, node, INTERVAL) as agent:
             agent.wait_until_caught_up()
             kv.put(b"key-in-segment", b"value-in-segment")
             kv.access_grant("reader", read=[b"granted-prefix"])
@@ -101,12 +103,12 @@ def test_bucket_is_readable_only_after_decryption_with_the_age_tool(
             assert encoded not in stored
 
     (base,) = (data for name, data in decrypted.items() if "snapshot" in name)
-    with Cluster(tmp_path / "restored", size=1) as node:
-        flags = restore_flags(node, "n1")
+    with Cluster(tmp_path / "restored", size=1) as restored:
+        flags = restore_flags(restored, "n1")
         result = repository.shell.run("dkv", "restore", "-", *flags, input_data=base)
         assert result.returncode == 0, result.stderr
-        node.start()
-        with node.client() as kv:
+        restored.start()
+        with restored.client() as kv:
             assert [item.value for item in kv.list(b"")] == [b"value-in-base"]
 
 

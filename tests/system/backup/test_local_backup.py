@@ -28,6 +28,7 @@ def put(local: Local, value: str) -> int:
     return int(json.loads(local.ctl("put", "k", value, "-o", "json").stdout)["key_revision"])
 
 
+@pytest.mark.nightly
 def test_back_up_and_restore(local: Local, tmp_path: Path) -> None:
     def count(pattern: str) -> int:
         return len(list(tmp_path.glob(f"repository/*/0{pattern}.age")))
@@ -49,7 +50,7 @@ def test_back_up_and_restore(local: Local, tmp_path: Path) -> None:
     restore = ("--restore=repository", "--identity=key", f"--to-revision={good_revision}")
     with (tmp_path / "refused").open("wb") as output:
         assert local.launch(output, *restore).wait(WAIT_TIMEOUT_S) == ExitCode.MISCONFIGURED
-    assert "already contains a cluster" in (tmp_path / "refused").read_text()
+    assert ".local" in (tmp_path / "refused").read_text()
 
     shutil.rmtree(tmp_path / ".local")
     local.start(*restore, *backup)

@@ -15,16 +15,15 @@ from dkv.client import AccessList, Client
 from tests.support.backup.deployment import AgentProcess, EncryptedRepository
 from tests.support.backup.s3_server import S3Server
 from tests.support.processes.cluster import Cluster
-from tests.support.sizes import IS_LONG
 from tests.support.waiting import wait_until
 from tests.system.backup.history import DeletePrefix, Put
 from tests.system.backup.workload import Workload
 
-pytestmark = pytest.mark.scalable
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
-FAULT_ROUNDS = 4 if IS_LONG else 1
-RANDOM_REVISIONS = 50 if IS_LONG else 2
-RANDOM_TIMES = 10 if IS_LONG else 1
+FAULT_ROUNDS = 4
+RANDOM_REVISIONS = 20
+RANDOM_TIMES = 5
 # A short run still has many segments and several base snapshots.
 AGENT_OPTIONS = ("--interval=200ms", "--snapshot-interval=8s")
 

@@ -35,13 +35,13 @@ def test_one_surviving_data_directory_recovers_all_data(cluster: Cluster, tmp_pa
     old_dir = tmp_path / "old"
     file = tmp_path / "recovered.dkv"
     shutil.move(cluster.data_dir("n3"), old_dir)
-    flags = [f for f in cluster.flags("n1") if f.startswith(("--initial-cluster=", "--peer-trus"))]
+    flags = [f for f in cluster.flags("n1") if f.startswith(("--initial-cluster=", "--certs"))]
     # `--save` writes a backup for the other members, and `--make` creates n1's new data directory.
     result = run_dkv(
         "recover", old_dir, "--save", file, "--make", cluster.data_dir("n1"), "--name=n1", *flags
     )
     assert result.returncode == 0, result.stderr
-    assert f"Most up-to-date directory: {old_dir}" in result.stdout
+    assert str(old_dir) in result.stdout
     # All members must restore with the same random salt, which determines the new cluster id.
     salt = result.stdout.split("--salt ")[1].split()[0]
     for name in ("n2", "n3"):
@@ -51,7 +51,7 @@ def test_one_surviving_data_directory_recovers_all_data(cluster: Cluster, tmp_pa
     # The old n3 must not be accepted as a member of the new cluster.
     shutil.copytree(old_dir, cluster.data_dir("n3"))
     cluster.start()
-    wait_until(lambda: "belongs to a different cluster" in cluster.read_log("n1"), "n1 rejects n3")
+    cluster.wait_for_log("n1", "misfit: peer n3")
     with cluster.client("n1", timeout=2) as kv, pytest.raises(DkvError):
         kv.get(b"key/1")
     cluster.kill("n3")

@@ -1,6 +1,6 @@
 """`dkv restore --if-empty` runs before every node start, as in a Kubernetes init container.
 
-The nodes of a `UniformCluster` have identical options, and are named 1, 2, 3 and so on.
+The nodes of a `uniform_cluster` have identical options, and are named 1, 2, 3 and so on.
 """
 
 import subprocess
@@ -8,11 +8,21 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from dkv.messages.entries import genesis
 from dkv.recipes import Cache, Registration
 from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.start_checks import read_seed
-from tests.support.processes.uniform_cluster import INITIAL_MEMBERS, UniformCluster
+from tests.support.processes.cluster import Cluster
+from tests.support.processes.uniform_cluster import (
+    INITIAL_MEMBERS,
+    run_admin_op,
+    uniform_cluster,
+    wait_unready,
+    wait_voting,
+    wipe,
+)
 from tests.support.sample_backup import until_option
 from tests.support.waiting import wait_until
 
@@ -20,83 +30,81 @@ from tests.support.waiting import wait_until
 _RESTORE_FLAGS = ("--initial-cluster=", "--host", "--certs", "--name", "--data-dir")
 
 
-class Pods(UniformCluster):
-    """Nodes that stop bootstrapping from an empty data directory once a backup exists."""
+def save(pods: Cluster) -> bytes:
+    """Return a backup. From now on, a node with an empty directory does not bootstrap."""
+    pods.options.append("--initial-cluster-state=existing")
+    command = [sys.executable, "-m", "dkv_cli.ctl.main", "snapshot", "save", "-"]
+    command += [f"--certs={pods.directory / 'certs'}", f"--endpoint={pods.endpoints()[0]}"]
+    return subprocess.check_output([*command, f"--timeout={pods.wait_timeout_s}"])
 
-    backup = b""
 
-    def flags(self, name: str, **_changes: str) -> list[str]:
-        state = "existing" if self.backup else "new"
-        return [*super().flags(name), f"--initial-cluster-state={state}"]
+def boot(pods: Cluster, backup: bytes, until: str, *names: str) -> None:
+    """Restore the nodes if they are empty, then start them.
 
-    def save(self) -> None:
-        command = [sys.executable, "-m", "dkv_cli.ctl.main", "snapshot", "save", "-"]
-        command += [f"--certs={self.directory / 'certs'}", f"--endpoint={self.endpoints()[0]}"]
-        self.backup = subprocess.check_output([*command, f"--timeout={self.wait_timeout_s}"])
+    Args:
+        pods: The cluster.
+        backup: The result of `save`.
+        until: The command-line option with the deadline after which nothing is restored.
+        *names: The nodes to start.
+    """
+    for name in names:
+        flags = [flag for flag in pods.flags(name) if flag.startswith(_RESTORE_FLAGS)]
+        command = [*pods.launcher(name), "restore", "-", "--if-empty", until, *flags]
+        subprocess.run(command, input=backup, check=True)
+        pods.start(name)
 
-    def boot(self, until: str, *names: str) -> None:
-        """Restore the nodes if they are empty, then start them.
 
-        Args:
-            until: The command-line option with the deadline after which nothing is restored.
-            *names: The nodes to start.
-        """
-        for name in names:
-            flags = [flag for flag in self.flags(name) if flag.startswith(_RESTORE_FLAGS)]
-            command = [*self.launcher(name), "restore", "-", "--if-empty", until, *flags]
-            subprocess.run(command, input=self.backup, check=True)
-            self.start(name)
-
-    def keys(self, name: str) -> list[bytes]:
-        with self.client(name) as kv:
-            return [item.key for item in kv.list()]
+def keys(pods: Cluster, name: str) -> list[bytes]:
+    with pods.client(name) as kv:
+        return [item.key for item in kv.list()]
 
 
 def test_lost_disk_never_rolls_the_cluster_back_to_the_backup(tmp_path: Path) -> None:
     future_deadline = until_option(1)
     past_deadline = until_option(-1)
-    with Pods(tmp_path) as pods:
+    with uniform_cluster(tmp_path) as pods:
         pods.start(*INITIAL_MEMBERS)
         with pods.client(*INITIAL_MEMBERS) as kv:
             kv.put("k", "v")
-        pods.save()
+        backup = save(pods)
 
         for name in INITIAL_MEMBERS:
-            pods.wipe(name)
-        pods.boot(past_deadline, *INITIAL_MEMBERS)
+            wipe(pods, name)
+        boot(pods, backup, past_deadline, *INITIAL_MEMBERS)
         for name in INITIAL_MEMBERS:
-            pods.wait_unready(name, "waiting to join")
+            wait_unready(pods, name, "waiting to join")
         pods.stop(*INITIAL_MEMBERS)
-        pods.boot(future_deadline, *INITIAL_MEMBERS)
+        boot(pods, backup, future_deadline, *INITIAL_MEMBERS)
         with pods.client(*INITIAL_MEMBERS) as kv:
             kv.put("later", "v")
 
         # Node 2 restores the backup again, but the cluster does not trust its new disk.
         for name, until in (("3", past_deadline), ("2", future_deadline)):
-            pods.wipe(name)
-            pods.boot(until, name)
-            pods.wait_unready(name, f"dkvctl member replace {name}")
-            pods.run_admin_op("member_replace", name)
-            pods.wait_voting(name)
-            assert pods.keys(name) == [b"k", b"later"]
+            wipe(pods, name)
+            boot(pods, backup, until, name)
+            wait_unready(pods, name, f"dkvctl member replace {name}")
+            run_admin_op(pods, "member_replace", name)
+            wait_voting(pods, name)
+            assert keys(pods, name) == [b"k", b"later"]
 
 
+@pytest.mark.nightly
 def test_joining_node_without_the_backup_hash_restarts_its_join(tmp_path: Path) -> None:
     """The first log entry of a restored cluster includes a hash of the backup.
 
     Members reject a node whose first entry lacks that hash, so the node must discard its log.
     """
-    with Pods(tmp_path) as pods:
+    with uniform_cluster(tmp_path) as pods:
         pods.start(*INITIAL_MEMBERS)
         with pods.client(*INITIAL_MEMBERS) as kv:
             kv.put("k", "v")
-        pods.save()
+        backup = save(pods)
         for name in INITIAL_MEMBERS:
-            pods.wipe(name)
-        pods.boot(until_option(1), *INITIAL_MEMBERS)
+            wipe(pods, name)
+        boot(pods, backup, until_option(1), *INITIAL_MEMBERS)
         pods.wait_serving(*INITIAL_MEMBERS)
         pods.start("4")
-        pods.wait_unready("4", "dkvctl member add 4")
+        wait_unready(pods, "4", "dkvctl member add 4")
         pods.stop("4")
         with closing(SqliteLogStore(pods.data_dir("4") / "log.db")) as log:
             hard_state = log.hard_state()
@@ -111,20 +119,20 @@ def test_joining_node_without_the_backup_hash_restarts_its_join(tmp_path: Path) 
             )
             log.replace(1, (first_entry,))
             log.commit()
-        pods.run_admin_op("member_add", "4")
+        run_admin_op(pods, "member_add", "4")
         pods.start("4")
-        pods.wait_voting("4")
+        wait_voting(pods, "4")
 
 
 def test_running_recipes_follow_a_restore(tmp_path: Path) -> None:
-    with Pods(tmp_path) as pods:
+    with uniform_cluster(tmp_path) as pods:
         pods.start(*INITIAL_MEMBERS)
         with pods.client(*INITIAL_MEMBERS) as kv:
             kv.put("config/changed", "1")
             kv.put("config/corrected", "invalid")
             # The backup contains this lease, so only the watch can reveal the outdated value.
             early = Registration(kv, "web", "outdated", ttl=600).start()
-            pods.save()
+            backup = save(pods)
             early.update("early")
             Registration(kv, "web", "late", ttl=600).start()
             for key in ("changed", "corrected", "new"):
@@ -133,8 +141,8 @@ def test_running_recipes_follow_a_restore(tmp_path: Path) -> None:
             cache = Cache(kv, "config/", decode=int, on_change=changes.append).start()
 
             for name in INITIAL_MEMBERS:
-                pods.wipe(name)
-            pods.boot(until_option(1), *INITIAL_MEMBERS)
+                wipe(pods, name)
+            boot(pods, backup, until_option(1), *INITIAL_MEMBERS)
             cache.sync()
             _initial, reload = changes
             assert reload.snapshot == {"changed": 1, "corrected": 2}

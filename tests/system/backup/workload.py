@@ -41,12 +41,13 @@ class Workload:
 
     def let_lease_expire(self, kv: Client) -> int:
         """Put a key with a short lease, wait until it expires, and return that revision."""
-        lease = kv.grant(SHORT_TTL_S)
-        key = _EXPIRING_PREFIX + b"%d" % lease
-        self.write(kv, Put(key, b"soon gone", lease))
+        key = _EXPIRING_PREFIX + b"key"
+        value = b"soon gone"
+        kv.put(key, value, ttl=SHORT_TTL_S)  # A separate grant could expire before the put.
         wait_until(lambda: kv.get(key) is None, "the lease expires", interval_s=0.1)
-        deletion = next(kv.history(key))
-        self.history.record(Write(deletion.revision, deletion.wall, "", (EndLease(lease),)))
+        deletion, put = kv.history(key)
+        self.history.record(Write(put.revision, put.wall, "admin", (Put(key, value, put.lease),)))
+        self.history.record(Write(deletion.revision, deletion.wall, "", (EndLease(put.lease),)))
         return deletion.revision
 
     @contextmanager

@@ -17,8 +17,6 @@ from benchmarks.harness import machine
 from tests.support.waiting import wait_until
 
 ALL_ROWS = [workload.name for workload in CLIENT_WORKLOADS]
-SLOW_ROWS = {"handover-64", "fan-100", "events", "leases", "leader-frozen", "list-large"}
-QUICK_ROWS = [name for name in ALL_ROWS if name not in SLOW_ROWS]
 
 
 @contextmanager
@@ -41,14 +39,14 @@ def benchmark(directory: Path, *options: str) -> Iterator[subprocess.Popen[str]]
             process.terminate()
 
 
+@pytest.mark.nightly
 @pytest.mark.skipif(bool(EtcdStore.missing_packages()), reason="etcd or openssl is not installed")
 @pytest.mark.parametrize(
     ("table", "rows", "seconds"),
     [
-        ("clients", QUICK_ROWS, 0.01),
         ("raw", ["get@1"], 0.5),
-        pytest.param("kubernetes", ["list@1", "update@64"], 1, marks=pytest.mark.long),
-        pytest.param("clients", ALL_ROWS, 0.01, marks=pytest.mark.long),
+        ("kubernetes", ["list@1", "update@64"], 1),
+        ("clients", ALL_ROWS, 0.01),
     ],
 )
 def test_workloads_run_on_both_systems(
@@ -67,7 +65,14 @@ def test_workloads_run_on_both_systems(
     assert all(f"| `{name}`: " in markdown for name in rows)
 
 
-@pytest.mark.parametrize("ending", ["interrupted", "killed", "worker crashed"])
+@pytest.mark.parametrize(
+    "ending",
+    [
+        pytest.param("interrupted", marks=pytest.mark.nightly),
+        pytest.param("killed", marks=pytest.mark.nightly),
+        "worker crashed",
+    ],
+)
 def test_nothing_is_left_running(tmp_path: Path, ending: str) -> None:
     with benchmark(tmp_path, "--only=dkv", "--rows", "put", "watch", "leases") as process:
         assert any(line.startswith("put ") for line in process.stdout)

@@ -1,1 +1,1 @@
-"""Black-box tests of the non-Python clients, run by `make bindings` and `make test-long`."""
+"""Black-box tests of the non-Python clients, run by `make bindings` and `make nightly`."""

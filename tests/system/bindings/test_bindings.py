@@ -1,7 +1,7 @@
 """Runs each binding against the conformance suite, and against a cluster whose nodes are killed.
 
 bindings/run.sh does the work. A binding is skipped if its toolchain is missing. The builds are
-slow, so only `make test-long` runs these tests.
+slow, so these tests run nightly.
 
 A binding is a dkv client library in another programming language.
 """
@@ -17,7 +17,7 @@ TIMEOUT_S = 900
 
 @pytest.mark.timeout(TIMEOUT_S)
 @pytest.mark.parametrize("name", ["cpp", "ruby", "rust"])
-@pytest.mark.long
+@pytest.mark.nightly
 def test_binding_conforms_and_loses_no_write(name: str) -> None:
     command = ["sh", str(ROOT / "bindings" / "run.sh"), name]
     result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)

@@ -9,6 +9,8 @@ import socket
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from tests.support.waiting import WAIT_TIMEOUT_S
 
 _SCRIPT = Path(__file__).parents[3] / "bindings" / "with_cluster.sh"
@@ -37,6 +39,7 @@ def _find_supervisor(run: subprocess.Popen[str]) -> int:
     return int(supervisor)
 
 
+@pytest.mark.nightly
 def test_simultaneous_runs_have_different_ports_and_avoid_ports_in_use() -> None:
     with socket.create_server(("127.0.0.1", _PORT)):
         runs = [_start_script("sh", "-c", 'echo "$DKV_ENDPOINTS"; read -r _') for _ in range(2)]
@@ -54,7 +57,7 @@ def test_simultaneous_runs_have_different_ports_and_avoid_ports_in_use() -> None
 
 
 def test_a_command_does_not_outlive_its_cluster() -> None:
-    run = _start_script("sh", "-c", "echo begun; exec sleep 60")
+    run = _start_script("sh", "-c", "echo begun; exec sleep 600")
     assert run.stdout is not None
     assert run.stdout.readline() == "begun\n"
     os.kill(_find_supervisor(run), signal.SIGTERM)

@@ -6,8 +6,6 @@ Modules:
     launcher: Starts a run in its own Linux namespaces.
     run: Performs one run and reports its result.
     cluster: A cluster in which each node has its own network namespace and file system.
-    load: The client workload.
-    history: The format in which the workload records operations.
     faults: Kills, pauses and partitions nodes, resets connections, and fills and corrupts disks.
     reconciliation: Compares the history with the Raft log.
     verification: The checks at the end of a run.

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from dkv.errors import ExitCode
 from tests.support.privileges import WITHOUT_CAPABILITIES
-from tests.support.processes.cluster import Cluster, issue
+from tests.support.processes.cluster import Cluster
 from tests.support.processes.disk import Disk
 from tests.support.processes.network import Network
 
@@ -12,8 +12,8 @@ DISK_MIB = 192
 CLIENT_COUNT = 5
 
 
-class ChaosCluster(Cluster):
-    """A cluster that tracks injected disk faults, to distinguish expected exits from crashes.
+class ChaosHosts:
+    """The networks and disks of a cluster's nodes, and the exits that disk faults explain.
 
     Attributes:
         corrupted_files: The name of the corrupted file, by node.
@@ -23,48 +23,47 @@ class ChaosCluster(Cluster):
 
     def __init__(self, directory: Path, size: int) -> None:
         # Never trim the Raft log, so that it can be compared with what the clients observed.
-        super().__init__(directory, size, options=["--log-keep-all"])
+        self.cluster = Cluster(directory, size, options=["--log-keep-all"])
         # Allow for a busy machine.
-        self.wait_timeout_s = 60.0
-        self.network = Network(self.names)
-        self.hosts = self.network.addresses
-        self.disks = {name: Disk(directory / "disks" / name, DISK_MIB) for name in self.names}
+        self.cluster.wait_timeout_s = 60.0
+        self.network = Network(self.cluster.names)
+        self.disks = {
+            name: Disk(directory / "disks" / name, DISK_MIB) for name in self.cluster.names
+        }
+        for name, node in self.cluster.nodes.items():
+            node.host = self.network.addresses[name]
+            node.data_dir = self.disks[name].data
+            node.wrapper = [*self.network.launcher(name), *WITHOUT_CAPABILITIES]
         self.corrupted_files: dict[str, str] = {}
         self.failed_nodes: dict[str, str] = {}
         self.filled_disks: set[str] = set()
         self._unchecked_exits: dict[str, int] = {}
         # Each client has its own certificate, so that the Raft log records which client wrote.
         for number in range(1, CLIENT_COUNT + 1):
-            issue(self.authority, directory / "certs", f"c{number}", "writer")
-
-    def data_dir(self, name: str) -> Path:
-        return self.disks[name].data
-
-    def launcher(self, name: str) -> list[str]:
-        return [*self.network.launcher(name), *WITHOUT_CAPABILITIES, *super().launcher(name)]
+            self.cluster.issue(f"c{number}", "writer")
 
     @property
     def surviving_nodes(self) -> list[str]:
         """The nodes that must serve requests at the end of the run."""
-        return [name for name in self.names if name not in self.failed_nodes]
+        return [name for name in self.cluster.names if name not in self.failed_nodes]
 
     def last_log_line(self, name: str) -> str:
-        lines = self.read_log(name).strip().splitlines()
+        lines = self.cluster.read_log(name).strip().splitlines()
         return lines[-1] if lines else ""
 
     def kill(self, name: str) -> None:
         """Kill a node. If it has already exited, remember its exit code for `check_exits`."""
-        code = self.processes[name].poll()
+        code = self.cluster.processes[name].poll()
         if code is not None:
             self._unchecked_exits[name] = code
-        super().kill(name)
+        self.cluster.kill(name)
 
     def _collect_exits(self) -> dict[str, int]:
         """Return the exit codes of the nodes that exited on their own since the last call."""
-        poll_results = {name: process.poll() for name, process in self.processes.items()}
+        poll_results = {name: process.poll() for name, process in self.cluster.processes.items()}
         exit_codes = {name: code for name, code in poll_results.items() if code is not None}
         for name in exit_codes:
-            del self.processes[name]
+            del self.cluster.processes[name]
         exit_codes |= self._unchecked_exits
         self._unchecked_exits = {}
         return exit_codes

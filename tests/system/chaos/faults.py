@@ -1,20 +1,23 @@
 """Injects random faults into a chaos cluster, one at a time.
 
-About half of the faults target the leader. Each fault waits until the workload has reached a
-minimum throughput, because a fault in an idle cluster would prove little.
+About half of the faults target the leader. Each fault waits until the workload makes
+progress, because a fault in an idle cluster would prove little.
 """
 
-import asyncio
-from collections.abc import Awaitable, Callable
+import time
+from collections.abc import Callable
+from itertools import cycle
 from random import Random
 
 from tests.support.processes.disk import STORES
 from tests.support.processes.network import reset_connections
-from tests.system.chaos.cluster import ChaosCluster
-from tests.system.chaos.load import Load, now_us
+from tests.support.workload.runner import Workload
+from tests.system.chaos.cluster import ChaosHosts
 
 FAULT_KINDS = ("kill", "pause", "partition", "reset", "disk", "corruption")
 _MIXED_KINDS = ("kill", "pause", "partition", "reset", "disk")
+_ROUNDS_BETWEEN_FAULTS = 60
+_TYPICAL_RECOVERY_S = 1.0
 
 
 class FaultInjector:
@@ -22,19 +25,19 @@ class FaultInjector:
 
     Attributes:
         timeline: A line for each completed fault.
-        rates: The acknowledged operations per second before each fault.
     """
 
-    def __init__(self, cluster: ChaosCluster, load: Load, rng: Random, seconds: float) -> None:
-        self._cluster = cluster
-        self._load = load
+    def __init__(self, hosts: ChaosHosts, workload: Workload, rng: Random, seconds: float) -> None:
+        self._hosts = hosts
+        self._cluster = hosts.cluster
+        self._workload = workload
         self._rng = rng
-        self._deadline_s = asyncio.get_running_loop().time() + seconds
-        self._start_us = now_us()
+        # Count planned instead of elapsed time, so that a slow machine gets the same faults.
+        self._remaining_s = seconds
+        self._start_ns = time.perf_counter_ns()
         self._leader_before_fault = ""
         self.timeline: list[str] = []
-        self.rates: list[int] = []
-        self._fault_methods: dict[str, Callable[[], Awaitable[str]]] = {
+        self._fault_methods: dict[str, Callable[[], str]] = {
             "kill": self._kill,
             "pause": self._pause,
             "partition": self._partition,
@@ -43,102 +46,102 @@ class FaultInjector:
             "corruption": self._corrupt,
         }
 
-    async def run(self, kind: str) -> None:
-        while not self.rates or self._remaining_s() > 0:
-            rate = await self._load.wait_for_throughput()
-            self.rates.append(rate)
-            fault_start_us = now_us()
-            fault_kind = self._rng.choice(_MIXED_KINDS) if kind == "mix" else kind
-            description = await self._fault_methods[fault_kind]()
-            await self._recover()
-            await self._load.wait_for_throughput()
-            self._record_fault(fault_start_us, rate, description)
-        await self._restart_corrupted_nodes()
+    def run(self, kind: str) -> None:
+        """Inject faults until the time is up, and at least one. "mix" has one of each kind."""
+        kinds = self._rng.sample(_MIXED_KINDS, len(_MIXED_KINDS)) if kind == "mix" else [kind]
+        upcoming_kinds = cycle(kinds)
+        self._workload.wait_for_progress()
+        while len(self.timeline) < len(kinds) or self._remaining_s > 0:
+            fault_start_ns = time.perf_counter_ns()
+            description = self._fault_methods[next(upcoming_kinds)]()
+            self._recover()
+            self._record_fault(fault_start_ns, description)
+        self._restart_corrupted_nodes()
+        self._recover()
 
     # -- time ------------------------------------------------------------------------------------
-    def _remaining_s(self) -> float:
-        return self._deadline_s - asyncio.get_running_loop().time()
-
-    async def _sleep_randomly(self, min_s: float, max_s: float) -> float:
+    def _sleep_randomly(self, min_s: float, max_s: float) -> float:
         """Sleep for a random duration, and return it in seconds.
 
         Unless `min_s` requires more, at most half of the remaining time is used, so that further
         faults can follow.
         """
-        limit_s = max(min_s, min(max_s, self._remaining_s() / 2))
+        limit_s = max(min_s, min(max_s, self._remaining_s / 2))
         duration_s = self._rng.uniform(min_s, limit_s)
-        await asyncio.sleep(duration_s)
+        time.sleep(duration_s)
+        self._remaining_s -= duration_s
         return duration_s
 
-    async def _recover(self) -> None:
-        """Restart the nodes that exited because of a full disk, and pause before the next fault."""
-        for name in self._cluster.check_exits():
+    def _recover(self) -> None:
+        """Restart the nodes that exited because of a full disk, and wait for the workload."""
+        for name in self._hosts.check_exits():
             self._cluster.start(name)
-        await asyncio.sleep(self._rng.uniform(0.2, 0.8))
+        time.sleep(self._rng.uniform(0.2, 0.8))
+        self._workload.wait_for_writes(_ROUNDS_BETWEEN_FAULTS)
+        self._remaining_s -= _TYPICAL_RECOVERY_S
 
-    def _record_fault(self, fault_start_us: int, rate: int, description: str) -> None:
-        write_gap_s = self._load.longest_write_gap_us(fault_start_us) / 1e6
-        offset_s = (fault_start_us - self._start_us) / 1e6
+    def _record_fault(self, fault_start_ns: int, description: str) -> None:
+        write_gap_s = self._workload.longest_write_gap_s(fault_start_ns)
+        offset_s = (fault_start_ns - self._start_ns) / 1e9
         leader_note = f" (led by {self._leader_before_fault})" if self._leader_before_fault else ""
         self._leader_before_fault = ""
         self.timeline.append(
-            f"{offset_s:6.1f} s, {rate:4d}/s{leader_note}: {description}; "
-            f"no write for {write_gap_s:.2f} s"
+            f"{offset_s:6.1f} s{leader_note}: {description}; no write for {write_gap_s:.2f} s"
         )
 
     # -- victims ---------------------------------------------------------------------------------
-    async def _choose_victim(self) -> str:
+    def _choose_victim(self) -> str:
         """Choose the leader with probability 1/2, and otherwise a follower."""
-        leader = await asyncio.to_thread(self._cluster.leader)
+        leader = self._cluster.leader()
         self._leader_before_fault = leader
         if self._rng.random() < 0.5:
             return leader
         return self._rng.choice([n for n in self._cluster.processes if n != leader] or [leader])
 
     # -- kinds -----------------------------------------------------------------------------------
-    async def _kill(self) -> str:
+    def _kill(self) -> str:
         """Kill one, two or all nodes at once with SIGKILL."""
         rng = self._rng
         running_nodes = sorted(self._cluster.processes)
-        victims = [await self._choose_victim()]
+        victims = [self._choose_victim()]
         extra_count = rng.choice((0, 0, 0, 1, len(running_nodes)))
         victims += rng.sample(
             [n for n in running_nodes if n not in victims], min(extra_count, len(running_nodes) - 1)
         )
         for name in victims:
-            self._cluster.kill(name)
-        duration_s = await self._sleep_randomly(0.0, 3.0)
+            self._hosts.kill(name)
+        duration_s = self._sleep_randomly(0.0, 3.0)
         self._cluster.start(*victims)
         return f"{' '.join(victims)} killed, started after {duration_s:.1f} s"
 
-    async def _pause(self) -> str:
+    def _pause(self) -> str:
         """Freeze one or two nodes with SIGSTOP, and resume them with SIGCONT."""
-        victims = [await self._choose_victim()]
+        victims = [self._choose_victim()]
         if self._rng.random() < 0.2:
             victims.append(
                 self._rng.choice([n for n in self._cluster.processes if n not in victims])
             )
         for name in victims:
             self._cluster.pause(name)
-        duration_s = await self._sleep_randomly(0.1, 10.0)
+        duration_s = self._sleep_randomly(0.1, 10.0)
         for name in victims:
             self._cluster.resume(name)
         return f"{' '.join(victims)} paused for {duration_s:.1f} s"
 
-    async def _reset_connections(self) -> str:
+    def _reset_connections(self) -> str:
         """Repeatedly reset all peer connections of a node, and sometimes its clients' too."""
-        name = await self._choose_victim()
-        ports = list(self._cluster.peer_ports.values())
+        name = self._choose_victim()
+        ports = [node.peer_port for node in self._cluster.nodes.values()]
         includes_clients = self._rng.random() < 0.5
         if includes_clients:
-            ports.append(self._cluster.client_ports[name])
+            ports.append(self._cluster.nodes[name].client_port)
         count = self._rng.randint(1, 5)
         for _ in range(count):
-            reset_connections(ports, self._cluster.network.launcher(name))
-            await self._sleep_randomly(0.1, 0.8)
+            reset_connections(ports, self._hosts.network.launcher(name))
+            self._sleep_randomly(0.1, 0.8)
         return f"{'all' if includes_clients else 'peer'} connections of {name} reset {count} times"
 
-    async def _partition(self) -> str:
+    def _partition(self) -> str:
         partition_methods = (
             *[self._isolate] * 3,
             self._partition_one_way,
@@ -146,9 +149,9 @@ class FaultInjector:
             self._partition_into_ring,
         )
         partition = self._rng.choice(partition_methods)
-        description = partition(await self._choose_victim())
-        duration_s = await self._sleep_randomly(0.3, 6.0)
-        self._cluster.network.heal()
+        description = partition(self._choose_victim())
+        duration_s = self._sleep_randomly(0.3, 6.0)
+        self._hosts.network.heal()
         return f"{description} for {duration_s:.1f} s"
 
     def _list_peers(self, name: str) -> list[str]:
@@ -157,9 +160,9 @@ class FaultInjector:
     def _isolate(self, name: str) -> str:
         """Cut a node off from the others. Clients may still reach it."""
         for other in self._list_peers(name):
-            self._cluster.network.cut(name, other)
+            self._hosts.network.cut(name, other)
         if self._rng.random() < 0.3:
-            self._cluster.network.drop_incoming(name, "clients")
+            self._hosts.network.drop_incoming(name, "clients")
             return f"{name} isolated from peers and clients"
         return f"{name} isolated from peers"
 
@@ -168,9 +171,9 @@ class FaultInjector:
         drop_outgoing = self._rng.random() < 0.5
         for other in self._list_peers(name):
             if drop_outgoing:
-                self._cluster.network.drop_incoming(other, sender=name)
+                self._hosts.network.drop_incoming(other, sender=name)
             else:
-                self._cluster.network.drop_incoming(name, sender=other)
+                self._hosts.network.drop_incoming(name, sender=other)
         return f"{name} cannot {'send' if drop_outgoing else 'receive'}"
 
     def _partition_with_bridge(self, name: str) -> str:
@@ -183,7 +186,7 @@ class FaultInjector:
         half = len(peers) // 2
         for node_a in peers[:half]:
             for node_b in peers[half:]:
-                self._cluster.network.cut(node_a, node_b)
+                self._hosts.network.cut(node_a, node_b)
         return f"{' '.join(peers[:half])} from {' '.join(peers[half:])}, {name} sees both,"
 
     def _partition_into_ring(self, _name: str) -> str:
@@ -196,25 +199,25 @@ class FaultInjector:
         for i, name in enumerate(names):
             if len(names) > 3:
                 for j in range(2, len(names) - 1):
-                    self._cluster.network.drop_incoming(name, names[(i + j) % len(names)])
+                    self._hosts.network.drop_incoming(name, names[(i + j) % len(names)])
             else:
-                self._cluster.network.drop_incoming(name, names[(i + 1) % 3])
+                self._hosts.network.drop_incoming(name, names[(i + 1) % 3])
         return f"a ring of {' '.join(names)}"
 
-    async def _fill_disks(self) -> str:
+    def _fill_disks(self) -> str:
         """Fill one or two disks, either completely or enough to trigger a low-space threshold."""
-        victims = [await self._choose_victim()]
+        victims = [self._choose_victim()]
         if self._rng.random() < 0.3:
             victims.append(self._rng.choice(self._list_peers(victims[0])))
-        disks = [self._cluster.disks[name] for name in victims]
+        disks = [self._hosts.disks[name] for name in victims]
         free_bytes = self._rng.choice((0, 4096, disks[0].size // 120, disks[0].size // 30))
-        self._cluster.filled_disks.update(victims)
+        self._hosts.filled_disks.update(victims)
         for disk in disks:
             disk.fill(free_bytes)
-        duration_s = await self._sleep_randomly(0.5, 4.0)
+        duration_s = self._sleep_randomly(0.5, 4.0)
         for disk in disks:
             disk.free()
-        exited_nodes = self._cluster.check_exits()
+        exited_nodes = self._hosts.check_exits()
         if exited_nodes:
             self._cluster.start(*exited_nodes)
         description = f", which stopped {' '.join(exited_nodes)}" if exited_nodes else ""
@@ -223,7 +226,7 @@ class FaultInjector:
             f"for {duration_s:.1f} s{description}"
         )
 
-    async def _corrupt(self) -> str:
+    def _corrupt(self) -> str:
         """Corrupt a file of a node, or sometimes kill an intact node instead.
 
         At most two of the five nodes are corrupted per run, so that a majority stays intact.
@@ -233,50 +236,50 @@ class FaultInjector:
         candidates = [
             n
             for n in sorted(cluster.processes)
-            if n in cluster.corrupted_files or len(cluster.corrupted_files) < 2
+            if n in self._hosts.corrupted_files or len(self._hosts.corrupted_files) < 2
         ]
         name = rng.choice(candidates) if candidates else ""
-        if not name or (cluster.corrupted_files and rng.random() < 0.5):
-            return await self._kill_intact_node()
+        if not name or (self._hosts.corrupted_files and rng.random() < 0.5):
+            return self._kill_intact_node()
         is_running = rng.random() < 0.5
         if not is_running:
-            cluster.kill(name)
+            self._hosts.kill(name)
         # STORES names a node's data files. Repeated corruptions of a node hit the same file.
-        store = cluster.corrupted_files.setdefault(name, rng.choice(STORES))
-        corruption = cluster.disks[name].corrupt(store, rng)
+        store = self._hosts.corrupted_files.setdefault(name, rng.choice(STORES))
+        corruption = self._hosts.disks[name].corrupt(store, rng)
         description = f"{name}, {'running' if is_running else 'killed'}: {corruption}"
         if not is_running:
             cluster.start(name)
-        await self._sleep_randomly(1.0, 4.0)
-        return f"{description}; {await self._check_corrupted_node(name, restart=is_running)}"
+        self._sleep_randomly(1.0, 4.0)
+        return f"{description}; {self._check_corrupted_node(name, restart=is_running)}"
 
-    async def _check_corrupted_node(self, name: str, *, restart: bool) -> str:
+    def _check_corrupted_node(self, name: str, *, restart: bool) -> str:
         """Describe whether a corrupted node still runs, or why it exited.
 
         With `restart`, a node that still runs is first restarted with probability 1/2.
         """
-        self._cluster.check_exits()
+        self._hosts.check_exits()
         if restart and name in self._cluster.processes and self._rng.random() < 0.5:
-            self._cluster.kill(name)
+            self._hosts.kill(name)
             self._cluster.start(name)
-            await self._sleep_randomly(1.0, 3.0)
-            self._cluster.check_exits()
-        return self._cluster.failed_nodes.get(name, "still running")
+            self._sleep_randomly(1.0, 3.0)
+            self._hosts.check_exits()
+        return self._hosts.failed_nodes.get(name, "still running")
 
-    async def _restart_corrupted_nodes(self) -> None:
+    def _restart_corrupted_nodes(self) -> None:
         """Restart the corrupted nodes that still run, so that their startup checks run again."""
-        names = [name for name in self._cluster.corrupted_files if name in self._cluster.processes]
+        names = [name for name in self._hosts.corrupted_files if name in self._cluster.processes]
         for name in names:
-            self._cluster.kill(name)
-        self._cluster.check_exits()
+            self._hosts.kill(name)
+        self._hosts.check_exits()
         if names:
             self._cluster.start(*names)
 
-    async def _kill_intact_node(self) -> str:
+    def _kill_intact_node(self) -> str:
         name = self._rng.choice(
-            [n for n in self._cluster.names if n not in self._cluster.corrupted_files]
+            [n for n in self._cluster.names if n not in self._hosts.corrupted_files]
         )
-        self._cluster.kill(name)
-        duration_s = await self._sleep_randomly(0.0, 2.0)
+        self._hosts.kill(name)
+        duration_s = self._sleep_randomly(0.0, 2.0)
         self._cluster.start(name)
         return f"{name} killed, started after {duration_s:.1f} s"

@@ -2,8 +2,8 @@
 
 It checks that:
 
-* an acknowledged write is in the log at the reported revision, and a rejected write is absent;
-* no write was applied twice, and the log has no write that no client requested;
+* an acknowledged write is in the log at the reported revision;
+* no write was applied twice, and the log has no write that was rejected or never requested;
 * every value that a read returned was written at the reported revision.
 
 A write with an unknown outcome is removed from the history if it is not in the log. Otherwise it
@@ -11,12 +11,8 @@ gets its revision from the log, and its return time from the first read that obs
 As in etcd's robustness tests, this shrinks the search space of the linearizability checker, which
 verifies the order of the operations afterwards.
 
-In a history entry, "call" and "ret" are the invocation and return times, and "ret" is None without
-a successful response. "out" is the value that was read, and the operation "cap" is a
-compare-and-put.
-
-Every put has a unique value. A version's author is the certificate name of the client that wrote
-it.
+Every put has a unique value. The history omits rejected writes. An operation's `client` and a
+version's `author` are both the name in the client's certificate.
 """
 
 from collections import Counter, defaultdict
@@ -26,10 +22,10 @@ from typing import NamedTuple
 from dkv.kv.apply import Applier
 from dkv.kv.state import State
 from dkv.kv.version import Version
+from dkv.linearizability import Operation
 from dkv.messages.entries import NO_CHECKSUM, Entry, is_intact, read_genesis
 from dkv_actors.storage.log_db import SqliteLogStore
 from tests.support.stores import MemoryStateStore, SimDisk
-from tests.system.chaos.history import HistoryEntry
 
 
 def read_log(directory: Path) -> list[Entry]:
@@ -85,7 +81,7 @@ class Reconciliation(NamedTuple):
         applied_count: How many of those writes the log shows as applied, or possibly applied.
     """
 
-    history: list[HistoryEntry]
+    history: list[Operation]
     problems: list[str]
     unknown_count: int
     applied_count: int
@@ -94,106 +90,93 @@ class Reconciliation(NamedTuple):
 class _LogIndex:
     """The writes and deletions in the log, by value and by author."""
 
-    def __init__(self, versions: list[Version], history: list[HistoryEntry]) -> None:
+    def __init__(self, versions: list[Version], history: list[Operation]) -> None:
         self.problems: list[str] = []
-        self.by_value: dict[str, Version] = {}
+        self.by_value: dict[bytes, Version] = {}
         # The revisions of deletions that no acknowledged delete explains yet, by author and key.
-        self.deletions: dict[tuple[str, str], list[int]] = defaultdict(list)
+        self.deletions: dict[tuple[str, bytes], list[int]] = defaultdict(list)
         for version in versions:
-            key = version.key.decode()
             if version.value is None:
-                self.deletions[version.author, key].append(version.revision)
-            elif self.by_value.setdefault(version.value.decode(), version) is not version:
+                self.deletions[version.author, version.key].append(version.revision)
+            elif self.by_value.setdefault(version.value, version) is not version:
                 self.problems.append(f"{version.value!r} was written twice")
         # For each value, the return time of the first read that observed it.
-        self.first_read_us: dict[str, int] = {}
+        self.first_read_ns: dict[bytes, int] = {}
         for operation in history:
-            if operation["op"] == "get" and operation["out"] is not None:
-                earliest_us = self.first_read_us.get(operation["out"], operation["ret"])
-                self.first_read_us[operation["out"]] = min(earliest_us, operation["ret"])
+            if operation.op == "get" and operation.read_value is not None:
+                earliest_ns = self.first_read_ns.get(operation.read_value, operation.return_time)
+                self.first_read_ns[operation.read_value] = min(earliest_ns, operation.return_time)
 
-    def add_problem(self, operation: HistoryEntry, message: str) -> None:
+    def add_problem(self, operation: Operation, message: str) -> None:
         self.problems.append(f"{message}: {operation}")
 
-    def find_revision(self, operation: HistoryEntry) -> int | None:
+    def find_revision(self, operation: Operation) -> int | None:
         """Return the revision at which the log has the operation's value, or None.
 
         A mismatch of the key or the author is recorded as a problem.
         """
-        version = self.by_value.get(operation["value"])
+        version = self.by_value.get(operation.value)
         if version is None:
             return None
-        if version.key.decode() != operation["key"] or version.author != client_name(operation):
+        if version.key != operation.key or version.author != operation.client:
             self.add_problem(operation, f"the log has another key or author, {version}")
         return version.revision
 
 
-def client_name(operation: HistoryEntry) -> str:
-    """Return the certificate name of the client that sent the operation."""
-    # Each client runs several workers. The "client" field holds the id of the worker, which is 100
-    # times the client's number plus the worker's number.
-    return f"c{operation['client'] // 100}"
-
-
-def reconcile(
-    history: list[HistoryEntry], rejections: list[HistoryEntry], versions: list[Version]
-) -> Reconciliation:
+def reconcile(history: list[Operation], versions: list[Version]) -> Reconciliation:
     """Compare the history with the log, and complete the writes with an unknown outcome."""
     log_index = _LogIndex(versions, history)
     acknowledged_ops = [
-        _check_acknowledged(operation, log_index)
-        for operation in history
-        if operation["ret"] is not None
+        _check_acknowledged(operation, log_index) for operation in history if operation.is_known
     ]
-    unknown_ops = [operation for operation in history if operation["ret"] is None]
+    unknown_ops = [operation for operation in history if not operation.is_known]
     applied_puts = [
         put
         for operation in unknown_ops
-        if operation["op"] != "delete"
+        if operation.op != "delete"
         for put in _resolve_put(operation, log_index)
     ]
-    for operation in rejections:
-        if operation["op"] in ("put", "cap") and log_index.find_revision(operation) is not None:
-            log_index.add_problem(operation, "a rejected write is in the log")
     deletes = _resolve_deletes(
-        [operation for operation in unknown_ops if operation["op"] == "delete"], log_index
+        [operation for operation in unknown_ops if operation.op == "delete"], log_index
     )
-    requested_values = {
-        operation["value"] for operation in history if operation["op"] in ("put", "cap")
-    }
+    requested_values = {operation.value for operation in history if operation.op in ("put", "cap")}
     for value in log_index.by_value.keys() - requested_values:
-        log_index.problems.append(f"no client wrote {value!r}, but it is in the log")
+        log_index.problems.append(f"{value!r} is in the log, but was rejected or never requested")
     resolved_history = sorted(
-        [*acknowledged_ops, *applied_puts, *deletes], key=lambda operation: operation["call"]
+        [*acknowledged_ops, *applied_puts, *deletes], key=lambda operation: operation.call_time
     )
     return Reconciliation(
         resolved_history, log_index.problems, len(unknown_ops), len(applied_puts) + len(deletes)
     )
 
 
-def _check_acknowledged(operation: HistoryEntry, log_index: _LogIndex) -> HistoryEntry:
+def _check_acknowledged(operation: Operation, log_index: _LogIndex) -> Operation:
     """Check an acknowledged operation against the log, and return the operation."""
-    if operation["op"] == "get":
-        version = log_index.by_value.get(operation["out"]) if operation["out"] is not None else None
-        if operation["out"] is not None and (
+    if operation.op == "get":
+        version = (
+            log_index.by_value.get(operation.read_value)
+            if operation.read_value is not None
+            else None
+        )
+        if operation.read_value is not None and (
             version is None
-            or (version.key.decode(), version.revision) != (operation["key"], operation["revision"])
+            or (version.key, version.revision) != (operation.key, operation.revision)
         ):
             log_index.add_problem(operation, "a read returned what was not written there")
-    elif operation["op"] == "delete":
-        revisions = log_index.deletions[client_name(operation), operation["key"]]
-        if operation["found"] and operation["revision"] not in revisions:
+    elif operation.op == "delete":
+        revisions = log_index.deletions[operation.client, operation.key]
+        if operation.found and operation.revision not in revisions:
             log_index.add_problem(operation, "an acknowledged delete is not in the log")
-        elif operation["found"]:
-            revisions.remove(operation["revision"])
-    elif operation["ok"] and log_index.find_revision(operation) != operation["revision"]:
+        elif operation.found:
+            revisions.remove(operation.revision)
+    elif operation.ok and log_index.find_revision(operation) != operation.revision:
         log_index.add_problem(operation, "an acknowledged write is not in the log at its revision")
-    elif not operation["ok"] and log_index.find_revision(operation) is not None:
+    elif not operation.ok and log_index.find_revision(operation) is not None:
         log_index.add_problem(operation, "a write whose condition failed is in the log")
     return operation
 
 
-def _resolve_put(operation: HistoryEntry, log_index: _LogIndex) -> list[HistoryEntry]:
+def _resolve_put(operation: Operation, log_index: _LogIndex) -> list[Operation]:
     """Return the put with its outcome filled in, or an empty list if it is not in the log.
 
     A read that observed the value before the put was sent is left to the linearizability checker.
@@ -201,21 +184,21 @@ def _resolve_put(operation: HistoryEntry, log_index: _LogIndex) -> list[HistoryE
     revision = log_index.find_revision(operation)
     if revision is None:
         return []
-    first_read_us = log_index.first_read_us.get(operation["value"])
-    return_us = (
-        first_read_us if first_read_us is not None and first_read_us >= operation["call"] else None
+    first_read_ns = log_index.first_read_ns.get(operation.value)
+    return_ns = (
+        first_read_ns
+        if first_read_ns is not None and first_read_ns >= operation.call_time
+        else None
     )
-    return [operation | {"revision": revision, "ret": return_us}]
+    return [operation._replace(revision=revision, return_time=return_ns)]
 
 
-def _resolve_deletes(unknown_ops: list[HistoryEntry], log_index: _LogIndex) -> list[HistoryEntry]:
+def _resolve_deletes(unknown_ops: list[Operation], log_index: _LogIndex) -> list[Operation]:
     """Return the deletes that may have been applied, because the log has an unexplained deletion.
 
     Deletes have no unique value to match them by, so their outcomes remain unknown.
     """
-    request_counts = Counter(
-        (client_name(operation), operation["key"]) for operation in unknown_ops
-    )
+    request_counts = Counter((operation.client, operation.key) for operation in unknown_ops)
     for author_and_key, revisions in log_index.deletions.items():
         if len(revisions) > request_counts[author_and_key]:
             log_index.problems.append(
@@ -224,5 +207,5 @@ def _resolve_deletes(unknown_ops: list[HistoryEntry], log_index: _LogIndex) -> l
     return [
         operation
         for operation in unknown_ops
-        if log_index.deletions[client_name(operation), operation["key"]]
+        if log_index.deletions[operation.client, operation.key]
     ]

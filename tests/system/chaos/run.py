@@ -3,22 +3,29 @@
 Reconciliation compares the clients' history with the Raft log, and resolves unknown outcomes.
 """
 
-import asyncio
-import json
 import shutil
 import sys
 import time
 import traceback
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from tests.system.chaos.cluster import ChaosCluster, ChaosError
+from dkv.linearizability import write_line
+from dkv.linearizability.recorder import Recorder
+from tests.support.processes.cluster import Cluster
+from tests.support.workload.runner import Workload
+from tests.system.chaos.cluster import CLIENT_COUNT, ChaosError, ChaosHosts
 from tests.system.chaos.faults import FaultInjector
-from tests.system.chaos.load import Load
 from tests.system.chaos.reconciliation import Reconciliation
 from tests.system.chaos.verification import verify_run
+
+_WRITERS_PER_CLIENT = 4
+_READERS_PER_CLIENT = 2
+# This is shorter than many faults, so that some calls are rejected or have an unknown outcome.
+_CALL_TIMEOUT_S = 2.5
 
 
 class RunOptions(NamedTuple):
@@ -35,7 +42,6 @@ class Report:
         options: The kind of fault, the seed and the duration.
         cluster_size: The number of nodes.
         timeline: A line for each fault.
-        rates: The acknowledged operations per second before each fault.
         problems: The violations that were found. The run has passed if there are none.
         summary: Statistics about the operations.
     """
@@ -43,7 +49,6 @@ class Report:
     options: RunOptions
     cluster_size: int
     timeline: list[str] = field(default_factory=list)
-    rates: list[int] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     summary: str = ""
 
@@ -55,66 +60,72 @@ def choose_cluster_size(kind: str, rng: Random) -> int:
 
 def perform_run(options: RunOptions, directory: Path) -> Report:
     rng = Random(f"real chaos {options.kind} {options.seed}")
-    with ChaosCluster(directory, choose_cluster_size(options.kind, rng)) as cluster:
-        cluster.start()
-        cluster.wait_serving()
-        load = Load(cluster, rng)
+    hosts = ChaosHosts(directory, choose_cluster_size(options.kind, rng))
+    with hosts.cluster as cluster, ExitStack() as clients:
+        cluster.serve()
+        workload = _create_workload(cluster, rng, clients)
         report = Report(options, len(cluster.names))
         # A placeholder in case the run fails early. The counts are the writes with an unknown
         # outcome, and those of them that the log shows as applied.
-        result = Reconciliation(load.history, problems=[], unknown_count=0, applied_count=0)
+        result = Reconciliation([], problems=[], unknown_count=0, applied_count=0)
         # Catch every failure, so that the evidence is saved before the file systems disappear.
         try:
-            asyncio.run(_run_load_with_faults(cluster, load, rng, report))
-            result = verify_run(cluster, load.history, load.rejections)
+            _inject_faults(hosts, workload, rng, report)
+            clients.close()
+            result = verify_run(hosts, workload.history)
         except ChaosError as error:
             report.problems.append(str(error))
         except Exception:
             report.problems.append(traceback.format_exc())
         report.problems += result.problems
         if report.problems:
-            _save_artifacts(cluster, load, result, report)
-        report.summary = _summarize(load, result, cluster)
+            _save_artifacts(cluster, workload, result, report)
+        report.summary = _summarize(workload, result, hosts)
         return report
 
 
-async def _run_load_with_faults(
-    cluster: ChaosCluster, load: Load, rng: Random, report: Report
-) -> None:
-    """Inject faults while the workload runs, then wait until the throughput has recovered."""
-    await load.start()
-    faults = FaultInjector(cluster, load, rng, report.options.seconds)
+def _create_workload(cluster: Cluster, rng: Random, clients: ExitStack) -> Workload:
+    """Pin three clients to one node each, and let the others use all nodes."""
+    pinned_nodes = rng.sample(cluster.names, 3)
+    writers = []
+    readers = []
+    for index in range(CLIENT_COUNT):
+        name = f"c{index + 1}"
+        nodes = pinned_nodes[index : index + 1]
+        kv = clients.enter_context(cluster.client(*nodes, principal=name, timeout=_CALL_TIMEOUT_S))
+        writers += [Recorder(kv, name) for _ in range(_WRITERS_PER_CLIENT)]
+        readers += [Recorder(kv, name) for _ in range(_READERS_PER_CLIENT)]
+    return Workload(writers, readers=readers)
+
+
+def _inject_faults(hosts: ChaosHosts, workload: Workload, rng: Random, report: Report) -> None:
+    faults = FaultInjector(hosts, workload, rng, report.options.seconds)
+    workload.start()
     try:
-        await faults.run(report.options.kind)
-        await load.wait_for_throughput()
-        for name in cluster.check_exits():
-            cluster.start(name)
+        faults.run(report.options.kind)
     finally:
         report.timeline = faults.timeline
-        report.rates = faults.rates
-        await load.stop()
+        workload.stop()
 
 
-def _summarize(load: Load, result: Reconciliation, cluster: ChaosCluster) -> str:
-    # "ret" is the return time, which only acknowledged operations have.
-    ack_count = sum(1 for entry in load.history if entry["ret"] is not None)
-    failures = "".join(
-        f"; {name} failed, {reason}" for name, reason in cluster.failed_nodes.items()
-    )
+def _summarize(workload: Workload, result: Reconciliation, hosts: ChaosHosts) -> str:
+    ack_count = sum(operation.is_known for operation in workload.history)
+    failures = "".join(f"; {name} failed, {reason}" for name, reason in hosts.failed_nodes.items())
     return (
         f"{ack_count} operations acknowledged, {result.unknown_count} writes unknown "
-        f"({result.applied_count} applied), {len(load.rejections)} rejected{failures}"
+        f"({result.applied_count} applied), {len(workload.errors)} calls failed{failures}"
     )
 
 
 def _save_artifacts(
-    cluster: ChaosCluster, load: Load, result: Reconciliation, report: Report
+    cluster: Cluster, workload: Workload, result: Reconciliation, report: Report
 ) -> None:
     """Save the histories and the data directories next to the nodes' logs, for debugging."""
-    histories = {"history": load.history, "rejected": load.rejections, "reconciled": result.history}
-    for name, entries in histories.items():
-        text = "".join(json.dumps(entry) + "\n" for entry in entries)
+    histories = {"history": workload.history, "reconciled": result.history}
+    for name, history in histories.items():
+        text = "".join(write_line(operation) + "\n" for operation in history)
         (cluster.directory / f"{name}.jsonl").write_text(text)
+    (cluster.directory / "errors.txt").write_text("\n".join(map(repr, workload.errors)))
     (cluster.directory / "report.txt").write_text(
         "\n".join(report.timeline + report.problems) + "\n"
     )
@@ -133,8 +144,7 @@ def print_report(report: Report, elapsed_s: float) -> None:
     )
     for line in report.timeline:
         print(f"  {line}")
-    faults = f"{len(report.rates)} faults, before each at least {min(report.rates, default=0)}/s"
-    print(f"  {faults}; {report.summary}; {elapsed_s:.0f} s in total")
+    print(f"  {len(report.timeline)} faults; {report.summary}; {elapsed_s:.0f} s in total")
     for problem in report.problems[:10]:
         print(f"  PROBLEM {problem}")
     sys.stdout.flush()

@@ -5,17 +5,16 @@ The replicas are compared with each other, with their Raft logs and with the cli
 Reconciliation compares the clients' history with the Raft log, and resolves unknown outcomes.
 """
 
-import json
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from dkv.errors import DkvError
-from dkv.linearizability import KeyVerdict, check
-from dkv.linearizability.operation import read_line
+from dkv.linearizability import Operation
+from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
-from tests.system.chaos.cluster import ChaosCluster
-from tests.system.chaos.history import HistoryEntry
+from tests.support.workload.checks import check_linearizable
+from tests.system.chaos.cluster import ChaosHosts
 from tests.system.chaos.reconciliation import Reconciliation, read_log, reconcile, replay
 
 _REQUEST_TIMEOUT_S = 5.0
@@ -31,7 +30,7 @@ class KeyState(NamedTuple):
     version: int
 
 
-def read_local_state(cluster: ChaosCluster, name: str) -> list[KeyState]:
+def read_local_state(cluster: Cluster, name: str) -> list[KeyState]:
     """Return a node's own copy of the keys, after a linearizable read has brought it up to date."""
     with cluster.client(name, timeout=_REQUEST_TIMEOUT_S) as kv:
         kv.count(b"")
@@ -41,42 +40,42 @@ def read_local_state(cluster: ChaosCluster, name: str) -> list[KeyState]:
         ]
 
 
-def read_replicas(cluster: ChaosCluster) -> dict[str, list[KeyState]]:
+def read_replicas(hosts: ChaosHosts) -> dict[str, list[KeyState]]:
     """Return the state of every node, except for nodes that exit because of injected corruption."""
     states = {}
 
     def try_read(name: str) -> bool:
-        for exited_node in cluster.check_exits():
-            cluster.start(exited_node)
-        if name in cluster.failed_nodes:
+        for exited_node in hosts.check_exits():
+            hosts.cluster.start(exited_node)
+        if name in hosts.failed_nodes:
             return True
         try:
-            states[name] = read_local_state(cluster, name)
+            states[name] = read_local_state(hosts.cluster, name)
         except DkvError:
             return False
         return True
 
-    for name in cluster.surviving_nodes:
-        wait_until(partial(try_read, name), f"{name} recovers", timeout_s=cluster.wait_timeout_s)
+    for name in hosts.surviving_nodes:
+        wait_until(
+            partial(try_read, name), f"{name} recovers", timeout_s=hosts.cluster.wait_timeout_s
+        )
     return states
 
 
-def verify_run(
-    cluster: ChaosCluster, history: list[HistoryEntry], rejections: list[HistoryEntry]
-) -> Reconciliation:
+def verify_run(hosts: ChaosHosts, history: list[Operation]) -> Reconciliation:
     """Run all checks, and return the reconciled history with all problems. This stops the nodes."""
-    states = read_replicas(cluster)
+    states = read_replicas(hosts)
     reference = next(iter(states.values()), None)
     problems = [f"{name} has diverged" for name, state in states.items() if state != reference]
-    majority = len(cluster.names) // 2 + 1
+    majority = len(hosts.cluster.names) // 2 + 1
     if len(states) < majority:
         problems.append(f"no majority has recovered, only {list(states)}")
-    exit_codes = cluster.stop(*cluster.processes)
+    exit_codes = hosts.cluster.stop(*hosts.cluster.processes)
     for name, code in exit_codes.items():
-        if code and name not in cluster.corrupted_files:
-            problems.append(f"{name} exited with {code}: {cluster.last_log_line(name)}")
-    intact_nodes = [name for name in states if name not in cluster.corrupted_files]
-    logs = {name: read_log(Path(cluster.data_dir(name))) for name in intact_nodes}
+        if code and name not in hosts.corrupted_files:
+            problems.append(f"{name} exited with {code}: {hosts.last_log_line(name)}")
+    intact_nodes = [name for name in states if name not in hosts.corrupted_files]
+    logs = {name: read_log(Path(hosts.cluster.data_dir(name))) for name in intact_nodes}
     longest_log_node = max(logs, key=lambda name: len(logs[name]))
     for name, entries in logs.items():
         if entries != logs[longest_log_node][: len(entries)]:
@@ -89,14 +88,10 @@ def verify_run(
     }
     if actual != expected:
         problems.append(f"the state of {intact_nodes[0]} does not match the log")
-    reconciliation = reconcile(history, rejections, replay_result.versions)
-    problems += reconciliation.problems + check_linearizability(reconciliation.history)
+    reconciliation = reconcile(history, replay_result.versions)
+    problems += reconciliation.problems
+    try:
+        check_linearizable(reconciliation.history)
+    except AssertionError as error:
+        problems.append(str(error))
     return reconciliation._replace(problems=problems)
-
-
-def check_linearizability(history: list[HistoryEntry]) -> list[str]:
-    """Return the checker's report if the history is not linearizable or the checker gave up."""
-    report = check([read_line(json.dumps(entry)) for entry in history])
-    if report.verdict is KeyVerdict.LINEARIZABLE:
-        return []
-    return ["\n".join((f"the history is {report.verdict.name.lower()}", *report.lines()))]

@@ -1,49 +1,53 @@
-"""`dkvctl check` on a running cluster.
-
-The `node` fixture is a running single-node cluster.
-"""
+"""`dkvctl check` on a running cluster."""
 
 import json
 import signal
 from pathlib import Path
 
+import pytest
+
 from dkv.linearizability import KeyVerdict, check, read_history, write_line
 from dkv.linearizability.recorder import Recorder
+from dkv.testing import MemoryCluster
 from dkv_cli.exit_codes import Exit
 from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster
-from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
+from tests.support.waiting import WAIT_TIMEOUT_S
 
 
 def test_linearizability_check_passes_and_removes_its_keys(
-    cluster: Cluster, tmp_path: Path
+    shared_cluster: Cluster, tmp_path: Path
 ) -> None:
-    ctl = Ctl(cluster, tmp_path)
-    code, output = ctl.run("check", "linearizable", "--seconds=2", "--history=h.jsonl")
+    ctl = Ctl(shared_cluster, tmp_path)
+    code, output = ctl.run("check", "linearizable", "--seconds=1", "--history=h.jsonl")
     assert code == Exit.DONE, output
     assert "h.jsonl: linearizable" in output
-    assert all(f"{name} " in output for name in cluster.names)
     history = read_history((tmp_path / "h.jsonl").read_text().splitlines())
-    assert len(history) > 50
-    assert {operation.node for operation in history} >= set(cluster.names)
-    # "cap" is a compare-and-put.
-    assert {operation.op for operation in history} == {"get", "put", "cap", "delete"}
-    assert check(history).verdict is KeyVerdict.LINEARIZABLE
-    with cluster.client() as kv:
+    assert history
+    assert all(f"{operation.node} " in output for operation in history if operation.node)
+    with shared_cluster.client() as kv:
         assert kv.count(b"dkvctl-check/") == 0
 
 
-def test_interrupted_check_cleans_up(node: Cluster, tmp_path: Path) -> None:
-    process = Ctl(node, tmp_path).start("check", "linearizable", "--seconds=600")
-    with process, node.client() as kv:
-        wait_until(lambda: kv.count(b"dkvctl-check/"), "the check writes its first key")
+def test_interrupted_check_cleans_up_and_keeps_its_history(
+    shared_cluster: Cluster, tmp_path: Path
+) -> None:
+    process = Ctl(shared_cluster, tmp_path).start("check", "linearizable", "--seconds=600")
+    with process, shared_cluster.client() as kv, kv.watch(prefix="dkvctl-check/") as writes:
+        for _ in range(200):
+            assert writes.next(WAIT_TIMEOUT_S)
         process.send_signal(signal.SIGINT)
         assert process.wait(WAIT_TIMEOUT_S) == Exit.INTERRUPTED
         assert kv.count(b"dkvctl-check/") == 0
     (history_file,) = tmp_path.glob("dkvctl-check-*.jsonl")
-    assert read_history(history_file.read_text().splitlines())
+    history = read_history(history_file.read_text().splitlines())
+    assert {operation.node for operation in history} >= set(shared_cluster.names)
+    # "cap" is a compare-and-put.
+    assert {operation.op for operation in history} == {"get", "put", "cap", "delete"}
+    assert check(history).verdict is KeyVerdict.LINEARIZABLE
 
 
+@pytest.mark.alone
 def test_hash_check_compares_nodes_and_reports_unreachable_ones(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -67,13 +71,13 @@ def test_hash_check_compares_nodes_and_reports_unreachable_ones(
 
 def test_without_a_cluster_a_check_fails_and_leaves_no_file(tmp_path: Path) -> None:
     ctl = Ctl(Cluster(tmp_path / "cluster"), tmp_path)
-    assert ctl.run("check", "hash", "--timeout=0.5").code == Exit.UNAVAILABLE
-    assert ctl.run("check", "linearizable", "--timeout=0.5").code == Exit.UNAVAILABLE
+    assert ctl.run("check", "hash", "--timeout=0.1").code == Exit.UNAVAILABLE
+    assert ctl.run("check", "linearizable", "--timeout=0.1").code == Exit.UNAVAILABLE
     assert not list(tmp_path.glob("*.jsonl"))
 
 
-def test_recorder_builds_a_history_from_responses(node: Cluster) -> None:
-    with node.client() as kv:
+def test_recorder_builds_a_history_from_responses(memory: MemoryCluster) -> None:
+    with memory.client() as kv:
         # "one" names the client in the history. The optional last argument of `put` and `delete` is
         # the revision that the key must have.
         recorder = Recorder(kv, "one")

@@ -4,6 +4,7 @@
 without Linux capabilities, except in a `privileges()` block.
 """
 
+import errno
 import os
 import subprocess
 import sys
@@ -19,15 +20,15 @@ from tests.support.processes.shell import Shell
 
 UNKNOWN_UID = 54_321  # This user is not in /etc/passwd, and so has no home directory.
 CONFIG_ERRORS = {
-    "corrupt": "production.json is corrupt",
-    "a file": ": Not a directory",
-    "no home": "has no home directory",
+    "corrupt": "production.json",
+    "a file": os.strerror(errno.ENOTDIR),
+    "no home": "home directory",
 }
 
 
 @pytest.fixture(params=CONFIG_ERRORS)
 def broken_config(request: pytest.FixtureRequest, shell: Shell) -> tuple[Shell, str]:
-    """A shell whose configuration directory is unusable, and the expected error message."""
+    """A shell whose configuration directory is unusable, and what the error must name."""
     kind = request.param
     config = Path(shell.environment["XDG_CONFIG_HOME"])
     if kind == "corrupt":
@@ -86,4 +87,4 @@ def test_options_override_variables_and_variables_override_contexts(
     certificates = {"DKVCTL_CERT": "a", "DKVCTL_KEY": "b", "DKVCTL_CACERT": "c"}
     assert shell.ctl("put", "k", "v", "--insecure", env=certificates).returncode == Exit.DONE
     result = shell.ctl("put", "k", "v", "--cert=none", env={"DKVCTL_INSECURE": "1"})
-    assert b"missing client credentials (--key, --cacert)" in result.stderr
+    assert b"--key, --cacert" in result.stderr

@@ -1,14 +1,11 @@
 """`dkvctl status` and `dkvctl health` behind a load balancer."""
 
 import json
-import select
 import socket
-import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import partial
 from itertools import count
-from socketserver import BaseRequestHandler, ThreadingTCPServer
 from typing import Any
 
 import pytest
@@ -19,6 +16,7 @@ from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
+from tests.system.cli.proxy import run_proxy
 
 
 @pytest.fixture
@@ -26,24 +24,12 @@ def load_balancer(cluster: Cluster) -> Iterator[str]:
     """The address of a TCP proxy that distributes connections round-robin over running nodes."""
     counter = count()
 
-    class Relay(BaseRequestHandler):
-        def handle(self) -> None:
-            running = list(cluster.processes)
-            port = cluster.client_ports[running[next(counter) % len(running)]]
-            with suppress(OSError), socket.create_connection(("127.0.0.1", port)) as node:
-                destinations = {node: self.request, self.request: node}
-                while True:
-                    readable, _, _ = select.select(destinations, (), ())
-                    source = readable[0]
-                    data = source.recv(65_536)
-                    if not data:
-                        return
-                    destinations[source].sendall(data)
+    def choose_port() -> int:
+        running = list(cluster.processes)
+        return cluster.nodes[running[next(counter) % len(running)]].client_port
 
-    with ThreadingTCPServer(("127.0.0.1", 0), Relay) as server:
-        threading.Thread(target=server.serve_forever).start()
-        yield f"127.0.0.1:{server.server_address[1]}"
-        server.shutdown()
+    with run_proxy(choose_port) as address:
+        yield address
 
 
 @pytest.fixture
@@ -82,6 +68,7 @@ def dkvctl(cluster: Cluster, load_balancer: str, *args: str) -> tuple[int, Any, 
     return result.exit_code, json.loads(result.stdout), result.stderr
 
 
+@pytest.mark.nightly
 def test_health_of_unreachable_members_comes_from_the_leader(
     cluster: Cluster, load_balancer: str, unreachable_addresses: dict[str, str]
 ) -> None:
@@ -92,6 +79,7 @@ def test_health_of_unreachable_members_comes_from_the_leader(
     assert sorted(row["role"] for row in rows) == ["follower", "follower", "leader"]
     # dkvctl reaches only the one node to which the load balancer has connected it.
     assert sum(bool(row["out_of_reach"]) for row in rows) == 2
+    assert all(row["node"] in stderr for row in rows if row["out_of_reach"])
     assert "showing the status reported by the leader" in stderr
     assert dkvctl(cluster, load_balancer, "health")[0] == Exit.DONE
 
@@ -99,7 +87,7 @@ def test_health_of_unreachable_members_comes_from_the_leader(
     cluster.kill(follower)
     code, rows, stderr = dkvctl(cluster, load_balancer, "status")
     assert (code, [r["node"] for r in rows if r["health"] != "ok"]) == (Exit.UNHEALTHY, [follower])
-    assert f"{follower} has been unreachable" in stderr
+    assert follower in stderr
     code, health, stderr = dkvctl(cluster, load_balancer, "health")
     assert (code, health["alive"]) == (Exit.UNHEALTHY, 2), stderr
 
@@ -111,6 +99,7 @@ def test_reachable_members_report_their_own_status(cluster: Cluster, load_balanc
     assert None not in [row["applied"] for row in rows]
 
 
+@pytest.mark.nightly
 def test_down_members_are_reported_without_a_leader(cluster: Cluster, load_balancer: str) -> None:
     leader = cluster.leader()
     down = [leader, next(name for name in cluster.names if name != leader)]

@@ -53,12 +53,12 @@ def test_command_runs_for_each_event_even_if_it_fails(start: Start, kv: Client) 
     kv.delete("k $(x)")
     script = 'printf "%s\n" "$DKV_REVISION $DKV_EVENT $DKV_KEY $DKV_KEY_HEX $(head -c 5)"; exit 3'
     lines = start("watch --prefix k --revision 1 --limit 3", script).finish(Exit.DONE).splitlines()
-    assert lines[:4] == [
+    assert lines[:3] == [
         r"1 put k\x00 6b00 large",
         "2 put k $(x) 6b2024287829 v",
         "3 delete k $(x) 6b2024287829 ",
-        r'sh exited with code 3 while handling key "k\x00" at revision 1',
     ]
+    assert lines[3] == r'sh exited with code 3 while handling key "k\x00" at revision 1'
 
 
 def test_command_receives_event_metadata_in_its_environment(start: Start, kv: Client) -> None:
@@ -133,6 +133,7 @@ def test_command_receives_a_process_group_signal_once(start: Start, kv: Client) 
     assert "SIG" not in watch.finish(Exit.INTERRUPTED, SIGUSR2)
 
 
+@pytest.mark.nightly
 def test_watch_exits_even_if_the_command_ignores_the_signal(start: Start, kv: Client) -> None:
     kv.put("k", "v")
     watch = start("watch k --initial", "trap '' TERM; echo; sleep 200")

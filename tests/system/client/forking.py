@@ -9,7 +9,7 @@ def in_child(call):
     try:
         call()
     except BaseException as error:
-        print(f"{type(error).__name__}: {error}")
+        print(type(error).__name__)
     gc.collect()
     sys.stdout.flush()
     os._exit(0)

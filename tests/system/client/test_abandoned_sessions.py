@@ -18,7 +18,7 @@ Client(sys.argv[1], insecure=True).put("k", "v")
 """
 
 
-@pytest.mark.long  # The test takes ten seconds.
+@pytest.mark.nightly  # The test takes ten seconds.
 def test_idle_sessions_are_evicted_for_new_ones(tmp_path: Path) -> None:
     # A client opens a session to deduplicate its writes. This is the limit per principal.
     options = ("--sessions-per-name-max", "8")

@@ -1,14 +1,12 @@
 """Closing a client: twice, from another thread or task, during calls, and using it afterwards.
 
 Each test runs a script in a new process, where `client()` connects to a running node. `outcome()`
-calls a function, and returns its error as text or "done". `resource_counts()` counts open file
+calls a function, and returns its error's class or "done". `resource_counts()` counts open file
 descriptors and threads. `NODE` is the node's process id. Tailing the Raft log (`tails`) serves as a
 call that blocks.
 """
 
 from tests.support.processes.programs import Programs
-
-CLOSED = "the client is closed; create a new one"
 
 
 def test_close_is_idempotent(programs: Programs) -> None:
@@ -64,12 +62,12 @@ async def main():
     for call in (kv.get("k"), kv.put("k", "v"), kv.status()):
         try:
             print(await call)
-        except Rejected as error:
-            print(f"Rejected: {error}")
+        except Rejected:
+            print("Rejected")
 
 asyncio.run(main())
 """)
-    assert output == [f"Rejected: {CLOSED}"] * 12
+    assert output == ["Rejected"] * 12
 
 
 def test_close_fails_calls_in_flight(programs: Programs) -> None:
@@ -98,7 +96,7 @@ async def main():
 
 try:
     for error in asyncio.run(main()):
-        print(f"{type(error).__name__}: {error}")
+        print(type(error).__name__)
     threads = [
         threading.Thread(target=lambda call=call: outcomes.append(outcome(*call)))
         for call in ((kv.get, "k"), (kv.put, "k", "v"))
@@ -115,8 +113,7 @@ finally:
 for line in sorted(outcomes):
     print(line)
 """)
-    uncertain = f"Uncertain: {CLOSED} (the write may or may not have been applied)"
-    assert output == [f"Rejected: {CLOSED}", uncertain] * 2
+    assert output == ["Rejected", "Uncertain"] * 2
 
 
 def test_client_can_be_closed_in_a_finalizer_or_at_exit(

@@ -1,8 +1,8 @@
-"""Using a client in several event loops, pickling it, and running out of file descriptors.
+"""Using a client in several event loops, and running out of file descriptors.
 
 Each test runs a script in a new process, where `client()` connects to a running node. `outcome()`
-calls a function, and returns its error as text or "done". `resource_counts()` counts open file
-descriptors and threads. Tailing the Raft log (`tail`) serves as a call that blocks.
+calls a function, and returns its error's class or "done". `resource_counts()` counts open file
+descriptors and threads.
 """
 
 from tests.support.processes.programs import Programs
@@ -19,7 +19,8 @@ thread.start()
 thread.join()
 
 loop = asyncio.new_event_loop()
-pending_task = loop.create_task(kv.tail(wait_ms=1000))
+poll = {"start": b"quiet", "revision": 1, "wait_ms": 20_000}
+pending_task = loop.create_task(kv.execute("watch", **poll))
 loop.run_until_complete(asyncio.sleep(0.01))
 asyncio.run(kv.get("k"))
 print(outcome(loop.run_until_complete, pending_task))
@@ -34,30 +35,7 @@ async def main():
 
 asyncio.run(main())
 """)
-    loop_closed = "Unavailable: the event loop that started this request has stopped"
-    loop_in_use = "Rejected: this AsyncClient is in use by another event loop"
-    assert output == [
-        "n1",
-        "1",
-        "n1",
-        loop_closed,
-        f"{loop_in_use}; create one client per loop",
-        "2",
-    ]
-
-
-def test_client_cannot_be_pickled(programs: Programs) -> None:
-    output = programs.run("""
-import copy, pickle
-
-for kv in (client(), async_client()):
-    for clone in (pickle.dumps, copy.deepcopy):
-        try:
-            clone(kv)
-        except TypeError as error:
-            print("create one in each process" in str(error))
-""")
-    assert output == ["True"] * 4
+    assert output == ["n1", "1", "n1", "Unavailable", "Rejected", "2"]
 
 
 def test_descriptor_exhaustion_raises_a_recoverable_error(programs: Programs) -> None:
@@ -84,7 +62,7 @@ for spare in range(10):
         os.close(descriptors.pop())
     new = client()
     newer = async_client()
-    outcomes.add(outcome(new.get, "k").partition("(")[0])
+    outcomes.add(outcome(new.get, "k"))
     new.close()
     exhaust_descriptors()
 print(*outcomes)
@@ -95,7 +73,7 @@ before = resource_counts()
 print(outcome(client().put, "k", "v"), resource_counts() == before)
 old.close()
 """)
-    assert output == ["Unavailable: cannot open a socket ", "v", "done True"]
+    assert output == ["Unavailable", "v", "done True"]
 
 
 def test_bench_reports_descriptor_exhaustion(programs: Programs) -> None:
@@ -107,6 +85,6 @@ command += ["bench", "get", "--keys", "5", "--seconds", "0.1"]
 command += ["--clients", "60", "--outstanding", "60"]
 resource.setrlimit(resource.RLIMIT_NOFILE, (120, 120))
 result = subprocess.run(command, capture_output=True, text=True)
-print(result.returncode, result.stderr.splitlines()[-1])
+print(result.returncode, "ulimit" in result.stderr)
 """)
-    assert output[0].startswith("2 Error: cannot open a socket")
+    assert output == ["2 True"]

@@ -1,7 +1,7 @@
 """Clients inherited across `fork`, as in pre-forking servers and worker pools.
 
 Each test runs a script in a new process, where `client()` connects to a running node. `outcome()`
-calls a function, and returns its error as text or "done". `in_child()` runs a function in a forked
+calls a function, and returns its error's class or "done". `in_child()` runs a function in a forked
 child. Tailing the Raft log (`tail`) serves as a call that blocks.
 
 A session is the server-side state that deduplicates a client's retries. A result's `node` is the
@@ -36,7 +36,7 @@ print(kv.put("k", "parent").node, kv.get("k").value.decode())
 kv.close()
 """
     )
-    assert output == ["child", "Rejected: the client is closed; create a new one", "n1 parent"]
+    assert output == ["child", "Rejected", "n1 parent"]
 
 
 def test_fork_is_safe_while_other_threads_use_the_client(programs: Programs) -> None:
@@ -84,11 +84,7 @@ print(unsent_put.result().node)
 kv.close()
 """
     )
-    child_error = (
-        "Uncertain: this request was started before the fork, "
-        "so only the parent process receives its result"
-    )
-    assert output == ["n1", child_error, "n1"]
+    assert output == ["n1", "Uncertain", "n1"]
 
 
 def test_worker_pool_can_share_a_global_client(programs: Programs) -> None:

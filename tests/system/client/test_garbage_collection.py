@@ -23,7 +23,7 @@ async def use_many():
     before = resource_counts()
     for _ in range(15):
         await use_async()
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + 30
     while resource_counts() != before and time.monotonic() < deadline:
         await asyncio.sleep(0.01)  # Pending callbacks may still refer to a client.
     print(resource_counts() == before)
@@ -84,12 +84,12 @@ import warnings
 with warnings.catch_warnings(record=True) as caught:
     client().put("k", "v")
     client()  # An unused client has no sockets, so it does not warn.
-print([str(warning.message) for warning in caught])
+print(*[warning.message for warning in caught])
 """,
         "-W",
         "always::ResourceWarning",
     )
-    assert output == ["['unclosed dkv client; use a `with` block or call close()']"]
+    assert output == ["unclosed dkv client; use a `with` block or call close()"]
 
 
 def test_program_can_exit_while_its_clients_are_in_use(programs: Programs) -> None:

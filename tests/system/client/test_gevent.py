@@ -34,7 +34,7 @@ print("lock", yields_while_waiting(second.acquire, first.release))
 second.release()
 with kv.watch("k") as watch:
     print("watch", yields_while_waiting(watch.next, lambda: kv.put("k", "v")))
-poll = {"start": b"p", "revision": kv.put("k", "v").revision + 1, "wait_ms": 5000}
+poll = {"start": b"p", "revision": kv.put("k", "v").revision + 1, "wait_ms": 20_000}
 print(
     "call", yields_while_waiting(lambda: kv.execute("watch", **poll)[0], lambda: kv.put("p", "v"))
 )
@@ -90,6 +90,7 @@ def test_blocking_calls_yield_to_greenlets_and_hide_the_event_loop(
     ]
 
 
+@pytest.mark.alone
 def test_lease_is_renewed_while_no_greenlet_yields(programs: Programs) -> None:
     """Signal handlers run in gevent's hub, which cannot yield either."""
     output = programs.run(

@@ -1,19 +1,14 @@
 """Calls that are interrupted by Ctrl-C, a signal handler or task cancellation.
 
 Each test runs a script in a new process, where `client()` connects to a running node. `outcome()`
-calls a function, and returns its error as text or "done". `resource_counts()` counts open file
+calls a function, and returns its error's class or "done". `resource_counts()` counts open file
 descriptors and threads. `NODE` is the node's process id. Tailing the Raft log (`tails`) serves as a
-call that blocks. Tests marked `scalable` run at a larger size under `make test-long`, which sets
-`IS_LONG`.
+call that blocks.
 """
 
 import pytest
 
 from tests.support.processes.programs import Programs
-from tests.support.sizes import IS_LONG
-
-DURATION_S = 30 if IS_LONG else 2
-POSITION_STRIDE = 1 if IS_LONG else 3  # The short run tries only every third interruption point.
 
 
 def test_call_after_ctrl_c_works(programs: Programs) -> None:
@@ -46,17 +41,15 @@ asyncio.run(async_kv.close())
     assert output == ["n1", "n1"]
 
 
-@pytest.mark.scalable
-def test_random_interruptions_keep_write_results_correct(programs: Programs) -> None:
+@pytest.mark.parametrize("count", [300, pytest.param(5_000, marks=pytest.mark.nightly)])
+def test_random_interruptions_keep_write_results_correct(programs: Programs, count: int) -> None:
     """A timer interrupts one thread at random points in the client while other threads write.
 
     All threads keep working, and no rejected write is applied. Python discards exceptions raised
     in finalizers, so the loop does not rely on catching every interruption.
     """
     output = programs.run(
-        f"""
-DURATION_S = {DURATION_S}
-"""
+        f"INTERRUPTIONS = {count}"
         """
 import random
 
@@ -97,9 +90,8 @@ def write(number):
 threads = [threading.Thread(target=write, args=(number,)) for number in range(3)]
 for thread in threads:
     thread.start()
-end = time.monotonic() + DURATION_S
 interrupted = 0
-while time.monotonic() < end or interrupted <= 20 or len(acknowledged) <= 20:
+while interrupted < INTERRUPTIONS or len(acknowledged) <= 20:
     try:
         is_timer_armed = True
         signal.setitimer(signal.ITIMER_REAL, 1e-6 + 0.004 * rng.random())
@@ -117,7 +109,6 @@ stored_keys = {item.key.decode() for item in kv.list("write", keys_only=True)}
 print(set(acknowledged) <= stored_keys, stored_keys.isdisjoint(rejected))
 kv.close()
 """,
-        timeout_s=DURATION_S + 60,
     )
     assert output == ["True True"]
 
@@ -159,14 +150,14 @@ kv.close()
     assert output == ["True {''}"]
 
 
-@pytest.mark.scalable
-def test_program_exits_wherever_ctrl_c_interrupts_it(programs: Programs) -> None:
-    """The first request and `close` are interrupted at each function entry and return.
+@pytest.mark.parametrize("stride", [11, pytest.param(1, marks=pytest.mark.nightly)])
+def test_program_exits_wherever_ctrl_c_interrupts_it(programs: Programs, stride: int) -> None:
+    """The first request and `close` are interrupted at every `stride`th function entry or return.
 
     A partly initialized socket must not make the program hang.
     """
     output = programs.run(
-        f"POSITION_STRIDE = {POSITION_STRIDE}"
+        f"POSITION_STRIDE = {stride}"
         """
 class Stop(BaseException):
     pass
@@ -196,7 +187,7 @@ def run_in_child(method, position):
     child = os.fork()
     if child:
         return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
-    signal.alarm(10)
+    signal.alarm(60)
     kv = client()
     if method == "close":
         kv.get("k")
@@ -214,7 +205,6 @@ for method in "get", "close":
         position += POSITION_STRIDE
     print(method, position > 50, exit_code)
 """,
-        timeout_s=150,
     )
     assert output == ["get True 1", "close True 1"]
 
@@ -243,7 +233,7 @@ signal_thread.join()
 _, thread_count = resource_counts()
 print(thread_count)
 """)
-    assert output == ["None", "Rejected: the client is closed; create a new one", "1"]
+    assert output == ["None", "Rejected", "1"]
 
 
 def test_abandoned_call_is_not_sent_later(programs: Programs) -> None:

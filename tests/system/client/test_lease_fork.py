@@ -1,7 +1,7 @@
 """Leases, locks and watches of a process that forks.
 
 Each test runs a script in a new process, where `client()` connects to a running node. `outcome()`
-calls a function, and returns its error as text or "done". `in_child()` runs a function in a forked
+calls a function, and returns its error's class or "done". `in_child()` runs a function in a forked
 child.
 
 Acquiring a lock returns its fencing token, which is 0 if the lock is not held. `lock.held` is a
@@ -20,7 +20,7 @@ with client() as kv, kv.lease(60) as lease, kv.watch("forked") as watch:
     with lock as token:
         watch.next(0.01)
         if not os.fork():
-            print(lock.token, lock.remaining, lease.remaining, outcome(lock.check).split(": ")[-1])
+            print(lock.token, lock.remaining, lease.remaining, outcome(lock.check))
             print(lock.acquire(timeout=0.05))
             with kv.lock("child") as child_token:
                 print(child_token > token)
@@ -32,7 +32,7 @@ with client() as kv, kv.lease(60) as lease, kv.watch("forked") as watch:
         print(watch.next().value)
     print(kv.count("parent/"))
 """)
-    assert output[:4] == ["0 0.0 0.0 it belongs to the parent process", "0", "True", "b'v'"]
+    assert output[:4] == ["0 0.0 0.0 LeaseLost", "0", "True", "b'v'"]
     assert output[4:] == ["0 True True 60.0", "b'v'", "0"]
 
 

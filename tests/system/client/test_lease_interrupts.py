@@ -1,9 +1,8 @@
 """Leases, locks and watches under Ctrl-C, and in signal handlers and `on_lost`.
 
 Each test runs a script in a new process, where `client()` connects to a running node. `outcome()`
-calls a function, and returns its error as text or "done". `resource_counts()` counts open file
-descriptors and threads. `NODE` is the node's process id. Tests marked `scalable` run at a larger
-size under `make test-long`, which sets `IS_LONG`.
+calls a function, and returns its error's class or "done". `resource_counts()` counts open file
+descriptors and threads. `NODE` is the node's process id.
 
 `signal_when_blocked()` signals the process once its main thread waits in a client call. `on_lost`
 is a callback for a lost lock. `acquire()` returns the fencing token, or 0 if it times out.
@@ -12,10 +11,7 @@ is a callback for a lost lock. `acquire()` returns the fencing token, or 0 if it
 import pytest
 
 from tests.support.processes.programs import Programs
-from tests.support.sizes import IS_LONG
 
-POSITION_STRIDE = 1 if IS_LONG else 5  # The short run tries only every fifth interruption point.
-CLOSED = "Rejected: the client is closed; create a new one"
 SIGNAL_HELPERS = """
 def signal_when_queued(name, signum):
     '''Send this process a signal when a second client waits for the lock.'''
@@ -106,17 +102,17 @@ print(outcome(first.acquire))
 print(second.lost.is_set(), second.token, outcome(second.release), resources_return_to(before))
 """
     )
-    assert output == ["True", "[]", CLOSED, "True 0 done True"]
+    assert output == ["True", "[]", "Rejected", "True 0 done True"]
 
 
-@pytest.mark.scalable
-def test_signal_handler_can_run_at_any_point(programs: Programs) -> None:
-    """After each function call in `acquire` and `release`, a simulated signal handler runs.
+@pytest.mark.parametrize("stride", [5, pytest.param(1, marks=pytest.mark.nightly)])
+def test_signal_handler_can_run_at_any_point(programs: Programs, stride: int) -> None:
+    """After every `stride`th call in `acquire` and `release`, a simulated signal handler runs.
 
     The handler raises an exception, uses the client, or closes the client.
     """
     output = programs.run(
-        f"POSITION_STRIDE = {POSITION_STRIDE}"
+        f"POSITION_STRIDE = {stride}"
         """
 def fail():
     raise TimeoutError
@@ -211,7 +207,7 @@ async def main():
 asyncio.run(main())
 print(resources_return_to(before))
 """)
-    assert output == ["True", CLOSED, "[None]", "True"]
+    assert output == ["True", "Rejected", "[None]", "True"]
 
 
 def test_cancelled_anyio_scope_releases_its_locks(programs: Programs) -> None:

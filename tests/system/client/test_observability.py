@@ -12,6 +12,7 @@ from tests.support.processes.programs import Programs
 from tests.support.waiting import wait_until
 
 
+@pytest.mark.nightly
 def test_watching_client_reports_frozen_node_once(
     node: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -5,39 +5,31 @@ The `node` fixture is a running single-node cluster.
 
 import asyncio
 from collections.abc import Coroutine, Iterable
+from itertools import count
 from typing import Any
 
 import pytest
 
-from dkv.client import AsyncClient, ConditionFailed, RequestError, Written
+from dkv.client import ConditionFailed, RequestError, Written
 from dkv.linearizability import KeyVerdict, Operation, check
 from dkv.linearizability.recorder import AsyncRecorder, merge_histories
 from tests.support.processes.cluster import Cluster
-from tests.support.waiting import async_wait_until
 
 PUT_COUNT = 10_000
 
 
-async def put_all(client: AsyncClient, acknowledged: list[int]) -> list[Any]:
-    async def put(number: int) -> Written:
-        result = await client.put(b"k%05d" % number, b"%d" % number, expected=0)
-        acknowledged.append(number)
-        return result
-
-    return await asyncio.gather(*[put(i) for i in range(PUT_COUNT)], return_exceptions=True)
-
-
 async def put_all_and_kill(cluster: Cluster, leader: str) -> list[Any]:
     """Kill the leader when a third of the puts is acknowledged."""
-    acknowledged: list[int] = []
+    acknowledged = count(1)
+
+    async def put(number: int) -> Written:
+        result = await client.put(b"k%05d" % number, b"%d" % number, expected=0)
+        if next(acknowledged) == PUT_COUNT // 3:
+            cluster.kill(leader)
+        return result
+
     async with cluster.async_client(timeout=60.0) as client:
-        puts = asyncio.create_task(put_all(client, acknowledged))
-        await async_wait_until(
-            lambda: len(acknowledged) >= PUT_COUNT // 3, "a third of the puts succeed"
-        )
-        assert len(acknowledged) < PUT_COUNT, "all puts finished before the leader could be killed"
-        cluster.kill(leader)
-        return await puts
+        return await asyncio.gather(*map(put, range(PUT_COUNT)), return_exceptions=True)
 
 
 def test_pipelined_puts_are_executed_once_across_failover(
@@ -61,16 +53,18 @@ def test_pipelined_puts_are_executed_once_across_failover(
 
 
 @pytest.mark.parametrize("pipelining", [True, False])
-def test_pipeline_returns_results_in_call_order(node: Cluster, pipelining: bool) -> None:
-    with node.client(pipeline=pipelining) as kv:
-        kv.put("there", "1")
+def test_pipeline_returns_results_in_call_order(
+    shared_node: Cluster, prefix: str, pipelining: bool
+) -> None:
+    with shared_node.client(pipeline=pipelining) as kv:
+        kv.put(f"{prefix}there", "1")
         with kv.pipeline() as pipeline:
-            first = pipeline.put("a", "1")
-            conflicting_put = pipeline.put("there", "2", expected=0)
-            pipeline.get("there")
-            pipeline.get("nowhere")
-            pipeline.delete("nothing")
-            large = pipeline.put("large", bytes(300_000))
+            first = pipeline.put(f"{prefix}a", "1")
+            conflicting_put = pipeline.put(f"{prefix}there", "2", expected=0)
+            pipeline.get(f"{prefix}there")
+            pipeline.get(f"{prefix}nowhere")
+            pipeline.delete(f"{prefix}nothing")
+            large = pipeline.put(f"{prefix}large", bytes(300_000))
         # Leaving the block waits until the result of every call is known.
         assert first.is_known
         assert large.is_known
@@ -96,14 +90,19 @@ def test_pipeline_accepts_more_writes_than_a_session_window(node: Cluster) -> No
         assert kv.count(b"k") == 6_000
 
 
-def test_recorded_history_of_pipelined_calls_is_linearizable(cluster: Cluster) -> None:
+def test_recorded_history_of_pipelined_calls_is_linearizable(
+    shared_cluster: Cluster, prefix: str
+) -> None:
     async def record() -> Iterable[Operation]:
-        async with cluster.async_client() as first, cluster.async_client(pipeline=False) as second:
+        async with (
+            shared_cluster.async_client() as first,
+            shared_cluster.async_client(pipeline=False) as second,
+        ):
             recorders = [AsyncRecorder(client, i) for client in (first, second) for i in range(8)]
             for step in range(12):
                 calls: list[Coroutine[Any, Any, Any]] = []
                 for i, recorder in enumerate(recorders):
-                    key = b"h%d" % (step % 3)
+                    key = f"{prefix}{step % 3}".encode()
                     calls.append(
                         recorder.put(key, b"%d/%d" % (step, i)) if i % 3 else recorder.get(key)
                     )

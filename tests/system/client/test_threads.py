@@ -23,7 +23,7 @@ with ThreadPoolExecutor(9) as pool:
     # These calls must time out although the slow call is still waiting.
     kv.timeout = 1
     futures = [pool.submit(outcome, kv.get, "k") for _ in range(8)]
-    print(*{future.result().partition(":")[0] for future in futures}, slow_call.done())
+    print(*{future.result() for future in futures}, slow_call.done())
     kv.close()
 """)
     assert output == ["Unavailable False"]

@@ -121,7 +121,7 @@ def test_work_queues(examples: ExampleRunner) -> None:
 
 def test_watches_and_transactions(examples: ExampleRunner) -> None:
     examples.extract("transactions.md")
-    assert examples.run("swap.py")[0].startswith('key "owner" already exists (revision ')
+    assert '"owner"' in examples.run("swap.py")[0]
     examples.extract("watches.md")
     examples.kv.put("config/host", "first")
     follower = examples.start("follow.py")

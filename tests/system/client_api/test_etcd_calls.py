@@ -54,7 +54,6 @@ def test_delete_range(kv: Client) -> None:
     assert (before.count, count, [item.key for item in after.items]) == (3, 2, [b"c"])
 
 
-@pytest.mark.smoke
 def test_txn(kv: Client) -> None:
     then = [Do.put("a", "1"), Do.txn([If.absent("a")], [Do.add("n", 5), Do.get("a")])]
     outcome = kv.txn([If.absent("a"), If.count("") == 0], then, [Do.get("n")])
@@ -89,7 +88,6 @@ def test_compact(kv: Client) -> None:
     assert kv.watch("k", revision=error.first).next(WAIT_TIMEOUT_S).kind == "delete"
 
 
-@pytest.mark.smoke
 def test_watch(kv: Client) -> None:
     start_revision = kv.put("w/a", "0").revision
     with kv.watch(prefix="w/", previous=True) as watch:
@@ -123,11 +121,11 @@ def test_lease_revoke(kv: Client) -> None:
     events = [(event.key, event.revision, event.lease) for event in (next(watch), next(watch))]
     assert events == [(b"a", last + 1, lease.id), (b"b", last + 1, lease.id)]
     assert (lease.remaining, lease.lost.is_set()) == (0, False)
-    with pytest.raises(Rejected, match=r"lease .* not found"):
+    with pytest.raises(Rejected) as caught:
         kv.revoke(lease)
+    assert caught.value.code is Code.NO_SUCH_LEASE
 
 
-@pytest.mark.smoke
 def test_lease_keep_alive(kv: Client) -> None:
     with kv.lease(existing=kv.grant(60)) as lease:
         assert lease.ttl == kv.renew(lease) == 60
@@ -155,7 +153,6 @@ def test_lease_leases(kv: Client) -> None:
     assert [info.id for info in kv.leases()][:600] == [*range(1, 601)]
 
 
-@pytest.mark.smoke
 def test_lock(connect: Callable[[], Client]) -> None:
     def append_tokens(kv: Client) -> None:
         for _ in range(5):

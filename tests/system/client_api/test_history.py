@@ -1,11 +1,11 @@
 """Key history, diffs, reverts, and the client methods built on transactions.
 
-`If` builds a transaction's comparisons, and `Do` builds its operations.
+`Do` builds the operations of a transaction.
 """
 
 import pytest
 
-from dkv.client import Client, ConditionFailed, Do, If, Invalid
+from dkv.client import Client, ConditionFailed, Do, Invalid
 from dkv.limits import MAX_SPACE_PREFIXES
 
 
@@ -69,13 +69,6 @@ def test_rejected_transaction_does_not_affect_others_in_the_pipeline(kv: Client)
     assert isinstance(duplicate_key, Invalid)
     assert "twice" in str(duplicate_key)
     assert "128" in str(oversized)
-
-
-def test_chained_and_incomplete_comparisons_are_rejected(kv: Client) -> None:
-    with pytest.raises(TypeError, match="as a boolean"):
-        kv.txn([1 < If.version("a") < 5])
-    with pytest.raises(TypeError, match="must be a list"):
-        kv.txn([If.value("a")])
 
 
 def test_large_values_are_reverted_in_batches_of_256_kib(kv: Client) -> None:

@@ -108,6 +108,7 @@ def test_watches_of_the_same_keys_share_a_poll(memory: MemoryCluster) -> None:
                 await kv.put("other", "so that their cursors differ")
             for _ in range(3):
                 assert not any(await asyncio.gather(*[watch.next(0.01) for watch in watches]))
+                await kv.get("k")  # Once this returns, the node has also received the polls.
             # "machine" is the status of the state machine.
             assert (await kv.status())["machine"]["watches"] == 1
             await kv.put("k", "v")

@@ -1,4 +1,4 @@
-"""Fixtures for one Docker Compose cluster and one background load, shared by all tests.
+"""A Docker Compose cluster for each module, whose tests must leave it usable for each other.
 
 The tests are skipped if Docker is unavailable.
 """
@@ -10,11 +10,10 @@ import pytest
 
 from tests.support.docker import find_base_image
 from tests.support.external_commands import MissingPrerequisiteError
-from tests.system.compose.load import Load
 from tests.system.compose.project import Project
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def project() -> Iterator[Project]:
     """Three nodes in containers that serve clients."""
     try:
@@ -33,14 +32,3 @@ def project() -> Iterator[Project]:
         yield project
     finally:
         project.close()
-
-
-@pytest.fixture(scope="session")
-def load(project: Project) -> Iterator[Load]:
-    load = Load(project)
-    load.start()
-    try:
-        load.wait_for_write()
-        yield load
-    finally:
-        load.stop()

@@ -5,8 +5,8 @@ import os
 import subprocess
 import tarfile
 import tempfile
-from contextlib import closing, suppress
-from datetime import UTC, datetime
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from io import BytesIO
 from pathlib import Path
@@ -15,12 +15,14 @@ from urllib.request import urlopen
 
 from dkv.client import Client
 from dkv.errors import DkvError
+from dkv.linearizability.recorder import Recorder
 from dkv.security.identity import load_identity
 from tests.support import next_release
 from tests.support.docker import COMPOSE_DIRECTORY, find_compose_command
 from tests.support.external_commands import run
 from tests.support.raw_client import RawClient, RawResponse
 from tests.support.waiting import wait_until
+from tests.support.workload.runner import Workload
 
 WAIT_TIMEOUT_S = 60.0
 _FIRST_PORT = 24_001
@@ -38,6 +40,11 @@ RUN installed=$(python3 -c "import dkv; print(dkv.__path__[0])") && cd /source/d
     && python3 -m compileall -q "$installed"
 USER dkv
 """
+
+
+def peers_of(node: str) -> list[str]:
+    """Return the other initial members."""
+    return [name for name in INITIAL_MEMBERS if name != node]
 
 
 def _responds_ok(url: str) -> bool:
@@ -97,15 +104,12 @@ class Project:
     def network(self) -> str:
         return f"{self.name}_default"
 
-    def start(self, node: str) -> float:
-        """Start a node's container, and return the seconds until its `/readyz` succeeded."""
-        container = self.container(node)
-        run("docker", "start", container)
+    def start(self, node: str) -> None:
+        """Start a node's container, and wait until its `/readyz` succeeds and it serves clients."""
+        run("docker", "start", self.container(node))
         url = f"http://{self.address(node)}:{_METRICS_PORT}/readyz"
         wait_until(lambda: _responds_ok(url), f"{node} is ready", timeout_s=WAIT_TIMEOUT_S)
-        ready_time = datetime.now(UTC)
-        start_time = datetime.fromisoformat(self.inspect(node)["State"]["StartedAt"])
-        return (ready_time - start_time).total_seconds()
+        self.wait_ready(node)
 
     def build_next_image(self) -> None:
         """Build the image of a simulated next release, for testing upgrades."""
@@ -146,7 +150,7 @@ class Project:
     def endpoints(self, *nodes: str) -> list[str]:
         return [f"127.0.0.1:{self._ports[node]}" for node in nodes or INITIAL_MEMBERS]
 
-    def client(self, *nodes: str, timeout: float = 10.0) -> Client:
+    def client(self, *nodes: str, timeout: float = WAIT_TIMEOUT_S) -> Client:
         """Return a client that uses only these nodes (default: the initial members).
 
         The addresses that the nodes advertise do not resolve outside the Docker network.
@@ -160,11 +164,24 @@ class Project:
         }
         return Client(self.endpoints(*nodes), pin=True, timeout=timeout, **credentials)
 
+    @contextmanager
+    def workload(self) -> Iterator[Workload]:
+        """Run the checked workload during the block, and then compare the nodes' state hashes."""
+        with ExitStack() as stack:
+            writers = [
+                Recorder(stack.enter_context(self.client(node, *peers_of(node))), node)
+                for node in INITIAL_MEMBERS
+            ]
+            with Workload(writers) as workload:
+                yield workload
+        print(f"  longest write gap: {workload.longest_write_gap_s():.2f} s")
+        self.ctl("check", "hash")
+
     def send(self, node: str, *op: Any) -> RawResponse:
         """Send an operation that this release's client may not know."""
         certs = Path(self._certs.name)
         identity = load_identity(certs / "admin.cert", certs / "admin.key", certs / "trust", None)
-        client = RawClient(self.endpoints(node)[0], identity, 10.0)
+        client = RawClient(self.endpoints(node)[0], identity, WAIT_TIMEOUT_S)
         with closing(client):
             # The trust file may list several server keys. Find the one that this node uses.
             client.find_server_key()

@@ -1,6 +1,6 @@
 """Continuous backup and restore with the make targets, as in docs/operations/compose.md.
 
-The tests run in order on a cluster of their own, which starts without backups.
+The cluster starts without backups, and each step builds on the previous one.
 """
 
 import json
@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.docker import find_base_image
 from tests.support.external_commands import MissingPrerequisiteError, run
-from tests.support.processes.metrics_cluster import http_get
+from tests.support.processes.metrics import http_get
 from tests.support.waiting import wait_until
 from tests.system.compose.project import ALL_NODES, WAIT_TIMEOUT_S, Project
 
@@ -74,7 +74,14 @@ def _put_and_back_up(project: Project, value: str) -> tuple[str, int]:
     return wait_until(find_timeline, "the write is backed up", timeout_s=WAIT_TIMEOUT_S), revision
 
 
-def test_url_turns_on_an_unprivileged_agent(project: Project, directory: str) -> None:
+def test_backup_is_turned_on_and_restored(project: Project, directory: str, identity: Path) -> None:
+    _turn_on_unprivileged_agent(project, directory)
+    _restore_after_losing_all_volumes(project, identity)
+    _check_that_failed_restores_change_nothing(project, identity)
+    _rewind_five_nodes_and_keep_old_data(project, identity)
+
+
+def _turn_on_unprivileged_agent(project: Project, directory: str) -> None:
     assert _prometheus_targets(project) == []
     project.configure(DKV_BACKUP_URL=directory, DKV_BACKUP_RECIPIENT=str(IDENTITY.to_public()))
     assert "Continuous backup: on" in project.make("compose-up")
@@ -87,7 +94,7 @@ def test_url_turns_on_an_unprivileged_agent(project: Project, directory: str) ->
         project.compose("exec", "-T", "backup", "dkvctl", "put", "greeting", "forged")
 
 
-def test_cluster_is_restored_after_losing_all_volumes(project: Project, identity: Path) -> None:
+def _restore_after_losing_all_volumes(project: Project, identity: Path) -> None:
     _put_and_back_up(project, "survivor")
     project.make("compose-down", "VOLUMES=1")
     project.make("compose-restore", f"IDENTITY={identity}")
@@ -95,9 +102,9 @@ def test_cluster_is_restored_after_losing_all_volumes(project: Project, identity
     assert project.ctl("get", "greeting") == "survivor"
 
 
-def test_failed_restore_leaves_the_cluster_running(project: Project, identity: Path) -> None:
+def _check_that_failed_restores_change_nothing(project: Project, identity: Path) -> None:
     start_time = project.inspect("n1")["State"]["StartedAt"]
-    with pytest.raises(AssertionError, match="already has data"):
+    with pytest.raises(AssertionError, match="already has data; add REPLACE=1"):
         project.make("compose-restore", f"IDENTITY={identity}")
     with pytest.raises(AssertionError, match="--timeline"):
         project.make("compose-restore", f"IDENTITY={identity}", "REPLACE=1")
@@ -105,7 +112,7 @@ def test_failed_restore_leaves_the_cluster_running(project: Project, identity: P
     assert project.ctl("get", "greeting") == "survivor"
 
 
-def test_five_nodes_are_rewound_and_keep_their_old_data(project: Project, identity: Path) -> None:
+def _rewind_five_nodes_and_keep_old_data(project: Project, identity: Path) -> None:
     project.files = ["compose.yaml", "five.yaml"]
     project.compose("up", "--detach")
     project.wait_voters(*ALL_NODES)

@@ -23,7 +23,7 @@ def _is_fully_upgraded(member_list: dict[str, Any]) -> bool:
     return member_list["level"] == CURRENT_RELEASE.level and not member_list["pending"]
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="package")
 def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RawClient]:
     """Connect to a follower with the writer role, after the first revision was compacted."""
     with Cluster(tmp_path_factory.mktemp("cluster"), size=3) as cluster:

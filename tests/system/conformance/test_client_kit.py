@@ -1,28 +1,19 @@
 """Tests that the conformance kit passes correct clients and detects every injected fault.
 
-The cases mostly wait, so one fixture runs them all in parallel. This file should therefore be
-assigned to a single pytest worker (`--dist loadfile`).
-
 The kit runs a client against fake nodes, through a small "driver" program, and checks the numbered
 rules of docs/protocol.md. The outcome is `BROKEN` for a violated requirement, and `ADVICE` for an
-ignored recommendation.
+ignored recommendation. Several rules concern real deadlines and TTLs, so the kit runs alone.
 """
 
 import sys
-from collections.abc import Iterator
-from concurrent.futures import Future, ProcessPoolExecutor, wait
-from multiprocessing import get_context
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import pytest
 
 from dkv.conformance.rules import RULES
 from dkv.conformance.runner import ADVICE, BROKEN, PASSED, SKIPPED, Verdict, check_client
 
-PROCESSES = 5
-JOBS_PER_PROCESS = 4
-# The first test waits for a complete run of the kit, which competes with all the faulty clients.
-pytestmark = pytest.mark.timeout(600)
+JOBS = 4  # The cases mostly wait.
 
 
 class Fault(NamedTuple):
@@ -158,97 +149,35 @@ FAULTS = (
 # client into which faults can be injected.
 def run_kit(module: str, *flags: str, rules: tuple[str, ...] = ()) -> list[Verdict]:
     command = (sys.executable, "-m", f"tests.system.conformance.{module}", *flags)
-    return list(check_client(command, rules, JOBS_PER_PROCESS))
+    return list(check_client(command, rules, JOBS))
 
 
-def is_jitter_fault(fault: Fault) -> bool:
-    return fault.rule == "C52"
-
-
-def is_timing_sensitive(fault: Fault) -> bool:
-    """Return whether a busy machine can mask the fault: missing jitter, or late lease expiry."""
-    return is_jitter_fault(fault) or fault.rule == "C101"
-
-
-def detect(fault: Fault) -> list[Verdict]:
-    """Run the kit against a faulty client, up to three times if the fault depends on timing."""
-    verdicts: list[Verdict] = []
-    for _ in range(3 if is_timing_sensitive(fault) else 1):
-        verdicts = run_kit("reference", fault.flag, rules=(fault.trigger_rule or fault.rule,))
-        if any(verdict.outcome == BROKEN for verdict in verdicts):
-            break
-    return verdicts
-
-
-@pytest.fixture(scope="module")
-def runs() -> Iterator[dict[str, Future[list[Verdict]]]]:
-    """Start the kit for every client in a process pool, with the longest runs first.
-
-    The jitter test runs alone beforehand, because it measures delays. Threads are not used, because
-    contention for the GIL would distort the timestamps.
-    """
-    with ProcessPoolExecutor(PROCESSES, mp_context=get_context("forkserver")) as pool:
-        futures = {
-            fault.name: pool.submit(detect, fault) for fault in FAULTS if is_jitter_fault(fault)
-        }
-        wait(futures.values())
-        futures |= {name: pool.submit(run_kit, name) for name in ("library", "reference")}
-        others = (fault for fault in FAULTS if not is_jitter_fault(fault))
-        futures |= {fault.name: pool.submit(detect, fault) for fault in others}
-        yield futures
-
-
-def test_reference_client_conforms(runs: dict[str, Any]) -> None:
-    verdicts = runs["reference"].result()
+@pytest.mark.nightly
+@pytest.mark.alone
+@pytest.mark.timeout(600)
+def test_reference_client_conforms() -> None:
+    verdicts = run_kit("reference")
     assert [v for v in verdicts if v.outcome != PASSED] == []
     assert {v.rule for v in verdicts} == set(RULES)
 
 
-def test_python_client_conforms(runs: dict[str, Any]) -> None:
-    verdicts = runs["library"].result()
+@pytest.mark.alone
+@pytest.mark.timeout(600)
+def test_python_client_conforms() -> None:
+    verdicts = run_kit("library")
     assert [v for v in verdicts if v.outcome not in (PASSED, SKIPPED)] == []
     # These rules cover writes without a session, and are skipped for this client.
     assert {v.rule for v in verdicts if v.outcome == SKIPPED} == {"C61", "C62"}
 
 
+@pytest.mark.nightly
+@pytest.mark.alone
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
-def test_fault_is_detected_by_its_rule(fault: Fault, runs: dict[str, Any]) -> None:
-    verdicts = runs[fault.name].result()
+def test_fault_is_detected_by_its_rule(fault: Fault) -> None:
+    verdicts = run_kit("reference", fault.flag, rules=(fault.trigger_rule or fault.rule,))
     violated = {v.rule for v in verdicts if v.outcome in (BROKEN, ADVICE)}
     assert fault.rule in violated, verdicts
 
 
 def test_every_rule_has_a_fault() -> None:
     assert {fault.rule for fault in FAULTS} == set(RULES)
-
-
-def test_driver_that_fakes_success_fails() -> None:
-    """An unfinished driver might report success without contacting a node."""
-    (dead, hung) = check_client((sys.executable, "-c", _STUB_DRIVER), ("C40",))
-    message = (
-        "the client reported success for a put request, but no node received a `put` operation"
-    )
-    assert {(verdict.outcome, verdict.message) for verdict in (dead, hung)} == {(BROKEN, message)}
-
-
-def test_unsupported_features_are_skipped() -> None:
-    verdicts = check_client((sys.executable, "-c", _STUB_DRIVER), ("C90", "C100", "C111", "C121"))
-    assert {(verdict.outcome, verdict.message) for verdict in verdicts} == {
-        (SKIPPED, f"the driver does not offer the optional `{feature}` feature")
-        for feature in ("txn", "lease", "watch", "lock")
-    }
-
-
-_STUB_DRIVER = """
-import json, sys
-print('{"ready": "stub"}', flush=True)
-for line in sys.stdin:
-    print(json.dumps({"n": json.loads(line)["n"], "ok": {"key_revision": 1}}), flush=True)
-"""
-
-
-@pytest.mark.parametrize("rule", ["C1", "C5"])
-def test_client_that_sends_nothing_fails_wire_rules(rule: str) -> None:
-    (verdict,) = check_client([sys.executable, "-c", ""], [rule], jobs=8)
-    assert (verdict.rule, verdict.outcome) == (rule, BROKEN)
-    assert verdict.message == "cannot check this rule because the client sent no requests"

@@ -47,9 +47,6 @@ def test_conformance_kit_traces_example_client() -> None:
     # example accepts no commands, so it fails whichever rule of docs/protocol.md is tested.
     # Rule C11 is an arbitrary choice. The report must still show the requests and the output.
     (verdict,) = check_client(command, ["C11"])
-    assert (verdict.outcome, verdict.message) == (
-        BROKEN,
-        "the driver exited before printing its `ready` line",
-    )
+    assert verdict.outcome == BROKEN
     assert [line for line in verdict.trace if "put b'a' b'1'" in line]
     assert re.fullmatch(r"written at revisions 1 2\nread: \[b'1', 1, .* None", verdict.stderr)

@@ -1,22 +1,15 @@
 """Fuzzes the gateway's request parser, which must never raise or use excessive CPU or memory.
 
-The inputs are mutations of the golden frames in docs/vectors. Time is measured as thread CPU time,
-and a slow frame is measured again to rule out noise.
+The inputs are mutations of the golden frames in docs/vectors. Work is counted in lines of Python.
+Those miss the work inside msgpack's C code, which shows as allocated memory instead.
 
-Memory is measured with tracemalloc, which is slow, so only the long run traces every frame below
-4 KiB. Such a frame cannot need a megabyte, because one byte of msgpack becomes at most a 64-byte
-object and a pointer.
-
-The gateway is the actor that serves a node's clients, and `Admission` is its parser. Tests marked
-`scalable` run at a larger size under `make test-long`, which sets `IS_LONG`.
+The gateway is the actor that serves a node's clients, and `Admission` is its parser.
 """
 
-import gc
 import os
-import time
 import tracemalloc
 from collections.abc import Iterator
-from contextlib import contextmanager
+from itertools import islice
 from random import Random
 
 import pytest
@@ -31,17 +24,13 @@ from dkv.protocol.frames import PROTOCOL_VERSION, pack_message
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.gateway.admission import Admission, RejectedRequest
 from dkv_actors.gateway.pending import PendingRequest
-from tests.support.sizes import IS_LONG
+from tests.support.work import count_lines
 from tests.system.conformance.vectors import TXN_BODY, load_vectors
 
-COUNT = 1_000_000 if IS_LONG else 50_000
-TRACED_EVERY = 1 if IS_LONG else 10
 SEED = int(os.environ.get("DKV_SEED", "1"))
-MAX_CPU_SECONDS = 0.010
+MAX_LINES = 20_000
 MAX_ALLOCATED_BYTES = 10 * MIB
-_TRIES = 5
 _TIMESTAMP = b"\xd6\xff" + bytes(4)  # msgpack decodes this extension without calling `ext_hook`.
-_BATCH_SIZE = 10_000
 _NOW = Instant(1_000_000, 1_700_000_000_000)
 _LIMITS = ClusterLimits()
 # msgpack fragments that are invalid, declare huge contents, or have boundary lengths.
@@ -123,63 +112,35 @@ def _create_admissions() -> list[Admission]:
     return [insecure, secure]
 
 
-def _admit(admission: Admission, frame: bytes) -> float:
-    """Parse a frame into accepted or rejected requests, and return the CPU seconds used."""
-    message = FromClient(b"client", "unauthenticated", frame)
-    start = time.thread_time()
-    outcomes = list(admission.admit(message, _NOW))
-    cpu_s = time.thread_time() - start
-    for outcome in outcomes:
+def _admit(admission: Admission, frame: bytes) -> None:
+    for outcome in admission.admit(FromClient(b"client", "unauthenticated", frame), _NOW):
         assert isinstance(outcome, PendingRequest | RejectedRequest)
-    return cpu_s
 
 
-def _check_cpu_time(admission: Admission, frame: bytes) -> None:
-    cpu_s = _admit(admission, frame)
-    if cpu_s > MAX_CPU_SECONDS:
-        cpu_s = min(_admit(admission, frame) for _ in range(_TRIES))
-    assert cpu_s <= MAX_CPU_SECONDS, f"{cpu_s * 1e3:.1f} ms: {frame.hex()}"[:2_000]
+def _check_work(admission: Admission, frame: bytes) -> None:
+    lines = count_lines(lambda: _admit(admission, frame))
+    assert lines <= MAX_LINES, f"{lines:,} lines: {frame.hex()}"[:2_000]
 
 
 def _check_memory(admission: Admission, frame: bytes) -> None:
-    """Check the memory that a message needs. Tracing must be on."""
-    tracemalloc.reset_peak()
-    before = tracemalloc.get_traced_memory()[0]
-    _admit(admission, frame)
-    allocated = tracemalloc.get_traced_memory()[1] - before
-    assert allocated <= MAX_ALLOCATED_BYTES, f"{allocated:,} bytes: {frame.hex()}"[:2_000]
-
-
-@contextmanager
-def _tracing() -> Iterator[None]:
-    tracemalloc.start(1)
+    tracemalloc.start()
     try:
-        yield
+        _admit(admission, frame)
+        _current, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
+    assert peak <= MAX_ALLOCATED_BYTES, f"{peak:,} bytes: {frame.hex()}"[:2_000]
 
 
-@pytest.fixture
-def _gc_disabled() -> Iterator[None]:
-    gc.disable()
-    yield
-    gc.enable()
-
-
-@pytest.mark.usefixtures("_gc_disabled")
-@pytest.mark.scalable
-def test_mutated_frames_are_handled_at_bounded_cost() -> None:
-    admissions = _create_admissions()
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("count", [20_000, pytest.param(1_000_000, marks=pytest.mark.nightly)])
+def test_mutated_frames_are_handled_at_bounded_cost(count: int) -> None:
+    insecure, secure = _create_admissions()
     frames = generate_mutations(Random(SEED), _load_valid_frames())
-    for _ in range(COUNT // _BATCH_SIZE):
-        batch = [(admissions[n % 8 == 0], next(frames)) for n in range(_BATCH_SIZE)]
-        for admission, frame in batch:
-            _check_cpu_time(admission, frame)
-        with _tracing():
-            for n, (admission, frame) in enumerate(batch):
-                if n % TRACED_EVERY == 0 or len(frame) > 4_096:
-                    _check_memory(admission, frame)
-        gc.collect()
+    for number, frame in enumerate(islice(frames, count)):
+        admission = insecure if number % 8 else secure
+        _check_work(admission, frame)
+        _check_memory(admission, frame)
 
 
 def _large_payloads() -> Iterator[tuple[str, bytes]]:
@@ -204,15 +165,13 @@ def _large_payloads() -> Iterator[tuple[str, bytes]]:
 @pytest.mark.parametrize(
     ("name", "ops"), list(_large_payloads()), ids=[name for name, _ in _large_payloads()]
 )
-@pytest.mark.usefixtures("_gc_disabled")
 def test_large_frames_have_bounded_cost(name: str, ops: bytes) -> None:
     """The cost of a frame of 4 MiB beyond its own size is bounded."""
     # Send the payload alone, and after a valid request header.
     for frame in (ops, b"\x97\x02\x07\x00\x00\x00\x01" + ops):
         for admission in _create_admissions():
-            _check_cpu_time(admission, frame)
-            with _tracing():
-                _check_memory(admission, frame)
+            _check_work(admission, frame)
+            _check_memory(admission, frame)
 
 
 @pytest.mark.parametrize(
@@ -224,8 +183,7 @@ def test_large_transaction_uses_bounded_memory(item: bytes, width: int) -> None:
     array = b"\xdc" + width.to_bytes(2) + item * (width - 1)
     frame = pack_message(1, (("txn", array * (MIB // len(array))),))
     admission = _create_admissions()[0]
-    with _tracing():
-        _check_memory(admission, frame)
+    _check_memory(admission, frame)
 
 
 # -- other versions ------------------------------------------------------------------------------

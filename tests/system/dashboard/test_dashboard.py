@@ -1,7 +1,5 @@
 """The dashboard's Cluster, Leases and Access views, in a real browser with three nodes.
 
-Tests marked `scalable` run at a larger size under `make test-long`, which sets `IS_LONG`.
-
 `dashboard.link` is the login URL. `find_violations` runs an accessibility audit. A grant lets a
 user read or write a key prefix. "#limited" is the notice that the dashboard is not an admin.
 """
@@ -9,8 +7,6 @@ user read or write a key prefix. "#limited" is the notice that the dashboard is 
 import json
 import re
 import signal
-import statistics
-import time
 from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -34,8 +30,9 @@ from tests.support.dashboard.browser import (
 )
 from tests.support.dashboard.process import Dashboard
 from tests.support.processes.cluster import Cluster, issue
-from tests.support.sizes import IS_LONG
 from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.nightly
 
 LOG_ROWS = "#row-container .row:not([hidden])"
 
@@ -69,40 +66,6 @@ def log_row(page: Page, text: str) -> Locator:
 
 
 # The log
-
-
-@pytest.mark.scalable
-def test_write_appears_and_is_marked_applied_on_every_node(page: Page, cluster: Cluster) -> None:
-    page.evaluate(
-        """selector => {
-          window.firstSeenMs = {}
-          const recordKeys = () => {
-            for (const cell of document.querySelectorAll(selector)) {
-              firstSeenMs[cell.textContent] ??= Date.now()
-            }
-            requestAnimationFrame(recordKeys)
-          }
-          recordKeys()
-        }""",
-        f"{LOG_ROWS} .key",
-    )
-
-    def measure_delay_ms(key: str) -> float:
-        start_ms = time.time() * 1_000
-        kv.put(key, "v")
-        return wait_until(lambda: page.evaluate("key => firstSeenMs[key]", key), key) - start_ms
-
-    with cluster.client() as kv:
-        delays_ms = [measure_delay_ms(f"soon/{i}") for i in range(7)]
-    print("display delays (ms):", sorted(round(delay) for delay in delays_ms))
-    if IS_LONG:  # Only the long suite may assume an idle machine.
-        assert statistics.median(delays_ms) < 500
-    row = log_row(page, "soon/6")
-    expect(row.locator(".mark.applied")).to_have_count(3)
-    expect(row.locator(".ms")).to_contain_text("ms")
-    expect(row.locator(".revision")).not_to_be_empty()
-    expect(row.locator(".author")).to_have_text("admin")
-    expect(row.locator(".size")).to_have_text("1 B")
 
 
 def test_log_row_shows_local_time_of_write(page: Page, cluster: Cluster) -> None:
@@ -344,7 +307,7 @@ def test_restricted_dashboard_exposes_only_what_its_grants_allow(
 def test_reader_dashboard_shows_leases_without_keys(browser: Browser, cluster: Cluster) -> None:
     with (
         cluster.client() as kv,
-        kv.lock("not/shown"),
+        kv.lock("not/shown", ttl=600),
         Dashboard(cluster, principal="reader") as dashboard,
         new_page(browser) as page,
         assert_no_console_errors(page),

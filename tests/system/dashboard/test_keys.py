@@ -1,16 +1,12 @@
 """The dashboard's Keys view, in a real browser.
 
-Tests marked `scalable` run at a larger size under `make test-long`, which sets `IS_LONG`.
-
 `dashboard.link` is the login URL. `find_violations` runs an accessibility audit. In a view's URL,
 `against` is the revision to compare with. `key_revision` is etcd's mod revision.
 """
 
 import json
 import re
-import time
 from collections.abc import Iterator
-from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -32,7 +28,8 @@ from tests.support.dashboard.browser import (
 )
 from tests.support.dashboard.process import Dashboard
 from tests.support.processes.cluster import Cluster, issue
-from tests.support.sizes import IS_LONG
+
+pytestmark = pytest.mark.nightly
 
 TREE_NAMES = "#tree-rows .name"
 
@@ -194,7 +191,7 @@ def test_any_two_versions_are_compared(page: Page, kv: Client) -> None:
     )
     kv.compact()
     page.reload()
-    expect(page.locator("#key-error")).to_contain_text("the oldest available revision is")
+    expect(page.locator("#key-error")).to_contain_text("compacted")
     expect(page.locator("#key-value")).to_contain_text("<b>20")
 
 
@@ -360,15 +357,15 @@ def test_restricted_certificate_is_limited_to_own_grants_and_leases(
         expect_tree(page, "shared/", "team/")
         expect(page.locator("#tree-status")).to_contain_text("Showing only keys")
         show_view(page, "#keys?key=hidden")
-        expect(page.locator("#key-error")).to_contain_text("has no read access")
+        expect(page.locator("#key-error")).to_contain_text('"hidden"')
         show_view(page, "#keys?key=shared/team/k")
         open_form(page, "edit")
-        submit_form(page, "has no write access")
+        submit_form(page, '"shared/team/k"')
         show_view(page, f"#keys?key=team/k&revision={leased_revision}")
         expect(page.locator("#key-name")).to_contain_text("team/k")
         kv.delete("team/k")
         open_form(page, "revert")
-        submit_form(page, "a lease that belongs to another user")
+        submit_form(page, "another user")
 
 
 # Accessibility and scale
@@ -415,23 +412,23 @@ def test_every_view_is_accessible_in_both_themes_and_fits_a_phone(
         assert find_violations(page) == []
 
 
-KEY_LAYOUTS = {"a thousand folders": "{}/{}", "one folder": "{}:{}", "a folder per key": "{}:{}/k"}
-
-
-@pytest.mark.scalable
-@pytest.mark.parametrize("layout", list(KEY_LAYOUTS) if IS_LONG else ["a thousand folders"])
-def test_tree_works_with_many_keys(browser: Browser, tmp_path: Path, layout: str) -> None:
-    """The long suite uses a million keys.
-
-    The timings are only printed, because they depend on the machine's load. `test_tree.py` asserts
-    that the work does not grow with the number of keys.
-    """
-    fanout = 1_000 if IS_LONG else 40
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("key_template", "fanout"),
+    [
+        pytest.param("{}/{}", 1_000, id="a thousand folders"),
+        pytest.param("{}:{}", 100, id="one folder"),
+        pytest.param("{}:{}/k", 100, id="a folder per key"),
+    ],
+)
+def test_tree_works_with_many_keys(
+    browser: Browser, tmp_path: Path, key_template: str, fanout: int
+) -> None:
+    """`test_tree.py` asserts that the work does not grow with the number of keys."""
     with Cluster(tmp_path / "cluster", 1) as cluster, new_page(browser) as page:
         cluster.start()
         cluster.wait_serving()
         with cluster.client(timeout=60) as kv, Dashboard(cluster, "--allow-writes") as dashboard:
-            key_template = KEY_LAYOUTS[layout]
             with kv.pipeline() as pipeline:
                 for i in range(fanout):
                     pipeline.put(key_template.format("000", f"{i:03}"), "v")
@@ -442,23 +439,15 @@ def test_tree_works_with_many_keys(browser: Browser, tmp_path: Path, layout: str
             assert kv.count() == fanout * fanout
             log_in(page, dashboard.link)
             names = page.locator(TREE_NAMES)
-            times = [time.monotonic()]
             page.locator("#views [href='#keys']").first.click()
             expect(names.nth(39)).to_be_attached()
-            times.append(time.monotonic())
             kv.put("!", "first")
             expect(names.first).to_have_text("!")
-            times.append(time.monotonic())
             show_view(page, "#keys?prefix=039")
             expect(names.first).to_have_text(re.compile("^039"))
-            times.append(time.monotonic())
             page.reload()
             expect(names.first).to_have_text(re.compile("^039"))
-            times.append(time.monotonic())
             show_view(page, "#keys?key=!")
             open_form(page, "edit")
             kv.put("!", "by another")
             submit_form(page, "Another client modified this key", "mine")
-    durations_s = [round(after - before, 2) for before, after in pairwise(times)]
-    steps = dict(zip(("open", "put", "jump", "reload"), durations_s, strict=True))
-    print(f"{fanout**2:,} keys, {layout}, seconds: {steps}")

@@ -24,6 +24,8 @@ from tests.support.dashboard.nginx import find_nginx, run_proxy
 from tests.support.dashboard.process import Dashboard
 from tests.support.processes.cluster import Cluster
 
+pytestmark = pytest.mark.nightly
+
 SECRET = "sésame + 100% & #more"
 
 

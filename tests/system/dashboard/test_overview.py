@@ -22,6 +22,8 @@ from tests.support.dashboard.browser import assert_no_console_errors, log_in, ne
 from tests.support.dashboard.process import Dashboard
 from tests.support.processes.cluster import Cluster
 
+pytestmark = pytest.mark.nightly
+
 DAY_MS = 86_400_000
 
 

@@ -23,7 +23,7 @@ def test_port_in_use_is_reported() -> None:
         host, port = server.getsockname()
         result = run_dashboard(f"--listen={host}:{port}")
     assert result.returncode == 2
-    assert "choose another" in result.stderr
+    assert "choose another address with --listen" in result.stderr
 
 
 def test_missing_aiohttp_is_reported_with_install_command(tmp_path: Path) -> None:

@@ -1,11 +1,12 @@
 """Follows the continuous backup guide on a `dkv local` cluster."""
 
-import json
 import shlex
 from pathlib import Path
 
 import pytest
 
+from dkv.backup.catalog import find_timelines
+from dkv.backup.stores import open_store
 from tests.support.processes.local import Local
 from tests.support.waiting import wait_until
 
@@ -14,10 +15,11 @@ pytest.importorskip("pyrage", reason="pyrage is not installed")
 
 def wait_for_backup(local: Local, revision: int) -> None:
     def is_restorable() -> bool:
-        timelines = json.loads(local.ctl("backup", "list", "backups", "-o", "json").stdout or "[]")
-        return any(r["last_revision"] >= revision for t in timelines for r in t["ranges"])
+        timelines = find_timelines(open_store(str(local.directory / "backups")).list())
+        return any(span.last_revision >= revision for t in timelines for span in t.ranges)
 
-    wait_until(is_restorable, f"revision {revision} is backed up")
+    # This leaves time for the agent to start, and to back off after a request that timed out.
+    wait_until(is_restorable, f"revision {revision} is backed up", timeout_s=90)
 
 
 def test_continuous_backup_guide(tmp_path: Path) -> None:

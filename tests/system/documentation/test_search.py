@@ -19,7 +19,11 @@ from playwright.sync_api import Page, expect
 from tests.support.dashboard.browser import find_chromium, launch_browser, new_page
 from tests.support.waiting import WAIT_TIMEOUT_S
 
-pytestmark = pytest.mark.skipif(find_chromium() is None, reason="chromium is not installed")
+pytestmark = [
+    pytest.mark.nightly,
+    pytest.mark.timeout(600),  # The first test builds the site.
+    pytest.mark.skipif(find_chromium() is None, reason="chromium is not installed"),
+]
 
 ROOT = Path(__file__).parents[3]
 EXPECTED_PAGES = {

@@ -1,18 +1,12 @@
 """Runs etcdctl and other command-line clients, in the foreground or the background."""
 
-import shutil
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from threading import Timer
 
-import pytest
-
 from tests.support.waiting import WAIT_TIMEOUT_S
-
-needs_etcdctl = pytest.mark.skipif(
-    not shutil.which("etcdctl"), reason="install etcdctl (Debian: etcd-client)"
-)
+from tests.system.etcd.programs import require_etcd
 
 
 class BackgroundProcess:
@@ -47,9 +41,13 @@ def run_in_background(command: Sequence[str]) -> Iterator[BackgroundProcess]:
 
 
 class Etcdctl:
-    """Runs etcdctl commands against one address, with `options` added to each command."""
+    """Runs etcdctl commands against one address, with `options` added to each command.
+
+    Skips the test without etcdctl 3.5.
+    """
 
     def __init__(self, address: str, *options: str) -> None:
+        require_etcd("etcdctl")
         self.address = address
         self.options = options
 

@@ -1,7 +1,10 @@
-"""Locates the third-party programs that the long tests run against dkv's etcd API."""
+"""Locates the third-party programs that the tests run against dkv's etcd API."""
 
 import os
+import re
 import shutil
+import subprocess
+from functools import cache
 
 import pytest
 
@@ -20,3 +23,23 @@ def find_program(name: str, variable: str, install_hint: str, directory: str = "
     if path is None:
         pytest.skip(f"{name} is missing: {install_hint}, or set {variable} to its directory")
     return path
+
+
+@cache
+def etcd_version(program: str = "etcd") -> tuple[int, ...]:
+    """Return the version of etcd, etcdctl or etcdutl on the PATH, or () if it is missing."""
+    if not shutil.which(program):
+        return ()
+    command = [program, "--version" if program == "etcd" else "version"]
+    output = subprocess.run(command, capture_output=True, text=True).stdout
+    match = re.search(r"(\d+)\.(\d+)\.(\d+)", output)
+    return tuple(map(int, match.groups())) if match else ()
+
+
+def require_etcd(*programs: str) -> None:
+    """Skip the test unless these programs are from etcd 3.5, the version that dkv reports."""
+    for program in programs:
+        version = etcd_version(program)
+        if version[:2] != (3, 5):
+            found = ".".join(map(str, version)) or "none"
+            pytest.skip(f"{program} 3.5 is missing (found {found}); see tools/install_etcd.sh")

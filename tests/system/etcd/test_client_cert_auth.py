@@ -1,5 +1,6 @@
 """A node that replaces an etcd with `--client-cert-auth`, no users and two listen addresses."""
 
+import re
 from collections.abc import Iterator
 from ssl import SSLError
 
@@ -7,7 +8,8 @@ import pytest
 
 from dkv.etcd.errors import EtcdError
 from tests.support.etcd.clients import JsonClient
-from tests.support.etcd.secured import CertFiles, SecuredEtcdCluster
+from tests.support.etcd.ports import CertFiles
+from tests.support.processes.cluster import Cluster
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import wait_until
 from tests.system.etcd.auth_helpers import (
@@ -20,8 +22,6 @@ from tests.system.etcd.auth_helpers import (
     open_watch,
 )
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def second_address() -> str:
@@ -29,54 +29,56 @@ def second_address() -> str:
 
 
 @pytest.fixture(scope="module")
-def cluster(
-    tmp_path_factory: pytest.TempPathFactory, second_address: str
-) -> Iterator[SecuredEtcdCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory, second_address: str) -> Iterator[Cluster]:
     options = ("--etcd-client-cert-auth", "--etcd-shared-user=apps")
-    cluster = SecuredEtcdCluster(tmp_path_factory.mktemp("shared"), 1, *options)
+    cluster = Cluster(tmp_path_factory.mktemp("shared"), 1, etcd="https", options=options)
     with cluster:
-        cluster.start(listen_etcd=f"{cluster.address()},{second_address}")
-        cluster.wait_ports()
+        cluster.start(listen_etcd=f"{cluster.etcd.address()},{second_address}")
+        cluster.etcd.wait_healthy()
         assert put_as(cluster, "early") == DENIED
         cluster.ctl("access user apps --role admin")
         yield cluster
 
 
-def put_as(cluster: SecuredEtcdCluster, common_name: str) -> Status:
-    with cluster.tls_json(CertFiles(*cluster.other.issue(common_name))) as gateway:
-        return json_put(gateway)
+def put_as(cluster: Cluster, common_name: str, key: bytes = b"k") -> Status:
+    with cluster.etcd.tls_json(CertFiles(*cluster.etcd.other.issue(common_name))) as gateway:
+        return json_put(gateway, key)
 
 
 @pytest.mark.parametrize("name", ["web", "n1", "system:etcd-client", "*.db.example", ""])
-def test_any_common_name_acts_as_the_shared_user(cluster: SecuredEtcdCluster, name: str) -> None:
-    assert put_as(cluster, name) == OK
-    with cluster.client() as kv:
-        assert {event.author for event in kv.history("k")} == {"apps"}
-
-
-def test_every_address_requires_a_certificate(
-    cluster: SecuredEtcdCluster, second_address: str
+def test_any_common_name_acts_as_the_shared_user(
+    cluster: Cluster, name: str, prefix: bytes
 ) -> None:
-    pair = cluster.certify("both")
-    for address in (cluster.address(), second_address):
-        with JsonClient(address, tls=cluster.tls(pair)) as gateway:
+    assert put_as(cluster, name, prefix) == OK
+    with cluster.client() as kv:
+        assert {event.author for event in kv.history(prefix)} == {"apps"}
+
+
+def test_every_address_requires_a_certificate(cluster: Cluster, second_address: str) -> None:
+    pair = cluster.etcd.certify("both")
+    for address in (cluster.etcd.address(), second_address):
+        with JsonClient(address, tls=cluster.etcd.tls(pair)) as gateway:
             assert json_put(gateway) == OK
         with (
             pytest.raises((SSLError, ConnectionError)),
-            JsonClient(address, tls=cluster.tls()) as gateway,
+            JsonClient(address, tls=cluster.etcd.tls()) as gateway,
         ):
             gateway("/version", method="GET")
-    wait_until(lambda: "sent no certificate" in cluster.read_log("n1"), "the reason is logged")
+    warning = re.compile("warning etcd.*--etcd-client-cert-auth")
+    wait_until(lambda: warning.search(cluster.read_log("n1")), "the reason is logged")
 
 
-def test_logins_are_disabled_as_in_etcd(cluster: SecuredEtcdCluster) -> None:
-    with cluster.tls_grpc(cluster.certify("login"), token="of another cluster") as etcd:
+def test_logins_are_disabled_as_in_etcd(cluster: Cluster) -> None:
+    with cluster.etcd.tls_grpc(cluster.etcd.certify("login"), token="of another cluster") as etcd:
         assert expect_error(etcd, "Auth.Authenticate", name="login") == NOT_ENABLED
         etcd("KV.Range", key=b"k")
 
 
-def test_a_revoked_certificate_is_denied(cluster: SecuredEtcdCluster) -> None:
-    with cluster.tls_grpc(cluster.certify("stolen")) as etcd, open_watch(etcd, b"k") as watch:
+def test_a_revoked_certificate_is_denied(cluster: Cluster) -> None:
+    with (
+        cluster.etcd.tls_grpc(cluster.etcd.certify("stolen")) as etcd,
+        open_watch(etcd, b"k") as watch,
+    ):
         cluster.ctl(f"certs revoke stolen --dir {cluster.certs}")
         with pytest.raises(EtcdError, match=DENIED.message):
             list(watch)
@@ -85,11 +87,11 @@ def test_a_revoked_certificate_is_denied(cluster: SecuredEtcdCluster) -> None:
 
 
 def test_after_auth_enable_a_deleted_user_does_not_become_the_shared_user(
-    cluster: SecuredEtcdCluster,
+    cluster: Cluster,
 ) -> None:
     with (
-        cluster.tls_grpc(cluster.certify("root")) as root,
-        cluster.tls_grpc(cluster.certify("unregistered")) as unregistered,
+        cluster.etcd.tls_grpc(cluster.etcd.certify("root")) as root,
+        cluster.etcd.tls_grpc(cluster.etcd.certify("unregistered")) as unregistered,
         open_watch(unregistered, b"k") as watch,
     ):
         root("Auth.UserAdd", name="root", options={"no_password": True})

@@ -7,41 +7,40 @@ from typing import Any
 
 import pytest
 
-from tests.support.etcd.cluster import EtcdCluster
-from tests.support.etcd.secured import SecuredEtcdCluster
+from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
-from tests.system.etcd.etcdctl import Etcdctl, needs_etcdctl, run_in_background
-
-pytestmark = needs_etcdctl
+from tests.system.etcd.etcdctl import Etcdctl, run_in_background
 
 
 @pytest.fixture(scope="module")
-def plain(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
+def plain(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """An insecure cluster for this module only, because these tests compact it."""
-    with EtcdCluster(tmp_path_factory.mktemp("plain"), 2) as cluster:
+    with Cluster(tmp_path_factory.mktemp("plain"), 2, secure=False, etcd="http") as cluster:
         yield cluster.serve()
 
 
 @pytest.fixture(scope="module")
-def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredEtcdCluster]:
-    cluster = SecuredEtcdCluster(tmp_path_factory.mktemp("secured"), 2)
+def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    cluster = Cluster(tmp_path_factory.mktemp("secured"), 2, etcd="https")
     with cluster:
         cluster.serve()
         cluster.ctl("access user anna --role admin --password", "sesame\n")
-        cluster.certify("anna")
+        cluster.etcd.certify("anna")
         yield cluster
 
 
-@pytest.fixture(params=["plain", "certificate", "password"])
+@pytest.fixture(
+    params=["plain", "certificate", pytest.param("password", marks=pytest.mark.nightly)]
+)
 def etcdctl(request: pytest.FixtureRequest) -> Etcdctl:
     if request.param == "plain":
-        return Etcdctl(request.getfixturevalue("plain").address())
+        return Etcdctl(request.getfixturevalue("plain").etcd.address())
     cluster = request.getfixturevalue("secured")
-    cert, key = cluster.pair("anna")
+    cert, key = cluster.etcd.pair("anna")
     user = ["--user=anna:sesame"]
     if request.param == "certificate":
         user = [f"--cert={cert}", f"--key={key}"]
-    return Etcdctl(f"https://{cluster.address()}", f"--cacert={cluster.ca}", *user)
+    return Etcdctl(f"https://{cluster.etcd.address()}", f"--cacert={cluster.etcd.ca}", *user)
 
 
 @pytest.fixture
@@ -148,12 +147,12 @@ def test_unsupported_command_suggests_dkvctl_equivalent(etcdctl: Etcdctl) -> Non
         assert f"`dkvctl {replacement}`" in " ".join(client(line, fails=True))
 
 
-def test_make_mirror(etcdctl: Etcdctl, shared_node: EtcdCluster, key_prefix: str) -> None:
+def test_make_mirror(etcdctl: Etcdctl, shared_node: Cluster, key_prefix: str) -> None:
     etcdctl(f"put {key_prefix}old 1")
     with (
         shared_node.client() as kv,
         run_in_background(
-            etcdctl.command(f"make-mirror --prefix {key_prefix} {shared_node.address()}")
+            etcdctl.command(f"make-mirror --prefix {key_prefix} {shared_node.etcd.address()}")
         ),
     ):
         wait_until(lambda: kv.count(key_prefix) == 1, "the existing key is mirrored")
@@ -165,7 +164,8 @@ def test_make_mirror(etcdctl: Etcdctl, shared_node: EtcdCluster, key_prefix: str
         )
 
 
-@pytest.mark.etcd_long
+@pytest.mark.nightly
+@pytest.mark.parametrize("etcdctl", ["certificate"], indirect=True)
 def test_check_perf(etcdctl: Etcdctl, key_prefix: str) -> None:
     """The speed rating of `check perf` depends on the machine, so only errors fail the test."""
     command = etcdctl.command(f"check perf --prefix {key_prefix}")
@@ -175,6 +175,6 @@ def test_check_perf(etcdctl: Etcdctl, key_prefix: str) -> None:
     assert etcdctl(f"get {key_prefix} --prefix") == []
 
 
-@pytest.mark.etcd_long
-def test_check_datascale(fresh_node: EtcdCluster) -> None:
-    assert "PASS:" in Etcdctl(fresh_node.address())("check datascale")
+@pytest.mark.nightly
+def test_check_datascale(fresh_node: Cluster) -> None:
+    assert "PASS:" in Etcdctl(fresh_node.etcd.address())("check datascale")

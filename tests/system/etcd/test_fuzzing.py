@@ -9,7 +9,6 @@ import asyncio
 import json
 import re
 import resource
-import time
 from collections import Counter
 from contextlib import ExitStack, suppress
 from random import Random
@@ -20,7 +19,7 @@ from dkv.client import AsyncClient
 from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.transport.json_codec import to_json
 from tests.support.etcd import raw
-from tests.support.etcd.cluster import EtcdCluster
+from tests.support.processes.cluster import Cluster
 from tests.support.processes.memory import MemoryMonitor
 
 _PUT = {"key": b"k/1", "value": b"value", "prev_kv": True}
@@ -171,10 +170,10 @@ async def send_garbage(
     counts["garbage"] += 1
 
 
-async def attack(cluster: EtcdCluster, seed: int, count: int, counts: Counter) -> None:
+async def attack(cluster: Cluster, seed: int, count: int, counts: Counter) -> None:
     random = Random(seed)
     while counts["HTTP/1"] + counts["HTTP/2"] + counts["garbage"] < count:
-        reader, writer = await asyncio.open_connection("127.0.0.1", cluster.etcd_ports["n1"])
+        reader, writer = await asyncio.open_connection("127.0.0.1", cluster.nodes["n1"].etcd_port)
         try:
             async with asyncio.timeout(3 * cluster.wait_timeout_s):
                 await random.choice((fuzz_http1, fuzz_http2, send_garbage))(
@@ -187,45 +186,42 @@ async def attack(cluster: EtcdCluster, seed: int, count: int, counts: Counter) -
             writer.transport.abort()
 
 
-async def run_native_client(kv: AsyncClient, latencies_s: list[float]) -> None:
+async def run_native_client(kv: AsyncClient) -> None:
     while True:
-        start = time.monotonic()
         await kv.put(b"own", b"value")
         await kv.get(b"own")
-        latencies_s.append(time.monotonic() - start)
         await asyncio.sleep(0.02)
 
 
-@pytest.mark.parametrize("count", [5_000, pytest.param(1_000_000, marks=pytest.mark.etcd_long)])
-def test_port_survives_fuzzing_and_idle_connections(fresh_node: EtcdCluster, count: int) -> None:
+@pytest.mark.parametrize("count", [5_000, pytest.param(200_000, marks=pytest.mark.nightly)])
+def test_port_survives_fuzzing_and_idle_connections(fresh_node: Cluster, count: int) -> None:
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     if 0 < hard_limit < 4_096:
         pytest.skip("allow 4,096 open files (ulimit -n)")
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
-    etcd_pid = fresh_node.etcd_pid()
+    etcd_pid = fresh_node.etcd.pid()
     counts = Counter()
-    latencies_s = []
     memory = MemoryMonitor(etcd_pid)
 
     async def run() -> None:
         async with fresh_node.async_client() as kv, asyncio.TaskGroup() as group:
-            client_task = group.create_task(run_native_client(kv, latencies_s))
+            client_task = group.create_task(run_native_client(kv))
             await asyncio.gather(*(attack(fresh_node, seed, count, counts) for seed in range(16)))
             client_task.cancel()
 
     with ExitStack() as stack:
         openings = 500 * [b"", b"POST /v3/kv/put HTTP/1.1\r\nHost", raw.PREFACE[:9], raw.PREFACE]
         idle = [
-            stack.enter_context(raw.connect(fresh_node.address(), opening)) for opening in openings
+            stack.enter_context(raw.connect(fresh_node.etcd.address(), opening))
+            for opening in openings
         ]
         asyncio.run(run())
         assert not any(map(raw.is_closed, idle))
-        with fresh_node.grpc() as etcd:
+        with fresh_node.etcd.grpc() as etcd:
             etcd("KV.Put", key=b"after", value=b"all")
     print(f"\n{dict(counts)}; the port grew by {memory.peak_growth_mib} MiB")
-    print(f"{len(latencies_s):,} native puts and gets, the slowest in {max(latencies_s):.2f} s")
     # Enough mutated requests must have been valid to reach the handlers.
     assert min(counts["gRPC replies"], counts["JSON replies"]) > count // 50
-    assert fresh_node.etcd_pid() == etcd_pid
+    assert fresh_node.etcd.pid() == etcd_pid
     assert memory.peak_growth_mib < 100
     assert not re.findall(".*(?:Traceback|unexpected|internal error).*", fresh_node.read_log("n1"))

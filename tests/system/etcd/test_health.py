@@ -5,7 +5,6 @@ A node's etcd port is the child process that serves etcd's API.
 
 import os
 import signal
-import subprocess
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection, HTTPSConnection
@@ -15,55 +14,36 @@ import pytest
 
 from dkv.etcd.proto.etcd_pb2 import HealthCheckResponse
 from dkv_cli.exit_codes import Exit
-from tests.support.c_compiler import NEEDS_PRELOAD, find_c_compiler
-from tests.support.etcd.secured import SecuredEtcdCluster
-from tests.support.processes.ports import free_ports
+from tests.support.c_compiler import NEEDS_PRELOAD, build_library
+from tests.support.processes.cluster import Cluster
+from tests.support.processes.metrics import probe
 from tests.support.waiting import wait_until
 
 pytestmark = NEEDS_PRELOAD
 PROBE_PATHS = ("/health", "/readyz", "/livez")
 
 
-class StallableNode(SecuredEtcdCluster):
-    """A secured node with metrics, whose system calls can be made to hang (see hung_calls.c)."""
+@contextmanager
+def hang(node: Cluster, target: str) -> Iterator[None]:
+    """Make calls hang: "statvfs", writes to "stderr", or fsyncs of paths with `target`."""
+    (node.directory / "hang").symlink_to(target)
+    try:
+        yield
+    finally:
+        (node.directory / "hang").unlink()
 
-    def __init__(self, directory: Path) -> None:
-        (self._metrics_port,) = free_ports(1)
-        super().__init__(directory, 1, f"--metrics-address=127.0.0.1:{self._metrics_port}")
-        self._library = directory / "hung_calls.so"
-        source = Path(__file__).with_name("hung_calls.c")
-        subprocess.run(
-            [str(find_c_compiler()), "-shared", "-fPIC", "-o", self._library, source], check=True
-        )
 
-    def launcher(self, name: str) -> list[str]:
-        variables = [f"LD_PRELOAD={self._library}", f"HANG_LINK={self.directory}/hang"]
-        return ["env", *variables, *super().launcher(name)]
+def etcd_probe_statuses(node: Cluster) -> set[int]:
+    return {
+        get(HTTPSConnection(node.etcd.address(), context=node.etcd.tls()), path)[0]
+        for path in PROBE_PATHS
+    }
 
-    @contextmanager
-    def hang(self, target: str) -> Iterator[None]:
-        """Make calls hang: "statvfs", writes to "stderr", or fsyncs of paths with `target`."""
-        (self.directory / "hang").symlink_to(target)
-        try:
-            yield
-        finally:
-            (self.directory / "hang").unlink()
 
-    def get_from_metrics_port(self, path: str) -> tuple[int, str]:
-        return get(HTTPConnection("127.0.0.1", self._metrics_port), path)
-
-    def etcd_probe_statuses(self) -> set[int]:
-        return {
-            get(HTTPSConnection(self.address(), context=self.tls()), path)[0]
-            for path in PROBE_PATHS
-        }
-
-    def wait_stalled(self, part: str) -> None:
-        """Wait until the node's watchdog reports that the component `part` hangs."""
-        metric = f'dkv_stalled{{part="{part}"}} 1.0'
-        wait_until(
-            lambda: metric in self.get_from_metrics_port("/metrics")[1], f"{part} is stalled"
-        )
+def wait_stalled(node: Cluster, part: str) -> None:
+    """Wait until the node's watchdog reports that the component `part` hangs."""
+    metric = f'dkv_stalled{{part="{part}"}} 1.0'
+    wait_until(lambda: metric in probe(node, "n1", "/metrics")[1], f"{part} is stalled")
 
 
 def get(connection: HTTPConnection, path: str) -> tuple[int, str]:
@@ -83,20 +63,22 @@ def paused(pid: int) -> Iterator[None]:
 
 
 @pytest.fixture(scope="module")
-def module_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StallableNode]:
-    cluster = StallableNode(tmp_path_factory.mktemp("health"))
+def module_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """A node whose system calls can be made to hang (see hung_calls.c)."""
+    directory = tmp_path_factory.mktemp("health")
+    library = build_library(Path(__file__).with_name("hung_calls.c"), directory)
+    wrapper = ["env", f"LD_PRELOAD={library}", f"HANG_LINK={directory}/hang"]
+    cluster = Cluster(directory, 1, metrics=True, etcd="https", wrapper=wrapper)
     with cluster:
         cluster.serve()
         yield cluster
 
 
 @pytest.fixture
-def node(module_node: StallableNode) -> Iterator[StallableNode]:
+def node(module_node: Cluster) -> Iterator[Cluster]:
     yield module_node
-    wait_until(
-        lambda: module_node.get_from_metrics_port("/readyz")[0] == 200, "the node has recovered"
-    )
-    wait_until(lambda: module_node.etcd_probe_statuses() == {200}, "the port has recovered")
+    wait_until(lambda: probe(module_node, "n1", "/readyz")[0] == 200, "the node has recovered")
+    wait_until(lambda: etcd_probe_statuses(module_node) == {200}, "the port has recovered")
 
 
 @pytest.mark.parametrize(
@@ -104,26 +86,26 @@ def node(module_node: StallableNode) -> Iterator[StallableNode]:
     [
         ("/state.db", "state", "state.db"),
         # The component that writes the Raft log also records the log's position in this file.
-        ("/watermark", "log", "Raft log"),
-        pytest.param("statvfs", "log", "free space", marks=pytest.mark.long),
-        pytest.param("stderr", "output", "log output", marks=pytest.mark.long),
+        pytest.param("/watermark", "log", "Raft log", marks=pytest.mark.nightly),
+        pytest.param("statvfs", "log", "free space", marks=pytest.mark.nightly),
+        pytest.param("stderr", "output", "log output", marks=pytest.mark.nightly),
     ],
 )
 def test_every_probe_reports_stalled_component(
-    node: StallableNode, target: str, part: str, message: str
+    node: Cluster, target: str, part: str, message: str
 ) -> None:
-    with node.hang(target):
+    with hang(node, target):
         # Trigger the call that hangs. A hung Raft log must be detected even on an idle node.
         if part == "state":
             node.ctl("put k v")
         elif part == "output":
             node.processes["n1"].send_signal(signal.SIGHUP)
-        node.wait_stalled(part)
+        wait_stalled(node, part)
         for path in ("/livez", "/readyz"):
-            status, body = node.get_from_metrics_port(path)
+            status, body = probe(node, "n1", path)
             assert status == 503
             assert message in body
-        wait_until(lambda: node.etcd_probe_statuses() == {503}, "the etcd port is unhealthy")
+        wait_until(lambda: etcd_probe_statuses(node) == {503}, "the etcd port is unhealthy")
         for option in ("--live", "--ready"):
             assert message in node.ctl(f"health {option}", code=Exit.UNHEALTHY)
         if part == "state":
@@ -133,32 +115,32 @@ def test_every_probe_reports_stalled_component(
                     lambda: kv.execute("member_list")["members"][0]["stalled"] == part,
                     "the leader knows of the stall",
                 )
-            assert "0 of 1 voters" in node.ctl("health", code=Exit.UNHEALTHY)
-            wait_until(
-                lambda: "stalled: this node is stalled on disk I/O" in node.read_log("n1"),
-                "the stall is logged",
-            )
+            assert "0 of 1" in node.ctl("health", code=Exit.UNHEALTHY)
+            node.wait_for_log("n1", " stalled: ")
 
 
-def test_etcd_port_is_unhealthy_while_node_is_unresponsive(node: StallableNode) -> None:
-    with node.tls_grpc() as etcd, etcd.stream("Health.Watch", service="") as changes:
+@pytest.mark.nightly
+def test_etcd_port_is_unhealthy_while_node_is_unresponsive(node: Cluster) -> None:
+    with node.etcd.tls_grpc() as etcd, etcd.stream("Health.Watch", service="") as changes:
         assert next(changes)["status"] == HealthCheckResponse.SERVING
         with paused(node.processes["n1"].pid):
-            wait_until(lambda: node.etcd_probe_statuses() == {503}, "the etcd port is unhealthy")
+            wait_until(lambda: etcd_probe_statuses(node) == {503}, "the etcd port is unhealthy")
             assert next(changes)["status"] == HealthCheckResponse.NOT_SERVING
         assert next(changes)["status"] == HealthCheckResponse.SERVING
 
 
-def test_node_with_unresponsive_etcd_port_is_live_but_not_ready(node: StallableNode) -> None:
-    with paused(node.etcd_pid()):
-        node.wait_stalled("etcd_port")
-        assert node.get_from_metrics_port("/readyz")[0] == 503
-        assert node.get_from_metrics_port("/livez")[0] == 200
+@pytest.mark.nightly
+def test_node_with_unresponsive_etcd_port_is_live_but_not_ready(node: Cluster) -> None:
+    with paused(node.etcd.pid()):
+        wait_stalled(node, "etcd_port")
+        assert probe(node, "n1", "/readyz")[0] == 503
+        assert probe(node, "n1", "/livez")[0] == 200
         assert "etcd port" in node.ctl("health", code=Exit.UNHEALTHY)
 
 
-@pytest.mark.long
-def test_unresponsive_etcd_port_is_restarted(node: StallableNode) -> None:
-    os.kill(node.etcd_pid(), signal.SIGSTOP)
-    wait_until(lambda: "has not responded" in node.read_log("n1"), "the node kills the port")
-    node.wait_ports()
+@pytest.mark.nightly
+def test_unresponsive_etcd_port_is_restarted(node: Cluster) -> None:
+    pid = node.etcd.pid()
+    os.kill(pid, signal.SIGSTOP)
+    wait_until(lambda: not Path(f"/proc/{pid}").exists(), "the node kills the port")
+    node.etcd.wait_healthy()

@@ -1,4 +1,4 @@
-"""An idle secured cluster makes only the periodic requests that it needs.
+"""An idle secured cluster wakes up only for the periodic work that it needs.
 
 A node's etcd port is the child process that serves etcd's API.
 """
@@ -9,19 +9,21 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.request import Request, urlopen
 
-from prometheus_client.parser import text_string_to_metric_families
-
 from tests.support.dashboard.process import Dashboard
-from tests.support.etcd.secured import SecuredEtcdCluster
-from tests.support.processes.ports import free_ports
+from tests.support.processes.cluster import Cluster
+from tests.support.processes.metrics import read_samples
 
 NODES = 3
-OBSERVE_S = 5
-MAX_OBSERVATIONS = 4
-# Requests per second in the whole cluster, by operation. Any other operation fails the test. A slow
+OBSERVE_S = 3
+# The clients may still be starting. That takes a fixed number of requests, on any machine.
+STARTUP_REQUESTS = 3 * NODES
+# A turn is one call of an actor by its node's event loop.
+MAX_TURNS_PER_S = 200 * NODES
+ACTORS = ("consensus", "log", "machine", "gateway")
+# Requests per second in the whole cluster, by operation. No other operation may recur. A slow
 # machine makes fewer requests, so it cannot exceed these.
 MAX_RATES = {
-    "present": NODES,  # authentication: the dashboard may still be opening its connections
+    "present": NODES,  # authentication of new connections
     "members": 8 * NODES,  # the etcd ports and the dashboard track the leader
     "status": 2 * NODES,  # the dashboard's summary of each node
     "tail": 3 * NODES,  # the dashboard's log view: long polls that each lock renewal wakes
@@ -34,41 +36,45 @@ MAX_RATES = {
 }
 
 
-class MonitoredCluster(SecuredEtcdCluster):
-    """A secured cluster whose nodes serve metrics."""
+def request_counts(cluster: Cluster) -> Counter[str]:
+    """Return how many requests all nodes have served, by operation."""
+    counts: Counter[str] = Counter()
+    for name in cluster.names:
+        for sample in read_samples(cluster, name, "dkv_gateway_requests_total"):
+            counts[sample.labels["op"]] += int(sample.value)
+    return counts
 
-    def __init__(self, directory: Path) -> None:
-        super().__init__(directory, NODES)
-        self._metrics_ports = dict(zip(self.names, free_ports(NODES), strict=True))
 
-    def flags(self, name: str, **changes: str) -> list[str]:
-        address = f"127.0.0.1:{self._metrics_ports[name]}"
-        return super().flags(name, metrics_address=address, **changes)
+def count_turns(cluster: Cluster) -> int:
+    """Return how often the event loops of all nodes have run an actor."""
+    turns = 0
+    for name in cluster.names:
+        with cluster.client(name) as kv:
+            status = kv.status()
+        turns += sum(status[actor]["counters"]["turns"] for actor in ACTORS)
+    return turns
 
-    def request_counts(self) -> Counter[str]:
-        """Return how many requests all nodes have served, by operation."""
-        counts: Counter[str] = Counter()
-        for port in self._metrics_ports.values():
-            with urlopen(f"http://127.0.0.1:{port}/metrics") as response:
-                families = text_string_to_metric_families(response.read().decode())
-            [requests] = [family for family in families if family.name == "dkv_gateway_requests"]
-            for sample in requests.samples:
-                counts[sample.labels["op"]] += int(sample.value)
-        return counts
 
-    def observe_excess_requests(self) -> dict[str, int]:
-        """Count requests for `OBSERVE_S`, and return the counts that exceed `MAX_RATES`."""
-        start = time.monotonic()
-        before = self.request_counts()
-        time.sleep(OBSERVE_S)
-        requests = self.request_counts() - before
-        # A periodic request can fall on both ends of the interval.
-        seconds = time.monotonic() - start + 1
-        return {op: n for op, n in requests.items() if n > MAX_RATES.get(op, 0) * seconds}
+def assert_idle(cluster: Cluster) -> None:
+    """Count requests and turns for `OBSERVE_S`, and check that timers explain them all."""
+    start_s = time.monotonic()
+    turns_before = count_turns(cluster)
+    requests_before = request_counts(cluster)
+    time.sleep(OBSERVE_S)
+    requests = request_counts(cluster) - requests_before
+    turns = count_turns(cluster) - turns_before
+    # A periodic request can fall on both ends of the interval.
+    seconds = time.monotonic() - start_s + 1
+    for op, count in requests.items():
+        assert count <= STARTUP_REQUESTS + MAX_RATES.get(op, 0) * seconds, op
+    assert turns <= MAX_TURNS_PER_S * seconds
 
 
 def test_an_idle_cluster_makes_only_periodic_requests(tmp_path: Path) -> None:
-    with MonitoredCluster(tmp_path) as cluster, cluster.serve().client() as kv:
+    with (
+        Cluster(tmp_path, NODES, metrics=True, etcd="https") as cluster,
+        cluster.serve().client() as kv,
+    ):
         # Create the user "app" with the writer role.
         kv.access_user("app", "writer")
         secret = "the-secret-of-this-dashboard"
@@ -81,22 +87,18 @@ def test_an_idle_cluster_makes_only_periodic_requests(tmp_path: Path) -> None:
                     headers={"X-Dkv-Secret": secret},
                 )
             ),
-            cluster.tls_grpc(cluster.certify("app")) as etcd,
+            cluster.etcd.tls_grpc(cluster.etcd.certify("app")) as etcd,
             etcd.stream("Watch.Watch", 120, create_request={"key": b"config"}) as etcd_watch,
             kv.watch("config") as watch,
             kv.lock("job"),
         ):
             assert next(etcd_watch)["created"]
             event = pool.submit(next, iter(watch))
-            # The clients may still be starting. Startup traffic stops, but a busy loop does not.
-            for _ in range(MAX_OBSERVATIONS):
-                excess = cluster.observe_excess_requests()
-                if not excess:
-                    break
+            try:
+                assert_idle(cluster)
+            finally:
+                kv.put("config", "new")  # This also ends the thread that waits for the event.
 
             # The watches were quiet because they were waiting, not because they were broken.
-            kv.put("config", "new")
             assert event.result().value == b"new"
             assert next(etcd_watch)["events"][0]["kv"]["value"] == b"new"
-
-    assert not excess

@@ -19,9 +19,9 @@ from dkv.tool_errors import PreconditionError
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
 from tests.support.etcd.clients import GrpcClient
-from tests.support.etcd.cluster import EtcdCluster
+from tests.support.processes.cluster import Cluster
 from tests.support.processes.ports import free_ports
-from tests.system.etcd.etcdctl import Etcdctl, needs_etcdctl
+from tests.system.etcd.etcdctl import Etcdctl
 from tests.system.etcd.real_etcd import real_etcd
 
 MANY_ITEMS = {b"many/%04d" % n: b"%d" % n for n in range(2 * PAGE_KEYS + 1)}
@@ -58,7 +58,7 @@ def _dkvctl(*args: str, password: str | None = None) -> Result:
     return CliRunner().invoke(cli, args, env={"DKVCTL_ETCD_PASSWORD": password})
 
 
-def _import(cluster: EtcdCluster, url: str, *options: str, password: str | None = None) -> Result:
+def _import(cluster: Cluster, url: str, *options: str, password: str | None = None) -> Result:
     target = [
         "--insecure",
         f"--endpoint={cluster.endpoints()[0]}",
@@ -67,13 +67,13 @@ def _import(cluster: EtcdCluster, url: str, *options: str, password: str | None 
     return _dkvctl("import", *target, f"--from-etcd={url}", *options, password=password)
 
 
-def _read_prefix(cluster: EtcdCluster, prefix: bytes) -> dict[bytes, bytes]:
+def _read_prefix(cluster: Cluster, prefix: bytes) -> dict[bytes, bytes]:
     with cluster.client() as kv:
         return {item.key.removeprefix(prefix): item.value for item in kv.list(prefix)}
 
 
 def test_import_copies_keys_and_reports_skipped_ones(
-    source: Source, shared_node: EtcdCluster, prefix: bytes
+    source: Source, shared_node: Cluster, prefix: bytes
 ) -> None:
     options = [f"--prefix={prefix.decode()}", "-ojson"]
     dry_run = _import(shared_node, source.url, *options, "--dry-run")
@@ -90,7 +90,7 @@ def test_import_copies_keys_and_reports_skipped_ones(
         assert "longlong: key is too large" in result.stderr
 
 
-def test_etcd_prefix_selects_keys(source: Source, shared_node: EtcdCluster, prefix: bytes) -> None:
+def test_etcd_prefix_selects_keys(source: Source, shared_node: Cluster, prefix: bytes) -> None:
     real_run = _import(shared_node, source.url, f"--prefix={prefix.decode()}", "--etcd-prefix=em")
     assert (real_run.exit_code, _read_prefix(shared_node, prefix)) == (Exit.DONE, {b"empty": b""})
     no_match = _import(shared_node, source.url, "--etcd-prefix=none")
@@ -131,9 +131,8 @@ def test_compaction_between_pages_is_reported(source: Source) -> None:
         _read_many(source, compacts=True)
 
 
-@needs_etcdctl
 def test_tls_with_a_certificate_or_a_password(
-    shared_node: EtcdCluster, prefix: bytes, tmp_path: Path
+    shared_node: Cluster, prefix: bytes, tmp_path: Path
 ) -> None:
     certs = tmp_path / "certs"
     for args in (["cluster", "n1", "--etcd"], ["etcd", "root"]):
@@ -165,6 +164,7 @@ def test_tls_with_a_certificate_or_a_password(
     assert _read_prefix(shared_node, prefix) == {b"password/k": b"v", b"cert/k": b"v"}
 
 
+@pytest.mark.nightly
 def test_no_tls_connection_outlives_the_event_loop(tmp_path: Path) -> None:
     assert _dkvctl("certs", "cluster", "n1", "--etcd", f"--dir={tmp_path}").exit_code == Exit.DONE
     url = f"https://127.0.0.1:{free_ports(1)[0]}"
@@ -194,7 +194,7 @@ def test_no_tls_connection_outlives_the_event_loop(tmp_path: Path) -> None:
     ],
 )
 def test_invalid_option_gets_specific_error(
-    shared_node: EtcdCluster, url: str, option: str, code: Exit, message: str
+    shared_node: Cluster, url: str, option: str, code: Exit, message: str
 ) -> None:
     result = _import(shared_node, url, option)
     assert (result.exit_code, message in result.stderr) == (code, True), result.output

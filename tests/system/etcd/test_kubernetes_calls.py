@@ -3,40 +3,35 @@
 Writers create, update and delete objects with optimistic transactions on three nodes. Meanwhile,
 watch caches list the objects in pages at one revision, and watch from the next revision. Each event
 must match the cache's contents, and be newer than any earlier progress notification.
-
-Tests marked `scalable` run at a larger size under `make test-long`, which sets `IS_LONG`.
 """
 
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from itertools import cycle
-from pathlib import Path
 from random import Random
 
 import pytest
 
 from dkv.etcd.errors import EtcdError
 from tests.support.etcd.clients import GrpcClient, Stream
-from tests.support.etcd.cluster import EtcdCluster
 from tests.support.etcd.messages import MessageDict
-from tests.support.sizes import IS_LONG
+from tests.support.processes.cluster import StartCluster
 
 PREFIX = b"/registry/pods/"
 END = b"/registry/pods0"
 # Values of etcd's `Compare.CompareTarget`.
 COMPARE_VERSION = 0
 COMPARE_MOD_REVISION = 2
-WRITES = 3_000 if IS_LONG else 100  # per writer
 Objects = dict[bytes, tuple[int, bytes]]  # key → revision and value
 
 
-def write(etcd: GrpcClient, seed: int, lease: int) -> Counter[str]:
+def write(etcd: GrpcClient, seed: int, lease: int, count: int) -> Counter[str]:
     """Change random objects, and return the count of each outcome."""
     rng = Random(seed)
     outcomes = Counter[str]()
     revisions: dict[bytes, int] = {}
-    for _ in range(WRITES):
+    for _ in range(count):
         key = PREFIX + b"ns/%d" % rng.randrange(25)
         revision = revisions.get(key, 0)
         is_delete = revision > 0 and rng.random() < 0.3
@@ -134,7 +129,7 @@ def compact(etcd: GrpcClient, version: int, revision: int) -> bool:
     return bool(reply.get("succeeded"))
 
 
-def act_as_api_servers(addresses: list[str]) -> None:
+def act_as_api_servers(addresses: list[str], writes: int) -> None:
     with ExitStack() as stack:
         servers = [
             stack.enter_context(GrpcClient(address, hasleader="true")) for address in addresses
@@ -143,7 +138,9 @@ def act_as_api_servers(addresses: list[str]) -> None:
         assert etcd("Maintenance.Status")["dbSize"] > 0
         lease = etcd("Lease.LeaseGrant", TTL=3660)["ID"]
         pool = stack.enter_context(ThreadPoolExecutor(4))
-        writers = [pool.submit(write, servers[i % len(servers)], i, lease) for i in range(4)]
+        writers = [
+            pool.submit(write, servers[i % len(servers)], i, lease, writes) for i in range(4)
+        ]
         caches = [WatchCache(servers, servers[0]), WatchCache(servers, servers[-1])]
         for cache in caches:
             stack.enter_context(cache.stream)
@@ -180,8 +177,9 @@ def act_as_api_servers(addresses: list[str]) -> None:
         assert PREFIX + b"event" not in caches[0].objects
 
 
-@pytest.mark.scalable
-def test_watch_caches_stay_consistent_under_writes_and_compaction(tmp_path: Path) -> None:
-    with EtcdCluster(tmp_path, 3) as cluster:  # Not shared, because the test compacts.
-        cluster.serve()
-        act_as_api_servers([cluster.address(name) for name in cluster.names])
+@pytest.mark.parametrize("writes", [100, pytest.param(3_000, marks=pytest.mark.nightly)])
+def test_watch_caches_stay_consistent_under_writes_and_compaction(
+    start_cluster: StartCluster, writes: int
+) -> None:
+    cluster = start_cluster(secure=False, etcd="http")  # Not shared, because the test compacts.
+    act_as_api_servers([cluster.etcd.address(name) for name in cluster.names], writes)

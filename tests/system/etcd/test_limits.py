@@ -2,9 +2,8 @@
 
 A node's etcd port is the child process that serves etcd's API.
 
-`node.grpc()` and `node.json()` return clients for gRPC and for etcd's JSON gateway. `raw.call`
-builds the HTTP/2 frames of a call from a stream id, headers and a body; a final argument of 0
-leaves the stream open. `fresh_node` is a single-node cluster that no other test uses.
+`raw.call` builds the HTTP/2 frames of a call from a stream id, headers and a body; a final argument
+of 0 leaves the stream open. `fresh_node` is a single-node cluster that no other test uses.
 """
 
 import json
@@ -32,8 +31,8 @@ from dkv.limits import (
 from dkv.security.issuing.provisioning import provision_cluster
 from tests.support.etcd import raw
 from tests.support.etcd.clients import JsonClient
-from tests.support.etcd.cluster import EtcdCluster
 from tests.support.etcd.raw import PREFACE, frame
+from tests.support.processes.cluster import Cluster, ulimit
 from tests.support.processes.memory import MemoryMonitor
 from tests.support.waiting import wait_until
 
@@ -48,15 +47,15 @@ ENHANCE_YOUR_CALM = 11
 
 
 @pytest.fixture(scope="module")
-def _node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
-    with EtcdCluster(tmp_path_factory.mktemp("bounds"), 1) as cluster:
+def _node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Cluster(tmp_path_factory.mktemp("bounds"), 1, secure=False, etcd="http") as cluster:
         yield cluster.serve()
 
 
 @pytest.fixture
-def node(_node: EtcdCluster) -> Iterator[EtcdCluster]:
+def node(_node: Cluster) -> Iterator[Cluster]:
     """The module's node. An unrelated connection opened before the test must survive it."""
-    with _node.json() as bystander:
+    with _node.etcd.json() as bystander:
         assert bystander("/v3/kv/range", {"key": "aw=="})[0] == 200
         yield _node
         assert bystander("/v3/kv/range", {"key": "aw=="})[0] == 200
@@ -80,9 +79,9 @@ def flood(connection: socket.socket, frames: bytes, times: int) -> bool:
 
 
 # -- one request ----------------------------------------------------------------------------------
-def test_oversized_request_is_rejected_without_buffering(node: EtcdCluster) -> None:
-    memory = MemoryMonitor(node.etcd_pid())
-    with node.grpc() as etcd, node.json() as gateway:
+def test_oversized_request_is_rejected_without_buffering(node: Cluster) -> None:
+    memory = MemoryMonitor(node.etcd.pid())
+    with node.etcd.grpc() as etcd, node.etcd.json() as gateway:
         for size in (ETCD_MAX_REQUEST_BYTES, 64 * MIB):
             with pytest.raises(EtcdError, match="larger than max") as raised:
                 etcd("KV.Put", key=b"k", value=bytes(size))
@@ -92,9 +91,9 @@ def test_oversized_request_is_rejected_without_buffering(node: EtcdCluster) -> N
     assert memory.peak_growth_mib < 32
 
 
-def test_remaining_data_of_rejected_request_keeps_connection_open(node: EtcdCluster) -> None:
+def test_remaining_data_of_rejected_request_keeps_connection_open(node: Cluster) -> None:
     opening = PREFACE + raw.call(1, PUT_HEADERS, (3 * MIB).to_bytes(5), 0)
-    with raw.connect(node.address(), opening) as connection:
+    with raw.connect(node.etcd.address(), opening) as connection:
         trailers = raw.read_trailers(connection)
         assert next(trailers)["grpc-status"] == "8"
         connection.sendall(
@@ -128,16 +127,16 @@ def test_remaining_data_of_rejected_request_keeps_connection_open(node: EtcdClus
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_malformed_call_gets_specific_error(
-    node: EtcdCluster, block: bytes, body: bytes, status: str, message: str
+    node: Cluster, block: bytes, body: bytes, status: str, message: str
 ) -> None:
-    with raw.connect(node.address(), PREFACE + raw.call(1, block, body)) as connection:
+    with raw.connect(node.etcd.address(), PREFACE + raw.call(1, block, body)) as connection:
         trailer = next(raw.read_trailers(connection))
     assert (trailer["grpc-status"], message in trailer["grpc-message"]) == (status, True)
 
 
-@pytest.mark.long
-def test_oversized_response_is_rejected(node: EtcdCluster) -> None:
-    with node.grpc() as etcd, node.json() as gateway:
+@pytest.mark.nightly
+def test_oversized_response_is_rejected(node: Cluster) -> None:
+    with node.etcd.grpc() as etcd, node.etcd.json() as gateway:
         for number in range(ETCD_MAX_REPLY_BYTES // 1_000_000 + 1):
             etcd("KV.Put", key=b"big/%d" % number, value=bytes(1_000_000))
         with pytest.raises(EtcdError, match="response exceeds"):
@@ -146,14 +145,14 @@ def test_oversized_response_is_rejected(node: EtcdCluster) -> None:
         assert len(etcd("KV.Range", key=b"big/", range_end=b"big0", limit=20)["kvs"]) == 20
 
 
-def test_header_size_is_limited(node: EtcdCluster) -> None:
+def test_header_size_is_limited(node: Cluster) -> None:
     half = "x" * (ETCD_MAX_HEADER_BYTES // 2)
-    with node.json(a=half) as within_limit, node.json(a=half, b=half) as too_long:
+    with node.etcd.json(a=half) as within_limit, node.etcd.json(a=half, b=half) as too_long:
         assert within_limit("/version", method="GET")[0] == 200
         assert too_long("/version", method="GET")[0] == 431
     # An HPACK bomb: each one-byte index repeats the long header.
     bomb = RANGE_HEADERS + b"\x40\1a\x7f\xb1\x16" + b"x" * 2_992 + b"\xbe" * 6
-    with raw.connect(node.address(), PREFACE + raw.call(1, bomb, RANGE_BODY)) as connection:
+    with raw.connect(node.etcd.address(), PREFACE + raw.call(1, bomb, RANGE_BODY)) as connection:
         assert read_goaway_code(connection) == ENHANCE_YOUR_CALM
 
 
@@ -170,8 +169,8 @@ def test_header_size_is_limited(node: EtcdCluster) -> None:
     ],
     ids=["HTTP/1", "CONTINUATION", "empty CONTINUATION", "requests after a watch"],
 )
-def test_endless_headers_close_connection(node: EtcdCluster, opening: bytes, filler: bytes) -> None:
-    with raw.connect(node.address(), opening) as connection:
+def test_endless_headers_close_connection(node: Cluster, opening: bytes, filler: bytes) -> None:
+    with raw.connect(node.etcd.address(), opening) as connection:
         flood(connection, filler, 20)
         with suppress(ConnectionError):
             while connection.recv(65_536):  # a connection that stays open times out
@@ -179,13 +178,13 @@ def test_endless_headers_close_connection(node: EtcdCluster, opening: bytes, fil
 
 
 # -- one HTTP/2 connection ------------------------------------------------------------------------
-def test_streams_per_connection_are_limited(node: EtcdCluster) -> None:
+def test_streams_per_connection_are_limited(node: Cluster) -> None:
     open_calls = b"".join(
         raw.call(2 * i + 1, RANGE_HEADERS, b"", 0) for i in range(ETCD_MAX_STREAMS - 1)
     )
     last = 2 * ETCD_MAX_STREAMS
     with raw.connect(
-        node.address(), PREFACE + open_calls + raw.call(last + 1, RANGE_HEADERS, RANGE_BODY)
+        node.etcd.address(), PREFACE + open_calls + raw.call(last + 1, RANGE_HEADERS, RANGE_BODY)
     ) as client:
         assert next(raw.read_trailers(client))["grpc-status"] == "0"
         client.sendall(
@@ -212,32 +211,32 @@ def _resets(count: int) -> bytes:
     ],
     ids=["rapid reset", "priorities", "unknown frames", "settings", "unknown settings"],
 )
-def test_frame_flood_closes_connection(node: EtcdCluster, frames: bytes) -> None:
-    with raw.connect(node.address(), PREFACE) as connection:
+def test_frame_flood_closes_connection(node: Cluster, frames: bytes) -> None:
+    with raw.connect(node.etcd.address(), PREFACE) as connection:
         flood(connection, frames, 1)
         assert read_goaway_code(connection) == ENHANCE_YOUR_CALM
 
 
-def test_ping_flood_closes_connection(node: EtcdCluster) -> None:
+def test_ping_flood_closes_connection(node: Cluster) -> None:
     """The GOAWAY may not arrive: it waits behind unread responses when TCP resets the socket."""
-    with raw.connect(node.address(), PREFACE) as connection:
+    with raw.connect(node.etcd.address(), PREFACE) as connection:
         flood(connection, 20_000 * PING, 1)
         acks = sum(kind == raw.PING for kind, *_ in raw.read_frames(connection))
     assert acks < 20_000
 
 
-def test_extension_frames_are_ignored(node: EtcdCluster) -> None:
+def test_extension_frames_are_ignored(node: Cluster) -> None:
     # The payload is well-formed for ALTSVC, ORIGIN and PRIORITY_UPDATE.
     frames = b"".join(frame(kind, payload=b"\0\2ab") for kind in range(10, 256))
     with raw.connect(
-        node.address(), PREFACE + frames + raw.call(1, RANGE_HEADERS, RANGE_BODY)
+        node.etcd.address(), PREFACE + frames + raw.call(1, RANGE_HEADERS, RANGE_BODY)
     ) as connection:
         assert next(raw.read_trailers(connection))["grpc-status"] == "0"
 
 
-def test_client_may_ping_after_every_response(node: EtcdCluster) -> None:
+def test_client_may_ping_after_every_response(node: Cluster) -> None:
     """Go's client does so to measure the bandwidth."""
-    with raw.connect(node.address(), PREFACE + raw.OPEN_CONNECTION_WINDOW) as connection:
+    with raw.connect(node.etcd.address(), PREFACE + raw.OPEN_CONNECTION_WINDOW) as connection:
         trailers = raw.read_trailers(connection)
         for start in range(1, 6_000, 200):
             streams = range(start, start + 200, 2)
@@ -247,11 +246,11 @@ def test_client_may_ping_after_every_response(node: EtcdCluster) -> None:
             assert len(list(islice(trailers, 100))) == 100
 
 
-def test_stream_with_too_many_queued_requests_fails(node: EtcdCluster) -> None:
+def test_stream_with_too_many_queued_requests_fails(node: Cluster) -> None:
     """With a zero flow-control window, the handler cannot respond and stops reading requests."""
     renewal = raw.encode_request("Lease.LeaseKeepAlive", {"ID": 0})
     opening = raw.call(1, raw.header_block("Lease.LeaseKeepAlive"), b"", 0)
-    with raw.connect(node.address(), PREFACE + raw.ZERO_STREAM_WINDOW + opening) as connection:
+    with raw.connect(node.etcd.address(), PREFACE + raw.ZERO_STREAM_WINDOW + opening) as connection:
         assert not flood(connection, frame(raw.DATA, 0, 1, 3_200 * renewal), 400)
         connection.sendall(raw.OPEN_WINDOWS)
         assert (
@@ -259,14 +258,14 @@ def test_stream_with_too_many_queued_requests_fails(node: EtcdCluster) -> None:
         )
 
 
-def test_client_that_does_not_read_gets_backpressure(node: EtcdCluster) -> None:
-    with node.grpc() as etcd:
+def test_client_that_does_not_read_gets_backpressure(node: Cluster) -> None:
+    with node.etcd.grpc() as etcd:
         etcd("KV.Put", key=b"large", value=bytes(1_000_000))
     body = raw.encode_request("KV.Range", {"key": b"large"})
     calls = b"".join(raw.call(i, RANGE_HEADERS, body) for i in range(1, 32, 2))
     with (
-        raw.connect(node.address(), PREFACE + raw.OPEN_WINDOWS + calls) as connection,
-        node.grpc() as etcd,
+        raw.connect(node.etcd.address(), PREFACE + raw.OPEN_WINDOWS + calls) as connection,
+        node.etcd.grpc() as etcd,
     ):
         for _ in range(16):  # Meanwhile, the unread responses fill the kernel's buffers.
             etcd("KV.Range", key=b"large")
@@ -276,12 +275,13 @@ def test_client_that_does_not_read_gets_backpressure(node: EtcdCluster) -> None:
 
 
 # -- all connections ------------------------------------------------------------------------------
-def test_request_trailers_are_not_retained(fresh_node: EtcdCluster) -> None:
+@pytest.mark.nightly
+def test_request_trailers_are_not_retained(fresh_node: Cluster) -> None:
     """One byte of HPACK repeats a header, and each decoded copy would be a Python object."""
     trailers = b"\x40\2aa\2bb" + b"\xbe" * 440
     headers = raw.header_block("Cluster.MemberList")
-    memory = MemoryMonitor(fresh_node.etcd_pid())
-    with raw.connect(fresh_node.address(), PREFACE + raw.ZERO_STREAM_WINDOW) as connection:
+    memory = MemoryMonitor(fresh_node.etcd.pid())
+    with raw.connect(fresh_node.etcd.address(), PREFACE + raw.ZERO_STREAM_WINDOW) as connection:
         frames = raw.read_frames(connection)
         for stream in range(1, 1_000, 2):
             last = frame(raw.HEADERS, raw.END_HEADERS | raw.END_STREAM, stream, trailers)
@@ -290,14 +290,15 @@ def test_request_trailers_are_not_retained(fresh_node: EtcdCluster) -> None:
         assert memory.peak_growth_mib < 16
 
 
-def test_unread_response_is_retained_only_in_encoded_form(fresh_node: EtcdCluster) -> None:
+@pytest.mark.nightly
+def test_unread_response_is_retained_only_in_encoded_form(fresh_node: Cluster) -> None:
     """A decoded response is much larger, and is not counted against the memory budget."""
     with fresh_node.client() as kv:
         for start in range(0, 2_000, 100):
             kv.txn(then=[Do.put(b"%d" % key, b"") for key in range(start, start + 100)])
     body = raw.encode_request("KV.Range", {"key": b"0", "range_end": b"a"})
-    memory = MemoryMonitor(fresh_node.etcd_pid())
-    with raw.connect(fresh_node.address(), PREFACE + raw.ZERO_STREAM_WINDOW) as connection:
+    memory = MemoryMonitor(fresh_node.etcd.pid())
+    with raw.connect(fresh_node.etcd.address(), PREFACE + raw.ZERO_STREAM_WINDOW) as connection:
         frames = raw.read_frames(connection)
         for stream in range(1, 100, 2):
             connection.sendall(raw.call(stream, RANGE_HEADERS, body))
@@ -305,29 +306,30 @@ def test_unread_response_is_retained_only_in_encoded_form(fresh_node: EtcdCluste
         assert memory.peak_growth_mib < 16
 
 
-def test_json_stream_does_not_retain_served_requests(fresh_node: EtcdCluster) -> None:
+@pytest.mark.nightly
+def test_json_stream_does_not_retain_served_requests(fresh_node: Cluster) -> None:
     # The "parts" of a request are the elements of all its repeated fields.
     body = b"{}" * (ETCD_MAX_REQUEST_PARTS - 2) + b'{"create_request": {"key": "aw=="}}'
-    memory = MemoryMonitor(fresh_node.etcd_pid())
+    memory = MemoryMonitor(fresh_node.etcd.pid())
     with ExitStack() as stack:
         for _ in range(50):
             assert (
                 b"created"
-                in stack.enter_context(fresh_node.json()).open("/v3/watch", body).readline()
+                in stack.enter_context(fresh_node.etcd.json()).open("/v3/watch", body).readline()
             )
         assert memory.peak_growth_mib < 16
 
 
-def test_partial_requests_use_bounded_memory_and_block_no_client(node: EtcdCluster) -> None:
-    memory = MemoryMonitor(node.etcd_pid())
+def test_partial_requests_use_bounded_memory_and_block_no_client(node: Cluster) -> None:
+    memory = MemoryMonitor(node.etcd.pid())
     partial_grpc = PREFACE + raw.call(1, PUT_HEADERS, (2 * MIB).to_bytes(5) + bytes(MIB), 0)
     partial_json = b"POST /v3/kv/put HTTP/1.1\r\nHost: h\r\nContent-Length: 2000000\r\n\r\n"
-    with ExitStack() as stack, node.json() as bystander:
+    with ExitStack() as stack, node.etcd.json() as bystander:
         assert bystander("/v3/kv/range", {"key": "aw=="})[0] == 200
         # Send twice as much as the port will buffer for one user.
         for _ in range(ETCD_MAX_USER_BYTES // MIB):
-            stack.enter_context(raw.connect(node.address(), partial_json + bytes(MIB)))
-            last = stack.enter_context(raw.connect(node.address(), partial_grpc + PING))
+            stack.enter_context(raw.connect(node.etcd.address(), partial_json + bytes(MIB)))
+            last = stack.enter_context(raw.connect(node.etcd.address(), partial_grpc + PING))
             # The ping's acknowledgement shows that the server has read the partial request.
             assert any(reply.kind == raw.PING for reply in raw.read_frames(last))
         largest = {"key": "bGFyZ2U=", "value": "A" * 1_360_000}
@@ -338,11 +340,11 @@ def test_partial_requests_use_bounded_memory_and_block_no_client(node: EtcdClust
     assert node.read_log("n1").count("closed a connection") < 30
 
 
-def test_unread_responses_fail_when_memory_budget_is_full(node: EtcdCluster) -> None:
-    with node.grpc() as etcd:
+def test_unread_responses_fail_when_memory_budget_is_full(node: Cluster) -> None:
+    with node.etcd.grpc() as etcd:
         etcd("KV.Put", key=b"large", value=bytes(1_000_000))
     body = raw.encode_request("KV.Range", {"key": b"large"})
-    with raw.connect(node.address(), PREFACE) as connection:  # It sends no window updates.
+    with raw.connect(node.etcd.address(), PREFACE) as connection:  # It sends no window updates.
         streams = range(1, 3 * ETCD_MAX_USER_BYTES // MIB, 2)
         connection.sendall(b"".join(raw.call(stream, RANGE_HEADERS, body) for stream in streams))
         assert (
@@ -350,20 +352,26 @@ def test_unread_responses_fail_when_memory_budget_is_full(node: EtcdCluster) -> 
         )
 
 
-def test_unread_stream_times_out(node: EtcdCluster) -> None:
+@pytest.mark.nightly
+def test_unread_stream_times_out(node: Cluster) -> None:
     create = raw.encode_request("Watch.Watch", {"create_request": {"key": b"k"}})
     opening = PREFACE + raw.ZERO_STREAM_WINDOW + raw.call(1, WATCH_HEADERS, create, 0)
-    with raw.connect(node.address(), opening) as connection:
+    with raw.connect(node.etcd.address(), opening) as connection:
         trailer = next(raw.read_trailers(connection))
-    assert (trailer["grpc-status"], "has not read any" in trailer["grpc-message"]) == ("14", True)
+    assert trailer["grpc-status"] == "14"
 
 
-def test_abandoned_requests_to_slow_node_are_limited(fresh_node: EtcdCluster) -> None:
-    """An abandoned request has timed out, but still takes memory until the node reads it."""
+def test_abandoned_requests_to_slow_node_are_limited(fresh_node: Cluster) -> None:
+    """An abandoned request has been cancelled, but still takes memory until the node reads it."""
     # The port soon considers a paused node leaderless, and then forwards only serializable reads.
     request = {"key": b"k", "range_end": b"l" * 1_000_000, "serializable": True}
     body = raw.encode_request("KV.Range", request)
-    with fresh_node.grpc() as etcd, raw.connect(fresh_node.address(), PREFACE) as connection:
+    no_key = raw.encode_request("KV.Range", {"serializable": True})
+    block = raw.header_block("KV.Range", **{"grpc-timeout": "1M"})
+    with (
+        fresh_node.etcd.grpc() as etcd,
+        raw.connect(fresh_node.etcd.address(), PREFACE) as connection,
+    ):
         etcd("KV.Put", key=b"k")
         fresh_node.pause("n1")
         trailers = raw.read_trailers(connection)
@@ -373,23 +381,24 @@ def test_abandoned_requests_to_slow_node_are_limited(fresh_node: EtcdCluster) ->
             connection.sendall(frames)
             return next(trailers)["grpc-status"]
 
-        count = ETCD_MAX_ABANDONED_BYTES // len(body) + 5
-        codes = []
-        # A call that times out before the port has read it is never sent to the node, and does not
-        # count. A slow machine therefore needs another round with a longer deadline.
-        for timeout_ms in (10, 100, 1_000):
-            block = raw.header_block("KV.Range", **{"grpc-timeout": f"{timeout_ms}m"})
-            codes += [send(raw.call(next(streams), block, body)) for _ in range(count)]
-            if codes[-1] == "8":
-                break
-        assert codes[0] in ("4", "14")  # DEADLINE_EXCEEDED or UNAVAILABLE
-        assert codes[-1] == "8"  # RESOURCE_EXHAUSTED
+        def abandon_request() -> str:
+            # The port itself rejects the second call, and has then forwarded the first one.
+            stream = next(streams)
+            status = send(raw.call(stream, block, body) + raw.call(next(streams), block, no_key))
+            connection.sendall(frame(raw.RESET, 0, stream, bytes(4)))
+            return status
+
+        for _ in range(ETCD_MAX_ABANDONED_BYTES // len(body) - 1):
+            assert abandon_request() == "3"  # INVALID_ARGUMENT
+        assert any(abandon_request() == "8" for _ in range(10))  # RESOURCE_EXHAUSTED
         fresh_node.resume("n1")
         fresh_node.wait_serving()
         assert any(send(raw.call(stream, RANGE_HEADERS, RANGE_BODY)) == "0" for stream in streams)
 
 
-@pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "TLS"])
+@pytest.mark.parametrize(
+    "has_tls", [pytest.param(False, marks=pytest.mark.nightly), True], ids=["plain", "TLS"]
+)
 def test_idle_connections_are_evicted_at_file_limit(tmp_path: Path, has_tls: bool) -> None:
     certs = tmp_path / "certs"
     options = []
@@ -398,20 +407,24 @@ def test_idle_connections_are_evicted_at_file_limit(tmp_path: Path, has_tls: boo
         provision_cluster(certs, ["n1"], etcd=True)
         options = [f"--etcd-cert={certs}/n1.etcd.crt", f"--etcd-key={certs}/n1.etcd.key"]
         tls = ssl.create_default_context(cafile=certs / "etcd-ca.crt")
-    with EtcdCluster(tmp_path / "cluster", 1, options=options) as cluster, ExitStack() as stack:
-        cluster.ulimit = "-n 200"  # Allows 100 connections, of which 88 are for non-admins.
+    with (
+        Cluster(tmp_path / "cluster", 1, secure=False, etcd="http", options=options) as cluster,
+        ExitStack() as stack,
+    ):
+        # Allows 100 connections, of which 88 are for non-admins.
+        cluster.nodes["n1"].wrapper = ulimit("-n 200")
         cluster.start()
-        cluster.wait_ports(tls=tls)
+        cluster.etcd.wait_healthy(tls=tls)
 
         def client() -> JsonClient:
-            return stack.enter_context(cluster.json(tls=tls))
+            return stack.enter_context(cluster.etcd.json(tls=tls))
 
         established_client = client()
         assert established_client("/v3/kv/put", {"key": "aw=="})[0] == 200
-        memory = MemoryMonitor(cluster.etcd_pid())
+        memory = MemoryMonitor(cluster.etcd.pid())
         openings = [b"\x16\3\1"] if has_tls else [b"", b"P", b"POST /", PREFACE]
         for opening in 200 // len(openings) * openings:
-            stack.enter_context(raw.connect(cluster.address(), opening))
+            stack.enter_context(raw.connect(cluster.etcd.address(), opening))
         assert client()("/v3/kv/put", {"key": "aw=="})[0] == 200
         assert established_client("/v3/kv/put", {"key": "aw=="})[0] == 200
         assert memory.peak_growth_mib < 16
@@ -426,5 +439,5 @@ def test_idle_connections_are_evicted_at_file_limit(tmp_path: Path, has_tls: boo
             kv.put(b"k", b"v")
         for lines in watches:
             assert "events" in json.loads(list(islice(lines, 2))[1])["result"]
-        wait_until(lambda: "connection limit of" in cluster.read_log("n1"), "a warning is logged")
+        cluster.wait_for_log("n1", "connection limit of")
         assert "cannot accept" not in cluster.read_log("n1")

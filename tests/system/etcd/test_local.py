@@ -21,24 +21,10 @@ from tests.support.processes.ports import free_ports
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 
-def local_with_etcd(directory: Path) -> tuple[Local, int]:
-    """Return an unstarted cluster and its first etcd port number.
-
-    As with the defaults (2379 and 2380), the peer ports directly follow that port.
-    """
-    local = Local(directory)
-    ports = free_ports(9)
-    local.ports = [
-        f"--etcd-port={ports[0]}",
-        f"--peer-port={ports[1]}",
-        f"--client-port={ports[6]}",
-    ]
-    return local, ports[0]
-
-
 @pytest.mark.skipif(not all(map(shutil.which, ("etcdctl", "curl"))), reason="install etcdctl, curl")
 def test_printed_commands_work(tmp_path: Path) -> None:
-    local, first_port = local_with_etcd(tmp_path)
+    local = Local(tmp_path, etcd=True)
+    first_port = local.etcd_port
 
     def run(line: str) -> "subprocess.CompletedProcess[str]":
         return subprocess.run(
@@ -93,15 +79,17 @@ def test_no_command_is_printed_until_the_port_is_ready(
             server.shutdown()
 
 
+@pytest.mark.nightly
 def test_port_in_use_is_only_a_warning(tmp_path: Path) -> None:
-    local, first_port = local_with_etcd(tmp_path)
+    local = Local(tmp_path, etcd=True)
+    first_port = local.etcd_port
     with socket.create_server(("127.0.0.1", first_port + 4)):
         try:
             local.start()
             assert local.ctl("put", "greeting", "hello").returncode == 0
         finally:
             assert local.stop() == 0
-    assert "warning: starting the cluster without the etcd API: cannot listen on" in local.output
+    assert re.search(f"warning: .*:{first_port + 4}.*--etcd-port", local.output)
     assert "etcdctl" not in local.output
 
 

@@ -15,31 +15,34 @@ from pathlib import Path
 import pytest
 
 from dkv.client import Do
-from dkv.etcd.errors import DEADLINE_EXCEEDED, EtcdError
-from tests.support.etcd.cluster import EtcdCluster
-from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
-from tests.system.etcd.etcdctl import Etcdctl, needs_etcdctl, run_in_background
+from dkv.etcd.errors import EtcdError
+from tests.support.processes.cluster import Cluster
+from tests.support.waiting import wait_until
+from tests.system.etcd.etcdctl import Etcdctl, run_in_background
 
 _Wait = Callable[[], object]
-# All pairs of lock clients. "service" calls etcd's gRPC Lock service directly.
+# "service" calls etcd's gRPC Lock service directly.
+# CI has each client once as the holder, and once as the waiter.
+_CI_PAIRS = ("etcdctl", "service"), ("service", "dkvctl"), ("dkvctl", "etcdctl")
 _PAIRS = [
-    pytest.param(*pair, marks=[needs_etcdctl] * ("etcdctl" in pair))
+    pytest.param(*pair, marks=() if pair in _CI_PAIRS else pytest.mark.nightly)
     for pair in product(["etcdctl", "service", "dkvctl"], repeat=2)
 ]
 _EXCLUSION_CHECK_S = 0.5  # Time for a faulty waiter to acquire a lock that is still held.
 
 
 @contextmanager
-def contender(kind: str, cluster: EtcdCluster, node: str, name: str) -> Iterator[_Wait]:
+def contender(kind: str, cluster: Cluster, node: str, name: str) -> Iterator[_Wait]:
     """Contend for a lock during the block. Yields a function that waits until it is acquired."""
     if kind == "service":
-        with cluster.grpc(node) as etcd, etcd.stream("Lock.Lock", name=name.encode()) as call:
+        with cluster.etcd.grpc(node) as etcd, etcd.stream("Lock.Lock", name=name.encode()) as call:
             keys = []
             yield lambda: keys.append(next(call)["key"])
             etcd("Lock.Unlock", key=keys[0])
         return
-    command = Etcdctl(cluster.address(node)).command(f"lock {name}")
-    if kind == "dkvctl":
+    if kind == "etcdctl":
+        command = Etcdctl(cluster.etcd.address(node)).command(f"lock {name}")
+    else:
         options = ["--insecure", f"--endpoint={cluster.endpoints(node)[0]}"]
         command = [sys.executable, "-m", "dkv_cli.ctl.main", *options, "lock", name]
     with run_in_background(command) as program:
@@ -50,7 +53,7 @@ def contender(kind: str, cluster: EtcdCluster, node: str, name: str) -> Iterator
 
 @pytest.mark.parametrize(("first", "second"), _PAIRS)
 def test_all_lock_clients_exclude_each_other(
-    shared_cluster: EtcdCluster, prefix: bytes, first: str, second: str
+    shared_cluster: Cluster, prefix: bytes, first: str, second: str
 ) -> None:
     name = prefix.decode() + "lock"
     with shared_cluster.client() as kv, ExitStack() as holder, ExitStack() as waiter:
@@ -65,34 +68,26 @@ def test_all_lock_clients_exclude_each_other(
         assert kv.count(name) == 1
 
 
-def test_cancelled_waiter_leaves_the_queue(shared_node: EtcdCluster, prefix: bytes) -> None:
-    with shared_node.grpc() as etcd, shared_node.client() as kv:
+def test_cancelled_waiter_leaves_the_queue(shared_node: Cluster, prefix: bytes) -> None:
+    with shared_node.etcd.grpc() as etcd, shared_node.client() as kv:
         etcd("Lock.Lock", name=prefix)
         with etcd.stream("Election.Campaign", name=prefix, value=b"v"):
             wait_until(lambda: kv.count(prefix) == 2, "the waiter is queued")
         wait_until(lambda: kv.count(prefix) == 1, "the waiter's key is deleted")
 
-        with shared_node.json() as gateway:
+        with shared_node.etcd.json() as gateway:
             body = json.dumps({"name": b64encode(prefix).decode()})
             gateway.connection.request("POST", "/v3/lock/lock", body)
             wait_until(lambda: kv.count(prefix) == 2, "the waiter is queued")
         wait_until(lambda: kv.count(prefix) == 1, "the waiter's key is deleted")
 
-        # Grant the lease first, so that the short deadline only covers waiting for the lock.
-        lease = etcd("Lease.LeaseGrant", TTL=600)["ID"]
-        before = kv.page(prefix).revision
-        with pytest.raises(EtcdError) as raised:
-            etcd("Lock.Lock", timeout=1, name=prefix, lease=lease)
-        assert raised.value.code == DEADLINE_EXCEEDED
-        with kv.watch(prefix=prefix, revision=before + 1) as events:
-            for expected_kind in ("put", "delete"):
-                event = events.next(WAIT_TIMEOUT_S)
-                assert event is not None
-                assert event.kind == expected_kind
 
-
+@pytest.mark.nightly
 def test_lock_waiters_and_member_list_survive_quorum_loss(tmp_path: Path) -> None:
-    with EtcdCluster(tmp_path, 2) as cluster, cluster.serve().grpc() as etcd:
+    with (
+        Cluster(tmp_path, 2, secure=False, etcd="http") as cluster,
+        cluster.serve().etcd.grpc() as etcd,
+    ):
         leases = [etcd("Lease.LeaseGrant", TTL=600)["ID"] for _ in range(2)]
         key = etcd("Lock.Lock", name=b"a", lease=leases[0])["key"]
         waiter = etcd.stream("Lock.Lock", name=b"a", lease=leases[1])
@@ -113,17 +108,17 @@ def test_lock_waiters_and_member_list_survive_quorum_loss(tmp_path: Path) -> Non
         assert status["errors"] == ["etcdserver: no leader"]
         assert [member["name"] for member in etcd("Cluster.MemberList")["members"]] == ["n1", "n2"]
 
-        cluster.serve("n2").wait_ports("n1")
+        cluster.serve("n2").etcd.wait_healthy("n1")
         etcd("Lock.Unlock", key=key)
         assert next(waiter)["key"] == b"a/%x" % leases[1]
 
 
 def test_unstarted_learner_has_no_url_and_full_quota_raises_alarm(tmp_path: Path) -> None:
-    cluster = EtcdCluster(tmp_path, 1, options=["--quota=1MiB"])
-    with cluster, cluster.serve().grpc() as etcd, cluster.client() as kv:
+    cluster = Cluster(tmp_path, 1, secure=False, etcd="http", options=["--quota=1MiB"])
+    with cluster, cluster.serve().etcd.grpc() as etcd, cluster.client() as kv:
         cluster.stop()
         cluster.start(initial_cluster_state="existing")  # Lets a single node accept new members.
-        cluster.wait_ports()
+        cluster.etcd.wait_healthy()
         kv.execute("member_add", "n2", "elsewhere:2380")
         wait_until(lambda: len(etcd("Cluster.MemberList")["members"]) == 2, "n2 is listed")
         voter, learner = etcd("Cluster.MemberList")["members"]

@@ -7,24 +7,23 @@ import pytest
 
 from dkv.etcd.errors import EtcdError
 from tests.support.etcd.clients import GrpcClient
-from tests.support.etcd.secured import SecuredEtcdCluster
-from tests.support.processes.ports import free_ports
+from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
-from tests.system.etcd.etcdctl import Etcdctl, needs_etcdctl
+from tests.system.etcd.etcdctl import Etcdctl
 
 URL = "https://127.0.0.1:9"
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredEtcdCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Two voters, and the learner n3, which has not been started."""
-    cluster = SecuredEtcdCluster(tmp_path_factory.mktemp("membership"), 2)
+    cluster = Cluster(tmp_path_factory.mktemp("membership"), 2, etcd="https")
     with cluster:
         cluster.serve()
         with cluster.client() as kv:
             for user, role in (("operator", "admin"), ("app", "writer")):
                 kv.access_user(user, role)
-                cluster.certify(user)
+                cluster.etcd.certify(user)
             kv.execute("member_add", name="n3", learner=True)
         yield cluster
 
@@ -41,13 +40,13 @@ def error_of(etcd: GrpcClient, method: str, **request: Any) -> str:
     return ""
 
 
-def etcdctl(cluster: SecuredEtcdCluster, *names: str) -> Etcdctl:
-    cert, key = cluster.pair("operator")
-    urls = ",".join(f"https://{cluster.address(name)}" for name in names)
-    return Etcdctl(urls, f"--cacert={cluster.ca}", f"--cert={cert}", f"--key={key}")
+def etcdctl(cluster: Cluster, *names: str) -> Etcdctl:
+    cert, key = cluster.etcd.pair("operator")
+    urls = ",".join(f"https://{cluster.etcd.address(name)}" for name in names)
+    return Etcdctl(urls, f"--cacert={cluster.etcd.ca}", f"--cert={cert}", f"--key={key}")
 
 
-def is_alive(cluster: SecuredEtcdCluster, name: str) -> bool:
+def is_alive(cluster: Cluster, name: str) -> bool:
     with cluster.client("n1") as kv:
         members = kv.execute("member_list")["members"]
     return any(member["alive"] for member in members if member["name"] == name)
@@ -58,8 +57,8 @@ def test_the_last_voter_cannot_be_removed(etcd: GrpcClient) -> None:
     assert error == "re-configuration failed due to not enough started members"
 
 
-def test_only_admins_change_the_cluster(cluster: SecuredEtcdCluster) -> None:
-    with cluster.tls_grpc(cluster.pair("app"), cluster.leader()) as etcd:
+def test_only_admins_change_the_cluster(cluster: Cluster) -> None:
+    with cluster.etcd.tls_grpc(cluster.etcd.pair("app"), cluster.leader()) as etcd:
         for member_id in (list_members(etcd)["n2"]["ID"], 1):
             assert {
                 error_of(etcd, "Cluster.MemberRemove", ID=member_id),
@@ -69,8 +68,8 @@ def test_only_admins_change_the_cluster(cluster: SecuredEtcdCluster) -> None:
             } == {"permission denied"}
 
 
-def test_invalid_changes_get_the_errors_of_etcd(cluster: SecuredEtcdCluster) -> None:
-    with cluster.tls_grpc(cluster.pair("operator"), cluster.follower()) as etcd:
+def test_invalid_changes_get_the_errors_of_etcd(cluster: Cluster) -> None:
+    with cluster.etcd.tls_grpc(cluster.etcd.pair("operator"), cluster.follower()) as etcd:
         members = list_members(etcd)
         voter = members["n1"]["ID"]
         assert error_of(etcd, "Maintenance.MoveLeader", targetID=voter) == "not leader"
@@ -83,21 +82,19 @@ def test_invalid_changes_get_the_errors_of_etcd(cluster: SecuredEtcdCluster) -> 
             assert error == "given member URLs are invalid"
         error = error_of(etcd, "Cluster.MemberUpdate", ID=voter, peerURLs=members["n2"]["peerURLs"])
         assert error == "Peer URLs already exists"
-    with cluster.tls_grpc(cluster.pair("operator"), cluster.leader()) as etcd:
+    with cluster.etcd.tls_grpc(cluster.etcd.pair("operator"), cluster.leader()) as etcd:
         assert error_of(etcd, "Maintenance.MoveLeader", targetID=1) == "bad leader transferee"
 
 
-@needs_etcdctl
-def test_a_learner_is_updated_promoted_elected_and_removed(cluster: SecuredEtcdCluster) -> None:
-    with cluster.tls_grpc(cluster.pair("operator")) as etcd:
+def test_a_learner_is_updated_promoted_elected_and_removed(cluster: Cluster) -> None:
+    with cluster.etcd.tls_grpc(cluster.etcd.pair("operator")) as etcd:
         learner = list_members(etcd)["n3"]["ID"]
         assert error_of(etcd, "Cluster.MemberPromote", ID=learner).endswith("in sync with leader")
         cluster.prepare_join("n3")
-        url = f"https://127.0.0.1:{cluster.peer_ports['n3']}"
+        url = f"https://127.0.0.1:{cluster.nodes['n3'].peer_port}"
         etcdctl(cluster, "n1")(f"member update {learner:x} --peer-urls={url}")
         wait_until(lambda: list_members(etcd)["n3"].get("peerURLs") == [url], "the URL is listed")
 
-        [cluster.etcd_ports["n3"]] = free_ports(1)
         cluster.ctl(f"certs etcd --dir {cluster.certs} --node n3")
         cluster.serve("n3")
         etcdctl(cluster, "n1")(f"member promote {learner:x}")
@@ -115,3 +112,4 @@ def test_a_learner_is_updated_promoted_elected_and_removed(cluster: SecuredEtcdC
         etcdctl(cluster, "n3")(f"member remove {learner:x}")
         cluster.wait("n3")
         wait_until(lambda: list_members(etcd).keys() == {"n1", "n2"}, "n3 is not listed")
+    cluster.etcd.wait_healthy("n1", "n2")

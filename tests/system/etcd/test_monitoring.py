@@ -4,6 +4,7 @@ import os
 import re
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -13,62 +14,75 @@ from dkv.etcd.errors import EtcdError
 from dkv.etcd.proto.etcd_pb2 import HealthCheckResponse
 from dkv.limits import MIB
 from tests.support.etcd.clients import GrpcClient, JsonClient
-from tests.support.etcd.secured import CertFiles, SecuredEtcdCluster
+from tests.support.etcd.ports import CertFiles
 from tests.support.platforms import IS_LINUX
-from tests.support.processes.ports import free_ports
+from tests.support.processes.cluster import Cluster
 from tests.support.prometheus import Prometheus
 from tests.support.waiting import wait_until
 
 RULES = Path(__file__).with_name("etcd_alerts.yml")
 
 
-class MonitoredCluster(SecuredEtcdCluster):
-    """A secured cluster with metrics ports, and a scraper's certificate that has no user."""
+@cache
+def scraper_files(cluster: Cluster) -> CertFiles:
+    """Return a scraper's certificate, which has no user."""
+    return CertFiles(*cluster.etcd.other.issue("*.monitoring.example"))
 
-    def __init__(self, directory: Path, size: int, *options: str) -> None:
-        super().__init__(directory, size, *options)
-        addresses = [f"127.0.0.1:{port}" for port in free_ports(size)]
-        self.metrics_addresses = dict(zip(self.names, addresses, strict=True))
-        self.scraper = CertFiles(*self.other.issue("*.monitoring.example"))
 
-    def flags(self, name: str, **changes: str) -> list[str]:
-        return super().flags(name, metrics_address=self.metrics_addresses[name], **changes)
+def metrics_address(cluster: Cluster, name: str) -> str:
+    return f"127.0.0.1:{cluster.nodes[name].metrics_port}"
 
-    def get_both(self, path: str) -> list[tuple[int, Any]]:
-        """Return the responses of n1's etcd port and of its metrics port."""
-        with self.tls_json(self.scraper) as etcd, JsonClient(self.metrics_addresses["n1"]) as plain:
-            return [client(path, method="GET") for client in (etcd, plain)]
 
-    def wait_health(self, query: str, reason: str = "") -> None:
-        unhealthy = (503, {"health": "false", "reason": reason})
-        expected = unhealthy if reason else (200, {"health": "true"})
-        wait_until(lambda: self.get_both(f"/health?{query}") == 2 * [expected], str(expected))
+def get_both(cluster: Cluster, path: str) -> list[tuple[int, Any]]:
+    """Return the responses of n1's etcd port and of its metrics port."""
+    with (
+        cluster.etcd.tls_json(scraper_files(cluster)) as etcd,
+        JsonClient(metrics_address(cluster, "n1")) as plain,
+    ):
+        return [client(path, method="GET") for client in (etcd, plain)]
 
-    def scrape_jobs(self) -> list[dict[str, Any]]:
-        tls = {"ca_file": self.ca, "cert_file": self.scraper.cert, "key_file": self.scraper.key}
-        etcd_targets = [{"targets": [self.address(name) for name in self.names]}]
-        metrics_targets = [{"targets": list(self.metrics_addresses.values())}]
-        return [
-            {
-                "job_name": "etcd",
-                "static_configs": etcd_targets,
-                "scheme": "https",
-                "tls_config": tls,
-            },
-            {"job_name": "etcd-metrics", "static_configs": metrics_targets},
-        ]
+
+def wait_health(cluster: Cluster, query: str, reason: str = "") -> None:
+    unhealthy = (503, {"health": "false", "reason": reason})
+    expected = unhealthy if reason else (200, {"health": "true"})
+    wait_until(lambda: get_both(cluster, f"/health?{query}") == 2 * [expected], str(expected))
+
+
+def scrape_jobs(cluster: Cluster) -> list[dict[str, Any]]:
+    cert, key = scraper_files(cluster)
+    tls = {"ca_file": cluster.etcd.ca, "cert_file": cert, "key_file": key}
+    etcd_targets = [{"targets": [cluster.etcd.address(name) for name in cluster.names]}]
+    metrics_targets = [{"targets": [metrics_address(cluster, name) for name in cluster.names]}]
+    return [
+        {
+            "job_name": "etcd",
+            "static_configs": etcd_targets,
+            "scheme": "https",
+            "tls_config": tls,
+        },
+        {"job_name": "etcd-metrics", "static_configs": metrics_targets},
+    ]
 
 
 @pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MonitoredCluster]:
-    cluster = MonitoredCluster(tmp_path_factory.mktemp("monitored"), 1, "--etcd-version=3.6.7")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    cluster = Cluster(
+        tmp_path_factory.mktemp("monitored"),
+        1,
+        metrics=True,
+        etcd="https",
+        options=["--etcd-version=3.6.7"],
+    )
     with cluster:
         cluster.serve()
         yield cluster
 
 
-def test_metrics_need_a_certificate_that_is_not_revoked(node: MonitoredCluster) -> None:
-    with node.tls_json() as anonymous, node.tls_json(node.certify("scraper")) as scraper:
+def test_metrics_need_a_certificate_that_is_not_revoked(node: Cluster) -> None:
+    with (
+        node.etcd.tls_json() as anonymous,
+        node.etcd.tls_json(node.etcd.certify("scraper")) as scraper,
+    ):
         assert anonymous("/metrics", method="GET")[0] == 403
         status, text = scraper("/metrics", method="GET")
         assert status == 200
@@ -77,8 +91,8 @@ def test_metrics_need_a_certificate_that_is_not_revoked(node: MonitoredCluster) 
         wait_until(lambda: scraper("/metrics", method="GET")[0] == 403, "the scraper is denied")
 
 
-def test_both_ports_count_calls_by_status(node: MonitoredCluster) -> None:
-    with node.tls_grpc() as etcd:
+def test_both_ports_count_calls_by_status(node: Cluster) -> None:
+    with node.etcd.tls_grpc() as etcd:
         for _ in range(3):
             etcd("Health.Check")
         with pytest.raises(EtcdError, match="unknown service"):
@@ -98,21 +112,21 @@ def test_both_ports_count_calls_by_status(node: MonitoredCluster) -> None:
         "etcd_server_is_learner 0.0",
     }
     wait_until(
-        lambda: all(expected <= set(text.splitlines()) for _, text in node.get_both("/metrics")),
+        lambda: all(expected <= set(text.splitlines()) for _, text in get_both(node, "/metrics")),
         "both ports report the calls",
     )
-    for _, text in node.get_both("/metrics"):
+    for _, text in get_both(node, "/metrics"):
         assert "invented" not in text
         assert "etcd_server_quota_backend_bytes" not in text
         assert "process_resident_memory_bytes" in text or not IS_LINUX
     assert "grpc.health" not in node.read_log("n1")
 
 
-def test_configured_version_is_reported_everywhere(node: MonitoredCluster) -> None:
-    assert node.get_both("/version")[0] == (200, {"etcdserver": "3.6.7", "etcdcluster": "3.6.0"})
-    assert all('server_version="3.6.7"' in text for _, text in node.get_both("/metrics"))
+def test_configured_version_is_reported_everywhere(node: Cluster) -> None:
+    assert get_both(node, "/version")[0] == (200, {"etcdserver": "3.6.7", "etcdcluster": "3.6.0"})
+    assert all('server_version="3.6.7"' in text for _, text in get_both(node, "/metrics"))
     node.ctl("access user app --role reader")
-    with node.tls_grpc(node.certify("app")) as etcd:
+    with node.etcd.tls_grpc(node.etcd.certify("app")) as etcd:
         assert etcd("Maintenance.Status")["version"] == "3.6.7"
 
 
@@ -147,20 +161,20 @@ def fill_quota(prometheus: Prometheus, etcd: GrpcClient) -> None:
     wait_until(put_and_check, "the quota alerts fire", interval_s=0.1)
 
 
-@pytest.mark.etcd_long
+@pytest.mark.nightly
 def test_standard_alerts_fire_only_on_faults(tmp_path: Path) -> None:
-    cluster = MonitoredCluster(tmp_path / "cluster", 3, "--quota=8MiB")
+    cluster = Cluster(tmp_path / "cluster", 3, metrics=True, etcd="https", options=["--quota=8MiB"])
     with cluster:
         cluster.serve()
         cluster.ctl("access user app --role writer")
-        prometheus = Prometheus(tmp_path / "prometheus", cluster.scrape_jobs(), [RULES])
-        with closing(prometheus), cluster.tls_grpc(cluster.certify("app")) as etcd:
+        prometheus = Prometheus(tmp_path / "prometheus", scrape_jobs(cluster), [RULES])
+        with closing(prometheus), cluster.etcd.tls_grpc(cluster.etcd.certify("app")) as etcd:
             wait_for_silence(prometheus, etcd)
-            cluster.wait_health("")
+            wait_health(cluster, "")
 
             fill_quota(prometheus, etcd)
-            cluster.wait_health("serializable=true", "ALARM NOSPACE")
-            cluster.wait_health("exclude=NOSPACE")
+            wait_health(cluster, "serializable=true", "ALARM NOSPACE")
+            wait_health(cluster, "exclude=NOSPACE")
 
             cluster.kill("n3")
             wait_until(lambda: is_firing(prometheus, "etcdMembersDown"), "a member is down")
@@ -168,7 +182,7 @@ def test_standard_alerts_fire_only_on_faults(tmp_path: Path) -> None:
             cluster.kill("n2")
             wait_until(lambda: is_firing(prometheus, "etcdNoLeader"), "there is no leader")
             wait_until(lambda: is_firing(prometheus, "etcdInsufficientMembers"), "no quorum")
-            cluster.wait_health("exclude=NOSPACE", "RAFT NO LEADER")
-            cluster.wait_health("exclude=NOSPACE&serializable=true")
-            assert cluster.get_both("/readyz?exclude=linearizable_read") == 2 * [(200, "ok\n")]
+            wait_health(cluster, "exclude=NOSPACE", "RAFT NO LEADER")
+            wait_health(cluster, "exclude=NOSPACE&serializable=true")
+            assert get_both(cluster, "/readyz?exclude=linearizable_read") == 2 * [(200, "ok\n")]
             assert etcd("Health.Check")["status"] == HealthCheckResponse.SERVING

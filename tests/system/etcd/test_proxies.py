@@ -15,7 +15,7 @@ import pytest
 from dkv.etcd.errors import EtcdError
 from dkv.security.issuing.provisioning import provision_cluster
 from tests.support.etcd.clients import GrpcClient, JsonClient
-from tests.support.etcd.cluster import EtcdCluster
+from tests.support.processes.cluster import Cluster
 from tests.support.processes.ports import free_ports
 from tests.support.waiting import wait_until
 
@@ -60,10 +60,12 @@ def certs(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def node(certs: Path) -> Iterator[str]:
     """The address of an etcd port with TLS."""
     options = [f"--etcd-cert={certs}/n1.etcd.crt", f"--etcd-key={certs}/n1.etcd.key"]
-    with EtcdCluster(certs.parent / "cluster", 1, options=options) as cluster:
+    with Cluster(
+        certs.parent / "cluster", 1, secure=False, etcd="http", options=options
+    ) as cluster:
         cluster.start()
-        cluster.wait_ports(tls=ssl.create_default_context(cafile=certs / "etcd-ca.crt"))
-        yield cluster.address()
+        cluster.etcd.wait_healthy(tls=ssl.create_default_context(cafile=certs / "etcd-ca.crt"))
+        yield cluster.etcd.address()
 
 
 @contextmanager

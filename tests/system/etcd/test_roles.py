@@ -1,7 +1,6 @@
 """etcd's user and role API, from an open port through `auth enable`, on two real nodes."""
 
 import json
-import shutil
 import subprocess
 from base64 import b64encode
 from collections.abc import Iterator
@@ -12,8 +11,7 @@ import pytest
 from dkv.etcd.errors import EtcdError
 from dkv_cli.exit_codes import Exit
 from tests.support.etcd.clients import GrpcClient
-from tests.support.etcd.cluster import EtcdCluster
-from tests.support.etcd.secured import SecuredEtcdCluster
+from tests.support.processes.cluster import Cluster
 from tests.system.etcd.auth_helpers import (
     BAD_LOGIN,
     BAD_TOKEN,
@@ -23,11 +21,14 @@ from tests.system.etcd.auth_helpers import (
     expect_error,
     open_watch,
 )
+from tests.system.etcd.etcdctl import Etcdctl
 
 
 @pytest.fixture(scope="module")
-def open_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredEtcdCluster]:
-    with SecuredEtcdCluster(tmp_path_factory.mktemp("roles"), 2, "--etcd-open") as cluster:
+def open_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Cluster(
+        tmp_path_factory.mktemp("roles"), 2, etcd="https", options=["--etcd-open"]
+    ) as cluster:
         cluster.serve()
         yield cluster
         assert not any(
@@ -36,7 +37,7 @@ def open_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredEt
 
 
 @pytest.fixture
-def cluster(open_cluster: SecuredEtcdCluster) -> SecuredEtcdCluster:
+def cluster(open_cluster: Cluster) -> Cluster:
     """The cluster, open again and without users or roles."""
     open_cluster.ctl("access auth off")
     with open_cluster.client() as kv:
@@ -49,9 +50,9 @@ def cluster(open_cluster: SecuredEtcdCluster) -> SecuredEtcdCluster:
 
 
 @pytest.fixture
-def root(cluster: SecuredEtcdCluster) -> Iterator[GrpcClient]:
+def root(cluster: Cluster) -> Iterator[GrpcClient]:
     """A client that has enabled authentication, after giving "a:b@c" a role for `app/`."""
-    with cluster.tls_grpc() as etcd:
+    with cluster.etcd.tls_grpc() as etcd:
         etcd("Auth.RoleAdd", name="app")
         permission = {"permType": 2, "key": b"app/", "range_end": b"app0"}
         etcd("Auth.RoleGrantPermission", name="app", perm=permission)
@@ -59,14 +60,12 @@ def root(cluster: SecuredEtcdCluster) -> Iterator[GrpcClient]:
             etcd("Auth.UserAdd", name=user, password="sesame")
             etcd("Auth.UserGrantRole", user=user, role=role)
         etcd("Auth.AuthEnable")
-        etcd.metadata["token"] = cluster.log_in("root")
+        etcd.metadata["token"] = cluster.etcd.log_in("root")
         yield etcd
 
 
-@pytest.mark.skipif(not shutil.which("etcdctl"), reason="etcdctl is not installed")
-def test_etcdctl_setup_script(cluster: SecuredEtcdCluster) -> None:
-    command = ["etcdctl", f"--endpoints=https://{cluster.address('n1')}", f"--cacert={cluster.ca}"]
-    command += ["--dial-timeout=30s", "--command-timeout=30s"]
+def test_etcdctl_setup_script(cluster: Cluster) -> None:
+    etcdctl = Etcdctl(f"https://{cluster.etcd.address()}", f"--cacert={cluster.etcd.ca}")
     for line, expected in (
         ("auth enable", "root user does not exist"),
         ("user add root:sesame", "User root created"),
@@ -78,6 +77,8 @@ def test_etcdctl_setup_script(cluster: SecuredEtcdCluster) -> None:
         ("role grant-permission writer write k", "write-only"),
         ("auth enable", "Authentication Enabled"),
         ("put web/a 1", "user name is empty"),
+        ("--user web:wrong get web/a", BAD_LOGIN.message),
+        ("--user web:sesame user delete web", "permission denied"),
         ("--user web:sesame get web/a", "permission denied"),
         ("--user root:sesame user grant-role web writer", "granted"),
         ("--user web:sesame put web/a 1", "OK"),
@@ -89,18 +90,16 @@ def test_etcdctl_setup_script(cluster: SecuredEtcdCluster) -> None:
         ("--user root:sesame auth disable", "Authentication Disabled"),
         ("put other 1", "OK"),
     ):
-        result = subprocess.run(
-            [*command, *line.split()], capture_output=True, text=True, check=False
-        )
+        result = subprocess.run(etcdctl.command(line), capture_output=True, text=True, check=False)
         assert expected in result.stdout + result.stderr, line
 
 
 def test_auth_enable_closes_other_ports_and_their_watches(
-    cluster: SecuredEtcdCluster, root: GrpcClient
+    cluster: Cluster, root: GrpcClient
 ) -> None:
     root("Auth.AuthDisable")
     assert expect_error(root, "Auth.Authenticate", name="root", password="sesame") == NOT_ENABLED
-    with cluster.tls_grpc(node="n2") as anonymous, open_watch(anonymous, b"secret") as watch:
+    with cluster.etcd.tls_grpc(node="n2") as anonymous, open_watch(anonymous, b"secret") as watch:
         root("Auth.AuthEnable")
         root("KV.Put", key=b"secret")
         assert expect_error(anonymous) in (NO_USER, DENIED)
@@ -110,11 +109,9 @@ def test_auth_enable_closes_other_ports_and_their_watches(
         assert not any("events" in response for response in responses)
 
 
-def test_revoking_affects_open_watches_and_tokens(
-    cluster: SecuredEtcdCluster, root: GrpcClient
-) -> None:
-    token = cluster.log_in("a:b@c")
-    with cluster.tls_grpc(node="n2", token=token) as app, open_watch(app, b"app/k") as watch:
+def test_revoking_affects_open_watches_and_tokens(cluster: Cluster, root: GrpcClient) -> None:
+    token = cluster.etcd.log_in("a:b@c")
+    with cluster.etcd.tls_grpc(node="n2", token=token) as app, open_watch(app, b"app/k") as watch:
         root("Auth.RoleAdd", name="unrelated")
         app("KV.Put", key=b"app/k")
         assert next(watch)["events"]
@@ -126,9 +123,7 @@ def test_revoking_affects_open_watches_and_tokens(
         assert expect_error(watch) == BAD_TOKEN
 
 
-def test_password_hashes_are_interchangeable_with_etcd(
-    cluster: SecuredEtcdCluster, root: GrpcClient
-) -> None:
+def test_password_hashes_are_interchangeable_with_etcd(cluster: Cluster, root: GrpcClient) -> None:
     with cluster.client() as kv:
         assert bcrypt.checkpw(b"sesame", kv.access().users[0].password.encode())
     password_hash = bcrypt.hashpw(b"x" * 72, bcrypt.gensalt(4))
@@ -136,13 +131,13 @@ def test_password_hashes_are_interchangeable_with_etcd(
     # bcrypt ignores everything after 72 bytes, both before and after a token key is stored.
     for length in (80, 72):
         assert expect_error(root, "Auth.Authenticate", name="old", password="x") == BAD_LOGIN
-        assert cluster.log_in("old", "x" * length)
+        assert cluster.etcd.log_in("old", "x" * length)
     for invalid in ("é", b64encode(password_hash.replace(b"$04$", b"$31$")).decode()):
         error = expect_error(root, "Auth.UserAdd", name="new", hashedPassword=invalid)
         assert "invalid hashedPassword" in error.message
 
 
-def test_dkvctl_manages_the_same_roles(cluster: SecuredEtcdCluster, root: GrpcClient) -> None:
+def test_dkvctl_manages_the_same_roles(cluster: Cluster, root: GrpcClient) -> None:
     cluster.ctl("access role add logs")
     assert "already exists" in cluster.ctl("access role add logs", code=Exit.FAILED)
     for keys in ("k", "l/ --prefix --write", "m p"):
@@ -164,6 +159,6 @@ def test_dkvctl_manages_the_same_roles(cluster: SecuredEtcdCluster, root: GrpcCl
     assert "sesame" not in cluster.ctl("access user bob:sesame --role reader", code=Exit.USAGE)
 
 
-def test_insecure_node_refuses_auth_enable(shared_node: EtcdCluster) -> None:
-    with shared_node.grpc() as etcd, pytest.raises(EtcdError, match="--insecure"):
+def test_insecure_node_refuses_auth_enable(shared_node: Cluster) -> None:
+    with shared_node.etcd.grpc() as etcd, pytest.raises(EtcdError, match="--insecure"):
         etcd("Auth.AuthEnable")

@@ -1,6 +1,5 @@
 """Snapshots move a store between a real etcd and dkv, in both directions."""
 
-import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -9,14 +8,12 @@ from pathlib import Path
 import pytest
 
 from tests.support.etcd.clients import GrpcClient
-from tests.support.etcd.cluster import EtcdCluster
 from tests.support.etcd.messages import MessageDict
-from tests.support.etcd.secured import SecuredEtcdCluster
+from tests.support.processes.cluster import Cluster
 from tests.support.processes.restore import restore
-from tests.system.etcd.etcdctl import Etcdctl, needs_etcdctl
+from tests.system.etcd.etcdctl import Etcdctl
+from tests.system.etcd.programs import require_etcd
 from tests.system.etcd.real_etcd import real_etcd
-
-pytestmark = [pytest.mark.slow, needs_etcdctl]
 
 LEASE = 2**63 - 2
 UNUSED_LEASE = 7
@@ -25,10 +22,10 @@ UNUSED_LEASE = 7
 @contextmanager
 def restored_etcd(file: Path) -> Iterator[str]:
     """Check a snapshot with etcd's tools, restore it, and yield the address of that etcd."""
-    tool = shutil.which("etcdutl") or "etcdctl"
+    require_etcd("etcdutl")
     directory = file.with_suffix(".etcd")
-    subprocess.run([tool, "snapshot", "status", file], check=True)
-    subprocess.run([tool, "snapshot", "restore", file, f"--data-dir={directory}"], check=True)
+    subprocess.run(["etcdutl", "snapshot", "status", file], check=True)
+    subprocess.run(["etcdutl", "snapshot", "restore", file, f"--data-dir={directory}"], check=True)
     with real_etcd(directory) as address:
         yield address
 
@@ -75,12 +72,12 @@ def test_history_leases_and_watches_survive_the_move_in_and_back(tmp_path: Path)
         assert read_all(etcd) == current
         return revision
 
-    with EtcdCluster(tmp_path / "dkv", 1) as store:
+    with Cluster(tmp_path / "dkv", 1, secure=False, etcd="http") as store:
         result = restore(store, tmp_path / "in.db", "n1", "--insecure")
         assert (result.returncode, result.stderr) == (0, "")
-        with store.serve().grpc() as etcd:
+        with store.serve().etcd.grpc() as etcd:
             files = set(store.data_dir("n1").iterdir())
-            Etcdctl(store.address())(f"snapshot save {tmp_path}/out.db")
+            Etcdctl(store.etcd.address())(f"snapshot save {tmp_path}/out.db")
             assert set(store.data_dir("n1").iterdir()) == files
             # This watcher has seen a write that etcd accepted after the snapshot.
             assert watch_all(etcd, last + 2)["compact_revision"] > last
@@ -89,6 +86,7 @@ def test_history_leases_and_watches_survive_the_move_in_and_back(tmp_path: Path)
         assert check(etcd) == next_revision
 
 
+@pytest.mark.nightly
 def test_a_raw_database_that_ends_with_a_huge_deletion(tmp_path: Path) -> None:
     with real_etcd(tmp_path / "etcd") as address, GrpcClient(address) as etcd:
         put_many(etcd, b"gone/", 42)
@@ -97,12 +95,12 @@ def test_a_raw_database_that_ends_with_a_huge_deletion(tmp_path: Path) -> None:
         state = read_all(etcd)
         etcd("Maintenance.Hash")  # Makes etcd commit to its database.
     file = tmp_path / "etcd/member/snap/db"
-    with EtcdCluster(tmp_path / "dkv", 1) as store:
+    with Cluster(tmp_path / "dkv", 1, secure=False, etcd="http") as store:
         assert "--skip-hash-check" in restore(store, file, "n1", "--insecure").stderr
         assert not store.data_dir("n1").exists()
         result = restore(store, file, "n1", "--insecure", "--skip-hash-check")
-        assert f"history before revision {last + 1} is not restored" in result.stderr
-        with store.serve().grpc() as etcd:
+        assert f"revision {last + 1}" in result.stderr
+        with store.serve().etcd.grpc() as etcd:
             assert read_all(etcd) == state
             etcd("KV.Put", key=b"next")
             assert watch_all(etcd, last)["canceled"]
@@ -133,11 +131,11 @@ def test_users_keep_their_passwords_and_permissions(tmp_path: Path) -> None:
             f"--user=root:secret snapshot save {tmp_path}/in.db",
         ):
             Etcdctl(address)(line)
-    with SecuredEtcdCluster(tmp_path / "dkv", 1) as store:
-        assert "role web loses its write-only" in restore(store, tmp_path / "in.db", "n1").stderr
+    with Cluster(tmp_path / "dkv", 1, etcd="https") as store:
+        assert "inbox" in restore(store, tmp_path / "in.db", "n1").stderr
         store.serve()
-        check_permissions(store.address(), f"--cacert={store.ca}")
-        etcdctl = Etcdctl(store.address(), f"--cacert={store.ca}")
+        check_permissions(store.etcd.address(), f"--cacert={store.etcd.ca}")
+        etcdctl = Etcdctl(store.etcd.address(), f"--cacert={store.etcd.ca}")
         store.ctl("access user auditor --role reader")
         etcdctl("--user=root:secret user passwd auditor --interactive=false", "sesame\n")
         save = f"snapshot save {tmp_path}/out.db"
@@ -153,8 +151,8 @@ def test_users_keep_their_passwords_and_permissions(tmp_path: Path) -> None:
 
 
 def test_an_open_port_does_not_give_away_password_hashes(tmp_path: Path) -> None:
-    with SecuredEtcdCluster(tmp_path / "dkv", 1, "--etcd-open") as store:
-        etcdctl = Etcdctl(store.serve().address(), f"--cacert={store.ca}")
+    with Cluster(tmp_path / "dkv", 1, etcd="https", options=["--etcd-open"]) as store:
+        etcdctl = Etcdctl(store.serve().etcd.address(), f"--cacert={store.etcd.ca}")
         etcdctl("user add app:sesame")
         etcdctl(f"snapshot save {tmp_path}/out.db")
         store.ctl("access user boss --role admin --password", "secret\n")

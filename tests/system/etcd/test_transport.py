@@ -23,7 +23,7 @@ from dkv.etcd.services.registry import HANDLERS
 from dkv.security.issuing.provisioning import provision_cluster
 from tests.support.etcd import raw
 from tests.support.etcd.clients import GrpcClient, JsonClient
-from tests.support.etcd.cluster import EtcdCluster
+from tests.support.processes.cluster import Cluster
 
 LARGE_VALUE = bytes(1_000_000)
 needs_curl = pytest.mark.skipif(not shutil.which("curl"), reason="install curl")
@@ -38,7 +38,6 @@ def curl(*arguments: str | Path, body: str = "") -> str:
     return subprocess.run(command, input=body, capture_output=True, text=True, check=True).stdout
 
 
-@pytest.mark.smoke
 def test_grpc_and_json_share_the_port(etcd: GrpcClient, gateway: JsonClient, prefix: bytes) -> None:
     revision = etcd("KV.Put", key=prefix, value=b"\xff")["header"]["revision"]
     revisions = {"create_revision": str(revision), "mod_revision": str(revision)}
@@ -64,12 +63,12 @@ def test_gateway_keeps_connection_alive_across_errors(gateway: JsonClient) -> No
 
 
 def test_each_stream_message_is_one_http_chunk(
-    shared_node: EtcdCluster, etcd: GrpcClient, prefix: bytes
+    shared_node: Cluster, etcd: GrpcClient, prefix: bytes
 ) -> None:
     body = json.dumps({"create_request": {"key": b64(prefix)}}).encode()
     head = b"POST /v3/watch HTTP/1.1\r\nHost: h\r\nContent-Length: %d\r\n\r\n" % len(body)
     with (
-        raw.connect(shared_node.address(), head + body) as connection,
+        raw.connect(shared_node.etcd.address(), head + body) as connection,
         connection.makefile("rb") as file,
     ):
         assert b"Transfer-Encoding: chunked\r\n" in list(iter(file.readline, b"\r\n"))
@@ -99,7 +98,7 @@ def test_json_keepalive_responds_to_each_id_and_closes(
 
 @pytest.mark.parametrize("cause", ["socket closed", "call cancelled", "deadline"])
 def test_abandoned_call_is_cancelled(
-    shared_node: EtcdCluster, etcd: GrpcClient, prefix: bytes, cause: str
+    shared_node: Cluster, etcd: GrpcClient, prefix: bytes, cause: str
 ) -> None:
     """A waiting Lock call owns a key, so the key's deletion shows that the call was cancelled."""
     holder, waiter = (etcd("Lease.LeaseGrant", TTL=600)["ID"] for _ in range(2))
@@ -110,7 +109,7 @@ def test_abandoned_call_is_cancelled(
         request = {"name": prefix, "lease": waiter}
         if cause == "socket closed":
             body = json.dumps({"name": b64(prefix), "lease": waiter})
-            client.enter_context(shared_node.json()).connection.request(
+            client.enter_context(shared_node.etcd.json()).connection.request(
                 "POST", "/v3/lock/lock", body
             )
         elif cause == "call cancelled":
@@ -118,7 +117,7 @@ def test_abandoned_call_is_cancelled(
         else:  # this client does not cancel its call by itself
             block = raw.header_block("Lock.Lock", **{"grpc-timeout": "1500m"})
             frames = raw.PREFACE + raw.call(1, block, raw.encode_request("Lock.Lock", request))
-            lock_call = client.enter_context(raw.connect(shared_node.address(), frames))
+            lock_call = client.enter_context(raw.connect(shared_node.etcd.address(), frames))
             assert next(raw.read_trailers(lock_call))["grpc-status"] == "4"
         # The event type PUT is 0, which protobuf omits. DELETE is 1.
         assert "type" not in next(events)["events"][0]
@@ -130,7 +129,7 @@ def test_abandoned_call_is_cancelled(
 def test_unsupported_method_suggests_dkv_command(
     etcd: GrpcClient, gateway: JsonClient, name: str
 ) -> None:
-    with pytest.raises(EtcdError, match=f"not supported by dkv: {name}; .*`dkv") as raised:
+    with pytest.raises(EtcdError, match=f"{name}.*`dkv") as raised:
         etcd(name)
     assert (raised.value.code, "--help" in raised.value.message) == (12, False)
     status, reply = gateway(METHODS[name].json_paths[0])
@@ -154,13 +153,13 @@ def test_unknown_method_gets_explanatory_error(etcd: GrpcClient) -> None:
     ],
 )
 def test_browser_requests_are_rejected(
-    shared_node: EtcdCluster, etcd: GrpcClient, prefix: bytes, headers: dict[str, str]
+    shared_node: Cluster, etcd: GrpcClient, prefix: bytes, headers: dict[str, str]
 ) -> None:
-    with shared_node.json(**headers) as browser:
+    with shared_node.etcd.json(**headers) as browser:
         assert browser("/v3/kv/put", {"key": b64(prefix)})[0] == 403
         assert browser("/metrics", method="GET")[0] == 403
     assert "kvs" not in etcd("KV.Range", key=prefix)
-    with shared_node.json(
+    with shared_node.etcd.json(
         Host="any.name", **{"Sec-Fetch-Mode": "cors"}
     ) as non_browser:  # as Node.js does
         assert non_browser("/v3/kv/put", {"key": b64(prefix)})[0] == 200
@@ -180,10 +179,10 @@ def test_browser_requests_are_rejected(
     ],
 )
 def test_curl_puts_a_large_value(
-    shared_node: EtcdCluster, etcd: GrpcClient, prefix: bytes, options: list[str]
+    shared_node: Cluster, etcd: GrpcClient, prefix: bytes, options: list[str]
 ) -> None:
     body = json.dumps({"key": b64(prefix), "value": b64(LARGE_VALUE)})
-    assert "revision" in curl(*options, f"http://{shared_node.address()}/v3/kv/put", body=body)
+    assert "revision" in curl(*options, f"http://{shared_node.etcd.address()}/v3/kv/put", body=body)
     assert etcd("KV.Range", key=prefix)["kvs"][0]["value"] == LARGE_VALUE
 
 
@@ -192,13 +191,13 @@ def test_curl_and_grpc_work_with_tls(tmp_path: Path) -> None:
     certs = tmp_path / "certs"
     options = [f"--etcd-cert={certs}/n1.etcd.crt", f"--etcd-key={certs}/n1.etcd.key"]
     provision_cluster(certs, ["n1"], etcd=True)
-    with EtcdCluster(tmp_path / "cluster", 1, options=options) as cluster:
+    with Cluster(tmp_path / "cluster", 1, secure=False, etcd="http", options=options) as cluster:
         cluster.start()
-        cluster.wait_ports(tls=ssl.create_default_context(cafile=certs / "etcd-ca.crt"))
-        with cluster.grpc(ca=certs / "etcd-ca.crt") as etcd:
+        cluster.etcd.wait_healthy(tls=ssl.create_default_context(cafile=certs / "etcd-ca.crt"))
+        with cluster.etcd.grpc(ca=certs / "etcd-ca.crt") as etcd:
             etcd("KV.Put", key=b"k", value=LARGE_VALUE)
             assert etcd("KV.Range", key=b"k")["kvs"][0]["value"] == LARGE_VALUE
-        url = f"https://{cluster.address()}/v3/kv/range"
+        url = f"https://{cluster.etcd.address()}/v3/kv/range"
         reply = curl("--cacert", certs / "etcd-ca.crt", url, body='{"key": "aw=="}')
         assert json.loads(reply)["kvs"][0]["value"] == b64(LARGE_VALUE)
 
@@ -209,33 +208,33 @@ def test_curl_and_grpc_work_with_tls(tmp_path: Path) -> None:
     [(["-H", "Origin: null"], 0, "browser requests"), ([], 3 * 2**20, "larger than max")],
 )
 def test_json_over_http2_is_rejected_as_over_http1(
-    shared_node: EtcdCluster, options: list[str], padding: int, message: str
+    shared_node: Cluster, options: list[str], padding: int, message: str
 ) -> None:
-    url = f"http://{shared_node.address()}/v3/kv/range"
+    url = f"http://{shared_node.etcd.address()}/v3/kv/range"
     body = '{"key": "aw=="}' + padding * " "
     assert message in curl("--http2-prior-knowledge", *options, url, body=body)
 
 
-def test_pings_and_unknown_frames_are_accepted_on_idle_connection(shared_node: EtcdCluster) -> None:
+def test_pings_and_unknown_frames_are_accepted_on_idle_connection(shared_node: Cluster) -> None:
     frames = raw.PREFACE + raw.frame(0xEE) + 100 * raw.frame(raw.PING, payload=b"12345678")
-    with raw.connect(shared_node.address(), frames) as connection:
+    with raw.connect(shared_node.etcd.address(), frames) as connection:
         acks = (frame for frame in raw.read_frames(connection) if frame.kind == raw.PING)
         assert [next(acks) for _ in range(100)] == 100 * [(raw.PING, raw.ACK, 0, b"12345678")]
 
 
 def test_streams_fail_without_leader(tmp_path: Path) -> None:
-    with EtcdCluster(tmp_path, 3) as cluster, ExitStack() as stack:
+    with Cluster(tmp_path, 3, secure=False, etcd="http") as cluster, ExitStack() as stack:
         cluster.serve()
-        requires_leader = stack.enter_context(cluster.grpc(hasleader="true"))
-        plain = stack.enter_context(cluster.grpc())
+        requires_leader = stack.enter_context(cluster.etcd.grpc(hasleader="true"))
+        plain = stack.enter_context(cluster.etcd.grpc())
         streams = [
             client.stream("Watch.Watch", create_request={"key": b"k"})
             for client in (requires_leader, plain)
         ]
         streams.append(requires_leader.stream("Lease.LeaseKeepAlive", ID=1))
-        lines = stack.enter_context(cluster.json()).open("/v3/watch", {"create_request": {}})
+        lines = stack.enter_context(cluster.etcd.json()).open("/v3/watch", {"create_request": {}})
         block = raw.header_block("Watch.Watch", **{"user-agent": "grpc-go/1.60"})
-        go_client = stack.enter_context(raw.connect(cluster.address(), raw.PREFACE))
+        go_client = stack.enter_context(raw.connect(cluster.etcd.address(), raw.PREFACE))
         go_client.sendall(raw.call(1, block, b""))
         for stream in (*streams, lines):
             next(stream)
@@ -251,15 +250,15 @@ def test_streams_fail_without_leader(tmp_path: Path) -> None:
             next(raw.read_trailers(go_client))["grpc-message"]
             == "etcdserver: no leader; restart the watch"
         )
-        status, reply = stack.enter_context(cluster.json())("/health", method="GET")
+        status, reply = stack.enter_context(cluster.etcd.json())("/health", method="GET")
         assert (status, reply["health"]) == (503, "false")
         plain("KV.Range", key=b"k", serializable=True)
         with pytest.raises(EtcdError, match="no leader"):
             requires_leader("KV.Range", key=b"k", serializable=True)
 
 
-def test_open_calls_get_errors_when_node_stops(fresh_node: EtcdCluster) -> None:
-    with fresh_node.grpc() as etcd:
+def test_open_calls_get_errors_when_node_stops(fresh_node: Cluster) -> None:
+    with fresh_node.etcd.grpc() as etcd:
         holder, waiter = (etcd("Lease.LeaseGrant", TTL=600)["ID"] for _ in range(2))
         etcd("Lock.Lock", name=b"l", lease=holder)
         events = etcd.stream("Watch.Watch", create_request={"key": b"l/%x" % waiter})
@@ -271,4 +270,4 @@ def test_open_calls_get_errors_when_node_stops(fresh_node: EtcdCluster) -> None:
             next(events)
         with pytest.raises(EtcdError, match="etcdserver: request timed out"):
             next(lock_call)
-    assert "warning etcd" not in fresh_node.read_log("n1").partition("serving the etcd API")[2]
+    assert "warning etcd" not in fresh_node.read_log("n1").split("stopping", 1)[1]

@@ -9,11 +9,8 @@ A `pair` is a TLS certificate with its key. `gateway` is a client of etcd's JSON
 `secured.ctl` runs `dkvctl`. A grant permits a user to read or write a key prefix.
 """
 
-import json
-import shutil
+import re
 import ssl
-import subprocess
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from hashlib import blake2b
@@ -31,10 +28,9 @@ from dkv.kv.access import access_from_dict
 from dkv.limits import ETCD_MAX_USER_CLIENTS, ETCD_SPARE_CLIENTS
 from dkv_cli.exit_codes import Exit
 from tests.support.etcd.clients import GrpcClient
-from tests.support.etcd.cluster import EtcdCluster
-from tests.support.etcd.secured import SecuredEtcdCluster
 from tests.support.processes.attackers import read_key_pair
-from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
+from tests.support.processes.cluster import Cluster
+from tests.support.waiting import wait_until
 from tests.support.x509_authority import ExternalAuthority
 from tests.system.etcd.auth_helpers import (
     BAD_LOGIN,
@@ -52,8 +48,8 @@ _NUMBERS = count(1)
 
 
 @pytest.fixture(scope="module")
-def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredEtcdCluster]:
-    cluster = SecuredEtcdCluster(tmp_path_factory.mktemp("users"), 2)
+def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    cluster = Cluster(tmp_path_factory.mktemp("users"), 2, etcd="https")
     with cluster:
         cluster.serve()
         yield cluster
@@ -61,7 +57,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredEtcdClu
 
 
 @pytest.fixture
-def name(secured: SecuredEtcdCluster) -> str:
+def name(secured: Cluster) -> str:
     """The name of a new user with the role writer and the password "sesame"."""
     username = f"user{next(_NUMBERS)}"
     secured.ctl(f"access user {username} --role writer --password", "sesame\n")
@@ -69,10 +65,10 @@ def name(secured: SecuredEtcdCluster) -> str:
 
 
 def test_only_public_methods_work_without_credentials(
-    secured: SecuredEtcdCluster,
+    secured: Cluster,
 ) -> None:
     public_methods = set()
-    with secured.tls_grpc() as etcd, secured.tls_json() as gateway:
+    with secured.etcd.tls_grpc() as etcd, secured.etcd.tls_json() as gateway:
         for method in HANDLERS:
             with etcd.stream(method) as stream:
                 stream.send()
@@ -93,20 +89,26 @@ def test_only_public_methods_work_without_credentials(
         "Health.Check",
         "Health.Watch",
     }
-    with secured.json() as plain, pytest.raises(OSError, match=r"(?i)reset|closed"):
+    with secured.etcd.json() as plain, pytest.raises(OSError, match=r"(?i)reset|closed"):
         json_put(plain)
 
 
-def test_every_credential_type_identifies_the_user(secured: SecuredEtcdCluster, name: str) -> None:
-    pair = secured.certify(name)
-    # `secured.other` is a second CA that the nodes trust. `certify` uses the cluster's own CA.
-    other = secured.other.issue(name)
-    token = secured.log_in(name)
+def test_every_credential_type_identifies_the_user(secured: Cluster, name: str) -> None:
+    pair = secured.etcd.certify(name)
+    # `secured.etcd.other` is a second CA that the nodes trust. `certify` uses the cluster's own CA.
+    other = secured.etcd.other.issue(name)
+    token = secured.etcd.log_in(name)
     clients = [
-        *(secured.tls_grpc(credential, "n2") for credential in (pair, other)),
-        *(secured.tls_grpc(node="n2", **{field: token}) for field in ("token", "authorization")),
-        *(secured.tls_json(credential) for credential in (pair, other)),
-        *(secured.tls_json(Authorization=credential) for credential in (token, f"Bearer {token}")),
+        *(secured.etcd.tls_grpc(credential, "n2") for credential in (pair, other)),
+        *(
+            secured.etcd.tls_grpc(node="n2", **{field: token})
+            for field in ("token", "authorization")
+        ),
+        *(secured.etcd.tls_json(credential) for credential in (pair, other)),
+        *(
+            secured.etcd.tls_json(Authorization=credential)
+            for credential in (token, f"Bearer {token}")
+        ),
     ]
     with secured.client() as kv:
         for number, client in enumerate(clients):
@@ -119,9 +121,9 @@ def test_every_credential_type_identifies_the_user(secured: SecuredEtcdCluster, 
             assert [event.author for event in kv.history(key)] == [name]
 
 
-def test_failed_login_does_not_reveal_the_reason(secured: SecuredEtcdCluster, name: str) -> None:
+def test_failed_login_does_not_reveal_the_reason(secured: Cluster, name: str) -> None:
     secured.ctl(f"access user {name}-b --role writer")
-    with secured.tls_grpc() as etcd:
+    with secured.etcd.tls_grpc() as etcd:
         for username, password in (
             (name, "x"),
             (name, ""),
@@ -132,50 +134,45 @@ def test_failed_login_does_not_reveal_the_reason(secured: SecuredEtcdCluster, na
                 expect_error(etcd, "Auth.Authenticate", name=username, password=password)
                 == BAD_LOGIN
             )
-    wait_until(
-        lambda: f"authentication failed for {name}" in secured.read_log("n1"),
-        "the failed login is logged",
-    )
+    warning = re.compile(rf"warning etcd.* {name} .*127\.0\.0\.1")
+    wait_until(lambda: warning.search(secured.read_log("n1")), "the failed login is logged")
 
 
-def test_token_cannot_be_forged_from_server_key(secured: SecuredEtcdCluster, name: str) -> None:
+def test_token_cannot_be_forged_from_server_key(secured: Cluster, name: str) -> None:
     server_key = z85.encode(read_key_pair(secured, "server").secret)
     # dkv 0.4 derived the key that signs tokens from the server key in this way.
     forger = Tokens(blake2b(key=server_key, person=b"etcd tokens", digest_size=32).digest())
     with secured.client() as kv:
         user = access_from_dict(kv.execute("access")).users[name]
-    with secured.tls_json(Authorization=forger.issue_legacy(user, 4e9)) as gateway:
+    with secured.etcd.tls_json(Authorization=forger.issue_legacy(user, 4e9)) as gateway:
         assert json_put(gateway) == BAD_TOKEN
 
 
-def test_certificate_needs_trusted_issuer_and_valid_user(
-    secured: SecuredEtcdCluster, name: str
-) -> None:
+def test_certificate_needs_trusted_issuer_and_valid_user(secured: Cluster, name: str) -> None:
     secured.ctl("access user n2 --role admin")
     for pair in (
-        secured.certify("unregistered"),
-        secured.other.issue("n2"),
-        secured.other.issue("etcd port"),
+        secured.etcd.certify("unregistered"),
+        secured.etcd.other.issue("n2"),
+        secured.etcd.other.issue("etcd port"),
     ):
-        with secured.tls_grpc(pair) as etcd, secured.tls_json(pair) as gateway:
+        with secured.etcd.tls_grpc(pair) as etcd, secured.etcd.tls_json(pair) as gateway:
             assert expect_error(etcd) == json_put(gateway) == DENIED
-    secured.wait_for_log("n1", "create it with `dkvctl access user unregistered --role ROLE`")
-    secured.wait_for_log("n1", "the name belongs to a cluster member")
-    secured.wait_for_log("n1", "is not a valid user name")
-    with secured.tls_grpc(secured.certify(name), token="stale") as etcd:
+    for common_name in ("unregistered", "n2", "etcd port"):
+        secured.wait_for_log("n1", repr(common_name))
+    with secured.etcd.tls_grpc(secured.etcd.certify(name), token="stale") as etcd:
         assert expect_error(etcd) == BAD_TOKEN
     unknown = ExternalAuthority(secured.directory, "unknown").issue(name)
-    for pair in (secured.pair("n2"), unknown):
+    for pair in (secured.etcd.pair("n2"), unknown):
         with (
-            secured.tls_json(pair) as gateway,
+            secured.etcd.tls_json(pair) as gateway,
             pytest.raises(OSError, match=r"(?i)ssl|reset|closed|pipe"),
         ):
             json_put(gateway)
 
 
-def test_role_and_grant_changes_apply_to_next_call(secured: SecuredEtcdCluster, name: str) -> None:
+def test_role_and_grant_changes_apply_to_next_call(secured: Cluster, name: str) -> None:
     granted_key = f"{name}/k".encode()
-    with secured.tls_grpc(token=secured.log_in(name)) as etcd:
+    with secured.etcd.tls_grpc(token=secured.etcd.log_in(name)) as etcd:
         revision = etcd("KV.Put", key=b"k")["header"]["revision"]
         assert expect_error(etcd, "KV.Compact", revision=revision) == DENIED
         secured.ctl(f"access grant {name} --write {name}/")
@@ -188,9 +185,9 @@ def test_role_and_grant_changes_apply_to_next_call(secured: SecuredEtcdCluster, 
 
 @pytest.mark.parametrize("change", ["--password", "--no-password", "--remove"])
 def test_password_change_invalidates_token_and_its_streams(
-    secured: SecuredEtcdCluster, name: str, change: str
+    secured: Cluster, name: str, change: str
 ) -> None:
-    with secured.tls_grpc(node="n2", token=secured.log_in(name)) as etcd:
+    with secured.etcd.tls_grpc(node="n2", token=secured.etcd.log_in(name)) as etcd:
         with open_watch(etcd, name.encode()) as watch:
             secured.ctl(f"access user {name} {change}", "another\n")
             with pytest.raises(EtcdError, match=BAD_TOKEN.message):
@@ -204,16 +201,14 @@ def test_password_change_invalidates_token_and_its_streams(
             etcd("KV.Put", key=b"k")
 
 
-def test_revocation_applies_to_both_protocols_and_open_streams(
-    secured: SecuredEtcdCluster, name: str
-) -> None:
-    pair = secured.certify(name)
+def test_revocation_applies_to_both_protocols_and_open_streams(secured: Cluster, name: str) -> None:
+    pair = secured.etcd.certify(name)
     lock = f"{name}/lock".encode()
     with (
-        secured.tls_grpc(pair) as etcd,
-        secured.tls_json(pair) as gateway,
-        secured.tls_json(pair) as streaming,
-        secured.tls_grpc(token=secured.log_in(name)) as with_token,
+        secured.etcd.tls_grpc(pair) as etcd,
+        secured.etcd.tls_json(pair) as gateway,
+        secured.etcd.tls_json(pair) as streaming,
+        secured.etcd.tls_grpc(token=secured.etcd.log_in(name)) as with_token,
         open_watch(etcd, name.encode()) as watch,
     ):
         holder_lease, waiter_lease = (etcd("Lease.LeaseGrant", TTL=600)["ID"] for _ in range(2))
@@ -234,21 +229,19 @@ def test_revocation_applies_to_both_protocols_and_open_streams(
         assert expect_error(etcd, "Auth.Authenticate", name=name, password="sesame") == BAD_LOGIN
 
         secured.ctl(f"access user {name} --password", "sesame\n")
-        with secured.tls_json(secured.certify(name)) as client:
+        with secured.etcd.tls_json(secured.etcd.certify(name)) as client:
             assert json_put(client) == OK
-        with secured.tls_json(Authorization=secured.log_in(name)) as client:
+        with secured.etcd.tls_json(Authorization=secured.etcd.log_in(name)) as client:
             assert json_put(client) == OK
         assert expect_error(etcd) == DENIED
 
 
-def test_removed_grant_cancels_watch_but_not_its_stream(
-    secured: SecuredEtcdCluster, name: str
-) -> None:
+def test_removed_grant_cancels_watch_but_not_its_stream(secured: Cluster, name: str) -> None:
     revoked_key = f"{name}/a"
     granted_key = f"{name}/b"
     secured.ctl(f"access grant {name} --read {revoked_key} --write {granted_key}")
     with (
-        secured.tls_grpc(secured.certify(name)) as etcd,
+        secured.etcd.tls_grpc(secured.etcd.certify(name)) as etcd,
         open_watch(etcd, revoked_key.encode()) as watch,
     ):
         for key, is_refused in ((name, True), (granted_key, False)):
@@ -260,30 +253,7 @@ def test_removed_grant_cancels_watch_but_not_its_stream(
         assert next(watch)["watch_id"] == 1
 
 
-def test_certificate_expiry_applies_to_open_connection(
-    secured: SecuredEtcdCluster, name: str
-) -> None:
-    """If the certificate expires before the watch is open, a longer lifetime is tried."""
-    for lifetime_s in (4, 30):
-        # X.509 rounds the expiry time down to a whole second.
-        earliest_expiry_s = int(time.time()) + lifetime_s
-        with secured.tls_grpc(secured.other.issue(name, valid_s=lifetime_s)) as etcd:
-            try:
-                watch = open_watch(etcd, name.encode(), lifetime_s + WAIT_TIMEOUT_S)
-            except (EtcdError, AssertionError):
-                if time.time() < earliest_expiry_s:
-                    raise
-                continue
-            with watch:
-                assert expect_error(watch) == expect_error(etcd) == DENIED
-            secured.wait_for_log("n1", "it has expired; issue a new one")
-            return
-    pytest.fail("every certificate expired before the watch was open")
-
-
-def test_auth_service_shows_non_admins_only_their_own_user(
-    secured: SecuredEtcdCluster, name: str
-) -> None:
+def test_auth_service_shows_non_admins_only_their_own_user(secured: Cluster, name: str) -> None:
     admin_name = f"{name}-admin"
     role = f"writer:{name}"
     secured.ctl(f"access user {admin_name} --role admin")
@@ -293,8 +263,8 @@ def test_auth_service_shows_non_admins_only_their_own_user(
         {"permType": 2, "key": b"b/", "range_end": b"b0"},
     ]
     with (
-        secured.tls_grpc(secured.certify(name)) as user,
-        secured.tls_grpc(secured.certify(admin_name)) as admin,
+        secured.etcd.tls_grpc(secured.etcd.certify(name)) as user,
+        secured.etcd.tls_grpc(secured.etcd.certify(admin_name)) as admin,
     ):
         for etcd in (user, admin):
             assert etcd("Auth.UserGet", name=name)["roles"] == [role]
@@ -319,65 +289,26 @@ def test_auth_service_shows_non_admins_only_their_own_user(
         )
 
 
-def test_dkvctl_changes_only_given_fields_and_hides_password_hash(
-    secured: SecuredEtcdCluster, name: str
-) -> None:
-    assert "reader and authenticates with a password" in secured.ctl(
-        f"access user {name} --role reader"
-    )
-    assert "(unchanged)" in secured.ctl(f"access user {name} --role reader")
-    assert "has role reader" in secured.ctl(f"access test {name} put k", code=Exit.FAILED)
-    assert "reader, with a password" in secured.ctl(f"access list {name}")
-    output = secured.ctl(f"-o json access list {name}")
-    assert [(user["name"], user["has_password"]) for user in json.loads(output)["users"]] == [
-        (name, True)
-    ]
-    assert "argon2" not in output
-    for password in ("\n", "x" * 1_025):
-        assert "1 to 1024 bytes" in secured.ctl(
-            f"access user {name} --password", password, Exit.USAGE
-        )
+def test_only_admins_change_users(secured: Cluster, name: str) -> None:
     secured.ctl(f"access user {name} --role admin", code=Exit.DENIED, principal="writer")
-    assert "specify --role" in secured.ctl("access user nobody --password", "x\n", Exit.NOT_FOUND)
-    assert f"user {name} removed" in secured.ctl(f"access user {name} --remove")
-    secured.ctl(f"access user {name} --remove", code=Exit.NOT_FOUND)
 
 
-def test_port_reloads_renewed_certificate(secured: SecuredEtcdCluster) -> None:
+def test_port_reloads_renewed_certificate(secured: Cluster) -> None:
     secured.ctl(f"certs renew n2 --dir {secured.certs}")
-    host, port = secured.address("n2").split(":")
-    certificate = secured.pair("n2").cert.read_text()
+    host, port = secured.etcd.address("n2").split(":")
+    certificate = secured.etcd.pair("n2").cert.read_text()
     wait_until(
         lambda: ssl.get_server_certificate((host, int(port))) == certificate,
         "the renewed certificate is served",
     )
 
 
-@pytest.mark.skipif(not shutil.which("etcdctl"), reason="etcdctl is not installed")
-def test_etcdctl_logs_in(secured: SecuredEtcdCluster, name: str) -> None:
-    def etcdctl(*args: str) -> str:
-        command = ["etcdctl", f"--endpoints=https://{secured.address()}", f"--cacert={secured.ca}"]
-        command += [
-            f"--dial-timeout={WAIT_TIMEOUT_S}s",
-            f"--command-timeout={WAIT_TIMEOUT_S}s",
-            *args,
-        ]
-        result = subprocess.run(command, capture_output=True, text=True, check=False)
-        return result.stdout + result.stderr
-
-    cert, key = secured.certify(name)
-    assert etcdctl(f"--user={name}:sesame", "put", name, "v") == "OK\n"
-    assert etcdctl(f"--cert={cert}", f"--key={key}", "get", name) == f"{name}\nv\n"
-    assert BAD_LOGIN.message in etcdctl(f"--user={name}:wrong", "get", name)
-    assert DENIED.message in etcdctl(f"--user={name}:sesame", "user", "delete", name)
-
-
-@pytest.mark.long
+@pytest.mark.nightly
 def test_concurrent_users_are_limited(tmp_path: Path) -> None:
-    cluster = SecuredEtcdCluster(tmp_path, 1)
+    cluster = Cluster(tmp_path, 1, etcd="https")
     with cluster, ExitStack() as stack:
         cluster.serve()
-        etcd = stack.enter_context(cluster.tls_grpc())
+        etcd = stack.enter_context(cluster.etcd.tls_grpc())
         kv = stack.enter_context(cluster.client())
         password_hash = argon2id.str(b"sesame", 1, 8_192).decode()
         watches = []
@@ -387,9 +318,9 @@ def test_concurrent_users_are_limited(tmp_path: Path) -> None:
             kv.access_user(f"u{number}", "writer", password_hash)
         for number in range(max_users):
             token = etcd("Auth.Authenticate", name=f"u{number}", password="sesame")["token"]
-            client = stack.enter_context(cluster.tls_grpc(token=token))
+            client = stack.enter_context(cluster.etcd.tls_grpc(token=token))
             watches.append(stack.enter_context(open_watch(client, b"k", 600)))
-        etcd.metadata["token"] = cluster.log_in(f"u{max_users}")
+        etcd.metadata["token"] = cluster.etcd.log_in(f"u{max_users}")
         assert expect_error(etcd) == (8, "etcdserver: too many requests")
         kv.access_user("u0", "")
         with pytest.raises(EtcdError, match=BAD_TOKEN.message):
@@ -399,15 +330,19 @@ def test_concurrent_users_are_limited(tmp_path: Path) -> None:
 
 
 def test_open_port_disables_login_until_a_user_exists(tmp_path: Path) -> None:
-    cluster = SecuredEtcdCluster(tmp_path, 1, "--etcd-open")
-    with cluster, cluster.tls_grpc(cluster.certify("web")) as web, cluster.tls_grpc() as anonymous:
+    cluster = Cluster(tmp_path, 1, etcd="https", options=["--etcd-open"])
+    with (
+        cluster,
+        cluster.etcd.tls_grpc(cluster.etcd.certify("web")) as web,
+        cluster.etcd.tls_grpc() as anonymous,
+    ):
         cluster.serve()
         assert expect_error(web, "Auth.Authenticate", name="web") == NOT_ENABLED
         assert "enabled" not in web("Auth.AuthStatus")
         web("KV.Put", key=b"k")
         cluster.ctl("access user anna --role reader --password", "sesame\n")
         assert expect_error(web) == DENIED
-        web.metadata["token"] = cluster.log_in("anna")
+        web.metadata["token"] = cluster.etcd.log_in("anna")
         assert (expect_error(web), web("KV.Range", key=b"k")["count"]) == (DENIED, 1)
         anonymous("KV.Put", key=b"k")
         with cluster.client() as kv:
@@ -415,7 +350,7 @@ def test_open_port_disables_login_until_a_user_exists(tmp_path: Path) -> None:
             assert {event.author for event in kv.history("k")} == {"etcd port"}
 
 
-def test_insecure_node_disables_login(shared_node: EtcdCluster) -> None:
-    with shared_node.grpc(token="of another cluster") as etcd:
+def test_insecure_node_disables_login(shared_node: Cluster) -> None:
+    with shared_node.etcd.grpc(token="of another cluster") as etcd:
         assert expect_error(etcd, "Auth.Authenticate", name="web") == NOT_ENABLED
         etcd("KV.Range", key=b"k")

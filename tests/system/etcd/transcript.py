@@ -1,6 +1,6 @@
 """Sends a fixed series of etcd API requests to a server, and records the responses as text.
 
-The server's store must be empty. `transcript.txt` was recorded from etcd 3.4.23 with:
+The server's store must be empty. `transcript.txt` was recorded from etcd 3.5.30 with:
 
     python -m tests.system.etcd.transcript HOST:PORT > tests/system/etcd/transcript.txt
 """
@@ -14,7 +14,8 @@ from dkv.etcd.errors import EtcdError
 from tests.support.etcd.clients import GrpcClient, JsonClient, Stream
 from tests.support.etcd.messages import MessageDict
 
-_SERVER_SPECIFIC_FIELDS = "cluster_id", "member_id", "raft_term"
+# In JSON, "error" repeats "message". Debian's builds of etcd omit it.
+_SERVER_SPECIFIC_FIELDS = "cluster_id", "member_id", "raft_term", "error"
 _TARGETS = "VERSION", "CREATE", "MOD", "VALUE"
 _RESULTS = "EQUAL", "GREATER", "LESS", "NOT_EQUAL"
 _OPS = {
@@ -226,7 +227,7 @@ class Recorder:
         with self._etcd.stream("Watch.Watch") as stream:
             watch(stream, b"e", b"f")
             self.record_stream("a watch", stream, 1)
-            self.send(grant(1004, 2))
+            self.send(grant(1004, 5))
             self.send(txn(put(b"e1", lease=1004), put(b"e2", lease=1004)))
             self.record_stream("lease expiry deletes all keys in one revision", stream, 2)
 
@@ -257,8 +258,6 @@ class Recorder:
             watch(stream, b"k", watch_id=77)
             watch(stream, b"k", watch_id=77)
             self.record_stream("a duplicate watch id", stream, 2)
-            stream.send(progress_request={})
-            self.record_stream("progress while a watch is on a future revision", stream, 1)
             stream.send(cancel_request={"watch_id": 555})
             stream.send(cancel_request={"watch_id": 1})
             self.record_stream("cancel an unknown and an existing watch", stream, 1)
@@ -339,8 +338,6 @@ class Recorder:
         self.record_http(
             "authenticate without users", "/v3/auth/authenticate", {"name": "a", "password": "b"}
         )
-        self.record_http("no such call", "/v3/kv/nope", {})
-        self.record_http("GET of a call", "/v3/kv/range", b"", "GET")
         create = {"key": key, "range_end": end, "start_revision": "2", "filters": []}
         self.record_http(
             "a watch sends one message per line", "/v3/watch", {"create_request": create}, lines=2

@@ -3,6 +3,7 @@
 import subprocess
 import sys
 from functools import cache
+from pathlib import Path
 
 from tests.support.processes.cluster import Cluster
 
@@ -35,9 +36,9 @@ def _find_libfaketime() -> str:
     return subprocess.check_output(command, text=True).strip()
 
 
-class SkewedCluster(Cluster):
-    """A cluster whose nodes have different wall clocks, so time jumps when the leader changes."""
-
-    def launcher(self, name: str) -> list[str]:
-        # The last word of the default command is the node's Python module.
-        return [*skewed_launcher(self.names.index(name)), super().launcher(name)[-1]]
+def skewed_cluster(directory: Path) -> Cluster:
+    """Return nodes with different wall clocks, so that time jumps when the leader changes."""
+    cluster = Cluster(directory)
+    for index, node in enumerate(cluster.nodes.values()):
+        node.command = [*skewed_launcher(index), "dkv_cli.node.main"]
+    return cluster

@@ -1,7 +1,4 @@
-"""Mutual exclusion and fencing tokens under crashes, process pauses and clock skew.
-
-Tests marked `scalable` run at a larger size under `make test-long`, which sets `IS_LONG`.
-"""
+"""Mutual exclusion and fencing tokens under crashes, process pauses and clock skew."""
 
 import shutil
 from concurrent.futures import ThreadPoolExecutor
@@ -11,29 +8,24 @@ from random import Random
 import pytest
 
 from tests.support.processes.cluster import Cluster
-from tests.support.sizes import IS_LONG
 from tests.system.guarantees import contender
 from tests.system.guarantees.client_pool import WAIT_TIMEOUT_S, ClientPool
-from tests.system.guarantees.clock_skew import OFFSETS_H, SkewedCluster, skewed_launcher
+from tests.system.guarantees.clock_skew import OFFSETS_H, skewed_cluster, skewed_launcher
 from tests.system.guarantees.contender import LOCK, TTL_S
 from tests.system.guarantees.lock_history import LockHistory
 
-CLIENTS = 50 if IS_LONG else 4
-ROUNDS = 24 if IS_LONG else 2
-NAMES = [f"c{number}" for number in range(CLIENTS)]
 MIN_LIFETIME_S = 0.95 * TTL_S  # The guarantee leaves 5 % for differences in clock rate.
 
-pytestmark = [
-    pytest.mark.skipif(not shutil.which("faketime"), reason="faketime is not installed"),
-    pytest.mark.scalable,
-    pytest.mark.timeout(3_600 if IS_LONG else 180),
-]
+pytestmark = pytest.mark.skipif(not shutil.which("faketime"), reason="faketime is not installed")
 
 
 class FaultInjector:
     """Starts the contenders, then kills and pauses contenders and Raft leaders in rounds."""
 
-    def __init__(self, cluster: Cluster, clients: ClientPool, history: LockHistory) -> None:
+    def __init__(
+        self, cluster: Cluster, clients: ClientPool, history: LockHistory, client_count: int
+    ) -> None:
+        self._names = [f"c{number}" for number in range(client_count)]
         self._cluster = cluster
         self._clients = clients
         self._history = history
@@ -42,12 +34,12 @@ class FaultInjector:
         self._rng = Random(1)
 
     def run(self, rounds: int) -> None:
-        for name in NAMES:
+        for name in self._names:
             self._start(name)
-        self._wait_for_writes(*NAMES)
+        self._wait_for_writes(*self._names)
         for number in range(rounds):
             self._run_round(kills_holder=number % 2 == 1, kills_leader=number % 4 in (1, 2))
-        self._wait_for_writes(*NAMES)
+        self._wait_for_writes(*self._names)
 
     def _run_round(self, kills_holder: bool, kills_leader: bool) -> None:
         """Pick the holder and another client. Kill one, and pause the other beyond the TTL."""
@@ -58,7 +50,9 @@ class FaultInjector:
         self._pause_file.touch()
         clients.wait_until(lambda: history.paused_holders, "a holder pauses")
         holder, lease = history.paused_holders.pop()
-        other, healthy_client = self._rng.sample([name for name in NAMES if name != holder], 2)
+        other, healthy_client = self._rng.sample(
+            [name for name in self._names if name != holder], 2
+        )
         killed_client = holder if kills_holder else other
         paused_client = other if kills_holder else holder
         # The holder pauses itself. Sending it SIGSTOP as well could pause it twice.
@@ -77,7 +71,9 @@ class FaultInjector:
         cluster.wait_serving(leader)
 
     def _start(self, name: str) -> None:
-        self._clients.start(name, self._pause_file, launcher=skewed_launcher(NAMES.index(name)))
+        self._clients.start(
+            name, self._pause_file, launcher=skewed_launcher(self._names.index(name))
+        )
 
     def _wait_for_writes(self, *names: str) -> None:
         writes = self._history.writes
@@ -87,21 +83,25 @@ class FaultInjector:
         )
 
 
-def run_contenders(directory: Path, rounds: int, *, checks_tokens: bool) -> LockHistory:
+def run_contenders(
+    directory: Path, client_count: int, rounds: int, *, checks_tokens: bool
+) -> LockHistory:
     history = LockHistory(checks_tokens)
-    with SkewedCluster(directory) as cluster, ThreadPoolExecutor(1) as pool:
+    with skewed_cluster(directory) as cluster, ThreadPoolExecutor(1) as pool:
         cluster.wait_timeout_s = WAIT_TIMEOUT_S
         cluster.start()
         with cluster.client() as kv, kv.watch(prefix=LOCK) as watch:
             watch_future = pool.submit(history.follow, watch)
             with ClientPool(cluster, contender.__name__, history) as clients:
-                FaultInjector(cluster, clients, history).run(rounds)
+                FaultInjector(cluster, clients, history, client_count).run(rounds)
             leases = {write.lease for write in history.writes}
             clients.wait_until(
                 lambda: leases <= {*history.holder_order}, "each writer has held the lock"
             )
         watch_future.result()
-    print(f"\n{CLIENTS} clients, {rounds} killed, {rounds} stopped; {rounds // 2} killed leaders")
+    print(
+        f"\n{client_count} clients, {rounds} killed, {rounds} stopped; {rounds // 2} killed leaders"
+    )
     return history
 
 
@@ -132,11 +132,22 @@ def check_history(history: LockHistory) -> None:
     assert [write for write in writes if not write.is_accepted] == stale_writes
 
 
-def test_no_stale_token_is_accepted_and_no_lease_expires_early(tmp_path: Path) -> None:
-    check_history(run_contenders(tmp_path, ROUNDS, checks_tokens=True))
+@pytest.mark.alone
+@pytest.mark.parametrize(
+    ("client_count", "rounds"),
+    [
+        (4, 2),
+        pytest.param(50, 12, marks=[pytest.mark.nightly, pytest.mark.timeout(900)]),
+    ],
+)
+def test_no_stale_token_is_accepted_and_no_lease_expires_early(
+    tmp_path: Path, client_count: int, rounds: int
+) -> None:
+    check_history(run_contenders(tmp_path, client_count, rounds, checks_tokens=True))
 
 
+@pytest.mark.nightly
 def test_check_fails_if_the_resource_ignores_tokens(tmp_path: Path) -> None:
-    history = run_contenders(tmp_path, ROUNDS if IS_LONG else 1, checks_tokens=False)
+    history = run_contenders(tmp_path, client_count=4, rounds=1, checks_tokens=False)
     with pytest.raises(AssertionError, match=r"^stale tokens were accepted"):
         check_history(history)

@@ -5,6 +5,8 @@ tests/simulation/recipes checks their logic in depth. This test adds threads, so
 
 from typing import NamedTuple
 
+import pytest
+
 from dkv.recipes import Discovery, WorkQueue
 from tests.support.processes.cluster import Cluster
 from tests.system.guarantees import replica
@@ -35,6 +37,7 @@ class _Reports:
         return all(holder.name == name for holder in self.holders.values())
 
 
+@pytest.mark.alone
 def test_replicas_take_over_from_paused_and_killed_replicas(cluster: Cluster) -> None:
     reports = _Reports()
     with (

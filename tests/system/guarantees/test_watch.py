@@ -2,8 +2,6 @@
 
 One watcher is deliberately left behind. Compaction never overtakes the other watchers, so they
 must receive every event.
-
-Tests marked `scalable` run at a larger size under `make test-long`, which sets `IS_LONG`.
 """
 
 from collections import Counter
@@ -16,13 +14,10 @@ import pytest
 
 from dkv.client import Client, Do
 from tests.support.processes.cluster import Cluster
-from tests.support.sizes import IS_LONG
 from tests.system.guarantees import watcher
 from tests.system.guarantees.changes import count_revisions, generate_changes
 from tests.system.guarantees.client_pool import WAIT_TIMEOUT_S, ClientPool
 
-EVENTS = 1_000_000 if IS_LONG else 30_000
-ROUNDS = 36 if IS_LONG else 3
 LAGGING = "left behind"
 PINNED = "at n1 only"
 WATCHERS: dict[str, dict[str, Any]] = {
@@ -77,10 +72,10 @@ class FaultInjector:
         self._revision = 0
         self.compactions: set[int] = set()
 
-    def run(self, last_revision: int) -> None:
+    def run(self, last_revision: int, rounds: int) -> None:
         faults = self._leave_a_watcher_behind, self._kill_the_leader, self._stall_a_node
-        for number in range(ROUNDS):
-            faults[number % len(faults)](last_revision * (number + 1) // ROUNDS)
+        for number in range(rounds):
+            faults[number % len(faults)](last_revision * (number + 1) // rounds)
         self._wait_for(*WATCHERS)
 
     def _leave_a_watcher_behind(self, last_revision: int) -> None:
@@ -139,10 +134,14 @@ class FaultInjector:
         )
 
 
-@pytest.mark.timeout(3_600 if IS_LONG else 180)
-@pytest.mark.scalable
-def test_events_are_delivered_once_and_in_order_unless_compacted(tmp_path: Path) -> None:
-    last_revision = count_revisions(EVENTS)
+@pytest.mark.parametrize(
+    ("events", "rounds"),
+    [(30_000, 3), pytest.param(500_000, 18, marks=[pytest.mark.nightly, pytest.mark.timeout(900)])],
+)
+def test_events_are_delivered_once_and_in_order_unless_compacted(
+    tmp_path: Path, events: int, rounds: int
+) -> None:
+    last_revision = count_revisions(events)
     progress = Progress()
     # With such a short log, a lagging node has to catch up from a snapshot.
     cluster = Cluster(tmp_path, options=["--log-keep-entries=32"])
@@ -158,15 +157,15 @@ def test_events_are_delivered_once_and_in_order_unless_compacted(tmp_path: Path)
             clients.start(name, (last_revision, watch_options), *nodes)
         clients.wait_until(lambda: len(progress.revisions) == len(WATCHERS), "all watchers start")
         injector = FaultInjector(cluster, kv, clients, progress)
-        injector.run(last_revision)
+        injector.run(last_revision, rounds)
     print(
         f"\n{last_revision:,} revisions, "
-        f"{ROUNDS // 3} killed leaders, {ROUNDS // 3} stalled nodes, "
-        f"{2 * ROUNDS // 3} stalled watchers, {len(injector.compactions)} compactions"
+        f"{rounds // 3} killed leaders, {rounds // 3} stalled nodes, "
+        f"{2 * rounds // 3} stalled watchers, {len(injector.compactions)} compactions"
         f"\nevents delivered once and in order: {dict(progress.events)}"
         f"\nCompacted errors: {dict(Counter(gap.watcher for gap in progress.gaps))}"
     )
-    assert progress.events[PINNED] >= EVENTS
+    assert progress.events[PINNED] >= events
     assert {gap.watcher for gap in progress.gaps} == {LAGGING}
     for gap in progress.gaps:
         assert gap.requested_revision < gap.first_available

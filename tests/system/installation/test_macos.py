@@ -25,6 +25,7 @@ def run_as_macos(directory: Path, *tests: str) -> None:
     assert "skipped" not in result.stdout
 
 
+@pytest.mark.nightly
 def test_tutorial_passes_and_every_sync_flushes_the_drive(tmp_path: Path) -> None:
     log = tmp_path / "syncs.log"
     log.touch()

@@ -12,8 +12,8 @@ import pytest
 
 from tests.support.processes.ports import free_ports
 
-# The tests are marked long because pip downloads the dependencies.
-pytestmark = pytest.mark.long
+# The tests run nightly, because pip downloads the dependencies.
+pytestmark = pytest.mark.nightly
 
 _ROOT = Path(__file__).parents[3]
 _PROGRAM = """

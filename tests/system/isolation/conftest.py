@@ -1,38 +1,28 @@
-"""The tests of a module share one node, so that any resources leaked by their floods add up.
-
-The victim is an ordinary user who holds a lock, and must make progress during a flood.
-"""
-
-from collections.abc import Iterator
+"""Each flood gets a new node, so that it inherits neither a backlog nor a peak of memory use."""
 
 import pytest
 
 from dkv_actors.net.descriptors import raise_open_file_limit
+from tests.support.processes.cluster import Cluster, StartCluster
 from tests.system.isolation.harness import (
     ATTACKER,
     ATTACKER_PREFIX,
-    RENEWAL_TIMEOUT_S,
+    TIMEOUT_S,
     VICTIM,
     VICTIM_PREFIX,
-    SharedNode,
-    Victim,
 )
 
 
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedNode]:
-    raise_open_file_limit()
-    cluster = SharedNode(tmp_path_factory.mktemp("isolation"))
-    with cluster:
-        cluster.serve()
-        cluster.add_user(ATTACKER, ATTACKER_PREFIX)
-        cluster.add_user(VICTIM, VICTIM_PREFIX)
-        yield cluster
-
-
 @pytest.fixture
-def victim(node: SharedNode) -> Iterator[Victim]:
-    with node.client(principal=VICTIM, timeout=RENEWAL_TIMEOUT_S) as kv:
-        user = Victim(kv)
-        with user.lock:
-            yield user
+def node(start_cluster: StartCluster) -> Cluster:
+    """A node with two writers, who each have a prefix and certificates for both protocols."""
+    raise_open_file_limit()
+    node = start_cluster(1, etcd="https", metrics=True)
+    node.wait_timeout_s = TIMEOUT_S
+    with node.client() as admin:
+        for name, prefix in ((ATTACKER, ATTACKER_PREFIX), (VICTIM, VICTIM_PREFIX)):
+            admin.access_grant(name, write=[prefix])
+            admin.access_user(name, "writer")
+            node.issue(name, "writer")
+            node.etcd.certify(name)
+    return node

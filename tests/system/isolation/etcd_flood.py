@@ -16,57 +16,17 @@ from functools import partial
 from itertools import count, islice, repeat
 from typing import NamedTuple
 
-from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from google.protobuf.descriptor import Descriptor
 
-from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.proto.methods import Method
 from dkv.etcd.proto.reflection import is_repeated
 from dkv.etcd.transport.json_codec import dump, to_json
-from dkv.limits import ETCD_MAX_REQUEST_PARTS, ETCD_MAX_STREAMS, MAX_TXN_LIST_LENGTH
-from dkv.protocol.ranges import end_of_prefix
+from dkv.limits import ETCD_MAX_REQUEST_PARTS, ETCD_MAX_STREAMS
 from tests.support.etcd import raw
+from tests.support.etcd.costly_requests import costly_request
 from tests.support.etcd.messages import MessageDict
-from tests.system.isolation.harness import ATTACKER_PREFIX
 
-ADMIN = "root"
-ATTACKER_LEASE = 666
-LARGE_PREFIX = ATTACKER_PREFIX + b"large/"
-# A larger flood counts as started once this many connections are up, because its own traffic delays
-# its remaining TLS handshakes.
-_ENOUGH_CONNECTIONS = 300
 _MESSAGES_PER_STREAM = 200
-
-# Field values, by name and type, that the attacker is allowed to use and that cause the most work.
-_COSTLY_VALUES = {
-    ("key", FieldDescriptor.TYPE_BYTES): LARGE_PREFIX,
-    ("range_end", FieldDescriptor.TYPE_BYTES): end_of_prefix(LARGE_PREFIX),
-    ("value", FieldDescriptor.TYPE_BYTES): bytes(1_000),
-    ("name", FieldDescriptor.TYPE_BYTES): LARGE_PREFIX.rstrip(b"/"),
-    ("name", FieldDescriptor.TYPE_STRING): ADMIN,
-    ("password", FieldDescriptor.TYPE_STRING): "wrong",
-    ("ID", FieldDescriptor.TYPE_INT64): ATTACKER_LEASE,
-    ("lease", FieldDescriptor.TYPE_INT64): ATTACKER_LEASE,
-    ("start_revision", FieldDescriptor.TYPE_INT64): 1,
-    ("prev_kv", FieldDescriptor.TYPE_BOOL): True,
-    ("fragment", FieldDescriptor.TYPE_BOOL): True,
-    ("keys", FieldDescriptor.TYPE_BOOL): True,
-}
-
-
-def costly_request(descriptor: Descriptor) -> MessageDict:
-    """Fill in a message from its schema, so that a new method needs no code here."""
-    request: MessageDict = {}
-    for field in descriptor.fields:
-        if field.message_type is pb.Compare.DESCRIPTOR:
-            continue
-        if field.message_type:
-            inner = costly_request(field.message_type)
-            request[field.name] = [inner] * MAX_TXN_LIST_LENGTH if is_repeated(field) else inner
-        elif (field.name, field.type) in _COSTLY_VALUES:
-            request[field.name] = _COSTLY_VALUES[field.name, field.type]
-        if field.containing_oneof:
-            break
-    return request
 
 
 def _inflating_request(descriptor: Descriptor) -> MessageDict:
@@ -130,10 +90,9 @@ class _Connection:
 
     def __init__(self, address: str, tls: ssl.SSLContext, sender: Sender) -> None:
         self.sender = sender
-        self.is_established = False
         tcp_socket = raw.connect(address)
         tcp_socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65_536)
-        # Reset on close, or the port would go on reading this flood during the next test.
+        # Reset on close, or the port would go on reading the flood after its end.
         tcp_socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         tcp_socket.setblocking(False)
         host = address.rpartition(":")[0]
@@ -149,7 +108,6 @@ class _Connection:
             self._unsent = self._unsent or b"".join(islice(self._data, 64))
             if self._unsent:
                 self._unsent = self._unsent[self.socket.send(self._unsent) :]
-        self.is_established = self.socket.version() is not None
         with suppress(ssl.SSLWantReadError, ssl.SSLWantWriteError):
             for _ in range(100 if self.sender.reads else 0):
                 if not self.socket.recv(65_536):
@@ -157,19 +115,12 @@ class _Connection:
 
 
 @contextmanager
-def flood(
-    address: str, senders: list[tuple[ssl.SSLContext, Sender]], while_starting: Callable[[], None]
-) -> Iterator[None]:
-    """Saturate one connection per sender during the block, reconnecting when it is closed.
-
-    Connecting can take longer than a lease lasts, so `while_starting` is called once a second.
-    """
-    is_running = threading.Event()
+def flood(address: str, senders: list[tuple[ssl.SSLContext, Sender]]) -> Iterator[None]:
+    """Saturate one connection per sender during the block, reconnecting when it is closed."""
     stop = threading.Event()
 
     def run() -> None:
         connections = [_Connection(address, tls, sender) for tls, sender in senders]
-        starting = set(range(len(connections)))
         try:
             while not stop.wait(0.005):
                 for number, connection in enumerate(connections):
@@ -178,10 +129,6 @@ def flood(
                     except OSError:
                         connection.socket.close()
                         connections[number] = _Connection(address, *senders[number])
-                    if connection.is_established:
-                        starting.discard(number)
-                if len(connections) - len(starting) >= min(len(connections), _ENOUGH_CONNECTIONS):
-                    is_running.set()
         finally:
             for connection in connections:
                 connection.socket.close()
@@ -189,9 +136,6 @@ def flood(
     with ThreadPoolExecutor(1) as thread:
         future = thread.submit(run)
         try:
-            while not is_running.wait(1):
-                assert not future.done(), "the flood has failed"
-                while_starting()
             yield
         finally:
             stop.set()

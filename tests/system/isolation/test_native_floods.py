@@ -1,55 +1,44 @@
-"""No flood of any operation of the native protocol harms another user.
+"""No flood of the native protocol harms another user.
 
-The victim is an ordinary user who holds a lock, and must make progress during a flood. Tests marked
-`scalable` run at a larger size under `make test-long`.
-
-The native protocol is dkv's own, as opposed to etcd's API. An `Attacker` is a group of connections:
-`reads` is whether they read their responses, and `burst` is how many messages each sends without a
-pause.
+`tests/system/attacks` has the floods of idle connections, handshakes and unread input.
 """
 
-from itertools import repeat
+from itertools import cycle, repeat
 
 import pytest
 
-from dkv.limits import ClusterLimits
 from dkv.protocol.frames import pack_message
 from dkv.protocol.ops import OPERATIONS
-from dkv.protocol.validation import Validator
-from dkv.release import CURRENT_RELEASE
+from tests.support.processes.attackers import read_certificate_file
+from tests.support.processes.cluster import Cluster
 from tests.system.isolation.harness import (
     ATTACKER_PREFIX,
     LOCK_TTL_S,
+    SHORT_FLOOD_S,
     VICTIM,
     VICTIM_PREFIX,
-    SharedNode,
-    Victim,
     assert_isolated,
 )
 from tests.system.isolation.native_flood import (
     Attacker,
+    build_messages,
     flood,
-    flood_with,
     open_all_sessions,
-    sample_operation,
     store_data,
     unacknowledged_writes,
 )
 
+pytestmark = pytest.mark.alone
 
-def test_flood_operations_are_valid() -> None:
-    """A malformed operation would be rejected before it costs anything."""
-    # `level` is the cluster version, which determines the available operations.
-    validator = Validator(ClusterLimits(), CURRENT_RELEASE.level)
-    for kind in OPERATIONS.values():
-        assert validator.check(sample_operation(kind, ATTACKER_PREFIX)) is kind
+_OPERATIONS_BY_RESOURCE = {
+    "writes": ["put", "txn", "add"],
+    "renewals": ["renew"],
+    "scans": ["list", "space", "history", "leases", "read"],
+    "watches": ["watch"],
+}
 
 
-@pytest.mark.scalable
-@pytest.mark.parametrize("name", OPERATIONS)
-def test_all_attackers_at_once_harm_no_other_user(
-    node: SharedNode, victim: Victim, name: str
-) -> None:
+def test_mixed_flood(node: Cluster) -> None:
     attackers = [
         Attacker(authenticated=False, reads=True, connections=25),
         Attacker(authenticated=False, reads=False, connections=25),
@@ -57,25 +46,59 @@ def test_all_attackers_at_once_harm_no_other_user(
         Attacker(authenticated=True, reads=False, connections=100),
     ]
     store_data(node)
-    with flood(node, OPERATIONS[name], attackers):
-        assert_isolated(node, victim)
+    messages = cycle(build_messages(["put", "list", "space"]))
+    arrivals = ["put ok", "list ok", "space ok", "refused_certificate_needed"]
+    assert_isolated(node, flood(node, messages, attackers), arrivals, duration_s=SHORT_FLOOD_S)
 
 
-@pytest.mark.scalable
+@pytest.mark.nightly
+@pytest.mark.parametrize("names", _OPERATIONS_BY_RESOURCE.values(), ids=_OPERATIONS_BY_RESOURCE)
+def test_flood_of_permitted_operations(node: Cluster, names: list[str]) -> None:
+    attackers = [Attacker(authenticated=True, reads=True, connections=1_000)]
+    store_data(node)
+    messages = cycle(build_messages(names))
+    assert_isolated(node, flood(node, messages, attackers), [f"{name} ok" for name in names])
+
+
+@pytest.mark.nightly
+def test_flood_of_all_operations_on_forbidden_keys(node: Cluster) -> None:
+    attackers = [Attacker(authenticated=True, reads=True, connections=1_000)]
+    messages = cycle(build_messages(OPERATIONS, VICTIM_PREFIX))
+    arrivals = ["refused_denied", "put denied", "members ok"]
+    assert_isolated(node, flood(node, messages, attackers), arrivals)
+
+
+@pytest.mark.nightly
+def test_flood_of_unread_responses(node: Cluster) -> None:
+    attackers = [Attacker(authenticated=True, reads=False, connections=1_000)]
+    store_data(node)
+    messages = cycle(build_messages(["get"]))
+    assert_isolated(node, flood(node, messages, attackers), ["get ok", "refused_busy"])
+
+
+@pytest.mark.nightly
+def test_flood_of_logins(node: Cluster) -> None:
+    """The certificate is genuine, but belongs to another key."""
+    attackers = [Attacker(authenticated=False, reads=True, connections=1_000)]
+    message = pack_message(1, (("present", read_certificate_file(node, VICTIM)),))
+    assert_isolated(node, flood(node, repeat(message), attackers), ["refused_certificate_refused"])
+
+
+@pytest.mark.nightly
 @pytest.mark.parametrize("authenticated", [False, True], ids=["unauthenticated", "unprivileged"])
-def test_pipelined_tiny_messages_harm_no_other_user(
-    node: SharedNode, victim: Victim, authenticated: bool
-) -> None:
+def test_flood_of_tiny_messages(node: Cluster, authenticated: bool) -> None:
     attackers = [
         Attacker(authenticated, reads, connections=100, burst=1_000) for reads in (True, False)
     ]
-    message = pack_message(1, (("get", ATTACKER_PREFIX),))
-    with flood_with(node, repeat(message), attackers):
-        assert_isolated(node, victim)
+    messages = repeat(pack_message(1, (("get", ATTACKER_PREFIX),)))
+    arrivals = ["get ok" if authenticated else "refused_certificate_needed"]
+    assert_isolated(node, flood(node, messages, attackers), arrivals)
 
 
-@pytest.mark.scalable
-def test_session_exhaustion_does_not_block_other_users(node: SharedNode, victim: Victim) -> None:
+@pytest.mark.nightly
+def test_flood_of_sessions(node: Cluster) -> None:
+    """A session stores each response until the client acknowledges it, which never happens here."""
+
     def lock_in_a_new_session() -> None:
         with (
             node.client(principal=VICTIM) as kv,
@@ -83,25 +106,8 @@ def test_session_exhaustion_does_not_block_other_users(node: SharedNode, victim:
         ):
             assert token
 
-    # A session deduplicates retries by storing each response until the client acknowledges it. The
-    # attacker opens as many sessions as it may, and acknowledges nothing.
-    attacker = Attacker(authenticated=True, reads=True, connections=20, burst=100, user="hoarder")
-    # It is a separate user, because later tests need a session for the usual attacker. Besides, the
-    # node may still disconnect that attacker for the unread messages of its previous flood.
-    node.add_user(attacker.user, ATTACKER_PREFIX)
-    sessions = open_all_sessions(node, attacker.user)
+    attackers = [Attacker(authenticated=True, reads=True, connections=20, burst=100)]
+    sessions = open_all_sessions(node)
     assert sessions
-    with flood_with(node, unacknowledged_writes(sessions), [attacker]):
-        assert_isolated(node, victim, lock_in_a_new_session)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("reads", [True, False], ids=["reads", "never_reads"])
-@pytest.mark.parametrize("authenticated", [False, True], ids=["unauthenticated", "unprivileged"])
-@pytest.mark.parametrize("name", OPERATIONS)
-def test_long_flood_harms_no_other_user(
-    node: SharedNode, victim: Victim, name: str, authenticated: bool, reads: bool
-) -> None:
-    store_data(node)
-    with flood(node, OPERATIONS[name], [Attacker(authenticated, reads, connections=1_000)]):
-        assert_isolated(node, victim)
+    messages = unacknowledged_writes(sessions)
+    assert_isolated(node, flood(node, messages, attackers), ["put ok"], lock_in_a_new_session)

@@ -2,8 +2,6 @@
 
 CONTRIBUTING.md lists the variables, and `tests.support.kubernetes` provides the cluster. Helpers:
 
-    images       builds the container images and loads them into the cluster
-    namespace    installs and operates one dkv release
-    application  generates load from inside a pod
-    load         runs that program, prints its statistics and checks its history
+    images     builds the container images and loads them into the cluster
+    namespace  installs and operates one dkv release, and runs the checked workload against it
 """

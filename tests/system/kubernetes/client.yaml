@@ -1,4 +1,4 @@
-# The pod that runs the load generator and dkvctl. The test substitutes the image name.
+# The pod that runs the workload and dkvctl. The test substitutes the image name.
 apiVersion: v1
 kind: Pod
 metadata: {name: client}

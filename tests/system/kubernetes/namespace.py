@@ -1,15 +1,23 @@
 """Installs and operates dkv in a namespace that enforces the `restricted` Pod Security profile."""
 
 import json
+import subprocess
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from secrets import token_hex
-from subprocess import Popen
 from typing import Any
 
 from tests.support.external_commands import RETRY_TIMEOUT_S, eventually
 from tests.support.kubernetes.cluster import Cluster
+from tests.support.workload.process import (
+    PYTHON_ARGUMENTS,
+    SOURCE_PATHS,
+    Settings,
+    WorkloadProcess,
+    workload_in,
+)
 
 INITIAL_MEMBERS = ("dkv-0", "dkv-1", "dkv-2")
 # Chart values for ids like those that OpenShift assigns: an unnamed user in the root group.
@@ -18,8 +26,11 @@ ASSIGNED_IDS = (
     "podSecurityContext.runAsGroup=null",
     "podSecurityContext.fsGroup=1000680000",
 )
+# The arguments of `Client` for a program in the client pod.
+CREDENTIALS = {"cert": "/certs/admin.cert", "key": "/certs/admin.key", "cacert": "/certs/trust"}
 _TIMEOUT = f"--timeout={RETRY_TIMEOUT_S}s"
-_CHART = str(Path(__file__).resolve().parents[3] / "kubernetes" / "dkv")
+_ROOT = Path(__file__).resolve().parents[3]
+_CHART = str(_ROOT / "kubernetes" / "dkv")
 _CLIENT_MANIFEST = Path(__file__).with_name("client.yaml")
 _DKVCTL = str(Path(sys.executable).with_name("dkvctl"))
 
@@ -70,10 +81,27 @@ class Namespace:
         """Run dkvctl in the admin's pod."""
         return self.kubectl("exec", self._admin_pod, "--", "dkvctl", *args)
 
-    def start_python(self, source: str) -> Popen[str]:
-        """Start a program in the client pod."""
-        kubectl = ("kubectl", "--namespace", self.name, "exec", "--stdin", "client")
-        return self.cluster.start(*kubectl, "--", "python3", "-c", source)
+    def python(self, source: str, *args: str) -> str:
+        """Run a program in the client pod."""
+        return self.kubectl("exec", "client", "--", "python3", "-c", source, *args)
+
+    @contextmanager
+    def workload(self) -> Iterator[WorkloadProcess]:
+        """Run the checked workload during the block, and then check health and state hashes.
+
+        It runs in the client pod and, like an application, knows only the Service. One client is
+        pinned to the Service instead of discovering the leader, so that followers get requests too.
+        """
+        in_pod = ("exec", "--stdin", "client", "--")
+        archive = subprocess.check_output(["tar", "-c", *SOURCE_PATHS], cwd=_ROOT)
+        self.kubectl(*in_pod, "tar", "-x", "-C", "/tmp", input=archive)
+        python = ("env", "PYTHONPATH=/tmp", "python3", *PYTHON_ARGUMENTS)
+        process = self.cluster.start("kubectl", "--namespace", self.name, *in_pod, *python)
+        client = {"endpoints": "dkv:3000", **CREDENTIALS}
+        with workload_in(process, Settings([client, client, client | {"pin": True}])) as workload:
+            yield workload
+        self.wait_healthy()
+        self.ctl("check", "hash")
 
     # -- installing ------------------------------------------------------------------------------
     def apply_secrets(self) -> None:

@@ -35,7 +35,7 @@ def test_initial_members_cannot_change_by_upgrade_or_reinstall(dkv: Namespace) -
     with pytest.raises(AssertionError, match="installed with initialMembers=1"):
         dkv.upgrade("initialMembers=3", "replicas=3")
     dkv.helm("uninstall", "dkv", "--wait")
-    with pytest.raises(AssertionError, match="installed with initialMembers=1"):
+    with pytest.raises(AssertionError, match="initialMembers=1"):
         dkv.install_chart()
 
 
@@ -50,7 +50,7 @@ def test_reinstall_on_existing_volumes_matches_members_to_replicas(dkv: Namespac
 def test_secrets_from_another_ca_are_rejected(dkv: Namespace) -> None:
     dkv.apply_secrets()
     before = dkv.get("secrets")
-    with pytest.raises(AssertionError, match="field is immutable"):
+    with pytest.raises(AssertionError, match="immutable"):
         # Run dkvctl outside Kubernetes, to generate Secrets from a new CA in another directory.
         dkv.apply(dkv.ctl_outside("certs", "kubernetes", "--dir", "wrong"))
     assert dkv.get("secrets") == before
@@ -61,7 +61,7 @@ def test_helm_rejects_unsafe_scale_down_but_can_repair_lost_quorum(dkv: Namespac
     dkv.upgrade("env.DKV_QUOTA=nonsense", wait=False)
     dkv.kubectl("delete", "pod", "dkv-1")
     eventually(lambda: _is_down(dkv, "dkv-1"), "dkv-1 is reported as down")
-    with pytest.raises(AssertionError, match="the cluster would lose quorum"):
+    with pytest.raises(AssertionError, match=r"quorum.*dkv-1"):
         dkv.upgrade("replicas=2")
     assert dkv.get("statefulset", "dkv")["spec"]["replicas"] == 3
 

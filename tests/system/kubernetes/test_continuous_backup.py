@@ -11,7 +11,6 @@ import pytest
 from tests.support.external_commands import MissingPrerequisiteError, eventually
 from tests.support.kubernetes.old_chart import extract_0_4_0_chart
 from tests.system.kubernetes.images import build_0_4_0_image, build_seaweedfs_image
-from tests.system.kubernetes.load import checked_load
 from tests.system.kubernetes.namespace import ASSIGNED_IDS, Namespace
 
 URL = "s3://backups/dkv"
@@ -74,7 +73,7 @@ def test_deleted_namespace_comes_back_from_the_bucket(
     old.start_client()
     old.wait_healthy()
     _wait_until_backed_up(old)
-    with checked_load(old) as load, load.step("changes are uploaded"):
+    with old.workload() as workload, workload.step("changes are uploaded"):
         _wait_until_backed_up(old)
     _wait_until_backed_up(old)
     old.delete()
@@ -96,7 +95,7 @@ def test_deleted_namespace_comes_back_from_the_bucket(
 
     items = map(json.loads, new.ctl("list", "load/", "-o", "jsonl").splitlines())
     restored = {item["key"]: item["value"] for item in items}
-    acknowledged_puts = load.acknowledged_puts()
+    acknowledged_puts = workload.report.acknowledged_puts
     print(f"  {len(acknowledged_puts):,} keys were acknowledged before the deletion")
     assert acknowledged_puts
     assert {key: restored.get(key) for key in acknowledged_puts} == acknowledged_puts

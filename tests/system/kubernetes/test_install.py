@@ -1,13 +1,12 @@
 """Installation as described in docs/kubernetes.md, and access from outside Kubernetes.
 
-The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `checked_load`
+The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `dkv.workload`
 runs clients during its block, and then checks that their history is linearizable.
 """
 
 import json
 import time
 
-from tests.system.kubernetes.load import checked_load
 from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace
 
 
@@ -19,9 +18,9 @@ def test_fresh_install_serves_requests_and_passes_helm_test(dkv: Namespace) -> N
     print(f"  time to the first put: {time.monotonic() - start:.1f} s")
     assert dkv.ctl("get", "greeting") == "hello"
     dkv.start_client()
-    with checked_load(dkv) as load, load.step("helm test"):
+    with dkv.workload() as workload, workload.step("helm test"):
         assert "Succeeded" in dkv.helm("test", "dkv")
-    assert load.failed_puts() == []
+    assert workload.report.errors == []
 
 
 def test_dkvctl_works_through_a_single_node_port(dkv: Namespace) -> None:
@@ -29,12 +28,12 @@ def test_dkvctl_works_through_a_single_node_port(dkv: Namespace) -> None:
     ports = dkv.kubectl("get", "services", "-o", "jsonpath={..nodePort}")
     [port] = ports.split()
     outside = ("--endpoint", f"{dkv.cluster.node_address()}:{port}", "--certs", "certs")
-    with checked_load(dkv) as load:
-        with load.step("put and get from outside"):
+    with dkv.workload() as workload:
+        with workload.step("put and get from outside"):
             dkv.ctl_outside(*outside, "put", "greeting", "hello")
             assert dkv.ctl_outside(*outside, "get", "greeting") == "hello"
-        with load.step("status from outside"):
+        with workload.step("status from outside"):
             rows = dkv.ctl_outside(*outside, "status", "-o", "jsonl").splitlines()
-        with load.step("health from outside"):
+        with workload.step("health from outside"):
             dkv.ctl_outside(*outside, "health")
     assert tuple(json.loads(row)["node"] for row in rows) == INITIAL_MEMBERS

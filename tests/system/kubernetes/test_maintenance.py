@@ -1,7 +1,7 @@
 """Upgrade, rollback and certificate renewal, as described in docs/kubernetes.md.
 
 The feature level is dkv's equivalent of etcd's cluster version. The `dkv` fixture is an empty
-Kubernetes namespace in which the test installs dkv. `checked_load` runs clients during its block,
+Kubernetes namespace in which the test installs dkv. `dkv.workload` runs clients during its block,
 and then checks that their history is linearizable.
 """
 
@@ -13,7 +13,6 @@ import pytest
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3
 from tests.support.external_commands import MissingPrerequisiteError, eventually
 from tests.system.kubernetes.images import build_0_4_0_image
-from tests.system.kubernetes.load import checked_load
 from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace
 
 
@@ -52,18 +51,18 @@ def test_upgrade_from_0_4_0_can_be_rolled_back_while_feature_level_is_capped(
     except MissingPrerequisiteError as error:
         pytest.skip(str(error))
     _install_without_chart(dkv, old_image)
-    with checked_load(dkv) as load:
-        with load.step("the upgrade, with the feature level capped"):
+    with dkv.workload() as workload:
+        with workload.step("the upgrade, with the feature level capped"):
             _roll_out(dkv, dkv.image, FEATURE_LEVEL_3)
         assert _releases(dkv) == [(FEATURE_LEVEL_3, CURRENT_RELEASE.version)] * 3
-        with load.step("back to 0.4.0"):
+        with workload.step("back to 0.4.0"):
             dkv.kubectl("rollout", "undo", "statefulset/dkv")
             dkv.wait_rollout()
         assert _releases(dkv) == [(FEATURE_LEVEL_3, "0.4.0")] * 3
-        with load.step("the upgrade again, and the level rises"):
+        with workload.step("the upgrade again, and the level rises"):
             _roll_out(dkv, dkv.image, CURRENT_RELEASE.level)
             eventually(lambda: _releases(dkv) == [CURRENT_RELEASE] * 3, "the level has risen")
-    assert load.failed_puts() == []
+    assert workload.report.errors == []
 
 
 def test_renewed_certificates_are_used_without_a_restart(dkv: Namespace) -> None:
@@ -79,7 +78,7 @@ def test_renewed_certificates_are_used_without_a_restart(dkv: Namespace) -> None
     uids = [dkv.uid(pod) for pod in INITIAL_MEMBERS]
     before = read_expiry_times()
     assert len(before) == 2 * len(INITIAL_MEMBERS), "each node has a peer and a server certificate"
-    with checked_load(dkv) as load, load.step("the nodes use renewed certificates"):
+    with dkv.workload() as workload, workload.step("the nodes use renewed certificates"):
         # Run dkvctl on this machine, which has the CA key, rather than in a pod.
         dkv.ctl_outside("certs", "renew", "--days", "1000", "server", "admin", *INITIAL_MEMBERS)
         dkv.apply_secrets()
@@ -90,4 +89,4 @@ def test_renewed_certificates_are_used_without_a_restart(dkv: Namespace) -> None
     assert [(dkv.uid(pod), dkv.restarts(pod)) for pod in INITIAL_MEMBERS] == [
         (uid, 0) for uid in uids
     ]
-    assert load.failed_puts() == []
+    assert workload.report.errors == []

@@ -1,6 +1,6 @@
 """Recovery from a lost volume and from a backup, as described in docs/kubernetes.md.
 
-The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `checked_load`
+The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `dkv.workload`
 runs clients during its block, and then checks that their history is linearizable.
 """
 
@@ -10,26 +10,25 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from tests.support.external_commands import eventually
-from tests.system.kubernetes.load import checked_load
 from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace
 
 
 def test_pod_with_lost_volume_rejoins_after_member_replace(dkv: Namespace) -> None:
     dkv.install()
-    with checked_load(dkv) as load:
+    with dkv.workload() as workload:
         pod, _term = dkv.leader()
         uid = dkv.uid(pod)
-        with load.step(f"leader {pod} is deleted with its volume"):
+        with workload.step(f"leader {pod} is deleted with its volume"):
             dkv.kubectl("delete", "pvc", f"data-{pod}", "--wait=false")
             dkv.kubectl("delete", "pod", pod)
             eventually(lambda: "member replace" in dkv.kubectl("logs", pod), "the remedy is logged")
         assert dkv.uid(pod) != uid
         assert not dkv.get("pod", pod)["status"]["containerStatuses"][0]["ready"]
-        with load.step("dkvctl member replace"):
+        with workload.step("dkvctl member replace"):
             dkv.ctl("member", "replace", pod)
             dkv.wait_replaced(pod, uid)
     assert dkv.restarts(pod) == 0
-    assert load.failed_puts() == []
+    assert workload.report.errors == []
 
 
 def _back_up(dkv: Namespace, job: str) -> None:
@@ -66,11 +65,11 @@ def test_cronjob_backup_is_restored_into_new_namespace(
     old.install(
         "featureLevelMax=3", "backup.enabled=true", "backup.keep=1", "backup.schedule=0 0 29 2 *"
     )
-    with checked_load(old) as load:
-        with load.step("a backup"):
+    with old.workload() as workload:
+        with workload.step("a backup"):
             _back_up(old, "first")
-        acknowledged_puts = load.acknowledged_puts()
-        with load.step("another backup, which replaces the first"):
+        acknowledged_puts = workload.report.acknowledged_puts
+        with workload.step("another backup, which replaces the first"):
             _back_up(old, "second")
     _fetch_only_backup(old, backup)
     old.delete()
@@ -78,7 +77,7 @@ def test_cronjob_backup_is_restored_into_new_namespace(
     new = new_namespace()
     _restore(new, backup)
     new.start_client()
-    with checked_load(new) as load, load.step("restore.until is unset"):
+    with new.workload() as workload, workload.step("restore.until is unset"):
         new.upgrade("restore.until=")
         new.wait_rollout()
     items = map(json.loads, new.ctl("list", "load/", "-o", "jsonl").splitlines())

@@ -1,11 +1,10 @@
 """`helm template | kubectl apply`, which has neither hooks nor access to the cluster's state.
 
-The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `checked_load`
+The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `dkv.workload`
 runs clients during its block, and then checks that their history is linearizable.
 """
 
 from tests.support.external_commands import eventually
-from tests.system.kubernetes.load import checked_load
 from tests.system.kubernetes.namespace import ASSIGNED_IDS, INITIAL_MEMBERS, Namespace
 
 
@@ -26,16 +25,16 @@ def test_apply_installs_scales_and_upgrades_under_an_assigned_uid(dkv: Namespace
     dkv.start_client()
     _apply_and_wait(dkv, 3)
     uid = dkv.uid("dkv-0")
-    with checked_load(dkv) as load:
+    with dkv.workload() as workload:
         # Three of six are not a quorum, so the surplus pods must vote on their own removal.
         for replicas in (6, 3):
-            with load.step(f"replicas={replicas}"):
+            with workload.step(f"replicas={replicas}"):
                 _apply_and_wait(dkv, replicas)
         assert dkv.uid("dkv-0") == uid
-        with load.step("an upgrade that changes every pod"):
+        with workload.step("an upgrade that changes every pod"):
             _apply_and_wait(dkv, 3, "image.pullPolicy=Never")
         assert dkv.uid("dkv-0") != uid
-    assert load.failed_puts() == []
+    assert workload.report.errors == []
     assert "FailedPreStopHook" not in dkv.kubectl("events", "--for=pod/dkv-0")
 
 

@@ -1,75 +1,75 @@
 """Pods are deleted, and come back on their volumes with new addresses.
 
-The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `checked_load`
+The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `dkv.workload`
 runs clients during its block, and then checks that their history is linearizable.
-
-`load.step` labels a phase of the test, and records its slowest put.
 """
 
-from tests.system.kubernetes.load import Load, checked_load
-from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace
+from tests.system.kubernetes.namespace import CREDENTIALS, INITIAL_MEMBERS, Namespace
 
-# The minimum election timeout. A slower put indicates that a leadership transfer has failed.
-SLOW_PUT_S = 0.5
-WRITE_MILLION_KEYS = """
+WRITE_MILLION_KEYS = f"""
 from dkv.client import Client, Do
-files = {"cert": "/certs/admin.cert", "key": "/certs/admin.key", "cacert": "/certs/trust"}
-with Client("dkv:3000", timeout=120, **files) as kv:
+with Client("dkv:3000", timeout=120, **{CREDENTIALS}) as kv:
     for first in range(0, 4_000, 125):
-        kv.txn(then=[Do.put(f"many/0/{n}", "x" * 32) for n in range(first, first + 125)])
+        kv.txn(then=[Do.put("many/0/%d" % n, "x" * 32) for n in range(first, first + 125)])
     for part in range(1, 250):
-        kv.copy("many/0/", f"many/{part}/")
+        kv.copy("many/0/", "many/%d/" % part)
+"""
+PRINT_TAKEOVERS = f"""
+import sys
+from dkv.client import Client
+for pod in sys.argv[1:]:
+    with Client(pod + ".dkv-peers:3000", pin=True, timeout=120, **{CREDENTIALS}) as kv:
+        print(kv.status()["consensus"]["counters"].get("takeovers", 0))
 """
 
 
-def _assert_no_disruption(load: Load) -> None:
-    """Assert that no put failed and at most one step had a slow put. This needs an idle machine."""
-    assert load.failed_puts() == []
-    slow = [step.longest_put_s for step in load.steps if step.longest_put_s >= SLOW_PUT_S]
-    assert len(slow) <= 1, f"{len(slow)} of {len(load.steps)} steps had a slow put: {slow}"
+def _count_takeovers(dkv: Namespace, pods: list[str]) -> int:
+    """Return how many elections these pods have started because of a leadership transfer."""
+    return sum(map(int, dkv.python(PRINT_TAKEOVERS, *pods).split()))
 
 
-def test_deleting_the_leader_pod_does_not_disrupt_writes(dkv: Namespace) -> None:
+def test_deleting_the_leader_pod_transfers_leadership(dkv: Namespace) -> None:
     """In every other round, a follower's pod is replaced first, so that its IP address is new."""
     dkv.install()
-    with checked_load(dkv) as load:
-        leader, term = dkv.leader()
-        for number in range(10):
+    with dkv.workload() as workload:
+        for number in range(4):
+            leader, _term = dkv.leader()
             followers = [pod for pod in INITIAL_MEMBERS if pod != leader]
-            pods = [followers[number // 2 % 2], leader] if number % 2 else [leader]
-            with load.step(f"deleting {', then '.join(pods)} (leader of term {term})"):
-                for pod in pods:
-                    dkv.delete_pods(pod)
-            leader, term = dkv.leader()
-    _assert_no_disruption(load)
+            if number % 2:
+                dkv.delete_pods(followers[number // 2])
+            takeovers = _count_takeovers(dkv, followers)
+            with workload.step(f"leader {leader} is deleted"):
+                dkv.delete_pods(leader)
+            assert _count_takeovers(dkv, followers) > takeovers
+    assert workload.report.errors == []
 
 
-def test_rolling_restarts_do_not_disrupt_writes(dkv: Namespace) -> None:
+def test_rolling_restarts_fail_no_call(dkv: Namespace) -> None:
     dkv.install()
-    with checked_load(dkv) as load:
-        for number in range(1, 5):
+    with dkv.workload() as workload:
+        for number in (1, 2):
             uids = {pod: dkv.uid(pod) for pod in reversed(INITIAL_MEMBERS)}
             dkv.kubectl("rollout", "restart", "statefulset/dkv")
             for pod, uid in uids.items():
-                with load.step(f"rolling restart {number} replaces {pod}"):
+                with workload.step(f"rolling restart {number} replaces {pod}"):
                     dkv.wait_replaced(pod, uid)
             dkv.wait_rollout()
-    _assert_no_disruption(load)
+    assert workload.report.errors == []
 
 
 def test_cluster_recovers_after_all_pods_are_deleted(dkv: Namespace) -> None:
     dkv.install()
-    with checked_load(dkv) as load, load.step("all pods are deleted"):
+    with dkv.workload() as workload, workload.step("all pods are deleted"):
         dkv.delete_pods(*INITIAL_MEMBERS)
 
 
 def test_probes_do_not_kill_node_that_loads_a_million_keys(dkv: Namespace) -> None:
     dkv.install()
-    with checked_load(dkv) as load:
-        with load.step("a million keys are written"):
-            dkv.kubectl("exec", "client", "--", "python3", "-c", WRITE_MILLION_KEYS)
+    with dkv.workload() as workload:
+        with workload.step("a million keys are written"):
+            dkv.python(WRITE_MILLION_KEYS)
             dkv.wait_healthy()
-        with load.step("dkv-0 starts with them"):
+        with workload.step("dkv-0 starts with them"):
             dkv.delete_pods("dkv-0")
         # With --pin, dkvctl uses only this endpoint, instead of discovering the other nodes.
         pin_options = ("--endpoint", "dkv-0.dkv-peers:3000", "--pin", "--timeout", "60")

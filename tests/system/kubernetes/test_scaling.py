@@ -1,14 +1,11 @@
 """Scaling with Helm changes the membership. `kubectl scale` changes only the number of pods.
 
-The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `checked_load`
+The `dkv` fixture is an empty Kubernetes namespace in which the test installs dkv. `dkv.workload`
 runs clients during its block, and then checks that their history is linearizable.
-
-`load.step` labels one phase of that load.
 """
 
 import json
 
-from tests.system.kubernetes.load import checked_load
 from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace
 
 
@@ -21,26 +18,26 @@ def _voters(dkv: Namespace) -> list[str]:
 def test_helm_scales_up_and_down_and_reuses_volumes(dkv: Namespace) -> None:
     dkv.install()
     volumes = set()
-    with checked_load(dkv) as load:
+    with dkv.workload() as workload:
         for replicas in (5, 3, 5):
-            with load.step(f"helm upgrade --set replicas={replicas}"):
+            with workload.step(f"helm upgrade --set replicas={replicas}"):
                 dkv.upgrade(f"replicas={replicas}")
             assert _voters(dkv) == [f"dkv-{n}" for n in range(replicas)]
             dkv.wait_healthy()
             volumes.add(dkv.get("pvc", "data-dkv-4")["spec"]["volumeName"])
     assert len(volumes) == 1
-    assert load.failed_puts() == []
+    assert workload.report.errors == []
 
 
 def test_kubectl_scale_leaves_membership_unchanged(dkv: Namespace) -> None:
     dkv.install()
-    with checked_load(dkv) as load:
-        with load.step("kubectl scale --replicas=2"):
+    with dkv.workload() as workload:
+        with workload.step("kubectl scale --replicas=2"):
             dkv.kubectl("scale", "statefulset/dkv", "--replicas=2")
             dkv.kubectl("wait", "--for=delete", "pod/dkv-2", "--timeout=120s")
         assert _voters(dkv) == list(INITIAL_MEMBERS)
-        with load.step("kubectl scale --replicas=3"):
+        with workload.step("kubectl scale --replicas=3"):
             dkv.kubectl("scale", "statefulset/dkv", "--replicas=3")
             dkv.wait_rollout()
     assert _voters(dkv) == list(INITIAL_MEMBERS)
-    assert load.failed_puts() == []
+    assert workload.report.errors == []

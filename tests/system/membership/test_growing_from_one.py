@@ -13,15 +13,13 @@ from tests.support.processes.admin_shell import AdminShell
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
 
-RESTART_ADVICE = "Restart n1 with --initial-cluster-state existing"
+RESTART_ADVICE = "--initial-cluster-state existing"
 
 
 def test_first_node_of_grown_cluster_rejoins_after_disk_loss(tmp_path: Path) -> None:
     with Cluster(tmp_path, size=1) as cluster:
         admin = AdminShell(cluster)
-        # These options would list the peer and the client addresses of all nodes.
-        single_node_options = {"initial_cluster": "", "advertise_nodes": ""}
-        cluster.start("n1", **single_node_options)
+        cluster.start("n1", initial_cluster=None)
         with cluster.client() as kv:
             kv.put("k", "v")
         # `member set` adds and removes members until exactly the named nodes remain.
@@ -31,7 +29,7 @@ def test_first_node_of_grown_cluster_rejoins_after_disk_loss(tmp_path: Path) -> 
             assert RESTART_ADVICE in message
 
         cluster.stop("n1")
-        cluster.start("n1", **single_node_options, initial_cluster_state="existing")
+        cluster.start("n1", initial_cluster=None, initial_cluster_state="existing")
         cluster.wait_serving("n1")
         for name in ("n2", "n3"):
             cluster.prepare_join(name)
@@ -42,16 +40,16 @@ def test_first_node_of_grown_cluster_rejoins_after_disk_loss(tmp_path: Path) -> 
         assert "denied" not in cluster.read_log("n1")
 
         cluster.stop("n1")
-        cluster.start("n1", **single_node_options)
+        cluster.start("n1", initial_cluster=None)
         wait_until(
             lambda: RESTART_ADVICE in admin.run("member", "list").stderr, "the member list warns"
         )
         wait_until(lambda: RESTART_ADVICE in admin.run("health").stderr, "the health check warns")
-        wait_until(lambda: RESTART_ADVICE in cluster.read_log("n1"), "the log warns")
+        wait_until(lambda: cluster.log_messages("n1", "bootstrap"), "the log warns")
 
         cluster.kill("n1")
         shutil.rmtree(cluster.data_dir("n1"))
-        cluster.start("n1", **single_node_options, initial_cluster_state="existing")
+        cluster.start("n1", initial_cluster=None, initial_cluster_state="existing")
         assert cluster.wait("n1") == ExitCode.MISCONFIGURED
         assert "dkvctl member replace n1" in cluster.read_log("n1")
 

@@ -6,7 +6,6 @@ number of further voter failures that the cluster tolerates.
 
 import json
 import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -17,30 +16,24 @@ from dkv.errors import ExitCode
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
 from tests.support.processes.admin_shell import COMMAND_TIMEOUT_S, AdminShell
-from tests.support.processes.cluster import Cluster
+from tests.support.processes.cluster import Cluster, StartCluster
 from tests.support.waiting import wait_until
 
 # Larger than the default limit on a client frame.
 _LARGE_VALUE_BYTES = 6 * 2**20
 
 
-@pytest.fixture(params=["secure", "insecure"])
-def secure_or_insecure_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster]:
-    with Cluster(tmp_path, secure=request.param == "secure") as cluster:
-        cluster.start()
-        cluster.wait_serving()
-        yield cluster
-
-
+@pytest.mark.parametrize("secure", [True, pytest.param(False, marks=pytest.mark.nightly)])
 def test_member_add_and_interrupted_replace_complete(
-    secure_or_insecure_cluster: Cluster,
+    start_cluster: StartCluster, secure: bool
 ) -> None:
-    cluster = secure_or_insecure_cluster
+    cluster = start_cluster(secure=secure)
     admin = AdminShell(cluster)
     code, _, stderr = admin.run_and_start_node("n4", "member", "add", "n4")
     assert (code, admin.roles()["n4"]) == (Exit.DONE, "voter"), stderr
-    assert "and --name n4" in stderr
+    assert "--name n4" in stderr
     assert "n4 is a voter" in stderr
+    assert "n4 joined the cluster" in cluster.log_messages("n4", "joining", "info")[0]
 
     code, _, stderr = admin.run("member", "replace", "n4", "n5", "--wait", "0.5")
     assert (code, admin.roles()["n5"]) == (Exit.FAILED, "invited"), stderr
@@ -53,19 +46,19 @@ def test_member_add_and_interrupted_replace_complete(
     assert (code, report["voters"], report["survives"], report["problems"]) == (0, 4, 1, []), stderr
 
 
+@pytest.mark.nightly
 def test_node_killed_while_joining_resumes_with_same_options(
     cluster: Cluster,
 ) -> None:
     """The node is killed at three stages of joining, and finally loses its local settings file."""
     admin = AdminShell(cluster)
     assert admin.run("member", "add", "n4", "--wait", "0").code == Exit.DONE
-    # Give the node ports and a certificate, and make it start with --join.
     cluster.prepare_join("n4")
     directory = cluster.data_dir("n4")
     for has_reached_stage in (
         lambda: (directory / "log.db").exists(),
-        lambda: "joined the cluster" in cluster.read_log("n4"),
-        lambda: "ready to serve client requests" in cluster.read_log("n4"),
+        lambda: cluster.log_messages("n4", "joining", "info"),
+        lambda: cluster.log_messages("n4", "open"),
     ):
         cluster.start("n4")
         wait_until(
@@ -76,15 +69,13 @@ def test_node_killed_while_joining_resumes_with_same_options(
         )
         cluster.kill("n4")
     (directory / "local_settings.db").unlink()
-    cluster.start("n4")
-    cluster.wait_serving("n4")
+    cluster.serve("n4")
     wait_until(lambda: admin.roles()["n4"] == "voter", "n4 is a voter", timeout_s=COMMAND_TIMEOUT_S)
     assert sorted(admin.roles()) == ["n1", "n2", "n3", "n4"]
 
 
-def test_dry_run_shows_steps_and_changes_nothing(cluster: Cluster) -> None:
-    admin = AdminShell(cluster)
-    before = admin.roles()
+def test_dry_run_shows_steps_and_changes_nothing(shared_cluster: Cluster) -> None:
+    admin = AdminShell(shared_cluster)
     code, steps, _ = admin.run("member", "replace", "n3", "n4", "--dry-run")
     quorum_sizes = [(step["voters"], step["majority"], step["survives"]) for step in steps]
     assert (code, quorum_sizes) == (Exit.DONE, [(3, 2, 1), (3, 2, 1), (4, 3, 1), (3, 2, 1)])
@@ -95,16 +86,14 @@ def test_dry_run_shows_steps_and_changes_nothing(cluster: Cluster) -> None:
         "member update n9 --peer-address h:1",
     ):
         code, _, stderr = admin.run(*args.split(), "--dry-run")
-        assert (code, "the change would be rejected" in stderr) == (Exit.FAILED, True), (
-            args,
-            stderr,
-        )
-    assert admin.roles() == before
+        assert code == Exit.FAILED, (args, stderr)
+        assert args.split()[2] in stderr.partition("the change would be rejected: ")[2]
+    assert sorted(admin.roles().values()) == ["leader", "voter", "voter"]
 
 
-def test_invalid_commands_fail_without_side_effects(cluster: Cluster) -> None:
-    admin = AdminShell(cluster)
-    pids = {name: process.pid for name, process in cluster.processes.items()}
+def test_invalid_commands_fail_without_side_effects(shared_cluster: Cluster) -> None:
+    admin = AdminShell(shared_cluster)
+    pids = {name: process.pid for name, process in shared_cluster.processes.items()}
     for args, expected in (
         ("member add n4 nonsense", Exit.USAGE),
         ("member add n4 10.0.0.4:2380 --client-address ::1:5", Exit.USAGE),
@@ -121,8 +110,8 @@ def test_invalid_commands_fail_without_side_effects(cluster: Cluster) -> None:
     ):
         code, _, stderr = admin.run(*args.split())
         assert code == expected, (args, stderr)
-    cluster.wait_serving()
-    assert {n: p.pid for n, p in cluster.processes.items() if p.poll() is None} == pids
+    shared_cluster.wait_serving()
+    assert {n: p.pid for n, p in shared_cluster.processes.items() if p.poll() is None} == pids
     assert sorted(admin.roles()) == ["n1", "n2", "n3"]
 
 
@@ -138,32 +127,35 @@ def test_dead_member_fails_health_and_blocks_removal_of_another(cluster: Cluster
     assert admin.run("health", "--may-stop", live_follower).code == Exit.UNHEALTHY
     code, report, stderr = admin.run("health")
     assert (code, report["alive"], report["survives"]) == (Exit.UNHEALTHY, 2, 0)
-    assert f"{dead_node} has been unreachable" in stderr
+    assert dead_node in stderr
     for args in (("--dry-run",), ()):
         code, _, stderr = admin.run("member", "remove", live_follower, *args)
         assert code == Exit.FAILED, stderr
     assert admin.run("health", "--ready").code == Exit.DONE
     cluster.kill(live_follower)
     assert admin.run("health", "--live").code == Exit.DONE
-    assert admin.run("health", "--ready", "--timeout=2").code == Exit.UNHEALTHY
-    assert admin.run("health", "--timeout=2").code == Exit.UNHEALTHY
+    assert admin.run("health", "--ready", "--timeout=0.5").code == Exit.UNHEALTHY
+    assert admin.run("health", "--timeout=0.5").code == Exit.UNHEALTHY
 
 
 # --pin restricts the client to the given endpoints.
-@pytest.mark.parametrize("pin", [(), ("--pin",)], ids=["all", "pinned"])
+@pytest.mark.parametrize(
+    "pin", [(), pytest.param(("--pin",), marks=pytest.mark.nightly)], ids=["all", "pinned"]
+)
 def test_health_detects_member_that_just_died(cluster: Cluster, pin: tuple[str, ...]) -> None:
     """The command runs in-process, so that it starts before the leader notices the failure."""
     leader = cluster.leader()
     cert_options = [f"--{name}={path}" for name, path in cluster.client_options().items()]
-    args = [f"--endpoint={cluster.endpoints(leader)[0]}", *cert_options, *pin, "health"]
-    assert "3 of 3 voters healthy" in CliRunner().invoke(cli, args).output
+    args = [f"--endpoint={cluster.endpoints(leader)[0]}", *cert_options, *pin, "health", "-ojson"]
+    assert json.loads(CliRunner().invoke(cli, args).stdout)["alive"] == 3
     cluster.kill(next(n for n in cluster.names if n != leader))
     result = CliRunner().invoke(cli, args)
-    assert "2 of 3 voters healthy" in result.output
-    assert "failure tolerance: 0" in result.output
+    report = json.loads(result.stdout)
+    assert (report["voters"], report["alive"], report["survives"]) == (3, 2, 0)
     assert result.exit_code != Exit.DONE
 
 
+@pytest.mark.nightly
 def test_status_lag_excludes_time_spent_waiting_for_dead_endpoint(
     cluster: Cluster,
 ) -> None:
@@ -188,6 +180,7 @@ def test_status_lag_excludes_time_spent_waiting_for_dead_endpoint(
     assert lags[leader] < 10
 
 
+@pytest.mark.nightly
 def test_health_counts_member_that_only_the_leader_can_reach(cluster: Cluster) -> None:
     admin = AdminShell(cluster)
     unreachable_node = cluster.follower()
@@ -208,6 +201,7 @@ def test_leadership_is_shown_and_transferred(cluster: Cluster) -> None:
     assert admin.run("leader", "show").json["leader"] == transferee
 
 
+@pytest.mark.nightly
 def test_joining_node_adopts_cluster_limits(
     tmp_path: Path,
 ) -> None:
@@ -226,7 +220,7 @@ def test_joining_node_adopts_cluster_limits(
         assert item is not None
         assert item.value == bytes(_LARGE_VALUE_BYTES)
         cluster.kill("n4")
-        cluster.start("n4", join="")
+        cluster.start("n4", initial_cluster=None)
         with cluster.client("n4") as kv:
             kv.put(b"big", bytes(_LARGE_VALUE_BYTES))
 
@@ -272,6 +266,7 @@ def test_member_set_works_as_used_by_helm_hooks(tmp_path: Path) -> None:
             assert (code, sorted(admin.roles())) == (Exit.DONE, remaining_nodes), stderr
 
 
+@pytest.mark.nightly
 def test_member_set_does_not_trust_stale_member_list(cluster: Cluster) -> None:
     """Once the command succeeds, Helm deletes the pods that are not in the list."""
     admin = AdminShell(cluster)

@@ -1,10 +1,9 @@
 """Real nodes: members are added, removed, moved and replaced, and no acknowledged write is lost.
 
 `Operator` performs an administrator's membership changes. Its `add_next` adds and starts a new
-node. The `node` fixture is a running single-node cluster.
+node.
 """
 
-import asyncio
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -13,34 +12,23 @@ import pytest
 
 from dkv.client import RequestError
 from dkv.errors import Code, ExitCode
+from dkv.linearizability.recorder import Recorder
 from dkv.release import CURRENT_RELEASE
 from tests.support.processes.cluster import Cluster
-from tests.support.processes.counter_workload import CounterWorkload
 from tests.support.processes.membership import Operator
 from tests.support.waiting import wait_until
+from tests.support.workload.runner import TIMEOUT_S, Workload
 
 
-async def run_under_load(cluster: Cluster, action: Callable[[], None]) -> None:
-    """Run `action` while two clients increment a counter, then check the counter's value."""
-    counter = CounterWorkload()
-    names = list(cluster.names)
-    # With `pin=False`, the clients may also connect to members that are added later.
-    async with (
-        cluster.async_client(*names, timeout=30.0, pin=False) as client_a,
-        cluster.async_client(*names, timeout=30.0, pin=False) as client_b,
+def run_under_load(cluster: Cluster, action: Callable[[], None]) -> None:
+    """Run `action` under the checked workload, none of whose calls may fail."""
+    with (
+        cluster.client(timeout=TIMEOUT_S) as first,
+        cluster.client(timeout=TIMEOUT_S) as second,
+        Workload([Recorder(first, 1), Recorder(second, 2)], max_pause_s=0) as workload,
     ):
-        tasks = [
-            asyncio.create_task(counter.run(client, b"count")) for client in (client_a, client_b)
-        ]
-        await counter.wait_for_increments(20)
-        await asyncio.to_thread(action)
-        await counter.wait_for_increments(20)
-        counter.running = False
-        await asyncio.gather(*tasks)
-        item = await client_a.get(b"count")
-    assert item is not None
-    value = int(item.value or b"0")
-    assert counter.acknowledged <= value <= counter.acknowledged + counter.unknown
+        action()
+    assert workload.errors == []
 
 
 def test_cluster_grows_and_shrinks_under_load(
@@ -54,40 +42,42 @@ def test_cluster_grows_and_shrinks_under_load(
         operator.remove(operator.leader())
         operator.remove("n1" if "n1" in operator.members() else "n2")
 
-    asyncio.run(run_under_load(cluster, action))
+    run_under_load(cluster, action)
     members = operator.members()
     assert len(members) == 3
     assert {m["alive"] for m in members.values()} == {True}
 
 
+@pytest.mark.nightly
 def test_learner_removed_while_offline_exits_after_restart(cluster: Cluster) -> None:
     operator = Operator(cluster)
     operator.add("n4", learner=True)
     cluster.wait_serving("n4")
     cluster.stop("n4")
     operator.remove("n4")
-    # Without --join, the node cannot wait to be added again.
-    cluster.start("n4", join="")
+    # Without --initial-cluster, the node cannot wait to be added again.
+    cluster.start("n4", initial_cluster=None)
     assert cluster.wait("n4") == ExitCode.REMOVED
-    assert "n4 was removed from the cluster (log entry" in cluster.read_log("n4")
+    assert "n4" in cluster.read_log("n4").partition("\ndkv: ")[2]
 
 
-@pytest.mark.smoke
+@pytest.mark.nightly
 def test_member_with_lost_disk_is_replaced_under_same_name(cluster: Cluster) -> None:
     operator = Operator(cluster)
     with cluster.client() as kv:
         kv.put(b"before", b"1")
     victim = next(n for n in cluster.names if n != operator.leader())
-    asyncio.run(run_under_load(cluster, lambda: operator.replace(victim)))
+    run_under_load(cluster, lambda: operator.replace(victim))
     with cluster.client(victim, consistency="serializable") as kv:
         item = kv.get(b"before")
     assert item is not None
     cluster.kill(victim)
-    # A member restarts without --join, using the peer addresses that it has saved.
-    cluster.start(victim, join="")
+    # A member restarts without --initial-cluster, using the peer addresses that it has saved.
+    cluster.start(victim, initial_cluster=None)
     cluster.wait_serving(victim)
 
 
+@pytest.mark.nightly
 def test_node_started_before_member_add_logs_command_and_joins_later(cluster: Cluster) -> None:
     cluster.prepare_join("n4")
     cluster.start("n4")
@@ -104,8 +94,7 @@ def test_all_nodes_can_move_to_new_ports_at_once(cluster: Cluster) -> None:
         kv.put(b"before", b"1")
     assert set(cluster.stop().values()) == {0}
     cluster.reassign_ports()
-    cluster.start()
-    cluster.wait_serving()
+    cluster.serve()
     with cluster.client() as kv:
         item = kv.get(b"before")
         assert item is not None
@@ -114,11 +103,10 @@ def test_all_nodes_can_move_to_new_ports_at_once(cluster: Cluster) -> None:
     def list_peer_addresses() -> set[str]:
         return {str(m["peer_address"]) for m in Operator(cluster).members().values()}
 
-    expected = {f"127.0.0.1:{port}" for port in cluster.peer_ports.values()}
+    expected = {f"127.0.0.1:{node.peer_port}" for node in cluster.nodes.values()}
     wait_until(lambda: list_peer_addresses() == expected, "the log has the new addresses")
 
 
-@pytest.mark.smoke
 def test_leadership_is_transferred_on_request_and_when_the_leader_stops(cluster: Cluster) -> None:
     operator = Operator(cluster)
     transferee = next(n for n in cluster.names if n != operator.leader())
@@ -140,8 +128,8 @@ def error_code(request: Callable[[], object]) -> Code:
     return exc_info.value.code
 
 
-def test_invalid_membership_requests_return_specific_codes(node: Cluster) -> None:
-    with node.client() as kv:
+def test_invalid_membership_requests_return_specific_codes(shared_node: Cluster) -> None:
+    with shared_node.client() as kv:
         assert error_code(lambda: kv.execute("member_remove", name="n9")) is Code.NO_SUCH_MEMBER
         assert error_code(lambda: kv.execute("member_add", name="n1")) is Code.ALREADY_MEMBER
         assert error_code(lambda: kv.execute("member_add", name="../x")) is Code.BAD_REQUEST
@@ -157,10 +145,11 @@ def test_invalid_membership_requests_return_specific_codes(node: Cluster) -> Non
         assert error_code(lambda: kv.execute("join", **join_fields)) is Code.CANNOT_GROW
 
 
+@pytest.mark.nightly
 def test_member_killed_right_after_joining_finds_its_peers(
     cluster: Cluster,
 ) -> None:
-    """The new member's options contain only its own address.
+    """The new member's options contain no peer address, because it uses `--join`.
 
     Peer messages name the process that they are meant for, and a restarted node ignores those for
     its previous process. The node must therefore contact its peers first, to announce the restart.
@@ -168,14 +157,15 @@ def test_member_killed_right_after_joining_finds_its_peers(
     with cluster.client() as kv:
         kv.execute("member_add", name="n4", learner=False, peer_address="", client_address="")
     cluster.prepare_join("n4")
-    own_addresses = {
-        "initial_cluster": f"n4={cluster.hosts['n4']}:{cluster.peer_ports['n4']}",
-        "advertise_nodes": f"n4={cluster.hosts['n4']}:{cluster.client_ports['n4']}",
+    join_options = {
+        "join": ",".join(cluster.endpoints(*cluster.processes)),
+        "initial_cluster": None,
+        "initial_cluster_state": None,
     }
-    cluster.start("n4", **own_addresses)
-    wait_until(lambda: "joined the cluster" in cluster.read_log("n4"), "n4 joins", interval_s=0)
+    cluster.start("n4", **join_options)
+    wait_until(lambda: cluster.log_messages("n4", "joining", "info"), "n4 joins", interval_s=0)
     cluster.kill("n4")
-    cluster.start("n4", **own_addresses)
+    cluster.start("n4", **join_options)
     cluster.wait_serving("n4")
 
 
@@ -190,15 +180,11 @@ def test_member_killed_right_after_joining_remembers_peer_keys(
     with cluster.client() as kv:
         kv.execute("member_add", name="n4", learner=False, peer_address="", client_address="")
     cluster.prepare_join("n4")
-    for file in ("n4.cert", "n4.key"):
-        shutil.copy(cluster.directory / "certs" / file, tmp_path)
-    own_cert_files = {
-        "peer_cert_file": f"{tmp_path}/n4.cert",
-        "peer_key_file": f"{tmp_path}/n4.key",
-    }
+    for file in ("n4.cert", "n4.key", "server.cert", "server.key", "trust"):
+        shutil.copy(cluster.certs / file, tmp_path)
     members = list(cluster.processes)
-    cluster.start("n4", **own_cert_files)
-    wait_until(lambda: "joined the cluster" in cluster.read_log("n4"), "n4 joins", interval_s=0)
+    cluster.start("n4", certs=str(tmp_path))
+    wait_until(lambda: cluster.log_messages("n4", "joining", "info"), "n4 joins", interval_s=0)
     # Pause the peers before n4 opens its port, so that it receives no entries.
     for name in members:
         cluster.pause(name)
@@ -206,5 +192,5 @@ def test_member_killed_right_after_joining_remembers_peer_keys(
     cluster.kill("n4")
     for name in members:
         cluster.resume(name)
-    cluster.start("n4", **own_cert_files)
+    cluster.start("n4", certs=str(tmp_path))
     cluster.wait_serving("n4")

@@ -4,20 +4,16 @@ import inspect
 import re
 import time
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
-from prometheus_client.parser import text_string_to_metric_families
-from prometheus_client.samples import Sample
 
 from dkv.cluster import peer_filter
 from dkv.errors import Code
 from dkv.protocol.ops import OPERATIONS
 from tests.support.alerts import RULES
-from tests.support.etcd.secured import CertFiles, SecuredEtcdCluster
-from tests.support.processes.cluster import issue
-from tests.support.processes.metrics_cluster import http_get
-from tests.support.processes.ports import free_ports
+from tests.support.etcd.ports import CertFiles
+from tests.support.processes.cluster import Cluster
+from tests.support.processes.metrics import probe, read_samples
 from tests.support.waiting import wait_until
 
 DAY_S = 86_400
@@ -25,41 +21,28 @@ CERTIFICATES = "dkv_certificate_end_timestamp_seconds"
 CLIENT_CERTIFICATES = "dkv_client_certificate_end_timestamp_seconds"
 
 
-class MonitoredNode(SecuredEtcdCluster):
-    """A single node with a quota. Its native certificates are valid for 10 days."""
+def days_left(node: Cluster, name: str) -> dict[str, int]:
+    """Return the days until each expiry time of a metric, by the value of its only label."""
+    return {
+        label: round((sample.value - time.time()) / DAY_S)
+        for sample in read_samples(node, "n1", name)
+        for label in sample.labels.values()
+    }
 
-    def __init__(self, directory: Path) -> None:
-        [self._port] = free_ports(1)
-        super().__init__(directory, 1, f"--metrics-address=127.0.0.1:{self._port}", "--quota=1GiB")
 
-    def scrape(self) -> str:
-        return http_get("127.0.0.1", self._port, "/metrics").body
-
-    def samples(self, name: str) -> list[Sample]:
-        families = text_string_to_metric_families(self.scrape())
-        return [sample for family in families for sample in family.samples if sample.name == name]
-
-    def days_left(self, name: str) -> dict[str, int]:
-        """Return the days until each expiry time of a metric, by the value of its only label."""
-        return {
-            label: round((sample.value - time.time()) / DAY_S)
-            for sample in self.samples(name)
-            for label in sample.labels.values()
-        }
-
-    def wait_for_clients(self, **days: int) -> None:
-        wait_until(lambda: self.days_left(CLIENT_CERTIFICATES) == days, f"days left: {days}")
+def wait_for_clients(node: Cluster, **days: int) -> None:
+    wait_until(lambda: days_left(node, CLIENT_CERTIFICATES) == days, f"days left: {days}")
 
 
 @pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MonitoredNode]:
-    node = MonitoredNode(tmp_path_factory.mktemp("alerts") / "cluster")
-    with node:
-        node.serve()
-        yield node
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """A single node with a quota. Its native certificates are valid for 10 days."""
+    directory = tmp_path_factory.mktemp("alerts")
+    with Cluster(directory, 1, metrics=True, etcd="https", options=["--quota=1GiB"]) as node:
+        yield node.serve()
 
 
-def test_rules_use_only_exported_metrics_and_labels(node: MonitoredNode) -> None:
+def test_rules_use_only_exported_metrics_and_labels(node: Cluster) -> None:
     # These label values are exported only once the event has occurred.
     possible_values = {
         "op": set(OPERATIONS),
@@ -68,13 +51,13 @@ def test_rules_use_only_exported_metrics_and_labels(node: MonitoredNode) -> None
     }
     with node.client() as kv:
         kv.put("k", "v")
-        wait_until(lambda: node.samples(CLIENT_CERTIFICATES), "the client is reported")
+        wait_until(lambda: read_samples(node, "n1", CLIENT_CERTIFICATES), "the client is reported")
         for alert, rule in RULES.items():
             if alert.startswith("DkvBackup"):
                 continue  # The agent exports these metrics, which have no labels.
             labels = {"instance"}  # Added by Prometheus.
             for metric, matchers in re.findall(r"(dkv_\w+)(?:\{([^}]*)\})?", rule["expr"]):
-                samples = node.samples(metric)
+                samples = read_samples(node, "n1", metric)
                 assert samples, metric
                 labels.update(samples[0].labels)
                 for label, values in re.findall(r'(\w+)[=!~]+"([^"]*)"', matchers):
@@ -86,36 +69,40 @@ def test_rules_use_only_exported_metrics_and_labels(node: MonitoredNode) -> None
             assert set(used) <= labels, alert
 
 
-def test_quota_and_its_usage_are_exported(node: MonitoredNode) -> None:
-    assert node.samples("dkv_state_quota_bytes")[0].value == 2**30
+def test_quota_and_its_usage_are_exported(node: Cluster) -> None:
+    assert read_samples(node, "n1", "dkv_state_quota_bytes")[0].value == 2**30
     with node.client() as kv:
         kv.put("large", bytes(500_000))
-    wait_until(lambda: node.samples("dkv_state_used_bytes")[0].value > 500_000, "the usage grows")
+    wait_until(
+        lambda: read_samples(node, "n1", "dkv_state_used_bytes")[0].value > 500_000,
+        "the usage grows",
+    )
 
 
-def test_expiry_of_every_server_side_certificate_is_exported(node: MonitoredNode) -> None:
+def test_expiry_of_every_server_side_certificate_is_exported(node: Cluster) -> None:
     node.ctl(f"certs renew n1 --days 7 --dir {node.certs}")
-    wait_until(lambda: node.days_left(CERTIFICATES).get("of the etcd port") == 7, "it is reloaded")
+    wait_until(lambda: days_left(node, CERTIFICATES).get("of the etcd port") == 7, "it is reloaded")
     files = {str(node.certs / name) for name in ("n1.cert", "server.cert", "trust")}
     others = {"of the authority", "of the etcd port", "of the etcd client CA"}
-    assert node.days_left(CERTIFICATES).keys() == files | others
+    assert days_left(node, CERTIFICATES).keys() == files | others
 
 
-def test_client_expiry_is_reported_before_and_after_renewal(node: MonitoredNode) -> None:
-    issue(node.authority, node.certs, "billing", "admin", days=2)
+@pytest.mark.nightly
+def test_client_expiry_is_reported_before_and_after_renewal(node: Cluster) -> None:
+    node.issue("billing", "admin", days=2)
     node.ctl("access user shipping --role admin")
-    old_files = CertFiles(*node.other.issue("shipping", valid_s=3 * DAY_S))
-    with node.client(principal="billing") as kv, node.tls_grpc(old_files) as etcd:
+    old_files = CertFiles(*node.etcd.other.issue("shipping", valid_s=3 * DAY_S))
+    with node.client(principal="billing") as kv, node.etcd.tls_grpc(old_files) as etcd:
         kv.get("k")
         etcd("KV.Range", key=b"k")
-        node.wait_for_clients(client=2, etcd=3)
+        wait_for_clients(node, client=2, etcd=3)
         node.wait_for_log("n1", 'client certificate "billing"')
         node.wait_for_log("n1", 'etcd client certificate "shipping"')
-        assert not re.search("billing|shipping", node.scrape())
+        assert not re.search("billing|shipping", probe(node, "n1", "/metrics").body)
 
     node.ctl(f"certs renew billing --days 8 --dir {node.certs}")  # This keeps the key.
-    new_files = CertFiles(*node.other.issue("shipping", valid_s=9 * DAY_S))
-    with node.client(principal="billing") as kv, node.tls_grpc(new_files) as etcd:
+    new_files = CertFiles(*node.etcd.other.issue("shipping", valid_s=9 * DAY_S))
+    with node.client(principal="billing") as kv, node.etcd.tls_grpc(new_files) as etcd:
         kv.get("k")
         etcd("KV.Range", key=b"k")
         # The metric keeps the old expiry times for another minute, but the log does not wait.
@@ -123,8 +110,9 @@ def test_client_expiry_is_reported_before_and_after_renewal(node: MonitoredNode)
         wait_until(lambda: node.read_log("n1").count('certificate "shipping"') == 2, "shipping")
 
 
-def test_short_lived_etcd_client_is_reported(node: MonitoredNode) -> None:
+@pytest.mark.nightly
+def test_short_lived_etcd_client_is_reported(node: Cluster) -> None:
     node.ctl("access user cron --role admin")
-    with node.tls_grpc(CertFiles(*node.other.issue("cron", valid_s=20 * DAY_S))) as etcd:
+    with node.etcd.tls_grpc(CertFiles(*node.etcd.other.issue("cron", valid_s=20 * DAY_S))) as etcd:
         etcd("KV.Range", key=b"k")
     node.wait_for_log("n1", 'etcd client certificate "cron"')

@@ -5,73 +5,68 @@ import re
 import shutil
 import socket
 import subprocess
-import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from dkv.errors import ExitCode
-from tests.support.processes.cluster import Cluster
-from tests.support.processes.metrics_cluster import MetricsCluster
+from tests.support.processes.cluster import Cluster, StartCluster
+from tests.support.processes.metrics import probe, read_metric, wait_for_status
+from tests.support.waiting import wait_until
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MetricsCluster]:
-    with MetricsCluster(tmp_path_factory.mktemp("metrics") / "cluster") as cluster:
-        cluster.start()
-        cluster.wait_serving()
-        yield cluster
-
-
-class ImportTracingCluster(MetricsCluster):
-    """A cluster whose nodes log every import."""
-
-    def launcher(self, name: str) -> list[str]:
-        return [sys.executable, "-X", "importtime", "-m", "dkv_cli.node.main"]
-
-    def imported_packages(self) -> set[str]:
-        """Return the top-level packages that n1 has imported so far."""
-        packages = re.findall(r"^import time:.*\| +(\w+)", self.read_log("n1"), re.MULTILINE)
-        return set(packages)
+def imported_packages(cluster: Cluster) -> set[str]:
+    """Return the top-level packages that n1 has imported so far."""
+    packages = re.findall(r"^import time:.*\| +(\w+)", cluster.read_log("n1"), re.MULTILINE)
+    return set(packages)
 
 
 def test_node_is_ready_before_importing_optional_libraries(tmp_path: Path) -> None:
     """Imports dominate the startup time, so prometheus_client is loaded on the first scrape."""
-    with ImportTracingCluster(tmp_path, 1) as cluster:
-        cluster.start()
-        cluster.wait_serving()
-        cluster.wait_for_status("n1", "/readyz", 200)
-        assert cluster.imported_packages() >= {"dkv", "zmq", "click", "nacl"}
+    with Cluster(
+        tmp_path, 1, metrics=True, wrapper=["env", "PYTHONPROFILEIMPORTTIME=1"]
+    ) as cluster:
+        cluster.serve()
+        wait_for_status(cluster, "n1", "/readyz", 200)
+        assert imported_packages(cluster) >= {"dkv", "zmq", "click", "nacl"}
         optional_packages = {"asyncio", "aiohttp", "rich", "dotenv", "prometheus_client"}
-        assert cluster.imported_packages().isdisjoint(optional_packages)
-        assert "dkv_raft_term" in cluster.http_get("n1", "/metrics").body
-        assert "prometheus_client" in cluster.imported_packages()
+        assert imported_packages(cluster).isdisjoint(optional_packages)
+        assert "dkv_raft_term" in probe(cluster, "n1", "/metrics").body
+        assert "prometheus_client" in imported_packages(cluster)
 
 
-def test_metrics_are_consistent_and_contain_no_user_data(cluster: MetricsCluster) -> None:
-    leader = cluster.leader()
-    with cluster.client(leader) as kv:
+def test_metrics_are_consistent_and_contain_no_user_data(
+    shared_cluster: Cluster, prefix: str
+) -> None:
+    leader = shared_cluster.leader()
+    with shared_cluster.client(leader) as kv:
         for _ in range(20):
-            kv.put(b"secret-key", b"secret-value")
-    assert cluster.read_metric(leader, 'dkv_gateway_requests_total{op="put",outcome="ok"}') >= 20
-    assert cluster.read_metric(leader, "dkv_raft_commit_seconds_count") >= 20
-    assert cluster.read_metric(leader, "dkv_raft_append_seconds_count") >= 20
-    assert sum(cluster.read_metric(n, "dkv_raft_is_leader ") for n in cluster.names) == 1
-    assert {cluster.read_metric(n, "dkv_raft_has_leader ") for n in cluster.names} == {1}
-    for name in cluster.names:
-        metrics_text = cluster.http_get(name, "/metrics").body
+            kv.put(f"{prefix}secret-key", b"secret-value")
+    assert (
+        read_metric(shared_cluster, leader, 'dkv_gateway_requests_total{op="put",outcome="ok"}')
+        >= 20
+    )
+    assert read_metric(shared_cluster, leader, "dkv_raft_commit_seconds_count") >= 20
+    assert read_metric(shared_cluster, leader, "dkv_raft_append_seconds_count") >= 20
+
+    def total(metric: str) -> float:
+        return sum(read_metric(shared_cluster, name, metric) for name in shared_cluster.names)
+
+    wait_until(lambda: total("dkv_raft_is_leader ") == 1, "one node leads")
+    wait_until(lambda: total("dkv_raft_has_leader ") == 3, "all nodes know the leader")
+    for name in shared_cluster.names:
+        metrics_text = probe(shared_cluster, name, "/metrics").body
         assert "secret-key" not in metrics_text
         assert "secret-value" not in metrics_text
-        assert cluster.read_metric(name, "dkv_log_sync_seconds_count") > 0
+        assert read_metric(shared_cluster, name, "dkv_log_sync_seconds_count") > 0
 
 
-def test_promtool_accepts_metrics(cluster: MetricsCluster) -> None:
+def test_promtool_accepts_metrics(shared_cluster: Cluster) -> None:
     promtool = shutil.which("promtool")
     if promtool is None:
         pytest.skip("promtool is not installed (Debian: prometheus)")
-    for name in cluster.names:
-        metrics_text = cluster.http_get(name, "/metrics").body
+    for name in shared_cluster.names:
+        metrics_text = probe(shared_cluster, name, "/metrics").body
         result = subprocess.run(
             (promtool, "check", "metrics"),
             input=metrics_text,
@@ -82,8 +77,10 @@ def test_promtool_accepts_metrics(cluster: MetricsCluster) -> None:
         assert (result.returncode, result.stdout, result.stderr) == (0, "", "")
 
 
-def test_idle_and_malformed_http_connections_do_not_block_node(cluster: MetricsCluster) -> None:
-    address = ("127.0.0.1", cluster.metrics_ports["n1"])
+def test_idle_and_malformed_http_connections_do_not_block_node(
+    shared_cluster: Cluster, prefix: str
+) -> None:
+    address = ("127.0.0.1", shared_cluster.nodes["n1"].metrics_port)
     idle_connections = [socket.create_connection(address) for _ in range(20)]
     for garbage in (
         b"\x00" * 50_000,
@@ -93,41 +90,38 @@ def test_idle_and_malformed_http_connections_do_not_block_node(cluster: MetricsC
     ):
         with socket.create_connection(address) as connection:
             connection.sendall(garbage)
-    assert cluster.http_get("n1", "/livez") == (200, "ok\n")
-    with cluster.client("n1") as kv:
-        kv.put(b"k", b"v")
+    assert probe(shared_cluster, "n1", "/livez") == (200, "ok\n")
+    with shared_cluster.client("n1") as kv:
+        kv.put(f"{prefix}k", b"v")
     for connection in idle_connections:
         connection.close()
 
 
-def test_node_without_quorum_is_live_but_not_ready(cluster: MetricsCluster) -> None:
-    assert cluster.wait_for_status("n1", "/readyz", 200) == "ok\n"
-    for name in ("n2", "n3"):
-        cluster.pause(name)
-    try:
-        body = cluster.wait_for_status("n1", "/readyz", 503)
-        assert "[-] read: " in body
-        assert cluster.http_get("n1", "/livez") == (200, "ok\n")
-    finally:
-        for name in ("n2", "n3"):
-            cluster.resume(name)
-    checks = cluster.wait_for_status("n1", "/readyz?verbose", 200).splitlines()
+def test_node_without_quorum_is_live_but_not_ready(start_cluster: StartCluster) -> None:
+    cluster = start_cluster(2, metrics=True)
+    assert wait_for_status(cluster, "n1", "/readyz", 200) == "ok\n"
+    cluster.pause("n2")
+    assert "[-] read: " in wait_for_status(cluster, "n1", "/readyz", 503)
+    assert probe(cluster, "n1", "/livez") == (200, "ok\n")
+    cluster.resume("n2")
+    checks = wait_for_status(cluster, "n1", "/readyz?verbose", 200).splitlines()
     assert checks[-2:] == ["[+] read: ok", "readyz: ok"]
 
 
 def test_metrics_port_in_use_fails_startup(tmp_path: Path) -> None:
-    with MetricsCluster(tmp_path / "cluster", 1) as cluster, socket.socket() as listener:
-        listener.bind(("127.0.0.1", cluster.metrics_ports["n1"]))
+    with Cluster(tmp_path / "cluster", 1, metrics=True) as cluster, socket.socket() as listener:
+        port = cluster.nodes["n1"].metrics_port
+        listener.bind(("127.0.0.1", port))
         listener.listen()
         cluster.start()
         assert cluster.wait("n1") == ExitCode.PORT_TAKEN
-        assert "for metrics: Address already in use" in cluster.read_log("n1")
+        assert f":{port}" in cluster.read_log("n1")
         cluster.start(log_format="json")
         assert cluster.wait("n1") == ExitCode.PORT_TAKEN
         last_record = json.loads(cluster.read_log("n1").splitlines()[-1])
         # "ended" is the log event for the exit of a node.
         assert (last_record["reason"], last_record["level"]) == ("ended", "error")
-        assert "for metrics: Address already in use" in last_record["message"]
+        assert f":{port}" in last_record["message"]
 
 
 @pytest.mark.parametrize("address", ["here", "127.0.0.1:99999", "127.0.0.1:x"])

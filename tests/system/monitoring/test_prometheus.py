@@ -13,7 +13,7 @@ from dkv.backup.agent.metrics import serving_metrics
 from dkv.backup.agent.status import AgentStatus, Clock
 from dkv.client import ConditionFailed, Denied
 from dkv.ids import Address
-from tests.support.processes.metrics_cluster import MetricsCluster
+from tests.support.processes.cluster import Cluster
 from tests.support.processes.ports import free_ports
 from tests.support.prometheus import Prometheus
 from tests.support.waiting import wait_until
@@ -34,14 +34,6 @@ def _load_dashboard_queries() -> list[str]:
     return queries
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MetricsCluster]:
-    with MetricsCluster(tmp_path_factory.mktemp("prometheus") / "cluster") as cluster:
-        cluster.start()
-        cluster.wait_serving()
-        yield cluster
-
-
 @pytest.fixture
 def agent_target() -> Iterator[str]:
     """The address of a backup agent's metrics."""
@@ -50,24 +42,25 @@ def agent_target() -> Iterator[str]:
         yield f"127.0.0.1:{port}"
 
 
-def _generate_traffic(cluster: MetricsCluster) -> None:
+def _generate_traffic(cluster: Cluster, prefix: str) -> None:
     """Cause writes, reads, a failed condition and a denied request."""
     with cluster.client() as kv, cluster.client(principal="reader") as reader:
         for name in ("a", "b", "c"):
-            kv.put(name, "x")
-            kv.get(name)
+            kv.put(prefix + name, "x")
+            kv.get(prefix + name)
         with suppress(ConditionFailed):
-            kv.put("a", "y", expected=0)
+            kv.put(prefix + "a", "y", expected=0)
         with suppress(Denied):
-            reader.put("a", "y")
+            reader.put(prefix + "a", "y")
 
 
+@pytest.mark.nightly
 def test_every_dashboard_query_returns_data(
-    cluster: MetricsCluster, agent_target: str, tmp_path: Path
+    shared_cluster: Cluster, prefix: str, agent_target: str, tmp_path: Path
 ) -> None:
     targets = [
-        {"targets": [f"127.0.0.1:{port}"], "labels": {"node": name}}
-        for name, port in cluster.metrics_ports.items()
+        {"targets": [f"127.0.0.1:{node.metrics_port}"], "labels": {"node": name}}
+        for name, node in shared_cluster.nodes.items()
     ]
     jobs = [
         {"job_name": "dkv", "static_configs": targets},
@@ -79,7 +72,7 @@ def test_every_dashboard_query_returns_data(
         assert len(pending_queries) > 30
 
         def all_queries_have_data() -> bool:
-            _generate_traffic(cluster)
+            _generate_traffic(shared_cluster, prefix)
             pending_queries[:] = [
                 query for query in pending_queries if not prometheus.has_data(query)
             ]

@@ -140,6 +140,23 @@ def reconnect_with_backlog(kind: str) -> str:
     return "admitted"
 
 
+def reply_after_disconnect(kind: str) -> int:
+    """Reply to a client that has disconnected. Return how many replies count as dropped."""
+    server = Server(kind)
+    port = server.port
+    assert isinstance(port, ClientPort)
+    with server.connect() as connection:
+        connection.sendall(ONE_BYTE_MESSAGE)
+        routing_id, _frame = port.socket.recv_multipart()
+
+    def send_reply() -> int:
+        port.socket.poll(0)  # libzmq forgets a closed connection only while its socket is in use.
+        port.send(routing_id, b"reply")
+        return port.counters.get("replies_dropped_client_gone")
+
+    return wait_until(send_reply, "the server notices the disconnect")
+
+
 def unbind_listener(kind: str) -> str:
     """Unbind the socket, as a node does to change its key, while a connection is open."""
     server = Server(kind)

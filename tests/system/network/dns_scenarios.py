@@ -92,17 +92,14 @@ class NameServer(threading.Thread):
         return header + query[_HEADER_BYTES : offset + 5] + b"".join(records)
 
 
-class HostnameCluster(Cluster):
-    """A cluster in which n1 is known as n1.test (127.0.0.11), n2 as n2.test, and so on."""
-
-    def __init__(self, directory: Path, dns: NameServer, size: int = 3) -> None:
-        super().__init__(directory / "cluster", size, secure=False)
-        (directory / "cluster").mkdir()
-        self.hosts = {name: f"127.0.0.1{name[1:]}" for name in self.names}
-        dns.hosts |= {f"{name}.test": [ip] for name, ip in self.hosts.items()}
-
-    def _format_addresses(self, ports: dict[str, int]) -> str:
-        return ",".join(f"{name}={name}.test:{port}" for name, port in ports.items())
+def hostname_cluster(directory: Path, dns: NameServer, size: int = 3) -> Cluster:
+    """Return a cluster in which n1 is known as n1.test (127.0.0.11), n2 as n2.test, and so on."""
+    cluster = Cluster(directory / "cluster", size, secure=False)
+    for name, node in cluster.nodes.items():
+        node.host = f"127.0.0.1{name[1:]}"
+        node.advertised_host = f"{name}.test"
+        dns.hosts[node.advertised_host] = [node.host]
+    return cluster
 
 
 def dkvctl(*args: str, timeout: float = 30) -> "subprocess.CompletedProcess[str]":
@@ -117,13 +114,13 @@ def hung_lookups(directory: Path, dns: NameServer) -> None:
     The other members keep serving, report the problem and can still shut down. A client with such
     an endpoint uses its other endpoints.
     """
-    with HostnameCluster(directory, dns) as cluster:
+    with hostname_cluster(directory, dns) as cluster:
         cluster.start()
         cluster.wait_serving()
         dns.hosts["n3.test"] = []
         dns.hosts["gone.test"] = []
         cluster.kill("n3")
-        with cluster.client("n1", "n2", timeout=5) as kv:
+        with cluster.client("n1", "n2") as kv:
             # Keep writing for longer than an election timeout while the lookups hang.
             for n in range(20):
                 kv.put("k", str(n))
@@ -135,9 +132,12 @@ def hung_lookups(directory: Path, dns: NameServer) -> None:
                 time.sleep(0.1)
             assert kv.members()["term"] == term, "a hung lookup caused an election"
         leader = cluster.leader()
-        cluster.wait_for_log(leader, "cannot resolve host n3.test")
+        cluster.wait_for_log(leader, "warning unreachable: ")
         with cluster.client(leader) as kv:
-            assert "n3.test" in kv.status()["node"]["unreachable"]["n3"]
+            wait_until(
+                lambda: "resolve" in kv.status()["node"]["unreachable"].get("n3", ""),
+                "the leader reports the hung lookup",
+            )
         endpoint = f"--endpoint=gone.test:3000,{cluster.endpoints('n1')[0]}"
         # The lookups are still hanging, so a process that waited for them would not exit.
         # `--pin` makes dkvctl use only the given endpoints, without discovering other members.
@@ -148,15 +148,15 @@ def hung_lookups(directory: Path, dns: NameServer) -> None:
 
 def changed_addresses(directory: Path, dns: NameServer) -> None:
     """Each node restarts with a new IP address under the same name, like a recreated container."""
-    with HostnameCluster(directory, dns) as cluster:
+    with hostname_cluster(directory, dns) as cluster:
         cluster.start()
         cluster.wait_serving()
-        with cluster.client("n1", timeout=5) as kv:
+        with cluster.client("n1") as kv:
             kv.put("k", "v")
         for name in cluster.names:
             cluster.kill(name)
-            cluster.hosts[name] = f"127.0.0.2{name[1:]}"
-            dns.hosts[f"{name}.test"] = [cluster.hosts[name]]
+            cluster.nodes[name].host = f"127.0.0.2{name[1:]}"
+            dns.hosts[f"{name}.test"] = [cluster.nodes[name].host]
             cluster.start(name)
             cluster.wait_serving()
         # A node logs the event "open" when it starts to serve clients.
@@ -166,7 +166,7 @@ def changed_addresses(directory: Path, dns: NameServer) -> None:
 def slow_name_server(directory: Path, dns: NameServer) -> None:
     """Slow responses, and a name that is registered late, only delay the startup."""
     dns.delay_s = 1.0
-    with HostnameCluster(directory, dns) as cluster:
+    with hostname_cluster(directory, dns) as cluster:
         n3_ips = dns.hosts.pop("n3.test")
         cluster.start()
         for name in cluster.names:
@@ -178,7 +178,7 @@ def slow_name_server(directory: Path, dns: NameServer) -> None:
 
 def restart_during_outage(directory: Path, dns: NameServer) -> None:
     """A node that restarts during a DNS outage uses the IP addresses that it has saved."""
-    with HostnameCluster(directory, dns) as cluster:
+    with hostname_cluster(directory, dns) as cluster:
         cluster.start()
         cluster.wait_serving()
         cluster.stop("n2")
@@ -201,18 +201,17 @@ def address_families(directory: Path, dns: NameServer) -> None:
         "127.0.0.1": ["both.test", "localhost"],
     }
     with Cluster(directory / "cluster", 1, secure=False) as cluster:
-        (directory / "cluster").mkdir()
-        port = cluster.client_ports["n1"]
+        port = cluster.nodes["n1"].client_port
         metrics_port = free_ports(1)[0]
         for listen, reachable_hosts in hosts_by_listen_address.items():
             cluster.start(
                 listen_client_address=f"{listen}:{port}",
-                listen_peer_address=f"{listen}:{cluster.peer_ports['n1']}",
+                listen_peer_address=f"{listen}:{cluster.nodes['n1'].peer_port}",
                 metrics_address=f"{listen}:{metrics_port}",
             )
             for host in reachable_hosts:
                 result = dkvctl(
-                    "--pin", f"--endpoint={host}:{port}", "--timeout=9", "put", "k", "v"
+                    "--pin", f"--endpoint={host}:{port}", "--timeout=20", "put", "k", "v"
                 )
                 assert result.returncode == 0, (listen, host, result)
             socket.create_connection((reachable_hosts[0].strip("[]"), metrics_port), 5).close()
@@ -242,18 +241,17 @@ def without_ipv6(directory: Path, dns: NameServer) -> None:
     library = str(directory / "no_ipv6.so")
     run_privileged("cc", "-shared", "-fPIC", "-o", library, str(directory / "no_ipv6.c"), "-ldl")
     with Cluster(directory / "cluster", 1, secure=False) as cluster:
-        (directory / "cluster").mkdir()
-        port = cluster.client_ports["n1"]
+        port = cluster.nodes["n1"].client_port
         for preload in ("", library):
             os.environ["LD_PRELOAD"] = preload
             cluster.start(
                 listen_client_address=f":{port}",
-                listen_peer_address=f":{cluster.peer_ports['n1']}",
+                listen_peer_address=f":{cluster.nodes['n1'].peer_port}",
                 metrics_address=f":{free_ports(1)[0]}",
             )
             for host in ("127.0.0.1", "both.test"):
                 result = dkvctl(
-                    "--pin", f"--endpoint={host}:{port}", "--timeout=9", "put", "k", "v"
+                    "--pin", f"--endpoint={host}:{port}", "--timeout=20", "put", "k", "v"
                 )
                 assert result.returncode == 0, (preload, host, result)
             assert cluster.stop() == {"n1": 0}

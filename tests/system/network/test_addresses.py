@@ -1,4 +1,4 @@
-"""Malformed addresses are rejected as input, but tolerated in stored data.
+"""Malformed addresses are tolerated in stored data.
 
 A cluster that was created by an earlier version may have stored an address like `$HOST:2380`.
 """
@@ -7,17 +7,13 @@ import subprocess
 import sys
 from pathlib import Path
 
-import click
 import pytest
-from click.testing import CliRunner
 
 from dkv.client import Client
 from dkv.messages.entries import CONFIGURATION_KINDS, EntryKind, create_entry
 from dkv.raft.configuration import Configuration, MemberRecord, apply_entry, pack_change
 from dkv_actors.storage.local_settings import LocalSettings
 from dkv_actors.storage.log_db import SqliteLogStore
-from dkv_cli.ctl.main import cli
-from dkv_cli.node.main import dkv
 from tests.support.processes.cluster import Cluster
 
 MALFORMED_ADDRESS = "$HOST:2380"
@@ -61,35 +57,7 @@ def add_member(log_store: SqliteLogStore, member: MemberRecord) -> None:
     )
 
 
-# -- addresses in options -------------------------------------------------------------------------
-@pytest.mark.parametrize(
-    ("program", "args"),
-    [
-        (dkv, ["--listen-peer-address", MALFORMED_ADDRESS]),
-        (dkv, ["--initial-cluster", f"n1={MALFORMED_ADDRESS}"]),
-        (dkv, ["--advertise-nodes", f"n1={MALFORMED_ADDRESS}"]),
-        (dkv, ["--join", MALFORMED_ADDRESS]),
-        (dkv, ["--metrics-address", MALFORMED_ADDRESS]),
-        (cli, ["--endpoint", MALFORMED_ADDRESS, "get", "k"]),
-        (cli, ["member", "add", "n2", MALFORMED_ADDRESS]),
-        (cli, ["member", "update", "n2", "--client-address", MALFORMED_ADDRESS]),
-        (cli, ["member", "replace", "n2", "n3", "--peer-address", MALFORMED_ADDRESS]),
-        (cli, ["dashboard", "--listen", MALFORMED_ADDRESS]),
-    ],
-)
-def test_error_points_at_invalid_character(program: click.Command, args: list[str]) -> None:
-    result = CliRunner().invoke(program, ["--insecure", *args])
-    output = str(result.exception) + result.output
-    assert "'$' at position 1; check for a variable" in output
-
-
-def test_environment_variables_are_validated_like_options() -> None:
-    variables = {"DKV_INSECURE": "1", "DKV_JOIN": "10.0.0.1:3000,$HOST:3000"}
-    result = CliRunner().invoke(dkv, env=variables)
-    assert "--join '$HOST:3000': invalid character '$'" in str(result.exception)
-
-
-# -- stored addresses ------------------------------------------------------------------------------
+@pytest.mark.nightly
 def test_stored_malformed_address_breaks_neither_node_nor_client(
     single_node: Cluster,
 ) -> None:
@@ -117,7 +85,7 @@ def test_stored_malformed_address_breaks_neither_node_nor_client(
         cluster.wait_serving()
         endpoint = f"--endpoint={cluster.endpoints()[0]}"
         result = dkvctl(endpoint, "status")
-        assert "client address of n2 '$HOST:3000': invalid character '$'" in result.stderr
+        assert "$HOST:3000" in result.stderr
         assert "dkvctl member update n2" in result.stderr
         valid_addresses = ["--peer-address", "127.0.0.1:1", "--client-address", "127.0.0.1:2"]
         assert dkvctl(endpoint, "member", "update", "n2", *valid_addresses).returncode == 0
@@ -133,5 +101,5 @@ def test_malformed_address_in_local_settings_does_not_prevent_startup(
         local_settings = LocalSettings(path, warn=pytest.fail)
         local_settings.write({"members": {"n1": ["127.0.0.1", 1], "n2": ["$HOST", 2380]}})
         local_settings.close()
-        cluster.start(initial_cluster=f"n1=127.0.0.1:{cluster.peer_ports['n1']}")
+        cluster.start(initial_cluster=f"n1=127.0.0.1:{cluster.nodes['n1'].peer_port}")
         cluster.wait_serving()

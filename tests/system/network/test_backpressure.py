@@ -32,6 +32,10 @@ def test_connections_of_closed_listener_are_released() -> None:
     assert _run_scenario("unbind_listener", "peer") == "released"
 
 
+def test_reply_for_closed_connection_is_dropped_and_counted() -> None:
+    assert _run_scenario("reply_after_disconnect", "client") == "1"
+
+
 def test_small_frames_use_little_memory() -> None:
     """If each frame took a whole page, the limit on unread bytes would allow gigabytes."""
     new_pages = int(_run_scenario("send_small_frames", "client"))
@@ -48,7 +52,7 @@ def test_heartbeats_behind_unread_messages_do_not_abort_process(kind: str) -> No
     assert _run_scenario("reset_after_heartbeats", kind) == "10000"
 
 
-@pytest.mark.parametrize("kind", ["peer", "client"])
+@pytest.mark.parametrize("kind", [pytest.param("peer", marks=pytest.mark.nightly), "client"])
 def test_disconnect_with_full_queue_does_not_abort_process(kind: str) -> None:
     """This happens when a node under load is paused for several seconds."""
     assert _run_scenario("close_with_full_queue", kind) == "alive"

@@ -23,6 +23,7 @@ import zmq
 from msgspec.structs import replace
 from zmq.utils import z85
 
+from dkv.client import Client
 from dkv.limits import (
     MAX_OPERATIONS_PER_MESSAGE,
     MAX_REQUESTS_IN_FLIGHT,
@@ -132,7 +133,10 @@ class AttackHarness:
 
     def ports(self) -> list[int]:
         """Return the target's client port and peer port."""
-        return [self.cluster.client_ports[self.target], self.cluster.peer_ports[self.target]]
+        return [
+            self.cluster.nodes[self.target].client_port,
+            self.cluster.nodes[self.target].peer_port,
+        ]
 
 
 @pytest.fixture(scope="module")
@@ -302,15 +306,13 @@ def test_client_ignores_replies_that_do_not_match_its_request(harness: AttackHar
     server.bind(f"tcp://127.0.0.1:{port}")
     server_thread = threading.Thread(target=_serve_invalid_replies, args=(server,))
     server_thread.start()
-    harness.cluster.client_ports["fake"] = port
-    harness.cluster.hosts["fake"] = "127.0.0.1"
     try:
-        with harness.cluster.client("fake") as kv:
+        options = harness.cluster.client_options()
+        with Client([f"127.0.0.1:{port}"], pin=True, timeout=WAIT_TIMEOUT_S, **options) as kv:
             item = kv.get("k")
             assert item is not None
             assert item.value == b"true"
     finally:
-        del harness.cluster.client_ports["fake"]
         server_thread.join()
         context.destroy(500)
 
@@ -391,7 +393,8 @@ def test_flood_is_served_or_rejected_without_starving_others(
         assert codes <= {"ok", "busy", "timeout"}
 
 
-@pytest.mark.long  # It saturates two CPU cores.
+@pytest.mark.nightly
+@pytest.mark.alone  # It saturates two CPU cores.
 @pytest.mark.parametrize("per_message", [1, MAX_OPERATIONS_PER_MESSAGE])
 def test_flood_causes_no_election(harness: AttackHarness, per_message: int) -> None:
     with harness.expect_no_harm():
@@ -414,28 +417,6 @@ def test_client_that_reads_no_replies_is_disconnected(harness: AttackHarness) ->
         for _ in range(2_000):
             client.send(operation("get", key=b"large"))
         wait_until(lambda: connections() < before, "the connection is closed")
-
-
-def test_reply_for_closed_connection_is_dropped_and_counted(harness: AttackHarness) -> None:
-    """The client disconnects after the first reply, which shows that its puts have arrived.
-
-    The puts wait for an fsync, so `members` usually completes first, and the reply to the puts
-    finds the connection closed. Otherwise the test tries again.
-    """
-    node = harness.cluster.leader()
-    counter = "replies_dropped_client_gone"
-    puts = [operation("put", key=b"gone", value=b"x")] * 500
-    with harness.expect_no_harm():
-        before = harness.counter(node, "gateway", counter)
-
-        def send_and_disconnect() -> bool:
-            with ProtocolClient(harness.cluster, node, "writer") as client:
-                client.send(*puts)
-                client.send(operation("members"))
-                client.receive()
-            return harness.counter(node, "gateway", counter) > before
-
-        wait_until(send_and_disconnect, "a reply is dropped")
 
 
 OTHER_PROTOCOLS = {
@@ -507,12 +488,11 @@ def test_old_zmtp_version_or_other_security_mechanism_is_rejected(
 
 
 def test_node_under_attack_shuts_down_cleanly(harness: AttackHarness) -> None:
-    """This test comes last, because it restarts a node of the shared cluster."""
     node = harness.target
     with (
         tcp_connections(harness.ports(), count=5) as connections,
         ProtocolClient(harness.cluster, node) as unauthenticated_client,
-        Dealer(harness.cluster.peer_ports[node]),
+        Dealer(harness.cluster.nodes[node].peer_port),
     ):
         for connection in connections:
             send_all(connection, CURVE_GREETING)

@@ -19,7 +19,7 @@ LONG_SCENARIOS = (
     "scenario",
     [
         "hung_lookups",
-        *(pytest.param(name, marks=pytest.mark.long) for name in LONG_SCENARIOS),
+        *(pytest.param(name, marks=pytest.mark.nightly) for name in LONG_SCENARIOS),
     ],
 )
 def test_dns_scenario(scenario: str, tmp_path: Path) -> None:

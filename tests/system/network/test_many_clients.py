@@ -6,32 +6,33 @@ from pathlib import Path
 
 import pytest
 
-from dkv.client import Client
 from dkv.errors import DkvError
-from tests.support.processes.cluster import Cluster
-
-CONNECTION_LIMIT_MESSAGE = "the node has reached its connection limit (see its log)"
+from tests.support.processes.cluster import Cluster, ulimit
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     """Three nodes that may open 128 files each, which is enough for a dozen clients."""
-    with Cluster(tmp_path, secure=False) as cluster:
-        cluster.ulimit = "-n 128"
+    with Cluster(tmp_path, secure=False, wrapper=ulimit("-n 128")) as cluster:
         cluster.start()
         cluster.wait_serving()
         yield cluster
 
 
-def exhaust_connections(cluster: Cluster, name: str, stack: ExitStack) -> str:
-    """Keep opening clients until the node rejects one, and return that client's error message."""
-    for _ in range(50):
-        client: Client = stack.enter_context(cluster.client(name, timeout=3.0))
+def exhaust_connections(cluster: Cluster, name: str, stack: ExitStack) -> None:
+    """Keep opening clients until one reports that the node is full."""
+
+    def is_next_client_rejected() -> bool:
+        # A rejected client reports the reason only when its call times out.
+        client = stack.enter_context(cluster.client(name, timeout=1.0))
         try:
             client.members()
         except DkvError as error:
-            return str(error)
-    raise AssertionError("the node accepted all 50 clients")
+            return "connection limit" in str(error)
+        return False
+
+    wait_until(is_next_client_rejected, f"{name} rejects a client")
 
 
 def test_peers_reconnect_and_member_add_works_at_client_connection_limit(
@@ -40,7 +41,7 @@ def test_peers_reconnect_and_member_add_works_at_client_connection_limit(
     with cluster.client("n1") as kv, ExitStack() as stack:
         kv.put(b"k", b"v")
         for name in cluster.names:
-            assert CONNECTION_LIMIT_MESSAGE in exhaust_connections(cluster, name, stack)
+            exhaust_connections(cluster, name, stack)
             cluster.wait_for_log(name, "warning connections_full: ")
         for name in ("n2", "n3"):
             assert cluster.stop(name) == {name: 0}

@@ -6,8 +6,7 @@ authentication (ZAP) handler reports that a peer has connected, and from which I
 
 import resource
 import socket
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from select import select
@@ -129,7 +128,7 @@ NEW_IP = "127.0.0.22"
 
 
 class LinkHarness:
-    """The links of n1, with a fake resolver that maps n2.test to `hosts`, and fails if empty."""
+    """The links of n1, with a fake clock. n2.test resolves to `hosts`, or fails if it is empty."""
 
     def __init__(self, context: Context) -> None:
         self.context = context
@@ -137,13 +136,23 @@ class LinkHarness:
         self.hosts = [OLD_IP]
         self.lookup_count = 0
         self.incoming_peers: dict[str, str] = {}
-        resolver = Resolver(look_up=self._look_up)
+        self.now_us = SECOND
+        resolver = Resolver(look_up=self._look_up, start=lambda work: work())
         self.links = PeerLinks(
-            context, "n1", lambda: N1_KEYS, 1_000, Counters(), self.incoming_peers, resolver, print
+            context,
+            "n1",
+            lambda: N1_KEYS,
+            1_000,
+            Counters(),
+            self.incoming_peers,
+            resolver,
+            print,
+            lambda: self.now_us,
         )
         n2 = MemberAddress("n2", f"n2.test:{self.port}", z85.decode(N2_KEYS.public), "")
         self.links.update_members(PeerList((n2,)))
         self.link = self.links._links["n2"]
+        self.advance(SECOND)
 
     def _look_up(self, address: Address) -> tuple[str, ...]:
         addresses = tuple(f"{host}:{address.port}" for host in self.hosts)
@@ -161,34 +170,17 @@ class LinkHarness:
             n2.bind(f"tcp://{host}:{self.port}")
             yield n2
 
-    def poll_until(self, condition: Callable[[], object]) -> None:
-        """Poll the links whenever they are due, as the event loop does, until `condition` holds."""
-
-        def poll() -> bool:
-            if self.links.due_us <= time.monotonic_ns() // 1_000:
-                self.links.poll()
-            return bool(condition())
-
-        wait_until(poll, "the link reaches the expected state")
-
-    def report_incoming(self, host: str, until: Callable[[], object]) -> None:
-        """Report a connection from n2 at `host`, and poll until `until` holds.
-
-        The link only reacts for a limited time, which may run out on a busy machine. In that case
-        the connection is reported again.
-        """
-
-        def poll() -> object:
-            result = until()
-            # `_eager_until_us` is the end of that limited time.
-            if not result and time.monotonic_ns() // 1_000 > self.link._eager_until_us:
-                self.incoming_peers["n2"] = host
-            return result
-
-        self.poll_until(poll)
+    def advance(self, duration_us: int) -> None:
+        """Advance the clock, and poll the links whenever they are due, as the event loop does."""
+        end_us = self.now_us + duration_us
+        while self.links.due_us <= end_us:
+            self.now_us = self.links.due_us
+            self.links.poll()
+        self.now_us = end_us
 
     def first_frame_reaches(self, n2: "zmq.Socket[bytes]", host: str) -> bool:
-        self.poll_until(lambda: self.link.ip.startswith(host) and self.link.is_up)
+        assert self.link.ip == f"{host}:{self.port}"
+        wait_until(lambda: self.link.is_up, "the link is up")
         self.links.send("n2", b"vote")
         return bool(n2.poll(int(WAIT_TIMEOUT_S * 1_000)))
 
@@ -203,12 +195,15 @@ def harness(context: Context) -> Iterator[LinkHarness]:
 def test_idle_link_follows_address_change_before_next_message(harness: LinkHarness) -> None:
     with harness.listen_as_n2(OLD_IP) as n2:
         assert harness.first_frame_reaches(n2, OLD_IP)
+    wait_until(lambda: not harness.link.is_up, "the link is down")
     harness.hosts = []
     before = harness.lookup_count
     with harness.listen_as_n2(NEW_IP) as n2:
         # Let one lookup fail before DNS has the new address.
-        harness.poll_until(lambda: harness.lookup_count > before)
+        harness.advance(SECOND)
+        assert harness.lookup_count > before
         harness.hosts = [NEW_IP]
+        harness.advance(2 * SECOND)
         assert harness.first_frame_reaches(n2, NEW_IP)
 
 
@@ -219,7 +214,8 @@ def test_connected_link_switches_when_peer_connects_from_new_address(
     with harness.listen_as_n2(OLD_IP) as old_socket, harness.listen_as_n2(NEW_IP) as n2:
         assert harness.first_frame_reaches(old_socket, OLD_IP)
         harness.hosts = [NEW_IP]
-        harness.report_incoming(NEW_IP, until=lambda: harness.link.ip.startswith(NEW_IP))
+        harness.incoming_peers["n2"] = NEW_IP
+        harness.advance(500 * MS)
         assert harness.first_frame_reaches(n2, NEW_IP)
 
 
@@ -227,14 +223,18 @@ def test_link_uses_source_address_of_peer_while_dns_is_stale(
     harness: LinkHarness,
 ) -> None:
     with harness.listen_as_n2(NEW_IP) as n2:
-        harness.report_incoming(NEW_IP, until=lambda: harness.link.is_up)
+        harness.incoming_peers["n2"] = NEW_IP
+        harness.advance(2 * SECOND)
         assert harness.first_frame_reaches(n2, NEW_IP)
 
 
 def test_link_falls_back_to_dns_if_source_address_is_nat_gateway(harness: LinkHarness) -> None:
     with socket.create_server((NEW_IP, harness.port)) as gateway:
-        harness.report_incoming(NEW_IP, until=lambda: select([gateway], [], [], 0)[0])
+        harness.incoming_peers["n2"] = NEW_IP
+        harness.advance(2 * SECOND)
+        wait_until(lambda: select([gateway], [], [], 0)[0], "the link tries the source address")
         with harness.listen_as_n2(OLD_IP) as n2:
+            harness.advance(3 * SECOND)
             assert harness.first_frame_reaches(n2, OLD_IP)
 
 

@@ -1,6 +1,7 @@
 """Starting and stopping a node: each startup error has a clear message and its own exit code."""
 
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -10,15 +11,15 @@ from pathlib import Path
 import pytest
 
 from dkv.errors import ExitCode
-from tests.support.processes.cluster import Cluster, issue
+from tests.support.processes.cluster import Cluster
 
 
-def start_expecting_exit(cluster: Cluster, name: str = "n1", **overrides: str) -> tuple[int, str]:
+def start_expecting_exit(cluster: Cluster, **overrides: str | None) -> tuple[int, str]:
     """Start a node that is expected to fail, and return its exit code and last log line."""
-    cluster.start(name, **overrides)
-    code = cluster.wait(name)
-    lines = cluster.read_log(name).strip().splitlines()
-    assert "Traceback" not in cluster.read_log(name)
+    cluster.start("n1", **overrides)
+    code = cluster.wait("n1")
+    lines = cluster.read_log("n1").strip().splitlines()
+    assert "Traceback" not in cluster.read_log("n1")
     return code, lines[-1]
 
 
@@ -32,7 +33,6 @@ def initialized_node(single_node: Cluster) -> Cluster:
     return single_node
 
 
-@pytest.mark.smoke
 def test_data_survives_restart(initialized_node: Cluster) -> None:
     initialized_node.start()
     with initialized_node.client() as kv:
@@ -41,67 +41,38 @@ def test_data_survives_restart(initialized_node: Cluster) -> None:
         assert item.value == b"v"
 
 
-def test_second_sigterm_stops_node(initialized_node: Cluster) -> None:
-    initialized_node.start()
-    initialized_node.wait_serving()
-    with initialized_node.client() as kv:
+def test_second_sigterm_stops_node(node: Cluster) -> None:
+    with node.client() as kv:
         kv.put("k", "w")
-        initialized_node.signal("n1", signal.SIGTERM)
-        initialized_node.signal("n1", signal.SIGTERM)
-    assert initialized_node.wait("n1") in (0, -signal.SIGTERM)
+        node.signal("n1", signal.SIGTERM)
+        node.signal("n1", signal.SIGTERM)
+    assert node.wait("n1") in (0, -signal.SIGTERM)
 
 
 def test_port_in_use_fails_startup(single_node: Cluster) -> None:
-    with socket.create_server(("127.0.0.1", single_node.client_ports["n1"])):
+    with socket.create_server(("127.0.0.1", single_node.nodes["n1"].client_port)):
         code, line = start_expecting_exit(single_node)
     assert code == ExitCode.PORT_TAKEN
-    assert str(single_node.client_ports["n1"]) in line
+    assert str(single_node.nodes["n1"].client_port) in line
 
 
-def test_a_data_directory_in_use_is_refused(initialized_node: Cluster) -> None:
-    initialized_node.start()
-    initialized_node.wait_serving()
+def test_a_data_directory_in_use_is_refused(shared_node: Cluster) -> None:
     result = subprocess.run(
-        [sys.executable, "-m", "dkv_cli.node.main", *initialized_node.flags("n1")],
+        [sys.executable, "-m", "dkv_cli.node.main", *shared_node.flags("n1")],
         capture_output=True,
         text=True,
         check=False,
     )
     assert result.returncode == ExitCode.LOCKED
-    assert "in use by another process" in result.stderr
+    assert str(shared_node.data_dir("n1")) in result.stderr
 
 
 def test_a_data_directory_of_another_node_is_refused(initialized_node: Cluster) -> None:
-    issue(initialized_node.authority, initialized_node.directory / "certs", "n9", "node")
-    code, line = _run_as_n9(initialized_node, initialized_node.directory / "certs")
+    initialized_node.issue("n9", "node")
+    initialized_node.options.append("--name=n9")
+    code, line = start_expecting_exit(initialized_node, initial_cluster=None)
     assert code == ExitCode.WRONG_DIRECTORY
-    assert "node n1, not n9" in line
-
-
-def _run_as_n9(initialized_node: Cluster, certs: Path) -> tuple[int, str]:
-    flags = [
-        flag
-        for flag in initialized_node.flags("n1")
-        if not flag.startswith(("--name", "--initial-cluster"))
-    ]
-    address = f"127.0.0.1:{initialized_node.peer_ports['n1']}"
-    flags += ["--name=n9", f"--initial-cluster=n9={address}", "--advertise-nodes="]
-    flags += [f"--peer-cert-file={certs}/n9.cert", f"--peer-key-file={certs}/n9.key"]
-    return run_node(flags)
-
-
-def run_node(flags: list[str], **env: str) -> tuple[int, str]:
-    """Run `dkv` until it exits, and return its exit code and last log line."""
-    result = subprocess.run(
-        [sys.executable, "-m", "dkv_cli.node.main", *flags],
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=30,
-        env=os.environ | env,
-    )
-    assert "Traceback" not in result.stderr
-    return result.returncode, result.stderr.strip().splitlines()[-1] if result.stderr else ""
+    assert {"n1", "n9"} <= set(re.findall(r" (n\d)", line))
 
 
 def test_a_data_directory_of_another_cluster_is_refused(initialized_node: Cluster) -> None:
@@ -112,8 +83,8 @@ def test_a_data_directory_of_another_cluster_is_refused(initialized_node: Cluste
 
 def test_initial_cluster_does_not_change_existing_membership(initialized_node: Cluster) -> None:
     """After bootstrap, the Raft log defines the members. The option only supplies addresses."""
-    issue(initialized_node.authority, initialized_node.directory / "certs", "n2", "node")
-    two_members = f"n1=127.0.0.1:{initialized_node.peer_ports['n1']},n2=127.0.0.1:9"
+    initialized_node.issue("n2", "node")
+    two_members = f"n1=127.0.0.1:{initialized_node.nodes['n1'].peer_port},n2=127.0.0.1:9"
     initialized_node.start(initial_cluster=two_members)
     with initialized_node.client() as kv:
         assert [m["name"] for m in kv.execute("member_list")["members"]] == ["n1"]
@@ -121,27 +92,38 @@ def test_initial_cluster_does_not_change_existing_membership(initialized_node: C
         kv.put("k", "w")
 
 
-@pytest.mark.parametrize(
-    "flag", ["peer_cert_file", "peer_key_file", "cert_file", "trusted_ca_file"]
-)
-def test_missing_certificate_file_is_reported(single_node: Cluster, flag: str) -> None:
-    code, line = start_expecting_exit(single_node, **{flag: str(single_node.directory / "nothing")})
+@pytest.mark.parametrize("file", ["n1.cert", "n1.key", "server.cert", "trust"])
+def test_missing_certificate_file_is_reported(single_node: Cluster, file: str) -> None:
+    (single_node.certs / file).unlink()
+    code, line = start_expecting_exit(single_node)
     assert code == ExitCode.CERTIFICATE
-    assert "does not exist" in line
+    assert str(single_node.certs / file) in line
+
+
+def test_hidden_options_for_single_files_replace_certs(single_node: Cluster) -> None:
+    certs = single_node.certs
+    single_node.serve(
+        certs=None,
+        peer_cert_file=f"{certs}/n1.cert",
+        peer_key_file=f"{certs}/n1.key",
+        peer_trusted_ca_file=f"{certs}/trust",
+        cert_file=f"{certs}/server.cert",
+        key_file=f"{certs}/server.key",
+        trusted_ca_file=f"{certs}/trust",
+    )
 
 
 def test_without_certificates_the_error_mentions_insecure(single_node: Cluster) -> None:
-    flags = [flag for flag in single_node.flags("n1") if "-file=" not in flag]
-    code, line = run_node(flags)
+    code, line = start_expecting_exit(single_node, certs=None)
     assert code == ExitCode.CERTIFICATE
     assert "--insecure" in line
 
 
 def test_another_nodes_certificate_is_refused(single_node: Cluster) -> None:
-    issue(single_node.authority, single_node.directory / "certs", "n7", "node")
-    certs = single_node.directory / "certs"
-    files = {"peer_cert_file": str(certs / "n7.cert"), "peer_key_file": str(certs / "n7.key")}
-    code, line = start_expecting_exit(single_node, **files)
+    single_node.issue("n7", "node")
+    for suffix in ("cert", "key"):
+        (single_node.certs / f"n7.{suffix}").replace(single_node.certs / f"n1.{suffix}")
+    code, line = start_expecting_exit(single_node)
     assert code == ExitCode.CERTIFICATE
     assert "n7" in line
 
@@ -159,7 +141,7 @@ def test_uncreatable_data_directory_fails_startup(single_node: Cluster) -> None:
         single_node, data_dir=str(single_node.directory / "file" / "data")
     )
     assert code == ExitCode.DISK_UNWRITABLE
-    assert "cannot write" in line
+    assert str(single_node.directory / "file") in line
 
 
 def test_limits_that_contradict_each_other_are_refused(single_node: Cluster) -> None:
@@ -196,4 +178,4 @@ def test_dkv_without_options_shows_three_ways_to_start(tmp_path: Path) -> None:
         | {"PYTHONPATH": os.getcwd()},
     )
     assert result.returncode == 0
-    assert all(hint in result.stdout for hint in ("A single node", "dkv local", "make compose-up"))
+    assert all(hint in result.stdout for hint in ("--insecure", "dkv local", "make compose-up"))

@@ -14,7 +14,9 @@ HOUR_MS = "3600000"
 FOLLOWERS = ("n2", "n3")
 
 
-@pytest.fixture(params=[True, False], ids=["secure", "insecure"])
+@pytest.fixture(
+    params=[True, pytest.param(False, marks=pytest.mark.nightly)], ids=["secure", "insecure"]
+)
 def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster]:
     """A cluster that n1 leads, and in which no timeout can change the leader."""
     with Cluster(tmp_path, secure=request.param) as cluster:
@@ -29,17 +31,21 @@ def count_leader_disconnects(cluster: Cluster, name: str) -> int:
         return int(kv.status()["consensus"]["counters"].get("leader_disconnects", 0))
 
 
+def election_causes(cluster: Cluster) -> list[str]:
+    return [message for name in FOLLOWERS for message in cluster.log_messages(name, "election")]
+
+
 def test_killed_leader_is_replaced_without_election_timeout(cluster: Cluster) -> None:
     cluster.kill("n1")
     cluster.wait_serving(*FOLLOWERS)
-    cluster.wait_for_log("n2", "starting an election, because leader n1 disconnected")
+    wait_until(lambda: any("n1" in cause for cause in election_causes(cluster)), "n1 is named")
 
 
 def test_resetting_all_connections_does_not_depose_leader(cluster: Cluster) -> None:
     if skip_reason := sandbox_skip_reason():
         pytest.skip(skip_reason)
     for resets in range(1, 4):
-        reset_connections(cluster.peer_ports.values())
+        reset_connections([node.peer_port for node in cluster.nodes.values()])
         wait_until(
             lambda resets=resets: all(
                 count_leader_disconnects(cluster, name) >= resets for name in FOLLOWERS
@@ -48,9 +54,10 @@ def test_resetting_all_connections_does_not_depose_leader(cluster: Cluster) -> N
         )
         cluster.wait_serving()
     assert cluster.leader() == "n1"
-    assert not any("starting an election" in cluster.read_log(name) for name in FOLLOWERS)
+    assert not election_causes(cluster)
 
 
+@pytest.mark.nightly
 def test_sync_client_tells_its_background_thread_of_a_new_leader(cluster: Cluster) -> None:
     """The thread's watches would otherwise wait for a frozen leader's connection to time out."""
     with cluster.client() as kv:

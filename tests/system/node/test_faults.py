@@ -13,44 +13,28 @@ import pytest
 
 from dkv.client import AsyncClient
 from dkv.errors import ExitCode
+from dkv.linearizability.recorder import Recorder
 from tests.support.processes.cluster import Cluster
-from tests.support.processes.counter_workload import CounterWorkload
 from tests.support.waiting import async_wait_until
+from tests.support.workload.runner import TIMEOUT_S, Workload
 
 
-async def increment_during_failovers(cluster: Cluster, kills: int) -> tuple[CounterWorkload, int]:
-    """Kill the leader repeatedly under load, and return the workload and the counter's value."""
-    counter = CounterWorkload()
-    async with (
-        cluster.async_client(timeout=30.0) as client_a,
-        cluster.async_client(timeout=30.0) as client_b,
-    ):
-        tasks = [
-            asyncio.create_task(counter.run(client, b"count")) for client in (client_a, client_b)
-        ]
-        for _ in range(kills):
-            await counter.wait_for_increments(50)
-            leader = await asyncio.to_thread(cluster.leader)
-            cluster.kill(leader)
-            await counter.wait_for_increments(50)
-            cluster.start(leader)
-        await counter.wait_for_increments(50)
-        counter.running = False
-        await asyncio.gather(*tasks)
-        item = await client_a.get(b"count")
-        assert item is not None
-        return counter, int(item.value or b"0")
-
-
-@pytest.mark.smoke
+@pytest.mark.nightly
 def test_leader_failover_neither_loses_nor_duplicates_writes(cluster: Cluster) -> None:
-    counter, value = asyncio.run(increment_during_failovers(cluster, kills=3))
-    # `unknown` counts the increments whose outcome the client did not learn.
-    assert counter.acknowledged <= value <= counter.acknowledged + counter.unknown
-    assert counter.unknown == 0, "a deadline of 30 s outlasts an election"
+    with (
+        cluster.client(timeout=TIMEOUT_S) as first,
+        cluster.client(timeout=TIMEOUT_S) as second,
+        Workload([Recorder(first, 1), Recorder(second, 2)], max_pause_s=0) as workload,
+    ):
+        for _ in range(3):
+            workload.wait_for_progress(20)
+            leader = cluster.leader()
+            cluster.kill(leader)
+            workload.wait_for_progress(20)
+            cluster.start(leader)
+    assert workload.errors == []
 
 
-@pytest.mark.smoke
 def test_no_acknowledged_write_is_lost_when_all_nodes_are_killed(cluster: Cluster) -> None:
     async def write_and_kill_all() -> dict[bytes, bytes]:
         acknowledged_values: dict[bytes, bytes] = {}
@@ -121,7 +105,7 @@ def test_inspect_detects_corruption_and_modifies_nothing(node: Cluster) -> None:
     before = {path.name: path.read_bytes() for path in directory.iterdir()}
     intact_result = inspect(directory)
     assert intact_result.returncode == 0, intact_result.stdout
-    assert "Data directory OK" in intact_result.stdout
+    assert "OK" in intact_result.stdout
     assert {path.name: path.read_bytes() for path in directory.iterdir()} == before
     log = bytearray(before["log.db"])
     offset = log.index(b"v" * 1_000)

@@ -8,7 +8,6 @@ import pytest
 
 from dkv.client import Do, Invalid
 from dkv.limits import MIB, ClusterLimits
-from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator
 
@@ -17,6 +16,7 @@ LARGEST_VALUE = bytes(ClusterLimits().value_bytes_max)
 LOW_REQUEST_LIMIT = str(3 * MIB // 2)
 
 
+@pytest.mark.nightly
 def test_nodes_with_default_options_keep_limits_from_bootstrap(
     tmp_path: Path,
 ) -> None:
@@ -29,7 +29,7 @@ def test_nodes_with_default_options_keep_limits_from_bootstrap(
         cluster.kill("n3")
         shutil.rmtree(cluster.data_dir("n3"))
         cluster.start("n3")
-        cluster.wait_for_log("n3", "waiting to join")
+        cluster.wait_for_log("n3", " joining: ")
         Operator(cluster).execute("member_replace", name="n3")
         for name in cluster.names:
             with cluster.client(name) as kv:
@@ -38,13 +38,14 @@ def test_nodes_with_default_options_keep_limits_from_bootstrap(
                     kv.put("k", bytes(MIB + 1))
 
 
+@pytest.mark.nightly
 def test_restore_can_raise_limits(tmp_path: Path) -> None:
     """The largest value then works in puts, watches, transactions, snapshots and backups."""
     with Cluster(tmp_path / "old", size=1) as old_cluster:
         old_cluster.start(request_bytes_max=LOW_REQUEST_LIMIT)
         with old_cluster.client() as kv:
             kv.put("k", bytes(MIB))
-        assert Ctl(old_cluster, tmp_path).run("snapshot", "save", "old.dkv").code == 0
+        old_cluster.ctl(f"snapshot save {tmp_path}/old.dkv")
     with Cluster(tmp_path / "new", size=2, options=["--log-keep-entries=16"]) as new_cluster:
         restore_flags = (
             "--value-bytes-max=1536KiB",
@@ -56,7 +57,7 @@ def test_restore_can_raise_limits(tmp_path: Path) -> None:
             member_flags = (f"--name={name}", f"--data-dir={new_cluster.data_dir(name)}")
             cluster_flags = (
                 "--initial-cluster=n1,n2",
-                f"--certs={new_cluster.directory / 'certs'}",
+                f"--certs={new_cluster.certs}",
             )
             command = [
                 *new_cluster.launcher(name),
@@ -83,5 +84,5 @@ def test_restore_can_raise_limits(tmp_path: Path) -> None:
         with new_cluster.client(name) as kv:
             assert [item.value for item in kv.list()] == [LARGEST_VALUE, LARGEST_VALUE, b"v"]
             assert kv.status()["consensus"]["counters"]["snapshots_installed"]
-        assert Ctl(new_cluster, tmp_path).run("snapshot", "save", "new.dkv").code == 0
-        assert Ctl(new_cluster, tmp_path).run("snapshot", "inspect", "new.dkv").code == 0
+        new_cluster.ctl(f"snapshot save {tmp_path}/new.dkv")
+        new_cluster.ctl(f"snapshot inspect {tmp_path}/new.dkv")

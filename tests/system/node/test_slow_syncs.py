@@ -1,66 +1,52 @@
 """Nodes whose fsync calls are slow or hang. The preloaded slow_syncs.c injects the delay."""
 
-import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from tests.support.c_compiler import NEEDS_PRELOAD, find_c_compiler
-from tests.support.processes.metrics_cluster import MetricsCluster
+from tests.support.c_compiler import NEEDS_PRELOAD, build_library
+from tests.support.processes.cluster import Cluster
+from tests.support.processes.metrics import read_metric, wait_for_status
 from tests.support.waiting import wait_until
 
 pytestmark = NEEDS_PRELOAD
 
 
-class SlowSyncCluster(MetricsCluster):
-    """A cluster with an adjustable fsync delay per node."""
-
-    def __init__(self, directory: Path) -> None:
-        super().__init__(directory)
-        self._library = directory / "slow_syncs.so"
-        source = Path(__file__).with_name("slow_syncs.c")
-        subprocess.run(
-            [str(find_c_compiler()), "-shared", "-fPIC", "-o", self._library, source], check=True
-        )
-
-    def launcher(self, name: str) -> list[str]:
-        variables = [f"LD_PRELOAD={self._library}", f"SYNC_DELAY={self.directory / name}.delay"]
-        return ["env", *variables, *super().launcher(name)]
-
-    def set_sync_delay(self, ms: int, *names: str) -> None:
-        """Set the delay for `names` (default: all nodes), through the size of a control file."""
-        for name in names or self.names:
-            with (self.directory / f"{name}.delay").open("ab") as file:
-                file.truncate(ms)
+def set_sync_delay(cluster: Cluster, ms: int, *names: str) -> None:
+    """Set the delay for `names` (default: all nodes), through the size of a control file."""
+    for name in names or cluster.names:
+        with (cluster.directory / f"{name}.delay").open("ab") as file:
+            file.truncate(ms)
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[SlowSyncCluster]:
-    with SlowSyncCluster(tmp_path / "cluster") as cluster:
-        cluster.start()
-        cluster.wait_serving()
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    """A cluster with an adjustable fsync delay per node. The test must start it."""
+    library = build_library(Path(__file__).with_name("slow_syncs.c"), tmp_path)
+    with Cluster(tmp_path, metrics=True) as cluster:
+        for name, node in cluster.nodes.items():
+            node.wrapper = ["env", f"LD_PRELOAD={library}", f"SYNC_DELAY={tmp_path / name}.delay"]
         yield cluster
 
 
-def test_gets_do_not_wait_for_fsync_of_puts(cluster: SlowSyncCluster) -> None:
-    """If they waited, only about one get would complete per put."""
-    with cluster.client(cluster.leader()) as kv, ThreadPoolExecutor() as pool:
-        cluster.set_sync_delay(100)
-        kv.put(b"k", b"the first slow sync")
-        cluster.set_sync_delay(500)
-        puts = pool.submit(lambda: [kv.put(b"other", b"") for _ in range(6)])
-        get_count = 0
-        while not puts.done():
-            get_count += kv.get(b"k") is not None
-        assert get_count > 4 * len(puts.result())
-        cluster.set_sync_delay(100)
+@pytest.mark.nightly
+def test_gets_do_not_wait_for_the_fsync_of_a_slow_disk(cluster: Cluster) -> None:
+    follower = cluster.serve().follower()
+    with cluster.client(follower) as local, cluster.client(cluster.leader()) as kv:
+        set_sync_delay(cluster, 200, follower)
+        local.put(b"k", b"the first slow sync")
+        set_sync_delay(cluster, 10**6, follower)
+        kv.put(b"stalls", b"")
+        assert "log" in wait_for_status(cluster, follower, "/livez", 503)
+        assert local.get(b"k", consistency="serializable") is not None
+        set_sync_delay(cluster, 100)
     assert cluster.stop() == dict.fromkeys(cluster.names, 0)
 
 
-def test_leader_with_hung_fsync_fails_liveness_and_is_replaced(cluster: SlowSyncCluster) -> None:
-    leader = cluster.leader()
+def test_leader_with_hung_fsync_fails_liveness_and_is_replaced(cluster: Cluster) -> None:
+    leader = cluster.serve().leader()
     followers = [name for name in cluster.names if name != leader]
     with (
         cluster.client(leader) as old_leader,
@@ -69,18 +55,18 @@ def test_leader_with_hung_fsync_fails_liveness_and_is_replaced(cluster: SlowSync
     ):
         for _ in range(20):
             old_leader.put(b"k", b"old")
-        cluster.set_sync_delay(10**6, leader)
+        set_sync_delay(cluster, 10**6, leader)
         kv.put(b"stalls", b"")
-        assert "log" in cluster.wait_for_status(leader, "/livez", 503)
-        assert cluster.read_metric(leader, "dkv_raft_term") > 0
+        assert "log" in wait_for_status(cluster, leader, "/livez", 503)
+        assert read_metric(cluster, leader, "dkv_raft_term") > 0
         wait_until(
-            lambda: any(cluster.read_metric(name, "dkv_raft_is_leader") for name in followers),
+            lambda: any(read_metric(cluster, name, "dkv_raft_is_leader") for name in followers),
             "another node becomes leader",
         )
         kv.put(b"k", b"new")
         pending_read = pool.submit(old_leader.get, b"k")
-        cluster.set_sync_delay(0, leader)
+        set_sync_delay(cluster, 0, leader)
         item = pending_read.result()
         assert item is not None
         assert item.value == b"new"
-    cluster.wait_for_status(leader, "/readyz", 200)
+    wait_for_status(cluster, leader, "/readyz", 200)

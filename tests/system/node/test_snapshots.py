@@ -48,7 +48,7 @@ def put_keys(kv: Client) -> None:
 
 def crash_during_snapshot(cluster: Cluster, name: str) -> None:
     """Start a node, and wait until it is killed in the middle of receiving a snapshot."""
-    with patch.object(cluster, "node_command", return_value=[sys.executable, "-c", CRASHING_NODE]):
+    with patch.object(cluster.nodes[name], "command", [sys.executable, "-c", CRASHING_NODE]):
         cluster.start(name)
     assert cluster.wait(name) == -signal.SIGKILL, cluster.read_log(name)
 
@@ -57,8 +57,7 @@ def test_snapshot_transfer_resumes_after_follower_is_killed(
     tmp_path: Path,
 ) -> None:
     with Cluster(tmp_path, options=["--log-keep-entries=32"]) as cluster:
-        cluster.start()
-        cluster.wait_serving()
+        cluster.serve()
         leader = cluster.leader()
         follower = next(name for name in cluster.names if name != leader)
         with cluster.client(leader) as kv:
@@ -74,8 +73,7 @@ def test_snapshot_transfer_resumes_after_follower_is_killed(
 
             wait_until(is_trimmed, "the log is trimmed")
         crash_during_snapshot(cluster, follower)
-        cluster.start(follower)
-        cluster.wait_serving(follower)
+        cluster.serve(follower)
         assert read_counters(cluster, follower)["snapshots_installed"] == 1
         size = KEY_COUNT * len(VALUE)
         assert read_counters(cluster, leader)["snapshot_chunk_bytes"] < 1.5 * size

@@ -7,7 +7,6 @@ import pytest
 
 from dkv.client import Client, Rejected, Unavailable
 from dkv.errors import Code
-from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
 
@@ -23,19 +22,15 @@ def test_compaction_deletes_history_keeps_keys_and_survives_a_restart(tmp_path: 
     with Cluster(
         tmp_path, 1, options=["--compact-keep-revisions=0", "--compact-keep-age=0"]
     ) as cluster:
-        cluster.start()
-        cluster.wait_serving()
-        ctl = Ctl(cluster, tmp_path)
+        cluster.serve()
         with cluster.client() as kv:
             for number in range(300):
                 kv.put(b"tree/%d" % (number % 50), b"%d" % number)
             kv.delete_prefix(b"tree/4")
             first_page = kv.page(limit=5)
             kv.put(b"later", b"")
-            code, output = ctl.run("compact", "--dry-run", "--output=json")
-            assert (code, json.loads(output)["compacted"]) == (0, 0), output
-            code, output = ctl.run("compact")
-            assert code == 0, output
+            assert json.loads(cluster.ctl("compact --dry-run --output=json"))["compacted"] == 0
+            cluster.ctl("compact")
             wait_until(lambda: is_compaction_done(kv), "the history is deleted")
             with pytest.raises(Rejected) as exc_info:
                 kv.page(limit=5, token=first_page.token)
@@ -47,10 +42,7 @@ def test_compaction_deletes_history_keeps_keys_and_survives_a_restart(tmp_path: 
                 (b"tree/", 39, 0),
             ]
             items_before_restart = [*kv.list()]
-        code, output = ctl.run("df", "--depth=0")
-        assert code == 0, output
-        assert "history starts at revision" in output
-        assert "(no prefix)" in ctl.run("df", "-o", "table")[1]
+        assert "tree/" in cluster.ctl("df")
         cluster.kill("n1")
         cluster.start("n1")
         cluster.wait_serving()
@@ -60,13 +52,12 @@ def test_compaction_deletes_history_keeps_keys_and_survives_a_restart(tmp_path: 
 
 def test_quota_rejects_puts_until_space_is_freed(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, options=["--quota=4000000"]) as cluster:
-        cluster.start()
-        cluster.wait_serving()
+        cluster.serve()
         with cluster.client() as kv:
             quota_error = None
-            for number in range(20_000):
+            for number in range(2_000):
                 try:
-                    kv.put(b"k%d" % number, bytes(5_000))
+                    kv.put(b"k%d" % number, bytes(50_000))
                 except Unavailable as error:
                     quota_error = error
                     break

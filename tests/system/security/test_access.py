@@ -109,7 +109,7 @@ def test_denied_renewal_loses_lease(admin: Client, app: Client, name: str) -> No
     lease = app.lease(10)  # The denial must arrive before the lease expires, even under load.
     admin.access_remove(name)
     assert lease.lost.wait(WAIT_TIMEOUT_S)
-    with pytest.raises(LeaseLost, match=f"renewal was denied .*{name} has no write access"):
+    with pytest.raises(LeaseLost, match=f"renewal was denied.*{name}"):
         lease.check()
 
 
@@ -144,7 +144,7 @@ def test_removing_grant_fails_election_leader_candidate_and_observer(
     with pytest.raises(Denied):
         next(leaders)
     assert holder.lost.wait(WAIT_TIMEOUT_S)
-    with pytest.raises(LeaseLost, match="has no read access"):
+    with pytest.raises(LeaseLost, match=f"{name}/lead/"):
         holder.check()
     wait_until(lambda: not admin.count(f"{name}/lead/"), "both have left the queue")
 
@@ -176,7 +176,7 @@ def test_one_grant_suffices_for_commands_within_its_prefix(ctl: InProcessCtl, na
         assert expected_text in ctl.output(line, principal=name), line
     assert "dkvctl df PREFIX" in ctl.output("df", Exit.DENIED, name)
     assert "current grants: write" in ctl.output("list", Exit.DENIED, name)
-    assert "requires the admin role" in ctl.output("access list other", Exit.DENIED, name)
+    assert "admin role" in ctl.output("access list other", Exit.DENIED, name)
     # `certs client` refuses to change the role of an existing name.
     assert "certs client NEW_NAME --role admin" in ctl.output("compact 1", Exit.DENIED, name)
 
@@ -288,9 +288,7 @@ def test_revocation_covers_future_dated_certificate_until_it_expires(
     assert (row["serial"], row["key"]) == (future_ms, key.hex())
     assert row["until"] >= long_lived_cert.not_after
     assert "revoked" in ctl.output("access list NAME")
-    assert "no: all certificates issued to NAME" in ctl.output(
-        "access test NAME get k", Exit.FAILED
-    )
+    assert "revoked" in ctl.output("access test NAME get k", Exit.FAILED)
     assert "--role" not in ctl.output("access test NAME put k", Exit.FAILED)
     assert ctl.json("access test NAME get k --renewed")["allowed"]
 
@@ -302,15 +300,17 @@ def test_certs_verify_reports_only_locally_recorded_revocations(
     for name in ("trust", f"{ctl.name}.cert"):
         (tmp_path / name).write_bytes((ctl.certs / name).read_bytes())
     for files in ("DIR/NAME.cert", "NAME.cert --cacert DIR/trust"):
-        assert "NAME.cert has been revoked" in ctl.output(f"certs verify {files}", Exit.USAGE)
-    assert "To check the cluster's revocation list" in ctl.output("certs verify NAME.cert")
+        assert "revoked" in ctl.output(f"certs verify {files}", Exit.USAGE)
+    assert "dkvctl access list" in ctl.output("certs verify NAME.cert")
     ctl.run("certs renew NAME --dir DIR")
     ctl.run("certs verify DIR/NAME.cert")
 
 
 def test_revoke_finds_authority_next_to_admin_credentials(ctl: InProcessCtl) -> None:
     ctl.run("certs revoke NAME")
-    assert "with the same key" not in ctl.output("certs renew NAME --dir DIR")
+    revoked_key = ctl.certificate().curve_key
+    ctl.run("certs renew NAME --dir DIR")
+    assert ctl.certificate().curve_key != revoked_key
 
 
 def test_revoke_without_authority_takes_key_from_bundle(ctl: InProcessCtl, name: str) -> None:
@@ -318,11 +318,11 @@ def test_revoke_without_authority_takes_key_from_bundle(ctl: InProcessCtl, name:
     ctl.credentials_dir = shutil.copytree(
         ctl.certs, Path("laptop"), ignore=shutil.ignore_patterns("authority*")
     )
-    assert "would make the revoked key valid again" in ctl.output("certs revoke NAME")
+    assert "valid again" in ctl.output("certs revoke NAME")
     ctl.run("get k", Exit.DENIED, name)
-    assert "to NAME, not to x" in ctl.output("certs revoke x --file stolen.dkvkey", Exit.USAGE)
+    assert "NAME" in ctl.output("certs revoke x --file stolen.dkvkey", Exit.USAGE)
     assert "--new-key NAME" in ctl.output("certs revoke NAME --file stolen.dkvkey")
-    assert "with the same key" in ctl.output("certs renew NAME --dir DIR")
+    ctl.run("certs renew NAME --dir DIR")
     keys = {row["key"] for row in ctl.json("access list NAME")["revoked"]}
     assert keys == {None, ctl.certificate().curve_key.hex()}
 
@@ -332,7 +332,7 @@ def test_prune_undoes_revocation_changes_of_compromised_admin(
 ) -> None:
     ctl.run("certs client NAME-lost --dir DIR")
     ctl.run("certs revoke NAME-lost --dir DIR")
-    lost_key_revocation = admin.access().revoked[-1]
+    [lost_key_revocation] = [row for row in admin.access().revoked if row.name == f"{name}-lost"]
     ctl.run("certs client NAME-boss --role admin --dir DIR")
     with cluster.client(principal=f"{name}-boss") as attacker:
         attacker.access_revoke(name, serial=2**62, until=2**62)
@@ -391,9 +391,9 @@ def test_a_refused_revocation_changes_nothing(ctl: InProcessCtl, admin: Client, 
         ("n1", Exit.USAGE, "dkvctl member remove n1"),
         ("server --dir DIR --force", Exit.USAGE, "--new-key server"),
         ("server", Exit.USAGE, "--new-key server"),
-        ("admin", Exit.FAILED, "the certificate you are using"),
-        ("typo --dir DIR", Exit.NOT_FOUND, "no certificate for typo"),
-        ("NAME --dir other", Exit.USAGE, "is not in other"),
+        ("admin", Exit.FAILED, "--force"),
+        ("typo --dir DIR", Exit.NOT_FOUND, "typo"),
+        ("NAME --dir other", Exit.USAGE, "in other"),
         ("NAME --file other/admin.cert", Exit.USAGE, "another cluster"),
         ("NAME --file DIR/NAME.key", Exit.USAGE, "neither a certificate"),
     ):

@@ -8,13 +8,13 @@ All nodes share the "server" key and certificate for the client port, and have t
 peer port.
 """
 
-import os
+import asyncio
+import logging
 import re
 import signal
-import subprocess
-import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -23,9 +23,8 @@ import pytest
 import zmq
 from zmq.utils import z85
 
-from dkv.client import Client, Denied, Unavailable
+from dkv.client import AsyncClient, Client, Code, Denied, Unavailable
 from dkv.counters import Counters
-from dkv.errors import DkvError
 from dkv.ids import Address
 from dkv.protocol.ops import OPERATIONS, operation
 from dkv.release import CURRENT_RELEASE
@@ -60,12 +59,10 @@ from tests.support.processes.certificates import (
 )
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.ports import free_ports
-from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
+from tests.support.processes.shell import Shell
+from tests.support.waiting import WAIT_TIMEOUT_S, async_wait_until, wait_until
 
 Credentials = dict[str, Any]
-# A client reports a connection failure only when its timeout expires, so a short timeout is tried
-# first. On a busy machine, that timeout may expire before the client has learned the cause.
-TIMEOUTS_S = (2.0, WAIT_TIMEOUT_S)
 
 
 @pytest.fixture(scope="module")
@@ -113,44 +110,33 @@ def write_credentials(
     return credential_paths(directory, "me")
 
 
-def expect_client_error(endpoint: str, credentials: Credentials, message: str) -> DkvError:
-    """Check that the client library raises an error that contains `message`, and return it."""
-    for timeout_s in TIMEOUTS_S:
-        with (
-            pytest.raises(DkvError) as exc_info,
-            # With `pin`, the client does not discover or try other nodes.
-            Client(endpoint, timeout=timeout_s, pin=True, **credentials) as kv,
-        ):
-            kv.get("k")
-        if message in str(exc_info.value):
-            break
-    assert message in str(exc_info.value)
-    return exc_info.value
+def expect_unavailable(
+    endpoint: str, credentials: Credentials, cause: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Check that a client logs why it cannot connect, and that its calls then report the same."""
+
+    async def main() -> None:
+        # With `pin`, the client does not discover or try other nodes.
+        async with AsyncClient(endpoint, timeout=600, pin=True, **credentials) as kv:
+            connecting = asyncio.create_task(kv.get("k"))
+            await async_wait_until(lambda: cause in caplog.text, f"the client logs {cause!r}")
+            with pytest.raises(Unavailable, match=cause):
+                await kv.get("k", timeout=0.1)
+            connecting.cancel()
+
+    with caplog.at_level(logging.INFO, "dkv.client"):
+        asyncio.run(main())
 
 
-def expect_dkvctl_error(endpoint: str, credentials: Credentials, message: str, home: Path) -> int:
-    """Check that `dkvctl get k` prints `message` on standard error, and return the exit code."""
-    command = [sys.executable, "-m", "dkv_cli.ctl.main", f"--endpoint={endpoint}", "--pin"]
-    command += [f"--{name}={path}" for name, path in credentials.items()]
-    for timeout_s in TIMEOUTS_S:
-        result = subprocess.run(
-            [*command, f"--timeout={timeout_s}", "get", "k"],
-            capture_output=True,
-            text=True,
-            check=False,
-            env={k: v for k, v in os.environ.items() if not k.startswith("DKV")}
-            | {"XDG_CONFIG_HOME": str(home)},
-        )
-        assert "Traceback" not in result.stderr
-        if message in result.stderr:
-            break
-    assert message in result.stderr
-    return result.returncode
+def dkvctl_exit_code(endpoint: str, credentials: Credentials, home: Path) -> int:
+    files = [f"--{name}={path}" for name, path in credentials.items()]
+    shell = Shell(home, f"--endpoint={endpoint}", "--pin", f"--timeout={WAIT_TIMEOUT_S}", *files)
+    return shell.ctl("get", "k").returncode
 
 
 # -- each failure has a distinct error ------------------------------------------------------------
 def test_a_wrong_server_key_has_its_own_error(
-    cluster: Cluster, foreign_ca: Authority, tmp_path: Path
+    cluster: Cluster, foreign_ca: Authority, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The trust file belongs to another cluster: its authority vouches for another server key."""
     pair = generate_curve_pair()
@@ -159,12 +145,9 @@ def test_a_wrong_server_key_has_its_own_error(
         tmp_path / "me", foreign_ca, generate_curve_pair().public, certificate, pair
     )
     (endpoint,) = cluster.endpoints("n1")
-    message = "server key is not in this client's trust file"
-    assert isinstance(expect_client_error(endpoint, credentials, message), Unavailable)
-    assert expect_dkvctl_error(endpoint, credentials, message, tmp_path) == Exit.UNAVAILABLE
+    expect_unavailable(endpoint, credentials, "--cacert", caplog)
 
 
-@pytest.mark.smoke
 def test_a_certificate_of_another_authority_has_its_own_error(
     cluster: Cluster, foreign_ca: Authority, tmp_path: Path
 ) -> None:
@@ -175,9 +158,13 @@ def test_a_certificate_of_another_authority_has_its_own_error(
         tmp_path / "me", foreign_ca, read_key_pair(cluster, "server").public, certificate, pair
     )
     (endpoint,) = cluster.endpoints("n1")
-    message = "not signed by this cluster's CA"
-    assert isinstance(expect_client_error(endpoint, credentials, message), Denied)
-    assert expect_dkvctl_error(endpoint, credentials, message, tmp_path) == Exit.DENIED
+    with (
+        Client(endpoint, timeout=WAIT_TIMEOUT_S, pin=True, **credentials) as kv,
+        pytest.raises(Denied, match="CA") as caught,
+    ):
+        kv.get("k")
+    assert caught.value.code is Code.CERTIFICATE_REFUSED
+    assert dkvctl_exit_code(endpoint, credentials, tmp_path) == Exit.DENIED
 
 
 def test_an_expired_certificate_has_its_own_error(cluster: Cluster, tmp_path: Path) -> None:
@@ -188,9 +175,9 @@ def test_an_expired_certificate_has_its_own_error(cluster: Cluster, tmp_path: Pa
         tmp_path / "me", cluster.authority, server_key, certificate, pair
     )
     (endpoint,) = cluster.endpoints("n1")
-    message = "expired on"
-    assert isinstance(expect_client_error(endpoint, credentials, message), CertificateError)
-    assert expect_dkvctl_error(endpoint, credentials, message, tmp_path) == Exit.DENIED
+    with pytest.raises(CertificateError, match=r"me\.cert.*expired"):
+        Client(endpoint, **credentials)
+    assert dkvctl_exit_code(endpoint, credentials, tmp_path) == Exit.DENIED
     with ProtocolClient(cluster, "n1", pair=pair) as client:
         reply = client.present(certificate.text)
         assert reply_code(reply) == "certificate_expired"
@@ -206,12 +193,12 @@ def issue_expired_certificate(cluster: Cluster) -> tuple[CurvePair, Certificate]
     return pair, cluster.authority.certify("anna", pair.public, "admin", issued_at_ms, 1)
 
 
-def test_a_node_that_is_down_has_its_own_error(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_node_that_is_down_has_its_own_error(
+    cluster: Cluster, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     endpoint = f"127.0.0.1:{free_ports(1)[0]}"
     credentials = cluster.client_options()
-    message = "cannot connect"
-    assert isinstance(expect_client_error(endpoint, credentials, message), Unavailable)
-    assert expect_dkvctl_error(endpoint, credentials, message, tmp_path) == Exit.UNAVAILABLE
+    expect_unavailable(endpoint, credentials, "cannot connect", caplog)
 
 
 # -- roles -----------------------------------------------------------------------------------------
@@ -219,7 +206,6 @@ ALLOWED_OPS = {"admin": {"put", "get"}, "writer": {"put", "get"}, "reader": {"ge
 
 
 @pytest.mark.parametrize("role", ALLOWED_OPS)
-@pytest.mark.smoke
 def test_role_allows_only_its_operations(cluster: Cluster, role: str) -> None:
     with ProtocolClient(cluster, "n1", role) as client:
         replies = {
@@ -236,7 +222,7 @@ def test_role_allows_only_its_operations(cluster: Cluster, role: str) -> None:
 def test_denied_error_includes_role(cluster: Cluster) -> None:
     with cluster.client(principal="reader") as kv:
         assert kv.count() >= 0
-        with pytest.raises(Denied, match="reader has the reader role"):
+        with pytest.raises(Denied, match="reader role"):
             kv.put("k", "v")
 
 
@@ -248,7 +234,6 @@ def test_the_role_is_checked_for_each_operation_of_a_message(cluster: Cluster) -
         assert {reply.op_index: reply_code(reply) for reply in replies} == {0: "ok", 1: "denied"}
 
 
-@pytest.mark.smoke
 def test_unauthenticated_client_may_only_present_certificate(cluster: Cluster) -> None:
     codes = {}
     # Use a new connection each time, because the node limits unauthenticated requests.
@@ -318,7 +303,7 @@ def test_a_routing_id_gives_no_access_and_steals_no_reply(cluster: Cluster) -> N
 # -- the peer port ---------------------------------------------------------------------------------
 def peer_port_accepts(cluster: Cluster, node: str, pair: CurvePair) -> bool:
     keys = curve_options(pair, read_key_pair(cluster, node).public)
-    with Dealer(cluster.peer_ports[node], keys) as dealer:
+    with Dealer(cluster.nodes[node].peer_port, keys) as dealer:
         return dealer.handshake_succeeds()
 
 
@@ -326,12 +311,12 @@ def test_the_peer_port_accepts_a_members_key(cluster: Cluster) -> None:
     assert peer_port_accepts(cluster, "n1", read_key_pair(cluster, "n2"))
 
 
-@pytest.mark.parametrize("principal", ["admin", "writer", "server", ""])
-@pytest.mark.smoke
-def test_peer_port_refuses_keys_of_non_members(cluster: Cluster, principal: str) -> None:
-    assert not peer_port_accepts(
-        cluster, "n1", read_key_pair(cluster, principal) if principal else generate_curve_pair()
-    )
+def test_peer_port_refuses_keys_of_non_members(cluster: Cluster) -> None:
+    pairs = [read_key_pair(cluster, name) for name in ("admin", "writer", "server")]
+    pairs.append(generate_curve_pair())
+    with ThreadPoolExecutor(len(pairs)) as pool:  # Each refusal takes seconds.
+        accepted = pool.map(lambda pair: peer_port_accepts(cluster, "n1", pair), pairs)
+    assert list(accepted) == [False] * 4
 
 
 PLAIN = [(zmq.PLAIN_USERNAME, b"admin"), (zmq.PLAIN_PASSWORD, b"admin")]
@@ -339,19 +324,18 @@ PLAIN = [(zmq.PLAIN_USERNAME, b"admin"), (zmq.PLAIN_PASSWORD, b"admin")]
 
 @pytest.mark.parametrize("options", [[], PLAIN], ids=["NULL", "PLAIN"])
 @pytest.mark.parametrize("port_kind", ["client", "peer"])
-@pytest.mark.smoke
 def test_connections_without_curve_are_refused(
     cluster: Cluster, port_kind: str, options: list[tuple[int, Any]]
 ) -> None:
-    ports = cluster.client_ports if port_kind == "client" else cluster.peer_ports
-    with Dealer(ports["n1"], options) as dealer:
+    node = cluster.nodes["n1"]
+    with Dealer(node.client_port if port_kind == "client" else node.peer_port, options) as dealer:
         assert not dealer.handshake_succeeds()
 
 
 def test_insecure_client_gets_certificate_required_error(
-    cluster: Cluster,
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    expect_client_error(cluster.endpoints("n1")[0], {"insecure": True}, "requires a certificate")
+    expect_unavailable(cluster.endpoints("n1")[0], {"insecure": True}, "insecure", caplog)
 
 
 # -- without a ZeroMQ authentication (ZAP) handler ------------------------------------------------
@@ -370,7 +354,9 @@ def test_without_a_zap_handler_a_port_refuses_everyone(domain: bytes) -> None:
 
 
 # -- new keys without a restart ------------------------------------------------------------------
-def test_server_key_is_rotated_without_downtime(cluster: Cluster, tmp_path: Path) -> None:
+def test_server_key_is_rotated_without_downtime(
+    cluster: Cluster, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     """Clients first get a trust file with both server certificates, and are then unaffected."""
     trust_file = cluster.directory / "certs" / "trust"
     old_trust = tmp_path / "old-trust"
@@ -393,7 +379,7 @@ def test_server_key_is_rotated_without_downtime(cluster: Cluster, tmp_path: Path
             assert item is not None
             assert item.value == b"after"
     stale_credentials = {**cluster.client_options(), "cacert": old_trust}
-    expect_client_error(cluster.endpoints("n1")[0], stale_credentials, "server key is not in")
+    expect_unavailable(cluster.endpoints("n1")[0], stale_credentials, "--cacert", caplog)
 
 
 def test_member_key_is_rotated_without_downtime(cluster: Cluster) -> None:
@@ -420,7 +406,7 @@ def test_failed_reload_keeps_previous_certificates(cluster: Cluster) -> None:
     try:
         cluster.signal("n1", signal.SIGHUP)
         # "reload:" distinguishes the response to SIGHUP from the node's periodic check.
-        pattern = " reload: .*still using the previous ones"
+        pattern = r"error +reload: .*server\.cert"
         wait_until(lambda: re.search(pattern, cluster.read_log("n1")), pattern)
     finally:
         path.write_bytes(original)

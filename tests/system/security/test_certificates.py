@@ -4,31 +4,41 @@
 and the accepted server certificates. `reissue_certificate` takes the new expiry time last.
 """
 
+import json
+import os
 import re
 import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from dkv.admin.bundles import write_bundle
-from dkv.client import Client
+from dkv.client import Client, Code, Denied, Unavailable
 from dkv.client.target import TargetOptions
-from dkv.errors import DkvError
 from dkv.security.identity import CURVE_KEY_KIND
 from dkv.security.issuing.authority import DAY_S
 from dkv.security.issuing.writing import generate_curve_pair, replace_file, write_secret
 from dkv.security.trust_file import load_trust
 from tests.support.processes.certificates import reissue_certificate
-from tests.support.processes.cluster import Cluster, issue
+from tests.support.processes.cluster import Cluster
 from tests.support.processes.local import Local
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
-# The lifetime of a certificate that expires during a test. It must cover one put on a busy machine.
-SHORT_LIFETIME_S = 5
+# Runs a node whose wall clock is ahead by one day for each byte in the file that is named first.
+NODE_WITH_MOVABLE_CLOCK = f"""
+import os, sys, time
+clock_file = sys.argv.pop(1)
+real_time_ns = time.time_ns
+time.time_ns = lambda: real_time_ns() + os.path.getsize(clock_file) * {DAY_S} * 10**9
+time.time = lambda: time.time_ns() / 10**9
+from dkv_cli.node.main import main
+main()
+"""
 
 
 def run_shell(
@@ -66,7 +76,7 @@ def test_local_starts_with_incomplete_or_expired_certificates(tmp_path: Path) ->
         assert local.stop() == 0
 
 
-@pytest.mark.long  # It waits for the startup to time out.
+@pytest.mark.nightly
 def test_local_reports_passphrase_protected_admin_key(tmp_path: Path) -> None:
     issue_encrypted_key = (
         "printf 'a\\na\\n' | dkvctl certs client admin --role admin --lock --dir .local/certs"
@@ -78,9 +88,15 @@ def test_local_reports_passphrase_protected_admin_key(tmp_path: Path) -> None:
     ):
         assert run_shell(command, tmp_path).returncode == 0
     local = Local(tmp_path)
+    log = tmp_path / "output"
+    with log.open("wb") as output:
+        local.process = local.launch(output)
     try:
-        with pytest.raises(AssertionError, match="no passphrase was provided"):
-            local.start()
+        wait_until(
+            lambda: re.search(r"admin\.key.*passphrase", log.read_text()),
+            "the report",
+            timeout_s=60,
+        )
     finally:
         assert local.stop() == 0
 
@@ -118,93 +134,90 @@ def test_expired_node_certificates_do_not_stop_a_cluster(tmp_path: Path) -> None
 
 
 # -- clients -------------------------------------------------------------------------------------
-@pytest.fixture(scope="module")
-def single_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("clients") / "cluster", size=1) as cluster:
-        cluster.start()
-        cluster.wait_serving()
-        yield cluster
+@pytest.fixture
+def skip_days(single_node: Cluster, tmp_path: Path) -> Callable[[int], None]:
+    """Start `single_node`, and provide a function that sets its wall clock ahead."""
+    clock_file = tmp_path / "clock"
+    clock_file.touch()
+    single_node.nodes["n1"].command = [
+        sys.executable,
+        "-c",
+        NODE_WITH_MOVABLE_CLOCK,
+        str(clock_file),
+    ]
+    single_node.serve()
+    return partial(os.truncate, clock_file)
 
 
-def read_error(cluster: Cluster, files: dict[str, Path]) -> str:
-    """Return the error that a new client gets with these files, or "" if it can read."""
-    try:
-        with Client(cluster.endpoints(), timeout=1.0, **files) as kv:
-            kv.get("k")
-    except DkvError as error:
-        return str(error)
-    return ""
+def assert_expired(kv: Client) -> None:
+    with pytest.raises(Denied) as caught:
+        kv.get("k")
+    assert caught.value.code is Code.CERTIFICATE_EXPIRED
 
 
 @pytest.mark.parametrize("renewal", ["for the same key", "with another key"])
 def test_running_client_picks_up_renewed_certificate(
-    single_node: Cluster, tmp_path: Path, renewal: str
+    single_node: Cluster, skip_days: Callable[[int], None], renewal: str
 ) -> None:
-    certs = tmp_path / "certs"
-    shutil.copytree(single_node.directory / "certs", certs)
-    reissue_certificate(certs, "writer", "writer", time.time() + SHORT_LIFETIME_S)
-    files = {"cert": certs / "writer.cert", "key": certs / "writer.key", "cacert": certs / "trust"}
-    with Client(single_node.endpoints(), timeout=WAIT_TIMEOUT_S, **files) as kv:
+    certs = single_node.certs
+    reissue_certificate(certs, "writer", "writer", time.time() + DAY_S)
+    with single_node.client(principal="writer") as kv:
         kv.put("k", "before")
-        wait_until(
-            lambda: "expired" in read_error(single_node, files), "the certificate has expired"
-        )
+        skip_days(2)
+        with single_node.client(principal="writer") as other:
+            assert_expired(other)
         if renewal == "with another key":
             pair = generate_curve_pair()
             (certs / "writer.key").unlink()
             write_secret(certs / "writer.key", CURVE_KEY_KIND, pair.secret, None)
-        reissue_certificate(certs, "writer", "writer", time.time() + DAY_S)
+        reissue_certificate(certs, "writer", "writer", time.time() + 5 * DAY_S)
         kv.put("k", "after")
         item = kv.get("k")
         assert item is not None
         assert item.value == b"after"
 
 
-def test_running_client_picks_up_renewed_bundle(single_node: Cluster, tmp_path: Path) -> None:
+def test_running_client_picks_up_renewed_bundle(
+    single_node: Cluster, skip_days: Callable[[int], None], tmp_path: Path
+) -> None:
     """A bundle is a single file with a client's credentials and endpoints."""
-    certs = tmp_path / "certs"
-    bundle = tmp_path / "app.dkvkey"
-    shutil.copytree(single_node.directory / "certs", certs)
-    # Use a new key, because the shared node remembers the certificates of earlier tests.
-    issue(single_node.authority, certs, "app", "writer")
-    reissue_certificate(certs, "app", "writer", time.time() + SHORT_LIFETIME_S)
-    write_bundle(bundle, certs, "app", TargetOptions(tuple(single_node.endpoints())))
+    certs = single_node.certs
+    bundle = tmp_path / "writer.dkvkey"
+    reissue_certificate(certs, "writer", "writer", time.time() + DAY_S)
+    write_bundle(bundle, certs, "writer", TargetOptions(tuple(single_node.endpoints())))
     with Client(bundle=bundle, timeout=WAIT_TIMEOUT_S) as kv:
         kv.put("k", "before")
-        wait_until(
-            lambda: "expired" in read_error(single_node, {"bundle": bundle}),
-            "the bundle has expired",
-        )
-        with pytest.raises(DkvError, match="expired"):
-            kv.get("k")
-        assert "updated" in run_shell(f"dkvctl certs client app --bundle {bundle}", tmp_path).stdout
+        skip_days(2)
+        assert_expired(kv)
+        renewal = run_shell(f"dkvctl certs client writer --dir {certs} --bundle {bundle}", tmp_path)
+        assert renewal.returncode == 0, renewal.stderr
         kv.put("k", "after")
 
 
 def test_commands_that_open_extra_connections_accept_piped_bundle(
-    single_node: Cluster, tmp_path: Path
+    node: Cluster, tmp_path: Path
 ) -> None:
     bundle_command = (
-        f"dkvctl certs client admin --role admin --dir {single_node.directory / 'certs'} "
-        f"--bundle - --endpoint {single_node.endpoints()[0]}"
+        f"dkvctl certs client admin --role admin --dir {node.directory / 'certs'} "
+        f"--bundle - --endpoint {node.endpoints()[0]}"
     )
 
     def run_with_bundle(command: str) -> subprocess.CompletedProcess[str]:
         return run_shell(f"{bundle_command} | dkvctl --bundle - {command}", tmp_path)
 
-    bench = run_with_bundle("bench put --seconds 0.2 --warmup 0")
-    if "no operation succeeded during the benchmark" in bench.stderr:
-        # On a busy machine, a single put can outlast the short measurement.
-        bench = run_with_bundle("bench put --seconds 8 --warmup 0")
-    for result in (bench, run_with_bundle("check hash"), run_with_bundle("lock a -- true")):
+    # The exit code depends on whether a put finishes within the measured interval.
+    bench = run_with_bundle("bench put --seconds 0.2 --warmup 0 -o json")
+    assert json.loads(bench.stdout)["all"]["puts"] > 0, bench.stderr
+    for command in ("check hash", "lock a --ttl 10m -- true"):
+        result = run_with_bundle(command)
         assert result.returncode == 0, result.stderr
 
 
 def test_running_client_picks_up_new_server_key_from_trust_file(
-    single_node: Cluster, tmp_path: Path
+    node: Cluster, tmp_path: Path
 ) -> None:
     """The trust file is updated only after the nodes have started to use the new key."""
-    certs = single_node.directory / "certs"
+    certs = node.directory / "certs"
     client_trust_file = tmp_path / "trust"
     shutil.copy(certs / "trust", client_trust_file)
     files = {
@@ -212,13 +225,14 @@ def test_running_client_picks_up_new_server_key_from_trust_file(
         "key": certs / "writer.key",
         "cacert": client_trust_file,
     }
-    with Client(single_node.endpoints(), timeout=WAIT_TIMEOUT_S, **files) as kv:
+    with Client(node.endpoints(), timeout=WAIT_TIMEOUT_S, **files) as kv:
         kv.put("k", "before")
         renewal = run_shell(f"dkvctl certs renew --new-key server --dir {certs}", tmp_path)
         assert renewal.returncode == 0, renewal.stderr
-        single_node.stop()
-        single_node.start()
-        wait_until(lambda: read_error(single_node, files), "the old trust file stops working")
+        node.stop()
+        node.serve()
+        with pytest.raises(Unavailable):
+            kv.get("k", timeout=1)
         assert len(load_trust(certs / "trust").server_certificates) == 2
         replace_file(client_trust_file, (certs / "trust").read_bytes(), 0o644)
         kv.put("k", "after")

@@ -19,4 +19,4 @@ def test_cluster_serves_when_clocks_are_behind(tmp_path: Path) -> None:
         cluster.wait_serving("n3")
         with cluster.client(principal="writer") as kv:
             kv.put("k", "v")
-        cluster.wait_for_log("n1", "correct the clock")
+        cluster.wait_for_log("n1", "system clock")

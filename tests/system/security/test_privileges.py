@@ -3,13 +3,9 @@
 import os
 from pathlib import Path
 
-import pytest
-
 from tests.support.platforms import linux_only
 from tests.support.privileges import DAC_OVERRIDE, capabilities, privileges
 from tests.support.processes.cluster import Cluster
-
-pytestmark = pytest.mark.smoke
 
 
 @linux_only("capabilities")

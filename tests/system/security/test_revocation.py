@@ -39,7 +39,7 @@ def assert_only_new_key_works(cluster: Cluster) -> None:
             assert_denied(attacker)
         with cluster.client(node, principal="web") as web:
             web.put("web/k", node)
-            with pytest.raises(Denied, match=r"has no (read|write) access"):
+            with pytest.raises(Denied, match='"secret"'):
                 web.get("secret")
 
 

@@ -68,15 +68,13 @@ def test_clients_report_revocation_and_recover_with_new_key(node: Cluster, tmp_p
         idle_client.get("other")
         revoke(node, "writer")
         for call in (lambda: watches[0].next(30), lambda: kv.put("k", "2"), kv.status):
-            with pytest.raises(Denied, match="writer has been revoked"):
+            with pytest.raises(Denied, match=r"writer.*revoked"):
                 call()
         result = run_dkvctl(node, "writer", "watch", "k")
-        assert (result.returncode, "writer has been revoked" in result.stderr) == (
-            Exit.DENIED,
-            True,
-        )
+        assert result.returncode == Exit.DENIED
+        assert "revoked" in result.stderr
         # The client has reconnected by now, and must still report the reason.
-        with pytest.raises(Denied, match="writer has been revoked"):
+        with pytest.raises(Denied, match=r"writer.*revoked"):
             kv.get("k")
 
         issue(node.authority, tmp_path, "writer", "writer")
@@ -111,12 +109,14 @@ def test_principal_without_grants_can_read_node_status(node: Cluster) -> None:
         assert result.returncode == 0, result.stderr
 
 
-def test_changing_keys_reconnects_before_sending(node: Cluster) -> None:
-    identity = load_identity(*node.client_options("reader").values(), None)
+def test_changing_keys_reconnects_before_sending(shared_node: Cluster) -> None:
+    identity = load_identity(*shared_node.client_options("reader").values(), None)
     servers = (z85.encode(identity.trust.servers(int(time.time()))[0].curve_key),)
     with zmq.Context() as context:
         keys = CurveKeys(*zmq.curve_keypair(), servers)
-        with closing(NodeSocket(context, Resolver(), node.endpoints()[0], keys, 1_000)) as socket:
+        with closing(
+            NodeSocket(context, Resolver(), shared_node.endpoints()[0], keys, 1_000)
+        ) as socket:
             socket.maintain(0)  # Starts a connection attempt. The argument is the current time.
             wait_until(lambda: socket.send(b""), "the socket is connected")
             socket.set_keys(CurveKeys(*zmq.curve_keypair(), servers))

@@ -45,9 +45,9 @@ def test_async_client_writes_exactly_once_when_leader_is_killed(cluster: Cluster
 
 def test_handshake_failures_are_explained(node: Cluster, tmp_path: Path) -> None:
     other_ca = Cluster(tmp_path / "other", size=1).client_options()
-    for options, text in ((other_ca, "trust file"), ({"insecure": True}, "requires a certificate")):
+    for options, text in ((other_ca, "--cacert"), ({"insecure": True}, "insecure")):
         with (
-            Client(node.endpoints(), timeout=5, **options) as kv,
+            Client(node.endpoints(), timeout=WAIT_TIMEOUT_S, **options) as kv,
             pytest.raises(DkvError, match=text),
         ):
             kv.get("a")

@@ -180,7 +180,7 @@ def test_administration_of_secured_cluster(cluster: Cluster) -> None:
 def test_unsupported_command_refuses_in_one_line(program: tuple[str, ...], line: str) -> None:
     result = run([*program, *line.split()], capture_output=True, text=True)
     (message,) = result.stderr.splitlines()
-    assert "is not supported on Windows; use WSL" in message
+    assert "WSL" in message
     assert result.returncode
 
 

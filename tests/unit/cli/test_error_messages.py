@@ -1,16 +1,20 @@
-"""Error messages that are joined from several parts are punctuated correctly.
+"""Error messages give advice, and are punctuated correctly when joined from several parts.
 
 `RULES` has the default message of each error code. `Applied` lists the possible answers to whether
 a failed request took effect, which the message also mentions.
 """
 
+import errno
 import re
 from typing import get_args
 
 import pytest
+import zmq
 
-from dkv.errors import RULES, Applied, Code, request_error
+from dkv.client.connections import describe_socket_error
+from dkv.errors import RULES, Applied, Code, Misconfigured, request_error
 from dkv.formatting.text import join_sentences
+from dkv.host import platforms
 from dkv_cli.exit_codes import to_command_error
 
 
@@ -53,3 +57,15 @@ def test_unknown_outcome_advises_a_check_once(code: Code) -> None:
 def test_join_sentences_adds_missing_periods() -> None:
     assert join_sentences("it is so", "Do this") == "it is so. Do this"
     assert join_sentences("It is so. ", "Why?", "Do this.") == "It is so. Why? Do this."
+
+
+def test_socket_error_suggests_a_higher_file_limit() -> None:
+    message = describe_socket_error(zmq.ZMQError(errno.EMFILE))
+    assert message.startswith("cannot open a socket (Too many open files)")
+    assert message.endswith("raise the limit with `ulimit -n`")
+
+
+def test_posix_feature_suggests_wsl_on_windows(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(platforms, "IS_WINDOWS", True)
+    with pytest.raises(Misconfigured, match="`dkv local` is not supported on Windows; use WSL"):
+        platforms.require_posix("`dkv local`")

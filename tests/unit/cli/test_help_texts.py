@@ -37,6 +37,7 @@ def test_all_commands_are_found() -> None:
     assert {"dkv restore", "dkvctl member add", "dkvctl completion"} <= COMMANDS.keys()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", COMMANDS)
 def test_every_option_has_self_contained_help(name: str) -> None:
     options = _get_option_help(COMMANDS[name])

@@ -146,7 +146,7 @@ def generate_invocations(program: click.Command, name: str, text: str) -> Iterat
                 yield Invocation(f"{title}, {variable}", [*start, *arguments], {variable: text})
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(("program", "name"), [(dkv, "dkv"), (dkvctl, "dkvctl")])
 def test_no_parameter_of_any_command_reveals_a_secret(
     program: click.Command, name: str, secrets: list[Secret]
@@ -201,6 +201,7 @@ def capture_traceback(**options: object) -> str:
         return traceback.format_exc()
 
 
+@pytest.mark.ci
 def test_no_argument_or_variable_of_the_client_reveals_a_secret(
     certs: Path, secrets: list[Secret], monkeypatch: pytest.MonkeyPatch
 ) -> None:

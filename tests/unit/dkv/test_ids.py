@@ -97,6 +97,7 @@ def test_characters_invalid_in_libzmq_are_rejected(character: str) -> None:
     assert repr(character) in get_parse_error(f"n{character}1:2380")
 
 
+@pytest.mark.ci
 @given(st.text(st.sampled_from("a1.-_[]%:$\0ü*") | st.characters(), max_size=70))
 def test_accepted_address_breaks_neither_resolver_nor_parser(host: str) -> None:
     """Python's resolver raises `UnicodeError` or `ValueError` for a name that it cannot encode."""

@@ -18,6 +18,8 @@ from dkv_cli.entry_point import LazyCommand
 from dkv_cli.node.main import dkv
 from tests.support.kubernetes.old_chart import extract_0_4_0_chart
 
+pytestmark = pytest.mark.ci
+
 ROOT = Path(__file__).resolve().parents[3]
 CHART = ROOT / "kubernetes/dkv"
 # The optional parts of the chart.

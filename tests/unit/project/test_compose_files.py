@@ -85,11 +85,13 @@ def services() -> dict[str, Any]:
     return definitions
 
 
+@pytest.mark.ci
 def test_all_overlays_can_be_combined(services: dict[str, Any]) -> None:
     assert {"n1", "n2", "n3", "n4", "n5", "certs", "invite", "ctl", "dashboard"} < set(services)
     assert {"chaos", "prometheus", "grafana", "etcd-admin", "pg1", "pg2", "pg3"} < set(services)
 
 
+@pytest.mark.ci
 def test_every_container_is_hardened(services: dict[str, Any]) -> None:
     for name, service in services.items():
         assert service["read_only"] is True, name
@@ -99,6 +101,7 @@ def test_every_container_is_hardened(services: dict[str, Any]) -> None:
             raise AssertionError(f"{name} has a user that the image does not know")
 
 
+@pytest.mark.ci
 def test_ports_are_published_only_on_localhost(services: dict[str, Any]) -> None:
     for name, service in services.items():
         for port in service.get("ports", ()):
@@ -106,6 +109,7 @@ def test_ports_are_published_only_on_localhost(services: dict[str, Any]) -> None
             assert host.startswith("127.0.0.1"), name
 
 
+@pytest.mark.ci
 def test_only_the_certs_service_mounts_the_ca(services: dict[str, Any]) -> None:
     with_ca_volume = {
         name for name, s in services.items() if "authority" in json.dumps(s.get("volumes"))
@@ -113,6 +117,7 @@ def test_only_the_certs_service_mounts_the_ca(services: dict[str, Any]) -> None:
     assert with_ca_volume == {"certs"}
 
 
+@pytest.mark.ci
 def test_no_service_pulls_an_image_that_another_builds(services: dict[str, Any]) -> None:
     """Compose 1.29 builds or pulls images in the order of the services' dependencies."""
 

@@ -35,6 +35,7 @@ def _compose_up(directory: Path, fail_once: str, wait_s: int) -> subprocess.Comp
     )
 
 
+@pytest.mark.ci
 def test_waits_until_healthy_and_prints_link_and_command(tmp_path: Path) -> None:
     result = _compose_up(tmp_path, "health", 3_600)
     assert (result.returncode, result.stderr) == (0, "")

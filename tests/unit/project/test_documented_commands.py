@@ -61,6 +61,7 @@ def find_unknown_word(line: str) -> str | None:
     return None
 
 
+@pytest.mark.ci
 def test_documented_commands_and_options_exist() -> None:
     commands = [(path, line) for path in find_documents() for line in find_commands(path)]
     assert {line.split()[0] for _, line in commands} == set(PROGRAMS)

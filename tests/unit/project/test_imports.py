@@ -6,6 +6,8 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 import dkv.client
 
 TESTS = Path(__file__).parents[2]
@@ -27,6 +29,7 @@ def test_importing_the_client_loads_no_server_or_cli_code() -> None:
     assert unwanted_modules.isdisjoint(loaded_modules)
 
 
+@pytest.mark.ci
 def test_the_package_and_the_pytest_plugin_load_the_client_lazily() -> None:
     script = "import sys; from dkv import pytest_plugin; print(*sys.modules)"
     loaded_modules = subprocess.check_output([sys.executable, "-c", script], text=True).split()
@@ -43,6 +46,7 @@ def find_imports(path: Path) -> Iterator[str]:
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
 
 
+@pytest.mark.ci
 def test_only_mutants_import_test_modules() -> None:
     """A mutant is a deliberately injected bug. It imports the test that must detect the bug."""
     violations = [

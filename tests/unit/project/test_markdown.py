@@ -137,6 +137,7 @@ def check_document(path: Path, root: Path) -> list[str]:
     return [f"{path.relative_to(root)}:{line}: {message}" for line, message in problems]
 
 
+@pytest.mark.ci
 def test_no_table_link_or_path_is_broken() -> None:
     paths = [*find_documents()]
     assert {ROOT / "README.md", ROOT / "docs/decisions/README.md"} < set(paths)

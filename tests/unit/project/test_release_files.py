@@ -1,6 +1,8 @@
 """The release files agree on the version, the supported Python versions and the pins."""
 
+import os
 import re
+import subprocess
 import tomllib
 from itertools import chain
 from pathlib import Path
@@ -33,6 +35,15 @@ def test_ci_runs_every_supported_python() -> None:
     assert PROJECT["requires-python"] == f">={versions[0]}"
     assert job["strategy"]["matrix"]["python"] == versions
     assert ".ci/run" in [step.get("run") for step in job["steps"]]
+
+
+def test_every_nightly_part_is_scheduled_and_documented() -> None:
+    # The variables of the `make` that runs this test would add to the output.
+    environment = {"PATH": os.environ["PATH"]}
+    output = subprocess.check_output(["make", "nightly-parts"], cwd=ROOT, env=environment)
+    parts = sorted(output.decode().split())
+    assert sorted(_find(r"- part: (\S+)", ".github/workflows/nightly.yml")) == parts
+    assert sorted(_find(r"^\| `make (\S+)-test`", "CONTRIBUTING.md")) == parts
 
 
 def _read_pins(name: str) -> list[tuple[str, str]]:

@@ -32,6 +32,7 @@ def read_string_literals() -> str:
     return "\n".join(literals)
 
 
+@pytest.mark.ci
 def test_quoted_messages_occur_in_source() -> None:
     messages = "".join(re.findall(r"```text\n(.*?)```", PAGE, re.DOTALL)).splitlines()
     assert messages

@@ -20,7 +20,7 @@ PutRequest(key=b"k", prev_kw=True)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_mypy_rejects_a_missing_message_field_and_a_misspelt_etcd_field(tmp_path: Path) -> None:
     program = tmp_path / "program.py"
     program.write_text(PROGRAM)

@@ -21,6 +21,7 @@ from tests.support.etcd.messages import MessageDict
 from tests.system.etcd.auth_helpers import BAD_TOKEN, DENIED, Status
 from tests.system.etcd.differential.state import ROOT, Call, Outcome, State
 from tests.system.etcd.differential.stores import Store
+from tests.system.etcd.programs import etcd_version
 
 
 class Difference(NamedTuple):
@@ -66,6 +67,11 @@ def _rule(rules: dict[Difference, Rule], statement: str) -> Callable[[Rule], Rul
         return rule
 
     return register
+
+
+def is_earlier_release() -> bool:
+    """Return whether the "Differences from earlier 3.5 releases" are permitted."""
+    return etcd_version() < (3, 5, 30)
 
 
 _OP_KINDS = {
@@ -137,7 +143,7 @@ def _is_missed_duplicate(deleting_op: MessageDict, putting_op: MessageDict) -> b
 @_rule(REJECTIONS, "Only admins can compact manually")
 def compaction_needs_admin(case: Case) -> bool:
     is_denied = case.call.method == "KV.Compact" and case.actual == DENIED
-    return is_denied and not case.state.is_admin(case.call.user)
+    return is_earlier_release() and is_denied and not case.state.is_admin(case.call.user)
 
 
 # -- Leases --------------------------------------------------------------------------------------
@@ -174,6 +180,15 @@ def lease_needs_write_permission(case: Case) -> bool:
     )
 
 
+@_rule(REWRITES, "etcd denies these requests if a lease has a key that the user cannot read")
+def lease_with_unreadable_keys(case: Case) -> Call:
+    """Get etcd's full response, which the next two rules filter."""
+    call = case.call
+    is_lookup = call.method in ("Lease.LeaseLeases", "Lease.LeaseTimeToLive")
+    is_denied = is_lookup and case.etcd.send(call) == DENIED
+    return Call(call.method, call.request) if is_denied else call
+
+
 @_rule(RESPONSES, "`LeaseLeases` lists only their own leases")
 def foreign_leases_hidden(case: Case, expected: Outcome) -> bool:
     if isinstance(expected, Status) or "leases" not in expected:
@@ -199,21 +214,25 @@ def _with_field(response: MessageDict, name: str, items: list[Any]) -> MessageDi
 @_rule(REWRITES, "The owner can use a lease even if it has keys that the owner cannot write")
 def own_lease_with_forbidden_keys(case: Case) -> Call:
     call = case.call
-    lease = call.request.get("ID" if call.method == "Lease.LeaseRevoke" else "lease", 0)
-    if call.user == ROOT or case.state.lease_owners.get(lease) != call.user:
+    if call.user == ROOT or call.method == "Lease.LeaseGrant" or case.actual in (DENIED, BAD_TOKEN):
         return call
-    if case.actual in (DENIED, BAD_TOKEN):
+    owners = case.state.lease_owners
+    own_leases = [lease for lease in _used_leases(call) if owners.get(lease) == call.user]
+    if not any(_has_forbidden_key(case, lease) for lease in own_leases):
         return call
-    if call.method == "KV.Put" and case.etcd_denies({"request_put": {"key": call.request["key"]}}):
-        return call
+    return _as_root_if_keys_are_permitted(case)
+
+
+def _has_forbidden_key(case: Case, lease: int) -> bool:
     keys = case.etcd.clients[ROOT]("Lease.LeaseTimeToLive", ID=lease, keys=True).get("keys", [])
-    is_affected = any(case.etcd_denies({"request_put": {"key": key}}) for key in keys)
-    return Call(call.method, call.request) if is_affected else call
+    return any(case.etcd_denies({"request_put": {"key": key}}) for key in keys)
 
 
 # -- Users and roles -----------------------------------------------------------------------------
 @_rule(REJECTIONS, "Permissions are also checked inside nested transactions")
 def nested_txn_permissions(case: Case) -> bool:
+    if not is_earlier_release():
+        return False
     nested = _requests(case.call, "request_txn")[1:]
     return case.actual == DENIED and any(
         case.etcd_denies(op)
@@ -237,19 +256,23 @@ def empty_range_permitted(case: Case) -> Call:
     call = case.call
     if call.user == ROOT or case.actual in (DENIED, BAD_TOKEN):
         return call
-    ops = _accesses(call)
-    if not any(_is_empty(op) and case.etcd_denies(op) for op in ops):
+    if not any(_is_empty(op) and case.etcd_denies(op) for op in _accesses(call)):
         return call
-    is_denied = any(_lacks_permission(case, op) for op in ops)
+    return _as_root_if_keys_are_permitted(case)
+
+
+def _as_root_if_keys_are_permitted(case: Case) -> Call:
+    call = case.call
+    is_denied = any(_lacks_permission(case, op) for op in _accesses(call))
     return call if is_denied else Call(call.method, call.request)
 
 
 def _accesses(call: Call) -> list[MessageDict]:
-    """Return all reads and writes of a call as operations. Comparisons count as reads."""
+    """Return a call's reads and writes as operations without leases. Comparisons count as reads."""
     ops = [_as_read(each) for txn in _requests(call, "request_txn") for each in txn["compare"]]
-    for kind in "request_range", "request_put", "request_delete_range":
+    for kind in "request_range", "request_delete_range":
         ops += [{kind: request} for request in _requests(call, kind)]
-    return ops
+    return ops + [{"request_put": {"key": put["key"]}} for put in _requests(call, "request_put")]
 
 
 def _is_empty(op: MessageDict) -> bool:
@@ -318,9 +341,8 @@ COMPACTED_WATCH_ID = _difference(
 NEGATIVE_START_REVISION = _difference(
     "negative_start_revision", "A watch with a negative start revision is rejected"
 )
-DELETIONS_AT_COMPACT_REVISION = _difference(
-    "deletions_at_compact_revision",
-    "A watch that starts at the compact revision receives that revision's deletions",
+IGNORED_PROGRESS_REQUEST = _difference(
+    "ignored_progress_request", "dkv responds to progress requests that etcd ignores"
 )
 PROGRESS_BEFORE_START = _difference(
     "progress_before_start",

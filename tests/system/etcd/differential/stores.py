@@ -7,7 +7,7 @@ from dkv.etcd.errors import EtcdError
 from dkv.etcd.proto.methods import METHODS
 from tests.support.etcd.clients import GrpcClient
 from tests.support.etcd.messages import MessageDict
-from tests.support.etcd.secured import SecuredEtcdCluster
+from tests.support.processes.cluster import Cluster
 from tests.support.processes.ports import free_ports
 from tests.support.scratch import scratch_directory
 from tests.system.etcd.auth_helpers import Status
@@ -65,23 +65,25 @@ def running_stores() -> Iterator[tuple[Store, Store]]:
     """Yield dkv and etcd. Both are empty, and `root` is their only user."""
     with ExitStack() as stack:
         directory = stack.enter_context(scratch_directory())
-        cluster = SecuredEtcdCluster(directory / "dkv", 1)
+        cluster = Cluster(directory / "dkv", 1, etcd="https")
         stack.enter_context(cluster)
-        certificates = {user: cluster.certify(user) for user in (ROOT, *USERS)}
+        certificates = {user: cluster.etcd.certify(user) for user in (ROOT, *USERS)}
 
         def connect(name: str, address: str) -> Store:
             clients = {
-                user: stack.enter_context(GrpcClient(address, ca=cluster.ca, cert=cert, key=key))
+                user: stack.enter_context(
+                    GrpcClient(address, ca=cluster.etcd.ca, cert=cert, key=key)
+                )
                 for user, (cert, key) in certificates.items()
             }
             return Store(name, clients)
 
         address = f"127.0.0.1:{free_ports(1)[0]}"
-        server = cluster.pair("n1")
+        server = cluster.etcd.pair("n1")
         options = (
             f"--cert-file={server.cert}", f"--key-file={server.key}", "--client-cert-auth",
-            f"--trusted-ca-file={cluster.ca}", "--bcrypt-cost=4", "--enable-grpc-gateway=false",
-            "--log-level=panic",
+            f"--trusted-ca-file={cluster.etcd.ca}", "--bcrypt-cost=4",
+            "--enable-grpc-gateway=false", "--log-level=panic",
         )  # fmt: skip
         stack.enter_context(
             real_etcd(directory / "etcd", *options, second_url=f"https://{address}")
@@ -91,7 +93,7 @@ def running_stores() -> Iterator[tuple[Store, Store]]:
         admin("Auth.UserAdd", name=ROOT, options={"no_password": True})
         cluster.serve()
         cluster.ctl(f"access user {ROOT} --role admin")
-        dkv = connect("dkv", cluster.address())
+        dkv = connect("dkv", cluster.etcd.address())
         for store in dkv, etcd:
             store.clients[ROOT]("Auth.RoleAdd", name=ROOT)
             store.clients[ROOT]("Auth.UserGrantRole", user=ROOT, role=ROOT)

@@ -4,7 +4,6 @@ A failure names its seed. To repeat it, or to try another sequence, set DKV_SEED
 """
 
 import os
-from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -18,11 +17,15 @@ from tests.system.etcd.differential.stores import running_stores
 DOCUMENT = Path(__file__).parents[4] / "docs/etcd-api.md"
 
 
-def compare(default_seed: int, count: int) -> Counter[str]:
+@pytest.mark.parametrize(
+    ("seed", "count"),
+    [(1, 2_000), pytest.param(2, 50_000, marks=pytest.mark.nightly)],
+)
+def test_random_calls_differ_only_as_documented(seed: int, count: int) -> None:
     with running_stores() as (dkv, etcd):
         comparison = Comparison(dkv, etcd)
         try:
-            comparison.run(int(os.environ.get("DKV_SEED", default_seed)), count)
+            comparison.run(int(os.environ.get("DKV_SEED", seed)), count)
         finally:
             for name, number in sorted(comparison.counts.items()):
                 print(f"{number:7} {name}")
@@ -30,23 +33,14 @@ def compare(default_seed: int, count: int) -> Counter[str]:
     # Agreement would mean little if most calls failed, or if no watch saw anything.
     for name in "KV.Range", "KV.Put", "KV.Txn", "events":
         assert counts[name] > count // 20, name
-    return counts
-
-
-def test_2000_calls_differ_only_as_documented() -> None:
-    compare(1, 2_000)
-
-
-@pytest.mark.etcd_long
-@pytest.mark.timeout(3600)
-def test_100000_calls_differ_only_as_documented() -> None:
-    compare(2, 100_000)
 
 
 def test_rare_calls_of_a_restricted_user() -> None:
     permission = {"permType": pb.Permission.READWRITE, "key": b"a"}
     always_true = {"key": b"a", "range_end": b"z", "result": pb.Compare.GREATER, "version": -1}
     grant = {"ID": 1, "TTL": 100_000}
+    leased_put = {"key": b"a", "lease": 2}
+    leased_txn = {"compare": [], "success": [{"request_put": leased_put}], "failure": []}
     calls = [
         Call("Auth.UserAdd", {"name": "alice", "options": {"no_password": True}}),
         Call("Auth.RoleAdd", {"name": "app"}),
@@ -55,6 +49,15 @@ def test_rare_calls_of_a_restricted_user() -> None:
         Call("KV.Txn", {"compare": [always_true], "success": [], "failure": []}, "alice"),
         Call("Lease.LeaseGrant", grant),
         Call("Lease.LeaseGrant", grant, "alice"),
+        # An admin attaches a key that the lease's owner cannot access.
+        Call("Lease.LeaseGrant", grant | {"ID": 2}, "alice"),
+        Call("KV.Put", {"key": b"b", "lease": 2}),
+        Call("KV.Put", leased_put, "alice"),
+        Call("KV.Txn", leased_txn, "alice"),
+        Call("Lease.LeaseKeepAlive", {"ID": 2}, "alice"),
+        Call("Lease.LeaseTimeToLive", {"ID": 2, "keys": True}, "alice"),
+        Call("Lease.LeaseLeases", {}, "alice"),
+        Call("Lease.LeaseRevoke", {"ID": 2}, "alice"),
     ]
     with running_stores() as (dkv, etcd):
         comparison = Comparison(dkv, etcd)

@@ -56,6 +56,10 @@ class _Stream:
         assert not events or _revision(events[-1]) < _revision(batch[0]), "a revision was split"
         events += batch
 
+    def receive_queued(self) -> None:
+        while not self._received.empty():
+            self.receive()
+
     def next_response(self) -> MessageDict:
         """Return the next response that has no events."""
         while not self._responses:
@@ -100,12 +104,14 @@ class UserWatches:
         elif self._watches and not self._has_started_watch():
             self._counts[differences.PROGRESS_BEFORE_START.name] += 1
         else:
-            self._exchange(**request)
+            self._check_progress()
 
-    def _exchange(self, **request: MessageDict) -> MessageDict:
-        actual = self._dkv.request(**request)
-        check_equal("watch responses", actual, self._etcd.request(**request))
-        return actual
+    def _check_progress(self) -> None:
+        """Request a progress notification from dkv. Whether etcd sends one depends on timing."""
+        header = {"cluster_id": True, "member_id": True, "raft_term": True}
+        expected = {"header": header | {"revision": self._state.revision}, "watch_id": -1}
+        check_equal("progress notifications", self._dkv.request(progress_request={}), expected)
+        self._counts[differences.IGNORED_PROGRESS_REQUEST.name] += 1
 
     def _create(self, request: MessageDict) -> None:
         start = request.get("start_revision", 0)
@@ -129,7 +135,8 @@ class UserWatches:
     ) -> differences.Difference | None:
         """Return the difference that lets dkv reject a watch for `reason`, if there is one."""
         end = request.get("range_end", b"")
-        if "compacted" in reason and request.get("start_revision", 0) < 0:
+        is_negative = request.get("start_revision", 0) < 0
+        if "compacted" in reason and is_negative and differences.is_earlier_release():
             return differences.NEGATIVE_START_REVISION
         if DENIED.message in reason and end == b"\0" and self._is_denied(request):
             return differences.OPEN_ENDED_WATCH
@@ -148,7 +155,8 @@ class UserWatches:
                 stream.call.send(cancel_request={"watch_id": watch_id})
             return
         self.compare_events()
-        self._exchange(cancel_request={"watch_id": watch_id})
+        request = {"cancel_request": {"watch_id": watch_id}}
+        check_equal("cancellations", self._dkv.request(**request), self._etcd.request(**request))
         del self._watches[watch_id]
 
     def _cancel_in_etcd(self, watch_id: int, difference: differences.Difference) -> None:
@@ -162,30 +170,22 @@ class UserWatches:
     def compare_events(self) -> None:
         """Compare the events up to the current revision.
 
-        dkv's progress notification follows all earlier events. That of etcd 3.4 can overtake them,
-        so wait until etcd has sent as many events as dkv. If it sends more, then this comparison or
-        the next one fails.
+        dkv's progress notification follows all earlier events. Then wait until etcd has sent as
+        many events as dkv. If it sends more, then this comparison or the next one fails.
         """
         if self._compared_revision == self._state.revision or not self._has_started_watch():
             return
-        self._exchange(progress_request={})
+        self._check_progress()
+        self._etcd.receive_queued()
         for watch_id in sorted({*self._dkv.events, *self._etcd.events}):
-            actual = self._comparable(self._dkv.events[watch_id])
-            if actual != self._dkv.events.pop(watch_id):
-                self._counts[differences.DELETIONS_AT_COMPACT_REVISION.name] += 1
-            expected = self._comparable(self._etcd.events[watch_id])
+            actual = self._dkv.events.pop(watch_id, [])
+            expected = self._etcd.events[watch_id]
             while len(expected) < len(actual) and expected == actual[: len(expected)]:
                 self._etcd.receive()
-                expected = self._comparable(self._etcd.events[watch_id])
             del self._etcd.events[watch_id]
             check_equal(f"the events of {self._watches.get(watch_id)}", actual, expected)
             self._counts["events"] += len(actual)
         self._compared_revision = self._state.revision
-
-    def _comparable(self, events: list[MessageDict]) -> list[MessageDict]:
-        """Omit deletions at the compact revision. etcd 3.4 removes them in the background."""
-        compacted = self._state.compact_revision
-        return [event for event in events if "type" not in event or _revision(event) != compacted]
 
     def check_permissions(self) -> None:
         """Check that dkv cancels the watches whose keys etcd no longer lets the user read."""

@@ -48,6 +48,7 @@ def test_flood_of_denials_is_counted_and_does_not_hide_admin_actions(
     assert (counts["denied"], counts["admin_actions"]) == (MAX_DENIED_LINES_PER_S + 6, 2)
 
 
+@pytest.mark.ci
 def test_admin_action_lines_are_rate_limited() -> None:
     harness = create_secure_gateway()
     for client in (b"c1", b"c2"):

@@ -7,6 +7,8 @@ renewals, may get ahead of regular items by a total cost of `MAX_URGENT_LEAD`.
 from collections import Counter
 from typing import NamedTuple
 
+import pytest
+
 from dkv_actors.gateway.fair_queue import MAX_URGENT_LEAD, FairQueue, Flow
 
 
@@ -47,6 +49,7 @@ class QueueHarness:
         return costs
 
 
+@pytest.mark.ci
 def test_connections_get_equal_shares_regardless_of_item_cost() -> None:
     harness = QueueHarness()
     harness.add(b"small", "anna", cost=1, count=20_000)

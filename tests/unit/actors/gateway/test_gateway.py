@@ -238,6 +238,7 @@ def test_outcome_is_unknown_if_any_proposal_got_no_response() -> None:
     assert harness.error() == ("timeout", "unknown")
 
 
+@pytest.mark.ci
 def test_full_gateway_rejects_requests_until_one_completes() -> None:
     harness = GatewayHarness()
     for number in range(MAX_REQUESTS_IN_FLIGHT):

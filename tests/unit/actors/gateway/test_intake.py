@@ -61,6 +61,7 @@ def test_messages_beyond_turn_budget_are_decoded_in_immediate_next_turn() -> Non
     [[()] * MAX_OPERATIONS_PER_MESSAGE, [("present", b"anna:reader:other")], [MEMBERS]],
     ids=["empty", "present", "cheap"],
 )
+@pytest.mark.ci
 def test_flood_on_many_connections_delays_put_by_at_most_one_turn(
     user: str, ops: list[RawOp]
 ) -> None:
@@ -74,7 +75,21 @@ def test_flood_on_many_connections_delays_put_by_at_most_one_turn(
     assert harness.gateway.deadline == 0, "part of the flood should still be queued"
 
 
+@pytest.mark.parametrize("op", [PUT, ()], ids=["put", "empty"])
+def test_small_request_overtakes_bulk_connections_of_same_user(op: RawOp) -> None:
+    """A message of empty operations is only 1 KiB long, but as expensive as a message of puts."""
+    harness = create_secure_gateway()
+    ops = [op] * MAX_OPERATIONS_PER_MESSAGE
+    flood = [build_messages(*ops, client=b"%d" % number, user="a")[0] for number in range(40)]
+    harness.handle(*flood * 2)
+    harness.responses.clear()
+    harness.send(MEMBERS, user="a", client=LIGHT_CLIENT)
+    assert harness.responses[0].client == LIGHT_CLIENT
+    assert harness.responses[0].outcome.ok
+
+
 @pytest.mark.parametrize("op_count", [TURN_BUDGET + 1, MAX_OPERATIONS_PER_MESSAGE])
+@pytest.mark.ci
 def test_flood_of_large_messages_keeps_to_turn_budget_on_average(op_count: int) -> None:
     harness = create_secure_gateway()
     harness.handle(*build_messages(*[MEMBERS] * op_count, count=50, user="a"))

@@ -73,6 +73,7 @@ def test_lease_renewals_stay_within_proposal_window(harness: GatewayHarness) -> 
 
 @pytest.mark.parametrize("lease_owner", ["anna", "bert"])
 @pytest.mark.parametrize("op", [PUT, RENEW], ids=["put", "renew"])
+@pytest.mark.ci
 def test_lease_renewal_overtakes_flood(
     harness: GatewayHarness, op: RawOp, lease_owner: str
 ) -> None:

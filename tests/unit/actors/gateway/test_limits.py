@@ -45,7 +45,7 @@ def test_large_unauthenticated_message_is_not_decoded() -> None:
     assert harness.error() == ("certificate_needed", "no")
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_least_recently_used_key_is_evicted_from_authentication_cache() -> None:
     harness = GatewayHarness(secure=True)
     for number in range(MAX_CONNECTIONS + 1):

@@ -64,6 +64,7 @@ def close_connection(harness: GatewayHarness, client: bytes) -> None:
     ],
     ids=["requests", "bytes"],
 )
+@pytest.mark.ci
 def test_principal_at_its_limit_leaves_capacity_for_others(op: RawOp, count: int) -> None:
     harness = create_secure_gateway()
     for number in range(count):

@@ -63,6 +63,7 @@ def test_batch_is_proposed_after_linger_time_if_commits_are_slow() -> None:
 
 
 @pytest.mark.parametrize("op", [PUT, COPY, ("put", b"k", bytes(100 * KIB))])
+@pytest.mark.ci
 def test_write_waits_for_only_one_batch_when_flood_fills_window(op: RawOp) -> None:
     harness = GatewayHarness()
     harness.handle(*build_messages(op, count=3_000 if op is PUT else 200))
@@ -79,6 +80,7 @@ def test_write_waits_for_only_one_batch_when_flood_fills_window(op: RawOp) -> No
 @pytest.mark.parametrize(
     ("latencies_ms", "window"), [([1], MIN_WINDOW), ([100], MAX_WINDOW), ([1, 100], MAX_WINDOW)]
 )
+@pytest.mark.ci
 def test_window_grows_with_commit_latency_but_not_with_backlog(
     latencies_ms: list[int], window: int
 ) -> None:
@@ -147,6 +149,7 @@ def test_write_that_expires_during_batching_reports_cause(
     assert harness.codes() == [code]
 
 
+@pytest.mark.ci
 def test_one_connection_cannot_exhaust_gateway_capacity() -> None:
     harness = GatewayHarness()
     harness.handle(*build_messages(PUT, count=MAX_REQUESTS_PER_CONNECTION + 1))

@@ -143,6 +143,7 @@ def test_trimming_corrupt_entry_is_a_storage_fault(
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_idle", [True, False], ids=["no more entries", "small entries"])
 def test_trim_releases_disk_space(tmp_path: Path, is_idle: bool) -> None:
     log_store = SqliteLogStore(tmp_path / "log.db")

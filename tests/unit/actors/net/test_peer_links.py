@@ -32,14 +32,13 @@ def test_refusal_counts_only_while_another_member_is_reachable(
     is_leader_alive: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """While a proxy between all members restarts, it refuses connections to a healthy leader."""
-    links = PeerLinks(Mock(), "n1", lambda: None, 1_024, Counters(), {}, Mock(), print)
+    links = PeerLinks(Mock(), "n1", lambda: None, 1_024, Counters(), {}, Mock(), print, lambda: 0)
     with closing(links), socket.socket() as leader_port:
         # The port stays unbound for now, because macOS would drop connections, not refuse them.
         [port] = free_ports(1)
         leader = Mock(is_up=False, ip=f"127.0.0.1:{port}")
         follower = Mock(is_up=True)
         monkeypatch.setattr(peer_links, "Link", Mock(side_effect=[leader, follower]))
-        monkeypatch.setattr(peer_links, "_now_us", lambda: 0)
         members = tuple(MemberAddress(name, "", b"", "") for name in ("leader", "follower"))
         links.update_members(PeerList(members))
         links.start_probe(ProbePeer(member="leader", connection=b"closed"))

@@ -12,6 +12,7 @@ from queue import SimpleQueue
 import pytest
 
 from dkv.etcd.call_stats import CallStats, MethodStats
+from dkv.host.child_start import HEARTBEAT
 from dkv.messages.messages import LogLine, Stopped
 from dkv_actors.process.child import (
     CHILD_NAME,
@@ -62,6 +63,7 @@ def parent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Parent]:
     parent.child.join(WAIT_TIMEOUT_S)
 
 
+@pytest.mark.ci
 def test_exited_child_restarts_with_exponential_backoff(parent: Parent) -> None:
     parent.start("sys.exit(7)")
     for pause in ("0.1", "0.2", "0.4"):
@@ -107,7 +109,7 @@ def test_child_is_killed_first_when_memory_runs_out(parent: Parent) -> None:
     assert parent.next_log_message() == "1000"
 
 
-@pytest.mark.slow  # The child has a grace period of 3 s.
+@pytest.mark.ci  # The child has a grace period of 3 s.
 def test_unresponsive_noisy_child_is_rate_limited_and_killed(parent: Parent) -> None:
     parent.start("while True: print(os.getpid())")
     pid = int(parent.next_log_message())
@@ -155,3 +157,13 @@ def test_call_statistics_bypass_the_rate_limit_and_end_with_the_child() -> None:
     assert list(output.call_stats.values()) == list(calls)
     output.flush(0)
     assert not output.call_stats
+
+
+@pytest.mark.ci
+def test_child_that_misses_heartbeats_is_killed(
+    parent: Parent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dkv_actors.process.child._MAX_MISSED_HEARTBEATS", 1)
+    parent.start(f"os.write(1, {HEARTBEAT!r}); sys.stdin.read()")
+    assert "the etcd API process has not responded for" in parent.next_log_message()
+    assert "the etcd API process was killed by signal 9" in parent.next_log_message()

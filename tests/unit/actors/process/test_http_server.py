@@ -25,16 +25,24 @@ from dkv.messages.messages import (
     Stop,
 )
 from dkv_actors.gateway.readiness import ReadinessProbe
-from dkv_actors.process.health_check import HealthCheck
+from dkv_actors.process import http_server
+from dkv_actors.process.health_check import HealthCheck, StartupHealthCheck
 from dkv_actors.process.http_server import HttpServer
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.platforms import IS_LINUX
+from tests.support.processes.ports import free_ports
+from tests.support.waiting import WAIT_TIMEOUT_S
+
+
+@pytest.fixture(autouse=True)
+def _connections_never_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_server, "_TIMEOUT_S", 3_600.0)
 
 
 @contextmanager
 def serving(
     respond: Callable[[ReadinessProbe, Probe], None],
-    wait_s: float = 10.0,
+    wait_s: float = WAIT_TIMEOUT_S,
     metrics: bytes = b"# none\n",
     stalled: tuple[str, ...] = (),
 ) -> Iterator[int]:
@@ -42,8 +50,7 @@ def serving(
 
     `stalled` names the actors that are reported as stuck waiting for the disk.
     """
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        port = listener.getsockname()[1]
+    [port] = free_ports(1)
     address = Address("127.0.0.1", port)
     readiness = ReadinessProbe()
     check = HealthCheck(
@@ -55,7 +62,7 @@ def serving(
 
 
 def send_request(port: int, request: bytes) -> bytes:
-    with socket.create_connection(("127.0.0.1", port), 10) as connection:
+    with socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_S) as connection:
         connection.sendall(request)
         response = b""
         try:
@@ -137,7 +144,8 @@ def test_invalid_request_is_rejected_with_explanation(request_: bytes, status: b
         assert response.endswith(b".\n")
 
 
-def test_incomplete_request_times_out() -> None:
+def test_incomplete_request_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_server, "_TIMEOUT_S", 0.05)
     with serving(respond_to_probe) as port:
         assert send_request(port, b"GET /livez HT") == b""
 
@@ -147,6 +155,7 @@ def test_oversized_request_is_dropped() -> None:
         assert send_request(port, b"a" * 20_000) == b""
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "sent_bytes",
     [b"", b"GET /livez HT", b"GET /metrics HTTP/1.1\r\n\r\n", b"GET /livez HTTP/1.1\r\n\r\n"],
@@ -154,7 +163,7 @@ def test_oversized_request_is_dropped() -> None:
 def test_stalled_clients_do_not_block_other_requests(sent_bytes: bytes) -> None:
     """The clients send nothing, send half a request, or never read the response.
 
-    If each of them held a connection slot for its full two seconds, `send_request` would time out.
+    If each of them kept its connection slot, `send_request` would time out.
     """
     metrics = b"#" * 1_000_000
     clients = 200 if IS_LINUX else 100  # macOS resets connections beyond a backlog of 128.
@@ -235,3 +244,8 @@ def test_responses_to_older_probes_are_ignored() -> None:
     harness.handle(Probe(4))
     harness.handle(ReadIndexResponse(first, 9), Refused(first, Code.BUSY))
     assert probe_failure(harness) is None
+
+
+def test_starting_node_fails_only_the_read_check() -> None:
+    problems = StartupHealthCheck().problems(("log", "read"))
+    assert problems == {"log": "", "read": "the node is starting and still loading its data"}

@@ -58,6 +58,7 @@ thread.reexec()
 """
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("when", ["before", "during"])
 def test_signal_is_not_lost_during_reexec(when: str) -> None:
     assert subprocess.run((sys.executable, "-c", REEXEC_SCRIPT, when), check=False).returncode == 42

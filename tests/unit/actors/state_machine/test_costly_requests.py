@@ -94,6 +94,7 @@ def run_read_turn(replica: Replica, read: RawOp) -> list[Any]:
 
 
 @pytest.mark.parametrize("ranges", [1, 2], ids=["served", "rejected"])
+@pytest.mark.ci
 def test_turn_serves_only_one_read_that_compares_thousands_of_values(ranges: int) -> None:
     replica, _store = create_replica(3_000, b"")
     _name, body = txn(when=(("value", "=", b"", b"k", b"l"),) * ranges)
@@ -144,6 +145,7 @@ def create_replica_with_lease(keys: int) -> Replica:
     return replica
 
 
+@pytest.mark.ci
 def test_lease_expiry_entry_deletes_limited_number_of_keys() -> None:
     replica = create_replica_with_lease(MAX_EXPIRED_KEYS_PER_ENTRY)
     replica.request(("grant", 2, 60_000), operation("put", key=b"other", value=b"", lease=2))
@@ -153,6 +155,7 @@ def test_lease_expiry_entry_deletes_limited_number_of_keys() -> None:
         assert [*replica.state.leases.by_id] == remaining_leases
 
 
+@pytest.mark.ci
 def test_rejected_revoke_makes_no_function_call_per_key() -> None:
     replica = create_replica_with_lease(4_096)
     profile = Profile()
@@ -171,6 +174,7 @@ def test_rejected_revoke_makes_no_function_call_per_key() -> None:
         ((b"x",), Code.TXN_TOO_LARGE),
     ],
 )
+@pytest.mark.ci
 def test_revoke_reports_first_error_in_key_order(keys: tuple[bytes, ...], code: Code) -> None:
     """A transaction can change at most 4,096 keys, and cannot both put and delete a key."""
     puts = tuple(("put", key, b"") for key in keys)
@@ -222,6 +226,7 @@ class WatchHarness:
 
 @pytest.mark.parametrize("end", [b"z", b""], ids=["one range", "separate ranges"])
 @pytest.mark.parametrize("cause", ["a put", "timeout"])
+@pytest.mark.ci
 def test_mass_completion_of_polls_is_spread_over_short_turns(cause: str, end: bytes) -> None:
     """Each response triggers a new poll, so a burst would queue thousands of polls before a put."""
     replica, _store = create_replica(0, b"")
@@ -352,6 +357,7 @@ def test_turn_scans_full_session_table_only_few_times() -> None:
     assert max(count_calls_per_turn(machine, msg)) < 60_000
 
 
+@pytest.mark.ci
 def test_status_does_not_show_hash_of_partially_applied_entry() -> None:
     replica, _store = create_replica(4_000, b"")
     machine, msg = prepare_apply(replica, *[operation("delete_range", limit=1_000)] * 4)
@@ -367,6 +373,7 @@ def test_repeatedly_recreated_key_is_stored_once_in_memory() -> None:
     assert len({id(key) for key in keys.creations.keys + keys.deletions.keys}) == 1
 
 
+@pytest.mark.ci
 def test_search_of_recent_deletions_is_charged_to_work_budget() -> None:
     """The budget adds up the estimated CPU time of a turn, and ends the turn when it is spent."""
     replica, _store = create_replica(1_000, b"")
@@ -376,7 +383,10 @@ def test_search_of_recent_deletions_is_charged_to_work_budget() -> None:
     assert replica.state.budget.spent_us - spent_before_us > 50
 
 
-@pytest.mark.parametrize("level", [FEATURE_LEVEL_3, FEATURE_LEVEL_4])
+@pytest.mark.parametrize(
+    "level", [pytest.param(FEATURE_LEVEL_3, marks=pytest.mark.nightly), FEATURE_LEVEL_4]
+)
+@pytest.mark.ci
 def test_keys_deleted_per_request_are_limited(level: int) -> None:
     """The limit applies from feature level 4, the cluster version that introduced it."""
     replica = Replica()

@@ -36,13 +36,11 @@ from dkv_actors.state_machine.state_machine import StateMachine
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.outcome import Outcome
 from tests.support.pipes import Pipe
-from tests.support.replica import Replica
-from tests.support.sizes import IS_LONG
+from tests.support.replica import create_bootstrapped_replica
 from tests.support.stores import MemoryStores
 
 TIMEOUT_MS = 60_000
-# The long test suite runs the tests that are marked `scalable` with more random seeds.
-SEEDS = range(8 if IS_LONG else 2)
+SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(1, 8))]
 LARGE_GET = ("get", b"big")
 SMALL_GET = ("get", b"small")
 # This list scans every key and returns none, because the keys were created after revision 2.
@@ -76,7 +74,7 @@ class ReadHarness(GatewayHarness):
         self.results: dict[tuple[bytes, int | None], Any] = {}
         self.principal = ""
         self.read_index = 1
-        replica = Replica()
+        replica = create_bootstrapped_replica()
         replica.put(b"big", bytes(MIB))
         replica.put(b"small", b"v")
         for number in range(keys):
@@ -147,6 +145,7 @@ class ReadHarness(GatewayHarness):
             self.run_turn()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("serializable", [False, True])
 def test_reads_pause_for_slow_client_and_resume_when_it_drains(serializable: bool) -> None:
     harness = ReadHarness()
@@ -184,7 +183,7 @@ def test_read_paused_by_backpressure_fails_at_its_deadline() -> None:
     assert harness.gateway.status()["in_flight"] == 0
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_unread_rejections_use_bounded_memory() -> None:
     """The rejection of a two-byte operation is more than a hundred bytes long."""
     harness = ReadHarness()
@@ -200,6 +199,7 @@ def test_unread_rejections_use_bounded_memory() -> None:
     assert harness.errors == []
 
 
+@pytest.mark.ci
 def test_gets_per_turn_are_limited_even_if_results_are_small() -> None:
     harness = ReadHarness()
     gets = [operation("get", key=b"absent", serializable=True)] * MAX_OPERATIONS_PER_MESSAGE
@@ -236,6 +236,7 @@ def test_thousands_of_simultaneous_reads_are_spread_over_turns(is_expired: bool)
     assert harness.is_idle
 
 
+@pytest.mark.ci
 def test_large_gets_of_one_client_do_not_delay_another() -> None:
     """The first client drains its connection promptly, so backpressure does not slow it down."""
     harness = ReadHarness()
@@ -248,6 +249,7 @@ def test_large_gets_of_one_client_do_not_delay_another() -> None:
         assert harness.response_counts[b"other"] == count_before + 1
 
 
+@pytest.mark.ci
 def test_slow_lists_do_not_delay_other_clients_or_other_operations() -> None:
     harness = ReadHarness(keys=10_000)
     harness.send_reads(b"long", SLOW_LIST, 50)
@@ -262,6 +264,7 @@ def test_slow_lists_do_not_delay_other_clients_or_other_operations() -> None:
     assert (harness.response_counts[b"long"], harness.errors) == (52, [])
 
 
+@pytest.mark.ci
 def test_slow_lists_are_dropped_after_their_deadline() -> None:
     harness = ReadHarness(keys=10_000)
     harness.send_reads(b"long", SLOW_LIST, 30, ttl_ms=2)
@@ -315,7 +318,7 @@ def test_each_read_of_batch_gets_its_own_result() -> None:
 
 
 def test_get_after_write_does_not_return_stale_cached_value() -> None:
-    replica = Replica()
+    replica = create_bootstrapped_replica()
     replica.put(b"a", b"1")
     for value in (b"1", b"2", None, b"3"):
         if value is None:
@@ -351,8 +354,7 @@ def test_only_linearizable_reads_wait_for_read_index() -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.scalable
-@pytest.mark.slow
+@pytest.mark.ci
 def test_each_read_gets_exactly_one_response_under_random_scheduling(seed: int) -> None:
     rng = Random(seed)
     harness = ReadHarness(keys=1_000)
@@ -390,7 +392,7 @@ def test_each_read_gets_exactly_one_response_under_random_scheduling(seed: int) 
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.scalable
+@pytest.mark.ci
 def test_closing_connections_at_random_times_leaks_no_reads(seed: int) -> None:
     rng = Random(seed)
     harness = ReadHarness(keys=20_000)
@@ -411,6 +413,7 @@ def test_closing_connections_at_random_times_leaks_no_reads(seed: int) -> None:
     assert harness.is_idle
 
 
+@pytest.mark.ci
 def test_concurrent_large_lists_use_bounded_memory() -> None:
     """Each list takes several steps, and no client reads replies. A short list still completes."""
     harness = ReadHarness(keys=100, value=bytes(10 * KIB))

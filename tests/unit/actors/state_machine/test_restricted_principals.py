@@ -66,6 +66,7 @@ def run_turn(machine: StateMachine, messages: list[Any], now_us: int = 1) -> lis
     ]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("concurrent_event", ["nothing", "a put", "timeout"])
 def test_denial_of_thousands_of_watches_is_spread_over_short_turns(concurrent_event: str) -> None:
     """Otherwise an attacker could stall every node at the moment when its access is revoked."""
@@ -106,6 +107,7 @@ def test_turn_scans_large_access_table_only_few_times() -> None:
     assert 0 < len(run_turn(create_state_machine(replica), [reads])) < 10
 
 
+@pytest.mark.ci
 def test_page_token_does_not_leak_lease_id_of_other_principal() -> None:
     replica = create_restricted_replica()
     write_as(replica, WEB, ("grant", 1, 60_000), ("grant", 3, 60_000))

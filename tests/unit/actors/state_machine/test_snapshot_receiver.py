@@ -236,6 +236,7 @@ MALFORMED_FIELDS: list[dict[str, Any]] = [
 
 
 @pytest.mark.parametrize("fields", MALFORMED_FIELDS)
+@pytest.mark.ci
 def test_malformed_chunk_with_valid_checksum_restarts_transfer(
     source: Replica, reopen: Callable[[], NodeStorage], fields: dict[str, Any]
 ) -> None:

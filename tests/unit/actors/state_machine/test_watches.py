@@ -73,7 +73,10 @@ def check_response(response: bytes, poll: Poll, history: list[Change]) -> None:
     assert actual == expected
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(
+    "seed", [1, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in (2, 3))]
+)
+@pytest.mark.ci
 def test_each_poll_receives_exactly_the_changes_in_its_range(seed: int) -> None:
     rng = Random(seed)
     replica = create_bootstrapped_replica()

@@ -51,6 +51,7 @@ def test_an_interrupted_move_is_finished(tmp_path: Path, moved_count: int) -> No
     assert (list_names(tmp_path), list_names(tmp_path / "former/1")) == (["former"], FILES)
 
 
+@pytest.mark.ci
 def test_only_latest_nonempty_archives_are_kept(tmp_path: Path) -> None:
     for disk_id in range(1, 13):
         # The last log has only the bootstrap entry, so its directory counts as empty.

@@ -108,6 +108,7 @@ def execute_sql(path: Path, statement: str, value: Any) -> None:
     database.close()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("value", [None, "text", b"bytes", 0.5])
 @pytest.mark.parametrize(
     "field", ["term", "kind", "cluster_time_ms", "wall_ms", "payload", "checksum"]
@@ -120,6 +121,7 @@ def test_entry_with_wrong_column_type_is_not_intact(
     assert not is_intact(replace(entry, **{field: value}), previous.checksum)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("value", ["text", b"bytes", 0.5])
 @pytest.mark.parametrize("column", ["body", "chk"])
 def test_chunk_with_wrong_column_type_is_a_storage_fault(
@@ -152,7 +154,7 @@ def test_metadata_with_wrong_column_type_is_a_storage_fault(
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("make", "read"), [(make_log, read_log), (make_state, read_state)], ids=["log", "state"]
 )

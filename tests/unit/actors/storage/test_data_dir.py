@@ -4,6 +4,7 @@ An incoming snapshot is staged in state.NUMBER.db. `adopt` makes that file the c
 deletes the previous state file.
 """
 
+import os
 import shutil
 import subprocess
 import sys
@@ -87,6 +88,7 @@ def test_received_snapshot_is_locked(stores: OpenStores, directory: Path) -> Non
     assert not (directory / "state.db").exists()
 
 
+@pytest.mark.ci
 def test_hard_linked_copy_cannot_be_opened_concurrently(
     stores: OpenStores, directory: Path
 ) -> None:
@@ -127,3 +129,10 @@ def test_only_state_file_is_never_quarantined(directory: Path) -> None:
         OpenStores(directory)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     assert (directory / "state.9.db").read_bytes() == content
+
+
+def test_locked_directory_names_its_holder(directory: Path, stores: OpenStores) -> None:
+    with pytest.raises(FatalError) as caught:
+        DataDirectory(directory, stores.warnings.append)
+    assert caught.value.exit_code is ExitCode.LOCKED
+    assert f"{directory} is in use by another process (pid {os.getpid()})" in str(caught.value)

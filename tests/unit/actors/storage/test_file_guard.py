@@ -89,7 +89,7 @@ def test_unregistered_file_may_be_deleted(directory: Path, guard: FileGuard) -> 
     guard.check()
 
 
-@pytest.mark.long  # This test mounts a file system.
+@pytest.mark.nightly  # This test mounts a file system.
 def test_a_change_in_the_same_second_as_another_is_noticed(tmp_path: Path) -> None:
     """With one-second timestamps, the second change leaves the directory's mtime unchanged."""
     # The first check returns a reason if the test lacks the privileges that it needs.

@@ -12,7 +12,6 @@ from random import Random
 import pytest
 
 from dkv.errors import FatalError
-from dkv_actors.storage import local_settings
 from dkv_actors.storage.local_settings import LocalSettings
 
 SETTINGS = {"members": {"n1": ["10.0.0.1", 2380]}, "joined": True}
@@ -59,6 +58,7 @@ def test_no_other_process_can_open_the_file(path: Path) -> None:
     assert subprocess.run(command, capture_output=True, text=True).stderr == ""
 
 
+@pytest.mark.ci
 def test_corrupt_file_is_treated_as_empty_and_quarantined(path: Path) -> None:
     """After a bit flip, the settings are either unchanged or empty, but never wrong."""
     original = path.read_bytes()
@@ -93,11 +93,8 @@ def test_a_later_write_restores_all_known_settings(path: Path, tamper: object) -
     assert read_settings(path) == {**SETTINGS, "extra": 1}
 
 
-def test_dead_writer_thread_does_not_block_callers(
-    path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_dead_writer_thread_does_not_block_callers(path: Path) -> None:
     """On a full disk, sqlitedict's thread dies in commit(), and later calls to it would hang."""
-    monkeypatch.setattr(local_settings, "_TIMEOUT_S", 0.2)
     settings, _warnings = open_local_settings(path)
     thread = settings._file.conn
     thread.close(force=True)  # Simulates the thread's death.

@@ -83,6 +83,7 @@ def test_backup_near_maximum_revision_is_rejected(tmp_path: Path) -> None:
     assert not (tmp_path / "d").exists()
 
 
+@pytest.mark.ci
 def test_restored_members_differ_only_in_disk_id_and_name(tmp_path: Path) -> None:
     for number, name in enumerate(("n1", "n2")):
         restore(
@@ -110,6 +111,7 @@ def test_existing_node_files_are_not_overwritten(tmp_path: Path, name: str) -> N
     assert (tmp_path / "d" / name).read_text() == "precious"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["lost+found", ".snapshot", ".Trash-0", "..data", "lock", "notes"])
 def test_unrelated_files_do_not_prevent_restore(tmp_path: Path, name: str) -> None:
     (tmp_path / "d" / name).mkdir(parents=True)
@@ -120,6 +122,7 @@ def test_unrelated_files_do_not_prevent_restore(tmp_path: Path, name: str) -> No
     assert (tmp_path / "d" / name).exists()
 
 
+@pytest.mark.ci
 def test_restore_is_idempotent_and_recovers_from_crash(
     tmp_path: Path,
 ) -> None:
@@ -145,6 +148,7 @@ def test_restore_is_idempotent_and_recovers_from_crash(
     assert read_disk_id(directory) == disk_id
 
 
+@pytest.mark.ci
 def test_failed_restore_leaves_nothing_behind(tmp_path: Path) -> None:
     """The backup file was changed between the check and the restore."""
     corrupt = bytearray(BACKUP)

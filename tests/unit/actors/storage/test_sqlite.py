@@ -78,6 +78,7 @@ def _open_in_subprocess(path: Path) -> str:
     return result.stderr.strip().rpartition(": ")[2]
 
 
+@pytest.mark.ci
 @both_threading_modes
 def test_file_stays_locked_through_all_operations(tmp_path: Path, shared: bool) -> None:
     path = tmp_path / "log.db"
@@ -101,6 +102,7 @@ def test_file_stays_locked_through_all_operations(tmp_path: Path, shared: bool) 
         assert _open_in_subprocess(path) == ""
 
 
+@pytest.mark.ci
 @both_threading_modes
 def test_file_open_in_another_process_is_refused(tmp_path: Path, shared: bool) -> None:
     """A hard-linked copy of the database is not protected by the directory's lock file."""

@@ -173,6 +173,7 @@ def test_uncommitted_versions_are_gone_after_a_crash_and_can_be_added_again(
     assert scan_all(reopened) == list(VERSIONS)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("size", [0, 1, 250, 1_000, 1_990, 2_000, 3_970, 4_000, 9_000])
 def test_versions_of_any_size_round_trip(crash_and_reopen: Reopen, size: int) -> None:
     store = crash_and_reopen()
@@ -190,6 +191,7 @@ def test_versions_of_any_size_round_trip(crash_and_reopen: Reopen, size: int) ->
         assert reopened.version(id_at(version.revision, 0)) == version
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("size", [0, 32, 1_000])
 @pytest.mark.parametrize("are_equal", [False, True])
 def test_load_batch_is_bounded_regardless_of_compression(
@@ -293,6 +295,7 @@ def _alter(path: Path, statement: str) -> None:
     connection.close()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "change",
     [

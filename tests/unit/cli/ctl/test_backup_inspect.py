@@ -246,6 +246,7 @@ def test_undo_revision_precedes_a_write_of_several_revisions(backup: Backup) -> 
     assert (line["revision"], line["undo_revision"]) == (12, 10)
 
 
+@pytest.mark.ci
 def test_export_equals_that_of_the_cluster_at_every_revision(backup: Backup) -> None:
     backup.kv.put("a/0", "leased", ttl=60)
     backup.kv.put(b"a/\xff", b"")

@@ -12,6 +12,7 @@ from unittest.mock import patch
 import click
 import pytest
 
+from dkv.admin.revocations import NotRevocableError, _check_revocable
 from dkv.host.files import HAS_FILE_MODES
 from dkv.security.certificate import read_certificate
 from dkv.security.errors import CertificateError
@@ -19,6 +20,7 @@ from dkv.security.files import read_file
 from dkv.security.identity import CURVE_KEY_KIND, load_identity
 from dkv.security.secrets import is_encrypted, read_secret
 from dkv.security.trust_file import load_trust
+from dkv_cli.ctl.commands.certs_revoke import _missing_authority_warning
 from dkv_cli.exit_codes import Exit
 from tests.support.certs_cli import CertsCli
 
@@ -145,6 +147,7 @@ def test_invalid_name_creates_no_file(certs: CertsCli, name: str) -> None:
     assert sorted(certs.path.parent.rglob("*")) == before
 
 
+@pytest.mark.ci
 def test_encrypted_ca_key_prompts_for_passphrase(tmp_path: Path) -> None:
     certs = CertsCli(tmp_path / "certs")
     assert certs.run("init", "--lock", stdin="correct\ncorrect\n").code == Exit.DONE
@@ -252,6 +255,7 @@ def test_new_key_replaces_corrupt_key_with_requested_lifetime(certs: CertsCli) -
     assert round((certificate.not_after - time.time()) / 86_400) == 7
 
 
+@pytest.mark.ci
 def test_new_key_prompts_for_passphrase_if_old_key_had_one(certs: CertsCli) -> None:
     certs.run("client", "anna", "--lock", stdin="old\nold\n")
     before = certs.read_files()
@@ -261,3 +265,28 @@ def test_new_key_prompts_for_passphrase_if_old_key_had_one(certs: CertsCli) -> N
     assert certs.run("renew", "--new-key", "anna", stdin="new\nnew\n").code == Exit.DONE
     assert is_encrypted(certs.path / "anna.key")
     assert read_secret(certs.path / "anna.key", CURVE_KEY_KIND, "new")
+
+
+def test_verify_explains_where_revocations_are_recorded(certs: CertsCli) -> None:
+    certs.run_ok("client", "web")
+    file = certs.file("web.cert")
+    assert "To check the cluster's revocation list" in certs.run("verify", file).stderr
+    (certs.path / "revoked").write_text(f"web {2**50} -\n")
+    assert "web.cert has been revoked, according to" in certs.run("verify", file).stderr
+
+
+def test_revoke_rejects_the_certificate_of_another_name(certs: CertsCli) -> None:
+    certs.run_ok("client", "web")
+    certificate = read_certificate(
+        read_file(certs.path / "web.cert"), load_trust(certs.path / "trust").authority
+    )
+    with pytest.raises(NotRevocableError, match="was issued to web, not to api"):
+        _check_revocable("api", [certificate])
+
+
+@pytest.mark.parametrize(
+    ("keys", "risk"),
+    [([], "make the revoked key valid again"), ([b"key"], "reuse the revoked key")],
+)
+def test_revoke_without_authority_warns_about_renewal(keys: list[bytes], risk: str) -> None:
+    assert f"renewing the certificate would {risk}" in _missing_authority_warning("web", keys)

@@ -181,6 +181,7 @@ def test_encrypted_key_stays_encrypted(certs: CertsCli) -> None:
     assert "private key not checked (encrypted)" in certs.run("verify", str(BUNDLE)).stdout
 
 
+@pytest.mark.ci
 def test_repeated_reload_with_wrong_passphrase_skips_key_derivation(
     certs: CertsCli,
 ) -> None:

@@ -127,6 +127,7 @@ def test_interrupted_renewal_is_completed(certs: CertsCli) -> None:
     assert files_changed_by(certs, "etcd", "admin") == {"admin.etcd.crt", "admin.etcd.key"}
 
 
+@pytest.mark.ci
 def test_issuing_requires_ca_passphrase(tmp_path: Path) -> None:
     certs = CertsCli(tmp_path)
     certs.run("init", "--lock", stdin="sesame\nsesame\n")
@@ -134,6 +135,7 @@ def test_issuing_requires_ca_passphrase(tmp_path: Path) -> None:
     assert certs.run("etcd", "web", stdin="sesame\n").code == Exit.DONE
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("args", "message"),
     [
@@ -180,7 +182,7 @@ def test_secrets_use_cert_manager_layout(certs: CertsCli) -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_only_x509_requires_cryptography_package(tmp_path: Path) -> None:
     program = (
         "import sys; sys.modules['cryptography'] = None; from dkv_cli.ctl.main import cli; cli()"

@@ -76,6 +76,7 @@ def test_client_secret_contains_only_that_clients_files(certs: CertsCli) -> None
     assert "name app, role reader" in result.stderr
 
 
+@pytest.mark.ci
 def test_ca_passphrase_is_needed_only_for_signing(
     certs: CertsCli,
 ) -> None:

@@ -18,6 +18,7 @@ from dkv.limits import DEFAULT_LIST_LIMIT, ClusterLimits
 from dkv.testing import MemoryCluster
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
+from tests.support.sample_backup import BACKUP
 
 
 class Ctl:
@@ -80,6 +81,42 @@ def test_import_overwrites_values_unless_if_absent_is_set(ctl: Ctl, tmp_path: Pa
         assert ctl.keys() == keys
     assert ctl.lines(f"import {tmp_path}") == ["imported 3 keys"]
     assert set(ctl.keys().values()) == {b"v"}
+
+
+def test_export_is_imported_completely_or_not_at_all(ctl: Ctl, tmp_path: Path) -> None:
+    for key in "abc":
+        ctl.kv.put(key, key)
+    file = tmp_path / "export"
+    ctl.run(f"export {file}")
+    lines = file.read_bytes().splitlines(keepends=True)
+    ctl.kv.delete_prefix("")
+    for text, message in {
+        b"".join(lines[:-1]): "the export is truncated (its final checksum line is missing)",
+        b"".join(lines)[:-30]: "the export is truncated (its final checksum line is missing)",
+        b"".join(lines[:2] + lines[3:]): "the export is incomplete or has been modified",
+        b"".join(lines[1:]): "its header line is missing",
+        b"": "the input is empty",
+    }.items():
+        file.write_bytes(text)
+        error = ctl.run(f"import {file}", Exit.USAGE).stderr
+        assert message in error
+        assert "No keys were imported" in error
+    assert ctl.keys() == {}
+    # Two concatenated exports with Windows line endings are valid input.
+    file.write_bytes(b"".join(lines + lines).replace(b"\n", b"\r\n"))
+    ctl.run(f"import {file}")
+    assert ctl.keys() == {b"a": b"a", b"b": b"b", b"c": b"c"}
+
+
+def test_import_accepts_list_output_and_rejects_an_empty_directory(
+    ctl: Ctl, tmp_path: Path
+) -> None:
+    assert "contains no files" in ctl.run(f"import {tmp_path}", Exit.USAGE).stderr
+    ctl.kv.put("k", "v")
+    file = tmp_path / "listing"
+    file.write_bytes(ctl.run("list -o jsonl").stdout_bytes)
+    ctl.run(f"import {file} --prefix again/")
+    assert ctl.keys() == {b"again/k": b"v", b"k": b"v"}
 
 
 # List
@@ -365,3 +402,38 @@ def test_forgotten_recipient_does_not_turn_encryption_off(
     assert not list(tmp_path.rglob("*.dkv"))
     ctl.run(f"{command} {tmp_path} --no-encryption")
     assert list(tmp_path.rglob("*.dkv"))
+
+
+def test_df_names_keys_without_prefix_and_start_of_history(ctl: Ctl) -> None:
+    ctl.run("put k v")
+    result = ctl.run("df -o table")
+    assert "(no prefix)" in result.stdout
+    assert "history starts at revision 0" in result.stderr
+    assert "(all keys)" in ctl.run("df --depth=0 -o table").stdout
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "message"),
+    [
+        (
+            "bench put --outstanding 1 --value-size 2000000",
+            Exit.USAGE,
+            "a value of 2000000 bytes is too large; this cluster's limit is 1572864 bytes",
+        ),
+        ("tail --node n9", Exit.NOT_FOUND, "cannot find a client address for node n9"),
+    ],
+)
+def test_impossible_request_is_explained(ctl: Ctl, line: str, code: Exit, message: str) -> None:
+    assert message in ctl.run(line, code).stderr
+
+
+def test_lock_timeout_is_explained(ctl: Ctl, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dkv.supervisor.with_lock.receive_signals", lambda *_: None)
+    with ctl.kv.lock("job", ttl=600):
+        error = ctl.run("lock job --timeout 0", Exit.FAILED).stderr
+    assert 'could not acquire lock "job" within 0s' in error
+
+
+def test_snapshot_inspect_confirms_the_checksum(ctl: Ctl, tmp_path: Path) -> None:
+    (tmp_path / "backup").write_bytes(BACKUP)
+    assert ctl.lines(f"snapshot inspect {tmp_path}/backup")[-1] == "Checksum OK"

@@ -80,6 +80,7 @@ def _edit_with_conflict(line: str) -> str:
     return f"{SAVE_SCRIPT}; {shlex.join(DKVCTL)} {line}"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("old", "editor_output", "new"),
     [
@@ -100,6 +101,7 @@ def test_only_the_newline_added_by_the_editor_is_dropped(
     assert (harness.value(), harness.has_no_temp_files()) == (new, True)
 
 
+@pytest.mark.ci
 def test_editor_gets_the_value_and_the_key_keeps_its_lease(harness: EditHarness) -> None:
     key = "../a/my conf.json"
     lease = harness.kv.grant(60)
@@ -111,6 +113,7 @@ def test_editor_gets_the_value_and_the_key_keeps_its_lease(harness: EditHarness)
     assert (item.value, item.lease) == (b"old my_conf.json", lease)
 
 
+@pytest.mark.ci
 def test_unchanged_text_is_not_written(harness: EditHarness) -> None:
     assert harness.edit("true").stdout == "k  not created\n"
     harness.kv.put("k", "a")
@@ -118,6 +121,7 @@ def test_unchanged_text_is_not_written(harness: EditHarness) -> None:
     assert (harness.kv.get("k").key_revision, harness.has_no_temp_files()) == (1, True)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("value", [b"\xff", b"a\0"])
 def test_binary_value_is_rejected(harness: EditHarness, value: bytes) -> None:
     harness.kv.put("k", value)
@@ -126,6 +130,7 @@ def test_binary_value_is_rejected(harness: EditHarness, value: bytes) -> None:
     assert (harness.value(), harness.has_no_temp_files()) == (value, True)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("old", "script", "code", "message", "final_value"),
     [
@@ -153,6 +158,7 @@ def test_draft_is_kept_if_it_is_not_written(
     assert (harness.read_draft(result).strip(), harness.value()) == (b"mine", final_value)
 
 
+@pytest.mark.ci
 def test_draft_is_kept_if_the_write_is_denied(harness: EditHarness) -> None:
     cluster = harness.cluster
     # Open an endpoint whose clients are read-only. DKVCTL_PIN keeps `dkvctl` on that endpoint.
@@ -163,12 +169,14 @@ def test_draft_is_kept_if_the_write_is_denied(harness: EditHarness) -> None:
     assert (result.code, harness.read_draft(result)) == (Exit.DENIED, b"mine")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["INT", "QUIT"])
 def test_terminal_signals_are_left_to_the_editor(harness: EditHarness, name: str) -> None:
     assert harness.edit(f"kill -{name} $PPID; {SAVE_SCRIPT}").code == Exit.DONE
     assert harness.value() == b"mine"
 
 
+@pytest.mark.ci
 def test_failed_editor_leaves_files_only_if_there_is_unsaved_text(harness: EditHarness) -> None:
     harness.kv.put("k", "secret")
     assert (harness.edit("false").code, harness.has_no_temp_files()) == (Exit.FAILED, True)
@@ -177,6 +185,7 @@ def test_failed_editor_leaves_files_only_if_there_is_unsaved_text(harness: EditH
     assert result.stderr.endswith(f"may have left unsaved text in {swap.parent}\n")
 
 
+@pytest.mark.ci
 def test_signal_after_a_failure_does_not_delete_the_draft(harness: EditHarness) -> None:
     """A closing terminal sends two signals. The FIFO delays one until `dkvctl` reads the file."""
     harness.edit('rm "$0"; mkfifo "$0"; (exec 3> "$0"; kill -TERM $PPID) & exit 1')
@@ -187,6 +196,7 @@ def test_long_key_fits_into_a_file_name(harness: EditHarness) -> None:
     assert harness.edit(SAVE_SCRIPT, "k" * 300).code == Exit.DONE
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("editor", "code", "message"),
     [

@@ -8,8 +8,10 @@ A turn is one call of an actor with a batch of messages.
 
 from typing import Any
 
+import pytest
+
 from dkv.monitoring.cluster_status import summarize_actors
-from dkv_cli.ctl.commands.status import _format_actor_cells
+from dkv_cli.ctl.commands.status import _format_actor_cells, _print_feature_level_caps
 
 COUNTERS = {"busy_us": 250_000, "turn_us_max": 1_500}
 
@@ -48,3 +50,11 @@ def test_fields_missing_from_an_older_node_are_empty() -> None:
     (gateway, *_others) = summarize_actors(make_status())
     assert gateway["busy"] is None
     assert gateway["turn_us_max"] == 1_500
+
+
+@pytest.mark.parametrize(("cap", "effect"), [(4, "caps it at 4"), (3, "has no effect")])
+def test_feature_level_cap_is_described(
+    cap: int, effect: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    _print_feature_level_caps([{"node": "n1", "level": 4, "level_max": cap}])
+    assert f"feature level is 4; --feature-level-max on n1 {effect}" in capsys.readouterr().err

@@ -44,6 +44,7 @@ def parse_port_settings(args: str) -> PortSettings:
     assert child_spec is not None
     # The node passes these settings to the child process as one line of text.
     port_settings = PortSettings.from_line(child_spec.encode_config(NodeCredentials(settings)))
+    assert ("authentication is disabled" in child_spec.warning) is port_settings.is_open
     assert ("anyone" in child_spec.warning) is port_settings.is_open
     assert ("snapshots" in child_spec.warning) is port_settings.is_open
     # The child gets keys for connecting to its node only if the node has certificate files.
@@ -103,6 +104,7 @@ def test_environment_variables_configure_port(
     assert parse_options("--insecure --listen-etcd=")[0] is None
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("args", "message"),
     [

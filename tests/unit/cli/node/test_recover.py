@@ -355,6 +355,7 @@ def test_locked_directory_is_rejected(tmp_path: Path) -> None:
     assert str(dir_a) in str(result.exception)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["log.db", "state.db", "watermark"])
 def test_corrupt_directory_is_reported_and_never_chosen(tmp_path: Path, name: str) -> None:
     """The corrupt directory may have had newer data, so using another one requires --from."""

@@ -171,6 +171,7 @@ def test_stale_unfinished_marker_does_not_delete_node_data(
     assert (directory / "state.db").read_bytes() == state
 
 
+@pytest.mark.ci
 def test_waiting_for_backup_stops_at_deadline(tmp_path: Path) -> None:
     """Otherwise a member that lost its disk would never start, and could not be replaced."""
     directory = tmp_path / "dkv-0"

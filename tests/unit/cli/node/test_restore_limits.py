@@ -26,6 +26,7 @@ def restore_and_read_limits(directory: Path, *args: str, **variables: str) -> Cl
     # The first log entry, the genesis entry, holds the cluster's limits.
     _bootstrap_settings, limits = read_genesis(read_genesis_entry(directory / "n1"))
     assert f"--value-bytes-max {limits.value_bytes_max} " in result.output
+    assert "revisions   will jump forward" in result.output
     return limits
 
 

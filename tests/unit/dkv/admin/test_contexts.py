@@ -59,6 +59,7 @@ def test_current_context_of_another_cluster_stays_current() -> None:
     use_context("production")
     options, hint = offer_context(LOCAL)
     assert options == " --context local"
+    assert hint.startswith("The current context is still production.")
     assert "`dkvctl context use local`" in hint
     assert (find_context("local"), current_name()) == (LOCAL, "production")
 

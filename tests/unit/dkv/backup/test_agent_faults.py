@@ -82,6 +82,7 @@ class Run:
         assert Repository(harness.store, ()).read_access(access) == fetch_head(harness.kv).access
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(30))
 def test_two_failing_agents_keep_the_history_restorable(seed: int) -> None:
     rng = Random(seed)
@@ -136,7 +137,7 @@ def run_with_fault(call_number: int, fault: BaseException) -> list[str]:
     return operations
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("fault", [Crash(), StorageUnreachableError("timed out")], ids=repr)
 def test_agent_recovers_from_a_fault_at_every_store_call(fault: BaseException) -> None:
     for call_number in count(1):

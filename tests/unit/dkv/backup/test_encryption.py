@@ -99,6 +99,7 @@ def test_partial_read_consumes_little_input_and_leaves_no_thread() -> None:
     assert set(threading.enumerate()) <= threads
 
 
+@pytest.mark.ci
 @pytest.mark.skipif(not shutil.which("age"), reason="install age")
 def test_keys_and_files_are_compatible_with_the_age_tool(tmp_path: Path) -> None:
     def run(*command: str, data: bytes = b"") -> bytes:

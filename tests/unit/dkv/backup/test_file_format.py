@@ -99,6 +99,7 @@ def test_empty_store_round_trip() -> None:
     assert (summary.versions, summary.keys, summary.header.revision) == (0, 0, 0)
 
 
+@pytest.mark.ci
 def test_any_bit_flip_is_detected() -> None:
     """The error names the file and, beyond the first line, the offset."""
     for offset in range(len(BACKUP)):

@@ -9,6 +9,8 @@ from dkv.bench.latency import LatencyHistogram
 from dkv.bench.runner import Measurement
 from dkv.formatting.text import format_duration
 from dkv_cli.ctl.bench_report import format_histogram, format_report, report_to_json
+from dkv_cli.ctl.commands.bench import _raise_if_failed
+from dkv_cli.exit_codes import CommandError
 from tests.unit.dkv.bench.statuses import AFTER, BEFORE
 
 # "outstanding" is the number of operations in flight, and "single" disables batching.
@@ -134,3 +136,9 @@ def test_bars_are_proportional_and_visible() -> None:
     assert "█" * 40 in lines_by_bar
     assert "█" * 20 in lines_by_bar
     assert lines[-1].endswith("1  ▏")
+
+
+def test_a_run_without_operations_fails() -> None:
+    measurement = build_measurement(puts=build_histogram(), gets=build_histogram())
+    with pytest.raises(CommandError, match="no operation succeeded during the benchmark"):
+        _raise_if_failed(measurement)

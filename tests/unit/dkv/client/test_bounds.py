@@ -4,6 +4,8 @@ import asyncio
 import tracemalloc
 from typing import TypeVar
 
+import pytest
+
 from dkv.client import AsyncClient, SpaceRow
 from dkv.client.calls import CallSpec
 from dkv.client.grouping import CallResult
@@ -30,6 +32,7 @@ class PaginatedSpaceClient(SyncMethods):
         )
 
 
+@pytest.mark.ci
 def test_space_memory_does_not_grow_with_page_count() -> None:
     tracemalloc.start()
     try:

@@ -69,7 +69,7 @@ def call_with_timeout(method: Any) -> Any:
     return method(**arguments, timeout=TIMEOUT_S)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_client_methods(kv: Client, timeouts: set[float]) -> None:
     for name in request_methods(SyncMethods):
         kv.put("k", "2")

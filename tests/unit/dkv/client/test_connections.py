@@ -116,6 +116,7 @@ def test_lookup_failure_reports_host_name(nodes: FakeNodes) -> None:
     connection.close()
 
 
+@pytest.mark.ci
 def test_idle_client_does_not_reconnect_in_background(nodes: FakeNodes) -> None:
     """An application may leave its client unused for days.
 
@@ -137,6 +138,7 @@ def test_idle_client_does_not_reconnect_in_background(nodes: FakeNodes) -> None:
     connection.close()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("size", "is_read"), [(32 * MIB, True), (32 * MIB + 1, False)])
 def test_reply_larger_than_32_mib_closes_connection(
     nodes: FakeNodes, size: int, is_read: bool

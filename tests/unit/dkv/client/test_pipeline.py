@@ -99,6 +99,7 @@ def test_large_values_are_sent_earlier() -> None:
     assert client.runs == [2, 4]
 
 
+@pytest.mark.ci
 def test_at_most_4096_calls_are_in_flight() -> None:
     client = FakeClient()
     with create_pipeline(client) as pipeline:

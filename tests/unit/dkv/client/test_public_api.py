@@ -134,7 +134,7 @@ def test_page_options_match_arguments_of_list_operation() -> None:
     assert set(PageOptions.__annotations__) == arguments - {"serializable"}
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_strict_mypy_infers_precise_types_in_user_program(tmp_path: Path) -> None:
     """Mypy runs outside the source tree, so it finds the installed package."""
     pytest.importorskip("mypy")

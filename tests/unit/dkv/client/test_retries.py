@@ -726,6 +726,7 @@ def test_expired_certificate_fails_all_in_flight_calls(calls: int) -> None:
     assert (codes, present_count) == ([Code.CERTIFICATE_EXPIRED] * calls, 1)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("seed", range(20))
 def test_expired_certificate_fails_continuous_calls_without_delay(nodes: int, seed: int) -> None:
@@ -751,6 +752,7 @@ def test_expired_certificate_fails_continuous_calls_without_delay(nodes: int, se
     assert errors == [(Code.CERTIFICATE_EXPIRED, "no")] * call_count
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("nodes", [1, 2, 3])
 @pytest.mark.parametrize("fix", ["the files are renewed", "the nodes' clocks are set"])
 def test_calls_succeed_again_once_the_certificate_is_valid(nodes: int, fix: str) -> None:

@@ -58,6 +58,7 @@ def describe_client(client_type: type[Client | AsyncClient] = Client, **argument
     return " ".join([*engine._addresses, name.decode() or "nobody"])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("client_type", [Client, AsyncClient])
 @pytest.mark.parametrize(
     ("variables", "expected"),
@@ -83,6 +84,7 @@ def test_client_without_arguments_prefers_environment_over_context(
     assert describe_client(client_type) == expected
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("variables", "message"),
     [

@@ -86,6 +86,7 @@ def test_roles_are_shown_with_their_users(cluster: MemoryCluster) -> None:
     assert tables["users"][0]["roles"] == ["app"]
 
 
+@pytest.mark.ci
 def test_tables_are_truncated(cluster: MemoryCluster) -> None:
     admin = cluster.client(timeout=30)
     cluster.client(name="web", read=[f"{i}/" for i in range(MAX_ROWS_PER_TABLE + 1)])

@@ -66,6 +66,7 @@ def test_lock_on_later_page_is_discovered_and_remembered(
     }
 
 
+@pytest.mark.ci
 def test_page_token_of_previous_cluster_fails_only_one_poll(cluster: MemoryCluster) -> None:
     async def read(new_cluster: MemoryCluster) -> list[bool]:
         async with (

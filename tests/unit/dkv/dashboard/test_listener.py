@@ -45,14 +45,24 @@ async def assert_live(dashboard: Dashboard, stream: asyncio.StreamReader) -> Non
     await stream.readuntil(b'"samples"')
 
 
+async def skip_until_closed(connection: asyncio.StreamReader) -> bytes:
+    """Like `read_until_closed`, but let the event loop's clock run faster meanwhile."""
+    loop = asyncio.get_running_loop()
+    reading = asyncio.create_task(read_until_closed(connection))
+    while not reading.done():
+        loop.time = lambda time=loop.time: time() + 1
+        await asyncio.sleep(0.001)
+    return reading.result()
+
+
 def test_only_unauthenticated_connections_time_out() -> None:
     async def test(dashboard: Dashboard) -> None:
         stream = await open_stream(dashboard)
         for connection in [await dashboard.send(data) for data in INCOMPLETE_REQUESTS]:
-            assert await read_until_closed(connection) == b""
+            assert await skip_until_closed(connection) == b""
         await assert_live(dashboard, stream)
 
-    run_with_dashboard(test, auth_timeout_s=1.0)
+    run_with_dashboard(test)
 
 
 def test_oldest_unauthenticated_connections_are_evicted() -> None:
@@ -105,14 +115,14 @@ def test_connection_flood_does_not_evict_valid_request() -> None:
 def test_unauthenticated_request_size_is_limited() -> None:
     async def test(dashboard: Dashboard) -> None:
         header = b"Long: " + b"a" * 4_000 + b"\r\n"
-        for size, status in (
-            (MAX_UNAUTHENTICATED_BYTES, b"200"),
-            (2 * MAX_UNAUTHENTICATED_BYTES, b""),
-        ):
-            head = b"GET /healthz HTTP/1.1\r\n" + HOST_HEADER + header * (size // len(header))
-            assert (await read_until_closed(await dashboard.send(head + b"\r\n")))[9:12] == status
+        headers = header * (MAX_UNAUTHENTICATED_BYTES // len(header))
+        start = b"GET /healthz HTTP/1.1\r\n" + HOST_HEADER
+        allowed = await dashboard.send(start + headers + b"\r\n")
+        assert b" 200 " in await allowed.readline()
+        oversized = await dashboard.send(start + 2 * headers + b"\r\n")
+        assert await skip_until_closed(oversized) == b""
 
-    run_with_dashboard(test, auth_timeout_s=1.0)
+    run_with_dashboard(test)
 
 
 def test_oversized_login_form_is_rejected_early() -> None:
@@ -192,6 +202,7 @@ def generate_fuzzed_requests(auth_headers: bytes) -> Iterator[bytes]:
                 yield post(path, line + auth_headers, b"{}")
 
 
+@pytest.mark.ci
 def test_fuzzed_requests_cause_no_internal_error_or_log_output(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

@@ -81,6 +81,7 @@ def test_cache_is_bounded_in_commands_and_bytes() -> None:
     assert len(cache) * 100 * 4096 <= MAX_BYTES
 
 
+@pytest.mark.ci
 def test_evicted_entries_are_freed() -> None:
     baseline = _count_live_entries()
     cache = RecentLog()

@@ -236,6 +236,7 @@ def test_oldest_version_can_be_read_and_restored_after_compaction() -> None:
     run_with_dashboard(test)
 
 
+@pytest.mark.ci
 def test_body_limit_allows_default_maximum_value_size() -> None:
     async def test(dashboard: Dashboard) -> None:
         token = {"X-Dkv-Token": dashboard.auth.csrf_token}
@@ -265,6 +266,7 @@ def test_write_with_wrong_revision_changes_nothing() -> None:
     run_with_dashboard(test)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "body",
     [

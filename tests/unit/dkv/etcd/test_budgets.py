@@ -10,8 +10,9 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context
-from time import monotonic, perf_counter
+from time import monotonic
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -80,13 +81,16 @@ async def test_unauthenticated_clients_evict_only_older_unauthenticated_clients(
 
 @with_budgets
 async def test_only_stalled_clients_time_out(budgets: Budgets) -> None:
-    stalled, resumed, exempt = (open_account(budgets.for_user("web"), 1) for _ in range(3))
+    reasons: list[str] = []
+    budget = budgets.for_user("web")
+    stalled, resumed, exempt = (ResourceAccount(budget, reasons.append) for _ in range(3))
     stalled.begin_stall()
     resumed.begin_stall()
     resumed.end_stall()
     exempt.begin_stall(is_exempt=lambda: True)
     budgets.evict_stalled(monotonic() + ETCD_STALL_S + 1)
     assert are_closed(stalled, resumed, exempt) == [True, False, False]
+    assert reasons == [f"the client has not read any responses for {ETCD_STALL_S}s"]
 
 
 # -- connections ----------------------------------------------------------------------------------
@@ -174,18 +178,17 @@ async def test_other_users_and_renewals_overtake_a_backlog(budgets: Budgets) -> 
     order = []
 
     async def work(name: str, duration_s: float = 0) -> None:
-        end_s = perf_counter() + duration_s
-        while perf_counter() <= end_s:
-            pass
+        clock.return_value += duration_s
         order.append(name)
 
     greedy = ResourceAccount(budgets.for_user("greedy"))
     renewal = ResourceAccount(greedy.budget)
     renewal.is_urgent = True
-    await asyncio.gather(
-        # Each of these tasks uses up a whole time slice of the scheduler.
-        *[start(greedy, work("backlog", SLICE_S)) for _ in range(5)],
-        start(renewal, work("renewal")),
-        start(ResourceAccount(budgets.for_user("other")), work("other")),
-    )
+    with patch("dkv.etcd.scheduler.perf_counter", return_value=0.0) as clock:
+        await asyncio.gather(
+            # Each of these tasks overruns a time slice of the scheduler.
+            *[start(greedy, work("backlog", 2 * SLICE_S)) for _ in range(5)],
+            start(renewal, work("renewal")),
+            start(ResourceAccount(budgets.for_user("other")), work("other")),
+        )
     assert order[:3] == ["renewal", "backlog", "other"]

@@ -156,6 +156,7 @@ def make_fields(descriptor: Descriptor, length: int, depth: int = 0) -> MessageD
     return fields
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("length", [0, 1, 20])
 def test_incremental_encoding_produces_same_bytes(length: int) -> None:
     for method in METHODS.values():

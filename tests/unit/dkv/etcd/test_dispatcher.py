@@ -10,12 +10,14 @@ import asyncio
 import weakref
 from unittest.mock import patch
 
+import pytest
 from google.protobuf.message import Message
 
 from dkv.etcd.dispatcher import CallMetadata, Dispatcher
 from dkv.etcd.errors import UNAVAILABLE
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.proto.methods import METHODS
+from dkv.etcd.services.registry import unsupported_method_error
 from dkv.etcd.transport.response_body import ResponseBody
 from tests.support.etcd.handlers import (
     FakeExchange,
@@ -75,6 +77,7 @@ async def test_a_cancelled_call_frees_its_response_without_garbage_collection(
     assert body() is None
 
 
+@pytest.mark.ci
 @with_port
 async def test_stream_errors_are_retryable_until_first_leader(port: PortFixture) -> None:
     """The Go client never reopens a stream if the message is exactly etcd's "no leader"."""
@@ -113,3 +116,8 @@ async def test_stream_errors_are_retryable_until_first_leader(port: PortFixture)
     assert {code for code, _message in startup_errors} == {UNAVAILABLE}
     assert later_errors == {(UNAVAILABLE, "etcdserver: no leader")}
     assert startup_errors.isdisjoint(later_errors)
+
+
+def test_unsupported_method_is_named_with_an_alternative() -> None:
+    error = unsupported_method_error("KV.Unknown")
+    assert "not supported by dkv: KV.Unknown; see `dkvctl --help`" in str(error)

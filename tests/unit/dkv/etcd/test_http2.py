@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from unittest.mock import Mock
 
+import pytest
 from h2 import events
 from h2.connection import H2Connection
 from h2.errors import ErrorCodes
@@ -101,6 +102,7 @@ def test_cancelled_stream_is_freed_without_a_garbage_collection() -> None:
         gc.enable()
 
 
+@pytest.mark.ci
 def test_finished_streams_are_forgotten() -> None:
     async def scenario() -> None:
         client = Client(Budgets(), respond_empty)

@@ -10,10 +10,11 @@ charges its memory to an `account`, which is closed if the user exceeds the limi
 import asyncio
 from collections.abc import Callable, Iterator
 from typing import Any, get_type_hints
+from unittest.mock import patch
 
 import pytest
 
-from dkv.client import Do, Response
+from dkv.client import Code, Do, Response, Uncertain
 from dkv.etcd.budgets import BudgetLimits, Budgets
 from dkv.etcd.call import Call
 from dkv.etcd.errors import INVALID_ARGUMENT, OUT_OF_RANGE, RESOURCE_EXHAUSTED, UNAVAILABLE
@@ -148,6 +149,7 @@ async def read_stream(call: Call, request: pb.RangeRequest) -> list[pb.RangeResp
     return parts
 
 
+@pytest.mark.ci
 def test_range_stream_merges_into_range_response(port: KvFixture) -> None:
     keys = port.fill(7, b"x" * 400 * KIB)
     variants: list[MessageDict] = [
@@ -190,6 +192,7 @@ def test_range_stream_checks_options_and_permissions(port: KvFixture) -> None:
     assert port.error(read_stream, **ALL_KEYS) == DENIED
 
 
+@pytest.mark.ci
 def test_limit_may_exceed_page_size(port: KvFixture) -> None:
     keys = port.fill(MAX_LIST_LIMIT + 2)
     response = port.invoke(kv.range_, **ALL_KEYS, limit=MAX_LIST_LIMIT + 1)
@@ -242,6 +245,7 @@ def test_bounds_may_be_longer_than_any_key(port: KvFixture) -> None:
     )
 
 
+@pytest.mark.ci
 def test_range_is_charged_only_for_items_within_limit(port: KvFixture) -> None:
     keys = port.fill(12, b"x" * 600 * KIB)
     port.node.singleton(Budgets).limits = BudgetLimits(user_bytes=3000 * KIB)
@@ -251,7 +255,7 @@ def test_range_is_charged_only_for_items_within_limit(port: KvFixture) -> None:
     assert port.call.account.is_closed
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_response_size_is_limited(port: KvFixture) -> None:
     port.fill(3, b"x" * 800 * KIB)
     code, message = port.error(kv.txn, success=[put(b"a"), *[{"request_range": ALL_KEYS}] * 127])
@@ -318,6 +322,7 @@ def test_duplicate_key_is_rejected_in_untaken_branch(port: KvFixture) -> None:
     assert port.invoke(kv.txn, failure=[nested, put(b"c")]).succeeded
 
 
+@pytest.mark.ci
 def test_large_deletion_takes_one_revision_per_4096_keys(port: KvFixture) -> None:
     keys = port.fill(2 * MAX_TXN_KEYS + 1)
     before = port.invoke(kv.put, key=b"z").header.revision
@@ -329,6 +334,7 @@ def test_large_deletion_takes_one_revision_per_4096_keys(port: KvFixture) -> Non
     assert get_keys(port.invoke(kv.range_, **ALL_KEYS)) == [b"z"]
 
 
+@pytest.mark.ci
 def test_txn_reads_and_puts_around_a_large_deletion(port: KvFixture) -> None:
     keys = port.fill(MAX_TXN_KEYS + 1)
     count = {"request_range": {**ALL_KEYS, "count_only": True}}
@@ -349,6 +355,7 @@ def without_large_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dkv.kv.apply.FEATURE_LEVEL_4", 5)
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("without_large_writes")
 def test_batched_deletion_includes_concurrently_added_keys(port: KvFixture) -> None:
     keys = port.fill(MAX_TXN_KEYS + 1)
@@ -356,6 +363,7 @@ def test_batched_deletion_includes_concurrently_added_keys(port: KvFixture) -> N
     assert port.invoke(kv.delete_range, **ALL_KEYS).deleted == len(keys) + 1
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("without_large_writes")
 def test_deletion_batch_may_end_with_maximum_length_key(port: KvFixture) -> None:
     keys = port.fill(MAX_TXN_KEYS)
@@ -399,13 +407,11 @@ def test_write_with_lost_response_is_applied_once(port: KvFixture) -> None:
 
 
 def test_compare_and_swap_with_unknown_outcome_is_not_retried_as_txn(port: KvFixture) -> None:
-    port.invoke(kv.put, key=b"opens the session")
-    port.cluster.lose_responses(10**6)
-    port.call.timeout = 0.1
     swap = {"compare": [{"key": b"k", "target": MOD}], "success": [put(b"k")]}
-    assert port.error(kv.txn, **swap) == TIMED_OUT
+    error = Uncertain(Code.TIMEOUT, "no response", "unknown")
+    with patch.object(port.call.kv, "request", side_effect=error):
+        assert port.error(kv.txn, **swap) == TIMED_OUT
     assert port.call.ops == ["put"]
-    port.cluster.lose_responses(0)
 
 
 def test_failure_after_write_is_reported_as_timeout(port: KvFixture) -> None:

@@ -13,6 +13,8 @@ from itertools import count
 from typing import Any
 from unittest.mock import patch
 
+import pytest
+
 from dkv.client import Do, Response
 from dkv.etcd.budgets import RequestKind
 from dkv.etcd.call import Call
@@ -93,15 +95,14 @@ async def test_renewal_resets_ttl(port: PortFixture) -> None:
     await leases.grant(port.call, pb.LeaseGrantRequest(ID=1, TTL=60))
     port.cluster.advance(10.5)
     reply = await leases.time_to_live(port.call, pb.LeaseTimeToLiveRequest(ID=1))
-    assert 40 <= reply.TTL < 50  # Real time passes too.
+    assert reply.TTL == 49
     assert reply.grantedTTL == 60
     replies = [reply async for reply in leases.keep_alive(port.call, requests_for(2, 1, -1, 1))]
     assert [(reply.ID, reply.TTL) for reply in replies] == [(2, 0), (1, 60), (-1, 0), (1, 60)]
-    assert (await leases.time_to_live(port.call, pb.LeaseTimeToLiveRequest(ID=1))).TTL in range(
-        50, 60
-    )
+    assert (await leases.time_to_live(port.call, pb.LeaseTimeToLiveRequest(ID=1))).TTL == 59
 
 
+@pytest.mark.ci
 @with_port
 async def test_keys_and_leases_are_listed_beyond_one_page(port: PortFixture) -> None:
     for first in range(1, 1_025, 128):  # The lease with the highest ID expires first.
@@ -129,6 +130,7 @@ async def test_keys_and_leases_are_listed_beyond_one_page(port: PortFixture) -> 
     assert await port.kv.count() == len(keys)
 
 
+@pytest.mark.ci
 @with_port
 async def test_renewals_run_concurrently_up_to_stream_limit(port: PortFixture) -> None:
     lease_ids = count(1)

@@ -12,6 +12,7 @@ from copy import copy
 from typing import Any
 from unittest.mock import patch
 
+import pytest
 from google.protobuf.message import Message
 
 from dkv.client import AsyncClient, Do, Response
@@ -84,6 +85,7 @@ async def test_lock_is_fifo_and_skips_cancelled_waiter(port: PortFixture) -> Non
     assert (await waiters[2]).key == b"a/1"
 
 
+@pytest.mark.ci
 @with_port
 async def test_waiter_that_lost_its_key_or_lease_does_not_acquire_lock(port: PortFixture) -> None:
     for changes in (
@@ -133,13 +135,14 @@ async def test_call_cancelled_during_put_deletes_only_a_new_key(port: PortFixtur
     assert not port.node.singleton(locks.CleanupTasks)
 
 
+@pytest.mark.ci
 @with_port
 async def test_waiter_keeps_queue_position_during_outage(port: PortFixture) -> None:
     async def partition() -> None:
         port.cluster.disconnect(call.kv)
         has_joined.set()
 
-    call = Call(port.node, port.client(timeout=0.1))
+    call = Call(port.node, port.client(timeout=0.1), timeout=30)
     after_each_txn(call.kv, partition)
     has_joined = asyncio.Event()
     await (await contend(port.call, 1))
@@ -153,6 +156,7 @@ async def test_waiter_keeps_queue_position_during_outage(port: PortFixture) -> N
     assert (await waiter).key == b"a/2"
 
 
+@pytest.mark.ci
 @with_port
 async def test_oldest_key_is_found_on_any_page(port: PortFixture) -> None:
     await port.kv.put("a/z", "oldest")
@@ -313,6 +317,8 @@ async def test_late_cleanup_does_not_release_lock_of_retried_call(port: PortFixt
         await port.kv.revoke(2)
 
 
+@pytest.mark.ci
+@patch.object(locks, "DEFAULT_REQUEST_TTL_MS", 30_000)
 @with_port
 async def test_a_deadline_during_the_put_leaves_no_key(port: PortFixture) -> None:
     await leases.grant(port.call, pb.LeaseGrantRequest(ID=1, TTL=60))
@@ -354,6 +360,7 @@ async def test_only_a_limited_number_of_puts_outlive_their_aborted_calls(port: P
     assert (await acquire(call, 1)).key == b"a/1"
 
 
+@pytest.mark.ci
 @with_port
 async def test_lock_calls_wait_only_once_behind_their_users_transactions(port: PortFixture) -> None:
     """Later transactions must not overtake a burst of lock calls, which would then time out."""

@@ -11,11 +11,13 @@ import threading
 from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from unittest.mock import patch
 
 import pytest
 from nacl.signing import SigningKey
 
 from dkv.client import AsyncClient
+from dkv.etcd.auth.authenticator import Authenticator
 from dkv.etcd.auth.passwords import _THREADS, Login, PasswordChecker, hash_password
 from dkv.etcd.auth.tokens import Tokens
 from dkv.etcd.auth.user_clients import UserClients
@@ -33,6 +35,7 @@ from dkv.limits import (
     MAX_PASSWORD_MEMORY_BYTES,
     MAX_PASSWORD_PASSES,
 )
+from tests.support.etcd.handlers import PortFixture, expect_error, with_port
 from tests.support.etcd.passwords import cheap_hash
 
 WEB_USER = User("web.1", "writer", "a hash", 7, "admin", 7)
@@ -51,6 +54,7 @@ def password_matches(password: str, password_hash: str) -> bool:
     return asyncio.run(PasswordChecker().verify(password, password_hash))
 
 
+@pytest.mark.ci
 def test_only_correct_password_matches_hash() -> None:
     password_hash = hash_password("sésame")
     assert password_matches("sésame", password_hash)
@@ -62,6 +66,7 @@ def test_only_correct_password_matches_hash() -> None:
     )
 
 
+@pytest.mark.ci
 def test_overlong_password_or_expensive_hash_never_matches() -> None:
     longest = "x" * MAX_PASSWORD_BYTES
     assert password_matches(longest, cheap_hash(longest, MAX_PASSWORD_PASSES))
@@ -220,3 +225,13 @@ def test_a_user_with_many_certificates_leaves_clients_for_others_and_admins() ->
         with pytest.raises(EtcdError, match="too many requests"):
             calls.enter_context(clients.acquire("late", 0))
         calls.enter_context(clients.acquire("root", 0, is_admin=True))
+
+
+@with_port
+async def test_failed_login_is_logged(port: PortFixture) -> None:
+    port.node.settings = port.node.settings._replace(keys=("", "", ""), token_key="00")
+    await port.kv.access_user("web", "writer", cheap_hash("sesame"))
+    with patch("dkv.etcd.auth.authenticator.logger") as logger:
+        await expect_error(Authenticator(port.node).log_in("web", "wrong", "10.0.0.7"))
+    template, *arguments = logger.warning.call_args.args
+    assert template % tuple(arguments) == "authentication failed for web from 10.0.0.7"

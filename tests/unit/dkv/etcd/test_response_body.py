@@ -44,6 +44,7 @@ def test_large_values_are_not_buffered_in_encoded_form(write: Writer) -> None:
     assert buffered_bytes < MIB
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("write", [write_protobuf, write_json])
 def test_message_stays_charged_until_last_value_is_encoded(write: Writer) -> None:
     body = encode_large_response(write)

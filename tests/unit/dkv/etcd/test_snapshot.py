@@ -138,6 +138,7 @@ def test_a_put_at_the_end_of_an_oversized_revision_keeps_its_revision() -> None:
     reader = open_backup(io.BytesIO(with_hash(database)), "f")
     assert [version.revision for version in next(reader.versions())] == [2, 3]
     assert reader.header.compacted == 3
+    assert "history before revision 3 is not restored" in reader.warnings[0]
 
 
 def test_export_withholds_what_etcd_cannot_restrict() -> None:
@@ -182,6 +183,7 @@ def test_import_omits_and_names_what_dkv_cannot_express() -> None:
     assert (access.roles, access.user_roles) == ({"r": ()}, {"slow": ("r",)})
     assert not access.users["slow"].password
     assert len(warnings) == 5
+    assert 'role r loses its write-only permission on "a"' in "\n".join(warnings)
 
 
 def assert_rejected(directory: Path, content: bytes, message: str) -> None:
@@ -236,7 +238,7 @@ def test_damaged_files(tmp_path: Path) -> None:
     assert_rejected(tmp_path, with_hash(database[:-PAGE]), "truncated")
 
 
-@pytest.mark.parametrize("rounds", [100, pytest.param(10_000, marks=pytest.mark.etcd_long)])
+@pytest.mark.parametrize("rounds", [100, pytest.param(10_000, marks=pytest.mark.nightly)])
 def test_random_changes_are_accepted_or_reported(rounds: int) -> None:
     rng = Random(rounds)
     for original in (dkv_database(), dkv_database(has_run_in_etcd=True), tree_database()):

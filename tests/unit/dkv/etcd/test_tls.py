@@ -59,7 +59,7 @@ def test_node_and_user_certificates_are_not_interchangeable(tmp_path: Path) -> N
         handshake(ServerTls(*user, ca), ca)
 
 
-@pytest.mark.parametrize("is_rsa", [False, True])
+@pytest.mark.parametrize("is_rsa", [False, pytest.param(True, marks=pytest.mark.ci)])
 def test_certificate_chains_from_external_ca_are_accepted(tmp_path: Path, is_rsa: bool) -> None:
     root = ExternalAuthority(tmp_path, "root")
     intermediate = ExternalAuthority(tmp_path, "middle", root)
@@ -90,6 +90,13 @@ def test_alert_from_client_points_to_its_ca_file(reason: str) -> None:
     assert "check the client's --cacert" in describe_handshake_error(error)
 
 
+def test_missing_client_certificate_is_explained() -> None:
+    error = ssl.SSLError()
+    error.reason = "PEER_DID_NOT_RETURN_A_CERTIFICATE"
+    assert "the client sent no certificate" in describe_handshake_error(error)
+
+
+@pytest.mark.ci
 def test_changed_files_are_loaded_only_when_all_are_valid(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -9,6 +9,8 @@ import asyncio
 import time
 from typing import Any
 
+import pytest
+
 from dkv.etcd.auth.authenticator import PUBLIC_METHODS, Authenticator
 from dkv.etcd.dispatcher import CallMetadata, Dispatcher
 from dkv.etcd.errors import RESOURCE_EXHAUSTED
@@ -76,6 +78,7 @@ async def test_only_a_successful_login_moves_a_connection_to_a_user(port: PortFi
     assert connection.account.budget is dispatcher.budgets.for_user("web")
 
 
+@pytest.mark.ci
 @with_port
 async def test_login_flood_does_not_block_other_connections_from_same_host(
     port: PortFixture,

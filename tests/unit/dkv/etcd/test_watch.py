@@ -10,6 +10,8 @@ and the hard limit `total_bytes`). `recent_bytes` limits the feed's cache of rec
 """
 
 import asyncio
+from itertools import count
+from unittest.mock import patch
 
 import pytest
 
@@ -53,6 +55,7 @@ async def test_each_revision_is_one_response_with_etcd_fields(port: WatchFixture
     assert await stream.read() == {"revision": 4, "watch_id": 0, "events": [deletion]}
 
 
+@pytest.mark.ci
 @with_watch_port
 async def test_historical_watch_continues_with_live_events(port: WatchFixture) -> None:
     await asyncio.gather(*[port.kv.put(f"k{n}", "v") for n in range(2_500)])
@@ -65,6 +68,7 @@ async def test_historical_watch_continues_with_live_events(port: WatchFixture) -
     assert messages[-1] == {"revision": 2_502, "watch_id": -1}
 
 
+@pytest.mark.ci
 @with_watch_port
 async def test_revision_is_delivered_atomically_despite_pagination(port: WatchFixture) -> None:
     keys = [b"k%04d" % n for n in range(1_500)]
@@ -289,18 +293,20 @@ async def test_watch_needs_permission_for_entire_range(port: WatchFixture) -> No
     assert "canceled" not in await stream.create(b"a/", range_end=b"a0")
 
 
+@patch("dkv.etcd.services.watch_feed._LONG_POLL_MS", 60_000)  # Longer than a read waits.
 @with_watch_port
 async def test_revoked_grant_cancels_only_affected_watch(port: WatchFixture) -> None:
     stream = port.stream("app", read=["a/", "b/"])
     await stream.create(b"a/k")
     await stream.create(b"b/k")
     await port.kv.execute("access_remove", name="app", prefix=b"a/")
-    message = await stream.read_within(5)  # Shorter than the feed's long poll.
+    message = await stream.read()
     assert message == {"revision": 0, "watch_id": 0, "canceled": True, "cancel_reason": DENIED}
     await port.kv.txn(then=[Do.put("a/k", "secret"), Do.put("b/k", "v")])
     assert event_revisions(await stream.read_until_progress()) == [(b"b/k", 2)]
 
 
+@pytest.mark.ci
 @with_watch_port
 async def test_many_watches_are_reauthorized_with_few_requests(port: WatchFixture) -> None:
     stream = port.stream("app", read=["a/", "a0", "b/"])
@@ -351,6 +357,7 @@ async def test_poll_with_access_version_returns_when_permissions_change(port: Wa
 
 
 # -- limits --------------------------------------------------------------------------------------
+@pytest.mark.ci
 @with_watch_port
 async def test_a_slow_reader_has_a_bounded_queue_and_misses_nothing(port: WatchFixture) -> None:
     port.set_limits(stream_bytes=10_000, recent_bytes=10_000)
@@ -392,7 +399,10 @@ async def test_the_queues_of_a_user_are_bounded(port: WatchFixture) -> None:
     assert port.budgets.used_bytes < 45_000
     port.set_limits(total_bytes=20_000)
     await port.kv.put("k", "waits")
-    assert await quick.read_within(0.05) is None
+    await async_wait_until(lambda: port.feed.position.revision == 12, "the feed has the event")
+    assert await quick.read_nowait() is None
+    await port.settle()
+    assert await quick.read_nowait() is None
     for stream in stalled:
         await stream.close()
     assert event_revisions([await quick.read()]) == [(b"k", 12)]
@@ -404,8 +414,9 @@ async def test_concurrent_history_reads_stay_within_memory_limit(port: WatchFixt
     await port.kv.put("k", bytes(100_000))
     streams = [port.stream() for _ in range(40)]
     await asyncio.gather(*[stream.create(b"k", start_revision=2) for stream in streams])
-    await asyncio.gather(*[stream.read_within(0.2) for stream in streams])
+    await asyncio.gather(*[stream.read_nowait() for stream in streams])
     await async_wait_until(lambda: port.budgets.used_bytes > 100_000, "events are buffered")
+    await port.settle()
     assert port.budgets.used_bytes < 600_000  # At most 3 reads are in flight.
 
 
@@ -417,7 +428,7 @@ async def test_stalled_user_does_not_block_other_users(port: WatchFixture) -> No
     for stream in (*stalled, quick):
         await stream.create(b"k")
     for stream in stalled:
-        assert await stream.read_within(0) is None  # The pending read accepts one more response.
+        assert await stream.read_nowait() is None  # The pending read accepts one more response.
     await port.kv.put("k", bytes(5_000))
     assert event_revisions([await quick.read()]) == [(b"k", 2)]
 
@@ -435,6 +446,7 @@ async def test_large_history_read_does_not_block_other_users(port: WatchFixture)
     assert event_revisions([await quick.read()]) == [(b"k", 3)]
 
 
+@pytest.mark.ci
 @with_watch_port
 async def test_stream_without_queue_capacity_eventually_fails(port: WatchFixture) -> None:
     port.set_limits(shared_bytes=0, total_bytes=0)
@@ -446,21 +458,20 @@ async def test_stream_without_queue_capacity_eventually_fails(port: WatchFixture
         await stream.read()
 
 
-@pytest.mark.slow
+@patch("dkv.etcd.services.watch_feed.perf_counter", count(step=0.06).__next__)
 @with_watch_port
 async def test_expensive_watches_are_unsynced_and_catch_up(port: WatchFixture) -> None:
-    keys = [b"k%04d" % n for n in range(1_000)]
-    await asyncio.gather(*[port.kv.put(key, "") for key in keys])
+    """Each delivery takes 60 ms, so two of them use up a user's time."""
     costly = port.stream("costly")
     quick = port.stream("quick")
-    await quick.create(b"k", range_end=b"l")
-    await costly.create(b"k", range_end=b"l")
-    for number in range(250):
-        await costly.create(b"k", range_end=b"l%d" % number, filters=[1])
-    await port.kv.txn(then=[Do.delete_prefix("k")])
-    assert len(event_revisions([await quick.read()])) == len(keys)
-    assert len(port.feed._synced) == 1
-    assert len(event_revisions(await costly.read_until_progress())) == len(keys)
+    for _ in range(5):
+        await costly.create(b"k")
+    await quick.create(b"k")
+    await port.kv.put("k", "v")
+    assert event_revisions([await quick.read()]) == [(b"k", 2)]
+    [synced] = port.feed._synced.values()
+    assert sorted(watch.budget.user for watch in synced) == ["costly", "costly", "quick"]
+    assert event_revisions(await costly.read_until_progress()) == 5 * [(b"k", 2)]
 
 
 @with_watch_port
@@ -471,6 +482,7 @@ async def test_unread_responses_apply_backpressure_to_requests(port: WatchFixtur
         stream.send(create_request={"key": b"k"})
     await stream.read()
     await async_wait_until(lambda: port.budgets.used_bytes >= 1_000, "events are buffered")
+    await port.settle()
     for _ in range(20):
         await port.node.kv.get("k")
     assert stream.unread_requests() > 10
@@ -507,6 +519,7 @@ async def test_watches_are_limited_per_stream_per_user_and_in_total(port: WatchF
 
 
 # -- stream failures -----------------------------------------------------------------------------
+@pytest.mark.ci
 @with_watch_port
 async def test_watch_creation_fails_without_leader(port: WatchFixture) -> None:
     port.node.has_leader = False
@@ -514,6 +527,7 @@ async def test_watch_creation_fails_without_leader(port: WatchFixture) -> None:
         await port.stream().create(b"k")
 
 
+@pytest.mark.ci
 @with_watch_port
 async def test_streams_fail_as_unavailable_when_feed_fails(port: WatchFixture) -> None:
     stream = port.stream("app")

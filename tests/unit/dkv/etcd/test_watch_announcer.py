@@ -3,6 +3,8 @@
 import asyncio
 from unittest.mock import patch
 
+import pytest
+
 from dkv.etcd.services import watch_announcer
 from dkv.release import FEATURE_LEVEL_3, Release
 from dkv_actors.state_machine.watch_hints import HintReporter
@@ -31,6 +33,7 @@ async def test_each_watched_range_is_announced_once(port: WatchFixture) -> None:
     assert hinted == [KEY_RANGE, PREFIX_RANGE]
 
 
+@pytest.mark.ci
 @with_watch_port
 async def test_only_ranges_of_open_watches_are_renewed(port: WatchFixture) -> None:
     hinted: list[object] = []

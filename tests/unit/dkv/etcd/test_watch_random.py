@@ -214,7 +214,7 @@ async def run_scenario(port: WatchFixture, rng: Random) -> None:
             port.cluster.reconnect(port.node.kv)
         for reader in readers:
             for _ in range(speeds[reader]):
-                if (message := await reader.stream.read_within(0)) is None:
+                if (message := await reader.stream.read_nowait()) is None:
                     break
                 reader.check(message)
     port.cluster.reconnect(port.node.kv)
@@ -228,6 +228,7 @@ async def run_scenario(port: WatchFixture, rng: Random) -> None:
     assert sum(reader.events for reader in readers) > 20
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seeds", seed_ranges(1, 6, 300))
 def test_every_watch_gets_exactly_its_events(seeds: range) -> None:
     for seed in seeds:

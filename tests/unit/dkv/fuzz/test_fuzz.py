@@ -10,6 +10,7 @@ The gateway is the actor that serves a node's clients.
 from typing import Any
 
 import msgpack
+import pytest
 from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
@@ -134,6 +135,7 @@ def send_and_check(gateway: GatewayHarness, frame: bytes, user: str) -> None:
     assert was_dropped or gateway.responses or gateway.actor_messages
 
 
+@pytest.mark.ci
 @settings(max_examples=400)
 @given(corrupt(FRAMES))
 def test_any_client_frame_is_handled_and_accepted_writes_apply(frame: bytes) -> None:
@@ -154,6 +156,7 @@ def test_unauthenticated_frame_never_passes_gateway(frame: bytes) -> None:
     assert gateway.actor_messages == []
 
 
+@pytest.mark.ci
 @settings(max_examples=400)
 @given(operations())
 def test_validated_operation_has_well_typed_arguments(elements: list[Any]) -> None:
@@ -169,6 +172,7 @@ def test_validated_operation_has_well_typed_arguments(elements: list[Any]) -> No
         assert type(value) is argument.type or (value is None and not argument.required)
 
 
+@pytest.mark.ci
 @settings(max_examples=200)
 @given(st.lists(operations(), max_size=4))
 def test_replicas_respond_identically_to_any_logged_operations(
@@ -181,6 +185,7 @@ def test_replicas_respond_identically_to_any_logged_operations(
     assert first.state.meta() == second.state.meta()
 
 
+@pytest.mark.ci
 @settings(max_examples=100)
 @given(operations())
 def test_any_valid_read_gets_response(elements: list[Any]) -> None:
@@ -233,6 +238,7 @@ FRAME = encode_frame(
 )
 
 
+@pytest.mark.ci
 @settings(max_examples=400)
 @given(corrupt(st.just(FRAME)) | st.binary(max_size=80) | ANYTHING.map(msgpack.packb))
 def test_peer_frame_decodes_or_raises_decode_error(frame: bytes) -> None:
@@ -243,6 +249,7 @@ def test_peer_frame_decodes_or_raises_decode_error(frame: bytes) -> None:
     assert encode_frame(ENVELOPE, messages)
 
 
+@pytest.mark.ci
 def test_generators_reach_all_kinds_of_operations() -> None:
     """If every generated operation failed the first check, fuzzing would test a single line."""
     outcomes = set()

@@ -28,11 +28,9 @@ from dkv.protocol.ops import named_arguments, operation
 from dkv.protocol.schema import RawOp
 from tests.support.random_operations import WRITES, RandomOperations
 from tests.support.replica import Replica, create_bootstrapped_replica
-from tests.support.sizes import IS_LONG
+from tests.support.seeds import seeds
 from tests.unit.dkv.fuzz.reads import execute_read
 
-# The long test suite runs the tests that are marked `scalable` with more random seeds.
-SEED_COUNT = 100 if IS_LONG else 2
 STEPS = 2_000
 READS = ("get", "list", "read", "watch", "history", "leases")
 # The position of the page token or watch cursor in each operation's result.
@@ -131,8 +129,8 @@ class Fuzzer(RandomOperations):
         return result
 
 
-@pytest.mark.parametrize("seed", range(SEED_COUNT))
-@pytest.mark.scalable
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", seeds(2, nightly=100))
 def test_replicas_respond_identically_to_random_operations(seed: int) -> None:
     fuzzer = Fuzzer(seed)
     for _ in range(STEPS):

@@ -8,7 +8,7 @@ import pytest
 
 from dkv.host import group_signals, original_environment, process_tree
 
-pytestmark = pytest.mark.skipif(not os.path.exists("/bin/ps"), reason="needs ps")
+pytestmark = [pytest.mark.ci, pytest.mark.skipif(not os.path.exists("/bin/ps"), reason="needs ps")]
 DENIED = Mock(side_effect=PermissionError)
 
 

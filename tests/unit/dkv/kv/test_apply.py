@@ -14,7 +14,7 @@ from dkv.limits import ClusterLimits
 from dkv.messages.entries import Entry, EntryKind, pack_state_hash
 from dkv.protocol.schema import RawOp
 from tests.support.outcome import GetResult
-from tests.support.replica import Replica
+from tests.support.replica import Replica, create_bootstrapped_replica
 
 
 def test_each_put_has_the_next_revision_and_returns_it() -> None:
@@ -157,8 +157,8 @@ OPERATIONS = st.one_of(
 def test_equal_logs_give_equal_states_with_any_commits_and_restarts(
     ops: list[RawOp], commits: list[int]
 ) -> None:
-    reference = Replica()
-    restarted_replica = Replica()
+    reference = create_bootstrapped_replica()
+    restarted_replica = create_bootstrapped_replica()
     for number, op in enumerate(ops):
         reference.request(op)
         restarted_replica.request(op)

@@ -59,6 +59,7 @@ def start_backup(replica: Replica) -> dict[str, Any]:
     return resume_arguments(metadata)
 
 
+@pytest.mark.ci
 def test_backup_is_consistent_despite_concurrent_writes(tmp_path: Path) -> None:
     """The parts come alternately from two replicas with different part sizes."""
     sqlite_replica = SqliteReplica(tmp_path)
@@ -91,6 +92,7 @@ def test_backup_is_consistent_despite_concurrent_writes(tmp_path: Path) -> None:
     save_backup(io.BytesIO(), parse_header(metadata, 0), [all_versions])
 
 
+@pytest.mark.ci
 def test_parts_are_bounded_and_do_not_flush_store(tmp_path: Path) -> None:
     replica = SqliteReplica(tmp_path)
     fill(replica, 0, 3_000, size=1_000)

@@ -33,6 +33,7 @@ def replica() -> Replica:
     return replica
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("expires", [False, True])
 def test_large_lease_ends_in_one_entry(replica: Replica, expires: bool) -> None:
     if expires:

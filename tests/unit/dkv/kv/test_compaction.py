@@ -17,7 +17,7 @@ from dkv.limits import ClusterLimits
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
 from dkv_actors.storage.state_db import SqliteStateStore
-from tests.support.replica import Replica
+from tests.support.replica import Replica, create_bootstrapped_replica
 
 
 def stored_versions(replica: Replica) -> dict[int, bytes]:
@@ -30,7 +30,7 @@ def stored_versions(replica: Replica) -> dict[int, bytes]:
 
 def create_replica(*script: str) -> Replica:
     """Return a replica after a series of writes: "a" puts key a, and "-a" deletes it."""
-    replica = Replica()
+    replica = create_bootstrapped_replica()
     for step in script:
         key = step.strip("-").encode()
         if step[0] == "-":
@@ -81,11 +81,12 @@ def test_compacted_revision_never_decreases_or_exceeds_current_revision() -> Non
     assert replica.execute("compact").result == (3,)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(40))
 def test_state_hash_is_independent_of_purge_progress(seed: int) -> None:
     """The replicas purge immediately, occasionally and never. Each restarts at random."""
     rng = Random(seed)
-    replicas = [Replica() for _ in range(3)]
+    replicas = [create_bootstrapped_replica() for _ in range(3)]
     purge_probabilities = (1.0, 0.2, 0.0)
     for _ in range(120):
         op = _generate_op(rng)
@@ -175,10 +176,11 @@ def test_compaction_is_done_in_small_steps() -> None:
     assert max(deletions_per_step) <= 16
 
 
+@pytest.mark.ci
 def test_sqlite_reuses_deleted_space_and_returns_it_when_idle(tmp_path: Path) -> None:
     store = SqliteStateStore(tmp_path / "state.db", 7)
     state = State(store, ClusterLimits())
-    replica = Replica()
+    replica = create_bootstrapped_replica()
     replica.state = state
 
     def fill(rounds: int) -> None:

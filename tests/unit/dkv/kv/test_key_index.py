@@ -75,6 +75,7 @@ def test_key_index_behaves_as_a_dict(changes: list[tuple[bytes, int]], count: in
     assert not index.drop(count)
 
 
+@pytest.mark.ci
 def test_key_index_grows_in_small_steps() -> None:
     """A single dict would allocate 10 MiB at once when it resizes, and rehash every key."""
     index = KeyIndex()

@@ -4,6 +4,8 @@ The BOOTSTRAPPED entry sets a new cluster's feature level, the counterpart of et
 version. Cluster time is the replicated clock in log entries, by which leases and sessions expire.
 """
 
+import pytest
+
 from dkv.errors import Code
 from dkv.ids import INSECURE_PRINCIPAL
 from dkv.limits import MAX_LEASES
@@ -33,6 +35,7 @@ def grant_leases(replica: Replica, author: str, count: int = 1) -> int:
     return codes.count(Code.OK)
 
 
+@pytest.mark.ci
 def test_principal_gets_half_of_leases_not_held_by_others() -> None:
     replica = create_replica(FEATURE_LEVEL_3)
     assert grant_leases(replica, "greedy", HALF_OF_LEASES - 1) == HALF_OF_LEASES - 1
@@ -61,6 +64,7 @@ def test_principal_gets_half_of_leases_not_held_by_others() -> None:
     assert replica.state.leases.count_owned_by("greedy") == 0
 
 
+@pytest.mark.ci
 def test_insecure_cluster_has_no_per_principal_limit() -> None:
     assert (
         grant_leases(create_replica(FEATURE_LEVEL_3), INSECURE_PRINCIPAL, MAX_LEASES + 1)

@@ -3,6 +3,8 @@
 import tracemalloc
 from random import Random
 
+import pytest
+
 from dkv.kv.key_index import pack_latest
 from dkv.kv.lock_queues import LockQueues
 from tests.support.model.interpreter import Interpreter, Item
@@ -13,6 +15,7 @@ NAMES = (b"", b"a", b"a/", b"a/1", b"a/0000000000000009", b"b")
 LEASES = (1, 2, 0x10, 2**62 - 1)
 
 
+@pytest.mark.ci
 def test_index_agrees_with_listed_keys() -> None:
     rng = Random(1)
     replica = create_bootstrapped_replica()

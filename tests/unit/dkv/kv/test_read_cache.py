@@ -198,6 +198,7 @@ def test_writes_never_use_cache(replica: DiskReplica) -> None:
     assert replica.state.revision == revision + 4
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("key_count", [1, 30])
 def test_lists_match_model_while_chunks_change(replica: DiskReplica, key_count: int) -> None:
     """Chunks hold several versions of a key and tombstones, and compaction rewrites them."""
@@ -219,6 +220,7 @@ def test_lists_match_model_while_chunks_change(replica: DiskReplica, key_count: 
         assert {key: value for key, value, *_ in items} == model
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("key_bytes", "value_bytes"), [(8, 0), (8, 256), (4_000, 0), (8, 9_000)])
 def test_capacity_bounds_allocated_memory(key_bytes: int, value_bytes: int) -> None:
     cache = ReadCache(CACHE_BYTES)

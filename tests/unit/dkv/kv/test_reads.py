@@ -15,12 +15,17 @@ from dkv.kv.results import ListResult
 from dkv.kv.version import Version
 from dkv.limits import MAX_LIST_BYTES
 from dkv.protocol.ops import operation
-from tests.support.replica import Replica, SteppedRead, unpack_op_responses
+from tests.support.replica import (
+    Replica,
+    SteppedRead,
+    create_bootstrapped_replica,
+    unpack_op_responses,
+)
 from tests.support.stores import MemoryStateStore
 
 
 def create_replica(*keys: bytes) -> Replica:
-    replica = Replica()
+    replica = create_bootstrapped_replica()
     for key in keys:
         replica.put(key, b"of " + key)
     return replica
@@ -150,6 +155,7 @@ def test_list_can_show_a_given_revision() -> None:
     assert replica.read("list", revision=3).code is Code.COMPACTED
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("size", [0, 100_000])
 def test_walking_long_history_takes_several_steps(size: int) -> None:
     """Each step reads a bounded number of versions, and puts between steps have no effect."""
@@ -223,7 +229,7 @@ def test_list_fails_if_its_revision_is_compacted_midway() -> None:
 
 
 def test_page_size_is_limited_in_bytes() -> None:
-    replica = Replica()
+    replica = create_bootstrapped_replica()
     for i in range(5):
         replica.put(b"%d" % i, bytes(MAX_LIST_BYTES // 2))
     assert read_page(replica).count == 2
@@ -263,11 +269,12 @@ def test_empty_or_inverted_range_is_rejected(end: bytes) -> None:
     assert create_replica(b"a").read("list", start=b"b", end=end).code is Code.BAD_REQUEST
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(5))
 def test_count_matches_model_for_any_range_and_revision(seed: int) -> None:
     """This holds across restarts and compactions, and with writes between the count's steps."""
     rng = Random(seed)
-    replica = Replica()
+    replica = create_bootstrapped_replica()
     all_keys = [b"%03d" % number for number in range(400)]
     keys_by_revision: dict[int, set[bytes]] = {0: set()}
 

@@ -338,6 +338,7 @@ def test_admin_gets_session_at_global_limit_from_feature_level_4(level: int, cod
     assert len(replica.state.sessions) == 2
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("level", [FEATURE_LEVEL_3, FEATURE_LEVEL_4])
 def test_principal_over_memory_limit_loses_oldest_session(level: int, restarts: bool) -> None:

@@ -14,6 +14,7 @@ import pytest
 from dkv.kv.sorted_set import SortedSet
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("add_probability", [0.3, 0.5, 0.9], ids=["shrinks", "stays", "grows"])
 def test_sorted_set_matches_sorted_list(seed: int, add_probability: float) -> None:

@@ -18,7 +18,7 @@ from dkv.messages.entries import (
     pack_request,
 )
 from dkv.protocol.txn import TxnBody
-from dkv.release import FEATURE_LEVEL_3, FEATURE_LEVEL_4
+from dkv.release import CURRENT_RELEASE
 from tests.support.model.comparison import Comparison
 from tests.support.model.generator import TxnGenerator
 from tests.support.model.interpreter import CONFLICT, RejectedError, results_match
@@ -51,7 +51,7 @@ class ExecutedTxn(NamedTuple):
 class ModelChecker:
     """Runs a replica and the model side by side. Each public method is one random step."""
 
-    def __init__(self, seed: int, level: int) -> None:
+    def __init__(self, seed: int) -> None:
         self.rng = Random(seed)
         self.replica = Replica()
         # Applies each entry to the model too, and asserts that it agrees with the replica.
@@ -60,8 +60,7 @@ class ModelChecker:
         self.generator = TxnGenerator(self.rng, self.model)
         self.outcome_counts: Counter[str] = Counter()
         self._executed: list[ExecutedTxn] = []
-        # Start at a feature level (cluster version) that supports transactions.
-        self._apply(EntryKind.BOOTSTRAPPED, pack_bootstrapped(level))
+        self._apply(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
 
     def _apply(self, kind: EntryKind, payload: bytes = b"") -> tuple[bytes, ...]:
         replica = self.replica
@@ -157,9 +156,10 @@ class ModelChecker:
 
 @pytest.mark.parametrize("seed", seeds(3))
 def test_state_machine_matches_model(seed: int) -> None:
-    run_steps(ModelChecker(seed, FEATURE_LEVEL_3))
+    run_steps(ModelChecker(seed))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(1))
 def test_bulk_evaluator_matches_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     evaluate = TxnEvaluator.evaluate
@@ -171,7 +171,7 @@ def test_bulk_evaluator_matches_model(seed: int, monkeypatch: pytest.MonkeyPatch
 
     monkeypatch.setattr(TxnEvaluator, "evaluate", give_up)
     monkeypatch.setattr("dkv.kv.bulk_txn._BATCH_KEYS", 2)
-    run_steps(ModelChecker(seed, FEATURE_LEVEL_4))
+    run_steps(ModelChecker(seed))
 
 
 def run_steps(checker: ModelChecker) -> None:

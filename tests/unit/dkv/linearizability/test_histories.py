@@ -33,6 +33,7 @@ def test_recorded_histories_get_their_known_verdict(name: str) -> None:
     assert result.exit_code == (Exit.DONE if VERDICTS[name] else Exit.UNHEALTHY)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", KINDS)
 def test_atomic_store_is_linearizable(kind: str) -> None:
     unknown_outcome_count = 0
@@ -46,7 +47,7 @@ def test_atomic_store_is_linearizable(kind: str) -> None:
 @pytest.mark.parametrize(
     ("kind", "number"), [(k, n) for k in KINDS for n in range(len(MUTATIONS[k]))]
 )
-@pytest.mark.slow
+@pytest.mark.ci
 def test_single_wrong_response_is_detected(kind: str, number: int) -> None:
     total = sum(map(len, MUTATIONS.values()))
     detected = 0

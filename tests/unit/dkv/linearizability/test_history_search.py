@@ -139,7 +139,7 @@ def _randomize_fields(operation: Operation, rng: Random, with_revisions: bool) -
 
 
 @pytest.mark.parametrize("with_revisions", [False, True])
-@pytest.mark.slow
+@pytest.mark.ci
 def test_the_search_agrees_with_the_definition(with_revisions: bool) -> None:
     linearizable_count = 0
     for seed in range(3_000):
@@ -151,6 +151,7 @@ def test_the_search_agrees_with_the_definition(with_revisions: bool) -> None:
     assert 500 < linearizable_count < 2_500, linearizable_count
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("with_revisions", [False, True])
 def test_counterexample_fails_regardless_of_omitted_writes(
     with_revisions: bool,
@@ -226,6 +227,7 @@ def test_long_history_is_reported_as_suffix_with_initial_state() -> None:
     ]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", ["revisions", "values"])
 def test_dropping_prefix_never_creates_a_violation(kind: str) -> None:
     """Every suffix is linearizable from one of the final states of its prefix."""

@@ -92,6 +92,7 @@ def test_message_round_trips(message_type: type) -> None:
     check()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "message_type", MESSAGE_TYPES, ids=lambda message_type: message_type.__name__
 )
@@ -126,6 +127,7 @@ def test_message_with_missing_or_invalid_fields_is_rejected(fields: tuple[int, .
         )
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "message_type", MESSAGE_TYPES, ids=lambda message_type: message_type.__name__
 )
@@ -143,6 +145,7 @@ def test_fields_that_a_newer_version_adds_are_ignored(message_type: type) -> Non
     check()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "message_type",
     [cls for cls in MESSAGE_TYPES if cls.__struct_defaults__],

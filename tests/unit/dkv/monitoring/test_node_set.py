@@ -4,10 +4,13 @@ import asyncio
 import socket
 import time
 
+import pytest
+
 from dkv.ids import Address
 from dkv.monitoring.node_set import find_unreachable
 
 
+@pytest.mark.ci
 def test_slow_dns_lookup_does_not_make_a_node_unreachable() -> None:
     def look_up(address: Address) -> tuple[str, ...]:
         time.sleep(1.2)

@@ -129,6 +129,7 @@ SCALARS = st.one_of(
 )
 
 
+@pytest.mark.ci
 @given(st.sampled_from(sorted(OPERATIONS)), st.lists(SCALARS, max_size=5))
 def test_msgspec_schema_and_detailed_check_accept_same_operations(
     op: str, values: list[Any]

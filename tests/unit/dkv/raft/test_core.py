@@ -658,7 +658,8 @@ def test_follower_behind_trimmed_log_gets_snapshot_even_if_entries_are_cached() 
     harness.raft.now = Instant(harness.raft.now.us + 500 * MS, wall_ms=0)
     # The log's base is its last trimmed entry.
     outbox = harness.receive(N1, BaseAdvanced(last))
-    assert InstallSnapshot(harness.raft.term, last.index) in sent_to(N3, outbox)
+    offer = InstallSnapshot(harness.raft.term, last.index, CURRENT_RELEASE.level)
+    assert offer in sent_to(N3, outbox)
 
 
 def test_leader_never_probes_before_the_first_entry() -> None:

@@ -68,7 +68,7 @@ async def test_invalid_value_is_reported_but_neither_used_nor_logged(app: Applic
     assert not cache.errors
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @with_either_client
 async def test_reload_of_many_pages_is_one_step(app: Application) -> None:
     sizes_during_reload = set()
@@ -97,6 +97,7 @@ async def test_reload_of_many_pages_is_one_step(app: Application) -> None:
     assert cache["invalid"] == 1
 
 
+@pytest.mark.ci
 @with_either_client
 async def test_is_stale_during_an_outage(app: Application) -> None:
     app.admin.put("app/a", "1")

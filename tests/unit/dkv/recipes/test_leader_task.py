@@ -72,6 +72,7 @@ async def test_campaigns_again_once_the_lost_run_has_finished(
             first.check()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("fails", "delays"), [(True, [0.05, 0.1, 0.2]), (False, [0.05] * 3)])
 @with_memory_cluster
 async def test_restarts_after_a_delay(
@@ -118,7 +119,7 @@ def test_thread_is_signalled_on_loss_and_on_close() -> None:
         assert not kv.count("job/")
 
 
-@pytest.mark.parametrize("target", ["task", pytest.param("client", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("target", ["task", pytest.param("client", marks=pytest.mark.ci)])
 def test_function_may_close_its_task_or_client(target: str) -> None:
     stopped = threading.Event()
 

@@ -27,6 +27,7 @@ async def test_instances_come_and_go(app: Application) -> None:
     await async_wait_until(lambda: not app.admin.get(second.key), "the key is deleted")
 
 
+@pytest.mark.ci
 @with_either_client
 async def test_repairs_its_key(app: Application) -> None:
     registration = await app.start("Registration", "app/web", "a:80", ttl=TTL_S)
@@ -62,6 +63,7 @@ async def test_registers_the_newest_value_after_an_outage(app: Application) -> N
     assert app.admin.get(registration.key).text == "d:80"
 
 
+@pytest.mark.ci
 @with_either_client
 async def test_oversized_update_keeps_the_previous_value(app: Application) -> None:
     registration = await app.start("Registration", "app/web", "a:80", ttl=TTL_S)

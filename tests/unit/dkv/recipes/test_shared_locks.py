@@ -92,6 +92,7 @@ async def test_each_contender_applies_its_own_limit(
     assert "same limit" in caplog.text
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("change", ["delete", "detach"])
 @with_memory_cluster
 async def test_changed_key_loses_the_permit(kv: AsyncClient, change: str) -> None:
@@ -252,7 +253,7 @@ def count_traffic() -> Iterator[Counter[str]]:
         yield counts
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("create", "limit"),
     [

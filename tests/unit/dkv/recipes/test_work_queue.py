@@ -281,7 +281,7 @@ async def test_dead_idle_worker_stalls_the_queue_for_one_ttl(
         cluster.reconnect(dead)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_one_job_does_not_wake_200_workers(kv: Client, async_kv: AsyncClient) -> None:
     queues = [AsyncWorkQueue(async_kv, "q", ttl=TTL_S) for _ in range(200)]
     claims = [asyncio.create_task(queue.claim()) for queue in queues]
@@ -299,7 +299,7 @@ async def test_one_job_does_not_wake_200_workers(kv: Client, async_kv: AsyncClie
     assert len({job.id for job in await asyncio.gather(*claims)}) == 200
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_claim_does_not_read_the_backlog(
     async_kv: AsyncClient, async_queue: AsyncWorkQueue
 ) -> None:

@@ -379,6 +379,7 @@ MSGPACK = st.recursive(
 )
 
 
+@pytest.mark.ci
 @given(MSGPACK)
 def test_fuzzed_signed_certificate_raises_only_certificate_error(body: object) -> None:
     try:
@@ -388,6 +389,7 @@ def test_fuzzed_signed_certificate_raises_only_certificate_error(body: object) -
         pass
 
 
+@pytest.mark.ci
 @given(st.tuples(NUMBERS | MSGPACK, NUMBERS | MSGPACK) | st.lists(MSGPACK, max_size=3))
 def test_fuzzed_signed_ca_block_raises_only_certificate_error(
     times: Sequence[object],

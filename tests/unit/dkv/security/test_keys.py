@@ -105,6 +105,7 @@ def test_truncated_key_is_rejected(path: Path) -> None:
         assert_rejected(path)
 
 
+@pytest.mark.ci
 def test_encrypted_key_requires_correct_passphrase(path: Path) -> None:
     write_secret(path, CURVE_KEY_KIND, SECRET, PASSPHRASE)
     assert is_encrypted(path)
@@ -114,6 +115,7 @@ def test_encrypted_key_requires_correct_passphrase(path: Path) -> None:
     assert "no passphrase was provided" in assert_rejected(path)
 
 
+@pytest.mark.ci
 def test_encryption_uses_random_salt(path: Path) -> None:
     first = create_encrypted_record(path)
     second = create_encrypted_record(path.with_name("other.key"))
@@ -139,6 +141,7 @@ INVALID_MEMORY_COST = "bytes of memory"
 DECRYPTION_FAILED = "wrong passphrase"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("field", "value", "message"),
     [
@@ -207,6 +210,7 @@ MSGPACK = st.recursive(
 )
 
 
+@pytest.mark.ci
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     MSGPACK.map(lambda record: encode_pem(KEY_PEM_LABEL, msgpack.packb(record), ()))

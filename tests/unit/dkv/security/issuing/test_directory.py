@@ -106,6 +106,7 @@ def iter_crash_states(directory: Path, work: Callable[[CaFixture], object]) -> I
         crash_point += 1
 
 
+@pytest.mark.ci
 @pytest.mark.posix("needs fork")
 def test_provisioning_recovers_from_crash_at_any_point(certs: CaFixture) -> None:
     for interrupted in iter_crash_states(certs.path, CaFixture.provision):
@@ -116,6 +117,7 @@ def test_provisioning_recovers_from_crash_at_any_point(certs: CaFixture) -> None
         assert not interrupted.files("*.new")
 
 
+@pytest.mark.ci
 @pytest.mark.posix("needs fork")
 def test_renewal_recovers_from_crash_at_any_point(certs: CaFixture) -> None:
     certs.provision()
@@ -127,6 +129,7 @@ def test_renewal_recovers_from_crash_at_any_point(certs: CaFixture) -> None:
         assert interrupted.files("*.key") == certs.files("*.key")
 
 
+@pytest.mark.ci
 @pytest.mark.posix("needs fork")
 def test_interrupted_rekey_never_reuses_old_key(certs: CaFixture) -> None:
     def rekey(certs: CaFixture) -> None:
@@ -156,6 +159,7 @@ def revoke_admin(certs: CaFixture, *, knows_key: bool = True) -> RevocationRecor
     return record
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("knows_key", [True, False])
 @pytest.mark.posix("needs fork")
 def test_revoked_key_is_replaced_exactly_once_despite_crash(

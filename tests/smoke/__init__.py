@@ -1,0 +1,1 @@
+"""The only tests of `make test` that start real nodes."""

@@ -1,0 +1,100 @@
+"""An example of every native operation, as expensive as possible on the data of `build_setup`."""
+
+from typing import Any
+
+from dkv.limits import KIB, MAX_MESSAGE_BYTES, MAX_OPERATIONS_PER_MESSAGE
+from dkv.packing import pack
+from dkv.protocol.ops import operation
+from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.schema import RawOp
+from tests.support.requests import txn
+
+LEASE = 7
+SESSION = 1
+_KEY_COUNT = 1_000
+_TXN_OPERATIONS = 100
+_HOUR_MS = 3_600_000
+
+
+def build_setup(prefix: bytes) -> list[RawOp]:
+    """Return writes that store a large value, a long history, and a lease with many tiny keys."""
+    keys = [b"%bdata/%d" % (prefix, number) for number in range(_KEY_COUNT)]
+    return [
+        operation("grant", lease=LEASE, ttl_ms=_HOUR_MS),
+        *[operation("put", key=key, value=b"v", lease=LEASE) for key in keys],
+        *[operation("add", key=prefix + b"counter")] * 100,
+        operation("put", key=prefix + b"data/large", value=bytes(256 * KIB)),
+    ]
+
+
+def build_operation(name: str, prefix: bytes) -> RawOp:
+    """Return the example of an operation, on the keys under `prefix`."""
+    data = prefix + b"data/"
+    key_range = {"start": data, "end": end_of_prefix(data)}
+    keys = [b"%b%d" % (data, number) for number in range(_TXN_OPERATIONS)]
+    arguments: dict[str, dict[str, Any]] = {
+        "put": {"key": keys[0], "value": b"v"},
+        "delete": {"key": keys[0]},
+        "delete_range": key_range,
+        "compact": {},
+        "txn": {"body": txn(*[("put", key, b"v") for key in keys])[1]},
+        "add": {"key": prefix + b"counter"},
+        "copy": {"prefix": data, "to": prefix + b"copy/"},
+        "grant": {"lease": LEASE + 1, "ttl_ms": _HOUR_MS},
+        "revoke": {"lease": LEASE},
+        "renew": {"lease": LEASE},
+        "open_session": {},
+        "keep_alive": {"session": SESSION},
+        "close_session": {"session": SESSION},
+        "access_grant": {"name": "app", "prefix": prefix},
+        "access_remove": {"name": "app"},
+        "access_forget": {"name": "app"},
+        "access_require": {"on": True},
+        "access_revoke": {"name": "app", "serial": 1, "until": 2**40},
+        "access_unrevoke": {"name": "app", "serial": 1, "author": "admin"},
+        "access_user": {"name": "app", "role": "writer"},
+        "access_token_key": {"name": "app", "password_id": bytes(32), "public_key": bytes(32)},
+        "access_user_add": {"name": "user"},
+        "access_user_delete": {"name": "user"},
+        "access_password": {"name": "user"},
+        "access_assign": {"name": "user", "role": "team"},
+        "access_unassign": {"name": "user", "role": "team"},
+        "access_role_add": {"name": "team"},
+        "access_role_delete": {"name": "team"},
+        "access_role_grant": {"name": "team", **key_range},
+        "access_role_remove": {"name": "team", **key_range},
+        "access_auth": {"on": False},
+        "begin": {},
+        "access": {},
+        "get": {"key": data + b"large"},
+        "list": key_range,
+        "read": {"body": txn(*[("get", key) for key in keys])[1]},
+        "watch": {"revision": 1, **key_range},
+        "withdraw": {"id": 7},
+        "history": {"key": prefix + b"counter"},
+        "leases": {"lease": LEASE},
+        "lock_queue": {"name": prefix + b"data"},
+        "hash": {},
+        "snapshot": {},
+        "space": {"prefix": prefix},
+        "members": {},
+        "status": {},
+        "tail": {},
+        "member_list": {},
+        "member_add": {"name": "n9"},
+        "member_remove": {"name": "n9"},
+        "member_promote": {"name": "n9"},
+        "member_replace": {"name": "n9"},
+        "member_update": {"name": "n9"},
+        "leader_transfer": {},
+        "join": {"name": "n9", "disk": 1},
+        "introduce": {},
+        "present": {"certificate": b"not:a:certificate"},
+    }
+    assert name in arguments, f"add an example of the new operation {name}"
+    return operation(name, **arguments[name])
+
+
+def fill_message(op: RawOp) -> tuple[RawOp, ...]:
+    """Return as many copies of an operation as fit into one message."""
+    return (op,) * min(MAX_OPERATIONS_PER_MESSAGE, (MAX_MESSAGE_BYTES - KIB) // len(pack(op)))

@@ -1,0 +1,181 @@
+"""A workload that takes a state machine with many keys through all of its long-running work.
+
+A test counts the work of each turn (one call of `handle`), and a benchmark measures its time.
+
+The BOOTSTRAPPED entry sets a new cluster's feature level, the counterpart of etcd's cluster
+version. Cluster time is the replicated clock in log entries, by which leases and sessions expire.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from random import Random
+from threading import Event
+from typing import Any
+
+from msgspec.structs import astuple
+
+from dkv.counters import Counters
+from dkv.kv.state import State
+from dkv.limits import MAX_KEYS_PER_LEASE, NEVER_US, ClusterLimits
+from dkv.messages.address import Instant, Outbox
+from dkv.messages.entries import (
+    TRUSTED_CALLER,
+    EntryKind,
+    create_entry,
+    pack_batch,
+    pack_bootstrapped,
+    pack_request,
+)
+from dkv.messages.messages import (
+    Apply,
+    ChunkRead,
+    ChunkRequest,
+    ClientRead,
+    InstallSnapshot,
+    Read,
+    ReadChunk,
+    ReadResponse,
+    StateCommitted,
+    Stop,
+)
+from dkv.packing import pack
+from dkv.protocol.ops import operation
+from dkv.protocol.schema import RawOp
+from dkv.release import CURRENT_RELEASE
+from dkv_actors.state_machine.state_machine import StateMachine
+from dkv_actors.storage.data_dir import DataDirectory
+from tests.support.replica import unpack_op_responses
+
+# Calls a function, and returns its cost in any unit.
+Meter = Callable[[Callable[[], object]], int]
+
+
+class _MeteredStateMachine:
+    """A state machine on real files, which appends the cost of each turn to `costs`."""
+
+    def __init__(self, directory: Path, meter: Meter, costs: list[int], cleanup: ExitStack) -> None:
+        self._committed = Event()
+        self._meter = meter
+        self._costs = costs
+        data_directory = DataDirectory(directory, wake=self._committed.set)
+        cleanup.callback(data_directory.close)
+        state = State(data_directory.state_store(7), ClusterLimits())
+        self.machine = StateMachine(state, data_directory, "n1", 1, Counters())
+        self.now_us = 1
+        self.run()
+
+    def run_turn(self, *messages: Any) -> list[Any]:
+        outbox: Outbox = []
+        now = Instant(self.now_us, 0)
+        cost = self._meter(lambda: outbox.extend(self.machine.handle(list(messages), now)))
+        self._costs.append(cost)
+        return [msg for _destination, msg in outbox]
+
+    def run(self, *messages: Any) -> list[Any]:
+        """Run turns until the actor is idle, and return all messages that it has sent."""
+        outbox = self.run_turn(*messages)
+        commits = self.machine._commits
+        # Commits to disk run in the background. `deadline` is when the actor wants its next turn: 0
+        # for immediately, and `NEVER_US` if it is idle.
+        while commits.in_flight_index or self.machine.deadline != NEVER_US:
+            if self.machine.deadline and (commits.in_flight_index or not commits.has_capacity):
+                self._committed.wait(0.01)
+            self._committed.clear()
+            if self.machine.deadline != NEVER_US:
+                self.now_us = max(self.now_us, self.machine.deadline)
+            outbox += self.run_turn(StateCommitted())
+        return outbox
+
+    def apply_entry(self, kind: EntryKind, payload: bytes, cluster_time_ms: int = 0) -> None:
+        state = self.machine._runner.state
+        entry = create_entry(
+            state.checksum,
+            index=state.applied_index + 1,
+            term=1,
+            kind=kind,
+            cluster_time_ms=cluster_time_ms,
+            wall_ms=0,
+            payload=payload,
+        )
+        self.run(Apply((entry,)))
+
+    def write(self, *ops: RawOp) -> None:
+        self.apply_entry(
+            EntryKind.COMMANDS, pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, ops),))
+        )
+
+    def read(self, name: str, **fields: Any) -> Any:
+        read = ClientRead(b"client", NEVER_US, pack([operation(name, **fields)]), TRUSTED_CALLER)
+        outbox = self.run(Read(1, 0, (read,)))
+        (read_response,) = [msg for msg in outbox if isinstance(msg, ReadResponse)]
+        return unpack_op_responses(read_response.responses[0])[0].result
+
+    def count_keys(self, **fields: Any) -> int:
+        _items, count, *_ = self.read("list", count_only=True, **fields)
+        return int(count)
+
+    def receive_snapshot(self, sender: "_MeteredStateMachine") -> None:
+        outbox = self.run(InstallSnapshot(1, sender.machine._runner.state.applied_index))
+        while requests := [msg for msg in outbox if isinstance(msg, ChunkRequest)]:
+            responses = sender.run(ReadChunk("n2", b"", *astuple(requests[0])))
+            outbox = self.run(*[msg.chunk for msg in responses if isinstance(msg, ChunkRead)])
+
+
+def measure_turns(
+    key_count: int, directory: Path, meter: Meter, cleanup: ExitStack
+) -> dict[str, list[int]]:
+    """Run the workload, and return the cost of each turn, by phase.
+
+    Args:
+        key_count: The size of the state: a multiple of 1,000, and at least 32,000.
+        directory: Where to create the data directories.
+        meter: Measures one turn.
+        cleanup: Receives the callbacks that close the data directories.
+    """
+    rng = Random(1)
+    costs: list[int] = []
+    costs_by_phase: dict[str, list[int]] = {}
+
+    @contextmanager
+    def measure(phase: str) -> Iterator[None]:
+        costs.clear()
+        yield
+        costs_by_phase[phase] = costs.copy()
+
+    leader = _MeteredStateMachine(directory / "n1", meter, costs, cleanup)
+    follower = _MeteredStateMachine(directory / "n2", meter, costs, cleanup)
+    with measure("puts"):
+        leader.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level))
+        for _ in range(key_count // 1_000):
+            leader.write(*[("put", b"k" + rng.randbytes(12), bytes(32)) for _ in range(1_000)])
+    with measure("a count"):
+        assert leader.count_keys() == key_count
+    with measure("a count at the first revision"):
+        assert leader.count_keys(start=b"k", end=b"l", revision=1) == 1
+    with measure("a list with the total count"):
+        _items, _count, _token, total, *_ = leader.read("list", limit=10_000, total=True)
+        assert total == key_count
+    with measure("a snapshot"):
+        follower.receive_snapshot(leader)
+    with measure("lease expiry"):
+        leader.write(("grant", 1, 2_000))
+        keys = [b"l%d" % number for number in range(MAX_KEYS_PER_LEASE)]
+        leader.write(*[operation("put", key=key, value=b"", lease=1) for key in keys])
+        leader.apply_entry(EntryKind.EXPIRE, b"", cluster_time_ms=2_000)
+    with measure("one request that deletes 32,000 keys"):
+        leader.write(*[operation("delete_range", start=b"k", limit=1_000)] * 32)
+    with measure("a snapshot that replaces a large state"):
+        follower.receive_snapshot(leader)
+        assert follower.count_keys() == key_count - 32_000
+    with measure("compaction"):
+        leader.write(operation("compact"))
+    leader.run_turn(Stop())
+    follower.run_turn(Stop())
+    with measure("a restart"):
+        # The stopped instance holds its directory lock until the cleanup.
+        (directory / "n1" / "lock").unlink()
+        restarted_leader = _MeteredStateMachine(directory / "n1", meter, costs, cleanup)
+        assert restarted_leader.count_keys() == key_count - 32_000
+    restarted_leader.run_turn(Stop())
+    return costs_by_phase

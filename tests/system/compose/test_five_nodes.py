@@ -1,0 +1,53 @@
+"""Growing the Docker Compose cluster, and restoring its snapshot on the initial three nodes."""
+
+import secrets
+from pathlib import Path
+
+from tests.support.external_commands import run
+from tests.support.workload.runner import Workload
+from tests.system.compose.project import (
+    ALL_NODES,
+    INITIAL_MEMBERS,
+    Project,
+)
+
+
+def test_cluster_grows_to_five_nodes_and_is_restored_on_three(
+    project: Project, tmp_path: Path
+) -> None:
+    with project.workload() as workload:
+        _grow_and_kill_two(project, workload)
+    _restore_on_new_volumes(project, tmp_path)
+
+
+def _grow_and_kill_two(project: Project, workload: Workload) -> None:
+    project.files = ["compose.yaml", "five.yaml"]
+    project.compose("up", "--detach")
+    project.wait_ready("n4", "n5")
+    project.wait_voters(*ALL_NODES)
+    project.compose("kill", "n1", "n2")
+    workload.wait_for_progress()
+    project.compose("start", "n1", "n2")
+    project.wait_ready("n1", "n2")
+
+
+def _restore_on_new_volumes(project: Project, tmp_path: Path) -> None:
+    """These are the steps of docs/operations/compose.md."""
+    backup = tmp_path / "backup.dkv"
+    one_off = ("run", "--rm", "-T", "--no-deps")
+    project.ctl("put", "restored", "before")
+    with backup.open("wb") as file:
+        streams = {"capture_output": False, "stdout": file}
+        project.compose(*one_off, "ctl", "snapshot", "save", "-", **streams)
+    project.ctl("put", "restored", "after")
+    project.compose(*one_off, "ctl", "snapshot", "inspect", "-", input=backup.read_bytes())
+    project.compose("down")
+    run("docker", "volume", "rm", *(f"{project.name}_{node}" for node in INITIAL_MEMBERS))
+    project.files = ["compose.yaml"]
+    # All members must restore with the same salt, so that they derive the same new cluster id.
+    salt = secrets.token_hex(16)
+    for node in INITIAL_MEMBERS:
+        project.compose(*one_off, node, "restore", "-", "--salt", salt, input=backup.read_bytes())
+    project.compose("up", "--detach")
+    project.wait_ready()
+    assert project.ctl("get", "restored") == "before"

@@ -1,0 +1,1 @@
+"""Kubernetes and Patroni, running against the etcd port."""

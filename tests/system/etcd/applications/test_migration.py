@@ -1,0 +1,169 @@
+"""Running applications move from etcd to dkv and back, by the commands of the migration runbook."""
+
+import json
+import re
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
+from itertools import count
+from pathlib import Path
+from threading import Event
+from typing import Any
+
+import pytest
+
+from tests.support.external_commands import eventually
+from tests.system.etcd.applications.api_server import NAMESPACE, ApiServer
+from tests.system.etcd.applications.patroni import NAMES, Patroni
+from tests.system.etcd.applications.runbook import MOVES, Runbook
+
+pytestmark = pytest.mark.nightly
+
+# Watches of Secrets are served from the API server's cache, and those of ConfigMaps by the store.
+KINDS = ("secrets", "configmaps")
+# A person who follows the runbook takes longer than Patroni's TTL.
+WAIT_FOR_EXPIRY = "until etcdctl lease list | grep 'found 0 leases'; do sleep 1; done"
+
+
+@pytest.fixture
+def runbook(tmp_path: Path) -> Iterator[Runbook]:
+    with closing(Runbook(tmp_path / "hosts")) as runbook:
+        runbook.prepare()
+        yield runbook
+
+
+def read(runbook: Runbook, key: bytes) -> Any:
+    with runbook.client() as etcd:
+        [item] = etcd("KV.Range", key=key)["kvs"]
+        return item
+
+
+@contextmanager
+def keep_creating(api: ApiServer, kind: str) -> Iterator[list[Any]]:
+    """Create objects in the background, and yield the growing list of acknowledged ones."""
+    created: list[Any] = []
+    stop = Event()
+
+    def create() -> None:
+        numbers = count()
+        while not stop.wait(0.1):
+            document = {"metadata": {"name": f"object-{next(numbers)}"}}
+            with suppress(OSError):
+                status, body = api.request(f"{NAMESPACE}/{kind}?timeout=5s", "POST", document)
+                if status == 201:
+                    created.append(json.loads(body))
+
+    with ThreadPoolExecutor() as pool:
+        future = pool.submit(create)
+        try:
+            yield created
+        finally:
+            stop.set()
+            future.result()
+
+
+def wait_for_writes(created: list[Any]) -> None:
+    target = len(created) + 20
+    eventually(lambda: len(created) >= target, "the API server writes")
+
+
+def versions(objects: list[Any]) -> list[tuple[int, str]]:
+    return [(int(o["metadata"]["resourceVersion"]), o["metadata"]["name"]) for o in objects]
+
+
+def cache_initialisations(api: ApiServer) -> list[str]:
+    """Return the metrics that count how often each resource's watch cache has listed the store."""
+    metrics = api.request("/metrics")[1].decode()
+    return re.findall(r"apiserver_watch_cache_initializations_total{.*", metrics)
+
+
+def test_api_server_loses_nothing_and_does_not_relist(runbook: Runbook, tmp_path: Path) -> None:
+    cert, key = runbook.issue("kube-apiserver-etcd-client")
+    urls = [f"https://{address}" for address in runbook.addresses]
+    with closing(ApiServer(tmp_path, urls)) as api, ExitStack() as stack:
+        # After a compaction, idle watches would relist even if etcd were merely restarted.
+        api.start(
+            f"--etcd-cafile={runbook.authority.file} --etcd-certfile={cert} --etcd-keyfile={key} "
+            "--etcd-compaction-interval=1h --event-ttl=1h"
+        )
+        api("/api/v1/namespaces", "POST", {"metadata": {"name": "t"}})
+        api.create("events", "leased", involvedObject={"namespace": "t"})
+        leased = read(runbook, b"/registry/events/t/leased")
+        assert leased["lease"] >= 2**62
+        watches = {kind: stack.enter_context(api.watch(kind)) for kind in KINDS}
+
+        with ExitStack() as writers:
+            created = {kind: writers.enter_context(keep_creating(api, kind)) for kind in KINDS}
+            wait_for_writes(created["secrets"])
+            initialisations = cache_initialisations(api)
+            assert initialisations
+            for move in MOVES:
+                runbook.follow(move)
+                for kind in KINDS:
+                    wait_for_writes(created[kind])
+                    # A consistent list waits until the watch cache has caught up.
+                    assert api.names(kind)
+                eventually(lambda: api("/api/v1/pods"), "an idle watch has resumed")
+                assert read(runbook, leased["key"]) == leased
+                with runbook.client() as etcd:
+                    assert etcd("Lease.LeaseTimeToLive", ID=leased["lease"])["TTL"] > 0
+
+        for kind in KINDS:
+            stored = sorted(versions(api(f"{NAMESPACE}/{kind}")["items"]))
+            assert set(versions(created[kind])) <= set(stored)
+            assert versions([next(watches[kind])["object"] for _ in stored]) == stored
+        assert cache_initialisations(api) == initialisations
+
+
+def wait_until_replicated(servers: Patroni, primary: str) -> None:
+    """Wait until a row, and a setting that goes through the store, have reached all servers."""
+    servers.sql(primary, "insert into t values (1)")
+    rows = int(servers.sql(primary, "select count(*) from t"))
+    eventually(lambda: servers.ctl(f"edit-config --force --pg work_mem={rows}MB"), "it is saved")
+    query = "select count(*), current_setting('work_mem') from t"
+    eventually(
+        lambda: {servers.sql(name, query) for name in NAMES} == {f"{rows}|{rows}MB"},
+        "all servers have the row and the setting",
+    )
+    roles = dict.fromkeys(NAMES, "Replica") | {primary: "Leader"}
+    eventually(
+        lambda: {m["Member"]: m["Role"] for m in json.loads(servers.ctl("list -f json"))} == roles,
+        "all members are registered",
+    )
+
+
+@pytest.mark.parametrize(
+    ("mode", "leases"), [("paused", "survive"), ("paused", "expire"), ("failsafe", "expire")]
+)
+def test_postgresql_does_not_fail_over(
+    runbook: Runbook, tmp_path: Path, mode: str, leases: str
+) -> None:
+    cert, key = map(str, runbook.issue("*.db.example"))
+    tls = {"protocol": "https", "cacert": str(runbook.authority.file), "cert": cert, "key": key}
+    with closing(Patroni(tmp_path, runbook.addresses, **tls)) as servers:
+        for name in NAMES:
+            servers.start(name)
+        [primary] = eventually(servers.primaries, "a primary is elected")
+        servers.sql(primary, "create table t (n int)")
+        # A replica misses changes to settings while it is being cloned.
+        eventually(lambda: servers.ctl("list").count("streaming") == 2, "the replicas have started")
+        if mode == "failsafe":
+            servers.ctl("edit-config --force --set failsafe_mode=true")
+        wait_until_replicated(servers, primary)
+        assert read(runbook, b"/service/demo/leader")["lease"] >= 2**62
+        # A demotion restarts the server, even if it is promoted again afterwards.
+        started = servers.sql(primary, "select pg_postmaster_start_time()")
+
+        for move in MOVES:
+            if mode == "paused":
+                servers.ctl("pause --wait")
+            runbook.follow(move, WAIT_FOR_EXPIRY if leases == "expire" else "")
+            wait_until_replicated(servers, primary)
+            if mode == "paused":
+                servers.ctl("resume --wait")
+            assert servers.primaries() == [primary]
+            assert servers.sql(primary, "select pg_postmaster_start_time()") == started
+            with runbook.client() as etcd:
+                members = etcd("Cluster.MemberList")["members"]
+            urls = sorted(url for member in members for url in member["clientURLs"])
+            assert urls == [f"https://{address}" for address in runbook.addresses]

@@ -1,0 +1,183 @@
+"""`MemoryCluster`: its virtual clock, fault injection and access control.
+
+`lock.acquire(timeout)` returns a fencing token, or 0 on timeout. `kv.add` increments a counter.
+`Uncertain` means that a write may or may not have been applied. A grant lets a principal (a user)
+read or write a key prefix.
+"""
+
+import asyncio
+from collections.abc import Iterator
+from queue import SimpleQueue
+from typing import Any
+
+import pytest
+
+from dkv.client import Denied, Invalid, LeaseLost, Uncertain
+from dkv.errors import Misconfigured
+from dkv.testing import MemoryCluster
+from tests.support.waiting import WAIT_TIMEOUT_S
+
+
+@pytest.fixture
+def memory() -> Iterator[MemoryCluster]:
+    with MemoryCluster() as cluster:
+        yield cluster
+
+
+def test_key_expires_exactly_after_its_ttl(memory: MemoryCluster) -> None:
+    kv = memory.client()
+    kv.put("k", "v", ttl=30)
+    watch = kv.watch("k")
+    memory.advance(29.999)
+    lease = next(kv.list("k")).lease
+    memory.advance(0.001)
+    event = next(watch)
+    assert (kv.get("k"), event.kind, event.lease, event.author) == (None, "delete", lease, "")
+
+
+def test_only_a_disconnected_holder_loses_its_lock(memory: MemoryCluster) -> None:
+    holder = memory.client()
+    lost_locks = SimpleQueue()
+    lock = holder.lock("l", on_lost=lost_locks.put)
+    other = memory.client().lock("l")
+    token = lock.acquire()
+    memory.advance(3_600)
+    assert (other.acquire(0), lock.token) == (0, token)
+    memory.disconnect(holder)
+    memory.advance(10)
+    assert lock.lost.is_set()
+    with pytest.raises(LeaseLost):
+        lock.check()
+    assert other.acquire(0) > token
+    assert lost_locks.get(timeout=WAIT_TIMEOUT_S) is lock
+    memory.reconnect(holder)
+    other.release()
+    assert (lock.lost.is_set(), lock.acquire() > token, lock.lost.is_set()) == (True, True, False)
+    assert lost_locks.empty()
+
+
+def test_holder_notices_that_its_key_was_deleted(memory: MemoryCluster) -> None:
+    async def main() -> None:
+        async with memory.async_client() as kv:
+            lock = kv.lock("l", ttl=3_600)
+            async with lock:
+                with pytest.raises(Invalid, match="not reentrant"):
+                    await lock.acquire()
+                await kv.delete_prefix("l/")
+                await asyncio.wait_for(lock.lost.wait(), WAIT_TIMEOUT_S)
+                await lock.release()
+            assert [info async for info in kv.leases()] == []
+            # These arguments are valid for `threading.Lock.acquire`, but not here.
+            for argument in (True, -1):
+                with pytest.raises(Invalid, match="no timeout"):
+                    await lock.acquire(argument)
+
+    asyncio.run(main())
+
+
+def test_write_with_lost_responses_is_applied_once(memory: MemoryCluster) -> None:
+    kv = memory.client()
+    memory.lose_responses(2)
+    assert kv.add("n") == 1
+    memory.lose_responses(1_000)
+    kv.timeout = 0.5
+    with pytest.raises(Uncertain):
+        kv.add("n")
+    assert memory.client().get("n").value == b"2"
+
+
+def test_membership_operations_are_rejected(memory: MemoryCluster) -> None:
+    with pytest.raises(Invalid, match="MemoryCluster"):
+        memory.client().execute("member_list")
+
+
+# Access control
+
+
+def test_principal_has_its_role_until_grants_are_required(memory: MemoryCluster) -> None:
+    admin = memory.client()
+    web = memory.client(name="web")
+    web.put("k", "v")
+    assert memory.client(name="viewer", role="reader").get("k").author == "web"
+    with pytest.raises(Denied, match="viewer has the reader role"):
+        memory.client(name="viewer", role="reader").put("k", "w")
+    with pytest.raises(Denied, match="web has the writer role"):
+        web.compact()
+    # From now on, a principal without grants may use no key.
+    admin.access_require(True)
+    with pytest.raises(Denied, match="no read access"):
+        web.get("k")
+    memory.client(name="boss", role="admin").access_grant("web", read=["k"])
+    assert web.get("k").value == b"v"
+    memory.compact()
+
+
+def test_read_and_write_options_restrict_a_principal_to_prefixes(memory: MemoryCluster) -> None:
+    web = memory.client(name="web", read="config/", write=[b"a/", "b/"])
+    assert (web.add("a/n"), web.add("b/n"), web.get("config/x")) == (1, 1, None)
+    with pytest.raises(Denied, match="no write access"):
+        web.put("config/x", "v")
+    with pytest.raises(Denied, match="no read access"):
+        web.get("c")  # A string is a single prefix, not a sequence of one-character prefixes.
+    with pytest.raises(Denied, match="grants: none"):
+        memory.client(name="none", read=[]).get("k")
+
+
+def test_lease_belongs_to_its_principal_and_expires_when_access_is_removed(
+    memory: MemoryCluster,
+) -> None:
+    holder, other = (memory.client(name=name, write=["l/"]) for name in ("one", "other"))
+    lock = holder.lock("l", ttl=60)
+    assert lock.acquire()
+    with pytest.raises(Denied, match="another user"):
+        other.revoke(next(other.list("l/")).lease)
+    memory.advance(3_600)
+    assert not other.lock("l").acquire(0)
+    memory.client().access_remove("one")
+    memory.advance(60)
+    assert lock.lost.is_set()
+    assert other.lock("l").acquire(0)
+
+
+def test_revoking_a_principal_denies_only_its_existing_clients(memory: MemoryCluster) -> None:
+    old = memory.client(name="web")
+    other = memory.client(name="other")
+    lease = old.lease(60)
+    watch = old.watch("k")
+    memory.revoke("web")
+    new = memory.client(name="web")
+    for call in (lambda: old.get("k"), lambda: old.put("k", "v"), lambda: next(watch)):
+        with pytest.raises(Denied, match="revoked"):
+            call()
+    assert (new.add("n"), other.add("n")) == (1, 2)
+    memory.advance(60)
+    assert lease.lost.is_set()
+
+
+def test_client_whose_certificate_is_revoked_in_advance_is_denied(memory: MemoryCluster) -> None:
+    # Revoke all certificates up to this serial number, until a time in the far future.
+    memory.client().access_revoke("web", serial=2**50, until=2**50)
+    with pytest.raises(Denied, match="revoked"):
+        memory.client(name="web").get("k")
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"role": "reader"}, "requires `name`"),
+        ({"read": ["a"]}, "cannot restrict"),
+        ({"name": "a", "role": "admin", "write": []}, "cannot restrict"),
+        ({"name": "a", "role": "node"}, "one of"),
+        ({"name": "a b"}, "is invalid"),
+        ({"name": "insecure"}, "is reserved"),
+        ({"name": "a", "read": [1]}, "a prefix must be"),
+        ({"name": "a", "read": ["k" * 5_000]}, "a prefix must be"),
+    ],
+)
+def test_invalid_permission_options_are_rejected(
+    memory: MemoryCluster, options: dict[str, Any], message: str
+) -> None:
+    with pytest.raises(Misconfigured, match=message):
+        memory.client(**options)
+    with pytest.raises(Misconfigured, match="no client is named"):
+        memory.revoke("unknown")
