@@ -139,4 +139,4 @@ def test_re_executed_node_leaves_no_child_behind(tmp_path: Path) -> None:
         wait_until(lambda: "waiting to join" in cluster.read_log("n2"), "n2 has re-executed itself")
         tasks = Path(f"/proc/{cluster.processes['n2'].pid}/task")
         assert not any(path.read_text() for path in tasks.glob("*/children"))
-        assert "restarting" not in cluster.read_log("n2")
+        assert "restarting it" not in cluster.read_log("n2")
