@@ -44,6 +44,8 @@ def drop_capabilities() -> None:
     """
     if not _IS_LINUX or not (permitted := capabilities("CapPrm")):
         return
+    if _LIBC.prctl(_PR_GET_SECUREBITS, 0, 0, 0, 0) & _SECBIT_NOROOT:
+        return  # Dropping them a second time would lose them for good.
     can_regain = _prctl(_PR_SET_SECUREBITS, _SECBIT_NOROOT)
     _set_capabilities(effective=0, permitted=permitted, inheritable=0)
     retained_bits = permitted & DAC_OVERRIDE if _is_checkout_access_denied() else 0

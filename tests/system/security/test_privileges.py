@@ -4,7 +4,7 @@ import os
 from pathlib import Path
 
 from tests.support.platforms import linux_only
-from tests.support.privileges import DAC_OVERRIDE, capabilities, privileges
+from tests.support.privileges import DAC_OVERRIDE, capabilities, drop_capabilities, privileges
 from tests.support.processes.cluster import Cluster
 
 
@@ -21,3 +21,12 @@ def test_a_node_has_no_capabilities(single_node: Cluster) -> None:
     assert capabilities("CapEff", single_node.processes["n1"].pid) & ~allowed_bits == 0
     # Check this process too, because some tests run a node's network code in-process.
     assert capabilities("CapEff") & ~allowed_bits == 0
+
+
+@linux_only("capabilities")
+def test_capabilities_can_be_regained_after_dropping_them_twice() -> None:
+    """Otherwise all later tests that need them would skip."""
+    permitted = capabilities("CapPrm")
+    drop_capabilities()
+    with privileges():
+        assert capabilities("CapEff") == permitted
