@@ -1,8 +1,7 @@
 # Every target sets up what it needs. Run `make` to list the targets.
 # Set PYTHON=... to choose the interpreter. By default, tools/venv.sh prefers the system Python.
 .DEFAULT_GOAL := help
-# The suites use all cores by themselves.
-.NOTPARALLEL:
+MAKEFLAGS += --no-print-directory
 SHELL := /bin/sh
 PYTHON ?=
 VENV := .venv
@@ -26,7 +25,7 @@ GROUPS := test docs dev plots release build
 .PHONY: compose-up compose-restore compose-down kubernetes-yaml
 .PHONY: bindings docs docs-serve docs-tables screenshots
 .PHONY: bench bench-check bench-scale bench-tail bench-backup bench-plots wheel
-.PHONY: check-workflows packages pins proto
+.PHONY: check-docs check-types check-workflows packages pins proto
 
 FROM ?= 1
 SEEDS ?= 300
@@ -42,7 +41,8 @@ test: $(INSTALLED)-test  ## Unit tests, simulated clusters, and a smoke test wit
 
 # Tests with real processes get two workers on any machine. A file stays on one worker, because its
 # tests share clusters.
-ci: check test  ## All that must pass before a merge; .ci/run first installs its tools (15 minutes).
+ci: check  ## All that must pass before a merge; .ci/run first installs its tools (15 minutes).
+	$(MAKE) test
 	$(PYTEST) --suite ci -m 'not alone' $(PARALLEL) --ignore tests/system
 	$(PYTEST) --suite ci -m 'not alone' -n 2 --dist loadfile tests/system
 	$(PYTEST) --suite ci -m alone
@@ -73,7 +73,7 @@ PART_OPTIONS = -k "$(TESTS)" --junitxml build/reports/$@.xml
 RUN_PART = $(PYTEST) --suite nightly --timeout 1200 $(PART_OPTIONS) $($*_PATHS) $(NESTED_PATHS:%=--ignore %)
 
 nightly:  ## All other tests, one part after another. `make PART-test` runs one part: TESTS=word.
-	@$(MAKE) --keep-going $(PARTS:%=%-test)
+	@$(MAKE) --jobs 1 --keep-going $(PARTS:%=%-test)
 
 nightly-parts:  ## List those parts, each of which takes at most 20 minutes.
 	@echo $(PARTS)
@@ -177,16 +177,21 @@ POSIX_ONLY := $(addprefix dkv_actors/,local/ net/ process/ storage/) dkv/conform
 check: $(INSTALLED)-dev check-workflows  ## Check formatting, lint, types, import rules, links, the site and the chart.
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
+	$(BIN)/lint-imports --no-cache
+	@if command -v helm >/dev/null; then helm lint --strict --quiet kubernetes/dkv; \
+		else echo "Skipping the chart lint because Helm is not installed."; fi
+	@$(MAKE) --jobs 2 check-types check-docs
+
+check-types: $(INSTALLED)-dev
 	$(BIN)/mypy --platform linux
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin
 	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent \
 		$(POSIX_ONLY:%=--exclude %)
 	$(BIN)/mypy examples/fastapi_service
-	$(BIN)/lint-imports --no-cache
+
+check-docs: $(INSTALLED)-dev
 	$(PYTEST) tests/unit/project/test_markdown.py
 	$(SITE)
-	@if command -v helm >/dev/null; then helm lint --strict --quiet kubernetes/dkv; \
-		else echo "Skipping the chart lint because Helm is not installed."; fi
 
 check-workflows: $(INSTALLED)-dev
 	$(BIN)/zizmor --offline --quiet --strict-collection .github

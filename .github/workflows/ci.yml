@@ -72,7 +72,9 @@ jobs:
           python-version: ${{ matrix.python }}
       - run: make test PYTHON=python
       - name: Test the supervision of processes, which differs most from Linux
-        run: .venv/bin/python -m pytest tests/system/cli/test_{local,lock,watch}.py
+        run: |
+          .venv/bin/python -m pytest tests/system/cli/test_{local,lock,watch}.py
+          .venv/bin/python -m pytest tests/system/cli/test_{local,lock,watch}.py --suite nightly
 
   windows:
     name: Windows, Python ${{ matrix.python }}
