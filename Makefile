@@ -75,8 +75,8 @@ RUN_PART = $(PYTEST) --suite nightly --timeout 1200 $(PART_OPTIONS) $($*_PATHS) 
 nightly:  ## All other tests, one part after another. `make PART-test` runs one part: TESTS=word.
 	@$(MAKE) --jobs 1 --keep-going $(PARTS:%=%-test)
 
-nightly-parts:  ## List those parts, each of which takes at most 20 minutes.
-	@echo $(PARTS)
+nightly-parts:  ## List the targets of those parts.
+	@printf '%s-test\n' $(PARTS)
 
 $(PARALLEL_PARTS:%=%-test): %-test: $(INSTALLED)-dev
 	$(RUN_PART) $(PARALLEL)

@@ -8,7 +8,7 @@ log() { echo "$*" >&2; }
 
 require_docker() {
     docker info >/dev/null 2>&1 && return
-    log "Error: cannot connect to Docker; start the daemon, or add your user to the docker group"
+    log "Error: cannot connect to Docker; install it, start the daemon, or add your user to the docker group"
     exit 1
 }
 

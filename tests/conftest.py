@@ -83,17 +83,17 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = selected
 
 
-def pytest_collection_finish() -> None:
-    # Otherwise each full garbage collection would traverse all tests, and stall one of them.
-    gc.freeze()
-
-
 def pytest_sessionfinish(session: pytest.Session) -> None:
-    """Fail a nightly part that has skipped all its tests, for example because Docker is missing."""
+    """Explain a run without tests, and fail a nightly part that has skipped all of its tests."""
     reporter = session.config.pluginmanager.get_plugin("terminalreporter")
-    if reporter is None or session.config.getoption("suite") != "nightly":
+    if reporter is None:
         return
-    if "skipped" in reporter.stats and "passed" not in reporter.stats:
+    suites = _selected_suites(session.config)
+    outcomes = reporter.stats.keys() & {"passed", "failed", "skipped"}
+    if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
+        reporter.write_line(f"No such test in: {', '.join(sorted(suites))}. Try another --suite.")
+    elif "nightly" in suites and outcomes == {"skipped"}:
+        reporter.write_line("\nError: every test was skipped; install what the reasons below name.")
         session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
 

@@ -41,7 +41,7 @@ def test_every_nightly_part_is_scheduled_and_documented() -> None:
     # The variables of the `make` that runs this test would add to the output.
     environment = {"PATH": os.environ["PATH"]}
     output = subprocess.check_output(["make", "nightly-parts"], cwd=ROOT, env=environment)
-    parts = sorted(output.decode().split())
+    parts = sorted(target.removesuffix("-test") for target in output.decode().split())
     assert sorted(_find(r"- part: (\S+)", ".github/workflows/nightly.yml")) == parts
     assert sorted(_find(r"^\| `make (\S+)-test`", "CONTRIBUTING.md")) == parts
 

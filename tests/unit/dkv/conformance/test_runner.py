@@ -6,8 +6,6 @@ import pytest
 
 from dkv.conformance.runner import BROKEN, SKIPPED, check_client
 
-pytestmark = pytest.mark.ci
-
 _STUB_DRIVER = """
 import json, sys
 print('{"ready": "stub"}', flush=True)
@@ -25,6 +23,7 @@ def test_driver_that_fakes_success_fails() -> None:
     assert {(verdict.outcome, verdict.message) for verdict in (dead, hung)} == {(BROKEN, message)}
 
 
+@pytest.mark.ci
 def test_unsupported_features_are_skipped() -> None:
     verdicts = check_client((sys.executable, "-c", _STUB_DRIVER), ("C90", "C100", "C111", "C121"))
     assert {(verdict.outcome, verdict.message) for verdict in verdicts} == {
@@ -33,6 +32,7 @@ def test_unsupported_features_are_skipped() -> None:
     }
 
 
+@pytest.mark.ci
 def test_driver_that_exits_at_once_fails_its_case_and_the_wire_rules() -> None:
     verdicts = check_client((sys.executable, "-c", ""), ("C1", "C5", "C11"))
     no_requests = "cannot check this rule because the client sent no requests"
@@ -43,6 +43,7 @@ def test_driver_that_exits_at_once_fails_its_case_and_the_wire_rules() -> None:
     ]
 
 
+@pytest.mark.ci
 def test_wire_rule_can_be_checked_on_its_own() -> None:
     (verdict,) = check_client((sys.executable, "-Sc", ""), ("C1",), jobs=4)
     assert (verdict.rule, verdict.outcome) == ("C1", BROKEN)

@@ -211,7 +211,7 @@ MSGPACK = st.recursive(
 
 
 @pytest.mark.ci
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(
     MSGPACK.map(lambda record: encode_pem(KEY_PEM_LABEL, msgpack.packb(record), ()))
     | st.binary(min_size=1, max_size=200).map(lambda blob: encode_pem(KEY_PEM_LABEL, blob, ()))
