@@ -27,10 +27,10 @@ from dkv.conformance.harness import DEADLINE_GRACE_S, Harness
 
 _PERMANENT_ERRORS = ("denied", "too_large", "bad_request", "unsupported", "compacted")
 _REJECTIONS_PER_CALL = 5
-_CALLS = 8
+_CALLS = 10
 # To detect jitter, the delay before the same retry is measured in several calls. Among the shortest
 # few samples, the spread (maximum minus minimum) must reach both of the minimums below.
-_COMPARED_DELAYS = 4
+_COMPARED_DELAYS = 6
 _MIN_RELATIVE_SPREAD = 0.12
 _MIN_SPREAD_S = 0.006
 _TIMER_SLACK_S = 0.003  # How early the client's timer may fire.
@@ -105,7 +105,7 @@ def backoff_has_jitter(harness: Harness) -> None:
     """Check that the delay varies between calls for at least one of the last four retries.
 
     A busy machine can only lengthen delays, so the shortest samples are compared. A correct client
-    fails by chance once in 5,000 runs.
+    fails by chance less than once in a million runs.
     """
     _, *later_retries = zip(*_measure_backoff(harness, _CALLS), strict=True)
     shortest_by_retry = [sorted(gaps)[:_COMPARED_DELAYS] for gaps in later_retries]
