@@ -27,9 +27,9 @@ from dkv.tool_errors import AccessDeniedError, NotFoundError, PreconditionError,
 
 _LIST_FULL_MESSAGE = (
     "the revocation list is full, so the certificates were not revoked. A new admin can still "
-    "add revocations if the cluster is at feature level 4 or higher. Create one with `dkvctl certs "
-    "client NEW --role admin`, and rerun this command as that admin. If an attacker filled the "
-    "list, clean it up afterwards with `dkvctl certs prune`"
+    "add revocations. Create one with `dkvctl certs client NEW --role admin`, and rerun this "
+    "command as that admin. If an attacker filled the list, clean it up afterwards with "
+    "`dkvctl certs prune`"
 )
 
 

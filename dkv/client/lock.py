@@ -161,7 +161,7 @@ class _Contender:
         """
         if outcome is None:
             outcome = await self._confirm(position)
-        queue = await self._queue.summarise(outcome, position.token)
+        queue = outcome.results[-1]
         position.revision = outcome.revision
         if not queue.predecessor:
             return None
@@ -259,7 +259,7 @@ class _Contender:
         try:
             put = Do.put(key, value, lease=lease)
             # Grant the lease, put the key and read the queue in one transaction.
-            outcome = await self._queue.transact(partial(lease._grant, put))
+            outcome = await lease._grant(put, self._queue.summary())
             token = outcome.revision
             position = QueuePosition(self._name, lease.id, token, revision=token)
             is_first = False

@@ -42,8 +42,6 @@ class LoopClient(AsyncMethods):
 
     # The clock against which the client measures the remaining TTL of its leases.
     _clock = staticmethod(lease_clock)
-    # Until this time on that clock, locks assume that the cluster lacks the `lock_queue` operation.
-    _lock_queue_retry_at = float("-inf")
 
     def _attach_engine(self, engine: Engine) -> None:
         self._engine = engine

@@ -64,14 +64,12 @@ class NodeSelector:
     Attributes:
         endpoints: The endpoints by id. Ids are never reused.
         leader: The leader's name, or an empty string if unknown.
-        feature_level: The cluster's feature level in the latest member list, or 0 if unknown.
     """
 
     def __init__(self, addresses: list[str], rng: Random) -> None:
         self.endpoints = dict(enumerate(map(Endpoint, addresses)))
         self._next_endpoint_id = len(addresses)
         self.leader = ""
-        self.feature_level = 0
         self._round_robin = rng.randrange(len(addresses))
         self._leader_endpoint = 0
         self._backup_endpoint = NO_ENDPOINT

@@ -558,7 +558,6 @@ class RetryEngine:
         if response is None:
             return
         cluster = response.result
-        self.nodes.feature_level = cluster.get("level", 0)
         if endpoint in self.nodes.endpoints and self.nodes.record_members(
             endpoint, cluster["node"], cluster["leader"], cluster["term"]
         ):

@@ -22,7 +22,7 @@ from dkv.client.calls import CallSpec, HasId, Key, PageOptions, as_bytes, encode
 from dkv.client.grouping import PUTS, UNBATCHED, WRITES, CallResult
 from dkv.client.results import Difference, Item, Response, Written
 from dkv.errors import Code, Invalid
-from dkv.limits import KIB, MAX_LEVEL_3_LEASE_ID, MAX_TXN_LIST_LENGTH, take_within_size
+from dkv.limits import KIB, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH, take_within_size
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.txn import Compare as ProtocolCompare
@@ -215,7 +215,7 @@ class If:
         """Compare the number of keys under a prefix.
 
         Args:
-            prefix: The prefix. Below feature level 4, it may have at most 4,096 keys.
+            prefix: The prefix.
 
         Returns:
             A property to compare with an integer.
@@ -494,8 +494,8 @@ def _parse_response(response: CallResult) -> Response:
 
 
 def generate_lease_id(rng: Random) -> int:
-    """Return a random id for a new lease, which is valid at every feature level."""
-    return rng.randint(1, MAX_LEVEL_3_LEASE_ID)
+    """Return a random id for a new lease."""
+    return rng.randint(1, MAX_LEASE_ID)
 
 
 def put(

@@ -15,9 +15,8 @@ from dkv.client import calls
 from dkv.client.grouping import CallResult
 from dkv.client.loop_client import LoopClient
 from dkv.client.results import parse_record
-from dkv.errors import Code, RequestError
+from dkv.errors import RequestError
 from dkv.limits import KIB
-from dkv.release import FEATURE_LEVEL_4
 
 # This is enough for over a hundred small events, which makes the cost of the request negligible.
 DEFAULT_CREDIT_BYTES = 64 * KIB
@@ -53,8 +52,7 @@ class WatchStream:
     Args:
         kv: The client.
         arguments: The arguments of the operation, which must include `cursor`.
-        credit_bytes: How much the node may push. With 0, or if the cluster does not support pushes,
-            the request is a plain long poll with one response.
+        credit_bytes: How much the node may push. With 0, the request is a plain long poll.
         on_response: Receives each response.
         on_end: Is called last, with the error if the request failed before its first response. If
             the client is closed, this happens before the constructor returns.
@@ -73,8 +71,7 @@ class WatchStream:
         self._on_end = on_end
         self._cursor: bytes = arguments["cursor"]
         self._has_response = False
-        self._nodes = kv._engine.retries.nodes
-        self._has_credit = credit_bytes > 0 and self._nodes.feature_level >= FEATURE_LEVEL_4
+        self._has_credit = credit_bytes > 0
         if self._has_credit:
             arguments = arguments | {"credit": credit_bytes}
         request = calls.execute("watch", (), arguments)
@@ -107,11 +104,6 @@ class WatchStream:
             self._deliver_if_consecutive(response, parse_record(StreamResult, response.result))
         elif response is not None:
             self._on_response(response)
-        elif self._has_credit and error is not None and error.code is Code.UNSUPPORTED:
-            # This node has not reached the level that another reported. Fall back to long polls
-            # until the next member list.
-            self._nodes.feature_level = 0
-            error = None
         # After a response, an error may concern the request's outdated cursor. If it still applies
         # to the current cursor, the next stream reports it.
         self._on_end(None if self._has_response else error)

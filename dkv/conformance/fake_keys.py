@@ -79,7 +79,6 @@ class FakeKeys:
         compacted: The oldest revision that can still be watched.
         max_page_size: The maximum number of items per `list` or `watch` result, which simulates a
             real node's size limit.
-        has_lock_queue: Whether the operation `lock_queue` is supported, as from feature level 4.
         keys: The current version of each key.
         leases: The TTL of each lease in milliseconds, by id.
         history: All committed changes, in order.
@@ -90,7 +89,6 @@ class FakeKeys:
         self.revision = 0
         self.compacted = 0
         self.max_page_size = 10_000
-        self.has_lock_queue = True
         self.keys: dict[bytes, KeyVersion] = {}
         self.leases: dict[int, int] = {}
         self.history: list[Change] = []
@@ -135,7 +133,7 @@ class FakeKeys:
                 return stored and stored.fields
             case "list":
                 return self._list(arguments)
-            case "lock_queue" if self.has_lock_queue:
+            case "lock_queue":
                 # This read sees the keys from before its transaction.
                 return _lock_queue(before, arguments["name"], arguments["before"])
             case "watch":
@@ -251,7 +249,13 @@ class FakeKeys:
         # An event ends with the key's previous version, which this store never reports.
         events = [(c.key, *c.after.fields, c.sub, None) for c in matches[:limit]]
         # The third field is the last revision that the watch has covered completely.
-        return events, cursor.pack(), cursor.through, cursor.is_at_revision_end
+        result = events, cursor.pack(), cursor.through, cursor.is_at_revision_end
+        if not arguments["credit"]:
+            return result
+        # This store never pushes: its first reply to a poll with a credit is also the last.
+        access_version = 0
+        has_more = False
+        return *result, access_version, Cursor(_CLUSTER, position).pack(), has_more
 
 
 def _lock_queue(keys: dict[bytes, KeyVersion], name: bytes, before: int) -> tuple[int, int, int]:

@@ -36,8 +36,6 @@ class PortSettings(NamedTuple):
         client_ca: Path of the CA bundle for client certificates. Empty disables them.
         is_open: Whether anonymous calls are allowed: the node is insecure or has --etcd-open.
         advertised: Each member's etcd URL from --advertise-etcd; "" if it has no etcd port.
-        token_key: The MAC key, in hex, for the legacy auth tokens that dkv 0.4 uses. Empty if the
-            node is insecure.
         extra_listen: Further addresses to listen on.
         requires_client_cert: Whether the TLS handshake fails without a client certificate.
         shared_user: The user that all client certificates act as until `etcdctl auth enable`. If
@@ -55,7 +53,6 @@ class PortSettings(NamedTuple):
     client_ca: str = ""
     is_open: bool = False
     advertised: Mapping[str, str] = MappingProxyType({})
-    token_key: str = ""
     extra_listen: tuple[Address, ...] = ()
     requires_client_cert: bool = False
     shared_user: str = ""

@@ -14,34 +14,9 @@ constexpr Milliseconds revoke_timeout{1000};
 // A waiter rereads the queue at least this often, in case its own key was deleted.
 constexpr Milliseconds queue_refresh_interval{10 * 60'000};
 
-Range lock_range(const std::string& name) {
+void check_name(const std::string& name) {
   if (name.empty())
     throw Rejected(Failure::not_applied("bad_request", "lock name must not be empty"));
-  return prefix(name + '/');
-}
-
-// Reads the pages that follow `page`, and returns the lock's contenders, oldest first.
-std::vector<Item> read_queue(Client& kv, const std::string& name, Listing page) {
-  if (!page.token.empty())
-    std::ranges::move(kv.list(lock_range(name), {.full = true, .token = page.token}).items,
-                      std::back_inserter(page.items));
-  std::erase_if(page.items, [&](const Item& item) { return !is_contender(name, item); });
-  std::ranges::stable_sort(page.items, {}, &Item::created);
-  return std::move(page.items);
-}
-
-// Executes `txn` with the operation `lock_queue` appended. Clusters below feature level 4 lack that
-// operation, so there the lock's keys are listed in its place.
-TxnResult txn_with_queue(Client& kv, const std::string& name, Txn txn, Do lock_queue) {
-  const auto range = lock_range(name);
-  txn.then.push_back(std::move(lock_queue));
-  try {
-    return kv.txn(txn);
-  } catch (const Rejected& error) {
-    if (error.code() != "unsupported") throw;
-  }
-  txn.then.back() = Do::list(range);
-  return kv.txn(std::move(txn));
 }
 
 }  // namespace
@@ -66,7 +41,7 @@ class Client::Contender {
     for (;; read.reset()) {
       try {
         if (!read) read = read_fenced();
-        const auto predecessor = predecessor_lease(read->results.back());
+        const auto predecessor = read->results.back().number();
         lease_.check();
         if (!predecessor) {
           entry_->start_monitoring(read->revision);
@@ -93,8 +68,9 @@ class Client::Contender {
     TxnResult result;
     keeper.begin(kv_, [&] {
       const Txn join{.then = {Do::grant(keeper.id, options.ttl),
-                              Do::put(keeper.key, options.value, keeper.id)}};
-      result = txn_with_queue(kv_, name_, join, Do::lock_queue(name_, 0));
+                              Do::put(keeper.key, options.value, keeper.id),
+                              Do::lock_queue(name_, 0)}};
+      result = kv_.txn(join);
       return result.results.at(0).number();
     });
     entry_ = std::make_shared<QueueEntry>(kv_.engine_, lease_.keeper_, name_, result.revision);
@@ -102,21 +78,13 @@ class Client::Contender {
   }
 
   TxnResult read_fenced() {
-    const Txn confirm{.when = {entry_->fence()}, .then = {Do::get(lease_.keeper().key)}};
-    auto result = txn_with_queue(kv_, name_, confirm, Do::lock_queue(name_, entry_->token));
+    const Txn confirm{.when = {entry_->fence()},
+                      .then = {Do::get(lease_.keeper().key), Do::lock_queue(name_, entry_->token)}};
+    auto result = kv_.txn(confirm);
     if (!result.succeeded || !result.results.front().item())
       throw LeaseLost("the lock's key was deleted or detached from the lease");
     entry_->version = result.results.front().item()->version;
     return result;
-  }
-
-  // Takes the last result of `txn_with_queue`. Returns 0 if this contender is first.
-  std::int64_t predecessor_lease(const Result& queue) {
-    if (!std::holds_alternative<Listing>(queue.value())) return queue.number();
-    std::int64_t lease = 0;
-    for (const auto& item : read_queue(kv_, name_, queue.listing()))
-      if (item.created < entry_->token) lease = item.lease;
-    return lease;
   }
 
   void wait_until_gone(const std::string& predecessor, std::int64_t after) {
@@ -139,6 +107,7 @@ class Client::Contender {
 
 std::optional<Lock> Client::try_lock_for(const std::string& name, Milliseconds timeout,
                                          const LockOptions& options, std::stop_token stop) {
+  check_name(name);
   const auto deadline = deadline_after(timeout);
   // Checking first avoids a write when the lock is already held.
   if (timeout.count() <= 0 && holder(name)) return std::nullopt;
@@ -170,14 +139,12 @@ std::optional<Lock> Client::try_lock(const std::string& name, const LockOptions&
 }
 
 std::optional<Item> Client::holder(const std::string& name) {
+  check_name(name);
   for (;;) {
     try {
-      const auto read = txn_with_queue(*this, name, {}, Do::lock_queue(name, std::nullopt));
-      const auto& result = read.results.back();
-      if (const auto* lease = std::get_if<std::int64_t>(&result.value()))
-        return *lease ? get(contender_key(name, *lease), {.revision = read.revision}) : std::nullopt;
-      auto queue = read_queue(*this, name, result.listing());
-      return queue.empty() ? std::nullopt : std::optional(std::move(queue.front()));
+      const auto read = txn({.then = {Do::lock_queue(name, std::nullopt)}});
+      const auto lease = read.results.back().number();
+      return lease ? get(contender_key(name, lease), {.revision = read.revision}) : std::nullopt;
     } catch (const Compacted&) {
       // The revision was compacted between two reads, so start over.
     }

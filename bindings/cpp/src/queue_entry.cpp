@@ -54,7 +54,7 @@ void QueueEntry::fetch_events(Milliseconds delay) {
 
 void QueueEntry::handle_events(const Poller::FetchResult& fetched) {
   if (const auto* failure = std::get_if<Failure>(&fetched)) {
-    if (failure->code == "compacted") return read_queue(name_ + '/');
+    if (failure->code == "compacted") return read_queue();
     return keeper_->start_revoke("cannot watch the lock's key: " + failure->message());
   }
   for (const auto& event : std::get<std::vector<Event>>(fetched)) {
@@ -66,43 +66,39 @@ void QueueEntry::handle_events(const Poller::FetchResult& fetched) {
 }
 
 // Recovers from a compacted watch. The fence detects whether the key left the queue in the
-// meantime. A restore may also have brought back an older contender, so the queue is read from
-// `start` too.
-void QueueEntry::read_queue(std::string start) {
+// meantime. A restore may also have brought back an older contender, so the queue is read too.
+void QueueEntry::read_queue() {
   if (keeper_->left().count() == 0) return;
-  auto keys = prefix(name_ + '/');
-  keys.start = std::move(start);
-  const auto body =
-      Do::txn({.when = {fence()}, .then = {Do::get(keeper_->key), Do::list(keys)}}).body_;
+  const Txn confirm{.when = {fence()},
+                    .then = {Do::get(keeper_->key), Do::lock_queue(name_, token)}};
+  const auto body = Do::txn(confirm).body_;
   engine_->submit(
       {"read",
        {body},
        Kind::read,
        Clock::now() + read_timeout,
-       [self = shared_from_this()](const auto& outcome) { self->handle_page(outcome); }});
+       [self = shared_from_this()](const auto& outcome) { self->handle_queue(outcome); }});
 }
 
-void QueueEntry::handle_page(const Message::Outcome& outcome) {
+void QueueEntry::handle_queue(const Message::Outcome& outcome) {
   if (const auto* failure = std::get_if<Failure>(&outcome)) {
     if (!failure->is_outage())
       return keeper_->start_revoke("cannot read the lock's key: " + failure->message());
     engine_->schedule(Clock::now() + monitor_delay,
-                      [self = shared_from_this()] { self->read_queue(self->name_ + '/'); });
+                      [self = shared_from_this()] { self->read_queue(); });
     return;
   }
   try {
     const auto [succeeded, results, revision] =
         elements<bool, msgpack::object, std::int64_t>(std::get<Response>(outcome).result);
     if (!succeeded) return keeper_->start_revoke(out_of_queue);
-    const auto [found, listed] = elements<msgpack::object, msgpack::object>(results);
+    const auto [found, queue] = elements<msgpack::object, msgpack::object>(results);
     const auto item = read_get_result(keeper_->key, found);
     if (!item) throw msgpack::type_error();
     version = item->version;  // After a restore, the version can go down.
-    const auto page = read_page(listed, revision);
-    for (const auto& other : page.items)
-      if (is_contender(name_, other) && other.created < token)
-        return keeper_->start_revoke(not_first);
-    if (!page.token.empty() && !page.items.empty()) return read_queue(page.items.back().key + '\0');
+    const auto [length, first, predecessor] =
+        elements<std::int64_t, std::int64_t, std::int64_t>(queue);
+    if (predecessor) return keeper_->start_revoke(not_first);
     start_monitoring(revision);
   } catch (const msgpack::type_error&) {
     keeper_->start_revoke("cannot read the lock's key: " + bad_reply(Kind::read).message());

@@ -34,8 +34,8 @@ class QueueEntry : public std::enable_shared_from_this<QueueEntry> {
  private:
   void fetch_events(Milliseconds delay);
   void handle_events(const Poller::FetchResult& fetched);
-  void read_queue(std::string start);
-  void handle_page(const Message::Outcome& outcome);
+  void read_queue();
+  void handle_queue(const Message::Outcome& outcome);
 
   const std::shared_ptr<Engine> engine_;
   const std::shared_ptr<LeaseKeeper> keeper_;

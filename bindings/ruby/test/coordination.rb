@@ -202,8 +202,8 @@ class LockTest < ClusterCase
     end
   end
 
-  def test_unrelated_keys_are_ignored_across_pages
-    Array.new(1100) { |n| @kv.put_async(key("0#{n}"), "") }.each(&:value)
+  def test_unrelated_keys_are_ignored
+    @kv.put(key("0"), "")
     @kv.lock(key("longer")) do
       lock { assert_raises(Dkv::LockTimeout) { lock(timeout: 0) } }
     end

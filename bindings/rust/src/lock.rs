@@ -143,14 +143,12 @@ impl Lock {
     /// Queues with a new lease. If that fails in any way, the lease is revoked, so no key stays.
     fn attempt(&self, time_left: &dyn Fn() -> Duration) -> Result<Option<LockGuard>> {
         let queue = &self.queue;
-        let enqueue = |read_queue| {
-            let extend = |grant: Txn, id| {
-                grant.then(Op::put_with_lease(queue.key_of(id), &self.value, id)).then(read_queue)
-            };
-            Lease::grant(&queue.client, self.ttl, |id| Some(queue.key_of(id)), extend)
+        let enqueue = |grant: Txn, id| {
+            let put = Op::put_with_lease(queue.key_of(id), &self.value, id);
+            grant.then(put).then(Op::lock_predecessor(&queue.name, 0))
         };
         let (mut lease, enqueued) =
-            queue.send_or_list(Op::lock_predecessor(&queue.name, 0), enqueue)?;
+            Lease::grant(&queue.client, self.ttl, |id| Some(queue.key_of(id)), enqueue)?;
         self.has_reached_cluster.store(true, Relaxed);
         let entry = QueueEntry::new(queue.key_of(lease.id()), lease.id(), enqueued.revision);
         match self.wait_until_first(&lease, &entry, enqueued, time_left) {
@@ -172,7 +170,7 @@ impl Lock {
         time_left: &dyn Fn() -> Duration,
     ) -> Result<Option<u64>> {
         let lost_latch = &lease.state.lost_latch;
-        let mut read = self.queue.position(enqueued, entry);
+        let mut read = Queue::position(enqueued);
         loop {
             lease.check()?;
             let waited = match read {

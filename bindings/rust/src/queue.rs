@@ -48,34 +48,22 @@ impl Queue {
         item.lease != 0 && key == self.key_of(item.lease)
     }
 
-    /// Calls `send` with the operation `lock_queue`. Clusters below feature level 4 lack it, so
-    /// there `send` is called again, with an operation that lists the lock's keys.
-    pub fn send_or_list<T>(&self, lock_queue: Op, send: impl Fn(Op) -> Result<T>) -> Result<T> {
-        match send(lock_queue) {
-            Err(error @ Error::Rejected(_)) if error.code() == "unsupported" => {
-                send(Op::list(&self.keys))
-            }
-            sent => sent,
-        }
-    }
-
     /// Reads all contenders, oldest first.
     pub fn list(&self) -> Result<Listing> {
-        self.contenders(self.client.list(&self.keys)?)
+        let mut listing = self.client.list(&self.keys)?;
+        listing.items.retain(|(key, item)| self.is_contender(key, item));
+        listing.items.sort_by_key(|(_, item)| item.created);
+        Ok(listing)
     }
 
     /// Reads the oldest contender.
     pub fn first(&self) -> Result<Option<Item>> {
-        let send = |read| self.client.txn(Txn::new().then(read)).wait();
-        let mut outcome = self.send_or_list(Op::lock_holder(&self.name), send)?;
+        let mut outcome = self.client.txn(Txn::new().then(Op::lock_holder(&self.name))).wait()?;
         match outcome.results.pop() {
             Some(OpResult::Add(lease @ 1..)) => {
                 let serializable = false;
                 let get = self.client.get(self.key_of(lease.unsigned_abs()));
                 get.with(serializable).with(outcome.revision).wait()
-            }
-            Some(OpResult::List(page)) => {
-                Ok(self.contenders(page)?.items.into_iter().next().map(|(_, item)| item))
             }
             _ => Ok(None),
         }
@@ -84,35 +72,23 @@ impl Queue {
     /// Reads the position of `entry`. Fails with `lease_lost` if the entry is no longer valid.
     pub fn read_position(&self, entry: &QueueEntry) -> Result<Position> {
         let confirm = Txn::new().when(entry.fence()).then(Op::get(&entry.key));
-        let send = |read| self.client.txn(confirm.clone().then(read)).wait();
-        let outcome = self.send_or_list(Op::lock_predecessor(&self.name, entry.token), send)?;
+        let read = Op::lock_predecessor(&self.name, entry.token);
+        let outcome = self.client.txn(confirm.then(read)).wait()?;
         if let Some(OpResult::Get(Some(item))) = outcome.results.first() {
             // After a restore, the version can go down.
             entry.version.store(item.version, SeqCst);
         }
-        self.position(outcome, entry)
+        Self::position(outcome)
     }
 
     /// Like `read_position`, but uses a transaction whose last operation has read the queue.
-    pub fn position(&self, mut outcome: Outcome, entry: &QueueEntry) -> Result<Position> {
+    pub fn position(mut outcome: Outcome) -> Result<Position> {
         let predecessor = match outcome.results.pop() {
             Some(OpResult::Add(0)) => None,
             Some(OpResult::Add(lease)) => Some(lease.unsigned_abs()),
-            Some(OpResult::List(page)) => {
-                let items = self.contenders(page)?.items;
-                items.iter().rfind(|(_, it)| it.created < entry.token).map(|(_, it)| it.lease)
-            }
             _ => return Err(Error::lease_lost(format!("lock lost: {OUT_OF_QUEUE}"))),
         };
         Ok(Position { predecessor, revision: outcome.revision })
-    }
-
-    /// Reads the pages that follow `page`, and returns the contenders, oldest first.
-    fn contenders(&self, page: Listing) -> Result<Listing> {
-        let mut listing = self.client.list_rest(&self.keys, page)?;
-        listing.items.retain(|(key, item)| self.is_contender(key, item));
-        listing.items.sort_by_key(|(_, item)| item.created);
-        Ok(listing)
     }
 
     /// Watches `entry` after revision `after`. Returns true when it leaves the queue, and false on

@@ -5,7 +5,6 @@ ZeroMQ CURVE keys. This module runs in the node's process. It does not import th
 libraries, so only the child pays for their memory.
 """
 
-from hashlib import blake2b
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -70,9 +69,7 @@ def build_child_spec(params: dict[str, Any], settings: Settings) -> ChildSpec:
         keys = CurveKeys(
             child_keys.public.decode(), child_keys.secret.decode(), server.public.decode()
         )
-        # All nodes share the server key, so they derive the same key for etcd auth tokens.
-        token_key = blake2b(key=server.secret, person=b"etcd tokens", digest_size=32).hexdigest()
-        return port_settings._replace(keys=keys, token_key=token_key).to_line()
+        return port_settings._replace(keys=keys).to_line()
 
     # An insecure node cannot authenticate users, so `etcdctl auth enable` is no remedy there.
     abilities = (

@@ -92,27 +92,6 @@ def invite_member(
     return member_list
 
 
-def promote_member(client: Client, member_list: MemberList, name: str, *, force: bool) -> None:
-    """Make a learner a voter. `force` allows this even if the quorum would be lost."""
-    # The leader normally checks that the quorum survives. A legacy (dkv 0.4) leader counts every
-    # voter that answers heartbeats, even one that cannot persist writes. For such a leader, the
-    # check is done here.
-    if not force and not preview.promotion_problem(member_list, name):
-        preview.check_quorum_for_legacy_leader(
-            member_list, *preview.plan_promotion(member_list, name)
-        )
-    client.execute("member_promote", name=name, force=force)
-
-
-def remove_member(client: Client, member_list: MemberList, name: str, *, force: bool) -> None:
-    """Remove a member. `force` allows this even if the quorum would be lost."""
-    if not force and find_member(member_list, name):
-        preview.check_quorum_for_legacy_leader(
-            member_list, *preview.plan_removal(member_list, name)
-        )
-    client.execute("member_remove", name=name, force=force)
-
-
 def replace_disk(
     client: Client, member_list: MemberList, name: str
 ) -> tuple[DiskReplacement, MemberList]:

@@ -9,7 +9,6 @@ from collections.abc import Iterable
 from itertools import pairwise
 from typing import NamedTuple
 
-from dkv.errors import Code, request_error
 from dkv.health import MemberHealth, quorum_problem
 from dkv.limits import MAX_MEMBERS
 from dkv.monitoring.member_list import (
@@ -115,10 +114,7 @@ def addition_problem(member_list: MemberList, name: str) -> str:
 
 
 def growth_problem(member_list: MemberList) -> str:
-    """Return why a single-node cluster's settings rule out a second node, or "".
-
-    The leader reports the reason in the field "cannot_grow", which dkv 0.4 does not send.
-    """
+    """Return why a single-node cluster's settings rule out a second node, or ""."""
     return member_list.get("cannot_grow", "")
 
 
@@ -130,20 +126,3 @@ def promotion_problem(member_list: MemberList, name: str) -> str:
     if member["role"] == "invited":  # The member was added, but its node has not joined yet.
         return f"{name} has not joined yet"
     return "" if member["role"] == "learner" else f"{name} is already a voter"
-
-
-def check_quorum_for_legacy_leader(member_list: MemberList, before: Step, after: Step) -> None:
-    """Check the quorum on behalf of a leader that runs dkv 0.4.
-
-    Such a leader counts every voter that answers heartbeats, even one that cannot persist writes.
-
-    Raises:
-        RequestError: With the code `quorum_at_risk`, if the change would stop writes.
-    """
-    # The field "installing" was added in dkv 0.5, so its absence reveals an older leader.
-    is_legacy = "installing" not in member_list["members"][0]
-    if is_legacy and after.voters and (problem := quorum_problem(before.voters, after.voters)):
-        # "no" means that the request was not applied.
-        raise request_error(
-            Code.QUORUM_AT_RISK, f"after this change, {problem}", "no", member_list["leader"]
-        )

@@ -132,22 +132,15 @@ Dequeue = Callable[[Harness, KeyVersion], None]
 
 # -- Queueing ------------------------------------------------------------------------------------
 @client_case("C120", needs="lock")
-def unrelated_keys_are_ignored(harness: Harness) -> None:
-    """Check that only keys named after their own lease count as contenders."""
-    harness.store.has_lock_queue = False  # The client must select the contenders itself.
-    harness.store.execute("grant", _HOLDER, _LONG_TIMEOUT_MS)
-    harness.store.execute("put", _key(_WAITER), b"without a lease")
-    harness.store.execute("put", _key(7), b"with another lease", None, _HOLDER)
-    harness.store.execute("put", b"%b/inner/%x" % (_NAME, _HOLDER), b"", None, _HOLDER)
+def free_lock(harness: Harness) -> None:
+    """Check that the client acquires a free lock, with the right fencing token."""
     _expect_acquired(harness, _start_lock(harness, wait_ms=int(_REACTION_TIMEOUT_S * 1_000)))
     expect(is_held(harness), "the client does not report a newly acquired lock as held")
 
 
 @client_case("C120", needs="lock")
-def holder_on_last_page(harness: Harness) -> None:
-    """Check that the client reads every page of the queue if the cluster lacks `lock_queue`."""
-    harness.store.has_lock_queue = False
-    harness.store.max_page_size = 1
+def waits_for_holder(harness: Harness) -> None:
+    """Check that the client acquires the lock only after its holder has left."""
     _enqueue(harness, _HOLDER)
     call_id = _start_lock(harness)
     _expect_waiting(harness, call_id, "the client did not wait for the current lock holder")
@@ -315,7 +308,6 @@ def holder_lease_detached(harness: Harness) -> None:
 def previous_holder_restored_from_backup(harness: Harness) -> None:
     """Check that the holder rechecks the queue when a restore invalidates its watch."""
     store = harness.store
-    store.max_page_size = 1  # This puts the previous holder on the last page.
     _enqueue(harness, _HOLDER)
     call_id = _start_lock(harness)
     _expect_waiting(harness, call_id, "the client did not wait for the current lock holder")

@@ -6,9 +6,7 @@ authorizes it. The port keeps a copy of the cluster's users in order to check pa
 and to abort the streams of users whose credentials are no longer valid.
 
 Tokens are signed with a private key that is derived from the user's password. The cluster stores
-the matching public key, called the token key. It can do so only once all members have been upgraded
-from dkv 0.4, which raises its feature level (like etcd's cluster version) to 4. Until then, the
-port issues legacy tokens, which are authenticated with a MAC key that all nodes share.
+the matching public key, called the token key.
 """
 
 import asyncio
@@ -29,7 +27,6 @@ from dkv.etcd.errors import (
     FAILED_PRECONDITION,
     INVALID_ARGUMENT,
     UNAUTHENTICATED,
-    UNAVAILABLE,
     EtcdError,
     permission_denied,
     to_etcd_error,
@@ -42,7 +39,6 @@ from dkv.ids import ETCD_PORT_NAME, is_valid_user_name
 from dkv.kv.access import ANONYMOUS_KEY, UNRESTRICTED, User, access_from_dict
 from dkv.limits import ETCD_MAX_CONNECTIONS, MAX_NAME_BYTES
 from dkv.messages.entries import Caller
-from dkv.release import FEATURE_LEVEL_4
 
 logger = logging.getLogger(__name__)
 
@@ -56,7 +52,6 @@ PUBLIC_METHODS = frozenset(
 _LONG_LIVED_METHODS = frozenset(
     method.name for method in METHODS.values() if method.streams_responses
 ) | {"Lock.Lock", "Election.Campaign"}
-_UPGRADED_MESSAGE = "etcdserver: dkv: the cluster was upgraded; log in again"
 _LONG_POLL_S = 20
 _RETRY_S = 0.2
 _READ_TIMEOUT_S = 1.5  # Clients must learn within two seconds that there is no leader.
@@ -71,7 +66,6 @@ class _Credential(NamedTuple):
         serial: When the password or certificate was issued, in Unix milliseconds.
         password_id: Identifies the password behind a token. Empty for a certificate.
         expiry_s: When a certificate expires, in Unix seconds.
-        is_legacy_token: Whether this is a token in the format of dkv 0.4 (see `tokens`).
         subject: The common name of a certificate that acts as the shared user. Otherwise None.
     """
 
@@ -79,7 +73,6 @@ class _Credential(NamedTuple):
     serial: int
     password_id: bytes = b""
     expiry_s: float = float("inf")
-    is_legacy_token: bool = False
     subject: str | None = None
 
 
@@ -100,13 +93,11 @@ class Authenticator:
         self._clock = clock
         self._is_secured = node.settings.keys is not None
         self._access = UNRESTRICTED  # The copy of the users and permissions; initially empty.
-        self._feature_level = 0  # The cluster's feature level when `_access` was read.
         self._version = 0  # The version of `_access`; 0 before the first read.
         self._refresh_lock = asyncio.Lock()
         # A refresh that has not contacted the node yet, so new callers can still share it.
         self._pending_refresh: asyncio.Task[None] | None = None
-        # Unlike the users' token keys, `settings.token_key` is the MAC key of legacy tokens.
-        self._tokens = Tokens(bytes.fromhex(node.settings.token_key))
+        self._tokens = Tokens()
         self._passwords = PasswordChecker()
         self._clients = UserClients(node.kv)
         self._long_lived_calls: dict[asyncio.Timeout, _Credential] = {}
@@ -199,11 +190,6 @@ class Authenticator:
     async def _issue_token(self, user: User, password: str, login: Login) -> str | None:
         """Return None if the password is wrong, revoked, or was changed during the check."""
         credential = _Credential(user.name, user.serial, user.password_id)
-        if self._uses_legacy_tokens():
-            is_correct = await self._passwords.verify(password, user.password, login)
-            if is_correct and self._is_valid(credential):
-                return self._tokens.issue_legacy(user, self._clock())
-            return None
         token_key = self._access.token_keys.get(user.name)
         key = await self._passwords.derive_signing_key(password, user, token_key, login)
         if key is None or not self._is_valid(credential):
@@ -220,11 +206,6 @@ class Authenticator:
                 raise
             await self._refresh()
         return self._tokens.issue(user, key, self._clock())
-
-    def _uses_legacy_tokens(self) -> bool:
-        # `_feature_level` is updated only along with the users, so the cluster info may be newer.
-        level: int = self._node.cluster_info.get("level", 0)
-        return max(self._feature_level, level) < FEATURE_LEVEL_4
 
     @asynccontextmanager
     async def authenticate(
@@ -277,9 +258,6 @@ class Authenticator:
             except TimeoutError:
                 if not deadline.expired():
                     raise
-                if credential.is_legacy_token and not self._uses_legacy_tokens():
-                    # Go's client logs in again and resumes its streams only after this status.
-                    raise EtcdError(UNAVAILABLE, _UPGRADED_MESSAGE) from None
                 raise (_invalid_token() if token else permission_denied()) from None
             finally:
                 self._long_lived_calls.pop(deadline, None)
@@ -349,13 +327,8 @@ class Authenticator:
             credential = _certificate_credential(certificate, shared_user)
             credential = credential._replace(subject=common_name(certificate))
         elif token:
-            if token_info := self._tokens.verify(
-                token, self._access, self._clock(), allow_legacy=self._uses_legacy_tokens()
-            ):
-                user = token_info.user
-                credential = _Credential(
-                    user.name, user.serial, user.password_id, is_legacy_token=token_info.is_legacy
-                )
+            if user := self._tokens.verify(token, self._access, self._clock()):
+                credential = _Credential(user.name, user.serial, user.password_id)
         elif certificate:
             name = common_name(certificate)
             # An external CA may issue server certificates that are also valid for clients. Reject
@@ -376,7 +349,6 @@ class Authenticator:
         return (
             bool(role)
             and not self._access.is_revoked(caller)
-            and (not credential.is_legacy_token or self._uses_legacy_tokens())
             and self._clock() < credential.expiry_s
         )
 
@@ -394,9 +366,6 @@ class Authenticator:
                 if version != self._version:
                     async with self._refresh_lock:
                         await self._read()
-                else:
-                    # The feature level may have risen, which invalidates legacy tokens.
-                    self._abort_invalid_calls()
             except RequestError:
                 cursor = b""  # The cursor's revision may have been compacted.
                 await asyncio.sleep(_RETRY_S)
@@ -454,7 +423,6 @@ class Authenticator:
         rules = await self._node.kv.execute("access", serializable=True)
         self._access = access_from_dict(rules)
         self._version = rules["version"]
-        self._feature_level = rules["level"]
         self._abort_invalid_calls()
 
     def _abort_invalid_calls(self) -> None:

@@ -3,17 +3,11 @@
 A token is `NAME.EXPIRY.SIGNATURE`, signed with an Ed25519 key that is derived from the password at
 each login. The cluster stores only the public key, the user's *token key*. So nothing on a node or
 in a backup can sign a token, and a token contains nothing that could sign another one.
-
-Until all members have been upgraded from dkv 0.4, the cluster cannot store token keys, and
-the old nodes must accept the tokens too. These *legacy* tokens have a MAC instead of the signature,
-and every node has the MAC key.
 """
 
-import hmac
 import re
 from collections import OrderedDict
 from functools import lru_cache
-from typing import NamedTuple
 
 from nacl.exceptions import CryptoError
 from nacl.signing import SigningKey, VerifyKey
@@ -21,27 +15,13 @@ from nacl.signing import SigningKey, VerifyKey
 from dkv.kv.access import Access, User
 from dkv.limits import ETCD_MAX_TOKENS_IN_USE, ETCD_TOKEN_IDLE_S, ETCD_TOKEN_TTL_S
 
-_TOKEN = re.compile(
-    r"(?P<name>.+)\.(?P<expiry>[0-9]{1,12})\.((?P<signature>[0-9a-f]{128})|(?P<mac>[0-9a-f]{64}))"
-)
-
-
-class VerifiedToken(NamedTuple):
-    """The user and the format of a valid token."""
-
-    user: User
-    is_legacy: bool
+_TOKEN = re.compile(r"(?P<name>.+)\.(?P<expiry>[0-9]{1,12})\.[0-9a-f]{128}")
 
 
 class Tokens:
-    """Issues and verifies tokens. All times are Unix seconds.
+    """Issues and verifies tokens. All times are Unix seconds."""
 
-    Args:
-        legacy_key: The MAC key of legacy tokens.
-    """
-
-    def __init__(self, legacy_key: bytes) -> None:
-        self._legacy_key = legacy_key
+    def __init__(self) -> None:
         # As in etcd, a token does not expire while it is in use: some clients log in only once.
         self._last_used_s: OrderedDict[str, float] = OrderedDict()
 
@@ -50,32 +30,20 @@ class Tokens:
         claim = f"{user.name}.{int(now_s) + ETCD_TOKEN_TTL_S}"
         return f"{claim}.{key.sign(claim.encode()).signature.hex()}"
 
-    def issue_legacy(self, user: User, now_s: float) -> str:
-        """Return a token in the format of dkv 0.4."""
-        expiry = str(int(now_s) + ETCD_TOKEN_TTL_S)
-        return f"{user.name}.{expiry}.{self._mac(user, expiry)}"
-
-    def verify(
-        self, token: str, access: Access, now_s: float, *, allow_legacy: bool = False
-    ) -> VerifiedToken | None:
+    def verify(self, token: str, access: Access, now_s: float) -> User | None:
         """Return whose token this is, or None if it is invalid or has expired."""
         parts = _TOKEN.fullmatch(token)
         user = access.users.get(parts["name"]) if parts else None
         if parts is None or user is None or not user.password:
             return None
-        if parts["mac"]:
-            expected = self._mac(user, parts["expiry"])
-            if not allow_legacy or not hmac.compare_digest(parts["mac"], expected):
-                return None
-        else:
-            try:
-                _check_signature(token, access.token_keys[user.name])
-            except (KeyError, CryptoError):
-                return None
+        try:
+            _check_signature(token, access.token_keys[user.name])
+        except (KeyError, CryptoError):
+            return None
         if now_s > max(int(parts["expiry"]), self._last_used_s.pop(token, 0) + ETCD_TOKEN_IDLE_S):
             return None
         self.record_use(token, now_s)
-        return VerifiedToken(user, is_legacy=bool(parts["mac"]))
+        return user
 
     def record_use(self, token: str, now_s: float) -> None:
         """Keep a token that `verify` has accepted valid for ETCD_TOKEN_IDLE_S more."""
@@ -83,11 +51,6 @@ class Tokens:
         self._last_used_s.move_to_end(token)
         if len(self._last_used_s) > ETCD_MAX_TOKENS_IN_USE:
             self._last_used_s.popitem(last=False)
-
-    def _mac(self, user: User, expiry: str) -> str:
-        # `serial` is when the password was set, and `password` is its hash.
-        payload = f"{user.name} {user.serial} {user.password} {expiry}".encode()
-        return hmac.digest(self._legacy_key, payload, "sha256").hex()
 
 
 @lru_cache(maxsize=ETCD_MAX_TOKENS_IN_USE)

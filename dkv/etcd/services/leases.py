@@ -16,8 +16,8 @@ from dkv.limits import (
     ETCD_MAX_RENEWALS,
     ETCD_MAX_USER_RENEWALS,
     KIB,
+    MAX_LEASE_ID,
     MAX_LEASE_TTL_MS,
-    MAX_LEVEL_3_LEASE_ID,
 )
 from dkv.protocol import ops
 
@@ -190,5 +190,5 @@ async def _renew(call: Call, lease: int) -> pb.LeaseKeepAliveResponse:
 
 async def _read_header(call: Call) -> pb.ResponseHeader:
     """Return a header with the current revision, using a lookup that every user may make."""
-    reply = await call.execute(ops.Leases(lease=MAX_LEVEL_3_LEASE_ID))
+    reply = await call.execute(ops.Leases(lease=MAX_LEASE_ID))
     return call.header(reply.revision)

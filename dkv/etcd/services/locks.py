@@ -18,7 +18,6 @@ from typing import Any, NamedTuple
 
 from dkv.client import Compacted, Item, RequestError, Response, Unavailable
 from dkv.client.results import QueueSummary, parse_record
-from dkv.errors import Code
 from dkv.etcd.budgets import RequestKind
 from dkv.etcd.call import Call
 from dkv.etcd.errors import UNAVAILABLE, UNKNOWN, EtcdError
@@ -326,17 +325,12 @@ async def _look_up_queue(
         before: The create revision of the contender whose predecessor is wanted.
 
     Returns:
-        The queue, or None if its keys must be listed. That is the case below feature level 4, and
-        if the prefix has keys other than NAME/LEASE: etcd queues them too, but the index does not.
+        The queue, or None if its keys must be listed. That is the case if the prefix has keys
+        other than NAME/LEASE: etcd queues them too, but the index does not.
     """
     look_up = ops.LockQueue(prefix.removesuffix(b"/"), before)
     count = ops.List(start=prefix, end=end_of_prefix(prefix), count_only=True)
-    try:
-        reply = await request("read", body=TxnBody(then=(look_up, count, *reads)))
-    except RequestError as error:
-        if error.code is Code.UNSUPPORTED:
-            return None
-        raise
+    reply = await request("read", body=TxnBody(then=(look_up, count, *reads)))
     result = TxnResult(*reply.result)
     raw_queue, raw_count, *other_results = result.results
     queue = parse_record(QueueSummary, raw_queue)

@@ -40,7 +40,6 @@ from dkv.etcd.services.watch_history import (
     read_changes,
     read_current_position,
 )
-from dkv.release import FEATURE_LEVEL_4
 
 _LONG_POLL_MS = 10_000
 # The feed serves all users, so these limits bound what one user may cost it per batch. Beyond
@@ -236,8 +235,6 @@ class Feed:
             polls.close()
 
     async def _poll(self, send: SendRequest) -> None:
-        # Only the ranges that `_announcer` names are urgent. Level 3 lacks the argument.
-        lazy = True if self._node.cluster_info.get("level", 0) >= FEATURE_LEVEL_4 else None
         try:
             batch = await read_changes(
                 send,
@@ -245,7 +242,7 @@ class Feed:
                 self.limits.revision_bytes,
                 previous=True,  # Include each key's previous value, like etcd's `prev_kv`.
                 wait_ms=_LONG_POLL_MS,
-                lazy=lazy,
+                lazy=True,  # Only the ranges that `_announcer` names are urgent.
             )
         except (Compacted, RevisionTooLargeError):
             # The feed cannot read the next revision, so it skips to the current one. All watches

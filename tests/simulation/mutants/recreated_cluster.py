@@ -49,6 +49,6 @@ RECREATED_CLUSTER = (
     _mutant(
         "lease_ids_repeat",
         "Clients reuse lease ids, so an old fencing condition is true for a new holder's lock.",
-        Edit(txn, "generate_lease_id", "return ", "return MAX_LEVEL_3_LEASE_ID or "),
+        Edit(txn, "generate_lease_id", "return ", "return MAX_LEASE_ID or "),
     ),
 )

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from dkv.admin.membership import preview
-from dkv.errors import Code, RequestError
+from dkv.errors import Code
 from dkv.health import STATE
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
@@ -161,21 +161,6 @@ def test_cluster_with_low_disks_can_migrate_to_new_member() -> None:
     assert world.call_admin("n1", "member_remove", name="n1")["removed"] == ["n1"]
     world.run_until(lambda: world.leader() == "n2")
     assert world.put("n2", b"k", b"v").ok
-
-
-def test_dkvctl_checks_quorum_for_older_leader() -> None:
-    """The leader runs an older release, whose own quorum check ignores disk space."""
-    # A "space_level" of 1 means that the member is low on disk space.
-    members = [
-        {"name": name, "role": "voter", "alive": True, "space_level": int(name == "n3")}
-        for name in ("n1", "n2", "n3")
-    ]
-    member_list = {"leader": "n1", "members": members}
-    preview.check_quorum_for_legacy_leader(member_list, *preview.plan_removal(member_list, "n3"))
-    with pytest.raises(RequestError, match="n3 is low on disk space"):
-        preview.check_quorum_for_legacy_leader(
-            member_list, *preview.plan_removal(member_list, "n2")
-        )
 
 
 @pytest.mark.ci

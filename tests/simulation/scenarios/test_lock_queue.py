@@ -1,4 +1,4 @@
-"""Tests the cost of a lock's handover, and locks in a cluster without the `lock_queue` operation.
+"""Tests the cost of a lock's handover, and a waiter that loses its key during one.
 
 `world` is a simulated cluster that runs in virtual time.
 """
@@ -12,8 +12,6 @@ import pytest
 
 from dkv.client import AsyncClient, Do
 from dkv.limits import MS, SECOND
-from dkv.release import FEATURE_LEVEL_3
-from tests.simulation.scenarios.helpers import set_max_feature_level
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
 
@@ -69,35 +67,6 @@ def test_handover_cost_does_not_grow_with_queue() -> None:
     # A single call or byte for each waiter would exceed these margins.
     assert long.calls < short.calls + 900
     assert long.reply_bytes < short.reply_bytes + 200
-
-
-def test_queue_keeps_its_order_through_upgrade_from_level_3() -> None:
-    world = World(seed=1, names=["n1"])
-    set_max_feature_level(world, "n1", FEATURE_LEVEL_3)
-    world.serve()
-    with ClientProcess(world, "anna") as anna, ClientProcess(world, "ben") as ben:
-        first, second = (anna.kv.election("job", ttl=600) for _ in range(2))
-        anna.run(anna.kv.lock("job/nested", ttl=600).acquire())
-        assert anna.run(first.campaign("first", timeout=0))
-        assert anna.kv._lock_queue_retry_at > 0  # Anna lists the keys from now on.
-        second_campaign = anna.start(second.campaign("second"))
-        world.run(SECOND)
-        assert anna.run(second.leader()).value == b"first"
-
-        world.crash("n1")
-        set_max_feature_level(world, "n1", None)
-        world.restart("n1")
-        world.run(5 * SECOND)
-        third_campaign = ben.start(ben.kv.election("job").campaign("third"))
-        world.run(SECOND)
-        length, _first, _last = ben.run(ben.kv.execute("lock_queue", b"job"))
-        assert length == 3
-        for holder, successor in (first, second_campaign), (second, third_campaign):
-            world.run(SECOND)
-            assert not successor.done()
-            anna.run(holder.resign())
-            world.run_until(successor.done)
-        assert third_campaign.result() > second_campaign.result()
 
 
 @pytest.mark.parametrize("change", ["deleted", "detached"])

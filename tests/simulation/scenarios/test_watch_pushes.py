@@ -18,7 +18,6 @@ from dkv.limits import INT_MAX, KIB, MIB, MS, SECOND
 from dkv.messages.messages import CancelReads, FromClient, LeaderAlive, WatchPush
 from dkv.protocol.frames import pack_message
 from dkv.protocol.ops import operation
-from dkv.release import FEATURE_LEVEL_3, FEATURE_LEVEL_4, Release
 from tests.simulation.scenarios.secured_world import SecuredWorld
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.pipes import Pipe
@@ -40,21 +39,17 @@ def read_values(client: ClientProcess, watch: AsyncWatch) -> list[bytes | None]:
     return [event.value for event in client.run(watch.batch(), 3 * SECOND)]
 
 
-@pytest.mark.parametrize(("level", "polls"), [(FEATURE_LEVEL_3, 5), (FEATURE_LEVEL_4, 0)])
-def test_events_need_no_further_polls_from_level_4(level: int, polls: int) -> None:
+def test_events_need_no_further_polls() -> None:
     world = World(1, ["n1"])
-    world.install("n1", Release(level, "test"))
     world.serve()
     stats = world.nodes["n1"].actors.gateway.stats
     with ClientProcess(world, "anna") as anna:
         watch = open_stream(anna)
         completed_polls = stats.counts()["watch", "ok"]
-        # At level 3, the client must fall back even if it expects the node to push.
-        anna.engine.retries.nodes.feature_level = FEATURE_LEVEL_4
         for number in range(5):
             world.put("n1", b"k", b"%d" % number)
             assert read_values(anna, watch) == [b"%d" % number]
-        assert stats.counts()["watch", "ok"] - completed_polls == polls
+        assert stats.counts()["watch", "ok"] == completed_polls
         anna.run(watch.close())
         world.run(10 * MS)
         assert len(world.nodes["n1"].actors.machine._watches) == 0

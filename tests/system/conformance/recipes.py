@@ -11,7 +11,7 @@ import random
 import time
 from collections.abc import Generator
 from contextlib import suppress
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 import msgpack
 
@@ -25,19 +25,6 @@ Recipe = Generator[Op | None, Any, T]
 OFFERS = ("txn", "lease", "watch", "lock")
 COMMANDS = (*OFFERS, "held", "release")
 WAIT_MS = 500  # A long poll must return before the client's attempt timeout.
-
-
-class ListItem(NamedTuple):
-    """A key with all its metadata, in wire order."""
-
-    key: bytes
-    value: bytes
-    revision: int
-    created: int
-    version: int
-    author: str
-    wall_ms: int
-    lease: int
 
 
 class OperationError(Exception):
@@ -133,9 +120,9 @@ class Contender(Lease):
         self.created = 0
         self.version = 1
 
-    def _list_op(self, token: bytes | None = None) -> Op:
-        """Return the operation that lists a page of the queue, with full metadata."""
-        return "list", self.prefix, prefix_end(self.prefix), None, token, *[None] * 4, True
+    def _queue_op(self) -> Op:
+        """Return the operation that finds this contender's predecessor."""
+        return "lock_queue", self.prefix.removesuffix(b"/"), self.created
 
     @property
     def fence(self) -> list[Op]:
@@ -150,43 +137,31 @@ class Contender(Lease):
         return [compare for fault, compare in compares.items() if not has_fault(fault)]
 
     def enqueue(self) -> Recipe[tuple[Any, int]]:
-        """Join the queue, and return its first page and the revision."""
+        """Join the queue, and return its summary and the revision."""
         then = [
             ("grant", self.id, self.ttl_ms),
             ("put", self.key, b"", None, self.id),
-            self._list_op(),
+            self._queue_op(),
         ]
         _succeeded, results, self.created, *_ = yield txn([], then, [])
         return results[2], self.created
 
-    def wait(self, page: Any, revision: int, deadline: float) -> Recipe[bool]:
+    def wait(self, queue: Any, revision: int, deadline: float) -> Recipe[bool]:
         """Wait to reach the head of the queue. Returns False on timeout or loss of the key."""
-        while predecessors := (yield from self._list_predecessors(page)):
-            yield from self._wait_for_departure(predecessors[-1].key, revision, deadline)
+        _length, _holder, predecessor = queue
+        while predecessor and not has_fault("ignores_predecessor"):
+            key = b"%b%x" % (self.prefix, predecessor)
+            yield from self._wait_for_departure(key, revision, deadline)
             if time.monotonic() >= deadline or not self.is_held:
                 return False
             if has_fault("skips_queue_recheck"):
                 break
-            fence = [] if has_fault("lists_without_a_fence") else self.fence
-            is_queued, results, revision, *_ = yield "read", txn(fence, [self._list_op()], [])[1]
+            fence = [] if has_fault("reads_queue_without_a_fence") else self.fence
+            is_queued, results, revision, *_ = yield "read", txn(fence, [self._queue_op()], [])[1]
             if not is_queued:
                 return False
-            page = results[0]
+            _length, _holder, predecessor = results[0]
         return True
-
-    def _list_predecessors(self, page: Any) -> Recipe[list[ListItem]]:
-        """Return the older contenders, oldest first."""
-        rows, _count, token, *_ = page
-        while token and not has_fault("reads_one_page_of_the_queue"):
-            next_rows, _count, token, *_ = yield self._list_op(token)
-            rows += next_rows
-        items = [ListItem(*row[: len(ListItem._fields)]) for row in rows]
-        if not has_fault("treats_any_key_as_contender"):
-            items = [item for item in items if item.key == b"%b%x" % (self.prefix, item.lease)]
-        if has_fault("queues_by_key"):
-            return [item for item in items if item.key < self.key]
-        older = [item for item in items if item.created < self.created]
-        return sorted(older, key=lambda item: item.created)
 
     def _wait_for_departure(self, key: bytes, revision: int, deadline: float) -> Recipe[None]:
         """Watch until `key` leaves the queue, the deadline passes, or our lease is lost."""
@@ -272,9 +247,9 @@ class Recipes:
             contender = Contender(bytes.fromhex(command["key"]), command["ttl_ms"], lease)
             lease = contender.id if has_fault("requeues_with_same_lease") else 0
             try:
-                page, revision = yield from contender.enqueue()
+                queue, revision = yield from contender.enqueue()
                 self.background.append(contender.renew())
-                is_first = yield from contender.wait(page, revision, deadline)
+                is_first = yield from contender.wait(queue, revision, deadline)
             except OperationError:
                 if not has_fault("skips_cleanup_after_error"):
                     yield from contender.release()

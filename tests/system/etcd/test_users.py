@@ -13,22 +13,17 @@ import re
 import ssl
 from collections.abc import Iterator
 from contextlib import ExitStack
-from hashlib import blake2b
 from itertools import count
 from pathlib import Path
 
 import pytest
 from nacl.pwhash import argon2id
-from zmq.utils import z85
 
-from dkv.etcd.auth.tokens import Tokens
 from dkv.etcd.errors import EtcdError
 from dkv.etcd.services.registry import HANDLERS
-from dkv.kv.access import access_from_dict
 from dkv.limits import ETCD_MAX_USER_CLIENTS, ETCD_SPARE_CLIENTS
 from dkv_cli.exit_codes import Exit
 from tests.support.etcd.clients import GrpcClient
-from tests.support.processes.attackers import read_key_pair
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
 from tests.support.x509_authority import ExternalAuthority
@@ -136,16 +131,6 @@ def test_failed_login_does_not_reveal_the_reason(secured: Cluster, name: str) ->
             )
     warning = re.compile(rf"warning etcd.* {name} .*127\.0\.0\.1")
     wait_until(lambda: warning.search(secured.read_log("n1")), "the failed login is logged")
-
-
-def test_token_cannot_be_forged_from_server_key(secured: Cluster, name: str) -> None:
-    server_key = z85.encode(read_key_pair(secured, "server").secret)
-    # dkv 0.4 derived the key that signs tokens from the server key in this way.
-    forger = Tokens(blake2b(key=server_key, person=b"etcd tokens", digest_size=32).digest())
-    with secured.client() as kv:
-        user = access_from_dict(kv.execute("access")).users[name]
-    with secured.etcd.tls_json(Authorization=forger.issue_legacy(user, 4e9)) as gateway:
-        assert json_put(gateway) == BAD_TOKEN
 
 
 def test_certificate_needs_trusted_issuer_and_valid_user(secured: Cluster, name: str) -> None:

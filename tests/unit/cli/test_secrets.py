@@ -242,7 +242,7 @@ def test_no_repr_reveals_a_key(certs: Path, monkeypatch: pytest.MonkeyPatch) -> 
     "holder",
     [
         KeyPair(b"public", PASSWORD.encode()),
-        PortSettings("n1", "a:1", Address("a", 2), ("", PASSWORD, ""), token_key=PASSWORD),
+        PortSettings("n1", "a:1", Address("a", 2), ("", PASSWORD, "")),
         DashboardOptions(Address("a", 1), PASSWORD, (), allow_writes=False),
         CallMetadata(None, PASSWORD, "a:1", None, needs_leader=False),
     ],

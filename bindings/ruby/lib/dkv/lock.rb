@@ -62,9 +62,7 @@ module Dkv
         @watch&.close
         @lease.start_revoking if @waiting # This also removes the waiter when the client closes.
       end
-      joined = @queue.read do |read_queue|
-        @lease.grant(@key) { |it| read_queue.call(it.put(@key, value, lease: @lease)) }
-      end
+      joined = @lease.grant(@key) { |it| it.put(@key, value, lease: @lease).lock_queue(name, 0) }
       @token = joined.revision
       return false unless wait_until_first(joined, deadline)
 
@@ -97,16 +95,14 @@ module Dkv
     def find_predecessor(joined = nil)
       outcome = joined || read_fenced
       check!
-      predecessor = @queue.summarise(outcome, token).predecessor
+      predecessor = @queue.summarise(outcome).predecessor
       @revision = outcome.revision
       predecessor
     end
 
     # Reads the queue, and abandons the lock if its key is no longer valid.
     def read_fenced
-      outcome = @queue.read(token) do |read_queue|
-        @client.transaction { |t| read_queue.call(fence(t).then.get(@key)) }
-      end
+      outcome = @client.transaction { |t| fence(t).then.get(@key).lock_queue(name, token) }
       if outcome.succeeded?
         @version = outcome.results.first.version
       else

@@ -345,7 +345,7 @@ def promote(global_options: GlobalOptions, name: str, force: bool, dry_run: bool
             problem = preview.promotion_problem(member_list, name)
             _print_preview(global_options, member_list, steps, problem, force=force)
         else:
-            changes.promote_member(client, member_list, name, force=force)
+            client.execute("member_promote", name=name, force=force)
             print_note(f"promoted {name} to voter")
 
 
@@ -372,7 +372,7 @@ def _remove(global_options: GlobalOptions, name: str, *, force: bool, dry_run: b
             problem = unknown_member_problem(member_list, name)
             _print_preview(global_options, member_list, steps, problem, force=force)
         else:
-            changes.remove_member(client, member_list, name, force=force)
+            client.execute("member_remove", name=name, force=force)
             print_note(f"removed member {name}")
 
 

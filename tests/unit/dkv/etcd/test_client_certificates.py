@@ -22,9 +22,7 @@ def certificate_for(name: str) -> dict[str, Any]:
 
 
 def secure(port: PortFixture, shared_user: str = "") -> None:
-    port.node.settings = port.node.settings._replace(
-        keys=("", "", ""), token_key="00", shared_user=shared_user
-    )
+    port.node.settings = port.node.settings._replace(keys=("", "", ""), shared_user=shared_user)
 
 
 async def expect_rejection(authenticator: Authenticator, name: str) -> str:

@@ -2,8 +2,7 @@
 
 The etcd API forwards each user's calls to the node through a dkv client, which is pooled by user
 name and certificate serial number. A token is signed with a key that is derived from the user's
-password. A legacy token, the format of dkv 0.4, uses a cluster-wide key instead. `Tokens.verify`
-returns the user and whether the token is a legacy token. `Access` holds the access control rules.
+password. `Access` holds the access control rules.
 """
 
 import asyncio
@@ -99,9 +98,9 @@ def test_too_many_concurrent_logins_are_rejected() -> None:
 
 
 def test_token_is_valid_only_for_its_user_and_password() -> None:
-    token = Tokens(b"key").issue(WEB_USER, KEY, 0)
-    other_issuer = Tokens(b"another key")
-    assert other_issuer.verify(token, ACCESS, 1) == (WEB_USER, False)
+    token = Tokens().issue(WEB_USER, KEY, 0)
+    other_issuer = Tokens()
+    assert other_issuer.verify(token, ACCESS, 1) == WEB_USER
     assert other_issuer.verify(token, ACCESS.set_user(WEB_USER.name, "reader", None, "admin", 8), 1)
     for password in ("another", ""):
         assert not other_issuer.verify(
@@ -120,9 +119,9 @@ def test_token_is_valid_only_for_its_user_and_password() -> None:
 
 
 def test_token_expires_only_when_old_and_idle() -> None:
-    issuer = Tokens(b"key")
+    issuer = Tokens()
     token = issuer.issue(WEB_USER, KEY, 0)
-    assert not Tokens(b"key").verify(token, ACCESS, ETCD_TOKEN_TTL_S + 1)
+    assert not Tokens().verify(token, ACCESS, ETCD_TOKEN_TTL_S + 1)
     for pauses in range(3):
         assert issuer.verify(token, ACCESS, ETCD_TOKEN_TTL_S + pauses * ETCD_TOKEN_IDLE_S)
     assert not issuer.verify(token, ACCESS, ETCD_TOKEN_TTL_S + 3 * ETCD_TOKEN_IDLE_S + 1)
@@ -130,24 +129,12 @@ def test_token_expires_only_when_old_and_idle() -> None:
 
 def test_least_recently_used_token_loses_its_extension() -> None:
     """A token that is in use stays valid beyond its TTL, but only so many tokens are tracked."""
-    issuer = Tokens(b"key")
+    issuer = Tokens()
     first, second = (issuer.issue(WEB_USER, KEY, now_s) for now_s in range(2))
     for token in (first, second, *map(str, range(ETCD_MAX_TOKENS_IN_USE - 1))):
         issuer.record_use(token, ETCD_TOKEN_TTL_S)
     assert not issuer.verify(first, ACCESS, ETCD_TOKEN_TTL_S + 2)
     assert issuer.verify(second, ACCESS, ETCD_TOKEN_TTL_S + 2)
-
-
-def test_a_legacy_token_needs_a_password_and_the_clusters_key() -> None:
-    issuer = Tokens(b"key")
-    token = issuer.issue_legacy(WEB_USER, 0)
-    assert issuer.verify(token, ACCESS, 1, allow_legacy=True) == (WEB_USER, True)
-    assert not issuer.verify(token, ACCESS, 1)
-    assert not Tokens(b"another key").verify(token, ACCESS, 1, allow_legacy=True)
-    access = ACCESS.set_user("kube", "admin", None, "admin", 8)
-    assert not issuer.verify(
-        issuer.issue_legacy(access.users["kube"], 0), access, 1, allow_legacy=True
-    )
 
 
 def test_signing_key_requires_correct_password() -> None:
@@ -229,7 +216,7 @@ def test_a_user_with_many_certificates_leaves_clients_for_others_and_admins() ->
 
 @with_port
 async def test_failed_login_is_logged(port: PortFixture) -> None:
-    port.node.settings = port.node.settings._replace(keys=("", "", ""), token_key="00")
+    port.node.settings = port.node.settings._replace(keys=("", "", ""))
     await port.kv.access_user("web", "writer", cheap_hash("sesame"))
     with patch("dkv.etcd.auth.authenticator.logger") as logger:
         await expect_error(Authenticator(port.node).log_in("web", "wrong", "10.0.0.7"))

@@ -80,7 +80,7 @@ def test_work_of_call_is_charged_to_its_user(name: str) -> None:
 @with_port
 async def test_idle_port_waits_for_permission_changes_in_a_long_poll(port: PortFixture) -> None:
     # A port counts as secured if it has keys for its node and for tokens. Dummy values suffice.
-    port.node.settings = port.node.settings._replace(keys=("", "", ""), token_key="00")
+    port.node.settings = port.node.settings._replace(keys=("", "", ""))
     with patch.object(port.node.kv, "request", wraps=port.node.kv.request) as request:
         task = asyncio.create_task(Authenticator(port.node).run())
         try:

@@ -30,7 +30,7 @@ from tests.support.etcd.passwords import cheap_hash
 
 async def make_secured_dispatcher(port: PortFixture) -> Dispatcher:
     # A port counts as secured if it has keys for its node and for tokens. Dummy values suffice.
-    port.node.settings = port.node.settings._replace(keys=("", "", ""), token_key="00")
+    port.node.settings = port.node.settings._replace(keys=("", "", ""))
     await port.kv.access_user("web", "writer", cheap_hash("sesame"))
     return Dispatcher(port.node)
 

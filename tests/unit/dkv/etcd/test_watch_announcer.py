@@ -6,7 +6,6 @@ from unittest.mock import patch
 import pytest
 
 from dkv.etcd.services import watch_announcer
-from dkv.release import FEATURE_LEVEL_3, Release
 from dkv_actors.state_machine.watch_hints import HintReporter
 from tests.support.etcd.watch_streams import WAIT_TIMEOUT_S, WatchFixture, with_watch_port
 
@@ -51,13 +50,3 @@ async def test_only_ranges_of_open_watches_are_renewed(port: WatchFixture) -> No
         hinted.clear()
         await wait_for_range(hinted, PREFIX_RANGE, 2)
     assert KEY_RANGE not in hinted
-
-
-@patch("dkv.testing.node.CURRENT_RELEASE", Release(FEATURE_LEVEL_3, "0.4.0"))
-@with_watch_port
-async def test_feed_works_at_a_feature_level_without_lazy_polls(port: WatchFixture) -> None:
-    assert port.node.cluster_info["level"] == FEATURE_LEVEL_3
-    stream = port.stream()
-    await stream.create(b"k")
-    await port.kv.put("k", "v")
-    assert (await stream.read())["events"]
