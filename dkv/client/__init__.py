@@ -37,7 +37,6 @@ from dkv.client.connection_state import ConnectionState
 from dkv.client.pipeline import PendingResult, Pipeline
 from dkv.client.results import (
     AccessList,
-    Answer,
     ClusterInfo,
     Deleted,
     Difference,
@@ -88,7 +87,6 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AccessList",
-    "Answer",  # The deprecated name of `Response`.
     "AsyncClient",
     "AsyncElection",
     "AsyncLease",

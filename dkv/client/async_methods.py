@@ -23,7 +23,6 @@ from dkv.client.calls import (
     RowPage,
     as_bytes,
 )
-from dkv.client.deprecation import DeprecatedAlias, DeprecatedWritableAlias, deprecated_keyword
 from dkv.client.results import (
     AccessList,
     ClusterInfo,
@@ -62,9 +61,6 @@ class AsyncMethods(ABC):
     # Generates lease ids. `SystemRandom` has no state, so a forked child does not repeat its
     # parent's ids.
     _rng: Random = SystemRandom()
-
-    ask = DeprecatedAlias("execute")
-    read_level = DeprecatedWritableAlias("consistency")
 
     def default_lock_value(self) -> str:
         """Describe this process for people who want to know who holds a lock.
@@ -114,7 +110,6 @@ class AsyncMethods(ABC):
             txn.put(key, value, expected, lease, ttl, keep_lease, self._rng), timeout
         )
 
-    @deprecated_keyword("level", "consistency")
     async def get(
         self,
         key: Key,
@@ -192,7 +187,6 @@ class AsyncMethods(ABC):
             if not result.more:
                 return count
 
-    @deprecated_keyword("level", "consistency")
     async def page(
         self,
         prefix: Key | None = None,
@@ -230,7 +224,6 @@ class AsyncMethods(ABC):
             calls.page(prefix, consistency or self.consistency, options), timeout
         )
 
-    @deprecated_keyword("level", "consistency")
     async def list(
         self,
         prefix: Key | None = None,
@@ -259,7 +252,6 @@ class AsyncMethods(ABC):
                 return
             options["token"] = page.token
 
-    @deprecated_keyword("level", "consistency")
     async def count(
         self,
         prefix: Key | None = None,
@@ -285,7 +277,6 @@ class AsyncMethods(ABC):
         return page.count
 
     # -- transactions -----------------------------------------------------------------------------
-    @deprecated_keyword("level", "consistency")
     async def txn(
         self,
         when: Iterable[Compare] = (),
@@ -410,7 +401,6 @@ class AsyncMethods(ABC):
         raise ConditionFailed(Code.CONDITION_FAILED, f"{message}; increase `tries` or use a lock")
 
     # -- history ----------------------------------------------------------------------------------
-    @deprecated_keyword("level", "consistency")
     def history(
         self, key: Key, *, consistency: str | None = None, timeout: float | None = None
     ) -> AsyncIterator[Event]:
@@ -655,7 +645,6 @@ class AsyncMethods(ABC):
         """
         return await self._call(calls.compact(revision, keep), timeout)
 
-    @deprecated_keyword("level", "consistency")
     async def space(
         self,
         prefix: Key = b"",
@@ -691,7 +680,6 @@ class AsyncMethods(ABC):
         return tuple(sorted(totals.values()))
 
     # -- access ----------------------------------------------------------------------------------
-    @deprecated_keyword("level", "consistency")
     async def access(
         self, *, consistency: str | None = None, timeout: float | None = None
     ) -> AccessList:
@@ -1055,7 +1043,6 @@ class AsyncMethods(ABC):
         """
         return await self._call(txn.request(op, timeout, kwargs))
 
-    @deprecated_keyword("level", "consistency")
     async def state_hash(
         self, index: int = 0, *, consistency: str | None = None, timeout: float | None = None
     ) -> StateHash:
@@ -1071,7 +1058,6 @@ class AsyncMethods(ABC):
         """
         return await self._call(calls.state_hash(index, consistency or self.consistency), timeout)
 
-    @deprecated_keyword("level", "consistency")
     async def snapshot_part(
         self,
         *,

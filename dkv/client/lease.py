@@ -13,7 +13,6 @@ from typing import Any, Self
 
 from dkv.client import calls
 from dkv.client.callbacks import INFO, WARNING
-from dkv.client.deprecation import DeprecatedAlias
 from dkv.client.loop_client import LoopClient
 from dkv.client.tracing import background_work
 from dkv.client.txn import Do, If, Outcome, generate_lease_id, transact
@@ -82,8 +81,6 @@ class AsyncLease:
         self._purpose = ""
         # The calls that `_start_revoke` has started.
         self._cleanups: list[asyncio.Future[Any]] = []
-
-    left = DeprecatedAlias("remaining")
 
     @property
     def remaining(self) -> float:

@@ -21,7 +21,6 @@ from typing import Any
 
 from dkv.client import calls
 from dkv.client.calls import Key, as_bytes, as_seconds
-from dkv.client.deprecation import DeprecatedAlias
 from dkv.client.lease import AsyncLease, HeldLeases
 from dkv.client.lock_contenders import QueuePosition, contender_key, sort_contenders
 from dkv.client.lock_queue import LockQueue
@@ -106,8 +105,6 @@ class _Contender:
         # queue and return, so the `QueuePosition` condition allows only one put after the confirmed
         # version. Concurrent `proclaim` calls could exceed that, and make a held lock look lost.
         self._version_lock = asyncio.Lock()
-
-    left = DeprecatedAlias("remaining")
 
     @property
     def remaining(self) -> float:

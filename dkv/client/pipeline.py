@@ -5,7 +5,6 @@ from typing import Any, Generic, Self, TypeVar
 
 from dkv.client import calls
 from dkv.client.calls import CallSpec, Key
-from dkv.client.deprecation import deprecated_keyword
 from dkv.client.grouping import MAX_GROUP_BYTES, MAX_GROUP_CALLS, CallResult, DoneCallback
 from dkv.client.results import Deleted, Item, Written
 from dkv.client.txn import Compare, Do, Outcome, transact
@@ -110,7 +109,6 @@ class Pipeline:
         """
         return self._start(calls.put(key, value, expected), timeout)
 
-    @deprecated_keyword("level", "consistency")
     def get(
         self, key: Key, *, consistency: str | None = None, timeout: float | None = None
     ) -> PendingResult[Item | None]:

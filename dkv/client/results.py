@@ -261,11 +261,6 @@ class Response(NamedTuple):
     revision: int
 
 
-# The deprecated name of `Response`. Accessing it gives no deprecation warning, because
-# `from dkv.client import *` would then warn even in programs that never use the name.
-Answer = Response
-
-
 class AccessList(NamedTuple):
     """The access rules for principals (the names in certificates). Admins are never restricted.
 

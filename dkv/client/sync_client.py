@@ -19,7 +19,6 @@ from dkv.client.callbacks import CallbackQueue
 from dkv.client.calls import CallSpec, Key
 from dkv.client.connection_state import ConnectionState
 from dkv.client.credentials import FilePath
-from dkv.client.deprecation import deprecated_keyword
 from dkv.client.engine import Engine, closed_error
 from dkv.client.grouping import DoneCallback
 from dkv.client.pipeline import Pipeline
@@ -79,7 +78,6 @@ class Client(SyncMethods):
         CertificateError: A certificate or key is invalid.
     """
 
-    @deprecated_keyword("read_level", "consistency")
     def __init__(
         self,
         endpoints: str | Iterable[str] | None = None,

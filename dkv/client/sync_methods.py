@@ -21,7 +21,6 @@ from dkv.client.calls import (
     RowPage,
     as_bytes,
 )
-from dkv.client.deprecation import DeprecatedAlias, DeprecatedWritableAlias, deprecated_keyword
 from dkv.client.results import (
     AccessList,
     ClusterInfo,
@@ -60,9 +59,6 @@ class SyncMethods(ABC):
     # Generates lease ids. `SystemRandom` has no state, so a forked child does not repeat its
     # parent's ids.
     _rng: Random = SystemRandom()
-
-    ask = DeprecatedAlias("execute")
-    read_level = DeprecatedWritableAlias("consistency")
 
     def default_lock_value(self) -> str:
         """Describe this process for people who want to know who holds a lock.
@@ -110,7 +106,6 @@ class SyncMethods(ABC):
         """
         return self._call(txn.put(key, value, expected, lease, ttl, keep_lease, self._rng), timeout)
 
-    @deprecated_keyword("level", "consistency")
     def get(
         self,
         key: Key,
@@ -188,7 +183,6 @@ class SyncMethods(ABC):
             if not result.more:
                 return count
 
-    @deprecated_keyword("level", "consistency")
     def page(
         self,
         prefix: Key | None = None,
@@ -224,7 +218,6 @@ class SyncMethods(ABC):
         """
         return self._call(calls.page(prefix, consistency or self.consistency, options), timeout)
 
-    @deprecated_keyword("level", "consistency")
     def list(
         self,
         prefix: Key | None = None,
@@ -253,7 +246,6 @@ class SyncMethods(ABC):
                 return
             options["token"] = page.token
 
-    @deprecated_keyword("level", "consistency")
     def count(
         self,
         prefix: Key | None = None,
@@ -279,7 +271,6 @@ class SyncMethods(ABC):
         return page.count
 
     # -- transactions -----------------------------------------------------------------------------
-    @deprecated_keyword("level", "consistency")
     def txn(
         self,
         when: Iterable[Compare] = (),
@@ -404,7 +395,6 @@ class SyncMethods(ABC):
         raise ConditionFailed(Code.CONDITION_FAILED, f"{message}; increase `tries` or use a lock")
 
     # -- history ----------------------------------------------------------------------------------
-    @deprecated_keyword("level", "consistency")
     def history(
         self, key: Key, *, consistency: str | None = None, timeout: float | None = None
     ) -> Iterator[Event]:
@@ -645,7 +635,6 @@ class SyncMethods(ABC):
         """
         return self._call(calls.compact(revision, keep), timeout)
 
-    @deprecated_keyword("level", "consistency")
     def space(
         self,
         prefix: Key = b"",
@@ -681,7 +670,6 @@ class SyncMethods(ABC):
         return tuple(sorted(totals.values()))
 
     # -- access ----------------------------------------------------------------------------------
-    @deprecated_keyword("level", "consistency")
     def access(self, *, consistency: str | None = None, timeout: float | None = None) -> AccessList:
         """Read the access control rules.
 
@@ -1035,7 +1023,6 @@ class SyncMethods(ABC):
         """
         return self._call(txn.request(op, timeout, kwargs))
 
-    @deprecated_keyword("level", "consistency")
     def state_hash(
         self, index: int = 0, *, consistency: str | None = None, timeout: float | None = None
     ) -> StateHash:
@@ -1051,7 +1038,6 @@ class SyncMethods(ABC):
         """
         return self._call(calls.state_hash(index, consistency or self.consistency), timeout)
 
-    @deprecated_keyword("level", "consistency")
     def snapshot_part(
         self,
         *,

@@ -10,7 +10,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from dkv.client.calls import Key, check_on_lost
-from dkv.client.deprecation import DeprecatedAlias
 from dkv.client.gevent_compat import SharedEvent, callback_starter
 from dkv.client.results import Event, Item
 from dkv.client.txn import Compare
@@ -147,8 +146,6 @@ class _Holder(Generic[InnerT]):
         self._run_cleanup = background.run_cleanup
         self._on_lost = on_lost
         self._inner = create_inner(self._mark_lost)
-
-    left = DeprecatedAlias("remaining")
 
     @property
     def remaining(self) -> float:

@@ -12,7 +12,6 @@ import zmq
 
 from dkv.client import AsyncClient, AsyncLease, Client
 from dkv.client.calls import as_seconds
-from dkv.client.deprecation import DeprecatedAlias, deprecated_keyword
 from dkv.client.gevent_compat import SharedEvent, start_thread, unpatched
 from dkv.errors import Code, Misconfigured, Rejected
 from dkv.ids import INSECURE_PRINCIPAL
@@ -104,7 +103,6 @@ class MemoryCluster:
     def __exit__(self, *_error: object) -> None:
         self.close()
 
-    @deprecated_keyword("read_level", "consistency")
     def client(self, **options: Unpack[ClientOptions]) -> Client:
         """Create a client.
 
@@ -128,7 +126,6 @@ class MemoryCluster:
         """
         return self._connect(Client, options)
 
-    @deprecated_keyword("read_level", "consistency")
     def async_client(self, **options: Unpack[ClientOptions]) -> AsyncClient:
         """Create an asyncio client.
 
@@ -255,8 +252,6 @@ class MemoryCluster:
             raise Misconfigured(f"`count` must be a non-negative integer, not {count!r}")
         with self._mutex:
             self._responses_to_lose = count
-
-    lose_answers = DeprecatedAlias("lose_responses")
 
     def compact(self) -> None:
         """Delete all history before the current revision."""

@@ -10,32 +10,22 @@ from sphinx.util import logging
 import dkv.client
 import dkv.recipes
 import dkv.testing
-from dkv.client.deprecation import DeprecatedAlias
 
 EXPORTS = {
     f"{module.__name__}.{name}": getattr(module, name)
     for module in (dkv.client, dkv.recipes, dkv.testing)
     for name in module.__all__
-    if name != "Answer"  # A deprecated alias.
-}
-DEPRECATED_NAMES = {
-    name
-    for cls in EXPORTS.values()
-    if inspect.isclass(cls)
-    for base in cls.__mro__
-    for name, member in vars(base).items()
-    if isinstance(member, DeprecatedAlias)
 }
 
 
 def should_skip(_app: Sphinx, _kind: str, name: str, member: object, *_: object) -> bool | None:
-    """Skip deprecated aliases, and named tuple fields, which their class's docstring describes.
+    """Skip named tuple fields, which their class's docstring describes.
 
     Returns:
         True to skip the member, or None to let autodoc decide.
     """
     is_tuple_field = (member.__doc__ or "").startswith("Alias for field number")
-    return True if is_tuple_field or name in DEPRECATED_NAMES else None
+    return True if is_tuple_field else None
 
 
 def check_public_names(_app: Sphinx, environment: BuildEnvironment) -> None:
@@ -50,7 +40,7 @@ def check_client_methods(_app: Sphinx, environment: BuildEnvironment) -> None:
     for cls in (dkv.client.Client, dkv.client.AsyncClient):
         for name, method in inspect.getmembers_static(cls, inspect.isroutine):
             is_private = name.startswith("_") or ":meta private:" in (method.__doc__ or "")
-            if is_private or name in DEPRECATED_NAMES:
+            if is_private:
                 continue
             full_name = f"dkv.client.{cls.__name__}.{name}"
             if full_name not in environment.domains.python_domain.objects:

@@ -131,10 +131,6 @@ def _is_recipe(cls: type) -> bool:
 
 def _describe_signature(name: str, function: Any) -> Iterator[str]:
     parameters = inspect.signature(function).parameters
-    wrapper = function.__init__ if isinstance(function, type) else function
-    for old, new in getattr(wrapper, "deprecated_keywords", {}).items():
-        if new in parameters:
-            yield f"{name} parameter: {old}={parameters[new].default!r}"
     for position, param in enumerate(parameters.values()):
         if param.name == "self":
             continue

@@ -20,12 +20,8 @@ std::string contender_key(const std::string& name, std::int64_t lease) {
   return name + '/' + std::string(digits, std::to_chars(digits, std::end(digits), lease, 16).ptr);
 }
 
-bool is_contender(const std::string& name, const Item& item) {
-  return item.lease != 0 && item.key == contender_key(name, item.lease);
-}
-
 bool is_contender(const std::string& name, const Event& event) {
-  return !event.deleted && is_contender(name, static_cast<const Item&>(event));
+  return !event.deleted && event.lease != 0 && event.key == contender_key(name, event.lease);
 }
 
 QueueEntry::QueueEntry(std::shared_ptr<Engine> engine, std::shared_ptr<LeaseKeeper> keeper,

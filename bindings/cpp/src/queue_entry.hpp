@@ -12,7 +12,6 @@
 namespace dkv {
 
 std::string contender_key(const std::string& name, std::int64_t lease);
-bool is_contender(const std::string& name, const Item& item);
 // Whether the key is still a contender after this change.
 bool is_contender(const std::string& name, const Event& event);
 

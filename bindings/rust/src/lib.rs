@@ -61,7 +61,3 @@ pub use pending::{Pending, Response};
 pub use rmpv::Value;
 pub use txn::{Compare, Op, OpResult, Outcome, Subject, Txn};
 pub use watch::{Event, Stopper, Watch, WatchBuilder};
-
-#[doc(hidden)]
-#[deprecated(note = "use `Response`")]
-pub type Answer = Response;

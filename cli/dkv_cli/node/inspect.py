@@ -16,7 +16,6 @@ from dkv_cli.parameter_types import DIRECTORY
     "-o",
     "--output",
     "output_format",
-    envvar="DKV_INSPECT_FORM",  # A compatibility alias for DKV_INSPECT_OUTPUT_FORMAT.
     type=click.Choice(("text", "json")),
     default="text",
     show_default=True,

@@ -37,7 +37,6 @@ _AGENT_COMMAND = (sys.executable, "-P", "-m", "dkv_cli.ctl.main", "backup", "run
 @click.option(
     "--dir",
     "directory",
-    envvar="DKV_LOCAL_FOLDER",  # A compatibility alias for DKV_LOCAL_DIRECTORY.
     type=DIRECTORY,
     default=Path(".local"),
     show_default=True,

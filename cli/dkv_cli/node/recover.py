@@ -39,7 +39,6 @@ from dkv_cli.parameter_types import DIRECTORY, FILE
 @click.option(
     "--make",
     "new_directory",
-    envvar="DKV_RECOVER_MADE",  # A compatibility alias for DKV_RECOVER_NEW_DIRECTORY.
     type=DIRECTORY,
     help="Create a data directory at this path for the first node of the new cluster. Requires "
     "--name and --initial-cluster.",

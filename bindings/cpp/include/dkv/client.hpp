@@ -48,8 +48,6 @@ enum class Kind {
   read,               ///< Has no side effects, so it can always be retried.
   session_write,      ///< Deduplicated by the client's session, so it can always be retried.
   sessionless_write,  ///< Retried only if a node reports that it was not applied.
-  numbered [[deprecated("Use Kind::session_write.")]] = session_write,
-  change [[deprecated("Use Kind::sessionless_write.")]] = sessionless_write,
 };
 
 struct CallOptions {

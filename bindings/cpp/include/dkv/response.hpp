@@ -27,8 +27,6 @@ struct Response {
   std::shared_ptr<const void> memory = {};  ///< Owns the buffer that `result` points into.
 };
 
-using Answer [[deprecated("Use dkv::Response.")]] = Response;
-
 /// Decodes the leading elements of an array.
 /// @param array A msgpack array.
 /// @return One value for each of `Types`.

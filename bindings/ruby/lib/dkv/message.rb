@@ -6,10 +6,6 @@ module Dkv
   # The result or failure of one call. `from` is the connection on which it arrived.
   Response = Struct.new(:result, :failure, :revision, :lag_ms, :from, keyword_init: true)
 
-  # @deprecated Use {Response}.
-  Answer = Response
-  deprecate_constant :Answer
-
   # One pending operation.
   #
   # - `operation` is the encoded operation.

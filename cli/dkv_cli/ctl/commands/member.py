@@ -95,7 +95,7 @@ _wait_option = click.option(
 
 
 def _normalize_address(_ctx: click.Context, param: click.Parameter, text: str) -> str:
-    """Validate and normalize an address here, because older nodes accept invalid addresses."""
+    """Validate and normalize an address here, so that an error names the option."""
     return str(parse_address(text, param.opts[0])) if text.strip() else ""
 
 

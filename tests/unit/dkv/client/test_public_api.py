@@ -16,7 +16,6 @@ import dkv.client
 import dkv.testing
 from dkv.client import AsyncClient, Client
 from dkv.client.calls import PageOptions
-from dkv.client.deprecation import DeprecatedAlias
 from dkv.protocol.ops import OPERATIONS
 from tools import sync_methods
 
@@ -25,7 +24,6 @@ EXPORTS = {
     for package in (dkv.client, dkv.testing)
     for name in package.__all__
     if inspect.isclass(getattr(package, name))
-    if name != "Answer"  # A deprecated alias.
 }
 # These members may use `Any`: their types depend on the operation, or contain raw protocol data.
 _UNTYPED_METHODS = "request execute snapshot_part status tail tails"
@@ -83,7 +81,7 @@ def public_members() -> Iterator[tuple[str, Any]]:
         dkv_bases = [base for base in cls.__mro__ if base.__module__.startswith("dkv.")]
         for member in sorted({member for base in dkv_bases for member in vars(base)}):
             value = inspect.getattr_static(cls, member)
-            if not member.startswith("_") and not isinstance(value, DeprecatedAlias):
+            if not member.startswith("_"):
                 yield f"{name}.{member}", value
 
 

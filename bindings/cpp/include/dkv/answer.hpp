@@ -1,4 +1,0 @@
-// Deprecated: include "dkv/response.hpp" instead.
-#pragma once
-
-#include "dkv/response.hpp"
