@@ -48,6 +48,7 @@ class Code(IntEnum):
     LEASE_EXISTS = 13
     LEASES_FULL = 14
     TXN_TOO_LARGE = 15
+    DEFERRED = 16  # The write did not fit into its log entry. The gateway proposes it again.
     BAD_REQUEST = 20
     UNSUPPORTED = 21
     CERTIFICATE_NEEDED = 22
@@ -151,10 +152,13 @@ RULES: dict[Code, Rule] = {
     Code.LEASES_FULL: Rule(
         "never",
         "too many leases, or too many keys attached to one lease",
-        "revoke unused leases (see `dkvctl lease list`); feature level 3 allows 4,096 keys each",
+        "revoke unused leases (see `dkvctl lease list`), and attach at most 4,096 keys, or 1 MiB "
+        "of keys, to each",
     ),
     Code.TXN_TOO_LARGE: Rule(
-        "never", "transaction is too large", "split it into smaller transactions"
+        "never",
+        "transaction is too large",
+        "split it into smaller transactions, or delete large ranges outside a transaction",
     ),
     Code.NOT_READY: Rule(
         "other", "node is still starting or catching up", "retry shortly or use another node"

@@ -28,11 +28,10 @@ Level 4 (0.5.0):
       Transactions and compaction take the skipped revisions into account.
     * Admins can revoke certificates and open sessions even when the maximum number of either has
       been reached. They can also undo a revocation.
-    * Limits on the responses that a user's sessions cache, and on the keys that a request deletes.
+    * Limits on the responses that a user's sessions cache.
     * The argument `credit` of `watch`, with which a node pushes several responses to one request.
     * Lease ids of 63 bits, and leases without an owner.
-    * Deeper and larger transactions. A range delete, range compare or lease may have any number of
-      keys, and a write of more than 4,096 keys takes several revisions.
+    * Deeper and larger transactions.
     * The arguments `since` and `access_tag` of `snapshot`, which read an incremental backup.
 
 A released level never changes. `tests/storage/golden` contains files written at each such level.

@@ -171,7 +171,7 @@ class AsyncMethods(ABC):
     async def delete_prefix(self, prefix: Key, *, timeout: float | None = None) -> int:
         """Delete all keys under a prefix. Many keys take several steps, so this is not atomic.
 
-        `Do.delete_prefix` in a transaction is atomic, but makes other requests wait meanwhile.
+        `Do.delete_prefix` in a transaction is atomic, but limited to 4,096 keys.
 
         Args:
             prefix: The prefix.
@@ -300,7 +300,7 @@ class AsyncMethods(ABC):
 
         Raises:
             Invalid: `when`, `then` or `otherwise` has more than 128 elements, a key would be
-                changed twice, or more than 4,096 keys would be put.
+                changed twice, or more than 4,096 keys would be changed.
         """
         return await self._call(
             txn.transact(Do.txn(when, then, otherwise), consistency or self.consistency), timeout

@@ -5,7 +5,6 @@ from typing import Any, NamedTuple
 
 from dkv.client import Item
 from dkv.etcd.proto import etcd_pb2 as pb
-from dkv.kv.version import revisions_for
 
 # The access version changes whenever the cluster's users or permissions change. A `watch` returns
 # it only if the request includes the version that the caller knows. A caller that knows none
@@ -70,11 +69,6 @@ class TxnResult(NamedTuple):
     results: Sequence[Any]
     revision: int = 0
     changes: int = 0
-
-    @property
-    def first_revision(self) -> int:
-        """The revision after the one that the transaction found. A large write takes several."""
-        return self.revision - revisions_for(self.changes) + 1
 
 
 class WatchResult(NamedTuple):

@@ -12,10 +12,14 @@ is stored as a new *version*, whose id is `revision * MAX_SUB_REVISIONS + sub_re
 
 A large entry must not block the node's event loop. Operations therefore add their estimated CPU
 time in microseconds to `state.budget`, which determines when to pause (`dkv.kv.steps`).
+
+If an operation does not fit into its entry (`dkv.kv.entry_budget`), it and the rest of its request
+are deferred. The session caches the unfinished response, and a retry of the request continues from
+there. Each operation thus still executes once, and in order.
 """
 
-from collections.abc import Callable, Iterable
-from itertools import islice, repeat
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from typing import Any, get_args
 
 from msgspec import Struct
@@ -24,26 +28,31 @@ from msgspec.structs import replace
 from dkv.errors import Code, ExitCode, FatalError
 from dkv.ids import is_valid_name
 from dkv.kv.access import Access, Grant, Revocation, RevocationId
-from dkv.kv.bulk_txn import BulkTxnEvaluator
+from dkv.kv.entry_budget import EntryBudget, EntryFullError, ImplicitWrites
 from dkv.kv.key_index import latest_id
-from dkv.kv.response import OperationFailure, OperationRejectedError, pack_rejection, pack_response
+from dkv.kv.response import (
+    OperationFailure,
+    OperationRejectedError,
+    is_unfinished,
+    pack_rejection,
+    pack_response,
+    unpack_response,
+)
 from dkv.kv.results import CompactResult, DeleteRangeResult, OpenSessionResult, TxnResult
 from dkv.kv.revision_gaps import FIXED_JUMP, final_gaps
 from dkv.kv.role_changes import RoleChange, apply_role_change
 from dkv.kv.roles import count_rows
 from dkv.kv.sessions import CachedResponse
 from dkv.kv.state import State
-from dkv.kv.steps import OPERATION_US, STEP_US, TURN_WORK_US, Steps, run_to_completion
-from dkv.kv.txn import DELETION, KeyWrite, TooManyKeysError, TxnEvaluator, WriteSet
-from dkv.kv.version import first_id_of_write, revisions_for
+from dkv.kv.steps import OPERATION_US, TURN_WORK_US, Steps, run_to_completion
+from dkv.kv.txn import DELETION, KeyWrite, TxnEvaluator, WriteSet
 from dkv.kv.version_cache import VersionCache
 from dkv.limits import (
     KIB,
-    MAX_KEYS_PER_REQUEST,
+    MAX_IMPLICIT_KEY_BYTES,
     MAX_SESSION_CACHE_BYTES,
     MAX_SUB_REVISIONS,
-    MAX_THROTTLED_DELETE_KEYS,
-    MAX_TXN_SCANNED_KEYS,
+    take_within_size,
 )
 from dkv.messages.entries import (
     TRUSTED_CALLER,
@@ -73,7 +82,6 @@ _SESSION_SKIP_BYTES = 4
 # The length of ["put", key, value, expected].
 _SIMPLE_PUT_LENGTH = 4
 _TXN_BYTES_PARSED_PER_US = 10
-_VERSIONS_PER_STEP = STEP_US // OPERATION_US
 
 _AccessChange = (
     ops.AccessGrant
@@ -108,6 +116,14 @@ class EntryResults(Struct, frozen=True, gc=False):
 NO_RESULTS = EntryResults(node="", boot_id=0, batch=0, responses=(), operation_count=0)
 
 
+def _finished_part(unfinished: bytes) -> tuple[list[object], list[OperationFailure]]:
+    """Return the results and errors of the operations that were not deferred."""
+    response = unpack_response(unfinished)
+    errors = [error for error in response.errors if error.code != Code.DEFERRED]
+    deferred_count = len(response.errors) - len(errors)
+    return list(response.results[:-deferred_count]), errors
+
+
 class Applier:
     """Applies entries to a `State`. It holds no replicated state of its own."""
 
@@ -119,7 +135,7 @@ class Applier:
         # The context of the entry, request and operation that are being applied.
         self._wall_ms = 0
         self._caller = Caller("")
-        self._changed_key_count = 0
+        self._entry_budget = EntryBudget()
         self._raw_op: RawOp = ()
         # A handler returns the operation's result, or raises `OperationRejectedError`.
         self._handlers: dict[type, Callable[[Any], object]] = {
@@ -132,8 +148,9 @@ class Applier:
             ops.KeepAlive: self._keep_alive,
             ops.CloseSession: self._close_session,
             ops.Renew: self._renew,
+            ops.Revoke: self._revoke,
             TxnBody: self._transact,
-            **dict.fromkeys((ops.Add, ops.Copy, ops.Grant, ops.Revoke), self._execute_as_txn),
+            **dict.fromkeys((ops.Add, ops.Copy, ops.Grant), self._execute_as_txn),
             **dict.fromkeys(get_args(_AccessChange), self._change_access),
             ops.AccessTokenKey: self._set_token_key,
         }
@@ -171,6 +188,7 @@ class Applier:
         state.begin_entry(entry)
         state.budget.charge(OPERATION_US + len(entry.payload) // KIB)
         self._wall_ms = entry.wall_ms
+        self._entry_budget = EntryBudget()
         self._yield_at_us = state.budget.spent_us + TURN_WORK_US
         if entry.kind == EntryKind.COMMANDS:
             batch = read_batch(entry.payload)
@@ -181,17 +199,17 @@ class Applier:
                 count += len(request.ops)
             results = EntryResults(batch.node, batch.boot_id, batch.number, tuple(responses), count)
         else:
-            yield from self._apply_internal(entry)
+            self._apply_internal(entry)
             results = NO_RESULTS
         state.finish_entry(entry)
         return results
 
-    def _apply_internal(self, entry: Entry) -> Steps[None]:
+    def _apply_internal(self, entry: Entry) -> None:
         state = self._state
         # Keys that the cluster deletes by itself have no author.
         self._caller = Caller("")
         if entry.kind == EntryKind.EXPIRE:
-            yield from self._expire(entry.cluster_time_ms)
+            self._expire(entry.cluster_time_ms)
         elif entry.kind == EntryKind.NOOP and state.begins_term and state.is_bootstrapped:
             # If all data directories are rolled back, for example to VM snapshots, the cluster
             # forgets session ids that clients still use. It must not issue those ids again. So each
@@ -203,7 +221,7 @@ class Applier:
             # The random nonce distinguishes this cluster from earlier ones with equal settings.
             if nonce := read_nonce(entry.payload):
                 state.set_nonce(nonce)
-            yield from self._delete_orphaned_keys()
+            self._delete_orphaned_keys()
         elif entry.kind == EntryKind.CONFIG_CHANGE:
             self._set_feature_level(read_level(entry.payload))
         elif entry.kind == EntryKind.STATE_HASH:
@@ -215,13 +233,14 @@ class Applier:
                 "newer version of dkv",
             )
 
-    def _expire(self, cluster_time_ms: int) -> Steps[None]:
-        """Remove expired sessions and leases. Each lease's keys are deleted in one write."""
+    def _expire(self, cluster_time_ms: int) -> None:
+        """Remove expired sessions and leases. The next EXPIRE entry takes those that do not fit."""
         state = self._state
         state.sessions.expire(cluster_time_ms)
-        for lease in list(state.leases.expired(cluster_time_ms, state.leased_keys)):
-            yield from self._delete_leased_keys(lease)
-            state.remove_lease(lease)
+        with suppress(EntryFullError):
+            for lease in list(state.leases.expired(cluster_time_ms)):
+                self._end_lease(lease)
+        self._delete_orphaned_keys()
 
     def _finalize_restore(self, entry: Entry) -> None:
         """Set the revision at which a restored cluster continues, from the entry's timestamp.
@@ -268,12 +287,14 @@ class Applier:
         # Check that a version of that revision is stored. `compacted_id` is its highest id.
         return bool(state.store.scan(state.compacted_id - MAX_SUB_REVISIONS, 1, state.compacted_id))
 
-    def _delete_orphaned_keys(self) -> Steps[None]:
-        """Delete restored keys whose lease is missing from the backup, as if it had expired."""
-        state = self._state
-        referenced_leases = set(state.leased_keys.lease_by_key.values())
-        for lease in sorted(referenced_leases - state.leases.by_id.keys()):
-            yield from self._delete_leased_keys(lease)
+    def _delete_orphaned_keys(self) -> None:
+        """Spend the rest of the entry's budget on keys whose lease no longer exists."""
+        leased_keys = self._state.leased_keys
+        for lease in sorted(leased_keys.orphaned):
+            keys = self._entry_budget.select(leased_keys.iter_from(lease))
+            if not keys:
+                break
+            self._delete_keys(keys, lease)
 
     # -- requests --------------------------------------------------------------------------------
     def _apply_request(self, request: Request) -> Steps[bytes]:
@@ -293,14 +314,14 @@ class Applier:
         response = session.deduplicate(
             request.first_sequence, count, request.lowest_sequence, request.digest
         )
-        if response is None:
-            response = yield from self._execute(request.ops, session.size_bytes)
+        if isinstance(response, Code):
+            return pack_rejection(response, state.revision, count=count)
+        if response is None or is_unfinished(response):
+            response = yield from self._execute(request.ops, session.size_bytes, response)
             cache_entry = CachedResponse(request.first_sequence, count, request.digest, response)
             state.sessions.record(request.session, session, cache_entry)
             if state.feature_level >= FEATURE_LEVEL_4:
                 state.sessions.limit_memory(request.author, request.session)
-        elif isinstance(response, Code):
-            return pack_rejection(response, state.revision, count=count)
         return response
 
     def _identify_caller(self, request: Request) -> Caller:
@@ -316,15 +337,15 @@ class Applier:
                 return replace(caller, key=b"")
         return caller
 
-    def _execute(self, raw_ops: tuple[RawOp, ...], cached_bytes: int = 0) -> Steps[bytes]:
+    def _execute(
+        self, raw_ops: tuple[RawOp, ...], cached_bytes: int = 0, unfinished: bytes | None = None
+    ) -> Steps[bytes]:
         """Execute operations in order, continuing after failures, and serialize the response."""
         state = self._state
         budget = state.budget
-        self._changed_key_count = 0
-        results = []
-        errors = []
+        results, errors = _finished_part(unfinished) if unfinished else ([], [])
         op: Operation | TxnBody
-        for index, raw_op in enumerate(raw_ops):
+        for index, raw_op in enumerate(raw_ops[len(results) :], len(results)):
             if budget.spent_us >= self._yield_at_us:
                 yield
                 self._yield_at_us = budget.spent_us + TURN_WORK_US
@@ -339,10 +360,12 @@ class Applier:
                     op = self._parse_txn(op.body, cached_bytes)
                 if state.check_access(self._caller, op):
                     raise OperationRejectedError(Code.DENIED)
-                try:
-                    results.append(self._handlers[type(op)](op))
-                except TooManyKeysError as error:
-                    results.append((yield from self._retry_in_steps(op, error)))
+                results.append(self._handlers[type(op)](op))
+            except EntryFullError:
+                deferred = range(index, len(raw_ops))
+                errors += [OperationFailure(op_index, Code.DEFERRED) for op_index in deferred]
+                results += [None] * len(deferred)
+                break
             except OperationRejectedError as error:
                 errors.append(error.to_failure(index))
                 results.append(None)
@@ -356,7 +379,7 @@ class Applier:
         state = self._state
         # A `put` with further arguments, such as a lease, runs as a transaction. This holds even if
         # those arguments are all nil. All releases must choose the same path, because a transaction
-        # reports errors differently, and its keys count towards `_is_throttled`.
+        # reports errors differently.
         if len(self._raw_op) > _SIMPLE_PUT_LENGTH:
             self._execute_as_txn(op)
             return state.revision
@@ -375,56 +398,22 @@ class Applier:
     def _delete_range(self, op: ops.DeleteRange) -> DeleteRangeResult:
         if op.end and op.end <= op.start:
             raise OperationRejectedError(Code.INVALID)
-        limit = min(op.limit, MAX_THROTTLED_DELETE_KEYS) if self._is_throttled() else op.limit
-        keys, has_more = self._state.existing_keys(op.start, op.end, limit)
-        self._write(dict.fromkeys(keys, DELETION))
-        return DeleteRangeResult(len(keys), has_more)
+        keys, has_more = self._state.existing_keys(op.start, op.end, op.limit)
+        batch = take_within_size(MAX_IMPLICIT_KEY_BYTES, keys, len)
+        self._delete_keys(batch)
+        return DeleteRangeResult(len(batch), has_more or len(batch) < len(keys))
 
-    def _delete_leased_keys(self, lease: int) -> Steps[None]:
-        keys = self._state.leased_keys.keys(lease)
-        deletion = KeyWrite(value=None, lease=lease)
-        if len(keys) <= MAX_SUB_REVISIONS:
-            self._write(dict.fromkeys(keys, deletion))
-        else:
-            yield from self._write_in_steps(zip(keys, repeat(deletion)), len(keys))
-
-    def _is_throttled(self) -> bool:
-        """Return whether the current request has changed too many keys for another bulk delete.
-
-        All other requests wait while a request is applied. A thousand bulk deletes in one request
-        could take long enough for other users' leases to expire.
-        """
-        return (
-            self._changed_key_count >= MAX_KEYS_PER_REQUEST
-            and self._state.feature_level >= FEATURE_LEVEL_4
-        )
+    def _delete_keys(self, keys: Collection[bytes], lease: int = 0) -> None:
+        """Delete keys that the entry does not name, or raise `EntryFullError`."""
+        self._entry_budget.spend(ImplicitWrites(len(keys), sum(map(len, keys))))
+        self._write(dict.fromkeys(keys, KeyWrite(value=None, lease=lease)))
 
     def _write(self, changes: WriteSet) -> None:
         """Write the changes, if there are any, as one new revision."""
         if not changes:
             return
-        self._changed_key_count += len(changes)
-        self._add_versions(changes, self._state.begin_revision())
-
-    def _write_in_steps(self, changes: Iterable[tuple[bytes, KeyWrite]], count: int) -> Steps[None]:
-        """Write `count` changes in as many consecutive revisions as they need."""
         state = self._state
-        state.advance_revision(state.revision + revisions_for(count))
-        next_id = first_id_of_write(state.revision, count)
-        remaining = iter(changes)
-        while batch := dict(islice(remaining, _VERSIONS_PER_STEP)):
-            self._add_versions(batch, next_id)
-            next_id += len(batch)
-            yield from self._end_turn_if_due()
-
-    def _end_turn_if_due(self) -> Steps[None]:
-        budget = self._state.budget
-        if budget.spent_us >= self._yield_at_us:
-            yield
-            self._yield_at_us = budget.spent_us + TURN_WORK_US
-
-    def _add_versions(self, changes: WriteSet, first_id: int) -> None:
-        state = self._state
+        first_id = state.begin_revision()
         author = self._caller.name
         state.budget.charge(OPERATION_US * len(changes))
         for version_id, (key, write) in enumerate(changes.items(), first_id):
@@ -480,6 +469,23 @@ class Applier:
             return 0
         self._state.set_lease(op.lease, record.ttl_ms, record.owner)
         return record.ttl_ms
+
+    def _revoke(self, op: ops.Revoke) -> object:
+        leased_keys = self._state.leased_keys
+        size = ImplicitWrites(leased_keys.count(op.lease), leased_keys.key_bytes(op.lease))
+        if size.fits_one_entry or op.lease not in self._state.leases.by_id:
+            return self._execute_as_txn(op)
+        self._end_lease(op.lease)
+        return size.key_count
+
+    def _end_lease(self, lease: int) -> None:
+        """Remove a lease and delete its keys in one revision, or raise `EntryFullError`.
+
+        Only a restored lease can have more keys than fit into an entry. The rest are orphaned.
+        """
+        keys = EntryBudget().select(self._state.leased_keys.iter_from(lease))
+        self._delete_keys(keys, lease)
+        self._state.remove_lease(lease)
 
     # -- access control --------------------------------------------------------------------------
     def _change_access(self, op: _AccessChange) -> bool:
@@ -560,36 +566,11 @@ class Applier:
         evaluator = TxnEvaluator(state, self._cached_value_prefix, self._caller)
         branch = evaluator.evaluate(txn)
         change_count = len(evaluator.changes)
-        is_bulk_delete = bool(evaluator.revoked_leases) and change_count > MAX_THROTTLED_DELETE_KEYS
-        if is_bulk_delete and self._is_throttled():
-            raise OperationRejectedError(Code.TXN_TOO_LARGE)
+        if evaluator.implicit_writes.key_count:
+            self._entry_budget.spend(evaluator.implicit_writes)
         for lease, ttl_ms in evaluator.granted_leases.items():
             state.set_lease(lease, ttl_ms, self._caller.name)
         self._write(evaluator.changes)
-        for lease in evaluator.revoked_leases:
-            state.remove_lease(lease)
-        return TxnResult(branch.succeeded, branch.results, state.revision, change_count)
-
-    def _retry_in_steps(self, op: Operation | TxnBody, error: TooManyKeysError) -> Steps[object]:
-        """Execute an operation that has too many keys for `_transact`, or raise `error` again."""
-        is_allowed = self._state.feature_level >= FEATURE_LEVEL_4 and not self._is_throttled()
-        if not is_allowed or not isinstance(op, TxnBody | ops.Revoke):
-            raise error
-        # Even a failed attempt counts, so that one request cannot make more than a few. Counting
-        # every key would throttle the unrelated revocations that a client has batched with it.
-        self._changed_key_count += MAX_SUB_REVISIONS
-        if isinstance(op, TxnBody):
-            return (yield from self._transact_in_steps(op))
-        return (yield from self._transact_in_steps(TxnBody(then=(op,)))).change_count
-
-    def _transact_in_steps(self, txn: TxnBody) -> Steps[TxnResult]:
-        state = self._state
-        evaluator = BulkTxnEvaluator(state, self._cached_value_prefix, self._caller)
-        branch = yield from evaluator.evaluate_in_steps(txn, MAX_TXN_SCANNED_KEYS)
-        change_count = len(evaluator.changes)
-        for lease, ttl_ms in evaluator.granted_leases.items():
-            state.set_lease(lease, ttl_ms, self._caller.name)
-        yield from self._write_in_steps(evaluator.changes.items(), change_count)
         for lease in evaluator.revoked_leases:
             state.remove_lease(lease)
         return TxnResult(branch.succeeded, branch.results, state.revision, change_count)

@@ -4,21 +4,25 @@ Leases are fully replicated. Grants and renewals go through the log, and a lease
 an EXPIRE entry is applied. Deadlines use cluster time, a monotonic clock that leaders record in log
 entries, so all replicas agree on them. A leader change therefore neither resets a TTL nor loses a
 renewal.
+
+A key is *orphaned* if its lease no longer exists. That happens only after a restore: the backup
+lacks the lease, or the lease had more keys than one entry can delete. EXPIRE entries delete such
+keys in batches.
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
+from itertools import islice
 from types import MappingProxyType
 from typing import NamedTuple
 
 from dkv.kv.records import Records, lease_of_record, lease_record_id
 from dkv.kv.sorted_set import SortedSet
-from dkv.limits import MAX_LEASE_ID, MAX_SUB_REVISIONS
+from dkv.limits import MAX_LEASE_ID
 from dkv.packing import pack, unpack
 
-# Bounds the work of one EXPIRE entry. A lease without keys counts as one key.
-# A lease with more keys expires in an entry of its own.
-MAX_EXPIRED_KEYS_PER_ENTRY = MAX_SUB_REVISIONS
+# Bounds the work of an EXPIRE entry even if its leases have no keys.
+MAX_EXPIRED_LEASES_PER_ENTRY = 4_096
 # The owner of a lease that was imported from etcd, which does not record who granted a lease.
 NO_OWNER = ""
 _ID_BITS = MAX_LEASE_ID.bit_length()
@@ -47,6 +51,7 @@ class LeasedKeys:
 
     Attributes:
         lease_by_key: A read-only view of the lease id of every leased key.
+        orphaned: The ids of the leases that no longer exist, but still have keys.
     """
 
     def __init__(self) -> None:
@@ -54,24 +59,41 @@ class LeasedKeys:
         self.lease_by_key = MappingProxyType(self._lease_by_key)
         self._keys_by_lease: dict[int, SortedSet[bytes]] = {}
         self._count_by_lease: dict[int, int] = {}
+        self._bytes_by_lease: dict[int, int] = {}
+        self.orphaned: set[int] = set()
 
     def attach(self, key: bytes, lease: int) -> None:
         """Attach a key to a lease, replacing its current lease. Lease 0 only detaches the key."""
         old_lease = self._lease_by_key.pop(key, 0)
         if old_lease:
             self._count_by_lease[old_lease] -= 1
+            self._bytes_by_lease[old_lease] -= len(key)
             if self._count_by_lease[old_lease]:
                 self._keys_by_lease[old_lease].remove(key)
             else:
                 del self._keys_by_lease[old_lease]
                 del self._count_by_lease[old_lease]
+                del self._bytes_by_lease[old_lease]
         if lease:
             self._lease_by_key[key] = lease
             if lease not in self._keys_by_lease:
                 self._keys_by_lease[lease] = SortedSet(b"")
                 self._count_by_lease[lease] = 0
+                self._bytes_by_lease[lease] = 0
             self._keys_by_lease[lease].add(key)
             self._count_by_lease[lease] += 1
+            self._bytes_by_lease[lease] += len(key)
+        # This comes last, because the only key of a lease may have been attached to it again.
+        if old_lease and old_lease not in self._count_by_lease:
+            self.orphaned.discard(old_lease)
+
+    def find_orphans(self, existing_leases: Container[int]) -> None:
+        """Compute `orphaned`, after loading the keys or removing a lease that has keys."""
+        self.orphaned = {lease for lease in self._count_by_lease if lease not in existing_leases}
+
+    def key_bytes(self, lease: int) -> int:
+        """Return the total size of the keys attached to a lease."""
+        return self._bytes_by_lease.get(lease, 0)
 
     def count(self, lease: int) -> int:
         """Return the number of keys attached to a lease."""
@@ -142,19 +164,11 @@ class Leases:
         """Return the earliest deadline, or 0 if there are no leases."""
         return next(self._expiry_queue.iter_from(0), 0) >> _ID_BITS
 
-    def expired(self, cluster_time_ms: int, leased_keys: LeasedKeys) -> Iterator[int]:
-        """Yield the leases that an EXPIRE entry at this time removes, by deadline and then id.
-
-        Leases beyond `MAX_EXPIRED_KEYS_PER_ENTRY` are left for the next EXPIRE entry, so that a
-        mass expiry does not block other writes.
-        """
-        key_count = 0
-        for expiry_key in self._expiry_queue.iter_from(0):
+    def expired(self, cluster_time_ms: int) -> Iterator[int]:
+        """Yield the leases that an EXPIRE entry at this time may remove, by deadline and id."""
+        for expiry_key in islice(self._expiry_queue.iter_from(0), MAX_EXPIRED_LEASES_PER_ENTRY):
             deadline, lease = divmod(expiry_key, 1 << _ID_BITS)
-            is_first = not key_count
-            key_count += leased_keys.count(lease) or 1
-            is_full = key_count > MAX_EXPIRED_KEYS_PER_ENTRY and not is_first
-            if deadline > cluster_time_ms or is_full:
+            if deadline > cluster_time_ms:
                 return
             yield lease
 

@@ -139,6 +139,11 @@ def is_rejection(packed: bytes) -> bool:
     )
 
 
+def is_unfinished(packed: bytes) -> bool:
+    """Return whether the last operations of a write request were deferred to a later entry."""
+    return has_errors(packed) and unpack_response(packed).errors[-1].code == Code.DEFERRED
+
+
 def unpack_response(packed: bytes) -> Response:
     """Decode a response that this module has serialized. Arrays become tuples."""
     errors, revision, results = unpack_fast(packed, use_list=False)

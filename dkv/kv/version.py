@@ -3,7 +3,6 @@
 The store is multi-version: every put or delete adds an immutable `Version`. Each operation that
 changes anything gets a new revision. If it changes several keys, their versions share the revision
 and are numbered by sub-revision, as in etcd. A *version id* combines both numbers in one integer.
-A write of more than MAX_SUB_REVISIONS keys takes several revisions (see `first_id_of_write`).
 
 Groups of versions are serialized by column in state.db, backups and snapshots. The format is a
 msgpack array with one element per field of `Version`: the array of that field's values, or a single
@@ -86,21 +85,6 @@ def id_at(revision: int, sub_revision: int) -> int:
 def last_id_in(revision: int) -> int:
     """Return the highest version id that a revision can contain."""
     return id_at(revision, MAX_SUB_REVISIONS - 1)
-
-
-def revisions_for(change_count: int) -> int:
-    """Return the number of consecutive revisions that a write of this many keys takes."""
-    return -(-change_count // MAX_SUB_REVISIONS)
-
-
-def first_id_of_write(revision: int, change_count: int) -> int:
-    """Return the first of the consecutive version ids of a write that ends in `revision`.
-
-    A write that takes several revisions fills all but the first. Its last revision thus has room
-    for all its puts. It also makes the parts recognisable in the history: they all end with the
-    highest sub-revision, and have the same author and timestamps.
-    """
-    return id_at(revision, 0) - max(change_count - MAX_SUB_REVISIONS, 0)
 
 
 def is_same_write(earlier: Version, later: Version) -> bool:

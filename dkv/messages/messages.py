@@ -481,15 +481,6 @@ class NextExpiry(LocalMessage, frozen=True):
     has_leases: bool = False
 
 
-class SlowEntry(LocalMessage, frozen=True):
-    """The entry at `index` takes so long to apply that it delays the renewal of leases.
-
-    Consensus is told once, and the gateway repeatedly until the entry has been applied.
-    """
-
-    index: int
-
-
 class StateHashed(PeerMessage, frozen=True, tag=63):
     """The hash of this replica's state at `index`. Consensus forwards it to the leader."""
 
@@ -636,14 +627,6 @@ class Applied(LocalMessage, frozen=True):
     batch: int
     responses: tuple[bytes, ...]
     received_us: int = 0
-
-
-class Renewed(LocalMessage, frozen=True):
-    """The response to a committed request for lease renewals, ahead of its batch's `Applied`."""
-
-    batch: int
-    request_index: int
-    response: bytes
 
 
 class AwaitApplied(LocalMessage, frozen=True):

@@ -35,7 +35,6 @@ from dkv.messages.messages import (
     ReadIndexResponse,
     Refused,
     RequestVote,
-    SlowEntry,
     StallChanged,
     TimeoutNow,
     VoteResponse,
@@ -238,7 +237,7 @@ def _handle_health_report(
 
 
 def _handle_state_machine_report(
-    raft: Raft, _role: Role, _sender: Peer, msg: Durable | NextExpiry | SlowEntry
+    raft: Raft, _role: Role, _sender: Peer, msg: Durable | NextExpiry
 ) -> None:
     """Record how far the state is durable, or when the next lease or session expires."""
     raft.state_machine.observe(msg)
@@ -293,7 +292,6 @@ _ROUTES: dict[type[Message], _Route] = {
     StallChanged: _Route(Role, _handle_health_report),
     Durable: _Route(Role, _handle_state_machine_report),
     Expedite: _Route(Leader, replication.handle_expedite),
-    SlowEntry: _Route(Role, _handle_state_machine_report),
     NextExpiry: _Route(Role, _handle_state_machine_report),
 }
 

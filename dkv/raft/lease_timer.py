@@ -6,7 +6,7 @@ only while there is a leader. The state machine reports its next expiry time. Wh
 come, the leader appends an EXPIRE entry, and applying that entry performs the expiry.
 """
 
-from dkv.limits import EXPIRY_GRACE_US, MAX_EXPIRY_OVERDUE_MS, MS
+from dkv.limits import EXPIRY_GRACE_US, MS
 from dkv.messages.messages import NextExpiry
 
 
@@ -42,23 +42,10 @@ class LeaseTimer:
     def __init__(self, now_us: int) -> None:
         self._grace_until_us = now_us + EXPIRY_GRACE_US
         self._last_expire_index = 0
-        self._slow_index = 0
 
     def restart_grace_period(self, now_us: int) -> None:
         """Postpone all expiry, because clients cannot renew at the moment."""
         self._grace_until_us = now_us + EXPIRY_GRACE_US
-
-    def postpone_for_slow_entry(
-        self, index: int, expiry: NextExpiry, cluster_time_ms: int, now_us: int
-    ) -> None:
-        """Postpone expiry during the entry at `index`, unless it was long overdue beforehand.
-
-        Without that exception, a client could keep all leases alive with a series of slow writes.
-        """
-        is_long_overdue = 0 < expiry.cluster_time_ms < cluster_time_ms - MAX_EXPIRY_OVERDUE_MS
-        if index == self._slow_index or not is_long_overdue:
-            self._slow_index = index
-            self.restart_grace_period(now_us)
 
     def is_due(self, expiry: NextExpiry, cluster_time_ms: int, now_us: int) -> bool:
         """Return whether to append an EXPIRE entry, given the state machine's latest report."""

@@ -109,14 +109,6 @@ def propose_housekeeping(raft: Raft, leader: Leader) -> None:
         leader.lease_timer.restart_grace_period(raft.now.us)
         leader.clock.advance(raft.now.us)
         return
-    if raft.state_machine.has_slow_entry:
-        # A client whose request waits behind that entry may be unable to renew its lease.
-        leader.lease_timer.postpone_for_slow_entry(
-            raft.state_machine.slow_index,
-            raft.state_machine.next_expiry,
-            raft.cluster_time_ms,
-            raft.now.us,
-        )
     _propose_expiry(raft, leader)
     compaction = raft.state_machine.requested_compaction
     if leader.claim_compaction(compaction):  # True only once for each requested compaction.

@@ -3,7 +3,7 @@
 from dkv.limits import MAX_TAIL_ENTRIES
 from dkv.messages.address import LOG, STATE_MACHINE, Outbox
 from dkv.messages.entries import WINDOW_BYTES, Entry
-from dkv.messages.messages import Apply, Durable, EntryTimes, Fetch, Fetched, NextExpiry, SlowEntry
+from dkv.messages.messages import Apply, Durable, EntryTimes, Fetch, Fetched, NextExpiry
 from dkv.raft.log_size import LogSize
 from dkv.raft.log_tail import LogTail
 
@@ -34,19 +34,11 @@ class StateMachineTracker:
         self._entry_times: dict[int, EntryTimes] = {}
         # The first index of the outstanding read from the log actor, or 0 if there is none.
         self._fetch_index = 0
-        self.slow_index = 0  # The latest entry that was reported as slow.
 
-    @property
-    def has_slow_entry(self) -> bool:
-        """Whether a very large write is being applied or written to disk, and delays all others."""
-        return self.slow_index > self.durable_index
-
-    def observe(self, msg: Durable | NextExpiry | SlowEntry) -> None:
+    def observe(self, msg: Durable | NextExpiry) -> None:
         """Record a report from the state machine, which replaces the previous one of its type."""
         if isinstance(msg, NextExpiry):
             self.next_expiry = msg
-        elif isinstance(msg, SlowEntry):
-            self.slow_index = msg.index
         else:
             self.durable_index = max(self.durable_index, msg.index)
             self.quota_reached = msg.is_full

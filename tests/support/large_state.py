@@ -17,7 +17,7 @@ from msgspec.structs import astuple
 
 from dkv.counters import Counters
 from dkv.kv.state import State
-from dkv.limits import MAX_KEYS_PER_LEASE, NEVER_US, ClusterLimits
+from dkv.limits import MAX_IMPLICIT_KEYS, NEVER_US, ClusterLimits
 from dkv.messages.address import Instant, Outbox
 from dkv.messages.entries import (
     TRUSTED_CALLER,
@@ -160,7 +160,7 @@ def measure_turns(
         follower.receive_snapshot(leader)
     with measure("lease expiry"):
         leader.write(("grant", 1, 2_000))
-        keys = [b"l%d" % number for number in range(MAX_KEYS_PER_LEASE)]
+        keys = [b"l%d" % number for number in range(MAX_IMPLICIT_KEYS)]
         leader.write(*[operation("put", key=key, value=b"", lease=1) for key in keys])
         leader.apply_entry(EntryKind.EXPIRE, b"", cluster_time_ms=2_000)
     with measure("one request that deletes 32,000 keys"):

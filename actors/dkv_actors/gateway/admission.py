@@ -426,6 +426,10 @@ def _grouping_key(op: Operation) -> str | None:
     # request is small. Like a transaction, it gets a request of its own.
     if op.kind.route != "write" or type(op) is ops.Txn or copies_values(op):
         return None
+    # These may be deferred to a later entry. Without a session, proposing their request again would
+    # repeat the writes that precede them.
+    if type(op) in (ops.DeleteRange, ops.Revoke):
+        return None
     return "lease renewal" if type(op) is ops.Renew else "simple write"
 
 

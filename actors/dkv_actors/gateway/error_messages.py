@@ -62,12 +62,6 @@ _EXPLANATIONS = {
         ),
         "access_revoke": "the certificate revocation list is full",
     },
-    Code.TXN_TOO_LARGE: {
-        "revoke": (
-            "lease was not revoked because other writes processed at the same time reached the "
-            "limit of 32,768 deleted keys; retry the request"
-        )
-    },
     Code.DENIED: {
         "access_token_key": (
             "permission denied: only a node's own etcd API process can store the keys that sign "
@@ -101,8 +95,8 @@ _CONFLICTS = {
 _DEFAULT_EXPLANATIONS = {
     Code.INVALID: "request has conflicting arguments",
     Code.TXN_TOO_LARGE: (
-        "transaction writes or copies more than 4,096 keys, reads or copies more than 1 MiB, or "
-        "exceeds another transaction limit"
+        "transaction changes or compares more than 4,096 keys, reads, copies or deletes more than "
+        "1 MiB, or exceeds another transaction limit"
     ),
 }
 

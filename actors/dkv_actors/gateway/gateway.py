@@ -49,8 +49,6 @@ from dkv.messages.messages import (
     ReadIndexResponse,
     ReadResponse,
     Refused,
-    Renewed,
-    SlowEntry,
     Stop,
     Stopped,
     TailResponse,
@@ -182,8 +180,6 @@ class Gateway:
         self._handlers: dict[type, Callable[[Any], None]] = {
             FromClient: self._intake.receive,
             Applied: self._writes.handle_applied,
-            Renewed: self._writes.handle_renewed,
-            SlowEntry: self._writes.handle_slow_entry,
             ReadResponse: self._reads.handle_read_response,
             WatchPush: self._watches.handle_push,
             ReadIndexResponse: self._reads.handle_read_index,

@@ -139,6 +139,7 @@ class PendingRequest:
         blocked_request: If this request is a read barrier (see `create_barrier`), the request that
             waits for it.
         has_passed_barrier: Whether a read barrier for this request has completed.
+        is_deferred: Whether some of its writes did not fit into an earlier log entry.
         was_denied: Whether this is a watch that has been denied once already, based on this node's
             copy of the permissions, which may have been stale.
         has_pushed: Whether this is a watch that has been sent events and is still pending.
@@ -194,7 +195,7 @@ class PendingRequest:
         if self.op_count > 1 and not _WEIGHTS.keys().isdisjoint(self.op_names):
             # `kind` describes only the first operation, but later ones may be more expensive, so
             # add up all weights. The sum is capped, because the state machine limits how many keys
-            # one request may change in bulk, however many operations it has.
+            # one entry may delete, however many operations it has.
             total_weight = sum(_WEIGHTS.get(name, 0) for name in self.op_names)
             self.weight = max(self.weight, min(total_weight, RANGE_OPERATION_WEIGHT))
         self.cost = (
@@ -215,6 +216,7 @@ class PendingRequest:
         self.blocked_request: PendingRequest | None = None
         self.has_passed_barrier = False
         self.was_denied = False
+        self.is_deferred = False
         self.has_pushed = False
 
     @property

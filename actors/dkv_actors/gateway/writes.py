@@ -6,6 +6,8 @@
 3. Writes in a session, `open_session` and `renew` are proposed again, unchanged, after a leader
    change or with exponential backoff, until their deadline. Other writes are never retried.
 4. A write that times out is reported as "not applied" only if all its proposals were rejected.
+5. A request that did not fit into its entry's budget (`dkv.kv.entry_budget`) is proposed again as
+   the first of a batch. It then has a whole budget, so at least one more operation finishes.
 
 Batches are pipelined within a window. Each write has a cost, where one small operation costs 1. The
 window limits the total cost of the writes that are proposed but not yet applied, even if their
@@ -24,11 +26,11 @@ from msgspec import Struct
 
 from dkv.counters import Counters
 from dkv.errors import Code
-from dkv.kv.response import has_errors, is_rejection
+from dkv.kv.response import has_errors, is_rejection, is_unfinished
 from dkv.limits import MS, NEVER_US, SECOND
 from dkv.messages.address import CONSENSUS
 from dkv.messages.entries import MAX_COMMANDS_PER_ENTRY, MAX_ENTRY_BYTES
-from dkv.messages.messages import Applied, Propose, Renewed, SlowEntry
+from dkv.messages.messages import Applied, Propose
 from dkv_actors.gateway.context import GatewayContext
 from dkv_actors.gateway.fair_queue import FairQueue, Flow
 from dkv_actors.gateway.pending import (
@@ -208,7 +210,8 @@ class ClientWrites:
             for request in requests:
                 if batch and not is_full:
                     is_full = (
-                        cost + request.cost > MAX_COMMANDS_PER_ENTRY
+                        request.is_deferred
+                        or cost + request.cost > MAX_COMMANDS_PER_ENTRY
                         or size + request.size > MAX_ENTRY_BYTES
                     )
                 if is_full or request.flags.needs_space != needs_space:
@@ -257,6 +260,9 @@ class ClientWrites:
         # A write in a session has the same deduplication key as the client's retries of it.
         by_dedup_key = self._tracker.by_dedup_key
         for request, response in zip(batch.requests, msg.responses, strict=False):
+            if is_unfinished(response):
+                self._defer(request)
+                continue
             if not request.done:
                 request.ready_us = msg.received_us  # When the request was committed.
                 self._complete(request, response)
@@ -268,21 +274,12 @@ class ClientWrites:
                 for duplicate in list(by_dedup_key[request.dedup_key]):
                     self._complete(duplicate, response)
 
-    def handle_slow_entry(self, _msg: SlowEntry) -> None:
-        """Let the queued renewals bypass the window, which stays full behind a slow entry."""
-        for request in self._queue.items():
-            if request.kind.name == "renew":
-                self._add_to_batch(request)
-        self._queue.retain(lambda request: request.kind.name != "renew")
-
-    def handle_renewed(self, msg: Renewed) -> None:
-        """Reply to renewals that are certain to succeed (see `dkv.kv.early_renewals`)."""
-        batch = self._tracker.batches.get(msg.batch)
-        if batch is not None and msg.request_index < len(batch.requests):
-            request = batch.requests[msg.request_index]
-            if not request.done:
-                request.ready_us = self._context.now.us
-                self._complete(request, msg.response)
+    def _defer(self, request: PendingRequest) -> None:
+        """Queue a request again, behind other clients' writes, because its entry was full."""
+        if not request.done:
+            request.is_deferred = True
+            self.has_unproposed = True
+            self._enqueue(request, is_urgent=True)
 
     def handle_rejection(self, batch: PendingBatch, code: Code) -> None:
         """Retry or fail the requests of a batch that the consensus actor has rejected.

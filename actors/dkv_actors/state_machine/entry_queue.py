@@ -14,22 +14,20 @@ from msgspec import Struct
 
 from dkv.counters import Counters
 from dkv.kv.apply import NO_RESULTS, Applier, EntryResults
-from dkv.kv.early_renewals import RenewalScanner
 from dkv.kv.reads.tail import AppliedEntries
 from dkv.kv.state import State
 from dkv.kv.steps import TURN_WORK_US, Steps
-from dkv.limits import MIN_LEASE_TTL_MS, MS, NEVER_US
+from dkv.limits import NEVER_US
 from dkv.messages.address import GATEWAY, Local, Outbox
 from dkv.messages.entries import Entry, EntryKind
-from dkv.messages.messages import Applied, Apply, EntryTimes, NextExpiry, SlowEntry, StateHashed
+from dkv.messages.messages import Applied, Apply, EntryTimes, NextExpiry, StateHashed
 from dkv_actors.state_machine.commit_scheduler import NOMINAL_OPERATION_BYTES, CommitScheduler
 
 # The actor's maintenance (commits, compaction and expiry reports) after ordinary writes is delayed,
 # so that one run covers many entries.
 _MAINTENANCE_DELAY_US = 2 * TURN_WORK_US
-# A longer delay could make the holder of the shortest lease miss a renewal.
-_SLOW_ENTRY_US = MIN_LEASE_TTL_MS * MS // 3
-_SLOW_REPORT_INTERVAL_US = 50 * MS
+# The earliest cluster time that a report can name, because 0 means that nothing expires.
+_IMMEDIATELY_MS = 1
 
 
 class QueuedEntry(Struct, frozen=True):
@@ -58,7 +56,10 @@ class ExpiryReporter:
         # nothing to remove.
         if not self._session_expiry_ms:
             self._session_expiry_ms = state.sessions.next_expiry()
-        times_ms = (self._session_expiry_ms, state.leases.next_expiry())
+        lease_expiry_ms = (
+            _IMMEDIATELY_MS if state.leased_keys.orphaned else state.leases.next_expiry()
+        )
+        times_ms = (self._session_expiry_ms, lease_expiry_ms)
         if times_ms == self._last_report:
             return None
         self._last_report = times_ms
@@ -95,8 +96,6 @@ class EntryQueue:
         self._counters = counters
         self._node = node
         self._boot_id = boot_id
-        self._slow_at_us = NEVER_US  # When to report the entry that is being applied as slow.
-        self._renewals: RenewalScanner | None = None  # Exists while that entry is slow.
 
     def add(self, msg: Apply, now_us: int) -> None:
         """Queue newly committed entries."""
@@ -135,14 +134,10 @@ class EntryQueue:
                 continue
             if self.applying is None:
                 self.applying = self._applier.apply_in_steps(entry)
-                self._slow_at_us = now_us + _SLOW_ENTRY_US
             else:
                 # This entry was started in an earlier turn, and has blocked reads and background
                 # jobs ever since. End the turn after this entry, so that they can run.
                 limit_us = 0
-                if now_us >= self._slow_at_us:
-                    self._slow_at_us = now_us + _SLOW_REPORT_INTERVAL_US
-                    self._protect_leases(entry, outbox)
             try:
                 next(self.applying)
             except StopIteration as stop:
@@ -150,26 +145,12 @@ class EntryQueue:
             else:
                 return 0
             self.applying = None
-            self._renewals = None
             self._finish_entry(self.waiting.popleft(), results, now_us, outbox)
             if self.waiting or entry.kind != EntryKind.COMMANDS or not self._commits.has_capacity:
                 deadline = 0
             else:
                 deadline = min(deadline, now_us + _MAINTENANCE_DELAY_US)
         return deadline
-
-    def _protect_leases(self, slow_entry: Entry, outbox: Outbox) -> None:
-        """Postpone expiry, and respond to the renewals that wait behind a slow entry."""
-        if self._renewals is None:
-            self._renewals = RenewalScanner(self._state, self._node, self._boot_id)
-            outbox.append((Local.CONSENSUS, SlowEntry(slow_entry.index)))
-        outbox.append((GATEWAY, SlowEntry(slow_entry.index)))
-        scanner = self._renewals
-        budget = self._state.budget
-        limit_us = budget.spent_us + TURN_WORK_US
-        while scanner.entry_count < len(self.waiting) and budget.spent_us < limit_us:
-            entry = self.waiting[scanner.entry_count].entry
-            outbox.extend((GATEWAY, msg) for msg in scanner.scan(entry))
 
     def _finish_entry(
         self, item: QueuedEntry, results: EntryResults, now_us: int, outbox: Outbox

@@ -24,7 +24,6 @@ import sqlite3
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable
 from contextlib import closing
-from itertools import dropwhile
 from operator import attrgetter
 from pathlib import Path
 from zlib import crc32
@@ -78,17 +77,6 @@ def _chunk_ref(chunk_id: int, checksum: int) -> _ChunkRef:
 
 def _chunk_id(chunk: _ChunkRef) -> int:
     return chunk >> _CHECKSUM_BITS
-
-
-def _skip_through(versions: dict[int, Version], after: int) -> Iterable[Version]:
-    """Yield the buffered versions whose ids are above `after`, in order."""
-    # One write can buffer millions of versions. Their ids are consecutive, so look them up instead
-    # of searching from the start for every slice of a scan.
-    while after + 1 in versions:
-        after += 1
-        yield versions[after]
-    if after < next(reversed(versions), 0):
-        yield from map(versions.__getitem__, dropwhile(after.__ge__, versions))
 
 
 def _pack_meta(meta: Meta) -> bytes:
@@ -286,8 +274,8 @@ class SqliteStateStore:
             if _chunk_id(chunk) > through:
                 return
             yield self._read_chunk(chunk)
-        yield _skip_through(self._in_flight.versions, after)
-        yield _skip_through(self._new.versions, after)
+        yield self._in_flight.versions.values()
+        yield self._new.versions.values()
 
     def drop(self, ids: list[int]) -> tuple[int, int]:
         """Delete those of the ascending `ids` that share a chunk with the first one.

@@ -6,8 +6,6 @@ namespace dkv {
 namespace {
 
 constexpr std::size_t batch_bytes_max = 64 * 1024;
-// A node deletes at most 32,768 keys per message, and one lease can have 4,096 keys.
-constexpr std::size_t bulk_deletes_max = 8;
 // Batched calls share the earliest deadline, so a call may time out this much early.
 constexpr Milliseconds batch_deadline_spread{5};
 constexpr std::int64_t ttl_ms_max = 600'000;
@@ -53,9 +51,7 @@ bool Message::try_merge(Message& next) {
                           (kind == Kind::session_write || name == "get" || name == "renew") &&
                           next.deadline >= deadline &&
                           next.deadline <= deadline + batch_deadline_spread;
-  const auto calls_max =
-      name == "revoke" || name == "delete_range" ? bulk_deletes_max : batch_size_max;
-  if (!compatible || must_send_alone || next.must_send_alone || calls.size() == calls_max ||
+  if (!compatible || must_send_alone || next.must_send_alone || calls.size() == batch_size_max ||
       operations.size() + next.operations.size() > batch_bytes_max)
     return false;
   operations += next.operations;

@@ -154,11 +154,6 @@ void only_compatible_calls_are_batched() {
   auto large = message(Kind::session_write);
   large.operations.resize(64 * 1024);
   check(!merges(message(Kind::session_write), large), "a large operation is not batched");
-  auto revokes = message(Kind::session_write, "revoke");
-  for (int count = 2; count <= 9; ++count) {
-    auto next = message(Kind::session_write, "revoke");
-    check(revokes.try_merge(next) == (count <= 8), "at most eight bulk deletes");
-  }
 }
 
 void backoff_is_exponential_with_jitter() {

@@ -13,8 +13,6 @@ use crate::pending::{Promise, Response};
 use crate::wire::{pack, text, Reply};
 
 const OPERATIONS_MAX: usize = 256;
-/// A node deletes at most 32,768 keys per message, and one lease can have 4,096 keys.
-const BULK_DELETES_MAX: usize = 8;
 const BYTES_MAX: usize = 64 * 1024;
 /// Batched calls share the earliest deadline, so a call may time out this much early.
 const BATCH_DEADLINE_SPREAD: Duration = Duration::from_millis(20);
@@ -132,16 +130,12 @@ impl Message {
     /// Adds another unsent message to this batch, or returns it if it is incompatible. The names
     /// must match, because a node rejects a whole message if one operation is not permitted.
     pub fn try_merge(&mut self, other: Message) -> Option<Message> {
-        let count_max = match self.name.as_str() {
-            "revoke" | "delete_range" => BULK_DELETES_MAX,
-            _ => OPERATIONS_MAX,
-        };
         let is_compatible = self.repeat != Repeat::AfterRefusal
             && !(self.must_send_alone || other.must_send_alone)
             && (&self.name, self.repeat, self.node) == (&other.name, other.repeat, other.node)
             && (self.deadline..=self.deadline + BATCH_DEADLINE_SPREAD).contains(&other.deadline)
             && self.operations.len() + other.operations.len() <= BYTES_MAX
-            && self.count() < count_max;
+            && self.count() < OPERATIONS_MAX;
         if !is_compatible {
             return Some(other);
         }

@@ -141,14 +141,6 @@ fn only_compatible_calls_are_batched() {
 }
 
 #[test]
-fn at_most_eight_bulk_deletes_share_a_message() {
-    let now = Instant::now();
-    let (mut first, _pending) = message("revoke", Repeat::InSession, now);
-    while first.try_merge(message("revoke", Repeat::InSession, now).0).is_none() {}
-    assert_eq!(first.count(), 8);
-}
-
-#[test]
 fn backoff_is_exponential_and_capped() {
     let (mut message, _pending) = write();
     for exponent in 0..10 {

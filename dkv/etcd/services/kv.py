@@ -25,7 +25,7 @@ from dkv.etcd.services.txn import (
     translate_put,
 )
 from dkv.etcd.services.validation import KEY_NOT_FOUND, check_key, check_put, check_range, check_txn
-from dkv.limits import MAX_TXN_KEYS
+from dkv.limits import MAX_IMPLICIT_KEY_BYTES, MAX_TXN_KEYS, take_within_size
 from dkv.protocol import ops
 
 _MAX_RANGE_ATTEMPTS = 3
@@ -87,7 +87,7 @@ async def put(call: Call, request: pb.PutRequest) -> pb.PutResponse:
 
 
 async def delete_range(call: Call, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
-    """Delete a key or a range. Below feature level 4, a large range takes several writes."""
+    """Delete a key or a range. A range that exceeds one transaction is deleted in batches."""
     check_key(request.key)
     response = pb.DeleteRangeResponse()
     with suppress(TxnTooLargeError):
@@ -114,9 +114,7 @@ async def _delete_atomically(
     response.deleted += result.changes
     if request.prev_kv and result.changes:
         try:
-            items = await read_previous_items(
-                call, result.first_revision, request.key, request.range_end
-            )
+            items = await read_previous_items(call, result.revision, request.key, request.range_end)
         except (RequestError, EtcdError) as error:
             raise error_after_write(error) from error
         await move_items(items, response.prev_kvs)
@@ -140,6 +138,7 @@ async def _delete_in_batches(
             continue
         if split_key is None:
             return
+        batch_size = min(2 * batch_size, MAX_TXN_KEYS)
         keys = clamp_range(split_key, request.range_end, call.node.max_key_bytes)
 
 
@@ -147,8 +146,11 @@ async def _find_split_key(call: Call, keys: KeyRange, batch_size: int) -> bytes 
     """Return the exclusive end of a range's first batch, or None if there is only one batch."""
     op = ops.List(start=keys.start, end=keys.end, limit=batch_size, keys_only=True)
     page = ListResult(*(await call.execute(op)).result)
+    listed = [parse_item(row).key for row in page.rows]
+    batch = take_within_size(MAX_IMPLICIT_KEY_BYTES, listed, len)
     # A page has a continuation token only if more keys follow.
-    return parse_item(page.rows[-1]).key + b"\0" if page.token and page.rows else None
+    has_more = page.token or len(batch) < len(listed)
+    return batch[-1] + b"\0" if has_more and batch else None
 
 
 async def txn(call: Call, request: pb.TxnRequest) -> pb.TxnResponse:

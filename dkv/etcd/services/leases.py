@@ -73,7 +73,7 @@ async def grant(call: Call, request: pb.LeaseGrantRequest) -> pb.LeaseGrantRespo
 
 
 async def revoke(call: Call, request: pb.LeaseRevokeRequest) -> pb.LeaseRevokeResponse:
-    """Revoke a lease, and delete its keys atomically."""
+    """Revoke a lease, and delete its keys."""
     check_lease(request.ID)
     reply = await call.execute(ops.Revoke(lease=request.ID))
     return pb.LeaseRevokeResponse(header=call.header(reply.revision))

@@ -22,12 +22,11 @@ from dkv.etcd.services.ranges import RangeReader, clamp_range, move_items, read_
 from dkv.etcd.services.validation import DUPLICATE_KEY, KEY_NOT_FOUND
 from dkv.limits import (
     INT_MAX,
+    MAX_IMPLICIT_KEY_BYTES,
     MAX_TXN_DEPTH,
     MAX_TXN_KEYS,
     MAX_TXN_PARTS,
-    MAX_TXN_PASSES,
     MAX_TXN_READ_BYTES,
-    MAX_TXN_SCANNED_KEYS,
     MIB,
 )
 from dkv.protocol import ops
@@ -56,12 +55,10 @@ class TxnTooLargeError(EtcdError):
         super().__init__(
             INVALID_ARGUMENT,
             f"etcdserver: txn exceeds dkv's limits ({MAX_TXN_DEPTH} nesting levels, "
-            f"{MAX_TXN_PARTS} operations in total, {MAX_TXN_KEYS} keys put, "
-            f"{MAX_TXN_PASSES} passes over the same large range, "
-            f"{MAX_TXN_SCANNED_KEYS} keys compared or deleted twice by a write, "
-            f"{MAX_TXN_READ_BYTES // MIB} MiB of existing values compared or reused; "
-            "less below feature level 4); "
-            "split it into smaller transactions",
+            f"{MAX_TXN_PARTS} operations in total, {MAX_TXN_KEYS} keys changed or compared, "
+            f"{MAX_IMPLICIT_KEY_BYTES // MIB} MiB of keys deleted by range, "
+            f"{MAX_TXN_READ_BYTES // MIB} MiB of existing values compared or reused); "
+            "split it into smaller transactions, or delete large ranges outside a transaction",
         )
 
 
@@ -200,8 +197,7 @@ class _ResponseBuilder:
 
     def __init__(self, call: Call, result: TxnResult) -> None:
         self._call = call
-        self._revision = result.first_revision - 1
-        self._first_revision = result.first_revision
+        self._revision = result.revision - 1 if result.changes else result.revision
         self._new_revision = result.revision
         self._max_key_bytes = call.node.max_key_bytes
         self._deleted_ranges: list[KeyRange] = []
@@ -234,7 +230,7 @@ class _ResponseBuilder:
         self._revision = self._new_revision
         response.header.revision = self._revision
         if request.prev_kv:
-            for item in await read_previous_items(self._call, self._first_revision, request.key):
+            for item in await read_previous_items(self._call, self._new_revision, request.key):
                 response.prev_kv.CopyFrom(to_key_value(item))
 
     async def _fill_delete(
@@ -249,7 +245,7 @@ class _ResponseBuilder:
             self._revision = self._new_revision
             if request.prev_kv:
                 items = await read_previous_items(
-                    self._call, self._first_revision, request.key, request.range_end
+                    self._call, self._new_revision, request.key, request.range_end
                 )
                 if len(items) > deleted_count:  # Earlier operations deleted the other keys.
                     for earlier_range in self._deleted_ranges:

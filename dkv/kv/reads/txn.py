@@ -20,21 +20,19 @@ from typing import Any, NamedTuple
 from msgspec.msgpack import decode, encode
 
 from dkv.errors import Code
-from dkv.kv.bulk_txn import BulkTxnEvaluator
 from dkv.kv.reads.list_keys import Page, read_page
 from dkv.kv.response import pack_response
 from dkv.kv.results import BranchResult, TxnResult
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US, Steps
-from dkv.kv.txn import TooManyKeysError, TxnEvaluator
-from dkv.kv.version import first_id_of_write, last_id_in
+from dkv.kv.txn import TxnEvaluator
+from dkv.kv.version import id_at, last_id_in
 from dkv.limits import MAX_TXN_READ_BYTES
 from dkv.messages.entries import TRUSTED_CALLER, Caller
 from dkv.packing import unpack_fast
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.txn import TxnBody, classify_txn, decode_txn
-from dkv.release import FEATURE_LEVEL_4
 
 # The gateway, the actor that serves clients, sends a `Fill` under this operation name. Clients
 # cannot use the name themselves.
@@ -113,17 +111,10 @@ def execute_read_only_txn(state: State, txn: TxnBody) -> Steps[bytes]:
             "a read-only transaction cannot contain writes; send it as a `txn` request instead "
             "of a `read` request",
         )
-    revision = state.revision
     # The caller only matters for writes, so the node's own identity (TRUSTED_CALLER) will do.
     # `value_prefix` reads the first bytes of a stored value, for value compares.
-    try:
-        branch = TxnEvaluator(state, state.value_prefix, TRUSTED_CALLER).evaluate(txn)
-    except TooManyKeysError:
-        if state.feature_level < FEATURE_LEVEL_4:
-            raise
-        evaluator = BulkTxnEvaluator(state, state.value_prefix, TRUSTED_CALLER)
-        branch = yield from evaluator.evaluate_in_steps(txn)
-    result = TxnResult(branch.succeeded, branch.results, revision, change_count=0)
+    branch = TxnEvaluator(state, state.value_prefix, TRUSTED_CALLER).evaluate(txn)
+    result = TxnResult(branch.succeeded, branch.results, state.revision, change_count=0)
     return (yield from _execute_reads(state, list(_find_reads(txn, result)), result))
 
 
@@ -168,8 +159,7 @@ def _execute_reads(state: State, reads: list[_PendingRead], result: TxnResult) -
             yield_at_us = state.budget.spent_us + STEP_US
         preceding_changes = read.branch_results[read.op_index]
         if preceding_changes < result.change_count:
-            first_id = first_id_of_write(result.revision, result.change_count)
-            last_visible_id = first_id + preceding_changes - 1
+            last_visible_id = id_at(result.revision, preceding_changes) - 1
         else:
             last_visible_id = last_id_in(result.revision)
         page = yield from read_page(state, _as_list(read.op), last_visible_id, remaining_bytes)

@@ -12,7 +12,6 @@ the lock is held.
 from dkv.client.lease import AsyncLease
 from dkv.client.lock import _Contender
 from dkv.client.lock_contenders import QueuePosition
-from dkv.client.watch import AsyncWatch
 from dkv.kv import compaction
 from dkv.kv.apply import Applier
 from dkv.kv.leases import LeasedKeys, Leases
@@ -21,13 +20,8 @@ from dkv.kv.reads.watch_poll import WatchPoll
 from dkv.kv.state import State
 from dkv.kv.txn import TxnEvaluator
 from dkv.raft import lease_timer, proposals
-from dkv_actors.state_machine.entry_queue import EntryQueue
 from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
-from tests.simulation.scenarios.test_large_writes import (
-    check_leases_outlive_slow_delete,
-    check_nobody_sees_a_part,
-)
 from tests.simulation.scenarios.test_lease_share import check_lease_fair_share
 from tests.simulation.scenarios.test_reads_change_nothing import read_at_one_replica
 from tests.support.simulator import fault_profiles
@@ -55,24 +49,6 @@ DATA_MODEL = (
                 '    if target == "count":',
             ),
         ),
-    ),
-    Mutant(
-        "large_write_expires_leases",
-        "The leader expires leases while a large write delays all requests.",
-        check_leases_outlive_slow_delete,
-        (Edit(proposals, "propose_housekeeping", "raft.state_machine.has_slow_entry", "False"),),
-    ),
-    Mutant(
-        "large_write_delays_renewals",
-        "Renewals get no response during a large write, so their holders give up.",
-        check_leases_outlive_slow_delete,
-        (Edit(EntryQueue, "_protect_leases", "scanner.scan(entry)", "scanner.scan(entry)[:0]"),),
-    ),
-    Mutant(
-        "large_write_cached_in_parts",
-        "A cache publishes the first revision of a write that takes several.",
-        check_nobody_sees_a_part,
-        (Edit(AsyncWatch, "_receive", "result.store_revision", "0"),),
     ),
     Mutant(
         "rejected_transaction_writes",

@@ -16,7 +16,7 @@ from typing import Any
 
 from dkv.client import Do
 from dkv.kv.version import last_id_in
-from dkv.limits import MAX_KEYS_PER_LEASE, MAX_SPACE_PREFIXES, MS, SECOND
+from dkv.limits import MAX_IMPLICIT_KEYS, MAX_SPACE_PREFIXES, MS, SECOND
 from dkv.messages.address import Local
 from dkv.protocol.cursor import Cursor
 from dkv.protocol.ops import named_arguments, operation
@@ -44,7 +44,7 @@ def create_world(seed: int, *releases: Release) -> World:
 
 def fill(world: World) -> None:
     """Write enough data that every paginated read has a second page."""
-    leases = range(1, MAX_KEYS_PER_LEASE // 8 + 2)
+    leases = range(1, MAX_IMPLICIT_KEYS // 8 + 2)
     execute_writes(world, "n1", [("grant", lease, _LONG_TTL_MS) for lease in leases])
     execute_writes(world, "n1", [leased_put(b"%04096d" % n, 1) for n in range(260)])
     execute_writes(world, "n1", [("put", b"g%d/k" % n, b"") for n in range(MAX_SPACE_PREFIXES)])

@@ -1,4 +1,4 @@
-"""A write of more keys than fit into a revision is atomic, and does not disturb other clients."""
+"""Deletes that exceed one log entry finish in several, and fail no other write."""
 
 import asyncio
 from typing import Any
@@ -6,91 +6,57 @@ from unittest.mock import patch
 
 import pytest
 
-from dkv.client import Do
-from dkv.limits import MAX_SUB_REVISIONS, MS, SECOND
-from dkv.messages.address import STATE_MACHINE
-from dkv.packing import pack
+from dkv.limits import MS, SECOND
 from dkv.recipes import AsyncCache
 from tests.simulation.scenarios.backups import restore_node, take_backup
-from tests.support.requests import leased_put
+from tests.support.requests import execute_writes, leased_put, pick_follower, session_header
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
 
 
-def _fill(app: ClientProcess, count: int) -> None:
-    for start in range(0, count, 128):
-        app.run(app.kv.txn(then=[Do.put(f"k/{n}", "") for n in range(start, start + 128)]))
+def _grant_leases_that_fill_an_entry(world: World, node: str, count: int) -> None:
+    """Grant leases 1 to `count`. Each has 130 long keys, so no two can end in the same entry."""
+    for lease in range(1, count + 1):
+        keys = [(b"%d/%d" % (lease, number)).ljust(4_096) for number in range(130)]
+        puts = [leased_put(key, lease) for key in keys]
+        execute_writes(world, node, [("grant", lease, 600_000), *puts])
 
 
-def check_leases_outlive_slow_delete(seed: int) -> None:
-    """Stretch a delete to several TTLs of a lease that is renewed, and of one that is not."""
+def check_deferred_writes_execute_once(seed: int) -> None:
+    """Interleave increments with revocations that need an entry each, with and without session."""
     world = World(seed, names=("n1",))
-    node = world.nodes[world.serve()]
-    app = ClientProcess(world, "app")
-    app.kv.timeout = 60
-    _fill(app, 4 * MAX_SUB_REVISIONS)
-    world.run(4 * SECOND)  # A new leader expires nothing at first.
-    held = app.run(app.kv.lease(ttl=3).__aenter__())
-    app.run(app.kv.txn(then=[Do.grant(7, 3)]))
-    node.runners[STATE_MACHINE].slow_us = 200 * MS
-    started_us = world.now_us
-    app.run(app.kv.txn(then=[Do.delete_prefix("k/")]))
-    assert world.now_us - started_us > 5 * SECOND
-    node.runners[STATE_MACHINE].slow_us = 0
-    assert not held.lost.is_set()
-    # The holder of this lease may have been waiting for its own delete.
-    assert app.run(app.kv.renew(7))
-    world.run(8 * SECOND)
-    assert list(node.state.leases.by_id) == [held.id]
-    app.kill()
+    node = world.serve()
+    _grant_leases_that_fill_an_entry(world, node, 5)
+    session, _ttl_ms = world.call(node, "open_session").result
+    add = "add", b"counter"
+    ops = add, ("revoke", 9), ("revoke", 1), add, ("revoke", 2), add, ("revoke", 3), add
+    for _attempt in range(2):
+        outcomes = world.call_many(node, *ops, **session_header(session))
+        assert [outcome.result for outcome in outcomes] == [1, None, 130, 2, 130, 3, 130, 4]
+        assert [outcome.ok for outcome in outcomes] == [True, False, *[True] * 6]
+    outcomes = world.call_many(node, add, ("revoke", 4), ("delete_range", b"5", b"6"))
+    assert [outcome.result for outcome in outcomes[:2]] == [5, 130]
+    assert list(world.nodes[node].state.keys.live) == [b"counter"]
 
 
-def check_nobody_sees_a_part(seed: int) -> None:
-    """Crash the leader in the middle of a delete, while a cache and a reader look on."""
-    world = World(seed)
+def test_deferred_writes_execute_once() -> None:
+    check_deferred_writes_execute_once(1)
+
+
+@pytest.mark.ci
+def test_unfinished_request_continues_on_another_node() -> None:
+    world = World(1)
     leader = world.nodes[world.serve()]
-    app = ClientProcess(world, "app")
-    count = MAX_SUB_REVISIONS + 1_024
-    _fill(app, count)
-    sizes = set()
-    cache = AsyncCache(app.kv, "k/", on_change=lambda _change: sizes.add(len(cache)))
-    app.run(cache.__aenter__())
-    deletion = app.start(app.kv.txn(then=[Do.delete_prefix("k/")]))
-    world.run_until(lambda: 0 < leader.state.keys.live.count(b"", None) < count)
+    follower = pick_follower(world)
+    _grant_leases_that_fill_an_entry(world, leader.name, 3)
+    header = session_header(world.call(follower, "open_session").result[0])
+    ops = [("revoke", lease) for lease in (1, 2, 3)]
+    world.send(leader.name, *ops, **header)
+    world.run_until(lambda: len(leader.state.leases.by_id) == 2)
     world.restart(leader.name)
-    while not deletion.done() or len(cache):
-        sizes.add(app.run(app.kv.page("k/", count_only=True)).count)
-    world.run(2 * SECOND)
-    assert sizes == {count, 0}
-    assert list(deletion.result().results) == [count]
-    assert len({node.state.state_hash for node in world.nodes.values()}) == 1
-    app.kill()
-
-
-@pytest.mark.ci
-def test_leases_outlive_slow_delete() -> None:
-    check_leases_outlive_slow_delete(1)
-
-
-@pytest.mark.ci
-def test_nobody_sees_a_part() -> None:
-    check_nobody_sees_a_part(1)
-
-
-@pytest.mark.ci
-def test_repeated_slow_entries_do_not_prevent_expiry() -> None:
-    world = World(1, names=("n1",))
-    node = world.nodes[world.serve()]
-    app = ClientProcess(world, "app")
-    _fill(app, 2 * MAX_SUB_REVISIONS)
-    app.run(app.kv.txn(then=[Do.grant(7, 3)]))
-    node.runners[STATE_MACHINE].slow_us = 100 * MS
-    scan = pack(([("version", "=", 1, b"k/", b"k0")], [("delete", b"missing")], ()))
-    end_us = world.now_us + 45 * SECOND
-    while world.now_us < end_us:
-        app.run(app.kv.request("txn", body=scan, timeout=60))
-    assert not node.state.leases.by_id
-    app.kill()
+    world.run(3 * SECOND)
+    assert 3 in world.nodes[follower].state.leases.by_id
+    assert [outcome.result for outcome in world.call_many(follower, *ops, **header)] == [130] * 3
 
 
 def test_slow_cache_publishes_while_writers_are_ahead() -> None:
@@ -129,8 +95,9 @@ def test_backup_keeps_large_lease_with_63_bit_id_and_roles() -> None:
         ("access_assign", "bob", "app"),
     )
     original.call_many("n1", ("grant", lease, 60_000))
-    for start in range(0, len(keys), 500):
-        original.call_many("n1", *[leased_put(key, lease) for key in keys[start : start + 500]])
+    with patch("dkv.kv.txn.MAX_IMPLICIT_KEYS", len(keys)):  # etcd and dkv 0.5 have no limit.
+        for start in range(0, len(keys), 500):
+            original.call_many("n1", *[leased_put(key, lease) for key in keys[start : start + 500]])
     access = original.nodes["n1"].state.access
     assert "app" in access.user_roles["bob"]
 
@@ -141,4 +108,6 @@ def test_backup_keeps_large_lease_with_63_bit_id_and_roles() -> None:
     assert state.leased_keys.keys(lease) == keys
     assert world.call("n1", "renew", lease=lease).result == 60_000
     assert world.call("n1", "revoke", lease=lease).result == len(keys)
+    assert world.call("n1", "renew", lease=lease).result == 0
+    world.run_until(lambda: not state.leased_keys.count(lease))
     assert not list(state.keys.live)

@@ -57,7 +57,6 @@ def test_deleted_keys_do_not_count_against_txn_limit() -> None:
     purged_replica = create_bootstrapped_replica()
     unpurged_replica = create_bootstrapped_replica()
     for replica in (purged_replica, unpurged_replica):
-        replica.state.set_feature_level(3)  # Level 4 has no limit of deleted keys.
         replica.request(*[("put", b"%04d" % number, b"") for number in range(4_200)])
         assert replica.request(txn(("delete_range",)))[0].code is Code.TXN_TOO_LARGE
         replica.request(("delete_range", b"", b"0104"), ("put", b"4000", b""), ("compact",))

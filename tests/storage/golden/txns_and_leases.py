@@ -9,7 +9,7 @@ increments a counter, and "copy" copies a prefix, or moves it if its last argume
 
 from typing import Any
 
-from dkv.limits import INT_MAX, MAX_KEYS_PER_LEASE, MAX_LEVEL_3_LEASE_ID, MAX_TXN_LIST_LENGTH
+from dkv.limits import INT_MAX, MAX_IMPLICIT_KEYS, MAX_LEVEL_3_LEASE_ID, MAX_TXN_LIST_LENGTH
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
 from dkv.protocol.txn import RELATIONS, TARGETS
@@ -31,7 +31,7 @@ def _compares(*keys: bytes) -> list[RawOp]:
 
 _GET = ("get", b"t/1")
 _PUTS_TO_FILL_LEASE = [
-    _put(b"m" + number.to_bytes(2), lease=8) for number in range(MAX_KEYS_PER_LEASE)
+    _put(b"m" + number.to_bytes(2), lease=8) for number in range(MAX_IMPLICIT_KEYS)
 ]
 
 # One example of each write operation that was introduced together with transactions.
@@ -148,7 +148,7 @@ STEPS: dict[str, list[RawOp] | int] = {
     "too many keys for a lease, a range and a revision": [
         _put(b"z", lease=8),
         _PUTS_TO_FILL_LEASE[0],
-        txn(when=[("count", "=", MAX_KEYS_PER_LEASE, b"m", b"n")]),
+        txn(when=[("count", "=", MAX_IMPLICIT_KEYS, b"m", b"n")]),
         txn(when=[("count", ">", 0, b"m", b"n\0")]),
         txn(("revoke", 8), _put(b"z")),
         txn(("grant", 9, 0), _put(b"z", lease=9)),

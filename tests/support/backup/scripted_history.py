@@ -8,8 +8,8 @@ from dkv.backup.file_format import BackupHeader, pack_backup
 from dkv.backup.object_store import ObjectStore
 from dkv.backup.segments import SegmentHeader, pack_segment
 from dkv.kv.reads.backup import BackupLease, access_rules_tag
-from dkv.kv.version import Version, first_id_of_write, revisions_for
-from dkv.limits import ClusterLimits
+from dkv.kv.version import Version, id_at
+from dkv.limits import MAX_SUB_REVISIONS, ClusterLimits
 
 
 class ScriptedHistory:
@@ -40,8 +40,10 @@ class ScriptedHistory:
         self, *keys: bytes, value: bytes | None = b"v", lease: int = 0, wall_ms: int = 0
     ) -> None:
         """Put or delete keys in one write by alice. Its default time is a second per revision."""
-        self.revision += revisions_for(len(keys))
-        for version_id, key in enumerate(keys, first_id_of_write(self.revision, len(keys))):
+        self.revision += -(-len(keys) // MAX_SUB_REVISIONS)
+        for version_id, key in enumerate(
+            keys, id_at(self.revision, min(MAX_SUB_REVISIONS - len(keys), 0))
+        ):
             old = self.latest.get(key, Version(0, key, None, 0, 0, 0, "", 0, 0))
             self.latest[key] = Version(
                 id=version_id,

@@ -97,7 +97,7 @@ def test_documented_fixed_limits_match_constants() -> None:
         f"{limits.MAX_SUB_REVISIONS:,} changes (a moved key counts as two)",
         f"{limits.MAX_TXN_KEYS:,} existing keys",
         f"in ms, which is at least {limits.MIN_LEASE_TTL_MS:,}",
-        f"{limits.MAX_LEASES:,} leases, each with up to {limits.MAX_KEYS_PER_LEASE:,} keys",
+        f"{limits.MAX_LEASES:,} leases, each with up to {limits.MAX_IMPLICIT_KEYS:,} keys",
         f"{limits.MAX_WATCHES:,} per node, "
         f"{limits.MAX_WATCHES_PER_PRINCIPAL:,} per certificate name",
         f"{limits.MAX_WATCHES_PER_CONNECTION:,} per connection",

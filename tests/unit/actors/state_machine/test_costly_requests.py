@@ -15,15 +15,13 @@ import pytest
 
 from dkv.counters import Counters
 from dkv.errors import Code
-from dkv.kv.leases import MAX_EXPIRED_KEYS_PER_ENTRY
 from dkv.kv.response import unpack_response
 from dkv.kv.state import State
 from dkv.kv.version import Version
 from dkv.kv.version_cache import MAX_CACHED_ITEM_BYTES, VersionCache
 from dkv.limits import (
     INT_MAX,
-    MAX_KEYS_PER_REQUEST,
-    MAX_THROTTLED_DELETE_KEYS,
+    MAX_IMPLICIT_KEYS,
     MAX_TXN_READ_BYTES,
     MIB,
     SECOND,
@@ -43,7 +41,7 @@ from dkv.messages.messages import Apply, AwaitChanges, ClientRead, Read
 from dkv.packing import pack
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
-from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, FEATURE_LEVEL_4
+from dkv.release import CURRENT_RELEASE
 from dkv_actors.state_machine.job_runner import JobRunner
 from dkv_actors.state_machine.state_machine import StateMachine
 from dkv_actors.state_machine.watches import Watches
@@ -98,7 +96,6 @@ def run_read_turn(replica: Replica, read: RawOp) -> list[Any]:
 def test_turn_serves_only_one_read_that_compares_thousands_of_values(ranges: int) -> None:
     replica, _store = create_replica(3_000, b"")
     _name, body = txn(when=(("value", "=", b"", b"k", b"l"),) * ranges)
-    replica.state.set_feature_level(3)  # Level 4 continues a larger compare in later turns.
     assert len(run_read_turn(replica, ("read", body))) == 1
 
 
@@ -147,7 +144,7 @@ def create_replica_with_lease(keys: int) -> Replica:
 
 @pytest.mark.ci
 def test_lease_expiry_entry_deletes_limited_number_of_keys() -> None:
-    replica = create_replica_with_lease(MAX_EXPIRED_KEYS_PER_ENTRY)
+    replica = create_replica_with_lease(MAX_IMPLICIT_KEYS)
     replica.request(("grant", 2, 60_000), operation("put", key=b"other", value=b"", lease=2))
     replica.cluster_time_ms += 60_000
     for remaining_leases in ([2], []):
@@ -179,7 +176,6 @@ def test_revoke_reports_first_error_in_key_order(keys: tuple[bytes, ...], code: 
     """A transaction can change at most 4,096 keys, and cannot both put and delete a key."""
     puts = tuple(("put", key, b"") for key in keys)
     replica = create_replica_with_lease(4_096)
-    replica.state.set_feature_level(3)  # Level 4 has no limit of deleted keys.
     assert replica.request(txn(*puts, ("revoke", 1)))[0].code is code
 
 
@@ -381,32 +377,3 @@ def test_search_of_recent_deletions_is_charged_to_work_budget() -> None:
     spent_before_us = replica.state.budget.spent_us
     assert replica.read("get", key=b"a", revision=1).result is None
     assert replica.state.budget.spent_us - spent_before_us > 50
-
-
-@pytest.mark.parametrize(
-    "level", [pytest.param(FEATURE_LEVEL_3, marks=pytest.mark.nightly), FEATURE_LEVEL_4]
-)
-@pytest.mark.ci
-def test_keys_deleted_per_request_are_limited(level: int) -> None:
-    """The limit applies from feature level 4, the cluster version that introduced it."""
-    replica = Replica()
-    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(level))
-    ranges = MAX_KEYS_PER_REQUEST // 1_000 + 2
-    for batch in range(ranges + 1):
-        replica.request(*[("put", b"k%d/%d" % (batch, n), b"") for n in range(1_000)])
-    leased_puts = [operation("put", key=b"a%d" % n, value=b"", lease=1) for n in range(100)]
-    replica.request(("grant", 1, 60_000), *leased_puts)
-    replica.request(("grant", 2, 60_000), operation("put", key=b"a lock", value=b"", lease=2))
-
-    ops = [*[("delete_range", b"k")] * ranges, ("revoke", 1), ("revoke", 2)]
-    *_, last_range, large_lease, lock = replica.request(*ops)
-    deleted_count, has_more = last_range.result
-
-    assert lock.result == 1
-    if level == FEATURE_LEVEL_3:
-        assert (deleted_count, large_lease.result) == (1_000, 100)
-    else:
-        # Once a request has reached its limit, each further operation may delete only a few keys.
-        assert (deleted_count, has_more) == (MAX_THROTTLED_DELETE_KEYS, True)
-        assert large_lease.code is Code.TXN_TOO_LARGE
-        assert replica.request(("revoke", 1))[0].result == 100

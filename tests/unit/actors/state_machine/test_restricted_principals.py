@@ -18,7 +18,7 @@ from dkv.kv.reads.dispatch import execute_read
 from dkv.kv.reads.get import get
 from dkv.kv.response import unpack_response
 from dkv.kv.steps import run_to_completion
-from dkv.limits import MAX_DETAILED_ERRORS, MAX_KEYS_PER_LEASE, MIB, NEVER_US, SECOND
+from dkv.limits import MAX_DETAILED_ERRORS, MAX_IMPLICIT_KEYS, MIB, NEVER_US, SECOND
 from dkv.messages.address import Instant
 from dkv.messages.entries import (
     TRUSTED_CALLER,
@@ -112,7 +112,7 @@ def test_page_token_does_not_leak_lease_id_of_other_principal() -> None:
     replica = create_restricted_replica()
     write_as(replica, WEB, ("grant", 1, 60_000), ("grant", 3, 60_000))
     # The keys of lease 1 fill the first page.
-    keys = [b"web/%d" % number for number in range(MAX_KEYS_PER_LEASE)]
+    keys = [b"web/%d" % number for number in range(MAX_IMPLICIT_KEYS)]
     write_as(replica, WEB, *[operation("put", key=key, value=b"", lease=1) for key in keys])
     write_as(replica, Caller("other"), ("grant", 2, 60_000))
     (page,) = unpack_op_responses(run_to_completion(execute_read(replica.state, Leases(), WEB)))

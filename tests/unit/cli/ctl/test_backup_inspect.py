@@ -16,7 +16,7 @@ from dkv.backup.catalog import BackupObject, Timeline
 from dkv.backup.repository import Repository
 from dkv.backup.segments import SegmentHeader, pack_segment
 from dkv.import_export.exporter import write_export
-from dkv.kv.version import Version, first_id_of_write, id_at
+from dkv.kv.version import Version, id_at
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.testing import MemoryCluster
 from dkv_cli.ctl.commands import backup_inspect
@@ -238,7 +238,7 @@ def test_log_continues_after_damage_and_fills_in_from_a_base(backup: Backup) -> 
 
 def test_undo_revision_precedes_a_write_of_several_revisions(backup: Backup) -> None:
     count = MAX_SUB_REVISIONS + 1
-    first_id = first_id_of_write(12, count)
+    first_id = id_at(12, 0) - 1
     backup.append_segment(
         [Version(first_id + n, b"%04d" % n, None, 0, 0, 0, "eve", 0, 0) for n in range(count)]
     )

@@ -335,28 +335,19 @@ def test_large_deletion_takes_one_revision_per_4096_keys(port: KvFixture) -> Non
 
 
 @pytest.mark.ci
-def test_txn_reads_and_puts_around_a_large_deletion(port: KvFixture) -> None:
-    keys = port.fill(MAX_TXN_KEYS + 1)
-    count = {"request_range": {**ALL_KEYS, "count_only": True}}
-    compare = {**ALL_KEYS, "version": 1}
-    assert port.invoke(kv.txn, compare=[compare]).succeeded
-    ops = [count, put(b"a"), delete(b"k/", range_end=b"k0", prev_kv=True), count, put(b"b")]
-    response = port.invoke(kv.txn, compare=[compare], success=ops)
-    before, _, deletion, after, _ = response.responses
-    assert (before.response_range.count, after.response_range.count) == (len(keys), 1)
-    assert [pair.key for pair in deletion.response_delete_range.prev_kvs] == keys
-    pairs = port.invoke(kv.range_, **ALL_KEYS).kvs
-    assert [pair.mod_revision for pair in pairs] == [response.header.revision] * 2
-
-
-@pytest.fixture
-def without_large_writes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make the node reject large transactions, as it does at feature level 3."""
-    monkeypatch.setattr("dkv.kv.apply.FEATURE_LEVEL_4", 5)
+def test_range_of_long_keys_is_deleted_in_batches_but_not_in_a_txn(port: KvFixture) -> None:
+    keys = [(b"k/%03d" % number).ljust(4_000, b"x") for number in range(300)]
+    for start in range(0, len(keys), 100):
+        before = port.invoke(kv.txn, success=map(put, keys[start : start + 100])).header.revision
+    code, message = port.error(kv.txn, success=[delete(b"k/", range_end=b"k0")])
+    assert code == INVALID_ARGUMENT
+    assert "outside a transaction" in message
+    response = port.invoke(kv.delete_range, key=b"k/", range_end=b"k0", prev_kv=True)
+    assert (response.deleted, response.header.revision) == (len(keys), before + 2)
+    assert [pair.key for pair in response.prev_kvs] == keys
 
 
 @pytest.mark.ci
-@pytest.mark.usefixtures("without_large_writes")
 def test_batched_deletion_includes_concurrently_added_keys(port: KvFixture) -> None:
     keys = port.fill(MAX_TXN_KEYS + 1)
     port.call.after_request = lambda: len(port.call.ops) == 2 and port.admin.put(keys[0] + b"+", "")
@@ -364,7 +355,6 @@ def test_batched_deletion_includes_concurrently_added_keys(port: KvFixture) -> N
 
 
 @pytest.mark.ci
-@pytest.mark.usefixtures("without_large_writes")
 def test_deletion_batch_may_end_with_maximum_length_key(port: KvFixture) -> None:
     keys = port.fill(MAX_TXN_KEYS)
     port.admin.put(keys[-2].ljust(4096, b"x"), "")

@@ -26,8 +26,6 @@ from dkv.limits import (
     ETCD_MAX_USER_BYTES,
     ETCD_MAX_USER_READS,
     ETCD_MAX_USER_RENEWALS,
-    MAX_KEYS_PER_LEASE,
-    MAX_KEYS_PER_REQUEST,
     MAX_LEASE_ID,
     SEQUENCE_WINDOW,
 )
@@ -262,7 +260,7 @@ async def test_restricted_user_can_access_only_own_leases(port: PortFixture) -> 
 
 
 @with_port
-async def test_concurrent_revokes_do_not_exceed_the_key_limit_of_a_request(
+async def test_concurrent_revokes_succeed_even_if_they_exceed_one_entry(
     port: PortFixture,
 ) -> None:
     """The port's dkv client batches the revocations. The limit is scaled to 20 keys per lease."""
@@ -270,9 +268,7 @@ async def test_concurrent_revokes_do_not_exceed_the_key_limit_of_a_request(
     for lease in ids:
         await leases.grant(port.call, pb.LeaseGrantRequest(ID=lease, TTL=600))
         await asyncio.gather(*[port.kv.put(f"{lease}/{n}", "", lease=lease) for n in range(20)])
-    with patch(
-        "dkv.kv.apply.MAX_KEYS_PER_REQUEST", MAX_KEYS_PER_REQUEST // MAX_KEYS_PER_LEASE * 20
-    ):
+    with patch("dkv.kv.entry_budget.MAX_IMPLICIT_KEYS", 20):
         await asyncio.gather(
             *[leases.revoke(port.call, pb.LeaseRevokeRequest(ID=lease)) for lease in ids]
         )

@@ -9,7 +9,6 @@ import pytest
 from dkv.errors import Code
 from dkv.kv.apply import Applier
 from dkv.kv.reads.txn import FILL
-from dkv.kv.txn import TooManyKeysError, TxnEvaluator
 from dkv.messages.entries import (
     EntryKind,
     create_entry,
@@ -17,7 +16,6 @@ from dkv.messages.entries import (
     pack_bootstrapped,
     pack_request,
 )
-from dkv.protocol.txn import TxnBody
 from dkv.release import CURRENT_RELEASE
 from tests.support.model.comparison import Comparison
 from tests.support.model.generator import TxnGenerator
@@ -156,25 +154,7 @@ class ModelChecker:
 
 @pytest.mark.parametrize("seed", seeds(3))
 def test_state_machine_matches_model(seed: int) -> None:
-    run_steps(ModelChecker(seed))
-
-
-@pytest.mark.ci
-@pytest.mark.parametrize("seed", seeds(1))
-def test_bulk_evaluator_matches_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    evaluate = TxnEvaluator.evaluate
-
-    def give_up(evaluator: TxnEvaluator, txn: TxnBody) -> object:
-        if txn.otherwise:  # A write outside a transaction has no such branch.
-            raise TooManyKeysError
-        return evaluate(evaluator, txn)
-
-    monkeypatch.setattr(TxnEvaluator, "evaluate", give_up)
-    monkeypatch.setattr("dkv.kv.bulk_txn._BATCH_KEYS", 2)
-    run_steps(ModelChecker(seed))
-
-
-def run_steps(checker: ModelChecker) -> None:
+    checker = ModelChecker(seed)
     step_weights = {
         checker.transact: 25,
         checker.write: 6,

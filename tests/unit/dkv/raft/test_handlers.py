@@ -26,7 +26,6 @@ from dkv.messages.messages import (
     Propose,
     ReadIndex,
     Removed,
-    SlowEntry,
     StallChanged,
 )
 from dkv.raft.handlers import HANDLERS, MESSAGES_WITH_TERM, ROLES
@@ -45,7 +44,6 @@ LOCAL_RAFT_MESSAGES = {
     StallChanged,
     Durable,
     NextExpiry,
-    SlowEntry,
     Expedite,
     ChunkRead,
     Installed,
