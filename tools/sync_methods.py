@@ -22,6 +22,7 @@ def generate() -> str:
     code = re.sub(r"\b(async|await) ", "", code)
     code = code.replace("AsyncIterator", "Iterator")
     code = code.replace("AsyncMethods", "SyncMethods")
+    code = code.replace("AsyncAccessControl", "AccessControl")
     code = code.replace("anext(", "next(")
     return _HEADER + code
 

@@ -16,6 +16,7 @@ from statistics import median, quantiles
 from benchmarks.scenarios.common import Operation, print_result, run_load, running_cluster
 from dkv.client import AsyncClient
 from dkv.errors import RequestError
+from dkv.protocol import ops
 from tests.support.processes.cluster import Cluster
 
 _PRINCIPALS = 1_000
@@ -45,7 +46,7 @@ async def send_grants(cluster: Cluster, op: str) -> None:
                 b"apps/%b/%d/" % (principal.encode(), n) for n in range(_GRANTS_PER_PRINCIPAL)
             ]
             await asyncio.gather(
-                *[admin.execute(op, principal, prefix, True) for prefix in prefixes]
+                *[admin.execute(ops.CLASSES[op](principal, prefix, True)) for prefix in prefixes]
             )
 
 

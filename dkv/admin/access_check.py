@@ -91,7 +91,7 @@ def check_access(
             if it is omitted, because they do not apply to certificates.
         ignore_revocations: Assume that the certificate is newer than any revocation.
     """
-    rules = access_from_dict(client.execute("access"))
+    rules = access_from_dict(client.execute(ops.Access()).result)
     user_role = "" if role else rules.user_role(principal)
     known_role = role or user_role
     role = known_role or "writer"

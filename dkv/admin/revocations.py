@@ -17,6 +17,7 @@ from dkv.client import Client, Code, RequestError, Revocation, User
 from dkv.client.caller_identity import CallerIdentity, read_signed_certificate
 from dkv.formatting.text import join_sentences
 from dkv.host.clock import now_ms
+from dkv.protocol import ops
 from dkv.security.certificate import Certificate
 from dkv.security.identity import AUTHORITY_KEY_FILE
 from dkv.security.issuing.authority import AUTHORITY_DAYS, DAY_S
@@ -93,8 +94,8 @@ def fetch_principal_status(kv: Client, name: str) -> PrincipalStatus:
     Raises:
         RequestError: The cluster has no leader or does not support revocations.
     """
-    users = {user.name: user for user in kv.access(consistency="linearizable").users}
-    member_list = kv.execute("member_list")
+    users = {user.name: user for user in kv.access.rules(consistency="linearizable").users}
+    member_list = kv.execute(ops.MemberList()).result
     roles = {member["name"]: member["role"] for member in member_list["members"]}
     return PrincipalStatus(
         name=name,
@@ -187,7 +188,7 @@ def revoke_certificates(
         # set (`user.serial`) no later than `serial`.
         if user and user.password and user.serial > serial:
             # The password is dated in the future, so the revocation would not cover it. Clear it.
-            kv.access_user(name, user.role, "")
+            kv.access.user(name, user.role, "")
         _send_all(kv, records, caller.certificate)
         if is_node and fetch_principal_status(kv, name).is_member:
             message = f"{name} joined during the revocation, so it is still a cluster member"
@@ -235,7 +236,7 @@ def _send_all(kv: Client, records: list[RevocationRecord], caller: Certificate) 
 
 def _send(kv: Client, record: RevocationRecord) -> None:
     until = _expiry_s(record.serial)
-    kv.access_revoke(record.name, serial=record.serial, until=until, key=record.key)
+    kv.access.revoke(record.name, serial=record.serial, until=until, key=record.key)
 
 
 def _expiry_s(serial: int) -> int:
@@ -286,7 +287,7 @@ def plan_prune(kv: Client, caller: Certificate, author: str, directory: Path) ->
         AccessDeniedError: The caller's certificate predates a revocation to be deleted.
         RequestError: The revocations could not be fetched.
     """
-    entries = kv.access(consistency="linearizable").revoked
+    entries = kv.access.rules(consistency="linearizable").revoked
     records = read_revocations(directory)
     in_ca = set(records)
     # An entry that expires (`until`) before the certificates that it covers does not count.
@@ -313,9 +314,9 @@ def plan_prune(kv: Client, caller: Certificate, author: str, directory: Path) ->
 
 
 def _to_record(entry: Revocation) -> RevocationRecord:
-    return RevocationRecord(entry.name, entry.serial, entry.key or None)
+    return RevocationRecord(entry.name, entry.serial, entry.key)
 
 
 def _delete(kv: Client, entries: Sequence[Revocation]) -> None:
     for entry in entries:
-        kv.execute("access_unrevoke", entry.name, entry.serial, entry.author, entry.key or None)
+        kv.execute(ops.AccessUnrevoke(entry.name, entry.serial, entry.author, entry.key))

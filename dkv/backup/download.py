@@ -4,20 +4,23 @@ A backup consists of all retained versions of all keys, and is downloaded in par
 backup consists of the versions after a given revision.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from typing import IO, Any, NamedTuple
 
 from msgspec import convert
 
 from dkv.backup.file_format import BackupSummary, parse_header, save_backup
-from dkv.client import Client, SnapshotPart
+from dkv.client import Client
+from dkv.client.calls import SERIALIZABLE
+from dkv.client.results import parse_record
 from dkv.errors import Code, DkvError, Misconfigured, RequestError
 from dkv.host.clock import now_ms
 from dkv.kv.reads.backup import BackupLease, ChangesMetadata, access_rules_tag
 from dkv.kv.revision_gaps import gaps_from_pairs
 from dkv.kv.version import Version, is_same_write, version_bytes
 from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, MIB
+from dkv.protocol import ops
 
 ProgressCallback = Callable[[int, int, int], None]
 
@@ -56,6 +59,24 @@ class Changes(NamedTuple):
         return self.revision == self.head.revision
 
 
+class SnapshotPart(NamedTuple):
+    """The result of the `snapshot` operation.
+
+    Attributes:
+        versions: Stored versions of keys, as the arrays that docs/protocol.md describes.
+        next: The argument `after` for the next part, or 0 if the snapshot is complete.
+        metadata: In the first part, the description of the snapshot.
+    """
+
+    versions: Sequence[Any]
+    next: int
+    metadata: dict[str, Any]
+
+
+def _fetch_part(kv: Client, op: ops.Snapshot) -> SnapshotPart:
+    return parse_record(SnapshotPart, kv.execute(op).result)
+
+
 class SnapshotDownload:
     """A full backup whose header is known before its versions are downloaded.
 
@@ -75,9 +96,10 @@ class SnapshotDownload:
 
     def __init__(self, kv: Client, consistency: str | None = None) -> None:
         self._kv = kv
-        self._first_part = kv.snapshot_part(consistency=consistency)
-        self._is_finished = not self._first_part["versions"]
-        metadata = self._first_part["of"]
+        serializable = (consistency or kv.consistency) == SERIALIZABLE
+        self._first_part = _fetch_part(kv, ops.Snapshot(serializable=serializable))
+        self._is_finished = not self._first_part.versions
+        metadata = self._first_part.metadata
         self.header = parse_header(metadata, now_ms())
         self.last_write_wall_ms: int = metadata.get("last_write_wall", 0)
         self.access_tag = access_rules_tag(self.header.access)
@@ -101,9 +123,11 @@ class SnapshotDownload:
         self._is_finished = True
         # The node also has a timeout, so a failure only delays the deletion.
         with suppress(DkvError):
-            self._kv.snapshot_part(
-                revision=self.header.revision, after=INT_MAX - 1, timeout=_ABANDON_TIMEOUT_S
+            serializable = self._kv.consistency == SERIALIZABLE
+            op = ops.Snapshot(
+                revision=self.header.revision, after=INT_MAX - 1, serializable=serializable
             )
+            self._kv.execute(op, timeout=_ABANDON_TIMEOUT_S)
 
 
 def download_backup(kv: Client, file: IO[bytes], on_progress: ProgressCallback) -> BackupSummary:
@@ -126,7 +150,7 @@ def fetch_versions(
     kv: Client, first_part: SnapshotPart, on_progress: ProgressCallback
 ) -> Iterator[list[Version]]:
     """Yield the versions of the first part, then request and yield each remaining part."""
-    metadata = first_part["of"]  # This field describes the snapshot that the part belongs to.
+    metadata = first_part.metadata
     # Every request identifies the snapshot, so another node can take over from a failed one.
     snapshot_id = {name: metadata[name] for name in ("cluster", "index", "revision", "compacted")}
     # Restoring a cluster skips a range of revisions, a "gap". Gaps do not count as progress:
@@ -134,14 +158,16 @@ def fetch_versions(
     gaps = gaps_from_pairs(metadata.get("gaps", ()))
     total_revisions = gaps.count_through(metadata["revision"])
     version_count = 0
+    serializable = kv.consistency == SERIALIZABLE
     part = first_part
-    while part["versions"]:
-        yield [Version(*fields) for fields in part["versions"]]
-        version_count += len(part["versions"])
-        # "next" is a version id: revision * MAX_SUB_REVISIONS + sub-revision.
-        saved_revisions = gaps.count_through(part["next"] // MAX_SUB_REVISIONS)
+    while part.versions:
+        yield [Version(*fields) for fields in part.versions]
+        version_count += len(part.versions)
+        # `next` is a version id: revision * MAX_SUB_REVISIONS + sub-revision.
+        saved_revisions = gaps.count_through(part.next // MAX_SUB_REVISIONS)
         on_progress(version_count, saved_revisions, total_revisions)
-        part = kv.snapshot_part(**snapshot_id, after=part["next"])
+        op = ops.Snapshot(**snapshot_id, after=part.next, serializable=serializable)
+        part = _fetch_part(kv, op)
 
 
 def fetch_head(kv: Client, access_tag: str = "") -> ChangesMetadata:
@@ -233,7 +259,7 @@ def _request_changes_of(
 def _request_changes(kv: Client, **fields: Any) -> tuple[list[Version], ChangesMetadata]:
     try:
         # With a serializable read, a partitioned node would report that nothing has changed.
-        part = kv.snapshot_part(consistency="linearizable", **fields)
+        part = _fetch_part(kv, ops.Snapshot(**fields))
     except RequestError as error:
         if error.code is not Code.UNSUPPORTED:
             raise
@@ -241,4 +267,4 @@ def _request_changes(kv: Client, **fields: Any) -> tuple[list[Version], ChangesM
             "continuous backup requires feature level 4; upgrade all members to dkv 0.5 or newer, "
             "and remove --feature-level-max wherever it is set"
         ) from error
-    return [Version(*row) for row in part["versions"]], convert(part["of"], ChangesMetadata)
+    return [Version(*row) for row in part.versions], convert(part.metadata, ChangesMetadata)

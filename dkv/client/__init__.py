@@ -50,14 +50,12 @@ from dkv.client.results import (
     RangePermission,
     Response,
     Revocation,
-    SnapshotPart,
     SpaceRow,
-    StateHash,
-    TailPage,
     User,
     Written,
 )
 from dkv.client.sync_client import Client
+from dkv.client.sync_methods import AccessControl
 from dkv.client.sync_wrappers import Election, Lease, Lock, Watch
 from dkv.client.tracing import background_work
 from dkv.client.txn import Compare, Do, If, Outcome
@@ -80,13 +78,16 @@ from dkv.security.errors import CertificateError
 
 if TYPE_CHECKING:
     from dkv.client.async_client import AsyncClient
+    from dkv.client.async_methods import AsyncAccessControl
     from dkv.client.background_thread import BackgroundRunner
     from dkv.client.lease import AsyncLease
     from dkv.client.lock import AsyncElection, AsyncLock
     from dkv.client.watch import AsyncWatch
 
 __all__ = [
+    "AccessControl",
     "AccessList",
+    "AsyncAccessControl",
     "AsyncClient",
     "AsyncElection",
     "AsyncLease",
@@ -129,10 +130,7 @@ __all__ = [
     "RequestError",
     "Response",
     "Revocation",
-    "SnapshotPart",
     "SpaceRow",  # The storage used under one key prefix.
-    "StateHash",
-    "TailPage",  # Recently applied Raft log entries.
     "Unavailable",
     "Uncertain",
     "User",
@@ -148,9 +146,10 @@ if not TYPE_CHECKING:
         """Import the async classes lazily, because asyncio loads slowly."""
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from dkv.client import async_client, background_thread
+        from dkv.client import async_client, async_methods, background_thread
 
-        return getattr(background_thread if name == "BackgroundRunner" else async_client, name)
+        modules = {"AsyncAccessControl": async_methods, "BackgroundRunner": background_thread}
+        return getattr(modules.get(name, async_client), name)
 
     def __dir__() -> list[str]:
         """Show the asynchronous classes to `help` and to completion."""

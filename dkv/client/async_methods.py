@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
 from random import Random, SystemRandom
-from typing import Any, TypeVar, Unpack
+from typing import TypeVar, Unpack
 
 from dkv.client import calls, txn
 from dkv.client.calls import (
@@ -34,10 +34,7 @@ from dkv.client.results import (
     NodeStatus,
     Page,
     Response,
-    SnapshotPart,
     SpaceRow,
-    StateHash,
-    TailPage,
     Written,
 )
 from dkv.client.txn import Compare, Do, Outcome
@@ -46,6 +43,7 @@ from dkv.host.text import quote_key
 from dkv.limits import MAX_TXN_KEYS
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.txn import TxnBody
 
 T = TypeVar("T")
 
@@ -153,25 +151,32 @@ class AsyncMethods(ABC):
         return await self._call(calls.delete(key, expected), timeout)
 
     async def delete_range(
-        self, start: Key, end: Key = b"", *, limit: int | None = None, timeout: float | None = None
-    ) -> Deleted:
-        """Delete a range of keys in one revision.
+        self, start: Key, end: Key = b"", *, timeout: float | None = None
+    ) -> int:
+        """Delete all keys in a range. Many keys take several batches, so this is not atomic.
+
+        If a batch fails, the earlier ones remain applied. `Do.delete_range` in a transaction is
+        atomic, but limited to 4,096 keys.
 
         Args:
             start: The first key of the range.
             end: The exclusive end of the range. If empty, the range has no upper bound.
-            limit: The maximum number of keys to delete. The cluster also has a limit of its own.
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
-            The number of deleted keys, and in `more` whether keys remain because of a limit.
+            The number of deleted keys.
         """
-        return await self._call(calls.delete_range(start, end, limit), timeout)
+        op = ops.DeleteRange(as_bytes(start), as_bytes(end))
+        total = 0
+        has_more = True
+        while has_more:
+            response = await self.execute(op, timeout=timeout)
+            count, has_more, *_ = response.result
+            total += count
+        return total
 
     async def delete_prefix(self, prefix: Key, *, timeout: float | None = None) -> int:
-        """Delete all keys under a prefix. Many keys take several steps, so this is not atomic.
-
-        `Do.delete_prefix` in a transaction is atomic, but limited to 4,096 keys.
+        """Delete all keys under a prefix, in batches like `delete_range`.
 
         Args:
             prefix: The prefix.
@@ -180,12 +185,7 @@ class AsyncMethods(ABC):
         Returns:
             The number of deleted keys.
         """
-        count = 0
-        while True:
-            result = await self._call(calls.delete_prefix(prefix), timeout)
-            count += result.count
-            if not result.more:
-                return count
+        return await self.delete_range(prefix, end_of_prefix(as_bytes(prefix)), timeout=timeout)
 
     async def page(
         self,
@@ -680,307 +680,10 @@ class AsyncMethods(ABC):
         return tuple(sorted(totals.values()))
 
     # -- access ----------------------------------------------------------------------------------
-    async def access(
-        self, *, consistency: str | None = None, timeout: float | None = None
-    ) -> AccessList:
-        """Read the access control rules.
-
-        Args:
-            consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-
-        Returns:
-            All rules for an admin, and otherwise the rules for the client's own certificate name.
-        """
-        return await self._call(calls.access(consistency or self.consistency), timeout)
-
-    async def access_grant(
-        self, name: str, *, read: Prefixes = (), write: Prefixes = (), timeout: float | None = None
-    ) -> bool:
-        """Give a principal access to the keys under some prefixes.
-
-        From its first grant on, the principal is limited to its grants. Up to 256 prefixes, or
-        64 KiB, take effect atomically.
-
-        Args:
-            name: The principal: a certificate name or a user name.
-            read: One or more prefixes that it may read. An empty prefix covers all keys.
-            write: One or more prefixes that it may read and write.
-            timeout: Seconds allowed for each request, including retries. Default: the client's.
-
-        Returns:
-            Whether anything changed.
-
-        Raises:
-            Denied: The client is not an admin.
-            Invalid: No prefix was given, or the cluster's grants would become too large.
-        """
-        changes = calls.change_grants(ops.AccessGrant, name, read, write)
-        if not changes:
-            raise Invalid(
-                Code.BAD_REQUEST,
-                "no prefixes to grant; pass at least one in the `read` or `write` argument",
-            )
-        return any(await self._call_batch(changes, timeout))
-
-    async def access_remove(
-        self,
-        name: str,
-        *,
-        read: Prefixes | None = None,
-        write: Prefixes | None = None,
-        timeout: float | None = None,
-    ) -> bool:
-        """Remove some grants of a principal, or all if neither `read` nor `write` is given.
-
-        A principal whose last grant is removed has no access. See also `access_forget`.
-
-        Args:
-            name: The principal.
-            read: The exact prefixes of the read grants to remove.
-            write: The exact prefixes of the write grants to remove.
-            timeout: Seconds allowed for each request, including retries. Default: the client's.
-
-        Returns:
-            Whether anything changed.
-
-        Raises:
-            Denied: The client is not an admin.
-        """
-        if read is None and write is None:
-            # Send no arguments after `name`. Without a prefix, all grants are removed.
-            return await self._call(
-                calls.change_access(ops.AccessRemove(name), last_field="name"), timeout
-            )
-        read = () if read is None else read
-        write = () if write is None else write
-        return any(
-            await self._call_batch(
-                calls.change_grants(ops.AccessRemove, name, read, write), timeout
-            )
-        )
-
-    async def access_forget(self, name: str, *, timeout: float | None = None) -> bool:
-        """Remove a principal from the list of grants.
-
-        The principal regains the permissions of its role, unless grants are required. Its revoked
-        certificates stay revoked.
-
-        Args:
-            name: The principal.
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-
-        Returns:
-            Whether anything changed.
-
-        Raises:
-            Denied: The client is not an admin.
-        """
-        return await self._call(calls.change_access(ops.AccessForget(name)), timeout)
-
-    async def access_require(self, on: bool, *, timeout: float | None = None) -> bool:
-        """Set whether principals other than admins need grants.
-
-        Args:
-            on: If true, a principal without grants has no access. Otherwise it has the permissions
-                of its role.
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-
-        Returns:
-            Whether anything changed.
-
-        Raises:
-            Denied: The client is not an admin.
-        """
-        return await self._call(calls.change_access(ops.AccessRequire(on)), timeout)
-
-    async def access_revoke(
-        self,
-        name: str,
-        *,
-        serial: int,
-        until: int,
-        key: bytes | None = None,
-        timeout: float | None = None,
-    ) -> bool:
-        """Revoke certificates.
-
-        Prefer `dkvctl certs revoke`, which also stops the CA from certifying the same key again.
-
-        Args:
-            name: The name in the certificates.
-            serial: Revoke the certificates issued up to this time, in Unix milliseconds.
-            until: A time by which all these certificates have expired, in Unix seconds.
-            key: Also revoke all certificates for this 32-byte public key.
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-
-        Returns:
-            Whether anything changed. This call is not deduplicated, so it may return False after
-            an internal retry.
-
-        Raises:
-            Denied: The client is not an admin.
-        """
-        op = ops.AccessRevoke(name, serial, until, calls.nullable(key))
-        return await self._call(calls.change_access(op), timeout)
-
-    async def access_user(
-        self,
-        name: str,
-        role: str,
-        password_hash: str | None = None,
-        *,
-        timeout: float | None = None,
-    ) -> bool:
-        """Create, change or remove a user of the etcd-compatible port.
-
-        Args:
-            name: The user name.
-            role: "admin", "writer" or "reader". An empty string removes the user.
-            password_hash: A hash from `nacl.pwhash.argon2id.str`. An empty string removes the
-                password, and None leaves it unchanged.
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-
-        Returns:
-            Whether anything changed.
-
-        Raises:
-            Denied: The client is not an admin.
-        """
-        return await self._call(
-            calls.change_access(ops.AccessUser(name, role, password_hash)), timeout
-        )
-
-    async def access_role_add(self, role: str, *, timeout: float | None = None) -> bool:
-        """Create a named role, without permissions, for users of the etcd-compatible port.
-
-        Args:
-            role: The role's name.
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-
-        Returns:
-            True, because the rules have changed.
-
-        Raises:
-            Denied: The client is not an admin.
-            ConditionFailed: The role already exists.
-        """
-        op = ops.AccessRoleAdd(role)
-        return await self._call(calls.change_access(op), timeout)
-
-    async def access_role_delete(self, role: str, *, timeout: float | None = None) -> bool:
-        """Delete a named role, and take it from its users.
-
-        Args:
-            role: The role's name.
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-
-        Returns:
-            True, because the rules have changed.
-
-        Raises:
-            Denied: The client is not an admin.
-            ConditionFailed: The role does not exist, or is "root" while `access_auth` is on.
-        """
-        op = ops.AccessRoleDelete(role)
-        return await self._call(calls.change_access(op), timeout)
-
-    async def access_role_grant(
-        self, role: str, start: Key, end: Key, *, write: bool = False, timeout: float | None = None
-    ) -> bool:
-        """Set a named role's permission for a range of keys.
-
-        Args:
-            role: The role's name.
-            start: The first key.
-            end: The exclusive end of the range, or empty for no upper bound.
-            write: Whether the keys may be written as well as read.
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-
-        Returns:
-            Whether anything changed.
-
-        Raises:
-            Denied: The client is not an admin.
-            ConditionFailed: The role does not exist.
-            Invalid: The range is empty, or the roles would become too large.
-        """
-        op = ops.AccessRoleGrant(role, as_bytes(start), as_bytes(end), write)
-        return await self._call(calls.change_access(op), timeout)
-
-    async def access_role_remove(
-        self, role: str, start: Key, end: Key, *, timeout: float | None = None
-    ) -> bool:
-        """Remove a named role's permission for exactly this range.
-
-        Args:
-            role: The role's name.
-            start: The first key.
-            end: The exclusive end of the range, or empty for no upper bound.
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-
-        Returns:
-            True, because the rules have changed.
-
-        Raises:
-            Denied: The client is not an admin.
-            ConditionFailed: The role or the permission does not exist.
-        """
-        op = ops.AccessRoleRemove(role, as_bytes(start), as_bytes(end))
-        return await self._call(calls.change_access(op), timeout)
-
-    async def access_assign(self, user: str, role: str, *, timeout: float | None = None) -> bool:
-        """Assign a named role to a user, who is from then on limited to its roles and grants.
-
-        Args:
-            user: The user's name.
-            role: The role's name. "root" makes the user an admin.
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-
-        Returns:
-            Whether anything changed.
-
-        Raises:
-            Denied: The client is not an admin.
-            ConditionFailed: The user or the role does not exist.
-        """
-        op = ops.AccessAssign(user, role)
-        return await self._call(calls.change_access(op), timeout)
-
-    async def access_unassign(self, user: str, role: str, *, timeout: float | None = None) -> bool:
-        """Take a named role from a user. A user left without roles and grants has no access.
-
-        Args:
-            user: The user's name.
-            role: The role's name.
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-
-        Returns:
-            True, because the rules have changed.
-
-        Raises:
-            Denied: The client is not an admin.
-            ConditionFailed: The user does not have the role, or `access_auth` requires it.
-        """
-        op = ops.AccessUnassign(user, role)
-        return await self._call(calls.change_access(op), timeout)
-
-    async def access_auth(self, on: bool, *, timeout: float | None = None) -> bool:
-        """Set whether all etcd-compatible ports require a user, like `etcdctl auth enable`.
-
-        Args:
-            on: Whether secured nodes ignore `--etcd-open` and `--etcd-shared-user`.
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-
-        Returns:
-            Whether anything changed.
-
-        Raises:
-            Denied: The client is not an admin.
-            ConditionFailed: `on` is true, but there is no admin user named "root".
-        """
-        op = ops.AccessAuth(on)
-        return await self._call(calls.change_access(op), timeout)
+    @property
+    def access(self) -> "AsyncAccessControl":
+        """The methods that read and change grants, users, roles and revocations."""
+        return AsyncAccessControl(self)
 
     # -- the cluster -----------------------------------------------------------------------------
     async def members(self, *, timeout: float | None = None) -> ClusterInfo:
@@ -1009,121 +712,18 @@ class AsyncMethods(ABC):
         return await self._call(calls.status(endpoint), timeout)
 
     async def execute(
-        self, op: str, *args: Any, timeout: float | None = None, **kwargs: Any
-    ) -> Any:
-        """Execute any protocol operation, as in `execute("member_add", "n4", learner=True)`.
+        self, op: ops.Operation | TxnBody, *, timeout: float | None = None
+    ) -> Response:
+        """Execute any protocol operation, as in `execute(ops.MemberAdd("n4", learner=True))`.
 
         Args:
-            op: The name of an operation in docs/protocol.md.
-            *args: Its arguments, by position.
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-            **kwargs: Its arguments, by name.
-
-        Returns:
-            The raw result, as docs/protocol.md describes it.
-
-        Raises:
-            TypeError: The operation or an argument is unknown.
-        """
-        return await self._call(calls.execute(op, args, kwargs), timeout)
-
-    async def request(self, op: str, timeout: float | None = None, **kwargs: Any) -> Response:
-        """Execute any protocol operation like `execute`, and also return the store's revision.
-
-        Args:
-            op: The name of an operation in docs/protocol.md.
-            timeout: The timeout for this call, in seconds. Default: the client's.
-            **kwargs: The arguments. A transaction's `body` may be a `dkv.protocol.txn.TxnBody`.
-
-        Returns:
-            The raw result and the revision.
-
-        Raises:
-            TypeError: The operation or an argument is unknown.
-        """
-        return await self._call(txn.request(op, timeout, kwargs))
-
-    async def state_hash(
-        self, index: int = 0, *, consistency: str | None = None, timeout: float | None = None
-    ) -> StateHash:
-        """Read the responding node's state hash. All nodes must agree on it for a given index.
-
-        Args:
-            index: One of the last 4,096 applied log indexes, or 0 for the latest.
-            consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
+            op: An operation from `dkv.protocol.ops`, or the body of a read-write transaction.
             timeout: Seconds allowed for the request, including retries. Default: the client's.
 
         Returns:
-            The index, and the hash of the state after that entry.
+            The raw result, as docs/protocol.md describes it, and the store's revision.
         """
-        return await self._call(calls.state_hash(index, consistency or self.consistency), timeout)
-
-    async def snapshot_part(
-        self,
-        *,
-        consistency: str | None = None,
-        timeout: float | None = None,
-        **fields: int | bytes | str,
-    ) -> SnapshotPart:
-        """Read one part of a backup.
-
-        Args:
-            consistency: With "linearizable", any node can serve the next part. With
-                "serializable", a node that is behind the backup's log index rejects the request.
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-            **fields: The arguments of the `snapshot` operation in docs/protocol.md. The first
-                part needs none.
-
-        Returns:
-            Stored key versions, and the position of the next part.
-
-        Raises:
-            Denied: The client has neither the admin nor the backup role.
-            Compacted: History that the backup needs has been compacted.
-        """
-        return await self._call(
-            calls.snapshot_part(fields, consistency or self.consistency), timeout
-        )
-
-    async def tail(self, *, timeout: float | None = None, **fields: Any) -> TailPage:
-        """Read the log entries that the responding node has applied most recently.
-
-        To follow one node, use a client with a single endpoint and `pin=True`, which keeps it from
-        discovering the other members.
-
-        Args:
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-            **fields: The arguments of the `tail` operation in docs/protocol.md. Keep `wait_ms` at
-                or below 1,000, because the client retries after 1.5 s without a response.
-
-        Returns:
-            The entries, and the node's log positions.
-
-        Raises:
-            Denied: The client is not an admin.
-        """
-        return await self._call(calls.tail(fields), timeout)
-
-    async def tails(
-        self, *, timeout: float | None = None, **fields: Any
-    ) -> AsyncIterator[TailPage]:
-        """Follow the applied log entries by calling `tail` repeatedly.
-
-        Args:
-            timeout: Seconds allowed for each request, including retries. Default: the client's.
-            **fields: As for `tail`.
-
-        Yields:
-            Consecutive pages. After a second without new entries, the page has no items.
-
-        Raises:
-            RequestError: A call failed. To resume, pass the `after` of the last page.
-        """
-        fields = {"wait_ms": calls.TAIL_WAIT_MS, **fields}
-        while True:
-            page = await self.tail(timeout=timeout, **fields)
-            yield page
-            fields["after"] = page["after"]
+        return await self._call(txn.execute(op), timeout)
 
     async def _paginate(
         self, build_call: Callable[[bytes], CallSpec[RowPage[T]]], timeout: float | None
@@ -1147,3 +747,312 @@ class AsyncMethods(ABC):
     @abstractmethod
     async def _call(self, request: CallSpec[T], timeout: float | None = None) -> T:
         """Make one call, and return its result."""
+
+
+class AsyncAccessControl:
+    """Reads and changes the access control rules. Get it from the client's `access` property."""
+
+    def __init__(self, kv: AsyncMethods) -> None:
+        self._kv = kv
+
+    async def rules(
+        self, *, consistency: str | None = None, timeout: float | None = None
+    ) -> AccessList:
+        """Read the access control rules.
+
+        Args:
+            consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            All rules for an admin, and otherwise the rules for the client's own certificate name.
+        """
+        return await self._kv._call(calls.access(consistency or self._kv.consistency), timeout)
+
+    async def grant(
+        self, name: str, *, read: Prefixes = (), write: Prefixes = (), timeout: float | None = None
+    ) -> bool:
+        """Give a principal access to the keys under some prefixes.
+
+        From its first grant on, the principal is limited to its grants. Up to 256 prefixes, or
+        64 KiB, take effect atomically.
+
+        Args:
+            name: The principal: a certificate name or a user name.
+            read: One or more prefixes that it may read. An empty prefix covers all keys.
+            write: One or more prefixes that it may read and write.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            Invalid: No prefix was given, or the cluster's grants would become too large.
+        """
+        changes = calls.change_grants(ops.AccessGrant, name, read, write)
+        if not changes:
+            raise Invalid(
+                Code.BAD_REQUEST,
+                "no prefixes to grant; pass at least one in the `read` or `write` argument",
+            )
+        return any(await self._kv._call_batch(changes, timeout))
+
+    async def remove(
+        self,
+        name: str,
+        *,
+        read: Prefixes | None = None,
+        write: Prefixes | None = None,
+        timeout: float | None = None,
+    ) -> bool:
+        """Remove some grants of a principal, or all if neither `read` nor `write` is given.
+
+        A principal whose last grant is removed has no access. See also `forget`.
+
+        Args:
+            name: The principal.
+            read: The exact prefixes of the read grants to remove.
+            write: The exact prefixes of the write grants to remove.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client is not an admin.
+        """
+        if read is None and write is None:
+            # Send no arguments after `name`. Without a prefix, all grants are removed.
+            return await self._kv._call(
+                calls.change_access(ops.AccessRemove(name), last_field="name"), timeout
+            )
+        read = () if read is None else read
+        write = () if write is None else write
+        return any(
+            await self._kv._call_batch(
+                calls.change_grants(ops.AccessRemove, name, read, write), timeout
+            )
+        )
+
+    async def forget(self, name: str, *, timeout: float | None = None) -> bool:
+        """Remove a principal from the list of grants.
+
+        The principal regains the permissions of its role, unless grants are required. Its revoked
+        certificates stay revoked.
+
+        Args:
+            name: The principal.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client is not an admin.
+        """
+        return await self._kv._call(calls.change_access(ops.AccessForget(name)), timeout)
+
+    async def require(self, on: bool, *, timeout: float | None = None) -> bool:
+        """Set whether principals other than admins need grants.
+
+        Args:
+            on: If true, a principal without grants has no access. Otherwise it has the permissions
+                of its role.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client is not an admin.
+        """
+        return await self._kv._call(calls.change_access(ops.AccessRequire(on)), timeout)
+
+    async def revoke(
+        self,
+        name: str,
+        *,
+        serial: int,
+        until: int,
+        key: bytes | None = None,
+        timeout: float | None = None,
+    ) -> bool:
+        """Revoke certificates.
+
+        Prefer `dkvctl certs revoke`, which also stops the CA from certifying the same key again.
+
+        Args:
+            name: The name in the certificates.
+            serial: Revoke the certificates issued up to this time, in Unix milliseconds.
+            until: A time by which all these certificates have expired, in Unix seconds.
+            key: Also revoke all certificates for this 32-byte public key.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            Whether anything changed. This call is not deduplicated, so it may return False after
+            an internal retry.
+
+        Raises:
+            Denied: The client is not an admin.
+        """
+        op = ops.AccessRevoke(name, serial, until, calls.nullable(key))
+        return await self._kv._call(calls.change_access(op), timeout)
+
+    async def user(
+        self,
+        name: str,
+        role: str,
+        password_hash: str | None = None,
+        *,
+        timeout: float | None = None,
+    ) -> bool:
+        """Create, change or remove a user of the etcd-compatible port.
+
+        Args:
+            name: The user name.
+            role: "admin", "writer" or "reader". An empty string removes the user.
+            password_hash: A hash from `nacl.pwhash.argon2id.str`. An empty string removes the
+                password, and None leaves it unchanged.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client is not an admin.
+        """
+        return await self._kv._call(
+            calls.change_access(ops.AccessUser(name, role, password_hash)), timeout
+        )
+
+    async def role_add(self, role: str, *, timeout: float | None = None) -> bool:
+        """Create a named role, without permissions, for users of the etcd-compatible port.
+
+        Args:
+            role: The role's name.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            True, because the rules have changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: The role already exists.
+        """
+        op = ops.AccessRoleAdd(role)
+        return await self._kv._call(calls.change_access(op), timeout)
+
+    async def role_delete(self, role: str, *, timeout: float | None = None) -> bool:
+        """Delete a named role, and take it from its users.
+
+        Args:
+            role: The role's name.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            True, because the rules have changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: The role does not exist, or is "root" while `auth` is on.
+        """
+        op = ops.AccessRoleDelete(role)
+        return await self._kv._call(calls.change_access(op), timeout)
+
+    async def role_grant(
+        self, role: str, start: Key, end: Key, *, write: bool = False, timeout: float | None = None
+    ) -> bool:
+        """Set a named role's permission for a range of keys.
+
+        Args:
+            role: The role's name.
+            start: The first key.
+            end: The exclusive end of the range, or empty for no upper bound.
+            write: Whether the keys may be written as well as read.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: The role does not exist.
+            Invalid: The range is empty, or the roles would become too large.
+        """
+        op = ops.AccessRoleGrant(role, as_bytes(start), as_bytes(end), write)
+        return await self._kv._call(calls.change_access(op), timeout)
+
+    async def role_remove(
+        self, role: str, start: Key, end: Key, *, timeout: float | None = None
+    ) -> bool:
+        """Remove a named role's permission for exactly this range.
+
+        Args:
+            role: The role's name.
+            start: The first key.
+            end: The exclusive end of the range, or empty for no upper bound.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            True, because the rules have changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: The role or the permission does not exist.
+        """
+        op = ops.AccessRoleRemove(role, as_bytes(start), as_bytes(end))
+        return await self._kv._call(calls.change_access(op), timeout)
+
+    async def assign(self, user: str, role: str, *, timeout: float | None = None) -> bool:
+        """Assign a named role to a user, who is from then on limited to its roles and grants.
+
+        Args:
+            user: The user's name.
+            role: The role's name. "root" makes the user an admin.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: The user or the role does not exist.
+        """
+        op = ops.AccessAssign(user, role)
+        return await self._kv._call(calls.change_access(op), timeout)
+
+    async def unassign(self, user: str, role: str, *, timeout: float | None = None) -> bool:
+        """Take a named role from a user. A user left without roles and grants has no access.
+
+        Args:
+            user: The user's name.
+            role: The role's name.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            True, because the rules have changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: The user does not have the role, or `auth` requires it.
+        """
+        op = ops.AccessUnassign(user, role)
+        return await self._kv._call(calls.change_access(op), timeout)
+
+    async def auth(self, on: bool, *, timeout: float | None = None) -> bool:
+        """Set whether all etcd-compatible ports require a user, like `etcdctl auth enable`.
+
+        Args:
+            on: Whether secured nodes ignore `--etcd-open` and `--etcd-shared-user`.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            Denied: The client is not an admin.
+            ConditionFailed: `on` is true, but there is no admin user named "root".
+        """
+        op = ops.AccessAuth(on)
+        return await self._kv._call(calls.change_access(op), timeout)

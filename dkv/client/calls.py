@@ -25,10 +25,7 @@ from dkv.client.results import (
     Page,
     RangePermission,
     Revocation,
-    SnapshotPart,
     SpaceRow,
-    StateHash,
-    TailPage,
     User,
     Written,
     parse_event,
@@ -37,7 +34,7 @@ from dkv.client.results import (
 )
 from dkv.errors import Code, ConditionFailed, Invalid
 from dkv.host.text import quote_key
-from dkv.limits import MAX_LEASE_TTL_MS, MAX_TXN_KEYS, MS
+from dkv.limits import MAX_LEASE_TTL_MS, MAX_TXN_KEYS
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.schema import RawOp
@@ -50,9 +47,6 @@ T = TypeVar("T")
 LINEARIZABLE = "linearizable"
 SERIALIZABLE = "serializable"
 CONSISTENCY_LEVELS = (LINEARIZABLE, SERIALIZABLE)
-# How long a node may hold a `tail` request while there are no new log entries. This must be shorter
-# than the time after which `retries.py` resends a request.
-TAIL_WAIT_MS = 1_000
 _MAX_TIMEOUT_S = 1e9
 
 
@@ -287,28 +281,9 @@ def delete(key: Key, expected: int | None) -> CallSpec[Deleted]:
 
     def parse(response: CallResult) -> Deleted:
         count = 1 if response.result > 0 else 0
-        return Deleted(response.revision, count, more=False, node=response.node)
+        return Deleted(response.revision, count, response.node)
 
     return CallSpec(encode(ops.Delete(as_bytes(key), expected)), parse)
-
-
-def delete_range(start: Key, end: Key, limit: int | None) -> CallSpec[Deleted]:
-    """Build an operation that deletes a key range."""
-
-    def parse(response: CallResult) -> Deleted:
-        count, has_more, *_ = response.result
-        return Deleted(response.revision, count, has_more, response.node)
-
-    op = ops.DeleteRange(as_bytes(start), as_bytes(end), nullable(limit))
-    return CallSpec(encode(op), parse)
-
-
-def delete_prefix(prefix: Key) -> CallSpec[Deleted]:
-    """Build an operation that deletes the keys under a prefix.
-
-    One operation deletes a limited number of keys. Repeat it while `Deleted.more` is set.
-    """
-    return delete_range(prefix, end_of_prefix(as_bytes(prefix)), limit=None)
 
 
 def compact(revision: int | None, keep: int | None) -> CallSpec[int]:
@@ -439,54 +414,3 @@ def members() -> CallSpec[ClusterInfo]:
 def status(endpoint: int | None) -> CallSpec[NodeStatus]:
     """Build a read of a node's status."""
     return CallSpec(encode(ops.Status()), raw_result, endpoint)
-
-
-def state_hash(index: int, consistency: str) -> CallSpec[StateHash]:
-    """Build a read of the state hash."""
-
-    def parse(response: CallResult) -> StateHash:
-        hashed_index, digest, *_ = response.result
-        return StateHash(index=hashed_index, hash=digest)
-
-    return CallSpec(encode(ops.Hash(index, serializable_flag(consistency))), parse)
-
-
-def snapshot_part(fields: dict[str, Any], consistency: str) -> CallSpec[SnapshotPart]:
-    """Build a read of one part of a backup."""
-
-    def parse(response: CallResult) -> SnapshotPart:
-        versions, next_id, metadata, *_ = response.result
-        # The field `of` describes the snapshot that this part belongs to.
-        return SnapshotPart(versions=versions, next=next_id, of=metadata)
-
-    op = ops.operation("snapshot", serializable=serializable_flag(consistency), **fields)
-    return CallSpec(op, parse)
-
-
-def tail(fields: dict[str, Any]) -> CallSpec[TailPage]:
-    """Build a read of recently applied log entries."""
-    arguments = {"committed": True, **fields}
-    if "prefix" in fields:
-        arguments["prefix"] = as_bytes(fields["prefix"])
-    return CallSpec(ops.operation("tail", **arguments), raw_result)
-
-
-def _name_arguments(op: str, args: tuple[Any, ...]) -> dict[str, Any]:
-    names = [argument.name for argument in ops.OPERATIONS[op].arguments[: len(args)]]
-    if len(names) < len(args):
-        raise TypeError(f"operation {op} takes at most {len(names)} arguments ({len(args)} given)")
-    return dict(zip(names, args, strict=True))
-
-
-def execute(op: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallSpec[Any]:
-    """Build any operation from its name and arguments."""
-    if op not in ops.OPERATIONS:
-        raise TypeError(f"unknown operation {op!r}")
-    # Unlike `|`, `dict` raises `TypeError` if an argument is given twice.
-    arguments = dict(**_name_arguments(op, args), **kwargs) if args else kwargs
-    # With `keep_value` (etcd's `ignore_value`), the node copies the key's current value, which may
-    # be large. Nodes therefore accept such a put only in a message of its own.
-    kind = UNBATCHED if arguments.get("keep_value") else None
-    wait_ms = arguments.get("wait_ms")
-    wait_us = wait_ms * MS if op == "watch" and type(wait_ms) is int else 0
-    return CallSpec(ops.operation(op, **arguments), raw_result, kind=kind, wait_us=wait_us)

@@ -88,7 +88,6 @@ class Engine:
         insecure: bool,
         pin: bool,
         passphrase: str | None,
-        pipeline: bool = True,
         roles: tuple[str, ...] = CLIENT_ROLES,
         bundle: FilePath | bytes | BundleText | None = None,
     ) -> None:
@@ -132,7 +131,6 @@ class Engine:
             )
         self._addresses = addresses
         self._pin = pin  # Whether to use only the configured endpoints.
-        self._pipeline = pipeline  # Whether calls may share a message.
         self.is_closed = False
         self._user = b""  # Set by `act_for`.
         self._last_call_us = 0
@@ -185,7 +183,6 @@ class Engine:
             Random(),
             certificate=certificate,
             may_list_members=self._may_list_members,
-            pipeline=self._pipeline,
             user=self._user,
             monitor=self.monitor,
         )

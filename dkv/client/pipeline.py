@@ -139,22 +139,6 @@ class Pipeline:
         """
         return self._start(calls.delete(key, expected), timeout)
 
-    def delete_range(
-        self, start: Key, end: Key = b"", *, limit: int | None = None, timeout: float | None = None
-    ) -> PendingResult[Deleted]:
-        """Start a `Client.delete_range`.
-
-        Args:
-            start: The first key of the range.
-            end: The exclusive end of the range. If empty, the range has no upper bound.
-            limit: The maximum number of keys to delete.
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-
-        Returns:
-            The pending result.
-        """
-        return self._start(calls.delete_range(start, end, limit), timeout)
-
     def add(self, key: Key, by: int = 1, *, timeout: float | None = None) -> PendingResult[int]:
         """Start a `Client.add`.
 

@@ -29,18 +29,16 @@ class Written(NamedTuple):
 
 
 class Deleted(NamedTuple):
-    """The result of a `delete` or `delete_range` operation.
+    """The result of a `delete` operation.
 
     Attributes:
         revision: The store's revision.
         count: The number of deleted keys.
-        more: Whether the range has more keys to delete.
         node: The name of the node that responded.
     """
 
     revision: int
     count: int
-    more: bool
     node: str
 
 
@@ -249,7 +247,7 @@ class User(NamedTuple):
 
 
 class Response(NamedTuple):
-    """The result of `Client.request`.
+    """The result of `Client.execute`.
 
     Attributes:
         result: The operation's raw result, as docs/protocol.md describes it.
@@ -401,35 +399,8 @@ class NodeStatus(TypedDict):
     machine: dict[str, Any]
 
 
-class StateHash(TypedDict):
-    """The dictionary that `Client.state_hash` returns.
-
-    Attributes:
-        index: The index of a log entry.
-        hash: The hash of the state after that entry, in hexadecimal.
-    """
-
-    index: int
-    hash: str
-
-
-class SnapshotPart(TypedDict):
-    """The dictionary that `Client.snapshot_part` returns.
-
-    Attributes:
-        versions: Stored versions of keys, as the arrays that docs/protocol.md describes.
-        next: The argument `after` for the next part, or 0 if the snapshot is complete.
-        of: In the first part, the snapshot's metadata (docs/protocol.md). Pass its `revision`,
-            `index`, `compacted` and `cluster` when requesting the other parts.
-    """
-
-    versions: Sequence[Any]
-    next: int
-    of: dict[str, Any]
-
-
 class TailPage(TypedDict):
-    """The dictionary that `Client.tail` returns. It is a diagnostic, and may change in any release.
+    """The result of the `tail` operation. It is a diagnostic, and may change in any release.
 
     Attributes:
         items: Descriptions of applied log entries, oldest first.

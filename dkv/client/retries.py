@@ -121,7 +121,6 @@ class RetryEngine:
         transport: Sends the messages.
         rng: The source of backoff jitter and of random node choices.
         certificate: The certificate to present, or empty bytes for an insecure cluster.
-        pipeline: Whether calls may share a message.
         user: The encoded identity of the user on whose behalf messages are sent, or empty bytes.
         may_list_members: Whether the certificate permits the `members` operation.
         monitor: Is told about successes and failures. By default, the engine has its own.
@@ -146,7 +145,6 @@ class RetryEngine:
         rng: Random,
         *,
         certificate: bytes = b"",
-        pipeline: bool = True,
         user: bytes = b"",
         may_list_members: bool = True,
         monitor: ConnectionMonitor | None = None,
@@ -158,7 +156,6 @@ class RetryEngine:
         self._transport = transport
         self._rng = rng
         self._certificate = certificate
-        self._pipeline = pipeline
         self._user = user
         self._may_list_members = may_list_members
         self._last_message_id = 0
@@ -220,7 +217,7 @@ class RetryEngine:
         group = CallGroup(call.name, call.kind, call.pinned_endpoint)
         self._groups[group] = None
         self.ready.append(group)
-        if call.kind != UNBATCHED and self._pipeline:
+        if call.kind != UNBATCHED:
             self._open_groups[call.kind] = group
         group.add(call)
 
@@ -228,8 +225,7 @@ class RetryEngine:
         """Cancel a call. If it was already sent, it may still be executed.
 
         The call is not resent, unless other writes in its message need a retry. If it is a watch's
-        long poll, the next `flush` withdraws it from the node. A cluster that does not support
-        `withdraw` keeps the poll until it times out.
+        long poll, the next `flush` withdraws it from the node.
         """
         if call.done is None:
             return
@@ -452,10 +448,9 @@ class RetryEngine:
                 endpoints.add(part.location)
         self.ready.clear()
         self._open_groups.clear()
-        if self._pipeline:
-            for group in self._session_queue:
-                if group.pending_count and group.kind != UNBATCHED:
-                    self._open_groups[group.kind] = group
+        for group in self._session_queue:
+            if group.pending_count and group.kind != UNBATCHED:
+                self._open_groups[group.kind] = group
         endpoints.discard(PAUSED)
         return endpoints
 

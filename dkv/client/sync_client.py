@@ -70,13 +70,14 @@ class Client(SyncMethods):
             writes, watches and unbatched linearizable reads to the leader, and spreads other reads
             over all nodes.
         passphrase: The passphrase, if the secret key is encrypted.
-        pipeline: Whether concurrent calls may share a message. Disable it only for benchmarks.
-        role: "node" to use a node's certificate, which only permits joining the cluster.
 
     Raises:
         Misconfigured: The endpoints or credentials are missing or invalid.
         CertificateError: A certificate or key is invalid.
     """
+
+    # The roles that the certificate may have.
+    _roles: tuple[str, ...] = CLIENT_ROLES
 
     def __init__(
         self,
@@ -91,14 +92,11 @@ class Client(SyncMethods):
         consistency: str = "linearizable",
         pin: bool = False,
         passphrase: str | None = None,
-        pipeline: bool = True,
-        role: str = "",
     ) -> None:
         self.timeout = calls.as_seconds("timeout", timeout)
         self.consistency = consistency
-        roles = (role,) if role else CLIENT_ROLES
         self._engine = Engine(
-            endpoints, cert, key, cacert, insecure, pin, passphrase, pipeline, roles, bundle
+            endpoints, cert, key, cacert, insecure, pin, passphrase, self._roles, bundle
         )
         # The driver runs the engine on behalf of all threads that call this client.
         self._driver = SharedEngine(self._engine)
@@ -359,3 +357,9 @@ class Client(SyncMethods):
 
     def _begin(self, request: CallSpec[Any], done: DoneCallback) -> int:
         return self._driver.begin(request, self.timeout, done)
+
+
+class NodeClient(Client):
+    """A client with a node's certificate, which only permits joining the cluster."""
+
+    _roles = ("node",)

@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator, Callable, Iterable, Sequence
 from functools import partial
 from random import Random, SystemRandom
-from typing import Any, TypeVar, Unpack
+from typing import TypeVar, Unpack
 
 from dkv.client import calls, txn
 from dkv.client.calls import (
@@ -32,10 +32,7 @@ from dkv.client.results import (
     NodeStatus,
     Page,
     Response,
-    SnapshotPart,
     SpaceRow,
-    StateHash,
-    TailPage,
     Written,
 )
 from dkv.client.txn import Compare, Do, Outcome
@@ -44,6 +41,7 @@ from dkv.host.text import quote_key
 from dkv.limits import MAX_TXN_KEYS
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
+from dkv.protocol.txn import TxnBody
 
 T = TypeVar("T")
 
@@ -148,26 +146,31 @@ class SyncMethods(ABC):
         """
         return self._call(calls.delete(key, expected), timeout)
 
-    def delete_range(
-        self, start: Key, end: Key = b"", *, limit: int | None = None, timeout: float | None = None
-    ) -> Deleted:
-        """Delete a range of keys in one revision.
+    def delete_range(self, start: Key, end: Key = b"", *, timeout: float | None = None) -> int:
+        """Delete all keys in a range. Many keys take several batches, so this is not atomic.
+
+        If a batch fails, the earlier ones remain applied. `Do.delete_range` in a transaction is
+        atomic, but limited to 4,096 keys.
 
         Args:
             start: The first key of the range.
             end: The exclusive end of the range. If empty, the range has no upper bound.
-            limit: The maximum number of keys to delete. The cluster also has a limit of its own.
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
+            timeout: Seconds allowed for each request, including retries. Default: the client's.
 
         Returns:
-            The number of deleted keys, and in `more` whether keys remain because of a limit.
+            The number of deleted keys.
         """
-        return self._call(calls.delete_range(start, end, limit), timeout)
+        op = ops.DeleteRange(as_bytes(start), as_bytes(end))
+        total = 0
+        has_more = True
+        while has_more:
+            response = self.execute(op, timeout=timeout)
+            count, has_more, *_ = response.result
+            total += count
+        return total
 
     def delete_prefix(self, prefix: Key, *, timeout: float | None = None) -> int:
-        """Delete all keys under a prefix. Many keys take several steps, so this is not atomic.
-
-        `Do.delete_prefix` in a transaction is atomic, but limited to 4,096 keys.
+        """Delete all keys under a prefix, in batches like `delete_range`.
 
         Args:
             prefix: The prefix.
@@ -176,12 +179,7 @@ class SyncMethods(ABC):
         Returns:
             The number of deleted keys.
         """
-        count = 0
-        while True:
-            result = self._call(calls.delete_prefix(prefix), timeout)
-            count += result.count
-            if not result.more:
-                return count
+        return self.delete_range(prefix, end_of_prefix(as_bytes(prefix)), timeout=timeout)
 
     def page(
         self,
@@ -670,7 +668,76 @@ class SyncMethods(ABC):
         return tuple(sorted(totals.values()))
 
     # -- access ----------------------------------------------------------------------------------
-    def access(self, *, consistency: str | None = None, timeout: float | None = None) -> AccessList:
+    @property
+    def access(self) -> "AccessControl":
+        """The methods that read and change grants, users, roles and revocations."""
+        return AccessControl(self)
+
+    # -- the cluster -----------------------------------------------------------------------------
+    def members(self, *, timeout: float | None = None) -> ClusterInfo:
+        """Describe the cluster.
+
+        Args:
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            The members, leader, term and limits, as the responding node knows them.
+        """
+        return self._call(calls.members(), timeout)
+
+    def status(self, endpoint: int | None = None, *, timeout: float | None = None) -> NodeStatus:
+        """Read one node's diagnostics.
+
+        Args:
+            endpoint: The node's index in the client's `endpoints`. Default: any node.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            The status of each of the node's components.
+        """
+        return self._call(calls.status(endpoint), timeout)
+
+    def execute(self, op: ops.Operation | TxnBody, *, timeout: float | None = None) -> Response:
+        """Execute any protocol operation, as in `execute(ops.MemberAdd("n4", learner=True))`.
+
+        Args:
+            op: An operation from `dkv.protocol.ops`, or the body of a read-write transaction.
+            timeout: Seconds allowed for the request, including retries. Default: the client's.
+
+        Returns:
+            The raw result, as docs/protocol.md describes it, and the store's revision.
+        """
+        return self._call(txn.execute(op), timeout)
+
+    def _paginate(
+        self, build_call: Callable[[bytes], CallSpec[RowPage[T]]], timeout: float | None
+    ) -> Iterator[T]:
+        """Yield the rows of all pages of a result. `build_call` takes a page token."""
+        token = b""
+        while True:
+            page = self._call(build_call(token), timeout)
+            for row in page.rows:
+                yield row
+            if not page.token:
+                return
+            token = page.token
+
+    def _call_batch(self, requests: Sequence[CallSpec[T]], timeout: float | None) -> Sequence[T]:
+        """Execute several calls and return their results. Subclasses batch them into a message."""
+        return [self._call(request, timeout) for request in requests]
+
+    @abstractmethod
+    def _call(self, request: CallSpec[T], timeout: float | None = None) -> T:
+        """Make one call, and return its result."""
+
+
+class AccessControl:
+    """Reads and changes the access control rules. Get it from the client's `access` property."""
+
+    def __init__(self, kv: SyncMethods) -> None:
+        self._kv = kv
+
+    def rules(self, *, consistency: str | None = None, timeout: float | None = None) -> AccessList:
         """Read the access control rules.
 
         Args:
@@ -680,9 +747,9 @@ class SyncMethods(ABC):
         Returns:
             All rules for an admin, and otherwise the rules for the client's own certificate name.
         """
-        return self._call(calls.access(consistency or self.consistency), timeout)
+        return self._kv._call(calls.access(consistency or self._kv.consistency), timeout)
 
-    def access_grant(
+    def grant(
         self, name: str, *, read: Prefixes = (), write: Prefixes = (), timeout: float | None = None
     ) -> bool:
         """Give a principal access to the keys under some prefixes.
@@ -709,9 +776,9 @@ class SyncMethods(ABC):
                 Code.BAD_REQUEST,
                 "no prefixes to grant; pass at least one in the `read` or `write` argument",
             )
-        return any(self._call_batch(changes, timeout))
+        return any(self._kv._call_batch(changes, timeout))
 
-    def access_remove(
+    def remove(
         self,
         name: str,
         *,
@@ -721,7 +788,7 @@ class SyncMethods(ABC):
     ) -> bool:
         """Remove some grants of a principal, or all if neither `read` nor `write` is given.
 
-        A principal whose last grant is removed has no access. See also `access_forget`.
+        A principal whose last grant is removed has no access. See also `forget`.
 
         Args:
             name: The principal.
@@ -737,16 +804,16 @@ class SyncMethods(ABC):
         """
         if read is None and write is None:
             # Send no arguments after `name`. Without a prefix, all grants are removed.
-            return self._call(
+            return self._kv._call(
                 calls.change_access(ops.AccessRemove(name), last_field="name"), timeout
             )
         read = () if read is None else read
         write = () if write is None else write
         return any(
-            self._call_batch(calls.change_grants(ops.AccessRemove, name, read, write), timeout)
+            self._kv._call_batch(calls.change_grants(ops.AccessRemove, name, read, write), timeout)
         )
 
-    def access_forget(self, name: str, *, timeout: float | None = None) -> bool:
+    def forget(self, name: str, *, timeout: float | None = None) -> bool:
         """Remove a principal from the list of grants.
 
         The principal regains the permissions of its role, unless grants are required. Its revoked
@@ -762,9 +829,9 @@ class SyncMethods(ABC):
         Raises:
             Denied: The client is not an admin.
         """
-        return self._call(calls.change_access(ops.AccessForget(name)), timeout)
+        return self._kv._call(calls.change_access(ops.AccessForget(name)), timeout)
 
-    def access_require(self, on: bool, *, timeout: float | None = None) -> bool:
+    def require(self, on: bool, *, timeout: float | None = None) -> bool:
         """Set whether principals other than admins need grants.
 
         Args:
@@ -778,9 +845,9 @@ class SyncMethods(ABC):
         Raises:
             Denied: The client is not an admin.
         """
-        return self._call(calls.change_access(ops.AccessRequire(on)), timeout)
+        return self._kv._call(calls.change_access(ops.AccessRequire(on)), timeout)
 
-    def access_revoke(
+    def revoke(
         self,
         name: str,
         *,
@@ -808,9 +875,9 @@ class SyncMethods(ABC):
             Denied: The client is not an admin.
         """
         op = ops.AccessRevoke(name, serial, until, calls.nullable(key))
-        return self._call(calls.change_access(op), timeout)
+        return self._kv._call(calls.change_access(op), timeout)
 
-    def access_user(
+    def user(
         self,
         name: str,
         role: str,
@@ -833,9 +900,11 @@ class SyncMethods(ABC):
         Raises:
             Denied: The client is not an admin.
         """
-        return self._call(calls.change_access(ops.AccessUser(name, role, password_hash)), timeout)
+        return self._kv._call(
+            calls.change_access(ops.AccessUser(name, role, password_hash)), timeout
+        )
 
-    def access_role_add(self, role: str, *, timeout: float | None = None) -> bool:
+    def role_add(self, role: str, *, timeout: float | None = None) -> bool:
         """Create a named role, without permissions, for users of the etcd-compatible port.
 
         Args:
@@ -850,9 +919,9 @@ class SyncMethods(ABC):
             ConditionFailed: The role already exists.
         """
         op = ops.AccessRoleAdd(role)
-        return self._call(calls.change_access(op), timeout)
+        return self._kv._call(calls.change_access(op), timeout)
 
-    def access_role_delete(self, role: str, *, timeout: float | None = None) -> bool:
+    def role_delete(self, role: str, *, timeout: float | None = None) -> bool:
         """Delete a named role, and take it from its users.
 
         Args:
@@ -864,12 +933,12 @@ class SyncMethods(ABC):
 
         Raises:
             Denied: The client is not an admin.
-            ConditionFailed: The role does not exist, or is "root" while `access_auth` is on.
+            ConditionFailed: The role does not exist, or is "root" while `auth` is on.
         """
         op = ops.AccessRoleDelete(role)
-        return self._call(calls.change_access(op), timeout)
+        return self._kv._call(calls.change_access(op), timeout)
 
-    def access_role_grant(
+    def role_grant(
         self, role: str, start: Key, end: Key, *, write: bool = False, timeout: float | None = None
     ) -> bool:
         """Set a named role's permission for a range of keys.
@@ -890,11 +959,9 @@ class SyncMethods(ABC):
             Invalid: The range is empty, or the roles would become too large.
         """
         op = ops.AccessRoleGrant(role, as_bytes(start), as_bytes(end), write)
-        return self._call(calls.change_access(op), timeout)
+        return self._kv._call(calls.change_access(op), timeout)
 
-    def access_role_remove(
-        self, role: str, start: Key, end: Key, *, timeout: float | None = None
-    ) -> bool:
+    def role_remove(self, role: str, start: Key, end: Key, *, timeout: float | None = None) -> bool:
         """Remove a named role's permission for exactly this range.
 
         Args:
@@ -911,9 +978,9 @@ class SyncMethods(ABC):
             ConditionFailed: The role or the permission does not exist.
         """
         op = ops.AccessRoleRemove(role, as_bytes(start), as_bytes(end))
-        return self._call(calls.change_access(op), timeout)
+        return self._kv._call(calls.change_access(op), timeout)
 
-    def access_assign(self, user: str, role: str, *, timeout: float | None = None) -> bool:
+    def assign(self, user: str, role: str, *, timeout: float | None = None) -> bool:
         """Assign a named role to a user, who is from then on limited to its roles and grants.
 
         Args:
@@ -929,9 +996,9 @@ class SyncMethods(ABC):
             ConditionFailed: The user or the role does not exist.
         """
         op = ops.AccessAssign(user, role)
-        return self._call(calls.change_access(op), timeout)
+        return self._kv._call(calls.change_access(op), timeout)
 
-    def access_unassign(self, user: str, role: str, *, timeout: float | None = None) -> bool:
+    def unassign(self, user: str, role: str, *, timeout: float | None = None) -> bool:
         """Take a named role from a user. A user left without roles and grants has no access.
 
         Args:
@@ -944,12 +1011,12 @@ class SyncMethods(ABC):
 
         Raises:
             Denied: The client is not an admin.
-            ConditionFailed: The user does not have the role, or `access_auth` requires it.
+            ConditionFailed: The user does not have the role, or `auth` requires it.
         """
         op = ops.AccessUnassign(user, role)
-        return self._call(calls.change_access(op), timeout)
+        return self._kv._call(calls.change_access(op), timeout)
 
-    def access_auth(self, on: bool, *, timeout: float | None = None) -> bool:
+    def auth(self, on: bool, *, timeout: float | None = None) -> bool:
         """Set whether all etcd-compatible ports require a user, like `etcdctl auth enable`.
 
         Args:
@@ -964,160 +1031,4 @@ class SyncMethods(ABC):
             ConditionFailed: `on` is true, but there is no admin user named "root".
         """
         op = ops.AccessAuth(on)
-        return self._call(calls.change_access(op), timeout)
-
-    # -- the cluster -----------------------------------------------------------------------------
-    def members(self, *, timeout: float | None = None) -> ClusterInfo:
-        """Describe the cluster.
-
-        Args:
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-
-        Returns:
-            The members, leader, term and limits, as the responding node knows them.
-        """
-        return self._call(calls.members(), timeout)
-
-    def status(self, endpoint: int | None = None, *, timeout: float | None = None) -> NodeStatus:
-        """Read one node's diagnostics.
-
-        Args:
-            endpoint: The node's index in the client's `endpoints`. Default: any node.
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-
-        Returns:
-            The status of each of the node's components.
-        """
-        return self._call(calls.status(endpoint), timeout)
-
-    def execute(self, op: str, *args: Any, timeout: float | None = None, **kwargs: Any) -> Any:
-        """Execute any protocol operation, as in `execute("member_add", "n4", learner=True)`.
-
-        Args:
-            op: The name of an operation in docs/protocol.md.
-            *args: Its arguments, by position.
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-            **kwargs: Its arguments, by name.
-
-        Returns:
-            The raw result, as docs/protocol.md describes it.
-
-        Raises:
-            TypeError: The operation or an argument is unknown.
-        """
-        return self._call(calls.execute(op, args, kwargs), timeout)
-
-    def request(self, op: str, timeout: float | None = None, **kwargs: Any) -> Response:
-        """Execute any protocol operation like `execute`, and also return the store's revision.
-
-        Args:
-            op: The name of an operation in docs/protocol.md.
-            timeout: The timeout for this call, in seconds. Default: the client's.
-            **kwargs: The arguments. A transaction's `body` may be a `dkv.protocol.txn.TxnBody`.
-
-        Returns:
-            The raw result and the revision.
-
-        Raises:
-            TypeError: The operation or an argument is unknown.
-        """
-        return self._call(txn.request(op, timeout, kwargs))
-
-    def state_hash(
-        self, index: int = 0, *, consistency: str | None = None, timeout: float | None = None
-    ) -> StateHash:
-        """Read the responding node's state hash. All nodes must agree on it for a given index.
-
-        Args:
-            index: One of the last 4,096 applied log indexes, or 0 for the latest.
-            consistency: "linearizable", or "serializable" (may be stale). Default: the client's.
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-
-        Returns:
-            The index, and the hash of the state after that entry.
-        """
-        return self._call(calls.state_hash(index, consistency or self.consistency), timeout)
-
-    def snapshot_part(
-        self,
-        *,
-        consistency: str | None = None,
-        timeout: float | None = None,
-        **fields: int | bytes | str,
-    ) -> SnapshotPart:
-        """Read one part of a backup.
-
-        Args:
-            consistency: With "linearizable", any node can serve the next part. With
-                "serializable", a node that is behind the backup's log index rejects the request.
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-            **fields: The arguments of the `snapshot` operation in docs/protocol.md. The first
-                part needs none.
-
-        Returns:
-            Stored key versions, and the position of the next part.
-
-        Raises:
-            Denied: The client has neither the admin nor the backup role.
-            Compacted: History that the backup needs has been compacted.
-        """
-        return self._call(calls.snapshot_part(fields, consistency or self.consistency), timeout)
-
-    def tail(self, *, timeout: float | None = None, **fields: Any) -> TailPage:
-        """Read the log entries that the responding node has applied most recently.
-
-        To follow one node, use a client with a single endpoint and `pin=True`, which keeps it from
-        discovering the other members.
-
-        Args:
-            timeout: Seconds allowed for the request, including retries. Default: the client's.
-            **fields: The arguments of the `tail` operation in docs/protocol.md. Keep `wait_ms` at
-                or below 1,000, because the client retries after 1.5 s without a response.
-
-        Returns:
-            The entries, and the node's log positions.
-
-        Raises:
-            Denied: The client is not an admin.
-        """
-        return self._call(calls.tail(fields), timeout)
-
-    def tails(self, *, timeout: float | None = None, **fields: Any) -> Iterator[TailPage]:
-        """Follow the applied log entries by calling `tail` repeatedly.
-
-        Args:
-            timeout: Seconds allowed for each request, including retries. Default: the client's.
-            **fields: As for `tail`.
-
-        Yields:
-            Consecutive pages. After a second without new entries, the page has no items.
-
-        Raises:
-            RequestError: A call failed. To resume, pass the `after` of the last page.
-        """
-        fields = {"wait_ms": calls.TAIL_WAIT_MS, **fields}
-        while True:
-            page = self.tail(timeout=timeout, **fields)
-            yield page
-            fields["after"] = page["after"]
-
-    def _paginate(
-        self, build_call: Callable[[bytes], CallSpec[RowPage[T]]], timeout: float | None
-    ) -> Iterator[T]:
-        """Yield the rows of all pages of a result. `build_call` takes a page token."""
-        token = b""
-        while True:
-            page = self._call(build_call(token), timeout)
-            for row in page.rows:
-                yield row
-            if not page.token:
-                return
-            token = page.token
-
-    def _call_batch(self, requests: Sequence[CallSpec[T]], timeout: float | None) -> Sequence[T]:
-        """Execute several calls and return their results. Subclasses batch them into a message."""
-        return [self._call(request, timeout) for request in requests]
-
-    @abstractmethod
-    def _call(self, request: CallSpec[T], timeout: float | None = None) -> T:
-        """Make one call, and return its result."""
+        return self._kv._call(calls.change_access(op), timeout)

@@ -22,7 +22,7 @@ from dkv.client.calls import CallSpec, HasId, Key, PageOptions, as_bytes, encode
 from dkv.client.grouping import PUTS, UNBATCHED, WRITES, CallResult
 from dkv.client.results import Difference, Item, Response, Written
 from dkv.errors import Code, Invalid
-from dkv.limits import KIB, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH, take_within_size
+from dkv.limits import KIB, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH, MS, take_within_size
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
 from dkv.protocol.txn import Compare as ProtocolCompare
@@ -477,16 +477,19 @@ def _choose_kind(flags: WriteFlags) -> str:
     return PUTS if flags.needs_space else WRITES
 
 
-def request(op: str, timeout: float | None, kwargs: dict[str, Any]) -> CallSpec[Response]:
-    """Build the call for `Client.request`, encoding the argument `body` if it is a `TxnBody`."""
-    body = kwargs.get("body")
-    if isinstance(body, TxnBody):
-        kwargs["body"] = pack_txn(body)
-    call = calls.execute(op, (), kwargs)
-    kind = call.kind
-    if op == "txn" and isinstance(body, TxnBody):
-        kind = _choose_kind(classify_txn(body))
-    return CallSpec(call.op, _parse_response, kind=kind, wait_us=call.wait_us, timeout=timeout)
+def execute(op: ops.Operation | TxnBody) -> CallSpec[Response]:
+    """Build the call for `Client.execute`."""
+    if isinstance(op, TxnBody):
+        kind = _choose_kind(classify_txn(op))
+        return CallSpec(encode(ops.Txn(pack_txn(op))), _parse_response, kind=kind)
+    if not isinstance(op, ops.Operation):
+        raise TypeError(f"`op` must be an operation from dkv.protocol.ops, not {type(op).__name__}")
+    # With `keep_value` (etcd's `ignore_value`), the node copies the key's current value, which may
+    # be large. Nodes therefore accept such a put only in a message of its own.
+    if isinstance(op, ops.Put) and op.keep_value:
+        return CallSpec(op.to_wire(), _parse_response, kind=UNBATCHED)
+    wait_us = op.wait_ms * MS if isinstance(op, ops.Watch) else 0
+    return CallSpec(op.to_wire(), _parse_response, wait_us=wait_us)
 
 
 def _parse_response(response: CallResult) -> Response:

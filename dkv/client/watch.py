@@ -32,6 +32,7 @@ from dkv.client.tracing import background_work
 from dkv.client.watch_stream import DEFAULT_CREDIT_BYTES, WatchStream
 from dkv.errors import Code, Compacted, Invalid, Rejected, Unavailable
 from dkv.limits import MAX_SUB_REVISIONS
+from dkv.protocol import ops
 from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.protocol.ranges import end_of_prefix
 
@@ -165,9 +166,12 @@ class _SharedPoll(_Fetch):
         self.unshare: Callable[[_SharedPoll], None] | None = None
         # Watches that began together must not all poll again at the same moment.
         wait_ms = int(spec.wait_ms * kv._rng.uniform(0.6, 1))
-        arguments = spec._asdict() | {"cursor": cursor.pack(), "wait_ms": wait_ms}
+        arguments = spec._replace(wait_ms=wait_ms)._asdict()
         self._stream: WatchStream | None = WatchStream(
-            kv, arguments, credit_bytes, self._deliver, self._finish
+            kv,
+            ops.Watch(**arguments, cursor=cursor.pack(), credit=credit_bytes),
+            self._deliver,
+            self._finish,
         )
 
     def cancel(self) -> None:
@@ -536,7 +540,7 @@ class AsyncWatch:
 
     async def _poll(self, **fields: Any) -> _PollResult:
         arguments = self._spec._asdict() | fields
-        return _parse_poll(*await self._kv.request("watch", timeout=self._timeout, **arguments))
+        return _parse_poll(*await self._kv.execute(ops.Watch(**arguments), timeout=self._timeout))
 
     def _buffer(self, entries: list[_BufferedEvent], cursor: Cursor) -> None:
         """Queue the events of complete revisions for delivery, and keep the rest in `_partial`."""

@@ -11,12 +11,13 @@ the next one resumes from the last cursor.
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from dkv.client import calls
+from dkv.client import txn
 from dkv.client.grouping import CallResult
 from dkv.client.loop_client import LoopClient
 from dkv.client.results import parse_record
 from dkv.errors import RequestError
 from dkv.limits import KIB
+from dkv.protocol import ops
 
 # This is enough for over a hundred small events, which makes the cost of the request negligible.
 DEFAULT_CREDIT_BYTES = 64 * KIB
@@ -51,8 +52,7 @@ class WatchStream:
 
     Args:
         kv: The client.
-        arguments: The arguments of the operation, which must include `cursor`.
-        credit_bytes: How much the node may push. With 0, the request is a plain long poll.
+        op: The operation, which must have a cursor. Without a credit, it is a plain long poll.
         on_response: Receives each response.
         on_end: Is called last, with the error if the request failed before its first response. If
             the client is closed, this happens before the constructor returns.
@@ -61,22 +61,18 @@ class WatchStream:
     def __init__(
         self,
         kv: LoopClient,
-        arguments: dict[str, Any],
-        credit_bytes: int,
+        op: ops.Watch,
         on_response: Callable[[CallResult], None],
         on_end: Callable[[RequestError | None], None],
     ) -> None:
         self._kv = kv
         self._on_response = on_response
         self._on_end = on_end
-        self._cursor: bytes = arguments["cursor"]
+        self._cursor = op.cursor
         self._has_response = False
-        self._has_credit = credit_bytes > 0
-        if self._has_credit:
-            arguments = arguments | {"credit": credit_bytes}
-        request = calls.execute("watch", (), arguments)
+        self._has_credit = op.credit > 0
         on_push = self._handle_push if self._has_credit else None
-        self._call = kv._start_call(request, self._handle_outcome, on_push)
+        self._call = kv._start_call(txn.execute(op), self._handle_outcome, on_push)
 
     def cancel(self) -> None:
         """Withdraw the request if it is still pending. No callback runs afterwards."""

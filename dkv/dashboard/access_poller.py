@@ -38,7 +38,7 @@ async def poll_access(model: ClusterModel, kv: AsyncClient) -> None:
 async def read_access(kv: AsyncClient) -> AccessTables:
     """Read the grants and users, sorted by name, and the revocations, newest first."""
     try:
-        access = await kv.access(consistency="linearizable")
+        access = await kv.access.rules(consistency="linearizable")
     except Invalid:  # The cluster does not support access control yet.
         return {}
     except RequestError as error:

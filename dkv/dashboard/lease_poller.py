@@ -19,6 +19,7 @@ from dkv.dashboard.model import ClusterModel
 from dkv.dashboard.payloads import Contender, LeaseRow, LeaseTables, LockRow
 from dkv.formatting.json_values import to_json_value
 from dkv.formatting.text import format_lease_id
+from dkv.protocol import ops
 
 MAX_LEASES_SHOWN = 100
 MAX_LOCKS_SHOWN = 50
@@ -105,7 +106,7 @@ class LeasePoller:
         return first_page
 
     async def _read_page(self, token: bytes) -> tuple[list[LeaseRecord], bytes]:
-        rows, next_token, *_ = await self._kv.execute("leases", token=token)
+        rows, next_token, *_ = (await self._kv.execute(ops.Leases(token=token))).result
         return [parse_record(LeaseRecord, row) for row in rows], next_token
 
     async def _refresh_locks(self) -> None:

@@ -10,14 +10,15 @@ leases exist. Both would crowd out the writes.
 import asyncio
 from typing import Any
 
-from dkv.client import AsyncClient, Denied, RequestError, TailPage
+from dkv.client import AsyncClient, Denied, RequestError
 from dkv.client.caller_identity import load_caller_identity
-from dkv.client.results import parse_record
+from dkv.client.results import TailPage, parse_record
 from dkv.dashboard.model import ClusterModel, NodeView
 from dkv.dashboard.recent_log import CommandView, EntryTiming, EntryView
 from dkv.errors import Code, Misconfigured
 from dkv.host.clock import now_ms
 from dkv.kv.reads.tail import CommandSummary, EntrySummary
+from dkv.protocol import ops
 
 _LONG_POLL_MS = 1_500  # Must be less than the client's timeout.
 _POLL_INTERVAL_S = 0.05  # Lets a busy node batch many entries into each response.
@@ -112,7 +113,8 @@ class LogPoller:
         wait_ms = _LONG_POLL_MS if self._cursor else 0
         # A brief page omits the commands. A page's "after" is the cursor for the next request, and
         # its "applied" is the node's applied index.
-        page = await kv.tail(after=self._cursor, wait_ms=wait_ms, brief=not is_source)
+        op = ops.Tail(after=self._cursor, wait_ms=wait_ms, brief=not is_source)
+        page: TailPage = (await kv.execute(op)).result
         self._node.update_from_tail(page)
         self._model.mark_up(self._node, now_ms())
         if self._detect_cluster_change(page.get("cluster", b"")):

@@ -9,7 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from statistics import quantiles
 
-from dkv.client import NodeStatus, TailPage
+from dkv.client import NodeStatus
+from dkv.client.results import TailPage
 from dkv.dashboard.leader_history import LeaderHistory
 from dkv.dashboard.payloads import (
     AccessTables,

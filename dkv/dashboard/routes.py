@@ -41,6 +41,7 @@ from dkv.formatting.text import format_lease_id
 from dkv.host.clock import now_ms
 from dkv.kv.revision_gaps import gaps_from_pairs
 from dkv.limits import INT_MAX
+from dkv.protocol import ops
 
 MAX_STREAMS = 32
 _MAX_BODY_BYTES = 10 * 1024 * 1024  # Values are base64-encoded, and up to 1.5 MiB by default.
@@ -287,7 +288,7 @@ class Routes:
         """Return a lease's id, plus its owner and TTL if the lease exists and may be read."""
         description: JsonObject = {"id": format_lease_id(lease_id)}
         with suppress(Denied):
-            rows, *_ = await self._kv.execute("leases", lease_id)
+            rows, *_ = (await self._kv.execute(ops.Leases(lease_id))).result
             if rows:
                 lease = parse_record(LeaseRecord, rows[0])
                 description |= {"ttl_ms": lease.ttl_ms, "owner": lease.owner}
@@ -297,7 +298,9 @@ class Routes:
         """Return one page of a key's versions, newest first and without values."""
         key = _decode_base64(request.query.get("key"))
         token = _decode_base64(request.query.get("token", ""))
-        rows, token, *_ = await self._kv.execute("history", key, _HISTORY_PAGE_SIZE, token)
+        rows, token, *_ = (
+            await self._kv.execute(ops.History(key, _HISTORY_PAGE_SIZE, token))
+        ).result
         return {
             "versions": [_describe_version(parse_event(row)) for row in rows],
             "token": b64encode(token).decode(),

@@ -77,7 +77,7 @@ class Tree:
         # `access.names` maps client names to their grants, which are permissions for a prefix. Only
         # admins see the grants of other clients. This client was denied a scan, so it is not an
         # admin, and all grants in the response are its own.
-        access = await self._kv.access()
+        access = await self._kv.access.rules()
         # A client without grants may read everything, unless the cluster requires grants.
         if not access.names and not access.required:
             return [self._prefix]

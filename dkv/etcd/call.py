@@ -5,8 +5,6 @@ node. All users share that process, so each has a memory limit (see `dkv.etcd.bu
 charges the data that it keeps to the call's `ResourceAccount`, which counts it against that limit.
 """
 
-from typing import Any
-
 from dkv.client import AsyncClient, Response
 from dkv.etcd.budgets import (
     Budgets,
@@ -20,13 +18,13 @@ from dkv.etcd.node_view import NodeView
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.transport.connection import Connection
 from dkv.protocol import ops
-from dkv.protocol.txn import classify_txn
+from dkv.protocol.txn import TxnBody, classify_txn
 
-_LEADERLESS_OPERATIONS = ("members", "status")
-# `Call.request` charges the results of these operations, because handlers keep them while they wait
-# for further responses. ("read" is a read-only transaction, and "leases" lists leases.) A handler
-# may keep only part of a `list` or `watch` result, so it charges those itself.
-_CHARGED_OPERATIONS = ("txn", "read", "leases")
+_LEADERLESS_OPERATIONS = (ops.Members, ops.Status)
+# `Call.execute` charges the results of these operations, because handlers keep them while they wait
+# for further responses. A handler may keep only part of a `list` or `watch` result, so it charges
+# those itself.
+_CHARGED_OPERATIONS = (TxnBody, ops.Read, ops.Leases)
 
 
 class Call:
@@ -76,16 +74,8 @@ class Call:
         self.connection: Connection | None = None
         self._has_partial_result = False
 
-    async def execute(self, op: ops.Operation) -> Response:
-        """Like `request`, but for a typed operation."""
-        return await self.request(op.kind.name, **ops.explicit_arguments(op.to_wire()))
-
-    async def request(self, op: str, **arguments: Any) -> Response:
+    async def execute(self, op: ops.Operation | TxnBody) -> Response:
         """Send an operation to the node as the user, within the user's in-flight limit.
-
-        Args:
-            op: The name of an operation in docs/protocol.md.
-            **arguments: The operation's arguments.
 
         Returns:
             The operation's result and the store's revision.
@@ -95,19 +85,19 @@ class Call:
                 requests in flight.
             RequestError: The request failed.
         """
-        is_local = arguments.get("serializable") or op in _LEADERLESS_OPERATIONS
+        is_local = getattr(op, "serializable", False) or isinstance(op, _LEADERLESS_OPERATIONS)
         await self.ensure_ready(needs_leader=not is_local)
-        limiter = self.limiter(_classify_request(op, arguments))
+        limiter = self.limiter(_classify_request(op))
         await limiter.acquire(self.timeout, self._has_partial_result)
         try:
-            reply = await self.kv.request(op, self.timeout, **arguments)
+            reply = await self.kv.execute(op, timeout=self.timeout)
         finally:
             limiter.release()
         # A call may need several requests, for example one per page, and keeps the earlier results
         # in memory. Its further requests get priority, so that it finishes and frees them soon.
         # Watch streams are excluded, because they may never finish.
-        self._has_partial_result = op != "watch"
-        if op in _CHARGED_OPERATIONS:
+        self._has_partial_result = not isinstance(op, ops.Watch)
+        if isinstance(op, _CHARGED_OPERATIONS):
             self.charge_response(estimate_result_bytes(reply.result))
         return reply
 
@@ -140,9 +130,9 @@ class Call:
         return self.node.header(revision)
 
 
-def _classify_request(op: str, arguments: dict[str, Any]) -> RequestKind:
-    if op == "renew":
+def _classify_request(op: ops.Operation | TxnBody) -> RequestKind:
+    if isinstance(op, TxnBody):
+        return RequestKind.READ_WRITE if classify_txn(op).reads else RequestKind.WRITE
+    if isinstance(op, ops.Renew):
         return RequestKind.RENEWAL
-    if op == "txn" and classify_txn(arguments["body"]).reads:
-        return RequestKind.READ_WRITE
-    return RequestKind.WRITE if ops.OPERATIONS[op].is_mutation else RequestKind.READ
+    return RequestKind.WRITE if op.kind.is_mutation else RequestKind.READ

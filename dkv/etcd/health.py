@@ -28,6 +28,7 @@ from dkv.etcd.probes import (
 )
 from dkv.etcd.scheduler import create_shared_task
 from dkv.host.child_start import HEARTBEAT, HEARTBEAT_S
+from dkv.protocol import ops
 
 T = TypeVar("T")
 
@@ -117,7 +118,9 @@ class HealthEndpoints:
 
     async def _fetch_status(self) -> dict[str, Any] | None:
         try:
-            return dict((await self._node.kv.request("status", health.PROBE_TIMEOUT_S)).result)
+            return dict(
+                (await self._node.kv.execute(ops.Status(), timeout=health.PROBE_TIMEOUT_S)).result
+            )
         except RequestError:
             return None
 
@@ -126,7 +129,9 @@ class HealthEndpoints:
         if not self._node.has_leader:
             return "no leader"
         try:
-            await self._node.kv.request("get", health.PROBE_TIMEOUT_S, key=health.PROBE_KEY)
+            await self._node.kv.execute(
+                ops.Get(key=health.PROBE_KEY), timeout=health.PROBE_TIMEOUT_S
+            )
         except RequestError as error:
             # The message may contain addresses, which unauthenticated clients should not see.
             return error.code.name.lower()

@@ -15,6 +15,7 @@ from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.settings import PortSettings
 from dkv.limits import MAX_TXN_LIST_LENGTH, SECOND, STALL_US, ClusterLimits
+from dkv.protocol import ops
 
 logger = logging.getLogger(__name__)
 
@@ -139,8 +140,8 @@ class NodeView:
         """
         async with self._initialize_lock:
             if not self.is_initialized:
-                if not (await self.kv.request("get", key=b"\0", serializable=True)).revision:
-                    await self.kv.request("begin")  # Advances the revision from 0 to 1.
+                if not (await self.kv.execute(ops.Get(key=b"\0", serializable=True))).revision:
+                    await self.kv.execute(ops.Begin())  # Advances the revision from 0 to 1.
                 await self._refresh()
                 self.is_initialized = True
 

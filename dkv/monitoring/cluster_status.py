@@ -21,6 +21,7 @@ from dkv.monitoring.member_list import MemberList, MemberReport, find_member
 from dkv.monitoring.member_probe import poll_member_list
 from dkv.monitoring.node_set import client_address, find_unreachable, query_nodes
 from dkv.monitoring.rates import Status
+from dkv.protocol import ops
 
 _LEADER_TIMEOUT_S = 2.0
 
@@ -198,7 +199,7 @@ def _fetch_member_list(client_options: dict[str, Any]) -> MemberList | None:
     timeout_s = client_options["timeout"]
     try:
         with Client(**{**client_options, "timeout": min(timeout_s, _LEADER_TIMEOUT_S)}) as client:
-            return poll_member_list(lambda: client.execute("member_list"), timeout_s)
+            return poll_member_list(lambda: client.execute(ops.MemberList()).result, timeout_s)
     except RequestError:
         return None
 

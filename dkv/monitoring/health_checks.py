@@ -75,7 +75,7 @@ def check_readiness(client: Client) -> None:
     except Denied:
         # The client may have no permission for the probe key. Every client may read its own access
         # rules, so use that as the linearizable read instead.
-        client.access(consistency="linearizable")
+        client.access.rules(consistency="linearizable")
 
 
 def check_may_stop(member_list: MemberList, names: Set[str]) -> ClusterHealth:

@@ -11,9 +11,11 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple, Protocol, TypedDict
 
-from dkv.client import AsyncClient, Denied, RequestError, TailPage, Unavailable
+from dkv.client import AsyncClient, Denied, RequestError, Unavailable
+from dkv.client.results import TailPage
 from dkv.errors import Code
 from dkv.monitoring.node_set import NodeSet, query_nodes, select_nodes
+from dkv.protocol import ops
 
 _TIMEOUT_S = 2.5
 # A pause between polls makes a busy node send fewer, larger responses.
@@ -241,7 +243,7 @@ async def follow_log(
     """
     filters = {name: value for name, value in {"prefix": prefix, "author": author}.items() if value}
     names = await select_nodes(client_options, nodes)
-    results = await query_nodes(client_options, names, AsyncClient.tail, _TIMEOUT_S)
+    results = await query_nodes(client_options, names, _fetch_page, _TIMEOUT_S)
     pages = {
         address: page for address, page in results.items() if not isinstance(page, RequestError)
     }
@@ -275,7 +277,7 @@ async def _poll_node(
     while True:
         cluster_id = merger.cluster_id
         try:
-            page = await client.tail(**filters, after=merger.last_index, wait_ms=1_000)
+            page = await _fetch_page(client, **filters, after=merger.last_index, wait_ms=1_000)
             merger.check_cluster_id(name, page)
         except Denied:
             raise
@@ -291,3 +293,8 @@ async def _poll_node(
         # Poll again at once only if the node has more entries and the merger has used this page.
         if page["after"] >= page["applied"] or merger.last_index < page["after"]:
             await asyncio.sleep(_POLL_INTERVAL_S)
+
+
+async def _fetch_page(client: AsyncClient, **arguments: Any) -> TailPage:
+    page: TailPage = (await client.execute(ops.Tail(**arguments))).result
+    return page

@@ -13,6 +13,7 @@ from dkv.client import Client, RequestError
 from dkv.client.caller_identity import load_caller_identity
 from dkv.health import REPLICATION, MemberHealth
 from dkv.monitoring.member_list import MemberList
+from dkv.protocol import ops
 
 _POLL_INTERVAL_S = 0.05
 
@@ -33,8 +34,8 @@ def send_probe_write(client: Client, client_options: dict[str, Any]) -> None:
     if identity is not None and identity.certificate.role in ("reader", "backup"):
         return
     with suppress(RequestError):
-        session, *_ = client.execute("open_session")
-        client.execute("close_session", session=session)
+        session, *_ = client.execute(ops.OpenSession()).result
+        client.execute(ops.CloseSession(session=session))
 
 
 def probe_members(client: Client, client_options: dict[str, Any]) -> MemberList:
@@ -49,9 +50,11 @@ def probe_members(client: Client, client_options: dict[str, Any]) -> MemberList:
     """
     # This first call makes the function fail after one timeout if there is no leader. Starting with
     # the probe would take two timeouts, because the probe ignores errors.
-    client.execute("member_list")
+    client.execute(ops.MemberList())
     send_probe_write(client, client_options)
-    return poll_member_list(lambda: client.execute("member_list"), client_options["timeout"])
+    return poll_member_list(
+        lambda: client.execute(ops.MemberList()).result, client_options["timeout"]
+    )
 
 
 def poll_member_list(

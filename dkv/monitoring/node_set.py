@@ -20,6 +20,7 @@ from dkv.errors import Code, Misconfigured
 from dkv.host.resolver import LookUp, Resolver, look_up
 from dkv.ids import parse_address
 from dkv.monitoring.member_list import MemberList, MemberReport
+from dkv.protocol import ops
 from dkv.tool_errors import NotFoundError
 
 logger = logging.getLogger(__name__)
@@ -295,7 +296,7 @@ class NodeSet:
 
     async def _fetch_member_reports(self) -> dict[str, MemberReport]:
         try:
-            member_list: MemberList = await self._cluster_client.execute("member_list")
+            member_list: MemberList = (await self._cluster_client.execute(ops.MemberList())).result
         except RequestError:
             return {}
         return {member["name"]: member for member in member_list["members"]}

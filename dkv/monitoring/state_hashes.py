@@ -11,6 +11,7 @@ from typing import Any, Literal, NamedTuple
 from dkv.client import AsyncClient, RequestError
 from dkv.errors import Code
 from dkv.monitoring.node_set import discover_nodes, query_nodes
+from dkv.protocol import ops
 from dkv.tool_errors import UnhealthyError, UnreachableError
 
 _MAX_ATTEMPTS = 5
@@ -52,10 +53,9 @@ async def collect_hashes(options: dict[str, Any]) -> list[NodeHash]:
         RequestError: No node could serve a linearizable read.
     """
     names = await discover_nodes(options)
-    options = {**options, "consistency": "linearizable"}
     for _ in range(_MAX_ATTEMPTS):
         async with AsyncClient(**options) as kv:
-            index = (await kv.state_hash())["index"]
+            index, *_ = (await kv.execute(ops.Hash())).result
         responses = await _query_hashes(options, list(names), index)
         errors = [response for response in responses.values() if isinstance(response, RequestError)]
         if all(error.code is not Code.COMPACTED for error in errors):
@@ -73,7 +73,8 @@ async def _query_hashes(
     options: dict[str, Any], addresses: list[str], index: int
 ) -> dict[str, str | RequestError]:
     async def fetch_hash(kv: AsyncClient) -> str:
-        return str((await kv.state_hash(index))["hash"])
+        _index, state_hash, *_ = (await kv.execute(ops.Hash(index))).result
+        return str(state_hash)
 
     return await query_nodes(options, addresses, fetch_hash)
 

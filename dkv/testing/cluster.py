@@ -58,7 +58,6 @@ class ClientOptions(TypedDict, total=False):
     timeout: float
     consistency: str
     pin: bool
-    pipeline: bool
 
 
 class MemoryCluster:
@@ -116,7 +115,6 @@ class MemoryCluster:
             timeout: As for `Client`.
             consistency: As for `Client`.
             pin: Whether to use only the given endpoint, without discovering members.
-            pipeline: Whether concurrent calls may share a message.
 
         Returns:
             A client that is closed together with the cluster.
@@ -275,9 +273,9 @@ class MemoryCluster:
                 with suppress(Rejected):  # Its holder may have just revoked it.
                     admin.revoke(lease.id)
             admin.delete_prefix("")
-            admin.access_require(False)
-            for name in admin.access().names:
-                admin.access_forget(name)
+            admin.access.require(False)
+            for name in admin.access.rules().names:
+                admin.access.forget(name)
 
     def close(self) -> None:
         """Stop the cluster, and close its synchronous clients."""

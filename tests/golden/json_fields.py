@@ -20,6 +20,7 @@ from unittest.mock import patch
 from click.testing import CliRunner
 
 from dkv.client import Do
+from dkv.protocol import ops
 from dkv_cli.ctl.main import cli
 from tests.support.processes.cluster import Cluster
 
@@ -129,7 +130,7 @@ def _describe_operations(cluster: Cluster, node: str) -> Iterator[str]:
     """Yield the fields of those operations whose results are maps."""
     with cluster.client(node) as kv:
         for name in ("member_list", "members"):
-            yield from describe_fields(kv.execute(name), f"operation {name} ")
+            yield from describe_fields(kv.execute(ops.CLASSES[name]()).result, f"operation {name} ")
 
 
 def describe_fields(value: Any, path: str) -> Iterator[str]:

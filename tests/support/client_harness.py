@@ -59,7 +59,6 @@ class ClientHarness:
         nodes: int = 3,
         *,
         certificate: bytes = b"",
-        pipeline: bool = True,
         silent: bool = False,
     ) -> None:
         self.sent: list[SentOperation] = []
@@ -73,9 +72,7 @@ class ClientHarness:
         self._validator = Validator(ClusterLimits(), CURRENT_RELEASE.level)
         self._members_requests: list[SentOperation] = []
         addresses = [f"{name}:3000" for name in NODES[:nodes]]
-        self.retries = RetryEngine(
-            addresses, self, Random(1), certificate=certificate, pipeline=pipeline
-        )
+        self.retries = RetryEngine(addresses, self, Random(1), certificate=certificate)
         for endpoint in range(nodes):
             self.connect(endpoint)
 

@@ -108,8 +108,8 @@ class LocalEtcd:
                     return True
                 for address in addresses:
                     self._check_ready(address)
-                if all(user.name != _USER for user in kv.access().users):
-                    kv.access_user(_USER, "admin")  # Create the user with the admin role.
+                if all(user.name != _USER for user in kv.access.rules().users):
+                    kv.access.user(_USER, "admin")  # Create the user with the admin role.
         except ssl.SSLCertVerificationError as error:
             # Another local cluster started at the same time and took the port.
             message = f"{address} is in use by another server ({error.verify_message})"

@@ -11,6 +11,7 @@ from typing import Any
 from dkv.errors import Code, Denied, EvictedError, ExitCode, FatalError, Misconfigured, RequestError
 from dkv.ids import WILDCARD_HOSTS, Address, ClusterSeed
 from dkv.limits import ClusterLimits
+from dkv.protocol import ops
 from dkv.raft.configuration import Configuration, MemberRecord, unpack_configuration
 from dkv_actors.process.joining import ClusterInfo, JoinPendingError
 from dkv_actors.settings import Settings
@@ -54,7 +55,7 @@ class NetworkJoinClient:
     def discover(self) -> ClusterInfo:
         """Fetch the cluster's identity. See `JoinClient.discover`."""
         self._own_addresses()  # Report a missing --host before any file is written.
-        response = self._request("introduce")
+        response = self._request(ops.Introduce())
         members = [
             member for member in response["members"] if member["name"] != self._settings.name
         ]
@@ -78,8 +79,7 @@ class NetworkJoinClient:
     def join(self, disk_id: int, cluster: ClusterInfo) -> Configuration:
         """Register this node with the cluster. See `JoinClient.join`."""
         peer_address, client_address = self._own_addresses()
-        response = self._request(
-            "join",
+        op = ops.Join(
             name=self._settings.name,
             disk=disk_id,
             # The highest feature level, or cluster version, that this release supports.
@@ -87,7 +87,7 @@ class NetworkJoinClient:
             peer_address=peer_address,
             client_address=client_address,
         )
-        return parse_join_response(response, cluster.keys)
+        return parse_join_response(self._request(op), cluster.keys)
 
     def _own_addresses(self) -> tuple[str, str]:
         """Return the peer address and the client address that this node advertises."""
@@ -111,8 +111,9 @@ class NetworkJoinClient:
             )
         return Address(host, listen_address.port)
 
-    def _request(self, op: str, **fields: Any) -> Any:
-        from dkv.client import Client  # Imported lazily, because most starts do not join.
+    def _request(self, op: ops.Operation) -> Any:
+        # Imported lazily, because most starts do not join.
+        from dkv.client.sync_client import NodeClient
 
         files = self._settings.files
         endpoints = [str(address) for address in self._settings.contacts]
@@ -120,8 +121,8 @@ class NetworkJoinClient:
         if files is not None:
             security = {"cert": files.peer_cert, "key": files.peer_key, "cacert": files.trust}
         try:
-            with Client(endpoints, timeout=_TIMEOUT_S, role="node", **security) as client:
-                return client.execute(op, **fields)
+            with NodeClient(endpoints, timeout=_TIMEOUT_S, **security) as client:
+                return client.execute(op).result
         except RequestError as error:
             if error.code is Code.NO_SUCH_MEMBER:
                 # The cluster knows this node's name, but its disk id belongs to a member that was

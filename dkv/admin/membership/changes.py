@@ -16,6 +16,7 @@ from dkv.admin.membership import preview
 from dkv.client import Client, RequestError
 from dkv.errors import Code
 from dkv.monitoring.member_list import VOTING_ROLES, MemberList, MemberReport, find_member
+from dkv.protocol import ops
 from dkv.tool_errors import PreconditionError, UnreachableError
 
 # `FORMING` means that the cluster is still bootstrapping.
@@ -83,12 +84,10 @@ def invite_member(
     member = find_member(member_list, name)
     if member is None or member["role"] not in ("learner", "invited"):
         member_list = client.execute(
-            "member_add",
-            name=name,
-            learner=learner,
-            peer_address=peer_address,
-            client_address=client_address,
-        )
+            ops.MemberAdd(
+                name=name, learner=learner, peer_address=peer_address, client_address=client_address
+            )
+        ).result
     return member_list
 
 
@@ -106,7 +105,7 @@ def replace_disk(
         UnreachableError: No leader reported the member's state in time.
     """
     old_disk_id = require_member(member_list, name)["disk"]
-    client.execute("member_replace", name=name)
+    client.execute(ops.MemberReplace(name=name))
     for latest in _poll_members(client, _REPLACEMENT_TIMEOUT_S):
         member = require_member(latest, name)
         if member["disk"] != old_disk_id:
@@ -168,11 +167,11 @@ def transfer_leadership(client: Client, name: str, timeout_s: float) -> MemberLi
     Raises:
         PreconditionError: A different member is the leader afterwards.
     """
-    before: MemberList = client.execute("member_list")
-    transferee = client.execute("leader_transfer", name=name)["leader"]
+    before: MemberList = client.execute(ops.MemberList()).result
+    transferee = client.execute(ops.LeaderTransfer(name=name)).result["leader"]
     if transferee != before["leader"]:
         _wait_for_later_term(client, before["term"], timeout_s)
-    after: MemberList = client.execute("member_list")
+    after: MemberList = client.execute(ops.MemberList()).result
     if after["leader"] != transferee:
         raise PreconditionError(
             f"leader transfer to {transferee} did not take effect; the leader is {after['leader']}"
@@ -184,7 +183,7 @@ def _wait_for_later_term(client: Client, term: int, timeout_s: float) -> None:
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
         with suppress(RequestError):
-            if client.execute("member_list")["term"] > term:
+            if client.execute(ops.MemberList()).result["term"] > term:
                 return
         time.sleep(_TRANSFER_POLL_INTERVAL_S)
 
@@ -194,7 +193,7 @@ def _poll_members(client: Client, timeout_s: float) -> Iterator[MemberList]:
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
         try:
-            member_list = client.execute("member_list")
+            member_list = client.execute(ops.MemberList()).result
         except RequestError as error:
             if error.code not in NO_LEADER_CODES:
                 raise

@@ -15,18 +15,19 @@ The order of changes keeps as many voters available as possible:
 
 import time
 from collections.abc import Callable, Iterator, Set
-from functools import partial
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dkv.admin.membership import preview
 from dkv.admin.membership.preview import Step
+from dkv.client import Response
 from dkv.errors import Denied, Invalid, RequestError
 from dkv.health import MemberHealth, quorum_problem
 from dkv.limits import MAX_MEMBERS
 from dkv.monitoring import health_rules
 from dkv.monitoring.member_list import MemberList, find_member, get_voters
 from dkv.monitoring.member_probe import poll_member_list
+from dkv.protocol import ops
 from dkv.tool_errors import PreconditionError, ToolError, UnreachableError
 
 _POLL_INTERVAL_S = 0.3
@@ -153,7 +154,7 @@ class MembershipReconciler:
 
     def __init__(
         self,
-        execute: Callable[..., Any],
+        execute: Callable[[ops.Operation], Response],
         desired_names: Set[str],
         timeout_s: float,
         *,
@@ -178,10 +179,14 @@ class MembershipReconciler:
         Raises:
             UnreachableError: There was no such leader before the timeout.
         """
-        fetch = partial(self._execute, "member_list")
         while True:
             try:
-                member_list = poll_member_list(fetch, _PROBE_TIMEOUT_S, self._now_s, self._sleep)
+                member_list = poll_member_list(
+                    lambda: self._execute(ops.MemberList()).result,
+                    _PROBE_TIMEOUT_S,
+                    self._now_s,
+                    self._sleep,
+                )
             except (Denied, Invalid):
                 raise
             except RequestError as error:
@@ -219,7 +224,7 @@ class MembershipReconciler:
         """Apply or prepare a change. Return the reason to wait, or "" if progress was made."""
         name = change.name
         if change.op == "member_remove" and name == member_list["leader"]:
-            new_leader = self._execute("leader_transfer")["leader"]
+            new_leader = self._execute(ops.LeaderTransfer()).result["leader"]
             self._log(f"transferring leadership from {name} to {new_leader}")
             return ""
         if change.op == "member_promote" and (member := find_member(member_list, name)):
@@ -228,7 +233,7 @@ class MembershipReconciler:
             if member["promote"]:  # The leader will promote this learner automatically.
                 state = "and is catching up" if member["alive"] else "but is not responding"
                 return f"{name} has joined {state}"
-        self._execute(change.op, name=name)
+        self._execute(ops.CLASSES[change.op].from_wire((change.op, name)))
         self._log(change.step.description)
         return ""
 

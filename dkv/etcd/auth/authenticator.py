@@ -39,6 +39,7 @@ from dkv.ids import ETCD_PORT_NAME, is_valid_user_name
 from dkv.kv.access import ANONYMOUS_KEY, UNRESTRICTED, User, access_from_dict
 from dkv.limits import ETCD_MAX_CONNECTIONS, MAX_NAME_BYTES
 from dkv.messages.entries import Caller
+from dkv.protocol import ops
 
 logger = logging.getLogger(__name__)
 
@@ -198,7 +199,7 @@ class Authenticator:
             public_key = bytes(key.verify_key)
             try:
                 await self._node.kv.execute(
-                    "access_token_key", user.name, user.password_id, public_key
+                    ops.AccessTokenKey(user.name, user.password_id, public_key)
                 )
             except RequestError as error:
                 if error.code is Code.CONDITION_FAILED:
@@ -407,20 +408,21 @@ class Authenticator:
         returns when the permissions change. Without one, it is a linearizable read and never waits.
         """
         wait_s = _LONG_POLL_S if cursor else 0
-        reply = await self._node.kv.request(
-            "watch",
-            wait_s + _READ_TIMEOUT_S,
-            start=b"\0",
-            end=b"\0\0",
-            cursor=cursor,
-            wait_ms=wait_s * 1_000,
-            access=self._version or UNKNOWN_ACCESS_VERSION,
+        reply = await self._node.kv.execute(
+            ops.Watch(
+                start=b"\0",
+                end=b"\0\0",
+                cursor=cursor,
+                wait_ms=wait_s * 1_000,
+                access=self._version or UNKNOWN_ACCESS_VERSION,
+            ),
+            timeout=wait_s + _READ_TIMEOUT_S,
         )
         result = WatchResult(*reply.result)
         return result.access_version, result.cursor
 
     async def _read(self) -> None:
-        rules = await self._node.kv.execute("access", serializable=True)
+        rules = (await self._node.kv.execute(ops.Access(serializable=True))).result
         self._access = access_from_dict(rules)
         self._version = rules["version"]
         self._abort_invalid_calls()

@@ -90,7 +90,7 @@ async def _read_header(call: Call) -> pb.ResponseHeader:
 
 async def _read_access(call: Call) -> tuple[pb.ResponseHeader, Access]:
     """Read the users and permissions. The node shows non-admins only their own."""
-    reply = await call.request("access")
+    reply = await call.execute(ops.Access())
     return call.header(reply.revision), access_from_dict(reply.result)
 
 

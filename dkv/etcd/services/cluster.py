@@ -19,6 +19,7 @@ from dkv.etcd.call import Call
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.settings import PortSettings
 from dkv.ids import WILDCARD_HOSTS, Address, is_loopback, parse_address
+from dkv.protocol import ops
 
 # Clients tend to list the members right after the leader has failed. The list can be built without
 # the leader, so wait for it only briefly.
@@ -29,7 +30,9 @@ async def member_list(call: Call, _request: pb.MemberListRequest) -> pb.MemberLi
     """List all members. This works without a leader, but then cannot identify learners."""
     reports: Sequence[Any] = await fetch_members_from_leader(call)
     roles = {member["name"]: member["role"] for member in reports}
-    peers = {member["name"]: member for member in (await call.request("members")).result["members"]}
+    peers = {
+        member["name"]: member for member in (await call.execute(ops.Members())).result["members"]
+    }
     # This node knows which addresses work from here. But only the leader lists the members that
     # have not joined yet, and is sure to know of a removal that has just been acknowledged.
     members = [peers.get(report["name"], report) for report in reports] or list(peers.values())
@@ -70,7 +73,9 @@ async def fetch_members_from_leader(call: Call) -> tuple[dict[str, Any], ...]:
             # Count the request against the user's limit of concurrent reads.
             async with call.limiter(RequestKind.READ):
                 return tuple(
-                    (await call.kv.request("member_list", _LEADER_TIMEOUT_S)).result["members"]
+                    (await call.kv.execute(ops.MemberList(), timeout=_LEADER_TIMEOUT_S)).result[
+                        "members"
+                    ]
                 )
     return ()
 

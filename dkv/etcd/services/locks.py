@@ -31,7 +31,7 @@ from dkv.etcd.services.watch import watch
 from dkv.limits import DEFAULT_REQUEST_TTL_MS
 from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
-from dkv.protocol.txn import Compare, TxnBody
+from dkv.protocol.txn import Compare, TxnBody, pack_txn
 
 _DEFAULT_LEASE_TTL_S = 60  # For requests without a lease, as in etcd.
 _RETRY_S = 0.1
@@ -275,7 +275,7 @@ async def _enqueue(call: Call, key: bytes, lease: int, value: bytes | None) -> _
         then=(ops.Put(key=key, value=value or b"", lease=lease),),
         otherwise=(ops.Get(key),),
     )
-    result = TxnResult(*(await call.kv.request("txn", call.timeout, body=txn)).result)
+    result = TxnResult(*(await call.kv.execute(txn, timeout=call.timeout)).result)
     if result.succeeded:
         return _Contender(result.revision, result.revision, is_new=True)
     (get_result,) = result.results
@@ -310,16 +310,19 @@ async def _dequeue(
             fallback = TxnBody(compares=(is_same_key, has_lost_lease), then=(delete,), otherwise=())
             txn = TxnBody(compares=(is_unchanged,), then=(delete,), otherwise=(fallback,))
             async with call.limiter(RequestKind.WRITE):
-                await call.kv.request("txn", body=txn)
+                await call.kv.execute(txn)
 
 
 async def _look_up_queue(
-    request: Callable[..., Awaitable[Response]], prefix: bytes, *reads: ops.List, before: int = 0
+    execute: Callable[[ops.Read], Awaitable[Response]],
+    prefix: bytes,
+    *reads: ops.List,
+    before: int = 0,
 ) -> _IndexedQueue | None:
     """Read a queue from the node's index of locks, instead of listing its keys.
 
     Args:
-        request: Sends an operation to the node.
+        execute: Sends an operation to the node.
         prefix: The prefix of all contenders' keys.
         *reads: Other reads to execute at the same revision.
         before: The create revision of the contender whose predecessor is wanted.
@@ -330,7 +333,7 @@ async def _look_up_queue(
     """
     look_up = ops.LockQueue(prefix.removesuffix(b"/"), before)
     count = ops.List(start=prefix, end=end_of_prefix(prefix), count_only=True)
-    reply = await request("read", body=TxnBody(then=(look_up, count, *reads)))
+    reply = await execute(ops.Read(pack_txn(TxnBody(then=(look_up, count, *reads)))))
     result = TxnResult(*reply.result)
     raw_queue, raw_count, *other_results = result.results
     queue = parse_record(QueueSummary, raw_queue)
@@ -346,7 +349,7 @@ async def _read_position(
 ) -> _QueuePosition:
     """Find a contender's key and its predecessor, without reading values."""
     read_own_key = ops.List(start=key, end=end_of_prefix(key), limit=1, keys_only=True)
-    queue = await _look_up_queue(call.kv.request, prefix, read_own_key, before=create_revision)
+    queue = await _look_up_queue(call.kv.execute, prefix, read_own_key, before=create_revision)
     if queue is None:
         return await _list_position(call, prefix, key, create_revision)
     (page,) = queue.other_results
@@ -387,7 +390,7 @@ async def _read_leader(call: Call, prefix: bytes) -> tuple[Item | None, int]:
 
 async def _find_oldest_key(call: Call, prefix: bytes) -> tuple[bytes | None, int]:
     charged_bytes = call.account.response_bytes
-    queue = await _look_up_queue(call.request, prefix)
+    queue = await _look_up_queue(call.execute, prefix)
     # The reply is not part of the response, and an observer may wait for long before it sends one.
     call.account.resize_response(charged_bytes)
     if queue is not None:
@@ -414,7 +417,7 @@ async def _write_if_created_at(
         Compare("created", "=", max(create_revision, 0), op.key),
         Compare("version", ">", 0, op.key),
     )
-    reply = await call.request("txn", body=TxnBody(compares=compares, then=(op,), otherwise=()))
+    reply = await call.execute(TxnBody(compares=compares, then=(op,), otherwise=()))
     return TxnResult(*reply.result)
 
 

@@ -15,7 +15,7 @@ from dkv.protocol import ops
 
 async def status(call: Call, _request: pb.StatusRequest) -> pb.StatusResponse:
     """Report this node's status. This works without a leader."""
-    node_status = (await call.request("status")).result
+    node_status = (await call.execute(ops.Status())).result
     consensus = node_status["consensus"]
     state_machine = node_status["machine"]
     node = call.node
@@ -49,7 +49,7 @@ async def alarm(call: Call, request: pb.AlarmRequest) -> pb.AlarmResponse:
     """
     if request.action not in (pb.AlarmRequest.GET, pb.AlarmRequest.DEACTIVATE):
         raise _unsupported("activating an alarm; use `dkv --quota` to limit the database size")
-    node_status = (await call.request("status")).result
+    node_status = (await call.execute(ops.Status())).result
     names = set()
     if request.action == pb.AlarmRequest.GET and request.alarm in (pb.NONE, pb.NOSPACE):
         members = await fetch_members_from_leader(call)
@@ -65,7 +65,7 @@ async def alarm(call: Call, request: pb.AlarmRequest) -> pb.AlarmResponse:
 
 async def defragment(call: Call, _request: pb.DefragmentRequest) -> pb.DefragmentResponse:
     """Do nothing, but succeed for the sake of cron jobs. dkv frees disk space automatically."""
-    node_status = (await call.request("status")).result
+    node_status = (await call.execute(ops.Status())).result
     return pb.DefragmentResponse(header=call.header(node_status["machine"]["revision"]))
 
 
@@ -87,7 +87,7 @@ async def hash_kv(call: Call, request: pb.HashKVRequest) -> pb.HashKVResponse:
             "hashing an earlier revision; members compare their state hashes automatically, "
             "and `dkvctl health` reports any mismatch"
         )
-    compact_revision = (await call.request("status")).result["machine"]["compacted"]
+    compact_revision = (await call.execute(ops.Status())).result["machine"]["compacted"]
     return pb.HashKVResponse(
         header=current.header,
         hash=current.hash,

@@ -97,7 +97,7 @@ async def move_leader(call: Call, request: pb.MoveLeaderRequest) -> pb.MoveLeade
 
 
 async def _fetch_cluster(call: Call) -> MemberList:
-    cluster: MemberList = (await call.request("member_list")).result
+    cluster: MemberList = (await call.execute(ops.MemberList())).result
     return cluster
 
 

@@ -30,7 +30,7 @@ from dkv.limits import (
     MIB,
 )
 from dkv.protocol import ops
-from dkv.protocol.txn import Compare, TxnBody, classify_txn
+from dkv.protocol.txn import Compare, TxnBody, classify_txn, pack_txn
 
 _TARGETS = {
     pb.Compare.VERSION: "version",
@@ -106,10 +106,12 @@ async def commit_txn(call: Call, request: pb.TxnRequest) -> TxnResult:
     body = _translate_txn(request, call.node.max_key_bytes)
     try:
         if classify_txn(body).writes:
-            reply = await call.request("txn", body=body)
+            reply = await call.execute(body)
         else:
-            # "read" is dkv's read-only transaction, which bypasses the Raft log.
-            reply = await call.request("read", body=body, serializable=_is_serializable(request))
+            # A read-only transaction bypasses the Raft log.
+            reply = await call.execute(
+                ops.Read(pack_txn(body), serializable=_is_serializable(request))
+            )
     except Rejected as error:
         if error.code == Code.TXN_TOO_LARGE:
             raise TxnTooLargeError from error

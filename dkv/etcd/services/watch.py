@@ -40,6 +40,7 @@ from dkv.etcd.services.watch_history import (
 )
 from dkv.etcd.services.watch_permissions import authorize_ranges
 from dkv.limits import MAX_REVISION, MAX_WATCH_AHEAD_REVISIONS, MIB
+from dkv.protocol import ops
 
 _NO_WATCH = -1  # The watch ID in rejections and in stream-wide progress notifications.
 # Like etcd, the port normally sends a response per revision. If a batch could take more responses
@@ -359,7 +360,7 @@ class _Stream:
     async def _read_store_revision(self) -> int:
         """Read the node's revision. The feed may lag behind a write that the client has seen."""
         async with self.call.limiter(RequestKind.READ):
-            return (await self.call.node.kv.request("get", key=b"\0", serializable=True)).revision
+            return (await self.call.node.kv.execute(ops.Get(key=b"\0", serializable=True))).revision
 
     async def _create(self, request: pb.WatchCreateRequest) -> str | None:
         """Create a watch, or return the reason for rejecting it."""
@@ -369,7 +370,7 @@ class _Stream:
         if request.start_revision < 0:
             return _NEGATIVE_REVISION
         try:
-            current = await read_current_position(self.call.request, keys)
+            current = await read_current_position(self.call.execute, keys)
         except Denied:
             return _DENIED
         except Invalid as error:
@@ -478,8 +479,8 @@ class _Stream:
         if self.feed.try_sync(watch):
             del self._unsynced[watch.id]
 
-    async def _request_and_charge(self, op: str, **arguments: Any) -> Response:
-        reply = await self.call.request(op, **arguments)
+    async def _execute_and_charge(self, op: ops.Watch) -> Response:
+        reply = await self.call.execute(op)
         self.call.charge_response(estimate_result_bytes(reply.result))
         return reply
 
@@ -494,7 +495,7 @@ class _Stream:
         limits = self.feed.limits
         read = partial(
             read_changes,
-            self._request_and_charge,
+            self._execute_and_charge,
             after,
             limits.revision_bytes,
             start=watch.keys.start,

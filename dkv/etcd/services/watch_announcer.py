@@ -15,6 +15,7 @@ from dkv.etcd.node_view import NodeView
 from dkv.etcd.scheduler import create_shared_task
 from dkv.etcd.services.range_tree import KeyRange
 from dkv.limits import SECOND, WATCH_HINT_RETENTION_US
+from dkv.protocol import ops
 from dkv.protocol.range_summary import RangeSummary
 
 # Each range is announced again well before the node forgets it.
@@ -80,8 +81,8 @@ class WatchAnnouncer:
             for start, end in sorted(ranges - announced):
                 # A failure only delays events by a few milliseconds, until the next renewal.
                 with suppress(RequestError):
-                    await self._node.kv.request(
-                        "watch", start=start, end=end, revision=self._get_revision() + 1, limit=1
+                    await self._node.kv.execute(
+                        ops.Watch(start=start, end=end, revision=self._get_revision() + 1, limit=1)
                     )
             announced = ranges
             await self._has_grown.wait()

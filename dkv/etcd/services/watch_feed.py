@@ -224,7 +224,7 @@ class Feed:
         polls = PushedPolls(self._node)
         try:
             while True:
-                await self._poll(polls.request)
+                await self._poll(polls.execute)
                 for event in self.progress_waiters:
                     event.set()
                 self.progress_waiters.clear()

@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from dkv.client import Item, RequestError, Response
 from dkv.client.grouping import CallResult
 from dkv.client.results import parse_record
@@ -13,9 +15,10 @@ from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.results import UNKNOWN_ACCESS_VERSION, WatchResult, fill_key_value, parse_item
 from dkv.etcd.services.range_tree import KeyRange
 from dkv.limits import MAX_SUB_REVISIONS
+from dkv.protocol import ops
 from dkv.protocol.cursor import Cursor, read_cursor
 
-SendRequest = Callable[..., Awaitable[Response]]  # `Call.request` or `AsyncClient.request`.
+SendRequest = Callable[[ops.Watch], Awaitable[Response]]  # Such as `Call.execute`.
 OVERHEAD_BYTES = 400  # Approximate memory of an event or response, excluding keys and values.
 _ALL_KEYS = KeyRange(b"", b"")
 
@@ -96,7 +99,7 @@ class RevisionTooLargeError(Exception):
 class PushedPolls:
     """Serves a reader's consecutive polls from the responses that the node pushes.
 
-    Its method `request` takes the place of `AsyncClient.request` for `read_changes`.
+    Its method `execute` takes the place of `AsyncClient.execute` for `read_changes`.
     """
 
     def __init__(self, node: NodeView) -> None:
@@ -104,19 +107,19 @@ class PushedPolls:
         self._stream: WatchStream | None = None
         # The stream's unread responses, followed by its error or None. Its credit bounds them.
         self._outcomes = asyncio.Queue[CallResult | RequestError | None]()
-        # The arguments of the poll that the stream's next response answers.
-        self._expected: dict[str, Any] = {}
+        # The poll that the stream's next response answers.
+        self._expected: ops.Watch | None = None
 
-    async def request(self, op: str, **arguments: Any) -> Response:
+    async def execute(self, op: ops.Watch) -> Response:
         """Return the response to a `watch` operation, which may have arrived already.
 
         Raises:
             RequestError: The request failed.
         """
-        if arguments != self._expected:
+        if op != self._expected:
             self.close()
-        if "cursor" not in arguments:
-            return await self._node.kv.request(op, **arguments)
+        if not op.cursor:
+            return await self._node.kv.execute(op)
         if not self._outcomes.empty():
             # Let other tasks run between the responses of a backlog.
             await asyncio.sleep(0)
@@ -124,11 +127,13 @@ class PushedPolls:
             if self._stream is None:
                 self._outcomes = asyncio.Queue()
                 put = self._outcomes.put_nowait
-                self._stream = WatchStream(self._node.kv, arguments, DEFAULT_CREDIT_BYTES, put, put)
+                self._stream = WatchStream(
+                    self._node.kv, replace(op, credit=DEFAULT_CREDIT_BYTES), put, put
+                )
             outcome = await self._outcomes.get()
             if isinstance(outcome, CallResult):
                 cursor = parse_record(WatchResult, outcome.result).cursor
-                self._expected = arguments | {"cursor": cursor}
+                self._expected = replace(op, cursor=cursor)
                 return Response(outcome.result, outcome.revision)
             self._stream = None
             if outcome is not None:
@@ -147,7 +152,7 @@ async def read_current_position(send: SendRequest, keys: KeyRange = _ALL_KEYS) -
     Raises:
         Denied: The caller may not watch `keys`.
     """
-    reply = await send("watch", start=keys.start, end=keys.end, access=UNKNOWN_ACCESS_VERSION)
+    reply = await send(ops.Watch(start=keys.start, end=keys.end, access=UNKNOWN_ACCESS_VERSION))
     result = WatchResult(*reply.result)
     cluster = read_cursor(result.cursor).cluster
     return WatchPosition(cluster, result.through_revision, result.access_version)
@@ -173,7 +178,7 @@ async def read_changes(
         RevisionTooLargeError: The next revision exceeds `max_revision_bytes`.
         RequestError: A request to the node failed.
     """
-    origin: dict[str, int | bytes]
+    origin: dict[str, Any]
     if after.access_version == UNKNOWN_ACCESS_VERSION:
         # Like etcd, reject a new watch that starts at a compacted revision. Given a revision, the
         # node always checks this. Given a cursor, it may still serve compacted changes from memory.
@@ -188,7 +193,7 @@ async def read_changes(
     changes: list[KeyChange] = []
     size = 0
     while True:
-        reply = await send("watch", access=after.access_version, **origin, **arguments)
+        reply = await send(ops.Watch(access=after.access_version, **origin, **arguments))
         result = parse_record(WatchResult, reply.result)
         new_changes = [KeyChange(event) for event in result.events]
         changes += new_changes

@@ -13,6 +13,7 @@ from dkv.etcd.services.range_tree import KeyRange
 from dkv.etcd.services.watch_history import read_current_position
 from dkv.kv.access import access_from_dict
 from dkv.messages.entries import Caller
+from dkv.protocol import ops
 
 
 async def authorize_ranges(call: Call, ranges: Iterable[KeyRange]) -> dict[KeyRange, int]:
@@ -28,7 +29,7 @@ async def authorize_ranges(call: Call, ranges: Iterable[KeyRange]) -> dict[KeyRa
     access_versions: dict[KeyRange, int] = {}
     # A permission may start at a longer key than a watch can, which makes the watch invalid.
     with suppress(Denied, Invalid):
-        access = access_from_dict((await call.request("access")).result)
+        access = access_from_dict((await call.execute(ops.Access())).result)
         role = access.user_role(call.user)
         caller = Caller(call.user, is_admin=not call.user or role == "admin", user_role=role)
         permissions = access.permissions_for(caller)
@@ -41,6 +42,6 @@ async def authorize_ranges(call: Call, ranges: Iterable[KeyRange]) -> dict[KeyRa
                 groups.setdefault(readable, []).append(keys)
         for readable, covered_ranges in groups.items():
             # This sends a watch request, which raises `Denied` unless the user may read the range.
-            position = await read_current_position(call.request, readable)
+            position = await read_current_position(call.execute, readable)
             access_versions |= dict.fromkeys(covered_ranges, position.access_version)
     return access_versions

@@ -16,11 +16,12 @@ from dkv.backup.download import (
     fetch_head,
 )
 from dkv.backup.file_format import BackupReader
-from dkv.client import Client, SnapshotPart
+from dkv.client import Client, Response
 from dkv.errors import Compacted, Misconfigured, RequestError, parse_error
 from dkv.kv.retention import RetentionPolicy
 from dkv.kv.version import Version
 from dkv.limits import MS, SECOND
+from dkv.protocol import ops
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
 from dkv_actors.state_machine.compactor import BACKUP_TIMEOUT_US
 from tests.simulation.scenarios.backups import restore_node, take_backup
@@ -35,20 +36,19 @@ with_tiny_parts = patch("tests.support.stores.state_store._MAX_VERSIONS_PER_SCAN
 
 
 class _SimulatedClient:
+    consistency = "linearizable"
+
     def __init__(self, world: World, choose_node: Callable[[], str]) -> None:
         self._world = world
         self._choose_node = choose_node
 
-    def snapshot_part(
-        self, consistency: str = "linearizable", timeout: float = 2, **fields: Any
-    ) -> SnapshotPart:
-        fields["serializable"] = consistency == "serializable"
+    def execute(self, op: ops.Snapshot, timeout: float = 2) -> Response:
+        fields = ops.explicit_arguments(op.to_wire())
         header = {"ttl_ms": int(timeout * 1_000)}
         outcome = self._world.call(self._choose_node(), "snapshot", header, **fields)
         if outcome.error:
             raise parse_error(outcome.error)
-        versions, next_id, metadata = outcome.result
-        return SnapshotPart(versions=versions, next=next_id, of=metadata)
+        return Response(outcome.result, outcome.revision)
 
 
 def connect(world: World, choose_node: Callable[[], str] = lambda: "n1") -> Client:

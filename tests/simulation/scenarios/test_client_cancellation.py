@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from dkv.limits import MS, SECOND
+from dkv.protocol import ops
 from tests.support.results import LeaseRow
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
@@ -47,7 +48,7 @@ async def _close(kv: Any) -> None:
 
 
 def _list_lease_ids(process: ClientProcess) -> list[int]:
-    rows, _token = process.run(process.kv.execute("leases"))
+    rows, _token = process.run(process.kv.execute(ops.Leases())).result
     return [LeaseRow(*row).id for row in rows]
 
 
@@ -71,7 +72,7 @@ def test_cancellation_at_any_point_leaks_no_lease(
         (bens_lease,) = _list_lease_ids(ben)
         for after_us in range(100, SECOND, 700):
             if action is _revoke:
-                ben.run(ben.kv.execute("grant", 7, 600_000))
+                ben.run(ben.kv.execute(ops.Grant(7, 600_000)))
             with ClientProcess(world, f"anna {after_us}") as anna:
                 # A client's first write also opens a session for deduplicating retries. Do that
                 # now, so that the cancellation hits the action itself.

@@ -7,15 +7,16 @@ from collections.abc import Callable
 from contextlib import suppress
 from itertools import combinations
 from random import Random
-from typing import Any
 
 import msgpack
 import pytest
 
 from dkv.admin.membership.reconciler import MembershipReconciler
+from dkv.client import Response
 from dkv.errors import Code, request_error
 from dkv.limits import MAX_MEMBERS, MS, SECOND
 from dkv.messages.messages import DiskPressure
+from dkv.protocol import ops
 from dkv.tool_errors import PreconditionError, UnreachableError
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
@@ -63,7 +64,9 @@ class MemberSetHarness:
         members = self.reconciler([]).plan().member_list["members"]
         return {member["name"]: member["role"].replace("leader", "voter") for member in members}
 
-    def _request(self, op: str, **fields: Any) -> Any:
+    def _request(self, operation: ops.Operation) -> Response:
+        op = operation.kind.name
+        fields = ops.explicit_arguments(operation.to_wire())
         world = self.world
         request_id = world.submit_admin(self.rng.choice(world.running()), op, **fields)
         if op != "member_list":
@@ -77,7 +80,7 @@ class MemberSetHarness:
             raise request_error(Code.LOST, "no response", "unknown")
         if response.code != Code.OK:
             raise request_error(Code(response.code), msgpack.unpackb(response.result), "no")
-        return msgpack.unpackb(response.result)
+        return Response(msgpack.unpackb(response.result), revision=0)
 
     def _sleep(self, seconds: float) -> None:
         """Start all invited nodes, let them request to join simultaneously, and advance time."""

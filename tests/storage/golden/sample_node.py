@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from dkv.client import Client
+from dkv.protocol import ops
 from dkv.protocol.ops import operation
 from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import DataDirectory
@@ -176,7 +177,7 @@ def send_session_write(cluster: Cluster, session: int) -> Any:
 def read_contents(kv: Client) -> dict[str, Any]:
     return {
         "revision": kv.page(b"").revision,
-        "hash": kv.state_hash()["hash"],
+        "hash": kv.execute(ops.Hash()).result[1],
         "keys": _items_to_json(kv.list(b"")),
         "read": _items_to_json([kv.get(b"key/1")]),  # A get also returns the author and time.
         "earlier": _items_to_json(kv.list(b"", revision=COMPACTED_REVISION)),

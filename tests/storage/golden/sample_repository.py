@@ -6,6 +6,7 @@ from typing import Any
 
 from dkv.backup.encryption import Identity
 from dkv.client import Client
+from dkv.protocol import ops
 from tests.storage.golden import sample_node
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.insecure_dkvctl import run_dkvctl
@@ -63,7 +64,7 @@ def _write_gap(kv: Client) -> None:
 
 
 def _write_lease_and_rules(kv: Client) -> None:
-    kv.execute("grant", lease=_LEASE, ttl_ms=sample_node.LEASE_TTL_MS)
-    kv.execute("put", key=b"leased", value=b"1", lease=_LEASE)
+    kv.execute(ops.Grant(lease=_LEASE, ttl_ms=sample_node.LEASE_TTL_MS))
+    kv.execute(ops.Put(key=b"leased", value=b"1", lease=_LEASE))
     kv.put("b", "2")
-    kv.execute("access_grant", name="web", prefix=b"a")
+    kv.execute(ops.AccessGrant(name="web", prefix=b"a"))

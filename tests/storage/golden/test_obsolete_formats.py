@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from dkv.errors import ExitCode
+from dkv.protocol import ops
 from tests.storage.golden import RELEASES, sample_node
 from tests.support.platforms import linux_only
 from tests.support.processes.cluster import Cluster
@@ -60,7 +61,7 @@ def raise_level_with_0_4(cluster: Cluster) -> None:
     use_0_4(cluster)
     cluster.start()
     with cluster.client() as kv:
-        wait_until(lambda: kv.execute("member_list")["level"] == 3, "level 3")
+        wait_until(lambda: kv.execute(ops.MemberList()).result["level"] == 3, "level 3")
     cluster.wait_serving()
     assert set(cluster.stop().values()) == {0}
     use_source(cluster, None)
@@ -121,7 +122,7 @@ def test_a_new_member_never_replays_entries_of_level_2(cluster: Cluster) -> None
     def add_member(name: str) -> None:
         cluster.prepare_join(name)
         with cluster.client("n1") as kv:
-            kv.execute("member_add", name=name, learner=True)
+            kv.execute(ops.MemberAdd(name=name, learner=True))
         cluster.start(name)
 
     use_0_4(cluster)

@@ -129,14 +129,14 @@ def create_sample_data(cluster: Cluster) -> None:
             (kv, {"workers": 16, "tls": True}),
         ):
             author.put("config/web/server.json", json.dumps(settings | change))
-        kv.access_grant("search", read=["config/search/"], write=["services/search/"])
-        kv.access_grant("reports", read=["jobs/"])
-        kv.access_user("patroni", "writer", "$argon2id$")
-        kv.access_role_add("postgres")
-        kv.access_role_grant("postgres", "/service/", "/service0", write=True)
-        kv.access_assign("patroni", "postgres")
+        kv.access.grant("search", read=["config/search/"], write=["services/search/"])
+        kv.access.grant("reports", read=["jobs/"])
+        kv.access.user("patroni", "writer", "$argon2id$")
+        kv.access.role_add("postgres")
+        kv.access.role_grant("postgres", "/service/", "/service0", write=True)
+        kv.access.assign("patroni", "postgres")
         # Serial numbers are issue times in milliseconds, so this revokes all earlier certificates.
-        kv.access_revoke("laptop", serial=time.time_ns() // 10**6, until=2**40, key=b"k" * 32)
+        kv.access.revoke("laptop", serial=time.time_ns() // 10**6, until=2**40, key=b"k" * 32)
 
 
 def take_screenshots(

@@ -20,6 +20,8 @@ from dkv.etcd.services.watch import watch
 from dkv.etcd.services.watch_feed import Feed
 from dkv.etcd.settings import PortSettings
 from dkv.ids import Address
+from dkv.protocol import ops
+from dkv.protocol.txn import TxnBody
 from dkv.testing import MemoryCluster
 from tests.support.etcd.messages import MessageDict, to_dict
 
@@ -31,9 +33,9 @@ class CountingCall(Call):
 
     request_count = 0
 
-    async def request(self, op: str, **arguments: Any) -> Response:
+    async def execute(self, op: ops.Operation | TxnBody) -> Response:
         self.request_count += 1
-        return await super().request(op, **arguments)
+        return await super().execute(op)
 
 
 class WatchStream:

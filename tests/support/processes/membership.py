@@ -5,6 +5,7 @@ from contextlib import suppress
 
 from dkv.client import Client, RequestError
 from dkv.errors import Code, ExitCode
+from dkv.protocol import ops
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
 
@@ -39,7 +40,10 @@ class Operator:
 
         def try_list() -> dict[str, dict[str, object]] | None:
             with self.client() as kv, suppress(RequestError):
-                return {member["name"]: member for member in kv.execute("member_list")["members"]}
+                return {
+                    member["name"]: member
+                    for member in kv.execute(ops.MemberList()).result["members"]
+                }
             return None
 
         return wait_until(try_list, "member_list succeeds", timeout_s=_RETRY_TIMEOUT_S)
@@ -53,7 +57,7 @@ class Operator:
         def try_execute() -> bool:
             with self.client() as kv:
                 try:
-                    kv.execute(op, **fields)
+                    kv.execute(ops.CLASSES[op](**fields))
                 except RequestError as error:
                     if error.code in _TRANSIENT_ERRORS:
                         return False

@@ -3,6 +3,7 @@
 Besides common standard modules and everything in `dkv.client`, a snippet can use:
 
 * `ENDPOINT` and `NODE`: the address and the process id of an insecure node.
+* `ops`, and `LONG_POLL`: an operation for `execute` that blocks for a second.
 * `client(**options)` and `async_client(**options)`: create a client for that node.
 * `resource_counts()`: return the number of open file descriptors and of threads.
 * `resources_return_to(counts)`: wait for those numbers, and return whether they were reached.
@@ -25,6 +26,8 @@ import asyncio, atexit, gc, os, signal, sys, threading, time, warnings
 warnings.filterwarnings("ignore", "This process .* is multi-threaded")
 from dkv.client import *
 from dkv.errors import DkvError
+from dkv.protocol import ops
+LONG_POLL = ops.Watch(b"quiet", b"quieu", revision=1, wait_ms=1000)
 ENDPOINT = os.environ["ENDPOINT"]
 NODE = int(os.environ["NODE"])
 def client(**options):

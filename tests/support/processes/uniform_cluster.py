@@ -7,6 +7,7 @@ import shutil
 from http.client import HTTPException
 from pathlib import Path
 
+from dkv.protocol import ops
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator
 from tests.support.processes.metrics import probe
@@ -49,7 +50,7 @@ def wait_voting(cluster: Cluster, *names: str) -> None:
     with cluster.client(*INITIAL_MEMBERS) as kv:
 
         def voters() -> set[str]:
-            member_list = kv.execute("member_list")
+            member_list = kv.execute(ops.MemberList()).result
             # "pending" means that a membership change is not committed yet.
             members = () if member_list["pending"] else member_list["members"]
             return {m["name"] for m in members if m["role"] in ("voter", "leader")}

@@ -17,7 +17,8 @@ from typing import Any
 import msgpack
 import pytest
 
-from dkv.client import Client, RequestError
+from dkv.client import RequestError
+from dkv.client.sync_client import NodeClient
 from dkv.cluster import admin_requests
 from dkv.cluster.admin_requests import AdminRequest
 from dkv.errors import Code
@@ -34,6 +35,7 @@ from dkv.messages.messages import (
     Removed,
     RequestVote,
 )
+from dkv.protocol import ops
 from dkv.raft.configuration import apply_entry
 from dkv_actors.storage.local_settings import LocalSettings
 from dkv_actors.storage.log_db import SqliteLogStore
@@ -157,11 +159,11 @@ def test_key_of_removed_member_is_rejected(cluster: Cluster) -> None:
         "key": certs / f"{removed_node}.key",
     }
     with (
-        Client(cluster.endpoints("n1"), role="node", cacert=certs / "trust", **files) as kv,  # type: ignore[arg-type]
+        NodeClient(cluster.endpoints("n1"), cacert=certs / "trust", **files) as kv,  # type: ignore[arg-type]
         pytest.raises(RequestError) as exc_info,
     ):
         # A joining node requests the cluster's settings with this operation.
-        kv.execute("introduce")
+        kv.execute(ops.Introduce())
     assert exc_info.value.code is Code.NOT_INVITED
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from zmq.utils import z85
 
+from dkv.protocol import ops
 from dkv.release import CURRENT_RELEASE
 from tests.support.processes.attackers import (
     ProtocolClient,
@@ -21,7 +22,7 @@ from tests.support.waiting import wait_until
 
 def list_members(cluster: Cluster) -> dict[str, Any]:
     with cluster.client() as kv:
-        return {m["name"]: m for m in kv.execute("member_list")["members"]}
+        return {m["name"]: m for m in kv.execute(ops.MemberList()).result["members"]}
 
 
 def test_old_key_cannot_change_member_address(cluster: Cluster) -> None:

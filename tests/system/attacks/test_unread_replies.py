@@ -8,6 +8,7 @@ import pytest
 import zmq
 
 from dkv.limits import MIB
+from dkv.protocol import ops
 from dkv.protocol.ops import operation
 from tests.support.processes.attackers import ProtocolClient
 from tests.support.processes.cluster import Cluster
@@ -56,7 +57,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
             kv.put(b"big", bytes(MIB))
             kv.get(b"big")
             # "last" is the index of the newest log entry.
-            index_before_long_keys = kv.tail()["last"]
+            index_before_long_keys = kv.execute(ops.Tail()).result["last"]
             for number in range(70):
                 kv.put(b"%04d" % number * 1_000, b"")
         yield Node(cluster, index_before_long_keys)

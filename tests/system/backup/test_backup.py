@@ -14,6 +14,7 @@ from dkv.client import Client, Item
 from dkv.errors import ExitCode
 from dkv.kv.revision_gaps import FIXED_JUMP
 from dkv.kv.state import MAX_RECENT_HASHES
+from dkv.protocol import ops
 from dkv_cli.exit_codes import Exit
 from tests.support.dkvctl import Ctl
 from tests.support.processes.cluster import Cluster
@@ -89,7 +90,7 @@ def test_backup_taken_under_load_restores_to_the_same_hash(
     cluster.start("n3")
     cluster.wait_serving("n3")
     with cluster.client("n1") as kv:  # Unlike the restarted n3, n1 still remembers the hash.
-        assert kv.state_hash(metadata["index"])["hash"] == metadata["state_hash"]
+        assert kv.execute(ops.Hash(metadata["index"])).result[1] == metadata["state_hash"]
         expected = summarize(kv.list(b"key/"))
         assert kv.page(b"load/", limit=1).revision > metadata["revision"]
         items_at_backup = summarize(kv.list(b"", revision=metadata["revision"]))
@@ -99,7 +100,7 @@ def test_backup_taken_under_load_restores_to_the_same_hash(
         new_cluster.wait_serving()
         for name in new_cluster.names:
             with new_cluster.client(name) as kv:
-                assert kv.state_hash(metadata["index"])["hash"] == metadata["state_hash"]
+                assert kv.execute(ops.Hash(metadata["index"])).result[1] == metadata["state_hash"]
                 assert summarize(kv.list(b"key/")) == expected
                 assert summarize(kv.list(b"")) == items_at_backup
         with new_cluster.client() as kv:

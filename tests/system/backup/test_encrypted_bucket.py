@@ -88,7 +88,7 @@ def test_bucket_is_readable_only_after_decryption_with_the_age_tool(
         with AgentProcess(repository, node, INTERVAL) as agent:
             agent.wait_until_caught_up()
             kv.put(b"key-in-segment", b"value-in-segment")
-            kv.access_grant("reader", read=[b"granted-prefix"])
+            kv.access.grant("reader", read=[b"granted-prefix"])
             agent.wait_until_caught_up()
     objects = repository.download()
     decrypt = ["age", "--decrypt", f"--identity={repository.identity}"]

@@ -76,9 +76,9 @@ class FaultyRun:
 
     def change_access(self) -> None:
         name = f"client-{self._rng.getrandbits(32)}"
-        self._kv.access_grant(name, read=[b"random/"])
-        self._kv.access_user(f"user-of-{name}", "reader")
-        self._kv.access_revoke(name, serial=1, until=int(datetime.now(UTC).timestamp()) + 86_400)
+        self._kv.access.grant(name, read=[b"random/"])
+        self._kv.access.user(f"user-of-{name}", "reader")
+        self._kv.access.revoke(name, serial=1, until=int(datetime.now(UTC).timestamp()) + 86_400)
 
     def interrupt_storage(self, server: S3Server) -> None:
         """Kill the S3 server, and restart it once the agent has reported an error."""
@@ -131,7 +131,7 @@ class Backup(NamedTuple):
         """Check that a restore with these options yields the state at `revision`."""
         with self.repository.restored_node(directory, *options) as node, node.client() as kv:
             self.workload.assert_restored(kv, revision)
-            assert kv.access() == self.newest_access
+            assert kv.access.rules() == self.newest_access
 
     def assert_restores_revisions(self, revisions: list[int], directory: Path) -> None:
         for revision in revisions:
@@ -162,7 +162,7 @@ def run_with_faults(cluster: Cluster, server: S3Server, repository: EncryptedRep
         # No revision follows this change, so it must be shipped on its own.
         run.change_access()
         agent.wait_until_caught_up()
-        access = kv.access()
+        access = kv.access.rules()
     return Backup(repository, run.workload, access, gap, large_delete_revision, expiry_revision)
 
 

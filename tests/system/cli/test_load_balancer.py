@@ -12,6 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from dkv.client import Client
+from dkv.protocol import ops
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
 from tests.support.processes.cluster import Cluster
@@ -52,7 +53,7 @@ def unreachable_addresses(cluster: Cluster) -> Iterator[dict[str, str]]:
 
 def reports_addresses(kv: Client, addresses: dict[str, str]) -> bool:
     """Return whether both the client's node and the leader report these client addresses."""
-    views = kv.members(), kv.execute("member_list")
+    views = kv.members(), kv.execute(ops.MemberList()).result
     return all({m["name"]: m["client_address"] for m in v["members"]} == addresses for v in views)
 
 

@@ -2,8 +2,7 @@
 
 Each test runs a script in a new process, where `client()` connects to a running node. `outcome()`
 calls a function, and returns its error's class or "done". `resource_counts()` counts open file
-descriptors and threads. `NODE` is the node's process id. Tailing the Raft log (`tails`) serves as a
-call that blocks.
+descriptors and threads. `NODE` is the node's process id. `LONG_POLL` blocks for a second.
 """
 
 from tests.support.processes.programs import Programs
@@ -51,7 +50,7 @@ for call in (kv.get, kv.delete, kv.delete_prefix):
 print(outcome(kv.put, "k", "v"))
 print(outcome(kv.members))
 print(outcome(lambda: list(kv.list())))
-print(outcome(lambda: next(kv.tails())))
+print(outcome(lambda: kv.execute(LONG_POLL)))
 print(outcome(pending.result))
 print(outcome(kv.pipeline().get("k").result))
 

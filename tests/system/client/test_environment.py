@@ -20,7 +20,7 @@ thread.join()
 
 loop = asyncio.new_event_loop()
 poll = {"start": b"quiet", "revision": 1, "wait_ms": 20_000}
-pending_task = loop.create_task(kv.execute("watch", **poll))
+pending_task = loop.create_task(kv.execute(ops.Watch(**poll)))
 loop.run_until_complete(asyncio.sleep(0.01))
 asyncio.run(kv.get("k"))
 print(outcome(loop.run_until_complete, pending_task))

@@ -122,7 +122,7 @@ async def main():
         asyncio.run(kv.put("k", "child"))
         asyncio.run(kv.close())
 
-    pending_task = asyncio.create_task(kv.tail(wait_ms=1000))
+    pending_task = asyncio.create_task(kv.execute(LONG_POLL))
     await asyncio.sleep(0)
     in_child(use)
     await pending_task

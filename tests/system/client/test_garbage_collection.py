@@ -1,8 +1,7 @@
 """Clients that are never closed still release their threads and file descriptors.
 
 Each test runs a script in a new process, where `client()` connects to a running node.
-`resource_counts()` counts open file descriptors and threads. Tailing the Raft log (`tails`) serves
-as a call that blocks.
+`resource_counts()` counts open file descriptors and threads. `LONG_POLL` blocks for a second.
 """
 
 from tests.support.processes.programs import Programs
@@ -58,7 +57,7 @@ def abandon():
 
 async def cancel():
     kv = async_client()
-    holder = [kv, asyncio.create_task(kv.tail(wait_ms=1000))]
+    holder = [kv, asyncio.create_task(kv.execute(LONG_POLL))]
     holder.append(holder)
     await asyncio.sleep(0.01)
 
@@ -98,8 +97,8 @@ def test_program_can_exit_while_its_clients_are_in_use(programs: Programs) -> No
 kv = client()
 
 def watch():
-    for page in kv.tails():
-        pass
+    while True:
+        kv.execute(LONG_POLL)
 
 def read():
     while True:

@@ -35,9 +35,9 @@ second.release()
 with kv.watch("k") as watch:
     print("watch", yields_while_waiting(watch.next, lambda: kv.put("k", "v")))
 poll = {"start": b"p", "revision": kv.put("k", "v").revision + 1, "wait_ms": 20_000}
-print(
-    "call", yields_while_waiting(lambda: kv.execute("watch", **poll)[0], lambda: kv.put("p", "v"))
-)
+def poll_events():
+    return kv.execute(ops.Watch(**poll)).result[0]
+print("call", yields_while_waiting(poll_events, lambda: kv.put("p", "v")))
 
 def increment():
     with kv.lock("count"):

@@ -2,8 +2,7 @@
 
 Each test runs a script in a new process, where `client()` connects to a running node. `outcome()`
 calls a function, and returns its error's class or "done". `resource_counts()` counts open file
-descriptors and threads. `NODE` is the node's process id. Tailing the Raft log (`tails`) serves as a
-call that blocks.
+descriptors and threads. `NODE` is the node's process id. `LONG_POLL` blocks for a second.
 """
 
 import pytest
@@ -22,13 +21,13 @@ def interrupt():
 async def watch():
     # Unlike a timer thread, the loop's timer cannot fire before this task waits in the client.
     asyncio.get_running_loop().call_later(0.1, interrupt)
-    async for page in async_kv.tails():
-        pass
+    while True:
+        await async_kv.execute(LONG_POLL)
 
 signal_when_blocked(signal.SIGINT)
 try:
-    for page in kv.tails():
-        pass
+    while True:
+        kv.execute(LONG_POLL)
 except KeyboardInterrupt:
     print(kv.put("k", "v").node)
 try:
@@ -224,8 +223,8 @@ signal.signal(signal.SIGTERM, shut_down)
 signal_thread = signal_when_blocked(signal.SIGTERM)
 
 def watch():
-    for page in kv.tails():
-        pass
+    while True:
+        kv.execute(LONG_POLL)
 
 print(outcome(watch))
 kv.close()

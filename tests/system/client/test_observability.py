@@ -102,6 +102,6 @@ def test_client_with_revoked_certificate_is_disconnected(
         kv.add_connection_listener(lambda _state: None)
         kv.get("k")
         now_s = int(time.time())
-        admin.access_revoke("writer", serial=(now_s + 1) * 1_000, until=now_s + 3_600)
+        admin.access.revoke("writer", serial=(now_s + 1) * 1_000, until=now_s + 3_600)
         wait_until(lambda: kv.connection_state is ConnectionState.DISCONNECTED, "the rejection")
         assert "revoked" in read_client_log(kv, caplog)[-1]

@@ -52,11 +52,8 @@ def test_pipelined_puts_are_executed_once_across_failover(
         assert item.key_revision == item.created == outcome.key_revision
 
 
-@pytest.mark.parametrize("pipelining", [True, False])
-def test_pipeline_returns_results_in_call_order(
-    shared_node: Cluster, prefix: str, pipelining: bool
-) -> None:
-    with shared_node.client(pipeline=pipelining) as kv:
+def test_pipeline_returns_results_in_call_order(shared_node: Cluster, prefix: str) -> None:
+    with shared_node.client() as kv:
         kv.put(f"{prefix}there", "1")
         with kv.pipeline() as pipeline:
             first = pipeline.put(f"{prefix}a", "1")
@@ -96,7 +93,7 @@ def test_recorded_history_of_pipelined_calls_is_linearizable(
     async def record() -> Iterable[Operation]:
         async with (
             shared_cluster.async_client() as first,
-            shared_cluster.async_client(pipeline=False) as second,
+            shared_cluster.async_client() as second,
         ):
             recorders = [AsyncRecorder(client, i) for client in (first, second) for i in range(8)]
             for step in range(12):

@@ -16,6 +16,7 @@ from urllib.request import urlopen
 from dkv.client import Client
 from dkv.errors import DkvError
 from dkv.linearizability.recorder import Recorder
+from dkv.protocol import ops
 from dkv.security.identity import load_identity
 from tests.support import next_release
 from tests.support.docker import COMPOSE_DIRECTORY, find_compose_command
@@ -218,7 +219,7 @@ class Project:
 
         def list_voters() -> tuple[str, ...]:
             with suppress(DkvError), self.client() as kv:
-                members = kv.execute("member_list")["members"]
+                members = kv.execute(ops.MemberList()).result["members"]
                 return tuple(m["name"] for m in members if m["role"] in ("leader", "voter"))
             return ()
 

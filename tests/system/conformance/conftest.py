@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from dkv.protocol import ops
 from dkv.release import CURRENT_RELEASE
 from dkv.security.identity import load_identity
 from tests.support.processes.cluster import Cluster
@@ -33,7 +34,8 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RawClient]:
             kv.put(b"k", b"1")
             kv.compact(kv.put(b"k", b"2").revision)
             wait_until(
-                lambda: _is_fully_upgraded(kv.execute("member_list")), "the feature level has risen"
+                lambda: _is_fully_upgraded(kv.execute(ops.MemberList()).result),
+                "the feature level has risen",
             )
         follower = min(set(cluster.names) - {cluster.leader()})
         cluster.wait_serving(follower)  # This ensures that the follower has caught up.

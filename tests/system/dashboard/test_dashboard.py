@@ -223,8 +223,8 @@ def test_grants_and_revocations_update_live_and_are_escaped(page: Page, cluster:
     status = page.locator("#grants-status")
     show_view(page, "#cluster?all=1")
     with cluster.client() as kv:
-        kv.access_grant("app", read=[malicious_prefix], write=["k" * 1_000, b"\xff"])
-        kv.access_revoke("attacker", serial=1_700_000_000_000, until=2**40, key=b"k" * 32)
+        kv.access.grant("app", read=[malicious_prefix], write=["k" * 1_000, b"\xff"])
+        kv.access.revoke("attacker", serial=1_700_000_000_000, until=2**40, key=b"k" * 32)
         expect(grant_cells).to_contain_text(["app", "read", escaped_prefix, "admin, "])
         expect(page.locator("#grants tr", has_text="\\xff*").locator("td")).to_contain_text(
             ["app", "write", "\\xff*", "admin, "]
@@ -239,13 +239,13 @@ def test_grants_and_revocations_update_live_and_are_escaped(page: Page, cluster:
         expect(page.locator("#entry a")).to_have_count(0)
         page.keyboard.press("Escape")
         expect(page.locator("main img")).to_have_count(0)
-        kv.access_remove("app")
-        kv.access_require(True)
+        kv.access.remove("app")
+        kv.access.require(True)
         try:
             expect(grant_cells).to_contain_text(["app", "no access"])
             expect(status).to_contain_text("Grants are required")
         finally:
-            kv.access_require(False)
+            kv.access.require(False)
 
 
 def read_store(page: Page) -> dict:
@@ -276,8 +276,8 @@ def test_restricted_dashboard_exposes_only_what_its_grants_allow(
         Dashboard(cluster, "--allow-writes", principal="team") as dashboard,
         new_page(browser) as page,
     ):
-        kv.access_grant("team", read=["team/"])
-        kv.access_grant("rival", write=["hidden/"])
+        kv.access.grant("team", read=["team/"])
+        kv.access.grant("rival", write=["hidden/"])
         kv.put("team/k", "ours")
         with kv.lock("hidden/lock", ttl=600), assert_no_console_errors(page):
             kv.put("hidden/k", "theirs")
@@ -328,11 +328,11 @@ def test_revoked_dashboard_reports_revocation_and_discards_data(
         new_page(browser) as page,
     ):
         kv.put("read/before", "v")
-        kv.access_grant("known", read=["read/"])
+        kv.access.grant("known", read=["read/"])
         page.goto(dashboard.link)
         expect(log_row(page, "read/before")).to_be_visible()
         expect(page.locator("#grants")).to_contain_text("known")
-        kv.access_revoke("stolen", serial=certificate.serial, until=certificate.not_after)
+        kv.access.revoke("stolen", serial=certificate.serial, until=certificate.not_after)
         for _ in range(2):  # Before and after a reload.
             expect(page.locator("#health")).to_contain_text(re.compile("rejected .* revoked"))
             expect(page.locator(LOG_ROWS)).to_have_count(0)

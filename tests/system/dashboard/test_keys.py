@@ -18,6 +18,7 @@ pytest.importorskip("axe_core_python", reason="axe-core-python is not installed"
 from playwright.sync_api import Browser, Page, expect
 
 from dkv.client import Client
+from dkv.protocol import ops
 from tests.support.dashboard.accessibility import find_violations
 from tests.support.dashboard.browser import (
     assert_no_console_errors,
@@ -344,7 +345,7 @@ def test_restricted_certificate_is_limited_to_own_grants_and_leases(
     browser: Browser, cluster: Cluster, kv: Client
 ) -> None:
     issue(cluster.authority, cluster.directory / "certs", "team", "writer")
-    kv.access_grant("team", read=["shared/team/"], write=["team/"])
+    kv.access.grant("team", read=["shared/team/"], write=["team/"])
     for key in ("shared/team/k", "shared/rival/k", "hidden"):
         kv.put(key, "v")
     leased_revision = kv.put("team/k", "v", ttl=600).key_revision
@@ -378,9 +379,9 @@ def test_every_view_is_accessible_in_both_themes_and_fits_a_phone(
     first_revision = kv.put(long_key, '{"a": 1, "b": "x"}', ttl=600).key_revision
     kv.put(long_key, '{"a": 2, "b": "x"}', keep_lease=True)
     kv.put("seen/folder/k", bytes(100))
-    kv.access_grant("app", write=[long_key])
-    kv.access_user("app", "writer")
-    kv.access_revoke("attacker", serial=1_700_000_000_000, until=2**40)
+    kv.access.grant("app", write=[long_key])
+    kv.access.user("app", "writer")
+    kv.access.revoke("attacker", serial=1_700_000_000_000, until=2**40)
     with (
         kv.lock(long_key + "lock", ttl=600),
         new_page(browser) as page,
@@ -435,7 +436,7 @@ def test_tree_works_with_many_keys(
             prefix_template = key_template[:3]
             source_prefix = prefix_template.format("000").encode()
             for i in range(1, fanout):
-                kv.execute("copy", source_prefix, prefix_template.format(f"{i:03}").encode())
+                kv.execute(ops.Copy(source_prefix, prefix_template.format(f"{i:03}").encode()))
             assert kv.count() == fanout * fanout
             log_in(page, dashboard.link)
             names = page.locator(TREE_NAMES)

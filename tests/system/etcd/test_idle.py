@@ -76,7 +76,7 @@ def test_an_idle_cluster_makes_only_periodic_requests(tmp_path: Path) -> None:
         cluster.serve().client() as kv,
     ):
         # Create the user "app" with the writer role.
-        kv.access_user("app", "writer")
+        kv.access.user("app", "writer")
         secret = "the-secret-of-this-dashboard"
         with (
             ThreadPoolExecutor() as pool,

@@ -16,6 +16,7 @@ import pytest
 
 from dkv.client import Do
 from dkv.etcd.errors import EtcdError
+from dkv.protocol import ops
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
 from tests.system.etcd.etcdctl import Etcdctl, run_in_background
@@ -119,7 +120,7 @@ def test_unstarted_learner_has_no_url_and_full_quota_raises_alarm(tmp_path: Path
         cluster.stop()
         cluster.start(initial_cluster_state="existing")  # Lets a single node accept new members.
         cluster.etcd.wait_healthy()
-        kv.execute("member_add", "n2", "elsewhere:2380")
+        kv.execute(ops.MemberAdd("n2", "elsewhere:2380"))
         wait_until(lambda: len(etcd("Cluster.MemberList")["members"]) == 2, "n2 is listed")
         voter, learner = etcd("Cluster.MemberList")["members"]
         assert learner["isLearner"]

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from dkv.etcd.errors import EtcdError
+from dkv.protocol import ops
 from tests.support.etcd.clients import GrpcClient
 from tests.support.processes.cluster import Cluster
 from tests.support.waiting import wait_until
@@ -22,9 +23,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         cluster.serve()
         with cluster.client() as kv:
             for user, role in (("operator", "admin"), ("app", "writer")):
-                kv.access_user(user, role)
+                kv.access.user(user, role)
                 cluster.etcd.certify(user)
-            kv.execute("member_add", name="n3", learner=True)
+            kv.execute(ops.MemberAdd(name="n3", learner=True))
         yield cluster
 
 
@@ -48,7 +49,7 @@ def etcdctl(cluster: Cluster, *names: str) -> Etcdctl:
 
 def is_alive(cluster: Cluster, name: str) -> bool:
     with cluster.client("n1") as kv:
-        members = kv.execute("member_list")["members"]
+        members = kv.execute(ops.MemberList()).result["members"]
     return any(member["alive"] for member in members if member["name"] == name)
 
 

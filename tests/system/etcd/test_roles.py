@@ -41,11 +41,11 @@ def cluster(open_cluster: Cluster) -> Cluster:
     """The cluster, open again and without users or roles."""
     open_cluster.ctl("access auth off")
     with open_cluster.client() as kv:
-        rules = kv.access()
+        rules = kv.access.rules()
         for user in rules.users:
-            kv.access_user(user.name, "")
+            kv.access.user(user.name, "")
         for role in rules.roles:
-            kv.access_role_delete(role)
+            kv.access.role_delete(role)
     return open_cluster
 
 
@@ -125,7 +125,7 @@ def test_revoking_affects_open_watches_and_tokens(cluster: Cluster, root: GrpcCl
 
 def test_password_hashes_are_interchangeable_with_etcd(cluster: Cluster, root: GrpcClient) -> None:
     with cluster.client() as kv:
-        assert bcrypt.checkpw(b"sesame", kv.access().users[0].password.encode())
+        assert bcrypt.checkpw(b"sesame", kv.access.rules().users[0].password.encode())
     password_hash = bcrypt.hashpw(b"x" * 72, bcrypt.gensalt(4))
     root("Auth.UserAdd", name="old", hashedPassword=b64encode(password_hash).decode())
     # bcrypt ignores everything after 72 bytes, both before and after a token key is stored.

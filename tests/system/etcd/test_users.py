@@ -300,14 +300,14 @@ def test_concurrent_users_are_limited(tmp_path: Path) -> None:
         # Each user has only one client, so the spare slots are available too.
         max_users = ETCD_MAX_USER_CLIENTS + ETCD_SPARE_CLIENTS
         for number in range(max_users + 1):
-            kv.access_user(f"u{number}", "writer", password_hash)
+            kv.access.user(f"u{number}", "writer", password_hash)
         for number in range(max_users):
             token = etcd("Auth.Authenticate", name=f"u{number}", password="sesame")["token"]
             client = stack.enter_context(cluster.etcd.tls_grpc(token=token))
             watches.append(stack.enter_context(open_watch(client, b"k", 600)))
         etcd.metadata["token"] = cluster.etcd.log_in(f"u{max_users}")
         assert expect_error(etcd) == (8, "etcdserver: too many requests")
-        kv.access_user("u0", "")
+        kv.access.user("u0", "")
         with pytest.raises(EtcdError, match=BAD_TOKEN.message):
             list(watches[0])
         etcd("KV.Put", key=b"k")

@@ -21,8 +21,8 @@ def node(start_cluster: StartCluster) -> Cluster:
     node.wait_timeout_s = TIMEOUT_S
     with node.client() as admin:
         for name, prefix in ((ATTACKER, ATTACKER_PREFIX), (VICTIM, VICTIM_PREFIX)):
-            admin.access_grant(name, write=[prefix])
-            admin.access_user(name, "writer")
+            admin.access.grant(name, write=[prefix])
+            admin.access.user(name, "writer")
             node.issue(name, "writer")
             node.etcd.certify(name)
     return node

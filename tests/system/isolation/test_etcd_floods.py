@@ -12,6 +12,7 @@ import pytest
 
 from dkv.etcd.auth.passwords import hash_password
 from dkv.etcd.proto.methods import METHODS
+from dkv.protocol import ops
 from tests.support.etcd import raw
 from tests.support.etcd.clients import GrpcClient
 from tests.support.etcd.costly_requests import ADMIN, ATTACKER_LEASE, LARGE_PREFIX
@@ -70,10 +71,10 @@ class EtcdVictim:
 @pytest.fixture(autouse=True)
 def _create_admin_and_data(node: Cluster) -> None:
     with node.client() as kv:
-        kv.access_user(ADMIN, "admin", hash_password("sesame"))
+        kv.access.user(ADMIN, "admin", hash_password("sesame"))
     node.etcd.certify(ADMIN)
     with node.client(principal=ATTACKER) as kv:
-        kv.execute("grant", lease=ATTACKER_LEASE, ttl_ms=10**8)
+        kv.execute(ops.Grant(lease=ATTACKER_LEASE, ttl_ms=10**8))
         for number in range(_LARGE_KEYS):
             kv.put(LARGE_PREFIX + b"value%d" % number, bytes(1_000_000))
 

@@ -13,6 +13,7 @@ import pytest
 
 from dkv.client import Client, Do, Invalid
 from dkv.errors import ExitCode
+from dkv.protocol import ops
 from dkv.protocol.ops import named_arguments
 from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3
 from tests.support.processes.cluster import Cluster
@@ -106,7 +107,7 @@ class Scenario:
         """Stop a node until its peers have trimmed their logs, so that it needs a snapshot."""
         cluster = self.cluster
         assert cluster.stop(name) == {name: 0}
-        first_missing_index = self.kv.state_hash()["index"] + 1
+        first_missing_index = self.kv.execute(ops.Hash()).result[0] + 1
         # "base" is the index of the last entry that was trimmed from the log.
         while any(
             self.status(other)["log"]["base"] <= first_missing_index for other in cluster.processes
@@ -125,10 +126,10 @@ class Scenario:
         for name in self.cluster.processes:
             with self.cluster.client(name) as kv:
                 kv.put("session", name)
-        expected = self.kv.state_hash()
+        expected = self.kv.execute(ops.Hash()).result
         for name in self.cluster.processes:
             with self.cluster.client(name) as kv:
-                assert kv.state_hash(expected["index"])["hash"] == expected["hash"], name
+                assert kv.execute(ops.Hash(expected[0])).result[1] == expected[1], name
 
     def use_leases_and_locks(self, tag: str) -> None:
         """Exercise leases, locks and compaction, leaving a leased key "kept/`tag`" behind."""
@@ -167,14 +168,14 @@ def upgrade_and_downgrade(scenario: Scenario) -> None:
     scenario.use_leases_and_locks("upgraded")
     # This operation needs feature level 4.
     with pytest.raises(Invalid, match="--feature-level-max"):
-        kv.execute("access_unrevoke", **named_arguments(("access_unrevoke", "web", 1, "admin")))
+        kv.execute(ops.AccessUnrevoke(**named_arguments(("access_unrevoke", "web", 1, "admin"))))
     scenario.restart_from_snapshot("n2", old=False)
     # All files of n4 are created by the current version.
     assert operator.add_next() == "n4"
     operator.remove("n1")
     scenario.restart("n3", old=False, kill=True)
     scenario.use_leases_and_locks("later")
-    assert kv.execute("member_list")["level"] == FEATURE_LEVEL_3
+    assert kv.execute(ops.MemberList()).result["level"] == FEATURE_LEVEL_3
     cluster.wait_for_log("n4", " level_held: ")
 
     scenario.restart("n2", old=True, kill=True)
@@ -221,7 +222,7 @@ def test_downgrade_to_0_4_0_works_while_feature_level_is_capped(tmp_path: Path) 
                 assert cluster.stop(name) == {name: 0}
                 cluster.serve(name)
             wait_until(
-                lambda: kv.execute("member_list")["level"] == CURRENT_RELEASE.level,
+                lambda: kv.execute(ops.MemberList()).result["level"] == CURRENT_RELEASE.level,
                 "the level rises",
             )
             scenario.compare_hashes()
@@ -235,7 +236,7 @@ def test_feature_level_cap_is_reported_and_never_lowers_the_level(single_node: C
         single_node.start(feature_level_max=str(max_level))
         with single_node.client() as kv:
             wait_until(
-                lambda level=level, kv=kv: kv.execute("member_list")["level"] == level,
+                lambda level=level, kv=kv: kv.execute(ops.MemberList()).result["level"] == level,
                 f"feature level is {level}",
             )
         assert "--feature-level-max on n1" in single_node.ctl("status")

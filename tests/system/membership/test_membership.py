@@ -13,6 +13,7 @@ import pytest
 from dkv.client import RequestError
 from dkv.errors import Code, ExitCode
 from dkv.linearizability.recorder import Recorder
+from dkv.protocol import ops
 from dkv.release import CURRENT_RELEASE
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator
@@ -84,8 +85,8 @@ def test_node_started_before_member_add_logs_command_and_joins_later(cluster: Cl
     cluster.wait_for_log("n4", "dkvctl member add n4")
     with cluster.client() as kv:
         # A valid node certificate alone does not make the node a member.
-        assert len(kv.execute("member_list")["members"]) == 3
-        kv.execute("member_add", name="n4")
+        assert len(kv.execute(ops.MemberList()).result["members"]) == 3
+        kv.execute(ops.MemberAdd(name="n4"))
     cluster.wait_serving("n4")
 
 
@@ -130,19 +131,21 @@ def error_code(request: Callable[[], object]) -> Code:
 
 def test_invalid_membership_requests_return_specific_codes(shared_node: Cluster) -> None:
     with shared_node.client() as kv:
-        assert error_code(lambda: kv.execute("member_remove", name="n9")) is Code.NO_SUCH_MEMBER
-        assert error_code(lambda: kv.execute("member_add", name="n1")) is Code.ALREADY_MEMBER
-        assert error_code(lambda: kv.execute("member_add", name="../x")) is Code.BAD_REQUEST
-        assert error_code(lambda: kv.execute("member_promote", name="n1")) is Code.NOT_A_LEARNER
-        assert error_code(lambda: kv.execute("leader_transfer", name="n9")) is Code.NO_SUCH_MEMBER
+        assert error_code(lambda: kv.execute(ops.MemberRemove(name="n9"))) is Code.NO_SUCH_MEMBER
+        assert error_code(lambda: kv.execute(ops.MemberAdd(name="n1"))) is Code.ALREADY_MEMBER
+        assert error_code(lambda: kv.execute(ops.MemberAdd(name="../x"))) is Code.BAD_REQUEST
+        assert error_code(lambda: kv.execute(ops.MemberPromote(name="n1"))) is Code.NOT_A_LEARNER
+        assert error_code(lambda: kv.execute(ops.LeaderTransfer(name="n9"))) is Code.NO_SUCH_MEMBER
         garbage = b"no certificate"
         fields = {"name": "n1", "certificate": garbage}
-        assert error_code(lambda: kv.execute("member_update", **fields)) is Code.CERTIFICATE_REFUSED
+        assert (
+            error_code(lambda: kv.execute(ops.MemberUpdate(**fields))) is Code.CERTIFICATE_REFUSED
+        )
         # A join carries the id of the node's data directory and its feature level (cluster
         # version). CANNOT_GROW means that the only member is still configured to bootstrap a
         # cluster by itself.
         join_fields = {"name": "n4", "disk": 5, "level": CURRENT_RELEASE.level}
-        assert error_code(lambda: kv.execute("join", **join_fields)) is Code.CANNOT_GROW
+        assert error_code(lambda: kv.execute(ops.Join(**join_fields))) is Code.CANNOT_GROW
 
 
 @pytest.mark.nightly
@@ -155,7 +158,7 @@ def test_member_killed_right_after_joining_finds_its_peers(
     its previous process. The node must therefore contact its peers first, to announce the restart.
     """
     with cluster.client() as kv:
-        kv.execute("member_add", name="n4", learner=False, peer_address="", client_address="")
+        kv.execute(ops.MemberAdd(name="n4", learner=False, peer_address="", client_address=""))
     cluster.prepare_join("n4")
     join_options = {
         "join": ",".join(cluster.endpoints(*cluster.processes)),
@@ -178,7 +181,7 @@ def test_member_killed_right_after_joining_remembers_peer_keys(
     not connect to any peer or accept any peer's connection.
     """
     with cluster.client() as kv:
-        kv.execute("member_add", name="n4", learner=False, peer_address="", client_address="")
+        kv.execute(ops.MemberAdd(name="n4", learner=False, peer_address="", client_address=""))
     cluster.prepare_join("n4")
     for file in ("n4.cert", "n4.key", "server.cert", "server.key", "trust"):
         shutil.copy(cluster.certs / file, tmp_path)

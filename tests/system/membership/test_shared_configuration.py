@@ -18,6 +18,7 @@ import pytest
 
 from dkv.client import Client
 from dkv.errors import ExitCode
+from dkv.protocol import ops
 from dkv.release import CURRENT_RELEASE
 from dkv_actors.storage import archive
 from dkv_actors.storage.log_db import SqliteLogStore
@@ -170,7 +171,7 @@ def test_node_removed_before_its_first_entry_rejoins_with_new_disk_id(
     ) as kv:
         # Join on behalf of the stopped node. `level` is the newest cluster version that it
         # supports.
-        kv.execute("join", name="4", disk=hard_state.disk_id, level=CURRENT_RELEASE.level)
+        kv.execute(ops.Join(name="4", disk=hard_state.disk_id, level=CURRENT_RELEASE.level))
     run_admin_op(cluster, "member_remove", "4")
     run_admin_op(cluster, "member_add", "4")
     cluster.start("4")

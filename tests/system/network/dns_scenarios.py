@@ -15,6 +15,7 @@ import time
 from pathlib import Path
 
 from dkv.errors import DkvError
+from dkv.protocol import ops
 from tests.support.privileges import drop_capabilities, privileges
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.network import run_privileged
@@ -125,7 +126,7 @@ def hung_lookups(directory: Path, dns: NameServer) -> None:
             for n in range(20):
                 kv.put("k", str(n))
                 time.sleep(0.1)
-            kv.execute("member_add", name="n4", peer_address="gone.test:2380", learner=True)
+            kv.execute(ops.MemberAdd(name="n4", peer_address="gone.test:2380", learner=True))
             term = kv.members()["term"]
             for n in range(20):
                 kv.put("k", str(n))

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from dkv.errors import DkvError
+from dkv.protocol import ops
 from tests.support.processes.cluster import Cluster, ulimit
 from tests.support.waiting import wait_until
 
@@ -47,6 +48,6 @@ def test_peers_reconnect_and_member_add_works_at_client_connection_limit(
             assert cluster.stop(name) == {name: 0}
             cluster.start(name)
             kv.put(name.encode(), b"restarted")
-        kv.execute("member_add", name="n4", peer_address="127.0.0.1:9")
+        kv.execute(ops.MemberAdd(name="n4", peer_address="127.0.0.1:9"))
         kv.put(b"k", b"w")
         assert all(process.poll() is None for process in cluster.processes.values())

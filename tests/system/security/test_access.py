@@ -19,6 +19,8 @@ from typing import Any
 import pytest
 
 from dkv.client import Client, Denied, Invalid, LeaseLost
+from dkv.client.sync_client import NodeClient
+from dkv.protocol import ops
 from dkv.security.issuing.authority import AUTHORITY_DAYS
 from dkv_cli.exit_codes import Exit
 from tests.support.dkvctl import Ctl
@@ -70,17 +72,17 @@ def app(cluster: Cluster, name: str) -> Iterator[Client]:
 # -- the client ----------------------------------------------------------------------------------
 def test_grants_of_one_call_are_applied_atomically(admin: Client, app: Client, name: str) -> None:
     """Otherwise a running application would briefly be restricted to the first grant."""
-    assert admin.access_grant(name, read="config/", write=[b"a/", "b/"])
-    assert not admin.access_grant(name, write="a/")
-    assert app.access().names.keys() == {name}
-    grants = admin.access().names[name]
+    assert admin.access.grant(name, read="config/", write=[b"a/", "b/"])
+    assert not admin.access.grant(name, write="a/")
+    assert app.access.rules().names.keys() == {name}
+    grants = admin.access.rules().names[name]
     assert [(grant.prefix, grant.write, grant.author) for grant in grants] == [
         (b"a/", True, "admin"),
         (b"b/", True, "admin"),
         (b"config/", False, "admin"),
     ]
     before = admin.status()["log"]["last"]
-    assert admin.access_remove(name, write=["a/", "b/"])
+    assert admin.access.remove(name, write=["a/", "b/"])
     assert admin.status()["log"]["last"] == before + 1
 
 
@@ -88,9 +90,9 @@ def test_grants_of_one_async_call_are_applied_atomically(cluster: Cluster, name:
     async def count_new_entries() -> int:
         async with cluster.async_client() as kv:
             # The first write opens a session, which takes a log entry of its own.
-            await kv.access_remove(name)
+            await kv.access.remove(name)
             before = (await kv.status())["log"]["last"]
-            assert await kv.access_grant(name, read=["a/", "b/"], write="c/")
+            assert await kv.access.grant(name, read=["a/", "b/"], write="c/")
             return int((await kv.status())["log"]["last"] - before)
 
     assert asyncio.run(count_new_entries()) == 1
@@ -98,16 +100,16 @@ def test_grants_of_one_async_call_are_applied_atomically(cluster: Cluster, name:
 
 def test_an_empty_list_of_prefixes_does_not_mean_all(admin: Client, name: str) -> None:
     with pytest.raises(Invalid, match="no prefixes to grant"):
-        admin.access_grant(name, read=[])
-    admin.access_grant(name, read="")
-    assert not admin.access_remove(name, read=[])
-    assert admin.access_remove(name, read="")
-    assert admin.access().names[name] == ()
+        admin.access.grant(name, read=[])
+    admin.access.grant(name, read="")
+    assert not admin.access.remove(name, read=[])
+    assert admin.access.remove(name, read="")
+    assert admin.access.rules().names[name] == ()
 
 
 def test_denied_renewal_loses_lease(admin: Client, app: Client, name: str) -> None:
     lease = app.lease(10)  # The denial must arrive before the lease expires, even under load.
-    admin.access_remove(name)
+    admin.access.remove(name)
     assert lease.lost.wait(WAIT_TIMEOUT_S)
     with pytest.raises(LeaseLost, match=f"renewal was denied.*{name}"):
         lease.check()
@@ -130,7 +132,7 @@ def test_removing_grant_fails_election_leader_candidate_and_observer(
     admin: Client, app: Client, name: str
 ) -> None:
     """The remaining grant keeps the leases renewable, so only the watches can detect the change."""
-    admin.access_grant(name, write=[f"{name}/lead/", f"{name}/other/"])
+    admin.access.grant(name, write=[f"{name}/lead/", f"{name}/other/"])
     holder, waiter = (app.election(f"{name}/lead", ttl=600) for _ in range(2))
     holder.campaign("a")
     holder.proclaim("b")
@@ -139,7 +141,7 @@ def test_removing_grant_fails_election_leader_candidate_and_observer(
     with ThreadPoolExecutor(1) as pool:
         campaign = pool.submit(waiter.campaign, "c", WAIT_TIMEOUT_S)
         wait_until(lambda: admin.count(f"{name}/lead/") == 2, "the second candidate is queued")
-        admin.access_remove(name, write=f"{name}/lead/")
+        admin.access.remove(name, write=f"{name}/lead/")
         assert isinstance(campaign.exception(), Denied)
     with pytest.raises(Denied):
         next(leaders)
@@ -184,7 +186,7 @@ def test_one_grant_suffices_for_commands_within_its_prefix(ctl: InProcessCtl, na
 def test_one_grant_suffices_for_lock_and_watch(
     cluster: Cluster, admin: Client, name: str, tmp_path: Path
 ) -> None:
-    admin.access_grant(name, write=f"{name}/")
+    admin.access.grant(name, write=f"{name}/")
     ctl = Ctl(cluster, tmp_path, name)
     put_result = admin.put(f"{name}/k", "seen")
     assert ctl.run("lock", f"{name}/job", "--", "echo", "held") == (0, "held\n")
@@ -192,7 +194,7 @@ def test_one_grant_suffices_for_lock_and_watch(
     with ctl.start("watch", f"{name}/k", f"--revision={put_result.key_revision}") as watch:
         assert watch.stdout is not None
         assert any("seen" in line for line in watch.stdout)
-        admin.access_remove(name)
+        admin.access.remove(name)
         assert watch.wait(WAIT_TIMEOUT_S) == Exit.DENIED
 
 
@@ -332,17 +334,20 @@ def test_prune_undoes_revocation_changes_of_compromised_admin(
 ) -> None:
     ctl.run("certs client NAME-lost --dir DIR")
     ctl.run("certs revoke NAME-lost --dir DIR")
-    [lost_key_revocation] = [row for row in admin.access().revoked if row.name == f"{name}-lost"]
+    [lost_key_revocation] = [
+        row for row in admin.access.rules().revoked if row.name == f"{name}-lost"
+    ]
     ctl.run("certs client NAME-boss --role admin --dir DIR")
     with cluster.client(principal=f"{name}-boss") as attacker:
-        attacker.access_revoke(name, serial=2**62, until=2**62)
+        attacker.access.revoke(name, serial=2**62, until=2**62)
         assert attacker.execute(
-            "access_unrevoke",
-            lost_key_revocation.name,
-            lost_key_revocation.serial,
-            lost_key_revocation.author,
-            lost_key_revocation.key,
-        )
+            ops.AccessUnrevoke(
+                lost_key_revocation.name,
+                lost_key_revocation.serial,
+                lost_key_revocation.author,
+                lost_key_revocation.key,
+            )
+        ).result
     # `certs prune` undoes the changes that this admin made to the list of revocations.
     prune = "certs prune NAME-boss --dir DIR --yes"
     assert "certs revoke NAME-boss" in ctl.output(prune, Exit.FAILED)
@@ -351,7 +356,9 @@ def test_prune_undoes_revocation_changes_of_compromised_admin(
     ctl.run("certs client NAME-rescue --role admin --dir DIR")
     assert "1 revocation deleted" in ctl.output(prune, principal=f"{name}-rescue")
     revoked_names = {
-        revocation.name for revocation in admin.access().revoked if revocation.name.startswith(name)
+        revocation.name
+        for revocation in admin.access.rules().revoked
+        if revocation.name.startswith(name)
     }
     assert revoked_names == {f"{name}-lost", f"{name}-boss"}
     with cluster.client(principal=name) as app:
@@ -361,7 +368,7 @@ def test_prune_undoes_revocation_changes_of_compromised_admin(
 def test_a_revocation_needs_no_session(admin: Client, name: str) -> None:
     # "machine" is the status of the state machine.
     before = admin.status()["machine"]["sessions"]
-    assert admin.access_revoke(name, serial=1, until=2**40)
+    assert admin.access.revoke(name, serial=1, until=2**40)
     assert admin.status()["machine"]["sessions"] <= before
 
 
@@ -369,8 +376,8 @@ def test_revoked_node_needs_new_key(ctl: InProcessCtl, cluster: Cluster, name: s
     # A joining node requests the cluster's settings with the operation "introduce".
     def introduce() -> Any:
         files: dict[str, Any] = cluster.client_options(f"{name}-node")
-        with Client(cluster.endpoints(), role="node", timeout=WAIT_TIMEOUT_S, **files) as kv:
-            return kv.execute("introduce")
+        with NodeClient(cluster.endpoints(), timeout=WAIT_TIMEOUT_S, **files) as kv:
+            return kv.execute(ops.Introduce()).result
 
     ctl.run("certs node NAME-node --dir DIR")
     assert "renew --new-key NAME-node" in ctl.output("certs revoke NAME-node --dir DIR")
@@ -382,7 +389,7 @@ def test_revoked_node_needs_new_key(ctl: InProcessCtl, cluster: Cluster, name: s
 
 def test_a_refused_revocation_changes_nothing(ctl: InProcessCtl, admin: Client, name: str) -> None:
     def state() -> Any:
-        return admin.access(), {path: path.read_bytes() for path in ctl.certs.iterdir()}
+        return admin.access.rules(), {path: path.read_bytes() for path in ctl.certs.iterdir()}
 
     before = state()
     ctl.run("certs cluster n1 --dir other")

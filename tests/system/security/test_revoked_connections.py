@@ -17,6 +17,7 @@ from zmq.utils import z85
 from dkv.client import Denied
 from dkv.client.node_socket import CurveKeys, NodeSocket
 from dkv.host.resolver import Resolver
+from dkv.protocol import ops
 from dkv.protocol.frames import pack_message
 from dkv.security.identity import load_identity
 from dkv_cli.exit_codes import Exit
@@ -28,7 +29,7 @@ from tests.support.waiting import wait_until
 def revoke(node: Cluster, name: str) -> None:
     with node.client() as admin:
         # Revoke all certificates issued to `name` until now. The revocation expires at 2**40 s.
-        assert admin.execute("access_revoke", name, time.time_ns() // 1_000_000, 2**40)
+        assert admin.execute(ops.AccessRevoke(name, time.time_ns() // 1_000_000, 2**40)).result
 
 
 def run_dkvctl(node: Cluster, principal: str, *args: str) -> "subprocess.CompletedProcess[str]":
@@ -102,7 +103,7 @@ def test_client_recovers_with_certificate_of_another_principal(node: Cluster) ->
 
 def test_principal_without_grants_can_read_node_status(node: Cluster) -> None:
     with node.client() as admin:
-        admin.execute("access_require", True)
+        admin.execute(ops.AccessRequire(True))
     node.wait_for_log("n1", "access_require on=True")
     for args in (["status"], ["health"], ["top", "--once"]):
         result = run_dkvctl(node, "reader", *args)

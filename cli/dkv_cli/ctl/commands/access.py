@@ -94,10 +94,13 @@ def grant(global_options: GlobalOptions, name: str, read: Prefixes, write: Prefi
     if not read and not write:
         raise click.UsageError("specify --read PREFIX or --write PREFIX")
     with global_options.client() as client:
-        before = client.access(consistency="linearizable")
-        changed = client.access_grant(name, read=read, write=write)
+        before = client.access.rules(consistency="linearizable")
+        changed = client.access.grant(name, read=read, write=write)
         _print_grants(
-            global_options.output_format, client.access(consistency="linearizable"), name, changed
+            global_options.output_format,
+            client.access.rules(consistency="linearizable"),
+            name,
+            changed,
         )
     if not _is_restricted(before, name):
         print_note(
@@ -133,7 +136,7 @@ def remove(
     client_options = global_options.client_options()
     _require_admin(client_options, "removing grants")
     with Client(**client_options) as client:
-        before = client.access(consistency="linearizable")
+        before = client.access.rules(consistency="linearizable")
         existing = _get_permissions(before, name)
         if missing := [permission for permission in permissions if permission not in existing]:
             current_access = _describe_access(before, name)
@@ -144,10 +147,10 @@ def remove(
                 f"nothing was removed: {_describe_access(before, name)}", Exit.NOT_FOUND
             )
         if forget:
-            changed = client.access_forget(name)
+            changed = client.access.forget(name)
         else:
-            changed = client.access_remove(name, read=read or None, write=write or None)
-        after = client.access(consistency="linearizable")
+            changed = client.access.remove(name, read=read or None, write=write or None)
+        after = client.access.rules(consistency="linearizable")
     _print_grants(global_options.output_format, after, name, changed)
     if name not in before.names:
         print_note(
@@ -174,8 +177,8 @@ def require(global_options: GlobalOptions, state: str) -> None:
     restricted.
     """
     with global_options.client() as client:
-        changed = client.access_require(state == "on")
-        rules = client.access(consistency="linearizable")
+        changed = client.access.require(state == "on")
+        rules = client.access.rules(consistency="linearizable")
     names = [name for name, grants in rules.names.items() if grants]
     message = _describe_default_policy(rules)
     if rules.required:
@@ -238,7 +241,7 @@ def user(
         password_hash = None  # None keeps the password, and "" removes it.
         if password is not None:
             password_hash = _read_and_hash_password() if password else ""
-        changed = client.access_user(name, role, password_hash)
+        changed = client.access.user(name, role, password_hash)
         new_user = _fetch_user(client, name)
     has_password = bool(new_user and new_user.password)
     record = {"name": name, "role": role or None, "has_password": has_password, "changed": changed}
@@ -261,7 +264,7 @@ def user(
 
 
 def _fetch_user(client: Client, name: str) -> User | None:
-    users = client.access(consistency="linearizable").users
+    users = client.access.rules(consistency="linearizable").users
     return next((etcd_user for etcd_user in users if etcd_user.name == name), None)
 
 
@@ -323,7 +326,7 @@ def list_access(global_options: GlobalOptions, name: str | None) -> None:
     if caller is not None and name not in (None, caller.certificate.name):
         _require_admin(client_options, "listing another client's permissions")
     with Client(**client_options) as client:
-        rules = client.access()
+        rules = client.access.rules()
     if name is not None:
         rules = rules._replace(
             names={name: rules.names[name]} if name in rules.names else {},

@@ -31,7 +31,7 @@ def role_group() -> None:
 def add(global_options: GlobalOptions, role: str) -> None:
     """Create a role without permissions."""
     with global_options.client() as client:
-        changed = client.access_role_add(role)
+        changed = client.access.role_add(role)
     _print_change(global_options, role, changed, "created")
 
 
@@ -41,7 +41,7 @@ def add(global_options: GlobalOptions, role: str) -> None:
 def delete(global_options: GlobalOptions, role: str) -> None:
     """Delete a role, and take it from its users."""
     with global_options.client() as client:
-        changed = client.access_role_delete(role)
+        changed = client.access.role_delete(role)
     _print_change(global_options, role, changed, "deleted")
 
 
@@ -67,7 +67,7 @@ def grant(
     """
     end = _range_end(key, end, prefix)
     with global_options.client() as client:
-        changed = client.access_role_grant(role, key, end, write=write)
+        changed = client.access.role_grant(role, key, end, write=write)
     mode = "write" if write else "read"
     _print_change(global_options, role, changed, f"may {mode} {format_range(key, end)}")
 
@@ -87,7 +87,7 @@ def remove(
     """
     end = _range_end(key, end, prefix)
     with global_options.client() as client:
-        changed = client.access_role_remove(role, key, end)
+        changed = client.access.role_remove(role, key, end)
     _print_change(
         global_options, role, changed, f"lost its permission for {format_range(key, end)}"
     )
@@ -104,7 +104,7 @@ def assign(global_options: GlobalOptions, role: str, user: str) -> None:
     admin.
     """
     with global_options.client() as client:
-        changed = client.access_assign(user, role)
+        changed = client.access.assign(user, role)
     _print_change(global_options, role, changed, f"assigned to {user}")
 
 
@@ -115,7 +115,7 @@ def assign(global_options: GlobalOptions, role: str, user: str) -> None:
 def unassign(global_options: GlobalOptions, role: str, user: str) -> None:
     """Take a role from a user."""
     with global_options.client() as client:
-        changed = client.access_unassign(user, role)
+        changed = client.access.unassign(user, role)
     _print_change(global_options, role, changed, f"taken from {user}")
 
 
@@ -133,7 +133,7 @@ def auth(global_options: GlobalOptions, state: str) -> None:
         message = "an insecure cluster cannot authenticate clients; use a cluster with certificates"
         raise CommandError(message, Exit.FAILED)
     with global_options.client() as client:
-        changed = client.access_auth(on)
+        changed = client.access.auth(on)
     record = {"auth_enabled": on, "changed": changed}
     print_result(global_options.output_format, record, describe_auth(on))
 

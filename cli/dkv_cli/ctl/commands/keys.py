@@ -14,6 +14,7 @@ from dkv.formatting.items import item_to_json
 from dkv.formatting.text import escape, format_count, format_lease_id
 from dkv.host.files import input_name, open_input
 from dkv.limits import MIB
+from dkv.protocol import ops
 from dkv.protocol.ranges import end_of_prefix
 from dkv_cli.ctl.argument_parsing import NegativeNumberCommand
 from dkv_cli.ctl.options import CtlCommand, GlobalOptions
@@ -245,11 +246,13 @@ def delete(
 def _delete_prefix(client: Client, prefix: bytes, yes: bool) -> int:
     if not yes:
         _confirm_deletion(client.count(prefix), prefix)
+    # Unlike `Client.delete_prefix`, this loop can report how far it came.
+    op = ops.DeleteRange(prefix, end_of_prefix(prefix))
     deleted_count = 0
     has_more = True
     while has_more:
         try:
-            batch = client.delete_range(prefix, end_of_prefix(prefix))
+            count, has_more, *_ = client.execute(op).result
         except RequestError as error:
             if not deleted_count:
                 raise
@@ -257,8 +260,7 @@ def _delete_prefix(client: Client, prefix: bytes, yes: bool) -> int:
             raise CommandError(
                 f"failed after deleting {format_count(deleted_count, 'key')}: {error}", exit_code
             ) from None
-        deleted_count += batch.count
-        has_more = batch.more
+        deleted_count += count
     return deleted_count
 
 

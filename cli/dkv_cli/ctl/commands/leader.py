@@ -3,6 +3,7 @@
 import click
 
 from dkv.admin.membership.changes import transfer_leadership
+from dkv.protocol import ops
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.output import print_result
 
@@ -20,7 +21,7 @@ def show(global_options: GlobalOptions) -> None:
     Exits with code 5 if there is no leader.
     """
     with global_options.client() as client:
-        member_list = client.execute("member_list")
+        member_list = client.execute(ops.MemberList()).result
     print_result(
         global_options.output_format,
         {"leader": member_list["leader"], "term": member_list["term"]},

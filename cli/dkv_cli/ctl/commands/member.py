@@ -36,6 +36,7 @@ from dkv.monitoring.member_list import (
     was_removed,
 )
 from dkv.monitoring.member_probe import probe_members, send_probe_write
+from dkv.protocol import ops
 from dkv.security.files import read_file
 from dkv_cli.ctl.options import CtlGroup, GlobalOptions
 from dkv_cli.exit_codes import CommandError, Exit
@@ -130,7 +131,7 @@ def list_members(global_options: GlobalOptions) -> None:
     """
     with global_options.client() as client:
         try:
-            member_list = client.execute("member_list")
+            member_list = client.execute(ops.MemberList()).result
             rows = [_member_to_json(report) for report in member_list["members"]]
             for warning in member_list.get("warnings", ()):
                 print_note(f"warning: {warning}")
@@ -199,7 +200,7 @@ def add(
     If the command is interrupted, rerun it to resume.
     """
     with global_options.client() as client:
-        member_list = client.execute("member_list")
+        member_list = client.execute(ops.MemberList()).result
         if not learner and is_voter(member_list, name):
             print_note(f"{name} is already a voter; nothing was changed")
             if not get_voters(member_list)[name].alive:
@@ -345,7 +346,7 @@ def promote(global_options: GlobalOptions, name: str, force: bool, dry_run: bool
             problem = preview.promotion_problem(member_list, name)
             _print_preview(global_options, member_list, steps, problem, force=force)
         else:
-            client.execute("member_promote", name=name, force=force)
+            client.execute(ops.MemberPromote(name=name, force=force))
             print_note(f"promoted {name} to voter")
 
 
@@ -372,7 +373,7 @@ def _remove(global_options: GlobalOptions, name: str, *, force: bool, dry_run: b
             problem = unknown_member_problem(member_list, name)
             _print_preview(global_options, member_list, steps, problem, force=force)
         else:
-            client.execute("member_remove", name=name, force=force)
+            client.execute(ops.MemberRemove(name=name, force=force))
             print_note(f"removed member {name}")
 
 
@@ -401,18 +402,19 @@ def update(
         raise click.UsageError("specify --peer-address, --client-address or --certificate")
     with global_options.client() as client:
         if dry_run:
-            member_list = client.execute("member_list")
+            member_list = client.execute(ops.MemberList()).result
             problem = unknown_member_problem(member_list, name)
             _print_preview(
                 global_options, member_list, [preview.current_step(member_list)], problem
             )
             return
         client.execute(
-            "member_update",
-            name=name,
-            certificate=certificate_data,
-            peer_address=peer_address,
-            client_address=client_address,
+            ops.MemberUpdate(
+                name=name,
+                certificate=certificate_data,
+                peer_address=peer_address,
+                client_address=client_address,
+            )
         )
         print_note(f"updated member {name}")
 

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from dkv.protocol import ops
 from tests.support.external_commands import eventually
 from tests.support.processes.cluster import Cluster, StartCluster
 from tests.system.etcd.applications.api_server import NAMESPACE, ApiServer
@@ -177,7 +178,7 @@ def _check_failover(api: ApiServer, store: Cluster, endpoint_nodes: list[str]) -
     """Kill dkv's leader, which must lose no write and duplicate no event."""
     if endpoint_nodes == [store.leader()]:  # Do not kill the API server's only endpoint.
         with store.client() as kv:
-            kv.execute("leader_transfer", name="n2")
+            kv.execute(ops.LeaderTransfer(name="n2"))
         eventually(lambda: store.leader() != "n1", "another node leads")
     leader = store.leader()
     statuses = {}

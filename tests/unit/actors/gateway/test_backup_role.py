@@ -9,6 +9,7 @@ import pytest
 from dkv.backup.download import SnapshotDownload, fetch_changes, fetch_head
 from dkv.errors import Denied, Invalid
 from dkv.packing import unpack
+from dkv.protocol import ops
 from dkv.protocol.ops import OPERATIONS
 from dkv.testing import MemoryCluster
 from tests.support.gateway_harness import GatewayHarness
@@ -48,8 +49,8 @@ def test_backup_role_ignores_grants_but_can_be_revoked() -> None:
     with MemoryCluster() as cluster:
         admin = cluster.client()
         admin.put("secret", "v")
-        admin.execute("access_require", on=True)
-        admin.execute("access_grant", name="agent", prefix=b"other/")
+        admin.execute(ops.AccessRequire(on=True))
+        admin.execute(ops.AccessGrant(name="agent", prefix=b"other/"))
         agent = cluster.client(name="agent", role="backup")
         summary = SnapshotDownload(agent).save(io.BytesIO())
         assert summary.keys == 1
@@ -61,4 +62,4 @@ def test_backup_role_ignores_grants_but_can_be_revoked() -> None:
 
 def test_etcd_user_cannot_have_the_backup_role() -> None:
     with MemoryCluster() as cluster, pytest.raises(Invalid, match="admin, writer or reader"):
-        cluster.client().access_user("agent", "backup")
+        cluster.client().access.user("agent", "backup")

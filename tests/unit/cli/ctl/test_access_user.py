@@ -24,7 +24,7 @@ def cluster() -> Iterator[MemoryCluster]:
 def ctl(cluster: MemoryCluster) -> Iterator[Ctl]:
     """Runs dkvctl against a cluster that has the writer "web", with a password."""
     with cluster.client() as kv:
-        kv.access_user("web", "writer", cheap_hash("sesame"))
+        kv.access.user("web", "writer", cheap_hash("sesame"))
 
         def run(line: str, stdin: str = "", code: Exit = Exit.DONE) -> str:
             options = ["--insecure", f"--endpoint={cluster.endpoint}", "--timeout=20s"]

@@ -15,7 +15,9 @@ from dkv.backup.download import fetch_changes, fetch_head
 from dkv.backup.encryption import Identity
 from dkv.backup.object_store import StorageDeniedError, StorageUnreachableError
 from dkv.backup.repository import IdentityError
+from dkv.client import Response
 from dkv.errors import Denied
+from dkv.protocol import ops
 from dkv.testing import MemoryCluster
 from tests.support.backup.agent_harness import AgentHarness, SteppedAgent, agent_harness
 
@@ -90,11 +92,11 @@ def test_reverted_rules_replace_an_upload_that_seemed_to_fail(harness: AgentHarn
         if operation == "written":
             raise StorageUnreachableError("timed out")
 
-    harness.kv.access_require(True)
+    harness.kv.access.require(True)
     agent = harness.start_agent()
     harness.store.on_operation = lose_response
     for is_required in (False, True):
-        harness.kv.access_require(is_required)
+        harness.kv.access.require(is_required)
         agent.settle()
         assert_rules_are_current(harness)
 
@@ -227,7 +229,7 @@ def test_new_cluster_id_starts_a_timeline(
     with MemoryCluster() as other:
         kv = other.client()
         kv.put("b", "1")
-        monkeypatch.setattr(harness.agent_kv, "snapshot_part", kv.snapshot_part)
+        monkeypatch.setattr(harness.agent_kv, "execute", kv.execute)
         agent.settle()
     assert len(find_timelines(harness.store.list())) == 2
     assert harness.restore() == {b"b": b"1"}
@@ -253,10 +255,11 @@ def test_rolled_back_history_is_not_appended_to(
 def test_base_with_a_wrong_checksum_is_not_stored(
     harness: AgentHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def without_versions(**fields: Any) -> dict[str, Any]:
-        return {**harness.kv.snapshot_part(**fields), "versions": []}
+    def without_versions(op: ops.Snapshot, **options: Any) -> Response:
+        (_versions, *rest), revision = harness.kv.execute(op, **options)
+        return Response(([], *rest), revision)
 
-    monkeypatch.setattr(harness.agent_kv, "snapshot_part", without_versions)
+    monkeypatch.setattr(harness.agent_kv, "execute", without_versions)
     assert harness.start_agent().status.errors == 1
     assert not harness.timeline.bases
 
@@ -304,7 +307,7 @@ def test_rules_are_saved_after_a_rollback_that_lost_no_revision(harness: AgentHa
     harness.store.objects[before_rollback.name] = b""
     agent = harness.start_agent()
     for is_required in (True, False, True):
-        harness.kv.access_require(is_required)
+        harness.kv.access.require(is_required)
         agent.settle()
         assert_rules_are_current(harness)
 
@@ -312,13 +315,14 @@ def test_rules_are_saved_after_a_rollback_that_lost_no_revision(harness: AgentHa
 def test_base_is_never_read_from_a_stale_node(
     harness: AgentHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stale_part = harness.kv.snapshot_part()
+    harness.agent_kv.consistency = "serializable"
+    stale_part = harness.kv.execute(ops.Snapshot())
 
-    def read_part(consistency: str | None = None, **fields: Any) -> object:
-        is_stale = consistency != "linearizable" and not fields
-        return stale_part if is_stale else harness.kv.snapshot_part(**fields)
+    def read_part(op: ops.Snapshot, **options: Any) -> Response:
+        is_stale = op == ops.Snapshot(serializable=True)
+        return stale_part if is_stale else harness.kv.execute(op, **options)
 
-    monkeypatch.setattr(harness.agent_kv, "snapshot_part", read_part)
+    monkeypatch.setattr(harness.agent_kv, "execute", read_part)
     harness.kv.put("a", "2")
     assert harness.start_agent().status.revision == 2
     assert harness.restore() == {b"a": b"2"}

@@ -106,7 +106,7 @@ def test_two_failing_agents_keep_the_history_restorable(seed: int) -> None:
             if rng.random() < 0.05:
                 harness.kv.compact()
             if rng.random() < 0.2:
-                harness.kv.access_require(rng.random() < 0.5)
+                harness.kv.access.require(rng.random() < 0.5)
             run.step(rng.randrange(2), runs_jobs=rng.random() < 0.5)
         run.check_recovery()
         assert foreign.items() <= harness.store.objects.items()
@@ -130,7 +130,7 @@ def run_with_fault(call_number: int, fault: BaseException) -> list[str]:
             run.put(b"b")
             if turn == 1:
                 harness.kv.compact()
-                harness.kv.access_require(True)
+                harness.kv.access.require(True)
             run.step(0)
             assert all(span.status is not Status.MISSING for span in find_spans(harness.timeline))
         run.check_recovery()

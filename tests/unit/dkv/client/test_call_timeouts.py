@@ -8,10 +8,11 @@ from typing import Any
 
 import pytest
 
-from dkv import Client, Invalid, Pipeline, Rejected
+from dkv import AccessControl, Client, Invalid, Pipeline, Rejected
 from dkv.client.engine import Engine
 from dkv.client.sync_methods import SyncMethods
 from dkv.limits import SECOND
+from dkv.protocol import ops
 from dkv.testing import MemoryCluster
 
 TIMEOUT_S = 77
@@ -26,7 +27,7 @@ ARGUMENTS = {
     "ttl": 60,
     "on": False,
     "role": "reader",
-    "op": "members",
+    "op": ops.Members(),
 }
 
 
@@ -70,12 +71,14 @@ def call_with_timeout(method: Any) -> Any:
 
 
 @pytest.mark.ci
-def test_client_methods(kv: Client, timeouts: set[float]) -> None:
-    for name in request_methods(SyncMethods):
+@pytest.mark.parametrize("cls", [SyncMethods, AccessControl])
+def test_client_methods(kv: Client, timeouts: set[float], cls: type) -> None:
+    target = kv.access if cls is AccessControl else kv
+    for name in request_methods(cls):
         kv.put("k", "2")
         timeouts.clear()
         with suppress(Rejected):
-            result = call_with_timeout(getattr(kv, name))
+            result = call_with_timeout(getattr(target, name))
             if isinstance(result, Iterator):
                 list(islice(result, 1))
         assert timeouts == {TIMEOUT_S}, name

@@ -66,18 +66,6 @@ def test_deletes_and_puts_use_separate_messages() -> None:
     assert names == [["put", "put"], ["delete", "delete_range"]]
 
 
-def test_without_pipelining_each_call_has_its_own_message() -> None:
-    client = create_client(pipeline=False)
-    sent = client.start_together("put", "put", "get")
-    assert message_sizes(client) == [1, 1, 1]
-    assert len({request.message.id for request in sent}) == 3
-    client = ClientHarness(pipeline=False)
-    client.start_together("put", "put")
-    client.start("put")
-    client.open_session()
-    assert message_sizes(client) == [1, 1, 1, 1]
-
-
 def test_message_is_limited_to_256_operations_and_about_64_kib() -> None:
     client = create_client(nodes=1)
     client.start_together(*["get"] * 600)
@@ -378,7 +366,7 @@ class RandomWorkload:
 
     def __init__(self, seed: int) -> None:
         self.rng = Random(seed)
-        self.client = create_client(pipeline=seed % 4 > 0)
+        self.client = create_client()
         self.write_count = 0
         # The outcome of every attempt and of every call, keyed by the write's value.
         self.attempts: dict[bytes, list[str]] = {}

@@ -26,7 +26,7 @@ EXPORTS = {
     if inspect.isclass(getattr(package, name))
 }
 # These members may use `Any`: their types depend on the operation, or contain raw protocol data.
-_UNTYPED_METHODS = "request execute snapshot_part status tail tails"
+_UNTYPED_METHODS = "execute status"
 UNTYPED = {
     f"{cls}.{name}" for cls in ("Client", "AsyncClient") for name in _UNTYPED_METHODS.split()
 }

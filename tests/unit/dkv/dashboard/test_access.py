@@ -65,8 +65,8 @@ def test_only_admin_sees_rules_of_other_principals(cluster: MemoryCluster) -> No
 
 def test_users_are_shown_without_password_hashes(cluster: MemoryCluster) -> None:
     admin = cluster.client(timeout=30)
-    admin.access_user("web", "writer", "$argon2id$secret")
-    admin.access_user("anna", "admin")
+    admin.access.user("web", "writer", "$argon2id$secret")
+    admin.access.user("anna", "admin")
     tables = read_tables(cluster)
     users = [(row["name"], row["role"], row["has_password"]) for row in tables["users"]]
     assert users == [("anna", "admin", False), ("web", "writer", True)]
@@ -77,10 +77,10 @@ def test_users_are_shown_without_password_hashes(cluster: MemoryCluster) -> None
 
 def test_roles_are_shown_with_their_users(cluster: MemoryCluster) -> None:
     admin = cluster.client(timeout=30)
-    admin.access_user("web", "writer")
-    admin.access_role_add("app")
-    admin.access_role_grant("app", "", "", write=True)
-    admin.access_assign("web", "app")
+    admin.access.user("web", "writer")
+    admin.access.role_add("app")
+    admin.access.role_grant("app", "", "", write=True)
+    admin.access.assign("web", "app")
     tables = read_tables(cluster)
     assert [(row["name"], row["range"]) for row in tables["roles"]] == [("app", "all keys")]
     assert tables["users"][0]["roles"] == ["app"]
@@ -91,7 +91,7 @@ def test_tables_are_truncated(cluster: MemoryCluster) -> None:
     admin = cluster.client(timeout=30)
     cluster.client(name="web", read=[f"{i}/" for i in range(MAX_ROWS_PER_TABLE + 1)])
     for i in range(MAX_ROWS_PER_TABLE + 1):
-        admin.access_revoke(f"n{i}", serial=1, until=2**40)
+        admin.access.revoke(f"n{i}", serial=1, until=2**40)
     tables = read_tables(cluster)
     assert (len(tables["grants"]), tables["grant_count"]) == (
         MAX_ROWS_PER_TABLE,
@@ -105,13 +105,13 @@ def test_tables_are_truncated(cluster: MemoryCluster) -> None:
 
 def test_access_changes_are_log_rows_without_keys(cluster: MemoryCluster) -> None:
     admin = cluster.client(timeout=30)
-    admin.access_grant("web", read=[""], write=["web/"])
-    admin.access_remove("web", write=["web/"])
-    admin.access_remove("web")
-    admin.access_forget("web")
-    admin.access_require(True)
-    admin.access_require(False)
-    admin.access_revoke("web", serial=1, until=2**40)
+    admin.access.grant("web", read=[""], write=["web/"])
+    admin.access.remove("web", write=["web/"])
+    admin.access.remove("web")
+    admin.access.forget("web")
+    admin.access.require(True)
+    admin.access.require(False)
+    admin.access.revoke("web", serial=1, until=2**40)
     rows = Feed(load_log(cluster), EntryFilter(), "").next_update(1)["rows"]
     assert [(row.key, row.detail) for row in rows if row.op == "access"] == [
         (None, "grant web read *"),

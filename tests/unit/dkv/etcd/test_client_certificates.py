@@ -8,6 +8,7 @@ from unittest.mock import Mock, patch
 from dkv.etcd.auth.authenticator import PUBLIC_METHODS, Authenticator
 from dkv.etcd.errors import PERMISSION_DENIED
 from dkv.etcd.proto.methods import METHODS
+from dkv.protocol import ops
 from tests.support.etcd.handlers import DENIED, PortFixture, expect_error, with_port
 
 EXPIRY = "Jan  1 00:00:00 2200 GMT"
@@ -53,7 +54,7 @@ async def test_rejection_is_explained_in_the_log(port: PortFixture) -> None:
 @with_port
 async def test_expiry_ends_open_streams_and_denies_new_calls(port: PortFixture) -> None:
     secure(port)
-    await port.kv.access_user("web", "writer")
+    await port.kv.access.user("web", "writer")
     expiry_s = ssl.cert_time_to_seconds(EXPIRY)
     clock = Mock(return_value=expiry_s - 0.001)
     authenticator = Authenticator(port.node, clock)
@@ -72,7 +73,7 @@ async def test_expiry_ends_open_streams_and_denies_new_calls(port: PortFixture) 
 async def test_revoking_a_certificate_ends_every_kind_of_stream(port: PortFixture) -> None:
     """The node sees only the shared user, so the port must end these streams."""
     secure(port, shared_user="clients")
-    await port.kv.access_user("clients", "admin")
+    await port.kv.access.user("clients", "admin")
     authenticator = Authenticator(port.node)
 
     async def revoke_during(method: str) -> None:
@@ -80,7 +81,7 @@ async def test_revoking_a_certificate_ends_every_kind_of_stream(port: PortFixtur
         async with authenticator.authenticate(method, "", certificate_for(name)) as (_user, kv):
             if kv not in port.clients:
                 port.clients.append(kv)
-            await port.kv.request("access_revoke", name=name, serial=1_000, until=2**32)
+            await port.kv.execute(ops.AccessRevoke(name=name, serial=1_000, until=2**32))
             await authenticator.catch_up()
             await asyncio.sleep(0)
 

@@ -24,6 +24,8 @@ from dkv.etcd.services import kv
 from dkv.etcd.settings import PortSettings
 from dkv.ids import Address
 from dkv.limits import KIB, MAX_LIST_BYTES, MAX_LIST_LIMIT, MAX_TXN_KEYS
+from dkv.protocol.ops import Hash, Operation
+from dkv.protocol.txn import TxnBody
 from dkv.testing import MemoryCluster
 from tests.support.etcd.handlers import DENIED, CallError, expect_error
 from tests.support.etcd.messages import MessageDict, to_dict
@@ -45,10 +47,10 @@ class RecordingCall(Call):
         self.ops: list[str] = []
         self.after_request: Callable[[], object] = lambda: None
 
-    async def request(self, op: str, **arguments: Any) -> Response:
-        self.ops.append(op)
+    async def execute(self, op: Operation | TxnBody) -> Response:
+        self.ops.append("txn" if isinstance(op, TxnBody) else op.kind.name)
         try:
-            return await super().request(op, **arguments)
+            return await super().execute(op)
         finally:
             self.after_request()
 
@@ -279,10 +281,10 @@ def test_concurrent_writes_share_log_entry_but_have_distinct_revisions(port: KvF
 
     # A client's first write takes an extra log entry, to open a session for deduplication.
     first = port.invoke(kv.put, key=b"opens the session").header.revision + 1
-    entries = port.admin.state_hash()["index"]
+    entries = port.admin.execute(Hash()).result[0]
     revisions = [response.header.revision for response in port.run(write())]
     assert revisions == [*range(first, first + 11)]
-    assert port.admin.state_hash()["index"] - entries <= 2  # One for puts, one for deletions.
+    assert port.admin.execute(Hash()).result[0] - entries <= 2  # One for puts, one for deletions.
 
 
 def test_compare_and_swap_is_a_plain_write_unless_it_fails(port: KvFixture) -> None:
@@ -399,7 +401,7 @@ def test_write_with_lost_response_is_applied_once(port: KvFixture) -> None:
 def test_compare_and_swap_with_unknown_outcome_is_not_retried_as_txn(port: KvFixture) -> None:
     swap = {"compare": [{"key": b"k", "target": MOD}], "success": [put(b"k")]}
     error = Uncertain(Code.TIMEOUT, "no response", "unknown")
-    with patch.object(port.call.kv, "request", side_effect=error):
+    with patch.object(port.call.kv, "execute", side_effect=error):
         assert port.error(kv.txn, **swap) == TIMED_OUT
     assert port.call.ops == ["put"]
 

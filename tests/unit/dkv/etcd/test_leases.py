@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, aclosing
 from itertools import count
-from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -29,6 +28,8 @@ from dkv.limits import (
     MAX_LEASE_ID,
     SEQUENCE_WINDOW,
 )
+from dkv.protocol import ops
+from dkv.protocol.txn import TxnBody
 from tests.support.etcd.handlers import DENIED, NO_LEASE, PortFixture, expect_error, with_port
 
 INVALID_IDS = 0, -1, -MAX_LEASE_ID
@@ -112,7 +113,7 @@ async def test_keys_and_leases_are_listed_beyond_one_page(port: PortFixture) -> 
     await asyncio.gather(*[port.kv.put(key + b"x", "", lease=2 + n) for n, key in enumerate(keys)])
     for lease in (0, 1):  # Both the list of all leases and lease 1's keys need several pages.
         # dkv's "leases" operation lists one lease's keys, or all leases if the id is 0.
-        _rows, next_page_token = await port.kv.execute("leases", lease)
+        _rows, next_page_token = (await port.kv.execute(ops.Leases(lease))).result
         assert next_page_token
 
     statuses = (await leases.list_leases(port.call, pb.LeaseLeasesRequest())).leases
@@ -136,11 +137,11 @@ async def test_renewals_run_concurrently_up_to_stream_limit(port: PortFixture) -
     all_requested = asyncio.Event()
 
     class BarrierCall(Call):
-        async def request(self, op: str, **arguments: Any) -> Response:
+        async def execute(self, op: ops.Operation | TxnBody) -> Response:
             if next(request_counter) == ETCD_MAX_RENEWALS:
                 all_requested.set()
             await all_requested.wait()
-            return await super().request(op, **arguments)
+            return await super().execute(op)
 
     async def flood() -> AsyncIterator[pb.LeaseKeepAliveRequest]:
         for lease in lease_ids:
@@ -195,7 +196,7 @@ async def test_streams_of_one_user_share_a_limit_of_running_renewals(port: PortF
 @with_port
 async def test_unread_responses_do_not_slow_down_the_users_other_streams(port: PortFixture) -> None:
     class InstantCall(Call):
-        async def request(self, _op: str, **_arguments: Any) -> Response:
+        async def execute(self, _op: ops.Operation | TxnBody) -> Response:
             return Response(result=0, revision=1)
 
     call = InstantCall(port.node, port.node.kv, "slow reader")

@@ -23,6 +23,8 @@ from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services import leases, locks
 from dkv.etcd.services.watch_feed import Feed, WatchLimits
 from dkv.limits import DEFAULT_LIST_LIMIT, ETCD_MAX_USER_READS
+from dkv.protocol import ops
+from dkv.protocol.txn import TxnBody
 from tests.support.etcd.handlers import DENIED, NO_LEASE, PortFixture, expect_error, with_port
 
 EXPIRED = (UNKNOWN, "mutex: session is expired")
@@ -48,15 +50,15 @@ async def list_keys(port: PortFixture) -> list[bytes]:
 
 def after_each_txn(kv: AsyncClient, hook: Callable[[], Awaitable[None]]) -> None:
     """Make a client run `hook` before it returns the response to a transaction."""
-    send = kv.request
+    send = kv.execute
 
-    async def request(op: str, *args: Any, **arguments: Any) -> Response:
-        reply = await send(op, *args, **arguments)
-        if op == "txn":
+    async def execute(op: ops.Operation | TxnBody, **options: Any) -> Response:
+        reply = await send(op, **options)
+        if isinstance(op, TxnBody):
             await hook()
         return reply
 
-    kv.request = request
+    kv.execute = execute
 
 
 async def cancel_and_wait(task: asyncio.Task[Message]) -> None:
@@ -227,10 +229,10 @@ async def test_permissions_are_enforced_before_and_while_waiting(port: PortFixtu
     assert await expect_error(await contend(call, 2)) == DENIED
     assert await expect_error(locks.unlock(call, pb.UnlockRequest(key=b"a/1"))) == DENIED
     assert await expect_error(anext(locks.observe(call, pb.LeaderRequest(name=b"a")))) == DENIED
-    await port.kv.access_grant("web", write="a/")
+    await port.kv.access.grant("web", write="a/")
     waiter = await contend(call, 3)
     await port.wait_for_watches(1)
-    await port.kv.access_remove("web", write="a/")
+    await port.kv.access.remove("web", write="a/")
     assert await expect_error(waiter) == DENIED
 
 
@@ -329,7 +331,7 @@ async def test_a_deadline_during_the_put_leaves_no_key(port: PortFixture) -> Non
         pass
     task.cancel()
     # Once this request has timed out, the lock call's deadline has passed too.
-    assert (await expect_error(call.request("put", key=b"k", value=b""))).code == UNAVAILABLE
+    assert (await expect_error(call.execute(ops.Put(key=b"k", value=b"")))).code == UNAVAILABLE
     port.cluster.lose_responses(0)
     await asyncio.wait([task])
     assert await list_keys(port) == []

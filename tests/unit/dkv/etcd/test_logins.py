@@ -217,7 +217,7 @@ def test_a_user_with_many_certificates_leaves_clients_for_others_and_admins() ->
 @with_port
 async def test_failed_login_is_logged(port: PortFixture) -> None:
     port.node.settings = port.node.settings._replace(keys=("", "", ""))
-    await port.kv.access_user("web", "writer", cheap_hash("sesame"))
+    await port.kv.access.user("web", "writer", cheap_hash("sesame"))
     with patch("dkv.etcd.auth.authenticator.logger") as logger:
         await expect_error(Authenticator(port.node).log_in("web", "wrong", "10.0.0.7"))
     template, *arguments = logger.warning.call_args.args

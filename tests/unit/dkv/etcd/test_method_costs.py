@@ -17,6 +17,7 @@ from dkv.etcd.dispatcher import CallMetadata, Dispatcher
 from dkv.etcd.errors import INTERNAL, EtcdError
 from dkv.etcd.proto.methods import METHODS
 from dkv.etcd.scheduler import TASK_OWNER
+from dkv.protocol import ops
 from tests.support.etcd.costly_requests import ATTACKER_LEASE, LARGE_PREFIX, costly_request
 from tests.support.etcd.handlers import FakeExchange, PortFixture, make_connections, with_port
 from tests.support.requests import txn
@@ -53,11 +54,11 @@ def test_work_of_call_is_charged_to_its_user(name: str) -> None:
     @with_port
     async def serve(port: PortFixture) -> None:
         nonlocal is_serving
-        await port.kv.execute("grant", ATTACKER_LEASE, 60_000)
+        await port.kv.execute(ops.Grant(ATTACKER_LEASE, 60_000))
         # The oldest key makes the caller the holder of the lock, so that no call has to wait.
         await port.kv.put(LARGE_PREFIX + b"%x" % ATTACKER_LEASE, b"", lease=ATTACKER_LEASE)
         puts = [("put", LARGE_PREFIX + b"key%d" % number, b"") for number in range(KEY_COUNT)]
-        await port.kv.execute(*txn(*puts))
+        await port.kv.execute(ops.Txn.from_wire(txn(*puts)))
         dispatcher = Dispatcher(port.node)
         metadata = CallMetadata(make_connections(dispatcher.budgets).open(), "", "", None, False)
 
@@ -79,9 +80,9 @@ def test_work_of_call_is_charged_to_its_user(name: str) -> None:
 
 @with_port
 async def test_idle_port_waits_for_permission_changes_in_a_long_poll(port: PortFixture) -> None:
-    # A port counts as secured if it has keys for its node and for tokens. Dummy values suffice.
+    # A port counts as secured if it has keys for its node. Dummy values suffice.
     port.node.settings = port.node.settings._replace(keys=("", "", ""))
-    with patch.object(port.node.kv, "request", wraps=port.node.kv.request) as request:
+    with patch.object(port.node.kv, "execute", wraps=port.node.kv.execute) as request:
         task = asyncio.create_task(Authenticator(port.node).run())
         try:
             while not (await port.kv.status())["machine"]["watches"]:

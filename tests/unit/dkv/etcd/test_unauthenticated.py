@@ -29,9 +29,9 @@ from tests.support.etcd.passwords import cheap_hash
 
 
 async def make_secured_dispatcher(port: PortFixture) -> Dispatcher:
-    # A port counts as secured if it has keys for its node and for tokens. Dummy values suffice.
+    # A port counts as secured if it has keys for its node. Dummy values suffice.
     port.node.settings = port.node.settings._replace(keys=("", "", ""))
-    await port.kv.access_user("web", "writer", cheap_hash("sesame"))
+    await port.kv.access.user("web", "writer", cheap_hash("sesame"))
     return Dispatcher(port.node)
 
 
@@ -84,7 +84,7 @@ async def test_login_flood_does_not_block_other_connections_from_same_host(
     port: PortFixture,
 ) -> None:
     dispatcher = await make_secured_dispatcher(port)
-    await port.kv.access_user("web", "writer", cheap_hash("sesame", 1, 1 << 20))
+    await port.kv.access.user("web", "writer", cheap_hash("sesame", 1, 1 << 20))
     attacker = make_connections(dispatcher.budgets).open("10.0.0.1")
     flood = [
         expect_error(log_in(dispatcher, "", "x", attacker)) for _ in range(2 * ETCD_MAX_LOGINS)

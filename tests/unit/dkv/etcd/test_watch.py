@@ -22,6 +22,7 @@ from dkv.etcd.errors import UNAVAILABLE, EtcdError
 from dkv.etcd.proto import etcd_pb2 as pb
 from dkv.etcd.services.watch import _Stream
 from dkv.kv.revision_gaps import Gap, RevisionGaps
+from dkv.protocol import ops
 from dkv.testing import MemoryCluster
 from tests.support.etcd.watch_streams import (
     WAIT_TIMEOUT_S,
@@ -299,7 +300,7 @@ async def test_revoked_grant_cancels_only_affected_watch(port: WatchFixture) -> 
     stream = port.stream("app", read=["a/", "b/"])
     await stream.create(b"a/k")
     await stream.create(b"b/k")
-    await port.kv.execute("access_remove", name="app", prefix=b"a/")
+    await port.kv.execute(ops.AccessRemove(name="app", prefix=b"a/"))
     message = await stream.read()
     assert message == {"revision": 0, "watch_id": 0, "canceled": True, "cancel_reason": DENIED}
     await port.kv.txn(then=[Do.put("a/k", "secret"), Do.put("b/k", "v")])
@@ -316,7 +317,7 @@ async def test_many_watches_are_reauthorized_with_few_requests(port: WatchFixtur
     await stream.create(b"b/k")
     before = stream.call.request_count
     for prefix, number in ((b"b/", 101), (b"a0", 100)):
-        await port.kv.execute("access_remove", name="app", prefix=prefix)
+        await port.kv.execute(ops.AccessRemove(name="app", prefix=prefix))
         assert await stream.read() == {
             "revision": 0,
             "watch_id": number,
@@ -344,16 +345,16 @@ async def test_event_polled_together_with_revocation_is_not_delivered(port: Watc
 async def test_poll_with_access_version_returns_when_permissions_change(port: WatchFixture) -> None:
     """A poll that passes a version of the access rules gets the current version as field 4."""
     kv = port.node.kv
-    version = (await kv.access()).version
-    assert len(await kv.execute("watch")) == 4
-    assert (await kv.execute("watch", access=1))[4] == version
-    poll = asyncio.create_task(kv.execute("watch", revision=2, wait_ms=60_000, access=version))
+    version = (await kv.access.rules()).version
+    assert len((await kv.execute(ops.Watch())).result) == 4
+    assert ((await kv.execute(ops.Watch(access=1))).result)[4] == version
+    poll = asyncio.create_task(kv.execute(ops.Watch(revision=2, wait_ms=60_000, access=version)))
     while not await port.count_polls():
         pass
-    await port.kv.execute("access_grant", name="app", prefix=b"a/")
+    await port.kv.execute(ops.AccessGrant(name="app", prefix=b"a/"))
     async with asyncio.timeout(WAIT_TIMEOUT_S):
-        late = await kv.execute("watch", revision=2, wait_ms=60_000, access=version)
-        assert (await poll)[4] == late[4] == (await kv.access()).version != version
+        late = (await kv.execute(ops.Watch(revision=2, wait_ms=60_000, access=version))).result
+        assert (await poll).result[4] == late[4] == (await kv.access.rules()).version != version
 
 
 # -- limits --------------------------------------------------------------------------------------

@@ -14,6 +14,7 @@ import pytest
 
 from dkv.client import Denied, Invalid, LeaseLost, Uncertain
 from dkv.errors import Misconfigured
+from dkv.protocol import ops
 from dkv.testing import MemoryCluster
 from tests.support.waiting import WAIT_TIMEOUT_S
 
@@ -88,7 +89,7 @@ def test_write_with_lost_responses_is_applied_once(memory: MemoryCluster) -> Non
 
 def test_membership_operations_are_rejected(memory: MemoryCluster) -> None:
     with pytest.raises(Invalid, match="MemoryCluster"):
-        memory.client().execute("member_list")
+        memory.client().execute(ops.MemberList())
 
 
 # Access control
@@ -104,10 +105,10 @@ def test_principal_has_its_role_until_grants_are_required(memory: MemoryCluster)
     with pytest.raises(Denied, match="web has the writer role"):
         web.compact()
     # From now on, a principal without grants may use no key.
-    admin.access_require(True)
+    admin.access.require(True)
     with pytest.raises(Denied, match="no read access"):
         web.get("k")
-    memory.client(name="boss", role="admin").access_grant("web", read=["k"])
+    memory.client(name="boss", role="admin").access.grant("web", read=["k"])
     assert web.get("k").value == b"v"
     memory.compact()
 
@@ -133,7 +134,7 @@ def test_lease_belongs_to_its_principal_and_expires_when_access_is_removed(
         other.revoke(next(other.list("l/")).lease)
     memory.advance(3_600)
     assert not other.lock("l").acquire(0)
-    memory.client().access_remove("one")
+    memory.client().access.remove("one")
     memory.advance(60)
     assert lock.lost.is_set()
     assert other.lock("l").acquire(0)
@@ -156,7 +157,7 @@ def test_revoking_a_principal_denies_only_its_existing_clients(memory: MemoryClu
 
 def test_client_whose_certificate_is_revoked_in_advance_is_denied(memory: MemoryCluster) -> None:
     # Revoke all certificates up to this serial number, until a time in the far future.
-    memory.client().access_revoke("web", serial=2**50, until=2**50)
+    memory.client().access.revoke("web", serial=2**50, until=2**50)
     with pytest.raises(Denied, match="revoked"):
         memory.client(name="web").get("k")
 

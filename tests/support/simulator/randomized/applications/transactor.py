@@ -6,6 +6,7 @@ The oracle compares every result with a reference model of the store.
 from contextlib import suppress
 
 from dkv.errors import Rejected
+from dkv.protocol import ops
 from tests.support.model.generator import TxnGenerator
 from tests.support.simulator.randomized.applications.application import Application
 
@@ -20,12 +21,12 @@ class Transactor(Application):
         roll = self.rng.random()
         with suppress(Rejected):
             if roll < 0.65:
-                await self.kv.execute("txn", generator.body(tag=self.unique_value()))
+                await self.kv.execute(ops.Txn(generator.body(tag=self.unique_value())))
                 return True
             if roll < 0.8:
-                # "read" is a read-only transaction.
-                await self.kv.execute("read", generator.body(writes=False))
+                await self.kv.execute(ops.Read(generator.body(writes=False)))
             else:
                 # Send one write outside any transaction.
-                await self.kv.execute(*generator.single())
+                raw = generator.single()
+                await self.kv.execute(ops.CLASSES[raw[0]].from_wire(raw))
         return False
