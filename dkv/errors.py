@@ -313,26 +313,6 @@ class FatalError(DkvError):
         self.exit_code = exit_code
 
 
-class ObsoleteFeatureLevelError(FatalError):
-    """The node would have to replay entries of a feature level that is no longer supported.
-
-    Each entry must be applied by the rules of the cluster's feature level at the time, the
-    counterpart of etcd's cluster version. This release lacks the rules of the oldest levels.
-
-    Args:
-        source: What contains the entries, such as "the data directory".
-    """
-
-    def __init__(self, source: str) -> None:
-        super().__init__(
-            ExitCode.WRONG_DIRECTORY,
-            f"{source} contains log entries that are too old for this version of dkv (below "
-            "feature level 3). No data was changed. Run dkv 0.4 without --feature-level-max on "
-            "every member, including this one, until all have caught up and `dkvctl status -o "
-            "json` shows level 3. Then stop this node with SIGTERM and upgrade it",
-        )
-
-
 class EvictedError(FatalError):
     """The cluster will never accept this data directory as a member.
 

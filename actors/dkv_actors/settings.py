@@ -91,7 +91,7 @@ def check_settings(settings: Settings) -> None:
     ):
         raise Misconfigured(
             f"--feature-level-max must be at least {MIN_SUPPORTED_LEVEL} (the feature level of "
-            f"dkv 0.4), got {settings.raft.max_feature_level}"
+            f"dkv 1.0), got {settings.raft.max_feature_level}"
         )
     if min(settings.policy) < 0:
         raise Misconfigured("--compact-keep-revisions and --quota must not be negative")

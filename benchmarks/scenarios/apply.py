@@ -96,7 +96,7 @@ class TimedStateMachine:
     def __init__(self, directory: Path) -> None:
         self.store = SqliteStateStore(directory / "state.db", _DISK_ID)
         self.state = State(self.store, _LIMITS)
-        Applier(self.state)._set_feature_level(CURRENT_RELEASE.level)
+        self.state.set_feature_level(CURRENT_RELEASE.level)
         self.apply_s = 0.0
         self.commit_s = 0.0
         self._uncommitted = 0

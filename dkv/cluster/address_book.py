@@ -204,11 +204,6 @@ class AddressBook:
 
     def _is_outdated_key(self, name: str, key: bytes, config: Configuration) -> bool:
         effective_config = self.effective_config(config)
-        record = effective_config.record(name)
-        if self.is_replaying(config) and record and record.key and not record.certificate:
-            # Certificate serial numbers normally show which key is newer. A leader running dkv 0.4
-            # sends a joining node no certificates, so assume that the key it reported is newer.
-            return True
         if key in effective_config.retired_keys:
             return True
         claim = MemberRecord(name, key=key, certificate=self.certificate(name))

@@ -437,7 +437,7 @@ class PeerFilter:
         """Send Removed to a former member, unless a new node has taken over its name."""
         is_name_reused = self._latest_config.get_disk_id(member.name) != UNKNOWN
         if not is_name_reused and member.name != self._raft.name:
-            notice = Removed(index=self._committed_config.index, disk_id=member.disk_id)
+            notice = Removed(index=self._committed_config.index)
             self._respond(Peer(member.name, UNKNOWN, UNKNOWN), notice)
 
     def _reject_wrong_disk(

@@ -19,7 +19,6 @@ from dkv.messages.address import STATE_MACHINE, Peer
 from dkv.messages.messages import MemberWatches, WatchHint
 from dkv.raft.core import Raft
 from dkv.raft.roles import Follower, Leader
-from dkv.release import FEATURE_LEVEL_4
 
 REPEAT_INTERVAL_US = 1 * SECOND
 HINT_TTL_US = 3 * REPEAT_INTERVAL_US
@@ -67,9 +66,7 @@ class WatchHints:
 
     def _send_own_hint(self) -> None:
         raft = self._raft
-        # dkv 0.4 does not know this message, and would drop the whole frame that contains it.
-        is_supported = raft.config_history.committed.feature_level >= FEATURE_LEVEL_4
-        if is_supported and isinstance(raft.role, Follower) and raft.role.leader is not None:
+        if isinstance(raft.role, Follower) and raft.role.leader is not None:
             raft.send(raft.role.leader, self._own_hint)
             self._sent_term = raft.term
             self._repeat_at_us = raft.now.us + REPEAT_INTERVAL_US

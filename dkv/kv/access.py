@@ -21,7 +21,7 @@ from zlib import crc32
 
 from dkv.errors import Code
 from dkv.host.text import MAX_SHOWN_KEY_BYTES, quote_key
-from dkv.ids import is_valid_name, is_valid_user_name
+from dkv.ids import is_valid_user_name
 from dkv.kv.response import OperationRejectedError
 from dkv.kv.roles import ROW_OVERHEAD_BYTES, RangePermission, Roles, UserRoles
 from dkv.limits import MAX_GRANT_BYTES, MAX_RESERVED_REVOCATIONS, MAX_REVOCATIONS, MAX_USERS
@@ -493,28 +493,6 @@ class Access:
         if caller.serial <= revocation.wall_ms:
             raise OperationRejectedError(Code.DENIED)
         return self.replace(revoked=tuple(old for old in self.revoked if old.identity != identity))
-
-    def revoke_at_level_3(self, new: Revocation) -> "Access":
-        """Add a revocation as dkv 0.4 does, while the cluster version (feature level) is 3.
-
-        That level has no reserved slots, and merges revocations with the same principal and key.
-        """
-        if not is_valid_name(new.name):
-            raise OperationRejectedError(Code.INVALID)
-        now_s = _earlier_clock_s(new)
-        remaining = []
-        for old in self.revoked:
-            if (old.name, old.key) == (new.name, new.key):
-                if old.serial >= new.serial and old.until >= new.until:
-                    return self
-                new = new._replace(
-                    serial=max(old.serial, new.serial), until=max(old.until, new.until)
-                )
-            elif old.until >= now_s:
-                remaining.append(old)
-        if len(remaining) >= MAX_REVOCATIONS:
-            raise OperationRejectedError(Code.TOO_LARGE)
-        return self.replace(revoked=(*remaining, new))
 
     def set_user(
         self, name: str, role: str, password: str | None, author: str, wall_ms: int

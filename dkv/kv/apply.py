@@ -23,10 +23,8 @@ from contextlib import suppress
 from typing import Any, get_args
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from dkv.errors import Code, ExitCode, FatalError
-from dkv.ids import is_valid_name
 from dkv.kv.access import Access, Grant, Revocation, RevocationId
 from dkv.kv.entry_budget import EntryBudget, EntryFullError, ImplicitWrites
 from dkv.kv.key_index import latest_id
@@ -39,7 +37,7 @@ from dkv.kv.response import (
     unpack_response,
 )
 from dkv.kv.results import CompactResult, DeleteRangeResult, OpenSessionResult, TxnResult
-from dkv.kv.revision_gaps import FIXED_JUMP, final_gaps
+from dkv.kv.revision_gaps import final_gaps
 from dkv.kv.role_changes import RoleChange, apply_role_change
 from dkv.kv.roles import count_rows
 from dkv.kv.sessions import CachedResponse
@@ -70,7 +68,6 @@ from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.schema import Operation, RawOp
 from dkv.protocol.txn import TxnBody, decode_txn
-from dkv.release import FEATURE_LEVEL_4, TXN_LEVEL
 
 # The approximate memory overhead of a version that is not yet written to disk.
 _UNCOMMITTED_VERSION_BYTES = 512
@@ -79,8 +76,6 @@ _LENGTH_BYTES = 4
 # The size of the random number of session ids that each new term skips (see `_apply_internal`).
 # With this size, the ids wrap around only after about a million terms.
 _SESSION_SKIP_BYTES = 4
-# The length of ["put", key, value, expected].
-_SIMPLE_PUT_LENGTH = 4
 _TXN_BYTES_PARSED_PER_US = 10
 
 _AccessChange = (
@@ -217,13 +212,13 @@ class Applier:
             state.sessions.skip_ids(entry.checksum[:_SESSION_SKIP_BYTES])
         elif entry.kind == EntryKind.BOOTSTRAPPED:
             self._finalize_restore(entry)
-            self._set_feature_level(read_level(entry.payload))
+            state.set_feature_level(read_level(entry.payload))
             # The random nonce distinguishes this cluster from earlier ones with equal settings.
             if nonce := read_nonce(entry.payload):
                 state.set_nonce(nonce)
             self._delete_orphaned_keys()
         elif entry.kind == EntryKind.CONFIG_CHANGE:
-            self._set_feature_level(read_level(entry.payload))
+            state.set_feature_level(read_level(entry.payload))
         elif entry.kind == EntryKind.STATE_HASH:
             state.verify_hash(*read_state_hash(entry.payload))
         elif entry.kind > max(EntryKind):
@@ -246,41 +241,20 @@ class Applier:
         """Set the revision at which a restored cluster continues, from the entry's timestamp.
 
         A restored cluster skips a range of revisions, called a gap, that the lost cluster may have
-        used. `dkv restore` has provisionally skipped at least FIXED_JUMP revisions. The gaps are
-        kept in `state.incarnation`, the cluster's identity (see `dkv.kv.revision_gaps`).
+        used. The gap that `dkv restore` chose is provisional (see `dkv.kv.revision_gaps`).
         """
         state = self._state
-        # No writes precede the BOOTSTRAPPED entry, so only a restore can have raised the revision.
-        is_restored = state.revision >= FIXED_JUMP
-        if is_restored and read_level(entry.payload) >= FEATURE_LEVEL_4:
-            state.set_final_gaps(final_gaps(state.incarnation.gaps, state.revision, entry.wall_ms))
-
-    def _set_feature_level(self, level: int) -> None:
-        state = self._state
-        # Watches were introduced at the same feature level as transactions.
-        enables_watches = state.feature_level < TXN_LEVEL <= level
-        if (
-            enables_watches
-            and state.compacted_revision
-            and not self._keeps_compacted_revision(level)
-        ):
-            # This happens when a restored cluster bootstraps. A watch may start at the compacted
-            # revision, but an old backup lacks that revision's tombstones. Compacting one more
-            # revision ensures that no watch misses a deletion.
-            state.advance_revision(state.compacted_revision + 1)
+        if not state.incarnation.gaps.ranges:
+            return
+        state.set_final_gaps(final_gaps(state.incarnation.gaps, entry.wall_ms))
+        if state.compacted_revision and not self._has_compacted_revision():
+            # A watch may start at the compacted revision, but an etcd snapshot can lack that
+            # revision's tombstones. After compacting one more, no watch misses a deletion.
             state.compact(state.compacted_revision + 1)
-        state.set_feature_level(level)
 
-    def _keeps_compacted_revision(self, level: int) -> bool:
-        """Return whether a restored cluster's history starts at the backup's compacted revision.
-
-        If so, `_set_feature_level` does not compact one more revision. Operators often compact up
-        to the current revision right before a backup. Clients that were up to date must be able to
-        resume their watches at that revision after a restore.
-        """
+    def _has_compacted_revision(self) -> bool:
+        """Return whether the restored history includes the changes of the compacted revision."""
         state = self._state
-        if level < FEATURE_LEVEL_4:
-            return False
         # A revision that the restore skipped has no tombstones that could be missing.
         if state.incarnation.gaps.is_lost(state.compacted_revision):
             return True
@@ -301,7 +275,7 @@ class Applier:
         """Execute a request unless it is a retry, and return its serialized response."""
         state = self._state
         count = len(request.ops)
-        self._caller = self._identify_caller(request)
+        self._caller = Caller(request.author, *request.caller)
         # Check this first, so that a revoked caller cannot even fetch a cached response.
         if state.access.is_revoked(self._caller):
             return pack_rejection(Code.DENIED, state.revision, count=count)
@@ -320,22 +294,8 @@ class Applier:
             response = yield from self._execute(request.ops, session.size_bytes, response)
             cache_entry = CachedResponse(request.first_sequence, count, request.digest, response)
             state.sessions.record(request.session, session, cache_entry)
-            if state.feature_level >= FEATURE_LEVEL_4:
-                state.sessions.limit_memory(request.author, request.session)
+            state.sessions.limit_memory(request.author, request.session)
         return response
-
-    def _identify_caller(self, request: Request) -> Caller:
-        caller = Caller(request.author, *request.caller)
-        if caller.user_role and self._state.feature_level < FEATURE_LEVEL_4:
-            # The caller is a user of the etcd API, so `key` identifies the password that it logged
-            # in with. Normally, the request is denied if that password has changed since. But at
-            # this level, other members may run dkv 0.4, which lacks that check and only looks for
-            # `key` among the revoked public keys. All replicas must decide alike, so clear `key`
-            # unless dkv 0.4 would deny the request too.
-            as_certificate = replace(caller, user_role="")
-            if not self._state.access.is_revoked(as_certificate):
-                return replace(caller, key=b"")
-        return caller
 
     def _execute(
         self, raw_ops: tuple[RawOp, ...], cached_bytes: int = 0, unfinished: bytes | None = None
@@ -377,10 +337,8 @@ class Applier:
     # -- keys ------------------------------------------------------------------------------------
     def _put(self, op: ops.Put) -> int:
         state = self._state
-        # A `put` with further arguments, such as a lease, runs as a transaction. This holds even if
-        # those arguments are all nil. All releases must choose the same path, because a transaction
-        # reports errors differently.
-        if len(self._raw_op) > _SIMPLE_PUT_LENGTH:
+        # Only the evaluator knows these options. A plain `put` bypasses it for speed.
+        if op.lease or op.keep_lease or op.keep_value or op.stamp:
             self._execute_as_txn(op)
             return state.revision
         if op.expected is not None:
@@ -428,13 +386,10 @@ class Applier:
         keep = op.keep or 0
         if revision > state.revision:
             raise OperationRejectedError(Code.FUTURE_REVISION)
-        if state.feature_level >= FEATURE_LEVEL_4:
-            # Kubernetes compacts to a revision that it observed minutes earlier. After a restore,
-            # that revision may lie in a gap. Instead of rejecting it, `count_back` treats it as the
-            # last revision before the gap.
-            state.compact(state.incarnation.gaps.count_back(revision, keep))
-        else:
-            state.compact(revision - keep)
+        # Kubernetes compacts to a revision that it observed minutes earlier. After a restore, that
+        # revision may lie in a gap. Instead of rejecting it, `count_back` treats it as the last
+        # revision before the gap.
+        state.compact(state.incarnation.gaps.count_back(revision, keep))
         return CompactResult(state.compacted_revision)
 
     def _begin(self, _op: ops.Begin) -> None:
@@ -446,7 +401,7 @@ class Applier:
         state = self._state
         # Opening a session may scan all sessions for one to evict.
         state.budget.charge(len(state.sessions) // 4)
-        has_priority = self._caller.is_admin and state.feature_level >= FEATURE_LEVEL_4
+        has_priority = self._caller.is_admin
         session_id = state.sessions.open(self._caller.name, state.cluster_time_ms, has_priority)
         if session_id is None:
             raise OperationRejectedError(Code.SESSIONS_FULL)
@@ -496,8 +451,6 @@ class Applier:
             raise OperationRejectedError(Code.DENIED)
         state = self._state
         old = state.access
-        if state.feature_level < FEATURE_LEVEL_4:
-            _check_name_at_level_3(op)
         state.budget.charge(count_rows(old.roles, old.user_roles))
         new = self._compute_access(old, op)
         state.budget.charge((len(old.principals) + len(old.users)) // 4 + len(old.revoked))
@@ -529,8 +482,6 @@ class Applier:
                 return access.unrevoke(identity, self._caller)
             case ops.AccessRevoke():
                 revocation = Revocation(op.name, op.serial, op.until, op.key, author, self._wall_ms)
-                if self._state.feature_level < FEATURE_LEVEL_4:
-                    return access.revoke_at_level_3(revocation)
                 return access.revoke(revocation, self._caller)
             case _:
                 return apply_role_change(access, op, author, self._wall_ms)
@@ -551,7 +502,7 @@ class Applier:
     def _parse_txn(self, body: bytes, cached_bytes: int) -> TxnBody:
         # A session must fit into one message of a snapshot, along with the responses that it has
         # cached. Only the results of transactions are large enough to prevent that.
-        if cached_bytes > MAX_SESSION_CACHE_BYTES and self._state.feature_level >= FEATURE_LEVEL_4:
+        if cached_bytes > MAX_SESSION_CACHE_BYTES:
             raise OperationRejectedError(Code.TXN_TOO_LARGE)
         txn = decode_txn(body, self._state.validator)
         self._state.budget.charge(len(body) // _TXN_BYTES_PARSED_PER_US)
@@ -586,11 +537,3 @@ class Applier:
             data = length.to_bytes(_LENGTH_BYTES) + prefix
             self._value_prefixes.put(key, version_id, data)
         return data[_LENGTH_BYTES : _LENGTH_BYTES + size], length
-
-
-def _check_name_at_level_3(op: _AccessChange) -> None:
-    """Reject names with ':' or '@' wherever dkv 0.4 does."""
-    match op:
-        case ops.AccessGrant() | ops.AccessUser() | ops.AccessRemove(prefix=None):
-            if not is_valid_name(op.name):
-                raise OperationRejectedError(Code.INVALID)

@@ -4,9 +4,6 @@ Clients may keep running while a cluster is wiped and recreated, or restored twi
 The new cluster must not accept their old sessions, watch cursors and page tokens. Its first leader
 therefore puts a random nonce into the BOOTSTRAPPED log entry, before any client is served. The
 cluster id, session ids and page tokens all depend on that nonce.
-
-The nonce was introduced in dkv 0.4. A cluster that was bootstrapped without one never gets one,
-because adding it during an upgrade would invalidate its clients' cursors and tokens.
 """
 
 from typing import NamedTuple
@@ -21,7 +18,7 @@ class Incarnation(NamedTuple):
     Attributes:
         bootstrap_id: The id derived from the initial configuration (`ClusterSeed.cluster_id`).
             Members use it to recognize each other.
-        nonce: Random bytes. Empty if the cluster has no nonce or is not bootstrapped yet.
+        nonce: Random bytes. Empty until the cluster is bootstrapped.
         gaps: The revisions that restores from a backup have skipped.
     """
 

@@ -14,9 +14,6 @@ The jump is decided in two steps:
    first leader's clock to all members. Applying it replaces the provisional jump: the revision
    becomes the number of microseconds since 2020. No cluster writes a million revisions per second,
    so this exceeds every revision of every earlier cluster, even those that are not in the backup.
-
-The second step came with dkv 0.5. It is skipped if the cluster's feature level, the counterpart of
-etcd's cluster version, is below 4.
 """
 
 from collections.abc import Iterable
@@ -27,8 +24,7 @@ from dkv.limits import MAX_REVISION, MAX_WATCH_AHEAD_REVISIONS
 from dkv.packing import pack, unpack
 
 # Applying the BOOTSTRAPPED entry depends on these constants, so a change needs a new feature level.
-# dkv 0.4 jumps by exactly FIXED_JUMP. It is also the minimum jump if the clock is unusable.
-FIXED_JUMP = 10**9
+FIXED_JUMP = 10**9  # The minimum jump without a usable clock.
 _JUMP_SPREAD = 2**40  # A jump without a clock exceeds FIXED_JUMP by less than this.
 # 2020-01-01 UTC. Microseconds since 1970 would exceed MAX_REVISION as early as 2041.
 _EPOCH_MS = 1_577_836_800_000
@@ -98,8 +94,8 @@ class RevisionGaps(NamedTuple):
         """Return whether a watch's start revision comes from a cluster that jumped further.
 
         The client may know the revision from an earlier restored cluster. That cluster can be ahead
-        of this one if a clock was wrong, or if this cluster made only the provisional jump. Unless
-        it is rejected, the watch would wait silently for years to reach its start revision.
+        of this one if a clock was wrong. Unless it is rejected, the watch would wait silently for
+        years to reach its start revision.
         """
         return bool(self.ranges) and start > current + MAX_WATCH_AHEAD_REVISIONS
 
@@ -170,16 +166,15 @@ def clockless_revision(backup_revision: int, variation: int) -> int:
     return backup_revision + FIXED_JUMP + variation % _JUMP_SPREAD
 
 
-def final_gaps(provisional: RevisionGaps, revision: int, wall_ms: int) -> RevisionGaps:
+def final_gaps(provisional: RevisionGaps, wall_ms: int) -> RevisionGaps:
     """Return the final gaps of a restored cluster, whose revisions continue after the last gap.
 
     Args:
-        provisional: The gaps in the genesis entry. Empty if dkv 0.4 performed the restore.
-        revision: The revision after the provisional jump.
+        provisional: The gaps in the genesis entry.
         wall_ms: The Unix time in the BOOTSTRAPPED entry.
     """
     ranges = provisional.ranges
-    backup_revision = ranges[-1].first - 1 if ranges else revision - FIXED_JUMP
+    backup_revision = ranges[-1].first - 1
     target = clock_revision(backup_revision, wall_ms)
     if target is None:
         target = clockless_revision(backup_revision, wall_ms * _REVISIONS_PER_MS)

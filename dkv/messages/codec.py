@@ -39,7 +39,7 @@ from dkv.packing import unpack
 TAGS = {message_type: tag for tag, message_type in PEER_MESSAGE_TYPES.items()}
 MAX_MESSAGES_PER_FRAME = 4_096
 # The largest size of a client session in a snapshot. The last request may take a session beyond
-# its limit. At feature level 3, which lacks the limit, a session cannot exceed 2.4 MiB.
+# its limit.
 MAX_SESSION_BYTES = MAX_SESSION_CACHE_BYTES + MIB
 
 

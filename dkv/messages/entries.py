@@ -19,7 +19,6 @@ from msgspec.msgpack import encode
 from dkv.ids import INSECURE_PRINCIPAL, ClusterSeed
 from dkv.limits import INT_MAX, MIB, ClusterLimits
 from dkv.packing import pack, pack_array_header, unpack, unpack_fast
-from dkv.release import BOOTSTRAP_LEVEL, FEATURE_LEVEL_3
 
 CHECKSUM_BYTES = 8
 NO_CHECKSUM = bytes(CHECKSUM_BYTES)
@@ -29,12 +28,6 @@ MAX_COMMANDS_PER_ENTRY = 1_000
 WINDOW_BYTES = 16 * MIB
 ENTRY_HEADER_BYTES = 64  # The overhead per entry that such limits assume.
 _DIGEST_BYTES = 16
-_SHORT_DIGEST_BYTES = 7  # Fits in a signed 64-bit integer.
-
-# The truncated SHA-256 of a request's operations, normally as bytes. An older form is a shorter
-# digest stored as an integer. A dkv 0.4 gateway still writes that form until it learns the
-# cluster's feature level, so logs and client sessions may contain both forms.
-Digest = bytes | int
 
 
 class EntryKind(IntEnum):
@@ -226,32 +219,35 @@ class Request(Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         author: The name of the caller.
-        session: The session that deduplicates retries. If it is 0, so are the next three fields.
+        session: The session that deduplicates retries. If it is 0, the next three are unused.
         first_sequence: The sequence number of the first write.
         lowest_sequence: The lowest sequence number that the client may still retry.
         digest: Distinguishes a retry from different writes with the same sequence numbers.
         ops: The operations in the client's wire format. They are not necessarily valid.
-        caller: The fields of `Caller` after `name`. A dkv 0.4 gateway omits them until it learns
-            the cluster's feature level.
+        caller: The fields of `Caller` after `name`.
     """
 
     author: str
     session: int
     first_sequence: int
     lowest_sequence: int
-    digest: Digest
+    digest: bytes
     ops: tuple[Any, ...]
-    caller: tuple[Any, ...] = ()
+    caller: tuple[Any, ...]
+
+
+_REQUEST_HEADER = pack_array_header(len(Request.__struct_fields__))
 
 
 def pack_request(author: str, session: int, first: int, lowest: int, ops: tuple[Any, ...]) -> bytes:
-    """Pack a `Request` that has no `caller`, computing its digest.
+    """Pack a `Request` from a caller without credentials, computing its digest.
 
     `first` and `lowest` are the protocol's names for `first_sequence` and `lowest_sequence`.
     """
     packed_ops = pack(ops)
-    digest = compute_digest(packed_ops) if session else 0
-    return join_request(author, session, first, lowest, digest, packed_ops)
+    digest = compute_digest(packed_ops) if session else b""
+    caller = pack(Caller(author).credentials)
+    return join_request(author, session, first, lowest, digest, packed_ops, caller)
 
 
 def compute_digest(packed_ops: bytes) -> bytes:
@@ -259,31 +255,19 @@ def compute_digest(packed_ops: bytes) -> bytes:
     return sha256(packed_ops).digest()[:_DIGEST_BYTES]
 
 
-def is_same_digest(first: Digest, second: Digest) -> bool:
-    """Compare two digests, which may differ in form if a retry came through another gateway."""
-    if type(first) is type(second):
-        return first == second
-    return _shorten(first) == _shorten(second)
-
-
-def _shorten(digest: Digest) -> int:
-    return int.from_bytes(digest[:_SHORT_DIGEST_BYTES]) if isinstance(digest, bytes) else digest
-
-
 def join_request(
     author: str,
     session: int,
     first_sequence: int,
     lowest_sequence: int,
-    digest: Digest,
+    digest: bytes,
     packed_ops: bytes,
-    caller: bytes = b"",
+    caller: bytes,
 ) -> bytes:
-    """Pack a `Request` whose `ops` and `caller` are already packed. An empty caller is omitted."""
+    """Pack a `Request` whose `ops` and `caller` are already packed."""
     # Appending fields only requires replacing the array's one-byte header.
     fields = encode((author, session, first_sequence, lowest_sequence, digest))[1:]
-    field_count = 7 if caller else 6
-    return b"".join((pack_array_header(field_count), fields, packed_ops, caller))
+    return b"".join((_REQUEST_HEADER, fields, packed_ops, caller))
 
 
 class Batch(Struct, frozen=True, array_like=True, gc=False):
@@ -321,8 +305,6 @@ def read_batch(payload: bytes) -> Batch:
 
 def read_level(payload: bytes) -> int:
     """Return the feature level, which is the first field of BOOTSTRAPPED and CONFIG_CHANGE."""
-    if not payload:
-        return BOOTSTRAP_LEVEL  # The lowest level, which is assumed when none is recorded.
     feature_level, *_ = unpack(payload, use_list=False)
     return int(feature_level)
 
@@ -338,9 +320,7 @@ def pack_bootstrapped(feature_level: int, nonce: bytes = b"") -> bytes:
 
 
 def read_nonce(payload: bytes) -> bytes:
-    """Return the nonce in a BOOTSTRAPPED payload. It is empty below feature level 3."""
-    if read_level(payload) < FEATURE_LEVEL_3:
-        return b""
+    """Return the nonce in a BOOTSTRAPPED payload."""
     _feature_level, nonce, *_ = unpack(payload)
     return bytes(nonce)
 

@@ -491,7 +491,7 @@ class StateHashed(PeerMessage, frozen=True, tag=63):
 class WatchHint(PeerMessage, frozen=True, tag=64):
     """The (start, end) pairs of key ranges that cover what this node's clients watch.
 
-    From feature level 4, consensus forwards it to the leader (see `dkv.cluster.watch_hints`). Each
+    Consensus forwards it to the leader (see `dkv.cluster.watch_hints`). Each
     message supersedes the previous one.
     """
 
@@ -877,14 +877,9 @@ class DiskReplaced(PeerMessage, frozen=True, tag=92):
 
 
 class Removed(PeerMessage, frozen=True, tag=93):
-    """Notifies a node that the committed entry at `index` removed it from the cluster.
-
-    `disk_id` is the removed member's disk id, or 0 if that is already in `Envelope.to_disk_id`.
-    Only dkv 0.4 reads `disk_id`.
-    """
+    """Notifies a node that the committed entry at `index` removed it from the cluster."""
 
     index: Uint
-    disk_id: Uint = 0
 
 
 class PreVote(PeerMessage, frozen=True, tag=100):

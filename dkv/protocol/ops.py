@@ -48,7 +48,7 @@ from dkv.protocol.schema import (
     describe_arguments,
     to_snake_case,
 )
-from dkv.release import BOOTSTRAP_LEVEL, FEATURE_LEVEL_3, FEATURE_LEVEL_4, TXN_LEVEL
+from dkv.release import BOOTSTRAP_LEVEL
 
 # The description and the class of every operation, by wire name.
 OPERATIONS: dict[str, OperationKind] = {}
@@ -83,8 +83,6 @@ _PermissionBound = Annotated[bytes, Rules(0, 4096 + 1, scope=Scope.NOTHING)]
 _Name = Annotated[str, Rules(1, MAX_NAME_BYTES)]
 _Address = Annotated[str, Rules(0, 300)]
 _PositiveInt = Annotated[int, Rules(minimum=1)]
-# A flag that was added at the same feature level as transactions.
-_TxnLevelFlag = Annotated[bool, Rules(level=TXN_LEVEL)]
 
 # The weight of operations that occupy the leader or have a large response.
 _HEAVY_WEIGHT = 255
@@ -99,8 +97,7 @@ _MEMBER_LIST_RESULT = (
 _WRITE = OperationKind("write", Role.WRITER, returns="int", is_sequenced=True)
 _SESSION = OperationKind("write", Role.WRITER, returns="nil", scope=Scope.NOTHING)
 _ADMIN_WRITE = replace(_WRITE, role=Role.ADMIN, scope=Scope.NOTHING)
-_ACCESS = replace(_ADMIN_WRITE, returns="bool", level=FEATURE_LEVEL_3)
-_ROLE_CHANGE = replace(_ACCESS, level=FEATURE_LEVEL_4)
+_ACCESS = replace(_ADMIN_WRITE, returns="bool")
 _READ = OperationKind("read", Role.READER, returns="nil")
 _LOCAL = OperationKind("local", Role.READER, returns="nil", scope=Scope.NOTHING)
 _LEADER = OperationKind(
@@ -129,10 +126,10 @@ class Put(Operation, frozen=True):
     key: _Key
     value: Annotated[bytes, Rules(0, "value_bytes_max", scope=Scope.NOTHING)]
     expected: int | None = None
-    lease: Annotated[int, Rules(0, MAX_LEASE_ID, level=TXN_LEVEL, scope=Scope.LEASE)] = 0
-    keep_lease: _TxnLevelFlag = False
-    keep_value: _TxnLevelFlag = False
-    stamp: _TxnLevelFlag = False
+    lease: Annotated[int, Rules(0, MAX_LEASE_ID, scope=Scope.LEASE)] = 0
+    keep_lease: bool = False
+    keep_value: bool = False
+    stamp: bool = False
 
 
 @register
@@ -174,7 +171,7 @@ class Compact(Operation, frozen=True):
 class Txn(Operation, frozen=True):
     """Execute a transaction. `dkv.protocol.txn` encodes and parses the body."""
 
-    kind = replace(_WRITE, returns=_TXN_RESULT, level=TXN_LEVEL)
+    kind = replace(_WRITE, returns=_TXN_RESULT)
 
     body: _EncodedTxn
 
@@ -183,7 +180,7 @@ class Txn(Operation, frozen=True):
 class Add(Operation, frozen=True):
     """Add `by` to the decimal integer that a key holds."""
 
-    kind = replace(_WRITE, needs_space=True, level=TXN_LEVEL)
+    kind = replace(_WRITE, needs_space=True)
 
     key: _Key
     by: Annotated[int, Rules(minimum=-INT_MAX - 1)] = 1
@@ -193,18 +190,18 @@ class Add(Operation, frozen=True):
 class Copy(Operation, frozen=True):
     """Copy or move all keys under `prefix` to the prefix `to`."""
 
-    kind = replace(_WRITE, needs_space=True, level=TXN_LEVEL)
+    kind = replace(_WRITE, needs_space=True)
 
     prefix: Annotated[bytes, Rules(1, _KEY_LIMIT, scope=Scope.SOURCE)]
     to: Annotated[bytes, Rules(1, _KEY_LIMIT, scope=Scope.PREFIX)]
-    move: _TxnLevelFlag = False
+    move: bool = False
 
 
 @register
 class Grant(Operation, frozen=True):
     """Create a lease with an id that the client chooses."""
 
-    kind = replace(_WRITE, level=TXN_LEVEL)
+    kind = _WRITE
 
     lease: _LeaseId
     ttl_ms: Annotated[int, Rules(0, MAX_LEASE_TTL_MS)]
@@ -214,7 +211,7 @@ class Grant(Operation, frozen=True):
 class Revoke(Operation, frozen=True):
     """Revoke a lease and delete its keys."""
 
-    kind = replace(_WRITE, level=TXN_LEVEL, weight=15)
+    kind = replace(_WRITE, weight=15)
 
     lease: _LeaseId
 
@@ -223,7 +220,7 @@ class Revoke(Operation, frozen=True):
 class Renew(Operation, frozen=True):
     """Restart the TTL of a lease."""
 
-    kind = replace(_WRITE, is_sequenced=False, level=TXN_LEVEL)
+    kind = replace(_WRITE, is_sequenced=False)
 
     lease: _LeaseId
 
@@ -317,7 +314,7 @@ class AccessRevoke(Operation, frozen=True):
 class AccessUnrevoke(Operation, frozen=True):
     """Delete the certificate revocation that matches all arguments."""
 
-    kind = replace(_ACCESS, level=FEATURE_LEVEL_4)
+    kind = _ACCESS
 
     name: _Name
     serial: int
@@ -350,7 +347,7 @@ class AccessTokenKey(Operation, frozen=True):
     password has changed in the meantime.
     """
 
-    kind = replace(_ACCESS, returns="nil", is_sequenced=False, level=FEATURE_LEVEL_4)
+    kind = replace(_ACCESS, returns="nil", is_sequenced=False)
 
     name: _Name
     password_id: _Bytes32
@@ -361,7 +358,7 @@ class AccessTokenKey(Operation, frozen=True):
 class AccessUserAdd(Operation, frozen=True):
     """Create an etcd API user that has no access until it is assigned a named role."""
 
-    kind = _ROLE_CHANGE
+    kind = _ACCESS
 
     name: _Name
     password: Annotated[str, Rules(0, 128)] = ""
@@ -371,7 +368,7 @@ class AccessUserAdd(Operation, frozen=True):
 class AccessUserDelete(Operation, frozen=True):
     """Delete an existing etcd API user."""
 
-    kind = _ROLE_CHANGE
+    kind = _ACCESS
 
     name: _Name
 
@@ -380,7 +377,7 @@ class AccessUserDelete(Operation, frozen=True):
 class AccessPassword(Operation, frozen=True):
     """Set the password hash of an existing etcd API user."""
 
-    kind = _ROLE_CHANGE
+    kind = _ACCESS
 
     name: _Name
     password: Annotated[str, Rules(0, 128)] = ""
@@ -390,7 +387,7 @@ class AccessPassword(Operation, frozen=True):
 class AccessAssign(Operation, frozen=True):
     """Assign a named role to the user `name`."""
 
-    kind = _ROLE_CHANGE
+    kind = _ACCESS
 
     name: _Name
     role: _Name
@@ -400,7 +397,7 @@ class AccessAssign(Operation, frozen=True):
 class AccessUnassign(Operation, frozen=True):
     """Take a named role from the user `name`."""
 
-    kind = _ROLE_CHANGE
+    kind = _ACCESS
 
     name: _Name
     role: _Name
@@ -410,7 +407,7 @@ class AccessUnassign(Operation, frozen=True):
 class AccessRoleAdd(Operation, frozen=True):
     """Create a named role without permissions."""
 
-    kind = _ROLE_CHANGE
+    kind = _ACCESS
 
     name: _Name
 
@@ -419,7 +416,7 @@ class AccessRoleAdd(Operation, frozen=True):
 class AccessRoleDelete(Operation, frozen=True):
     """Delete a named role, and take it from its users."""
 
-    kind = _ROLE_CHANGE
+    kind = _ACCESS
 
     name: _Name
 
@@ -428,7 +425,7 @@ class AccessRoleDelete(Operation, frozen=True):
 class AccessRoleGrant(Operation, frozen=True):
     """Permit a named role to read, or also to write, the keys from `start` up to `end`."""
 
-    kind = _ROLE_CHANGE
+    kind = _ACCESS
 
     name: _Name
     start: _PermissionBound = b""
@@ -440,7 +437,7 @@ class AccessRoleGrant(Operation, frozen=True):
 class AccessRoleRemove(Operation, frozen=True):
     """Remove a named role's permission for exactly this range."""
 
-    kind = _ROLE_CHANGE
+    kind = _ACCESS
 
     name: _Name
     start: _PermissionBound = b""
@@ -451,7 +448,7 @@ class AccessRoleRemove(Operation, frozen=True):
 class AccessAuth(Operation, frozen=True):
     """Set whether even open etcd ports require authentication."""
 
-    kind = _ROLE_CHANGE
+    kind = _ACCESS
 
     on: bool
 
@@ -460,7 +457,7 @@ class AccessAuth(Operation, frozen=True):
 class Begin(Operation, frozen=True):
     """Advance an empty store to revision 1, where etcd clients expect it to start."""
 
-    kind = replace(_ADMIN_WRITE, returns="nil", level=FEATURE_LEVEL_3)
+    kind = replace(_ADMIN_WRITE, returns="nil")
 
 
 # -- Reads -----------------------------------------------------------------------------------------
@@ -471,7 +468,6 @@ class Access(Operation, frozen=True):
     kind = replace(
         _READ,
         returns="{required bool, names array, revoked array, users array, version int}",
-        level=FEATURE_LEVEL_3,
         scope=Scope.NOTHING,
     )
 
@@ -492,7 +488,7 @@ class Get(Operation, frozen=True):
 
     key: _Key
     serializable: bool = False
-    revision: Annotated[int, Rules(level=TXN_LEVEL)] = 0
+    revision: int = 0
 
 
 @register
@@ -514,15 +510,15 @@ class List(Operation, frozen=True):
     keys_only: bool = False
     count_only: bool = False
     serializable: bool = False
-    full: _TxnLevelFlag = False
-    total: _TxnLevelFlag = False
+    full: bool = False
+    total: bool = False
 
 
 @register
 class Read(Operation, frozen=True):
     """Execute a read-only transaction, without writing to the Raft log."""
 
-    kind = replace(_READ, returns=_TXN_RESULT, level=TXN_LEVEL)
+    kind = replace(_READ, returns=_TXN_RESULT)
 
     body: _EncodedTxn
     serializable: bool = False
@@ -555,7 +551,6 @@ class Watch(Operation, frozen=True):
         # ends in the middle of a revision's events.
         returns="[events array, cursor bin, through int, whole bool]",
         is_long_poll=True,
-        level=TXN_LEVEL,
     )
 
     start: _RangeStart = b""
@@ -565,22 +560,17 @@ class Watch(Operation, frozen=True):
     wait_ms: Annotated[int, Rules(0, MAX_WATCH_WAIT_MS)] = 0
     limit: Annotated[int, Rules(1, MAX_WATCH_EVENTS)] = 1_000
     only: Annotated[str, Rules(0, 16)] = ""
-    previous: _TxnLevelFlag = False
-    access: Annotated[int, Rules(level=FEATURE_LEVEL_3)] = 0
-    lazy: Annotated[bool, Rules(level=FEATURE_LEVEL_4)] = False
-    credit: Annotated[int, Rules(0, MAX_WATCH_CREDIT_BYTES, level=FEATURE_LEVEL_4)] = 0
+    previous: bool = False
+    access: int = 0
+    lazy: bool = False
+    credit: Annotated[int, Rules(0, MAX_WATCH_CREDIT_BYTES)] = 0
 
 
 @register
 class Withdraw(Operation, frozen=True):
-    """Cancel the pending watch that this connection sent in the message `id`.
+    """Cancel the pending watch that this connection sent in the message `id`."""
 
-    This operation is not a write, but it still needs a feature level. If a client wrongly sends it
-    in a message with a session, it can end up in the Raft log. All replicas must then reject it
-    with the same error code, including those whose release does not know the operation.
-    """
-
-    kind = replace(_LOCAL, returns="bool", level=FEATURE_LEVEL_3)
+    kind = replace(_LOCAL, returns="bool")
 
     id: int
 
@@ -589,7 +579,7 @@ class Withdraw(Operation, frozen=True):
 class History(Operation, frozen=True):
     """Read one page of the versions of a key."""
 
-    kind = replace(_READ, returns="[versions array, token bin]", level=TXN_LEVEL)
+    kind = replace(_READ, returns="[versions array, token bin]")
 
     key: _Key
     limit: Annotated[int, Rules(1, MAX_HISTORY_LIMIT)] = 100
@@ -601,7 +591,7 @@ class History(Operation, frozen=True):
 class Leases(Operation, frozen=True):
     """List the leases, or the keys of one lease. Keys that the caller may not read are omitted."""
 
-    kind = replace(_READ, returns=_PAGE_RESULT, level=TXN_LEVEL, scope=Scope.NOTHING)
+    kind = replace(_READ, returns=_PAGE_RESULT, scope=Scope.NOTHING)
 
     lease: Annotated[int, Rules(0, MAX_LEASE_ID, scope=Scope.NOTHING)] = 0
     token: _PageToken = b""
@@ -615,7 +605,7 @@ class LockQueue(Operation, frozen=True):
     Both are identified by their lease ids. If `before` is 0, the latter is the last contender.
     """
 
-    kind = replace(_READ, returns="[length int, first int, predecessor int]", level=FEATURE_LEVEL_4)
+    kind = replace(_READ, returns="[length int, first int, predecessor int]")
 
     name: Annotated[bytes, Rules(0, _KEY_LIMIT, scope=Scope.LOCK)]
     before: int = 0
@@ -663,8 +653,8 @@ class Snapshot(Operation, frozen=True):
     compacted: int = 0
     cluster: Annotated[bytes, Rules(0, 16, scope=Scope.NOTHING)] = b""
     serializable: bool = False
-    since: Annotated[int | None, Rules(level=FEATURE_LEVEL_4)] = None
-    access_tag: Annotated[str, Rules(0, 64, level=FEATURE_LEVEL_4)] = ""
+    since: int | None = None
+    access_tag: Annotated[str, Rules(0, 64)] = ""
 
 
 @register

@@ -17,11 +17,8 @@ from dkv.errors import Code
 from dkv.limits import (
     INT_MAX,
     KIB,
-    MAX_LEVEL_3_TXN_DEPTH,
-    MAX_LEVEL_3_TXN_PARTS,
     MAX_MESSAGE_BYTES,
     MAX_TXN_DEPTH,
-    MAX_TXN_LIST_LENGTH,
     MAX_TXN_PARTS,
 )
 from dkv.packing import UNPACK_ERRORS, Unpacker, UnpackError, pack, unpack
@@ -31,7 +28,6 @@ from dkv.protocol.frames import ArrayLimit, reject_type
 from dkv.protocol.ranges import check_range
 from dkv.protocol.schema import Operation, RawOp
 from dkv.protocol.validation import Validator
-from dkv.release import FEATURE_LEVEL_4
 
 # The properties that a compare can test, with the type of the operand. "created" and "revision" are
 # etcd's create and mod revision, and "count" is the number of keys that exist in the range.
@@ -195,27 +191,20 @@ class _Parser:
         self._validator = validator
         self._compare_count = 0
         self._op_count = 0
-        if validator.level >= FEATURE_LEVEL_4:
-            self._max_length = validator.limits.txn_ops_max
-            self._max_parts = MAX_TXN_PARTS
-            self._max_depth = MAX_TXN_DEPTH
-        else:
-            self._max_length = MAX_TXN_LIST_LENGTH
-            self._max_parts = MAX_LEVEL_3_TXN_PARTS
-            self._max_depth = MAX_LEVEL_3_TXN_DEPTH
+        self._max_length = validator.limits.txn_ops_max
 
     def parse(self, body: bytes, depth: int) -> TxnBody:
         compares, then, otherwise = _unpack_body(body, self._max_length)
         self._compare_count += len(compares)
         self._op_count += len(then) + len(otherwise)
-        if max(self._compare_count, self._op_count) > self._max_parts:
+        if max(self._compare_count, self._op_count) > MAX_TXN_PARTS:
             message = (
-                f"transaction and its nested transactions have more than {self._max_parts} "
-                f"conditions or more than {self._max_parts} operations in total"
+                f"transaction and its nested transactions have more than {MAX_TXN_PARTS} "
+                f"conditions or more than {MAX_TXN_PARTS} operations in total"
             )
             raise InvalidRequestError(Code.TXN_TOO_LARGE, message)
-        if depth > self._max_depth:
-            message = f"transaction is nested more than {self._max_depth} levels deep"
+        if depth > MAX_TXN_DEPTH:
+            message = f"transaction is nested more than {MAX_TXN_DEPTH} levels deep"
             raise InvalidRequestError(Code.TXN_TOO_LARGE, message)
         return TxnBody(
             compares=tuple(map(_parse_compare, compares)),

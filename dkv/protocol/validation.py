@@ -15,11 +15,10 @@ from typing import Annotated, Any
 from msgspec import Meta, Struct, ValidationError, convert, defstruct
 
 from dkv.errors import Code
-from dkv.limits import MAX_LEVEL_3_LEASE_ID, ClusterLimits
+from dkv.limits import ClusterLimits
 from dkv.protocol.errors import FeatureLevelError, InvalidRequestError
 from dkv.protocol.ops import CLASSES, OPERATIONS, Get, Put
 from dkv.protocol.schema import Argument, Operation, OperationKind
-from dkv.release import BOOTSTRAP_LEVEL, FEATURE_LEVEL_4
 
 _TYPE_DESCRIPTIONS = {
     bytes: "a byte string",
@@ -55,8 +54,8 @@ class Validator:
             InvalidRequestError: The operation is invalid.
         """
         # Plain `put` and `get` operations dominate most workloads, and this shortcut is three times
-        # as fast. Both need only BOOTSTRAP_LEVEL, the lowest feature level.
-        if type(raw) is tuple and self.level >= BOOTSTRAP_LEVEL:
+        # as fast.
+        if type(raw) is tuple:
             match raw:
                 case ("put", key, value) if type(key) is bytes and type(value) is bytes:
                     if 0 < len(key) <= self._max_key_bytes and len(value) <= self._max_value_bytes:
@@ -106,13 +105,7 @@ class Validator:
 
 
 def _enabled_arguments(kind: OperationKind, level: int) -> list[Argument]:
-    return [_at_level(argument, level) for argument in kind.arguments if argument.level <= level]
-
-
-def _at_level(argument: Argument, level: int) -> Argument:
-    if argument.name == "lease" and level < FEATURE_LEVEL_4:
-        return argument._replace(maximum=MAX_LEVEL_3_LEASE_ID)
-    return argument
+    return [argument for argument in kind.arguments if argument.level <= level]
 
 
 def _resolve_maximum(argument: Argument, limits: ClusterLimits) -> int:

@@ -20,7 +20,6 @@ and is undone if it is truncated (§4.1):
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import pairwise
 from typing import Any, NamedTuple
 
 from dkv.ids import UNKNOWN
@@ -129,11 +128,6 @@ class Configuration:
         return self.initial_config_index > 0
 
     @property
-    def has_obsolete_level(self) -> bool:
-        """Whether the cluster is bootstrapped, at a feature level that is no longer supported."""
-        return self.bootstrapped_index > 0 and self.feature_level < MIN_SUPPORTED_LEVEL
-
-    @property
     def votes_needed(self) -> int:
         """The number of votes that win an election. The first election must be unanimous."""
         size = len(self.voters)
@@ -206,12 +200,6 @@ def apply_entry(entry: Entry, config: Configuration) -> Configuration:
             feature_level=feature_level,
         )
     return config
-
-
-def last_obsolete_index(history: Iterable[Configuration]) -> int:
-    """Return the index of the entry that upgraded from the last unsupported feature level, or 0."""
-    indexes = [new.index for old, new in pairwise(history) if old.has_obsolete_level]
-    return max(indexes, default=0)
 
 
 class ConfigurationHistory:

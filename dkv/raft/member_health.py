@@ -38,7 +38,7 @@ def track_replication(raft: Raft, progress: Progress) -> None:
     """Start the stall timer of a member that lacks entries. Called at each periodic heartbeat.
 
     Each newly acknowledged entry resets the timer. The timer catches stalls that a member does not
-    report itself, for example because it runs an older version.
+    report itself.
     """
     if progress.installing or not is_alive(raft, progress):
         progress.reset_stall_timer()

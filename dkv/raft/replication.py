@@ -42,7 +42,6 @@ from dkv.raft import member_health, reads, snapshots
 from dkv.raft.core import HeartbeatEvent, Raft
 from dkv.raft.progress import Progress
 from dkv.raft.roles import Leader
-from dkv.release import FEATURE_LEVEL_4
 
 
 def replicate(raft: Raft, leader: Leader) -> None:
@@ -95,14 +94,8 @@ def _send_updates(raft: Raft, leader: Leader, progress: Progress, is_delay_over:
 def postpone_delayed_updates(raft: Raft, leader: Leader) -> None:
     """Let the batch of delayed updates grow, because an entry was committed without them."""
     # A pending read may need a delayed heartbeat, if its own preferred member has failed.
-    if _is_demand_known(raft) and not leader.reads.required_round:
+    if not raft.needs_maintenance and not leader.reads.required_round:
         leader.send_schedule.postpone_release(raft.now.us, raft.timing)
-
-
-def _is_demand_known(raft: Raft) -> bool:
-    """Return whether the leader knows of everything on the followers that waits for a commit."""
-    # Below level 4, followers do not report their watches.
-    return raft.config.feature_level >= FEATURE_LEVEL_4 and not raft.needs_maintenance
 
 
 def _choose_commit_index(raft: Raft, progress: Progress) -> int:
@@ -115,7 +108,7 @@ def _choose_commit_index(raft: Raft, progress: Progress) -> int:
     is_awaited = progress.sent_commit_index < priority.awaited_index
     # A member takes the first commit index from a leader as the point to catch up to.
     is_first = not progress.sent_commit_index
-    if priority.in_write_quorum and not is_awaited and not is_first and _is_demand_known(raft):
+    if priority.in_write_quorum and not is_awaited and not is_first and not raft.needs_maintenance:
         return progress.sent_commit_index
     return raft.commit_index
 

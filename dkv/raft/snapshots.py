@@ -10,7 +10,6 @@ messages:
 After the last chunk, the follower's state machine reports Installed.
 """
 
-from dkv.errors import ObsoleteFeatureLevelError
 from dkv.messages.address import STATE_MACHINE, Peer
 from dkv.messages.messages import (
     AppendAccepted,
@@ -26,7 +25,6 @@ from dkv.raft.configuration import pack_configuration
 from dkv.raft.core import Raft
 from dkv.raft.progress import Progress
 from dkv.raft.roles import Follower, Leader, Role
-from dkv.release import BOOTSTRAP_LEVEL, MIN_SUPPORTED_LEVEL
 
 
 # -- The leader ----------------------------------------------------------------------------------
@@ -83,9 +81,6 @@ def handle_install_snapshot(
     """
     follower.follow(sender, raft.now.us)
     raft.require_feature_level(msg.feature_level)
-    # BOOTSTRAP_LEVEL is not obsolete: it is the placeholder for a level that is not known yet.
-    if BOOTSTRAP_LEVEL < msg.feature_level < MIN_SUPPORTED_LEVEL:
-        raise ObsoleteFeatureLevelError("the cluster's log")
     # If this node's data directory was rolled back to an older copy, the node may have forgotten
     # its votes. It checks for that when a heartbeat tells it the index that it has acknowledged:
     # its log must not end before that index. Installing a snapshot would advance the log and hide

@@ -4,8 +4,8 @@ Replicas of different releases share a cluster, so they must agree on every byte
 file has an input and the `expected` output. Bytes are stored as hex, long ones compressed.
 
     peer_messages.jsonl   a frame, the fields that it decodes to, and its bytes when encoded again
-    log_level_*.jsonl     log entries with state hashes and responses, and reads between them
-    validation.jsonl      an operation, and whether feature levels 3 and 4 accept it
+    log.jsonl             log entries with state hashes and responses, and reads between them
+    validation.jsonl      an operation, and whether it is valid
 
 `python -m tests.golden.behaviour` records the outputs again. Use it only after adding inputs or
 rewording an error message.
@@ -39,6 +39,7 @@ from dkv.protocol.errors import InvalidRequestError
 from dkv.protocol.ops import Get, Watch, named_arguments
 from dkv.protocol.txn import decode_txn
 from dkv.protocol.validation import Validator
+from dkv.release import CURRENT_RELEASE
 from tests.support.replica import Replica
 
 Record = dict[str, Any]
@@ -113,14 +114,10 @@ def _poll(state: State, op: Any) -> bytes:
 
 
 def validate_operations(records: list[Record]) -> Iterator[Any]:
-    """Yield each operation's verdict, or its verdicts at levels 3 and 4 if they differ."""
-    level_3 = Validator(VALIDATION_LIMITS, 3)
-    level_4 = Validator(VALIDATION_LIMITS, 4)
+    """Yield each operation's verdict."""
+    validator = Validator(VALIDATION_LIMITS, CURRENT_RELEASE.level)
     for record in records:
-        op = unpack_input(record["op"])
-        old = _verdict(level_3, op)
-        new = _verdict(level_4, op)
-        yield [old] if old == new else [old, new]
+        yield [_verdict(validator, unpack_input(record["op"]))]
 
 
 def _verdict(validator: Validator, op: Any) -> str:
@@ -136,8 +133,7 @@ def _verdict(validator: Validator, op: Any) -> str:
 
 RUNNERS: dict[str, Callable[[list[Record]], Iterator[Any]]] = {
     "peer_messages.jsonl": reencode_frames,
-    "log_level_3.jsonl": replay_log,
-    "log_level_4.jsonl": replay_log,
+    "log.jsonl": replay_log,
     "validation.jsonl": validate_operations,
 }
 

@@ -30,13 +30,12 @@ def test_every_peer_message_is_recorded() -> None:
 
 
 def test_every_operation_has_a_recorded_valid_example() -> None:
-    # The last verdict is that of the newest feature level, which is like etcd's cluster version.
-    valid = [record for record in load("validation.jsonl") if record["expected"][-1] == "ok"]
+    valid = [record for record in load("validation.jsonl") if record["expected"] == ["ok"]]
     assert {unpack_input(record["op"])[0] for record in valid} == set(OPERATIONS)
 
 
 def test_every_read_has_a_recorded_response() -> None:
-    reads = [record["read"] for record in load("log_level_4.jsonl") if "read" in record]
+    reads = [record["read"] for record in load("log.jsonl") if "read" in record]
     recorded = {unpack_input(read)[0] for read in reads}
     # An operation's `route` is how a node executes it.
     assert recorded >= {name for name, kind in OPERATIONS.items() if kind.route == "read"}

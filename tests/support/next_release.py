@@ -4,13 +4,14 @@ It is the current source plus two features that require the next feature level: 
 `put_new`, which sets a key only if it is absent, and the argument `before` of `delete`, which
 deletes a key only if its revision is lower.
 
-`write` produces the patches for real nodes. `assemble` builds a node's components for the
+`write` and `copy_source` are for real nodes. `assemble` builds a node's components for the
 simulator, where both releases run in one process.
 
 The feature level is dkv's equivalent of etcd's cluster version.
 """
 
 import ast
+import shutil
 import sys
 from functools import cache
 from importlib import import_module
@@ -66,7 +67,7 @@ _VERSION_PATCHES = {
 
 # -- for real nodes --------------------------------------------------------------------------------
 def write(directory: Path) -> None:
-    """Write each patch into `directory`, under the path of its module.
+    """Append each patch to the file in `directory` that has the path of its module.
 
     Appending the patches to an installation of the current release turns it into the next release.
     """
@@ -75,7 +76,16 @@ def write(directory: Path) -> None:
         assert origin is not None
         file = directory / Path(origin).relative_to(ROOT)
         file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_text(patch)
+        with file.open("a") as output:
+            output.write(patch)
+
+
+def copy_source(directory: Path) -> Path:
+    """Put the packages of the next release into `directory`, and return it."""
+    for package in ("dkv", "actors", "cli"):
+        shutil.copytree(ROOT / package, directory / package)
+    write(directory)
+    return directory
 
 
 # -- for the simulator -----------------------------------------------------------------------------

@@ -181,7 +181,7 @@ def create_bootstrapped_replica(limits: ClusterLimits | None = None) -> Replica:
 def write_as(replica: Replica, caller: Caller, *ops: RawOp) -> list[OpResponse]:
     """Apply a request without a session, with the identity and permissions of `caller`."""
     # The zeros are the session id and the three fields with which a session detects retries.
-    request = encode(Request(caller.name, 0, 0, 0, 0, ops, caller.credentials))
+    request = encode(Request(caller.name, 0, 0, 0, b"", ops, caller.credentials))
     outcome = replica.apply_entry(EntryKind.COMMANDS, pack_batch("n1", 1, 1, (request,)))
     (response,) = outcome.responses
     return unpack_op_responses(response)

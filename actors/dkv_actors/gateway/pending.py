@@ -185,7 +185,7 @@ class PendingRequest:
                 message.session,
                 message.first_sequence,
                 message.lowest_sequence,  # The oldest write that the client may still retry.
-                digest or 0,
+                digest,
                 self.payload,
                 principal.packed_caller,  # The credentials for checking permissions.
             )

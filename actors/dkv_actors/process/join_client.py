@@ -12,38 +12,13 @@ from dkv.errors import Code, Denied, EvictedError, ExitCode, FatalError, Misconf
 from dkv.ids import WILDCARD_HOSTS, Address, ClusterSeed
 from dkv.limits import ClusterLimits
 from dkv.protocol import ops
-from dkv.raft.configuration import Configuration, MemberRecord, unpack_configuration
+from dkv.raft.configuration import Configuration, unpack_configuration
 from dkv_actors.process.joining import ClusterInfo, JoinPendingError
 from dkv_actors.settings import Settings
 
 _TIMEOUT_S = 5.0
 # NEWER_NEEDED means that this node's release is too old for the cluster.
 _PERMANENT_ERRORS = frozenset((Code.NEWER_NEEDED, Code.BAD_REQUEST, Code.UNSUPPORTED))
-
-
-def parse_join_response(response: dict[str, Any], keys: Mapping[str, bytes]) -> Configuration:
-    """Return the cluster's configuration from the response to `join`.
-
-    Args:
-        response: The leader's response. A dkv 0.4 leader sends only the member list, without keys.
-        keys: The members' public keys from `discover`, which are used in that case.
-    """
-    if "configuration" in response:
-        return unpack_configuration(response["configuration"])
-    records = [
-        MemberRecord(
-            name=member["name"],
-            disk_id=member["disk"],
-            is_voter=member["role"] in ("leader", "voter"),
-            peer_address=member["peer_address"],
-            client_address=member["client_address"],
-            key=keys.get(member["name"], b""),
-        )
-        for member in response["members"]
-    ]
-    return Configuration(
-        tuple(records), initial_config_index=response["index"], index=response["index"]
-    )
 
 
 class NetworkJoinClient:
@@ -56,14 +31,6 @@ class NetworkJoinClient:
         """Fetch the cluster's identity. See `JoinClient.discover`."""
         self._own_addresses()  # Report a missing --host before any file is written.
         response = self._request(ops.Introduce())
-        members = [
-            member for member in response["members"] if member["name"] != self._settings.name
-        ]
-        # "open" says that the cluster is bootstrapped. Only versions before 0.4 omit the field.
-        if "open" not in response:
-            raise JoinPendingError(
-                "the cluster runs a dkv version older than 0.4; upgrade its members first"
-            )
         # These two fields identify the restore, if the cluster was restored from a backup.
         salt = response["salt"]
         backup = response["backup"]
@@ -73,10 +40,9 @@ class NetworkJoinClient:
                 response["authority"], response["token"], tuple(response["names"]), salt, backup
             ),
             ClusterLimits(**response["limits"]),
-            {member["name"]: member["key"] for member in members if member["key"]},
         )
 
-    def join(self, disk_id: int, cluster: ClusterInfo) -> Configuration:
+    def join(self, disk_id: int) -> Configuration:
         """Register this node with the cluster. See `JoinClient.join`."""
         peer_address, client_address = self._own_addresses()
         op = ops.Join(
@@ -87,7 +53,7 @@ class NetworkJoinClient:
             peer_address=peer_address,
             client_address=client_address,
         )
-        return parse_join_response(self._request(op), cluster.keys)
+        return unpack_configuration(self._request(op)["configuration"])
 
     def _own_addresses(self) -> tuple[str, str]:
         """Return the peer address and the client address that this node advertises."""

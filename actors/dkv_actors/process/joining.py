@@ -22,12 +22,10 @@ class ClusterInfo(NamedTuple):
     Attributes:
         seed: The values from which the cluster's id is derived, such as the initial cluster token.
         limits: The cluster-wide limits.
-        keys: The members' public CurveZMQ keys by name, as far as they are known.
     """
 
     seed: ClusterSeed
     limits: ClusterLimits
-    keys: dict[str, bytes]
 
 
 class JoinPendingError(Exception):
@@ -46,12 +44,11 @@ class JoinClient(Protocol):
     def discover(self) -> ClusterInfo:
         """Fetch the cluster's identity from any member."""
 
-    def join(self, disk_id: int, cluster: ClusterInfo) -> Configuration:
+    def join(self, disk_id: int) -> Configuration:
         """Register this node's data directory with the cluster.
 
         Args:
             disk_id: The id of the data directory.
-            cluster: The result of `discover`.
 
         Returns:
             The committed configuration that includes this node.

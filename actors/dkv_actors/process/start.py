@@ -162,7 +162,7 @@ def _join(
             ExitCode.WRONG_DIRECTORY,
             "the data directory is left over from an attempt to join a different cluster",
         )
-    return cluster, join_client.join(hard_state.disk_id, cluster)
+    return cluster, join_client.join(hard_state.disk_id)
 
 
 def detect_existing_cluster(

@@ -14,7 +14,7 @@ acknowledgements, so it must not take part in Raft. The checks are:
 
 from typing import NamedTuple
 
-from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError, ObsoleteFeatureLevelError
+from dkv.errors import REPLACE_MEMBER_ADVICE, ExitCode, FatalError
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
 from dkv.limits import ClusterLimits
@@ -33,7 +33,6 @@ from dkv.raft import configuration
 from dkv.raft.configuration import initial_configuration
 from dkv.raft.core import RecoveredState
 from dkv.raft.log_size import LogSize
-from dkv.release import BOOTSTRAP_LEVEL, MIN_SUPPORTED_LEVEL
 from dkv_actors.storage.interfaces import (
     HardState,
     LogStore,
@@ -99,7 +98,7 @@ def verify(log_store: LogStore, watermark_store: WatermarkStore, meta: Meta) -> 
         meta: The metadata of the state store.
 
     Raises:
-        FatalError: The files are corrupt, inconsistent, or too old for this release.
+        FatalError: The files are corrupt or inconsistent.
     """
     hard_state = log_store.hard_state()
     assert hard_state is not None, "the data directory is not initialised"
@@ -111,7 +110,6 @@ def verify(log_store: LogStore, watermark_store: WatermarkStore, meta: Meta) -> 
         )
     _check_term_and_vote(hard_state, watermark)
     reader = _read_log(log_store, hard_state, watermark, meta)
-    _check_feature_level(reader, meta)
     if _is_snapshot_install_unfinished(reader, meta):
         hard_state = _reset_log_to_snapshot(log_store, hard_state, meta)
         reader = _read_log(log_store, hard_state, watermark, meta)
@@ -161,20 +159,6 @@ def _read_log(
             f"previously stored entry {watermark.index} (according to its watermark file)"
         )
     return reader
-
-
-def _check_feature_level(reader: "_LogReader", meta: Meta) -> None:
-    """Refuse a directory whose state machine would have to apply entries at an obsolete level.
-
-    The feature level is the counterpart of etcd's cluster version.
-    """
-    if meta.feature_level >= MIN_SUPPORTED_LEVEL:
-        return  # The log may still contain older entries, but they are already applied.
-    # A new or restored state.db has the placeholder `BOOTSTRAP_LEVEL` until it applies the entry
-    # that sets the real level. In that case, the levels recorded in the log decide.
-    log_is_obsolete = any(config.has_obsolete_level for config in reader.config_history)
-    if meta.feature_level > BOOTSTRAP_LEVEL or log_is_obsolete:
-        raise ObsoleteFeatureLevelError("the data directory")
 
 
 def _is_snapshot_install_unfinished(reader: "_LogReader", meta: Meta) -> bool:

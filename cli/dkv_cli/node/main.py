@@ -273,8 +273,8 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     type=int,
     metavar="N",
     help="Highest feature level (similar to etcd's cluster version) that the cluster may enable. "
-    "To keep a downgrade possible, set this to the current level before you upgrade: for "
-    "example, 3 when upgrading from dkv 0.4.  [default: no limit]",
+    "To keep a downgrade possible, set this to the current level before you upgrade.  "
+    "[default: no limit]",
 )
 @click.option(
     "--metrics-address",

@@ -34,7 +34,6 @@ from dkv.limits import MAX_GRANT_BYTES
 from dkv.messages.messages import CHUNK_BYTES
 from dkv.protocol import ops
 from dkv.protocol.errors import InvalidRequestError
-from dkv.release import FEATURE_LEVEL_4
 
 # dkvctl 0.3 does not know the header field `access`. It would ignore the field, and silently lose
 # the access rules. It does reject unknown limits, though. So a backup with access rules gets this
@@ -66,7 +65,7 @@ class BackupMetadata(TypedDict):
     gaps: tuple[Gap, ...]
     leases: list[BackupLease]
     unused_leases: list[BackupLease]  # Those without keys, which only etcd's file format stores.
-    last_write_wall: NotRequired[int]  # See `ChangesMetadata`. Sent from feature level 4 on.
+    last_write_wall: NotRequired[int]  # See `ChangesMetadata`.
 
 
 class ChangesMetadata(Struct, frozen=True):
@@ -131,8 +130,7 @@ def read_backup_part(state: State, op: ops.Snapshot) -> bytes:
         revision = state.revision
         after_id = 0
         metadata = backup_metadata(state)
-        if state.feature_level >= FEATURE_LEVEL_4:
-            metadata["last_write_wall"] = _write_time_ms(state, revision)
+        metadata["last_write_wall"] = _write_time_ms(state, revision)
         # Collecting the metadata is slow, so count it as a full time slice of the event loop.
         state.budget.charge(TURN_WORK_US)
     elif state.purging_id > max(last_compacted_id(op.compacted), after_id):

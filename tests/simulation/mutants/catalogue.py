@@ -631,11 +631,7 @@ CATALOGUE = (
         "different_request_treated_as_retry",
         "A different request with the same sequence numbers gets the cached response.",
         fault_profiles.RETRIES,
-        (
-            Edit(
-                sessions.Session, "deduplicate", " and is_same_digest(response.digest, digest)", ""
-            ),
-        ),
+        (Edit(sessions.Session, "deduplicate", " and response.digest == digest", ""),),
     ),
     Mutant(
         "response_sent_to_wrong_request",

@@ -22,6 +22,7 @@ from dkv.kv.txn import TxnEvaluator
 from dkv.raft import lease_timer, proposals
 from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
+from tests.simulation.scenarios import test_feature_levels
 from tests.simulation.scenarios.test_lease_share import check_lease_fair_share
 from tests.simulation.scenarios.test_reads_change_nothing import read_at_one_replica
 from tests.support.simulator import fault_profiles
@@ -68,13 +69,13 @@ DATA_MODEL = (
     Mutant(
         "level_not_checked_at_apply",
         "A replica executes an operation that the cluster's feature level does not allow yet.",
-        fault_profiles.UPGRADE,
+        test_feature_levels.operation_waits_for_its_level,
         (
             Edit(
                 Applier,
                 "_execute",
                 "state.validator.parse",
-                "type(state.validator)(state.limits, FEATURE_LEVEL_4).parse",
+                "type(state.validator)(state.limits, state.feature_level + 1).parse",
             ),
         ),
     ),

@@ -50,18 +50,6 @@ WATCH_HINTS = (
         (Edit(WatchHints, "update", "raft.now.us >= received.expires_us", "False"),),
     ),
     Mutant(
-        "watch_hint_sent_at_level_3",
-        "A follower sends a message that dkv 0.4 cannot decode.",
-        test_watch_hints.no_hint_is_sent_while_a_member_runs_0_4,
-        (Edit(WatchHints, "_send_own_hint", "FEATURE_LEVEL_4", "3"),),
-    ),
-    Mutant(
-        "long_batches_without_hints",
-        "The leader prolongs its batches although followers cannot report their watches.",
-        test_delayed_replication.batches_stay_short_at_level_3,
-        (Edit(replication, "_is_demand_known", "FEATURE_LEVEL_4", "3"),),
-    ),
-    Mutant(
         "batch_is_postponed_without_limit",
         "While writes keep coming, followers learn of them only with heartbeats.",
         test_delayed_replication.followers_apply_steady_writes_in_batches,

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from dkv.limits import MAX_SUB_REVISIONS
-from dkv.messages.entries import Caller, Entry, EntryKind, read_batch, read_level
+from dkv.messages.entries import Caller, Entry, EntryKind, read_batch
 from dkv.protocol.ops import OPERATIONS, named_arguments
 from dkv.protocol.schema import RawOp
 from tests.simulation.permissions.authenticated_world import AuthenticatedWorld
@@ -109,9 +109,6 @@ class PermissionChecker:
                 )
         elif entry.kind == EntryKind.EXPIRE:
             self.counts["expiries"] += len(model.expire(entry))
-        elif entry.kind in (EntryKind.BOOTSTRAPPED, EntryKind.CONFIG_CHANGE):
-            # These entries set the feature level, which is like etcd's cluster version.
-            model.set_level(read_level(entry.payload))
         self._states.append(
             ModelState(entry.index, model.revision, model.compacted, model.ttls, model.rules)
         )

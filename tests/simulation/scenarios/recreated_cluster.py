@@ -21,14 +21,13 @@ from dkv.messages.address import Local
 from dkv.protocol.cursor import Cursor
 from dkv.protocol.ops import named_arguments, operation
 from dkv.protocol.schema import RawOp
-from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
+from dkv.release import CURRENT_RELEASE, Release
 from tests.simulation.scenarios.backups import restore_node, take_backup
 from tests.support.requests import execute_op, execute_writes, leased_put
 from tests.support.results import parse_watch
 from tests.support.simulator.client_process import ClientProcess
 from tests.support.simulator.world import World
 
-RELEASE_0_4 = Release(FEATURE_LEVEL_3, "0.4.0")
 _LONG_TTL_MS = 3_600_000
 _MAX_SAFE_INTEGER = 2**53  # JavaScript and jq lose precision above this.
 
@@ -142,13 +141,12 @@ def check_recreated_cluster(seed: int) -> None:
     # The label in the seed is arbitrary, but changing it would alter every recorded run.
     rng = Random(f"anew {seed}")
     size = (1, 3)[seed % 2]
-    initial_release = (CURRENT_RELEASE, CURRENT_RELEASE, RELEASE_0_4)[seed % 3]
     backup = None
-    world = create_world(seed, *[initial_release] * size)
+    world = create_world(seed, *[CURRENT_RELEASE] * size)
     world.serve()
     if seed % 4 == 0:
         backup = take_backup(world, lambda _part: "n1")
-        _recreate_cluster(world, backup, initial_release)
+        _recreate_cluster(world, backup, CURRENT_RELEASE)
         world.run_until(world.is_serving)
     with ExitStack() as processes:
         # Without certificates all clients are the same principal, like two runs of one program.

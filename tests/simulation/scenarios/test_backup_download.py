@@ -17,12 +17,11 @@ from dkv.backup.download import (
 )
 from dkv.backup.file_format import BackupReader
 from dkv.client import Client, Response
-from dkv.errors import Compacted, Misconfigured, RequestError, parse_error
+from dkv.errors import Compacted, RequestError, parse_error
 from dkv.kv.retention import RetentionPolicy
 from dkv.kv.version import Version
 from dkv.limits import MS, SECOND
 from dkv.protocol import ops
-from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
 from dkv_actors.state_machine.compactor import BACKUP_TIMEOUT_US
 from tests.simulation.scenarios.backups import restore_node, take_backup
 from tests.support.requests import txn
@@ -242,18 +241,6 @@ def test_endless_backups_cannot_prevent_purging(monkeypatch: pytest.MonkeyPatch)
         SnapshotDownload(connect(world))
         world.run(8 * SECOND)
     assert is_purged(world)
-
-
-def test_changes_need_all_members_to_be_upgraded() -> None:
-    world = World(seed=1)
-    world.install("n3", Release(FEATURE_LEVEL_3, "0.4.0"))
-    world.serve()
-    with pytest.raises(Misconfigured, match="upgrade all members"):
-        fetch_head(connect(world))
-    assert download_base(connect(world)) == (0, [])
-    world.reinstall("n3", CURRENT_RELEASE)
-    world.run(10 * SECOND)
-    assert fetch_head(connect(world)).revision == 0
 
 
 def test_changes_continue_after_the_revisions_that_a_restore_skipped() -> None:

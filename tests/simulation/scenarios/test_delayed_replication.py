@@ -9,7 +9,6 @@ its `peer_filter` returns False. Messages to a node's actors (its internal compo
 if `message_filter` returns False.
 """
 
-from collections.abc import Callable
 from itertools import pairwise
 from typing import Any
 
@@ -18,7 +17,6 @@ import pytest
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import AppendEntries, Apply, Commit, Heartbeat, LeaderAlive
-from dkv.release import FEATURE_LEVEL_3, Release
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 
@@ -137,23 +135,9 @@ def followers_apply_steady_writes_in_batches(seed: int) -> None:
     assert max(intervals_us) < world.timing.append_delay_us_max + 4 * MS
 
 
-def batches_stay_short_at_level_3(seed: int) -> None:
-    """The leader cannot know whether a watch on a follower waits for the batch."""
-    world = World(seed, traced=False)
-    for name in world.names:
-        world.install(name, Release(FEATURE_LEVEL_3, "0.4.0"))
-    leader = world.serve()
-    use_fast_disks(world)
-    world.run(200 * MS)
-    assert max(measure_apply_intervals(world, leader)) < world.timing.append_delay_us + 4 * MS
-
-
 @pytest.mark.ci
-@pytest.mark.parametrize(
-    "scenario", [followers_apply_steady_writes_in_batches, batches_stay_short_at_level_3]
-)
-def test_batch_duration(scenario: Callable[[int], None]) -> None:
-    scenario(1)
+def test_batch_duration() -> None:
+    followers_apply_steady_writes_in_batches(1)
 
 
 @pytest.mark.parametrize("op", ["put", "get"])

@@ -1,7 +1,7 @@
 """Tests collisions of the request digests by which a session recognizes a retry.
 
-A dkv 0.4 gateway may write a short digest, for which a client can find collisions. The client then
-gets the cached response to a different request, which must not harm the node or other clients.
+A client that finds a collision gets the cached response to a different request, which must not
+harm the node or other clients.
 
 A session caches responses by sequence number. The gateway is the actor that serves clients, and
 `tail` lists the operations (commands) in recent log entries.
@@ -24,7 +24,6 @@ from dkv.messages.messages import Propose
 from dkv.packing import unpack
 from dkv.protocol.ops import OPERATIONS
 from dkv.protocol.schema import RawOp
-from dkv.release import FEATURE_LEVEL_3
 from tests.simulation.scenarios.tail_reader import TailReader
 from tests.support.replica import Replica
 from tests.support.requests import session_header, txn
@@ -80,7 +79,7 @@ def force_collisions(world: World) -> None:
         if not isinstance(msg, Propose):
             return True
         requests = tuple(
-            encode(replace(Request(*unpack(packed)), digest=7)) for packed in msg.requests
+            encode(replace(Request(*unpack(packed)), digest=b"same")) for packed in msg.requests
         )
         if requests != msg.requests:
             world.deliver(node, actor, replace(msg, requests=requests))
@@ -91,14 +90,6 @@ def force_collisions(world: World) -> None:
 
 @pytest.mark.ci
 def test_digest_collision_neither_crashes_node_nor_changes_state() -> None:
-    # Only operations below feature level 3 (dkv 0.4's cluster version) can have a short digest.
-    old_types = [kind for kind in OPERATIONS.values() if kind.level < FEATURE_LEVEL_3]
-    assert {name for name, *_ in SINGLE_OPS} == {
-        # An operation "is sequenced" if it gets a sequence number in a session.
-        kind.name
-        for kind in old_types
-        if kind.is_sequenced
-    }
     world = start_single_node()
     session = world.open_session("n1")
     state = world.nodes["n1"].state
@@ -135,7 +126,7 @@ def test_tail_shows_revision_of_retried_add_rather_than_its_result() -> None:
     assert [command.revision for command in tail.commands[-2:]] == [4, 4]
 
 
-def test_session_distinguishes_requests_with_equal_short_digests() -> None:
+def test_session_distinguishes_requests_whose_digests_share_56_bits() -> None:
     replica = Replica()
     session = replica.session()
     # `first` is the sequence number of the request's first operation.

@@ -144,7 +144,6 @@ def test_best_candidate_that_cannot_win_does_not_block_election(seed: int) -> No
 
 @pytest.mark.parametrize("unaware", [0, 1])
 def test_follower_that_misses_the_disconnect_costs_one_election_timeout(unaware: int) -> None:
-    """A follower that runs dkv 0.4 behaves like this."""
     world, leader, followers = start_cluster(seed=1)
     world.blocked = {(leader, followers[unaware])}
     world.kill(leader)

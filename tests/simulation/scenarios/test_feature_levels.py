@@ -9,16 +9,20 @@ another release.
 """
 
 from typing import Any
+from unittest.mock import patch
 
 import msgpack
 import pytest
+from msgspec.structs import replace
 
 from dkv.errors import Code, ExitCode, FatalError
 from dkv.limits import SECOND
+from dkv.protocol.ops import OPERATIONS
 from dkv.raft.configuration import pack_configuration, unpack_configuration
 from dkv.release import CURRENT_RELEASE, Release
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from tests.support.next_release import NEXT
+from tests.support.replica import create_bootstrapped_replica
 from tests.support.seeds import seeds
 from tests.support.simulator.world import World
 
@@ -175,3 +179,16 @@ def test_new_cluster_bootstraps_at_level_of_its_members(seed: int) -> None:
     config = world.nodes[leader].raft.config
     # No configuration change was needed after the bootstrap.
     assert config.index == config.bootstrapped_index
+
+
+def operation_waits_for_its_level(_seed: int) -> None:
+    """This runs the current code, because mutations do not reach the next release's copy."""
+    replica = create_bootstrapped_replica()
+    with patch.dict(OPERATIONS, delete=replace(OPERATIONS["delete"], level=NEXT.level)):
+        assert replica.execute("delete", key=b"k").code is Code.UNSUPPORTED
+        replica.state.set_feature_level(NEXT.level)
+        assert replica.execute("delete", key=b"k").code is Code.OK
+
+
+def test_replica_rejects_operation_of_a_higher_level() -> None:
+    operation_waits_for_its_level(1)

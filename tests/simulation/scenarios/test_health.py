@@ -75,7 +75,7 @@ FAULTS = ("low disk", "full disk", "hung log", "hung state")
 def inject_fault(world: World, name: str, fault: str) -> None:
     """Make a member unhealthy while it continues to respond to heartbeats.
 
-    The member does not report a hung log itself, which matches the behaviour of dkv 0.4.
+    The member does not report a hung log itself.
     """
     if fault == "hung state":
         # Tell Raft that writes to state.db hang. `StallChanged("")` reports the recovery.

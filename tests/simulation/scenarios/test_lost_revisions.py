@@ -18,9 +18,7 @@ from dkv.backup.file_format import BackupReader, pack_backup
 from dkv.kv.retention import RetentionPolicy
 from dkv.kv.revision_gaps import Gap
 from dkv.limits import SECOND, LogRetention
-from dkv.release import FEATURE_LEVEL_3
 from tests.simulation.scenarios.backups import take_backup
-from tests.simulation.scenarios.helpers import set_max_feature_level
 from tests.simulation.scenarios.lost_revisions import (
     check_lost_revisions,
     check_refused,
@@ -96,28 +94,12 @@ def test_watch_from_lost_revision_fails_despite_wrong_clocks(
         seen_revisions.append(start)
 
 
-def test_watch_from_lost_revision_fails_at_capped_feature_level(world: World) -> None:
-    data = back_up(world)
-    seen_revisions = write(world, 1)
-    set_max_feature_level(world, "n1", FEATURE_LEVEL_3)
-    # The salt gives each restored cluster a different id.
-    for salt in (b"a" * 16, b"b" * 16, b"c" * 16):
-        start = restore_cluster(world, data, salt)
-        assert world.nodes["n1"].state.feature_level == FEATURE_LEVEL_3
-        for revision in seen_revisions:
-            assert world.call("n1", "watch", revision=revision + 1).code == "compacted"
-        assert write(world, 1) == watched_revisions(world, "n1", 6)
-        seen_revisions.append(start)
-
-
-@pytest.mark.parametrize("level", [None, FEATURE_LEVEL_3])
-def test_snapshot_includes_revision_gaps(level: int | None) -> None:
+def test_snapshot_includes_revision_gaps() -> None:
     world = World(1, traced=False)
-    for name, node in world.nodes.items():
+    for node in world.nodes.values():
         # A node's `plan` is the configuration with which it starts. Keep at most about eight log
         # entries, so that a lagging node needs a snapshot.
         node.plan = update_plan(node.plan, retention=LogRetention(tail=4, entries=8, step=4))
-        set_max_feature_level(world, name, level)
     world.serve()
     start = restore_cluster(world, back_up(world))
     world.crash("n3")

@@ -16,7 +16,7 @@ import pytest
 
 from dkv.limits import MS, SECOND, ClusterLimits
 from dkv.messages.messages import HeartbeatResponse
-from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
+from dkv.release import CURRENT_RELEASE, Release
 from tests.simulation.scenarios.helpers import (
     PUT_NEW,
     SHORT_LOG,
@@ -87,27 +87,30 @@ def test_one_member_caps_level_until_option_is_removed(is_leader: bool) -> None:
 
 def test_new_cluster_bootstraps_at_capped_level() -> None:
     world = World(4)
-    set_max_feature_level(world, "n2", FEATURE_LEVEL_3)
+    for name in world.names:
+        world.install(name, NEXT)
+    set_max_feature_level(world, "n2", CURRENT_RELEASE.level)
     leader = world.serve()  # Start all nodes, and wait until they serve clients.
     assert world.put(leader, b"k", b"v").ok
     for name in world.names:
-        restart(world, name, Release(FEATURE_LEVEL_3, "0.4.0"), None)
-    assert (world.feature_levels(), world.exits) == ({FEATURE_LEVEL_3}, [])
+        restart(world, name, CURRENT_RELEASE, None)
+    assert (world.feature_levels(), world.exits) == ({CURRENT_RELEASE.level}, [])
     assert world.get("n1", b"k").item.value == b"v"
 
 
 def test_cap_below_current_level_is_logged_and_ignored() -> None:
     """All nodes may have the option, so exiting instead would stop the whole cluster."""
     world = World(5)
+    for name in world.names:
+        world.install(name, NEXT)
     world.serve()
     for name in world.names:
-        restart(world, name, CURRENT_RELEASE, FEATURE_LEVEL_3)
+        restart(world, name, NEXT, CURRENT_RELEASE.level)
     # A membership change writes the level to the log again.
     world.call_admin("n1", "member_add", name="n4")
-    assert (world.feature_levels(), world.exits) == ({CURRENT_RELEASE.level}, [])
+    assert (world.feature_levels(), world.exits) == ({NEXT.level}, [])
     assert all(get_cap_log_severities(world, name) == ["warning"] for name in ("n1", "n2", "n3"))
-    # This operation, which cancels a pending watch, is not available at level 3.
-    assert world.call_many("n1", ("withdraw", 1))[0].ok
+    assert world.call_many("n1", PUT_NEW)[0].ok
 
 
 def test_level_reported_before_restart_does_not_raise_level() -> None:

@@ -6,9 +6,8 @@
 import pytest
 
 from dkv.limits import SECOND, LogRetention
-from dkv.release import CURRENT_RELEASE, Release
+from dkv.release import CURRENT_RELEASE
 from tests.simulation.scenarios.recreated_cluster import (
-    RELEASE_0_4,
     check_accepted,
     check_recreated_cluster,
     collect_follow_ups,
@@ -27,11 +26,9 @@ def test_recreated_cluster_rejects_client_state_from_old_cluster(seed: int) -> N
     check_recreated_cluster(seed)
 
 
-@pytest.mark.parametrize(("initial_release", "size"), [(CURRENT_RELEASE, 1), (RELEASE_0_4, 3)])
-def test_rolled_back_cluster_does_not_reuse_session_ids(
-    initial_release: Release, size: int
-) -> None:
-    world = create_world(1, *[initial_release] * size)
+@pytest.mark.parametrize("size", [1, 3])
+def test_rolled_back_cluster_does_not_reuse_session_ids(size: int) -> None:
+    world = create_world(1, *[CURRENT_RELEASE] * size)
     world.serve()
     restart_all(world, CURRENT_RELEASE)
     for name in world.names:

@@ -8,9 +8,7 @@ from typing import Any
 import pytest
 
 from dkv.limits import SECOND
-from dkv.release import FEATURE_LEVEL_3
 from tests.simulation.scenarios.backups import restore_node, take_backup
-from tests.simulation.scenarios.helpers import set_max_feature_level
 from tests.support.requests import leased_put, session_header
 from tests.support.results import parse_list
 from tests.support.seeds import seeds
@@ -58,9 +56,7 @@ def test_restored_cluster_has_keys_revisions_and_hash_of_backup(seed: int) -> No
     assert len(list_items(world, "n1")) == len(expected) + 1
 
 
-# Feature levels are like etcd's cluster versions. Level 3 is that of dkv 0.4.
-@pytest.mark.parametrize("level", [None, FEATURE_LEVEL_3])
-def test_restored_keys_whose_lease_is_not_in_backup_are_deleted(level: int | None) -> None:
+def test_restored_keys_whose_lease_is_not_in_backup_are_deleted() -> None:
     original = World(1, ["n1"])
     original.serve()
     for lease, key in ((7, b"orphan"), (8, b"leased")):
@@ -68,7 +64,6 @@ def test_restored_keys_whose_lease_is_not_in_backup_are_deleted(level: int | Non
     original.nodes["n1"].state.leases.remove(7)
     world = World(2, ["n1"])
     assert restore_node(world, "n1", take_backup(original, lambda _: "n1")).orphans == (b"orphan",)
-    set_max_feature_level(world, "n1", level)
     world.serve()
     assert not world.get("n1", b"orphan").item
     assert world.get("n1", b"leased").item

@@ -18,12 +18,12 @@ def get_read_codes(world: World, node: str) -> set[str]:
     return {outcome.code for outcome in outcomes}
 
 
-def test_joining_node_responds_not_ready_to_watches() -> None:
+def test_joining_node_sends_watches_elsewhere() -> None:
     world = World(1)
     world.serve()
     world.create_joining_node("n4")
     world.start("n4")
-    assert get_read_codes(world, "n4") == {"not_ready"}
+    assert get_read_codes(world, "n4") == {"forming"}
 
 
 def test_node_that_missed_upgrade_responds_not_ready_to_new_operations() -> None:

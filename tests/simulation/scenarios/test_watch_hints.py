@@ -13,7 +13,6 @@ from dkv.cluster.watch_hints import HINT_TTL_US, REPEAT_INTERVAL_US
 from dkv.limits import MAX_SUB_REVISIONS, MS, SECOND, WATCH_HINT_RETENTION_US
 from dkv.messages.messages import AppendEntries, Commit, WatchHint
 from dkv.packing import pack
-from dkv.release import FEATURE_LEVEL_3, Release
 from tests.support.simulator.world import World, accept_all
 
 # This allows for one network hop, one fsync and a few turns. The leader's usual delay is 10 ms.
@@ -114,18 +113,6 @@ def hint_of_restarted_member_expires(seed: int) -> None:
     world.check_puts_are_batched(KEY)
 
 
-def no_hint_is_sent_while_a_member_runs_0_4(seed: int) -> None:
-    world = World(seed, traced=False)
-    world.install("n1", Release(FEATURE_LEVEL_3, "0.4.0"))
-    world.peer_filter = lambda _sender, _receiver, msg: type(msg) is not WatchHint
-    leader = world.serve()
-    world.run(200 * MS)
-    polls = [world.submit(name, "watch", revision=1, wait_ms=1_000) for name in world.names]
-    assert world.put(leader, KEY, b"").ok
-    assert all(world.wait_for_outcome(poll).ok for poll in polls)
-    assert not world.held_frames
-
-
 @pytest.mark.parametrize(
     "scenario",
     [
@@ -134,7 +121,6 @@ def no_hint_is_sent_while_a_member_runs_0_4(seed: int) -> None:
         hint_lasts_as_long_as_the_watch,
         new_leader_gets_hints_at_once,
         hint_of_restarted_member_expires,
-        no_hint_is_sent_while_a_member_runs_0_4,
     ],
 )
 def test_scenario(scenario: Callable[[int], None]) -> None:

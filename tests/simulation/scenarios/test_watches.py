@@ -19,7 +19,6 @@ from dkv.limits import KIB, MAX_WATCHES_PER_CONNECTION, MIB, MS, SECOND
 from dkv.messages.messages import DiskPressure, LeaderAlive, ReadResponse
 from dkv.protocol.ops import operation
 from dkv.protocol.ranges import end_of_prefix
-from dkv.release import FEATURE_LEVEL_3, Release
 from tests.simulation.scenarios.backups import restore_node, take_backup
 from tests.simulation.scenarios.helpers import SHORT_LOG, is_purged, put_values
 from tests.support.gateway_harness import GatewayHarness
@@ -177,18 +176,6 @@ def test_next_compaction_deletes_tombstones_that_were_kept() -> None:
     replica.state.commit()
     index = dict(replica.restart().state.key_index.items())
     assert ([*index], len(replica.disk.versions)) == ([b"0"], 1)
-
-
-def test_compacted_revision_cannot_be_watched_after_restore_at_level_3() -> None:
-    original = start_single_node(7)
-    original.call_many("n1", ("put", b"k", b""), ("delete", b"k"), ("compact",))
-    world = World(7, ["n1"])
-    # Feature levels are like etcd's cluster versions. Level 3 is that of dkv 0.4.
-    world.install("n1", Release(FEATURE_LEVEL_3, "0.4.0"))
-    restore_node(world, "n1", take_backup(original, lambda _part: "n1"))
-    world.serve()
-    assert world.call("n1", "watch", revision=2).code == "compacted"
-    assert world.call("n1", "list").ok
 
 
 def test_restore_invalidates_cursors_and_raises_revision() -> None:

@@ -19,7 +19,6 @@ from dkv.limits import KIB, MAX_CONDITION_BYTES, MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import DiskPressure, DiskSpaceChanged, Durable
 from dkv.protocol.schema import RawOp
-from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
 from tests.support.outcome import parse_outcomes
 from tests.support.requests import execute_op, pick_follower, session_header, txn
 from tests.support.seeds import seeds
@@ -29,8 +28,6 @@ from tests.support.simulator.intruder import INTRUDERS, send_unauthorized_reques
 from tests.support.simulator.randomized.seed_world import SeedWorld
 from tests.support.simulator.world import World
 
-# Feature levels are like etcd's cluster versions. Level 3 is that of dkv 0.4.
-RELEASE_0_4 = Release(FEATURE_LEVEL_3, "0.4.0")
 LARGE_PAYLOAD = bytes(200 * KIB)
 DELETE = ("delete", b"k")
 # There is no operation named "secret".
@@ -43,14 +40,11 @@ def last_index(world: World) -> int:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("release", [RELEASE_0_4, CURRENT_RELEASE], ids=["level 3", "this level"])
 @pytest.mark.parametrize("seed", seeds(1))
-def test_only_writers_can_cause_log_entries(seed: int, release: Release) -> None:
+def test_only_writers_can_cause_log_entries(seed: int) -> None:
     # Unlike a plain `World`, a `SeedWorld` authenticates its clients.
     world = SeedWorld(seed, ("n1", "n2", "n3", "n4"), traced=False)
     rng = Random(seed)
-    for name in world.names:
-        world.install(name, release)
     leader = world.serve()
     removed_node = pick_follower(world)
     assert not isinstance(world.call_admin(leader, "member_remove", name=removed_node), Code)

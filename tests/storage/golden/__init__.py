@@ -12,8 +12,8 @@ those of the release that introduced them.
     repository.zip     An encrypted continuous backup, from 0.5 on (see sample_repository.py).
     repository.json    Its expected contents. repository.identity is the key that decrypts it.
 
-For releases before 0.4, only the formats that are still read or explicitly refused are included
-(see test_obsolete_formats.py). `python -m tests.storage.golden` records the current release.
+Of 0.5, only backups and exports are still read. Its data directory is kept to test that it is
+refused. `python -m tests.storage.golden` records the current release.
 """
 
 from pathlib import Path

@@ -1,6 +1,7 @@
 """`python -m tests.storage.golden`: record the golden files of the current release.
 
-Run this once when cutting a release. Existing files are never overwritten.
+A development version replaces its files, and also records the outputs in `tests/golden/*.jsonl`
+again. It records no backups. The files of a released version are never overwritten.
 
 Golden files are samples of the disk and wire formats, which every later release must be able to
 read.
@@ -14,26 +15,34 @@ from pathlib import Path
 from typing import Any
 
 from dkv import __version__
+from tests.golden import behaviour
 from tests.storage.golden import RELEASES, log, peer_messages, sample_node, sample_repository
 
 
 def main() -> None:
-    release, _, _patch = __version__.rpartition(".")
+    major, minor, *_ = __version__.split(".")
+    release = f"{major}.{minor}"
     directory = RELEASES / release
-    if directory.exists():
-        sys.exit(f"{directory} exists, and golden files are never changed")
+    if (directory / "backup.dkv").exists():
+        sys.exit(f"{release} has been released, and its golden files are never changed")
     with tempfile.TemporaryDirectory() as scratch:
         staging = Path(scratch, release)
         staging.mkdir()
         _write_json(staging / "expected.json", sample_node.record_node(Path(scratch), staging))
         _write_json(staging / "messages.json", peer_messages.generate_records())
-        with tempfile.TemporaryDirectory() as node_directory:
-            contents = sample_repository.record_repository(Path(node_directory), staging)
-        _write_json(staging / "repository.json", contents)
+        if ".dev" in __version__:
+            (staging / "backup.dkv").unlink()
+            (staging / "export.jsonl").unlink()
+            behaviour.record_outputs()
+        else:
+            with tempfile.TemporaryDirectory() as node_directory:
+                contents = sample_repository.record_repository(Path(node_directory), staging)
+            _write_json(staging / "repository.json", contents)
         lines = (json.dumps(record, ensure_ascii=False) + "\n" for record in log.generate_records())
         (staging / "log.jsonl").write_text("".join(lines))
-        shutil.copytree(staging, directory)  # Copy last, so that a failure leaves nothing behind.
-    print(f"created {directory}")
+        # Copy last, so that a failure leaves nothing behind.
+        shutil.copytree(staging, directory, dirs_exist_ok=True)
+    print(f"recorded {directory}")
 
 
 def _write_json(file: Path, content: Any) -> None:

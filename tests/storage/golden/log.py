@@ -7,9 +7,6 @@ current code, so that the results can be compared. In a record, "about" describe
 The feature level is dkv's equivalent of etcd's cluster version. A session deduplicates retried
 writes by their sequence numbers and a digest of their operations. A grant gives a principal access
 to a key prefix, whereas the operation "grant" creates a lease.
-
-A log starts at BOOTSTRAP_LEVEL (1), and TXN_LEVEL (2) adds transactions and leases. Its first
-entry, the genesis entry, holds the cluster's limits.
 """
 
 from collections.abc import Iterator
@@ -39,7 +36,7 @@ from dkv.packing import pack, unpack
 from dkv.protocol.ops import operation
 from dkv.protocol.schema import RawOp
 from dkv.raft.configuration import MemberRecord, pack_change, pack_members
-from dkv.release import BOOTSTRAP_LEVEL, CURRENT_RELEASE, FEATURE_LEVEL_3, TXN_LEVEL
+from dkv.release import CURRENT_RELEASE
 from tests.storage.golden import txns_and_leases
 from tests.support.replica import Replica
 
@@ -75,9 +72,8 @@ def generate_records() -> list[dict[str, Any]]:
     _compact(log)
     _use_sessions(log)
     _expire_sessions(log)
-    _raise_level(log)
     _use_txns_and_leases(log)
-    _upgrade_to_current_level(log)
+    _apply_internal_entries(log)
     _check_lease_ownership(log)
     _use_grants(log)
     _revoke_certificates(log)
@@ -167,23 +163,15 @@ def _request(
     session: int = 0,
     sequence: int = 0,
     lowest_pending: int | None = None,
-    level: int = TXN_LEVEL,
 ) -> bytes:
-    request = pack_request(
+    return pack_request(
         author, session, sequence, sequence if lowest_pending is None else lowest_pending, ops
     )
-    if level >= FEATURE_LEVEL_3 or not session:
-        return request
-    # A node of dkv 0.4 writes a short digest until it learns the cluster's level.
-    author, session, sequence, lowest_pending, digest, ops = unpack(request, use_list=False)
-    return pack((author, session, sequence, lowest_pending, int.from_bytes(digest[:7]), ops))
 
 
 def _request_from(caller: Caller, *ops: RawOp, session: int = 0, sequence: int = 0) -> bytes:
-    """Encode a request of feature level 3, which includes the caller's credentials."""
-    request = _request(
-        *ops, author=caller.name, session=session, sequence=sequence, level=FEATURE_LEVEL_3
-    )
+    """Encode a request with the caller's credentials."""
+    request = _request(*ops, author=caller.name, session=session, sequence=sequence)
     return pack((*unpack(request)[:6], caller.credentials))
 
 
@@ -201,7 +189,10 @@ def _bootstrap(log: _LogBuilder) -> None:
     log.apply_entry(
         "the first configuration", EntryKind.INITIAL_CONFIG, pack_members(m[:2] for m in MEMBERS)
     )
-    log.apply_entry("bootstrap completes", EntryKind.BOOTSTRAPPED)
+    # Without a nonce, session ids start at 1.
+    log.apply_entry(
+        "bootstrap completes", EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level)
+    )
 
 
 def _write_keys(log: _LogBuilder) -> None:
@@ -323,23 +314,9 @@ def _expire_sessions(log: _LogBuilder) -> None:
     log.write("a retry after expiry", _request(_put(b"kept"), session=3, sequence=1))
 
 
-def _set_level(log: _LogBuilder, level: int) -> None:
-    log.apply_entry(
-        f"the feature level {level}", EntryKind.CONFIG_CHANGE, pack_change(MEMBERS, (), level)
-    )
-
-
-def _raise_level(log: _LogBuilder) -> None:
-    _set_level(log, BOOTSTRAP_LEVEL)
-    log.write("operations of the next level", _request(*txns_and_leases.ONE_OF_EACH))
-    log.write("compaction at a deletion", _request(("delete", b"kept"), ("compact",)))
-    _set_level(log, TXN_LEVEL)
-    log.write("history now begins a revision later", _request(("compact", 1), _put(b"kept")))
-
-
 def _use_txns_and_leases(log: _LogBuilder) -> None:
     """Write in a session, so that the state hash also covers the responses."""
-    [[session, _ttl_ms]] = log.write("a session for level 2", _request(("open_session",)))
+    [[session, _ttl_ms]] = log.write("a session for transactions", _request(("open_session",)))
     request = _request(*txns_and_leases.ONE_OF_EACH, session=session, sequence=1)
     log.write("each new write, and its retry", request, request)
     for number, (description, step) in enumerate(txns_and_leases.STEPS.items(), 1):
@@ -352,22 +329,11 @@ def _use_txns_and_leases(log: _LogBuilder) -> None:
             )
 
 
-def _upgrade_to_current_level(log: _LogBuilder) -> None:
-    [[session, _ttl_ms]] = log.write(
-        "a session that spans the upgrade", _request(("open_session",))
-    )
-    session_fields = {"author": "anna", "session": session, "lowest_pending": 1}
-    log.write("a write with a short digest", _request(_put(b"s"), sequence=1, **session_fields))
-    for level in range(TXN_LEVEL, CURRENT_RELEASE.level + 1):
-        _set_level(log, level)
-    log.write(
-        "writes and retries with digests of both widths",
-        *[
-            _request(_put(b"s", value), sequence=sequence, level=level, **session_fields)
-            for sequence in (1, 2)
-            for value in (b"v", b"other")
-            for level in (FEATURE_LEVEL_3, TXN_LEVEL)
-        ],
+def _apply_internal_entries(log: _LogBuilder) -> None:
+    log.apply_entry(
+        "a membership change",
+        EntryKind.CONFIG_CHANGE,
+        pack_change(MEMBERS, (), CURRENT_RELEASE.level),
     )
     log.apply_entry(
         # The random nonce distinguishes clusters that have the same bootstrap settings.

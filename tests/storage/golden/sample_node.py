@@ -30,7 +30,7 @@ from tests.support.waiting import WAIT_TIMEOUT_S
 FILES = ("log.db", "state.db", "watermark")
 COMPACTED_REVISION = 11  # The oldest revision that can still be read.
 RETRIED_WRITE = ("put", b"in a session", b"once")
-# The keys of each lease, by lease id. Releases before 0.3 have no leases.
+# The keys of each lease, by lease id.
 LEASES = {1: [], 2**62 - 1: [b"leased/1", b"leased/2"]}
 LEASE_TTL_MS = 86_400_000
 

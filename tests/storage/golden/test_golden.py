@@ -36,11 +36,8 @@ from tests.storage.golden import RELEASES, log, peer_messages, sample_node, samp
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.insecure_dkvctl import run_dkvctl
 
-# The releases that predate these features.
-WITHOUT_LEASES = ("0.2",)
-WITHOUT_ACCESS_RULES = (*WITHOUT_LEASES, "0.3")
-# These files have formats that are no longer supported.
-OBSOLETE = (RELEASES / "0.1" / "backup.dkv", RELEASES / "0.3" / "directory.tar.gz")
+# This format is refused.
+OBSOLETE = (RELEASES / "0.5" / "directory.tar.gz",)
 
 
 def for_each_release_with(name: str) -> pytest.MarkDecorator:
@@ -137,9 +134,8 @@ def check_leases_and_txns(cluster: Cluster, exchanges: list[dict[str, Any]]) -> 
 
 
 def check_access_rules(cluster: Cluster, release: Path) -> None:
-    if release.name not in WITHOUT_ACCESS_RULES:
-        expected = json.loads((release / "expected.json").read_text())
-        assert contains(sample_node.read_access(cluster), expected["access"])
+    expected = json.loads((release / "expected.json").read_text())
+    assert contains(sample_node.read_access(cluster), expected["access"])
 
 
 def restore(cluster: Cluster, *args: str) -> None:
@@ -181,9 +177,7 @@ def test_backup_and_export_restore_the_same_keys(release: Path, tmp_path: Path) 
         with cluster.client() as kv:
             restored = {item.key: item.value for item in kv.list()}
             nonempty_leases = {lease: keys for lease, keys in sample_node.LEASES.items() if keys}
-            assert sample_node.read_leases(cluster) == (
-                {} if release.name in WITHOUT_LEASES else nonempty_leases
-            )
+            assert sample_node.read_leases(cluster) == (nonempty_leases)
             check_access_rules(cluster, release)
             assert kv.delete_prefix(b"") == len(restored) > 1
             run_dkvctl(cluster, "import", str(release / "export.jsonl"))
@@ -237,9 +231,11 @@ def test_message_fields_keep_their_positions(release: Path) -> None:
 
 def test_the_golden_files_exist() -> None:
     """If the files were missing, the parametrized tests would silently not run."""
-    names = {path.parent.name for path in RELEASES.glob("*/backup.dkv")}
-    assert names >= {"0.1", "0.2", "0.3", "0.4", "0.5"}
-    logs = {path.parent.name for path in RELEASES.glob("*/log.jsonl")}
-    assert logs == names - {"0.1", "0.2", "0.3"}
-    repositories = {path.parent.name for path in RELEASES.glob("*/repository.json")}
-    assert repositories == logs - {"0.4"}
+    for name in (
+        "0.5/backup.dkv",
+        "0.5/repository.json",
+        "1.0/log.jsonl",
+        "1.0/messages.json",
+        "1.0/directory.tar.gz",
+    ):
+        assert (RELEASES / name).exists()

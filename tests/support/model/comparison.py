@@ -13,7 +13,7 @@ from dkv.errors import Code
 from dkv.kv.apply import EntryResults
 from dkv.kv.response import is_rejection, unpack_response
 from dkv.limits import MAX_SUB_REVISIONS
-from dkv.messages.entries import Entry, EntryKind, Request, read_batch, read_level
+from dkv.messages.entries import Entry, EntryKind, Request, read_batch
 from tests.support.model.interpreter import RejectedError, results_match
 from tests.support.model.store import ModelStore
 from tests.support.replica import Replica
@@ -51,9 +51,6 @@ class Comparison:
                     self._execute(request, response, entry)
         elif entry.kind == EntryKind.EXPIRE:
             self.expired = model.expire(entry)
-        elif entry.kind in (EntryKind.BOOTSTRAPPED, EntryKind.CONFIG_CHANGE):
-            # These entries set the feature level, which is like etcd's cluster version.
-            model.set_level(read_level(entry.payload))
         self._compare(replica, previous_revision)
 
     def _is_retry(self, request: Request, response: bytes) -> bool:

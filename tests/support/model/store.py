@@ -1,24 +1,14 @@
 """A simple reference model of the store, which keeps a copy of all keys for every revision.
 
 Lease deadlines are in cluster time, a clock that the leader records in each log entry. The leader
-appends an EXPIRE entry when a deadline has passed. The feature level is dkv's equivalent of etcd's
-cluster version.
+appends an EXPIRE entry when a deadline has passed.
 """
 
 from typing import Any
 
-import msgpack
-
 from dkv.messages.entries import Entry
-from dkv.protocol.ops import named_arguments
+from dkv.protocol.ops import OPERATIONS, named_arguments
 from tests.support.model.interpreter import Interpreter, Item, RejectedError, reject_if
-
-
-def _needs_level_4(op: tuple[Any, ...]) -> bool:
-    if op[0] != "txn":
-        return op[0] in ("access_unrevoke", "lock_queue")
-    _compares, then, otherwise = msgpack.unpackb(named_arguments(op)["body"], use_list=False)
-    return any(map(_needs_level_4, then + otherwise))
 
 
 class ModelStore:
@@ -31,7 +21,6 @@ class ModelStore:
         # (renames) a key that is attached to one of them.
         self.foreign_leases: frozenset[int] = frozenset()
         self.compacted = 0  # The compacted revision.
-        self.level = 1  # The cluster's feature level.
 
     @property
     def revision(self) -> int:
@@ -44,7 +33,7 @@ class ModelStore:
     def write(self, op: tuple[Any, ...], author: str, entry: Entry) -> Any:
         """Execute a write, and return its result or a `RejectedError`."""
         try:
-            reject_if(self.level < 4 and _needs_level_4(op), "unsupported")
+            reject_if(op[0] not in OPERATIONS, "unsupported")
             if op[0] == "compact":
                 return self._compact(**named_arguments(op))
             if op[0] == "renew":
@@ -75,10 +64,6 @@ class ModelStore:
         for _deadline, lease in due:
             self._transact(("revoke", lease), "", entry)
         return [lease for _deadline, lease in due]
-
-    def set_level(self, level: int) -> None:
-        """Set the cluster's feature level."""
-        self.level = level
 
     def _compact(self, revision: int | None, keep: int | None) -> tuple[int]:
         target = self.revision - (keep or 0) if revision is None else revision

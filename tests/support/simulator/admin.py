@@ -97,6 +97,7 @@ class AdminMixin:
         plan = plan._replace(join_config=None)
         old_node = self.nodes.get(name)
         self.nodes[name] = type(next(iter(self.nodes.values())))(plan)
+        self.install(name, plan.settings.raft.release)
         if old_node is not None:
             # A node's `incarnation` changes at every start and crash.
             self.nodes[name].incarnation = old_node.incarnation

@@ -157,7 +157,6 @@ FULL_DISK = Profile(("full_disk", "crash"))
 TRANSACTIONS = Focus(("transactor",) * 2, size=1)
 # Here, "attack" also attempts unauthorized client writes.
 INTRUDERS = Focus((), ("attack",), size=1, seconds=4)
-UPGRADE = Focus((), seconds=0, upgrades=True)
 LEASES = Focus(("registrant",) * 3, size=1)
 NEW_LEADERS = Focus(("transactor", "registrant"), ("reelect_leader",))
 FLAPPING = Focus(("transactor",), ("reset_connections",))

@@ -1,18 +1,17 @@
-"""Builds images of this checkout, release 0.4.0 and SeaweedFS, and loads them into the cluster.
+"""Builds images of this checkout, the next release and SeaweedFS, and loads them into the cluster.
 
 KUBE_IMAGE sets their repository name. The latest builds stay in Docker to speed up the next run.
 """
 
 import os
 import shutil
-import subprocess
 import tempfile
 from pathlib import Path
 
+from tests.support import next_release
 from tests.support.docker import find_base_image
 from tests.support.external_commands import MissingPrerequisiteError, run
 from tests.support.kubernetes.cluster import Cluster
-from tests.support.processes.releases import COMMIT_0_4_0
 
 ROOT = Path(__file__).resolve().parents[3]
 _DKV_DOCKERFILE = "--file=compose/Dockerfile"
@@ -23,21 +22,15 @@ def build_current_image(cluster: Cluster) -> str:
     return _build_and_load(cluster, ROOT, "checkout", _DKV_DOCKERFILE)
 
 
-def build_0_4_0_image(cluster: Cluster) -> str:
-    """Build and load the image of release 0.4.0 from git history, and return its name."""
-    with tempfile.TemporaryDirectory(prefix="dkv-0.4.0-") as directory:
-        archive = subprocess.run(
-            f"git archive {COMMIT_0_4_0}", shell=True, cwd=ROOT, capture_output=True
-        )
-        if archive.returncode:
-            raise MissingPrerequisiteError(
-                f"release 0.4.0 is built from commit {COMMIT_0_4_0}, which git lacks"
-            )
-        run("tar", "-x", "--no-same-owner", "-C", directory, input=archive.stdout)
-        # COMPILE=0 skips that release's slow compilation to C extensions.
-        return _build_and_load(
-            cluster, Path(directory), "0.4.0", _DKV_DOCKERFILE, "--build-arg", "COMPILE=0"
-        )
+def build_next_image(cluster: Cluster) -> str:
+    """Build and load the image of the made-up next release, and return its name."""
+    with tempfile.TemporaryDirectory(prefix="dkv-next-") as directory:
+        source = next_release.copy_source(Path(directory))
+        for name in ("compose", "requirements"):
+            shutil.copytree(ROOT / name, source / name)
+        for file in filter(Path.is_file, ROOT.iterdir()):
+            shutil.copy(file, source)
+        return _build_and_load(cluster, source, "next", _DKV_DOCKERFILE)
 
 
 def build_seaweedfs_image(cluster: Cluster) -> str:

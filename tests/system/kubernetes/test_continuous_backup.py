@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.external_commands import MissingPrerequisiteError, eventually
-from tests.support.kubernetes.old_chart import extract_0_4_0_chart
-from tests.system.kubernetes.images import build_0_4_0_image, build_seaweedfs_image
+from tests.system.kubernetes.images import build_seaweedfs_image
 from tests.system.kubernetes.namespace import ASSIGNED_IDS, Namespace
 
 URL = "s3://backups/dkv"
@@ -99,26 +98,3 @@ def test_deleted_namespace_comes_back_from_the_bucket(
     print(f"  {len(acknowledged_puts):,} keys were acknowledged before the deletion")
     assert acknowledged_puts
     assert {key: restored.get(key) for key in acknowledged_puts} == acknowledged_puts
-
-
-def test_backups_of_a_0_4_0_release_continue_through_the_upgrade(
-    dkv: Namespace, tmp_path: Path
-) -> None:
-    def run_cron_job(name: str) -> None:
-        dkv.ctl("put", "job", name)
-        dkv.kubectl("create", "job", name, "--from=cronjob/dkv-backup")
-        dkv.kubectl("wait", "--for=condition=Complete", f"job/{name}", "--timeout=5m")
-
-    new_tag = dkv.image.rsplit(":", 1)[1]
-    chart = extract_0_4_0_chart(tmp_path)
-    dkv.image = build_0_4_0_image(dkv.cluster)
-    dkv.apply_secrets()
-    dkv.kubectl("delete", "secret", "dkv-backup-agent")  # dkvctl 0.4.0 did not create it.
-    dkv.install_chart("backup.enabled=true", "backup.schedule=0 0 29 2 *", chart=str(chart))
-    run_cron_job("before")
-    dkv.upgrade(f"image.tag={new_tag}", "featureLevelMax=3")
-    run_cron_job("during")
-    dkv.upgrade("featureLevelMax=0")
-    _wait_until_backed_up(dkv)
-    assert not dkv.get("cronjobs")["items"]
-    assert dkv.kubectl("exec", "deploy/dkv-admin", "--", "ls").count(".dkv") == 2

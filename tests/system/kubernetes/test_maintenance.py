@@ -8,11 +8,10 @@ and then checks that their history is linearizable.
 import json
 from pathlib import Path
 
-import pytest
-
-from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3
-from tests.support.external_commands import MissingPrerequisiteError, eventually
-from tests.system.kubernetes.images import build_0_4_0_image
+from dkv.release import CURRENT_RELEASE
+from tests.support.external_commands import eventually
+from tests.support.next_release import NEXT
+from tests.system.kubernetes.images import build_next_image
 from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace
 
 
@@ -43,25 +42,22 @@ def _releases(dkv: Namespace) -> list[tuple[int, str]]:
     return [(row["level"], row["version"]) for row in dkv.status().values()]
 
 
-def test_upgrade_from_0_4_0_can_be_rolled_back_while_feature_level_is_capped(
+def test_upgrade_can_be_rolled_back_while_feature_level_is_capped(
     dkv: Namespace,
 ) -> None:
-    try:
-        old_image = build_0_4_0_image(dkv.cluster)
-    except MissingPrerequisiteError as error:
-        pytest.skip(str(error))
-    _install_without_chart(dkv, old_image)
+    next_image = build_next_image(dkv.cluster)
+    _install_without_chart(dkv, dkv.image)
     with dkv.workload() as workload:
         with workload.step("the upgrade, with the feature level capped"):
-            _roll_out(dkv, dkv.image, FEATURE_LEVEL_3)
-        assert _releases(dkv) == [(FEATURE_LEVEL_3, CURRENT_RELEASE.version)] * 3
-        with workload.step("back to 0.4.0"):
+            _roll_out(dkv, next_image, CURRENT_RELEASE.level)
+        assert _releases(dkv) == [(CURRENT_RELEASE.level, NEXT.version)] * 3
+        with workload.step("the rollback"):
             dkv.kubectl("rollout", "undo", "statefulset/dkv")
             dkv.wait_rollout()
-        assert _releases(dkv) == [(FEATURE_LEVEL_3, "0.4.0")] * 3
+        assert _releases(dkv) == [CURRENT_RELEASE] * 3
         with workload.step("the upgrade again, and the level rises"):
-            _roll_out(dkv, dkv.image, CURRENT_RELEASE.level)
-            eventually(lambda: _releases(dkv) == [CURRENT_RELEASE] * 3, "the level has risen")
+            _roll_out(dkv, next_image, NEXT.level)
+            eventually(lambda: _releases(dkv) == [NEXT] * 3, "the level has risen")
     assert workload.report.errors == []
 
 

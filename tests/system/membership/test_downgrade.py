@@ -1,33 +1,34 @@
-"""A rolling upgrade from 0.4.0 and a rolling downgrade back, under load.
+"""A rolling upgrade to the made-up next release and a rolling downgrade back, under load.
 
 The feature level, like etcd's cluster version, normally rises once all nodes are upgraded.
-`--feature-level-max` caps it, which keeps a downgrade possible: 0.4.0 must then start on all files
-that this version has written, and compute the same state from the same log.
+`--feature-level-max` caps it, which keeps a downgrade possible: this release must then start on all
+files that the next has written, and compute the same state from the same log.
 """
 
+import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from threading import Event
 
 import pytest
 
-from dkv.client import Client, Do, Invalid
+from dkv.client import Client, Do
 from dkv.errors import ExitCode
 from dkv.protocol import ops
-from dkv.protocol.ops import named_arguments
-from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3
+from dkv.release import CURRENT_RELEASE, MIN_SUPPORTED_LEVEL
+from dkv.security.identity import load_identity
+from tests.support.next_release import NEXT, copy_source
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.membership import Operator
 from tests.support.processes.releases import (
-    COMMIT_0_4_0,
-    extract_commit,
-    has_commit,
     use_source,
 )
-from tests.support.waiting import wait_until
+from tests.support.raw_client import RawClient
+from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 OPTIONS = ("--log-keep-entries=32", "--state-hash-entries=16")
-LEVEL_CAP = "--feature-level-max=3"
+LEVEL_CAP = f"--feature-level-max={CURRENT_RELEASE.level}"
 TTL_S = 600
 
 
@@ -79,16 +80,16 @@ class Scenario:
         assert not self._has_failed.is_set()
 
     def restart(self, name: str, *, old: bool, kill: bool = False) -> None:
-        """Restart a node with the old or the current version, and check that the replicas agree."""
+        """Restart a node with this or the next release, and check that the replicas agree."""
         cluster = self.cluster
         if kill:
             cluster.kill(name)
         else:
             assert cluster.stop(name) == {name: 0}
-        use_source(cluster, cluster.directory / "0.4.0" if old else None, name)
+        use_source(cluster, None if old else cluster.directory / "next", name)
         cluster.serve(name)
         assert self.status(name)["consensus"]["version"] == (
-            "0.4.0" if old else CURRENT_RELEASE.version
+            CURRENT_RELEASE.version if old else NEXT.version
         )
         self.wait_for_writes()
         self.compare_hashes()
@@ -113,7 +114,7 @@ class Scenario:
             self.status(other)["log"]["base"] <= first_missing_index for other in cluster.processes
         ):
             self.wait_for_writes()
-        use_source(cluster, cluster.directory / "0.4.0" if old else None, name)
+        use_source(cluster, None if old else cluster.directory / "next", name)
         cluster.serve(name)
         assert self.status(name)["consensus"]["counters"]["snapshots_installed"]
 
@@ -156,6 +157,18 @@ class Scenario:
         kv.compact(self.load.revision - 1)
 
 
+def supports_put_new(cluster: Cluster) -> bool:
+    """Return whether n2, which runs the next release, accepts that release's new operation."""
+    files = cluster.client_options("writer")
+    identity = load_identity(files["cert"], files["key"], files["cacert"], int(time.time()))
+    with closing(RawClient(cluster.endpoints("n2")[0], identity, WAIT_TIMEOUT_S)) as client:
+        client.find_server_key()
+        with client.connect() as connection:
+            error = connection.send(("put_new", b"new", b"v")).message_error
+    assert not error or error["code"] == "unsupported"
+    return not error
+
+
 def upgrade_and_downgrade(scenario: Scenario) -> None:
     cluster = scenario.cluster
     kv = scenario.kv
@@ -166,21 +179,21 @@ def upgrade_and_downgrade(scenario: Scenario) -> None:
         scenario.restart(name, old=False)
         scenario.make_leader(name)
     scenario.use_leases_and_locks("upgraded")
-    # This operation needs feature level 4.
-    with pytest.raises(Invalid, match="--feature-level-max"):
-        kv.execute(ops.AccessUnrevoke(**named_arguments(("access_unrevoke", "web", 1, "admin"))))
+    assert not supports_put_new(cluster)
     scenario.restart_from_snapshot("n2", old=False)
-    # All files of n4 are created by the current version.
-    assert operator.add_next() == "n4"
+    # All files of n4 are created by the next release.
+    cluster.prepare_join("n4")
+    use_source(cluster, cluster.directory / "next", "n4")
+    operator.add("n4")
     operator.remove("n1")
     scenario.restart("n3", old=False, kill=True)
     scenario.use_leases_and_locks("later")
-    assert kv.execute(ops.MemberList()).result["level"] == FEATURE_LEVEL_3
+    assert kv.execute(ops.MemberList()).result["level"] == CURRENT_RELEASE.level
     cluster.wait_for_log("n4", " level_held: ")
 
     scenario.restart("n2", old=True, kill=True)
     scenario.make_leader("n2")
-    # With n4 as the leader, the current version sends the snapshot to 0.4.0.
+    # With n4 as the leader, the next release sends the snapshot to the current one.
     scenario.make_leader("n4")
     scenario.restart_from_snapshot("n3", old=True)
     scenario.restart("n4", old=True)
@@ -190,10 +203,9 @@ def upgrade_and_downgrade(scenario: Scenario) -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.skipif(not has_commit(COMMIT_0_4_0), reason=f"git lacks dkv 0.4.0, {COMMIT_0_4_0}")
-def test_downgrade_to_0_4_0_works_while_feature_level_is_capped(tmp_path: Path) -> None:
+def test_downgrade_works_while_feature_level_is_capped(tmp_path: Path) -> None:
     with Cluster(tmp_path / "nodes", options=[*OPTIONS, LEVEL_CAP]) as cluster:
-        use_source(cluster, extract_commit(COMMIT_0_4_0, cluster.directory / "0.4.0"))
+        next_source = copy_source(cluster.directory / "next")
         cluster.wait_timeout_s = 60
         cluster.serve()
         with cluster.client() as kv, cluster.client() as writer, ThreadPoolExecutor(1) as pool:
@@ -217,22 +229,26 @@ def test_downgrade_to_0_4_0_works_while_feature_level_is_capped(tmp_path: Path) 
 
             # Upgrade again, this time without the cap.
             cluster.options.remove(LEVEL_CAP)
-            use_source(cluster, None)
+            use_source(cluster, next_source)
             for name in list(cluster.processes):
                 assert cluster.stop(name) == {name: 0}
                 cluster.serve(name)
             wait_until(
-                lambda: kv.execute(ops.MemberList()).result["level"] == CURRENT_RELEASE.level,
+                lambda: kv.execute(ops.MemberList()).result["level"] == NEXT.level,
                 "the level rises",
             )
+            wait_until(lambda: supports_put_new(cluster), "the new operation is available")
             scenario.compare_hashes()
 
 
 def test_feature_level_cap_is_reported_and_never_lowers_the_level(single_node: Cluster) -> None:
-    single_node.start(feature_level_max=str(FEATURE_LEVEL_3 - 1))
+    single_node.start(feature_level_max=str(MIN_SUPPORTED_LEVEL - 1))
     assert single_node.wait("n1") == ExitCode.MISCONFIGURED
     assert "--feature-level-max" in single_node.read_log("n1")
-    for max_level, level in ((3, 3), (4, 4), (3, 4)):
+    use_source(single_node, copy_source(single_node.directory / "next"))
+    old = CURRENT_RELEASE.level
+    new = NEXT.level
+    for max_level, level in ((old, old), (new, new), (old, new)):
         single_node.start(feature_level_max=str(max_level))
         with single_node.client() as kv:
             wait_until(

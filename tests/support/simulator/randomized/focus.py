@@ -20,7 +20,6 @@ class Focus(NamedTuple):
     seconds: int = 8
     compacts: bool = False  # Whether clients request compactions.
     retention: LogRetention = RETENTION  # How much of its Raft log each node keeps.
-    upgrades: bool = False  # Whether the run begins with a version upgrade.
 
     def plan(self, seed: int) -> Plan:
         rng = Random(f"focus {seed}")
@@ -32,5 +31,10 @@ class Focus(NamedTuple):
         clients = 2 if self.compacts else 0
         # Disable membership changes (`churns`), and use the default size for snapshot chunks.
         return generate_plan(seed)._replace(
-            steps=steps, clients=clients, churns=False, chunk_bytes=CHUNK_BYTES, **fields
+            steps=steps,
+            clients=clients,
+            churns=False,
+            upgrades=False,
+            chunk_bytes=CHUNK_BYTES,
+            **fields,
         )

@@ -54,7 +54,7 @@ class Plan(NamedTuple):
     retention: LogRetention  # With a short log, members often need a snapshot.
     chunk_bytes: int  # The size of a snapshot chunk.
     churns: bool = False  # Whether members join and leave.
-    upgrades: bool = False  # Whether the cluster starts at feature level 3 (dkv 0.4).
+    upgrades: bool = False  # Whether the run begins with an upgrade to the next release.
     seconds: int = SECONDS  # The duration of the fault phase.
     applications: tuple[str, ...] = APPLICATIONS
     cache_bytes: int = READ_CACHE_BYTES  # The capacity of each node's read cache.

@@ -23,7 +23,7 @@ from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.entries import pack_request
 from dkv.messages.messages import Propose
-from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
+from tests.support.next_release import NEXT
 from tests.support.simulator.admin import FIRST_ADMIN_BATCH
 from tests.support.simulator.randomized.applications import APPLICATION_TYPES
 from tests.support.simulator.randomized.applications.application import Application
@@ -110,7 +110,8 @@ class SeedRun:
             # With even seeds, fast fsyncs block the node's event loop.
             node.syncs_inline = self.plan.seed % 2 == 0
         if self.plan.upgrades:
-            world.install("n1", Release(FEATURE_LEVEL_3, "0.4.0"))
+            for name in world.names[1:]:
+                world.install(name, NEXT)
         world.start()
         world.run_until(world.is_serving, 60 * SECOND)
         for client in self.clients:
@@ -127,11 +128,11 @@ class SeedRun:
         The request goes straight to Raft, because the client-facing actor would reject it.
         """
         world = self.world
-        request = pack_request("early", 0, 0, 0, (("access_unrevoke", "web", 1, "admin"),))
+        request = pack_request("early", 0, 0, 0, (("put_new", b"early", b""),))
         world.deliver("n1", Local.CONSENSUS, Propose(FIRST_ADMIN_BATCH, 1_000, 0, True, (request,)))
         world.run(SECOND)
-        world.reinstall("n1", CURRENT_RELEASE)
-        world.run_until(lambda: self.oracle.model.level == CURRENT_RELEASE.level)
+        world.reinstall("n1", NEXT)
+        world.run_until(lambda: world.feature_levels() == {NEXT.level})
         world.run(200 * MS)  # Let all nodes learn the new feature level.
         self.oracle.counts["upgrades"] += 1
 

@@ -151,7 +151,7 @@ def test_open_session_is_reproposed_to_new_leader() -> None:
         session=0,
         first_sequence=0,
         lowest_sequence=0,
-        digest=0,
+        digest=b"",
         ops=(("open_session",),),
         caller=TRUSTED_CALLER.credentials,
     )

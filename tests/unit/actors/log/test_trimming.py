@@ -23,9 +23,11 @@ from dkv.messages.entries import (
     EntryKind,
     create_entry,
     entry_position,
+    pack_bootstrapped,
 )
 from dkv.messages.messages import AdvanceBase, Persist
 from dkv.raft.configuration import MemberRecord, pack_change, pack_members
+from dkv.release import CURRENT_RELEASE
 from dkv_actors.log.log import Log
 from dkv_actors.storage.interfaces import HardState, Watermark
 from dkv_actors.storage.log_db import SqliteLogStore
@@ -48,9 +50,11 @@ def build_entries() -> list[Entry]:
         EntryKind.NOOP,
     )
     for index, kind in enumerate(kinds, 2):
-        payload = {EntryKind.INITIAL_CONFIG: MEMBERS, EntryKind.CONFIG_CHANGE: ADD_N2}.get(
-            kind, b""
-        )
+        payload = {
+            EntryKind.INITIAL_CONFIG: MEMBERS,
+            EntryKind.BOOTSTRAPPED: pack_bootstrapped(CURRENT_RELEASE.level),
+            EntryKind.CONFIG_CHANGE: ADD_N2,
+        }.get(kind, b"")
         log.append(
             create_entry(
                 log[-1].checksum,

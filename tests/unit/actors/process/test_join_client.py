@@ -5,14 +5,11 @@
 
 from pathlib import Path
 
-import pytest
-
 from dkv.cluster.address_book import AddressBook
 from dkv.limits import SECOND
 from dkv.messages.messages import MemberAddress, MemberCertificate, PeerList
-from dkv.raft.configuration import initial_configuration
+from dkv.raft.configuration import initial_configuration, unpack_configuration
 from dkv_actors.assembly import lacks_own_entry
-from dkv_actors.process.join_client import parse_join_response
 from dkv_actors.process.member_addresses import MemberAddresses
 from dkv_actors.settings import Settings
 from tests.support.simulator.admin import fake_certificate, fake_key, parse_serial
@@ -20,18 +17,13 @@ from tests.support.simulator.world import World
 from tests.support.stores import MemoryLogStore
 
 
-@pytest.mark.parametrize("leader_runs_version_0_4", [False, True])
-def test_join_response_overrides_stale_certificates_after_restart(
-    tmp_path: Path, leader_runs_version_0_4: bool
-) -> None:
+def test_join_response_overrides_stale_certificates_after_restart(tmp_path: Path) -> None:
     world = World(seed=1, names=("n1",))
     world.serve()
     response = world.join("n2", "n1", learner=True)
-    if leader_runs_version_0_4:
-        del response["configuration"]
     settings = Settings("n2", tmp_path)
     members = MemberAddresses(settings, is_member=False)
-    members.adopt(parse_join_response(response, {"n1": fake_key("n1")}))
+    members.adopt(unpack_configuration(response["configuration"]))
     members.save()
     members.close()
     restarted = MemberAddresses(settings, is_member=True)

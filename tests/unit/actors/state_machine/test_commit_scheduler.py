@@ -26,7 +26,6 @@ from dkv.messages.entries import (
     EntryKind,
     create_entry,
     pack_batch,
-    pack_bootstrapped,
     pack_request,
 )
 from dkv.messages.messages import (
@@ -46,7 +45,6 @@ from dkv.messages.messages import (
 )
 from dkv.packing import pack
 from dkv.protocol.schema import RawOp
-from dkv.release import FEATURE_LEVEL_3
 from dkv_actors.state_machine.commit_scheduler import STATE_COMMIT_OPERATIONS, STATE_COMMIT_US
 from dkv_actors.state_machine.snapshot_sender import SnapshotSender
 from dkv_actors.state_machine.state_machine import StateMachine
@@ -157,10 +155,6 @@ def test_slow_disk_delays_entries_but_not_reads() -> None:
 def test_slow_disk_delays_small_entries_that_write_much_data() -> None:
     """Raft's flow control counts only the size of entries, so it would not delay these copies."""
     harness = CommitHarness()
-    # Raise the feature level (the cluster version) to one that supports `copy`.
-    Applier(harness.state).apply(
-        harness.build_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3))
-    )
     harness.run(Apply((harness.build_request_entry(("put", b"k", bytes(MIB))),)))
     copies = [harness.build_request_entry(("copy", b"k", b"%d" % number)) for number in range(100)]
     harness.run(Apply(tuple(copies)))

@@ -79,7 +79,7 @@ def build_message(name: str, state: State) -> Apply | AwaitChanges | Read:
         return AwaitChanges(1, 1_000, pack(ops), TRUSTED_CALLER, 60_000)
     if OPERATIONS[name].route == "read":
         return Read(1, 0, (ClientRead(b"client", NEVER_US, pack(ops), TRUSTED_CALLER),))
-    request = Request("anna", 0, 0, 0, 0, ops, TRUSTED_CALLER.credentials)
+    request = Request("anna", 0, 0, 0, b"", ops, TRUSTED_CALLER.credentials)
     entry = create_entry(
         state.checksum,
         index=state.applied_index + 1,

@@ -26,6 +26,7 @@ from dkv.messages.entries import (
     pack_bootstrapped,
 )
 from dkv.raft.configuration import pack_members
+from dkv.release import CURRENT_RELEASE
 from dkv_actors.storage import interfaces, start_checks
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, LogStore
 from dkv_actors.storage.log_db import SqliteLogStore
@@ -41,7 +42,7 @@ def build_log(*kinds: int) -> list[Entry]:
     for index, kind in enumerate(kinds, 2):
         payload = {
             EntryKind.INITIAL_CONFIG: pack_members([("n1", 7)]),
-            EntryKind.BOOTSTRAPPED: pack_bootstrapped(3),
+            EntryKind.BOOTSTRAPPED: pack_bootstrapped(CURRENT_RELEASE.level),
         }.get(kind, b"payload")
         entries.append(
             create_entry(

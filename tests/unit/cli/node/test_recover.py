@@ -35,6 +35,7 @@ from dkv.messages.entries import (
 )
 from dkv.packing import pack
 from dkv.protocol.schema import RawOp
+from dkv.release import CURRENT_RELEASE
 from dkv_actors.storage import interfaces, start_checks
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.inspection import copy_data_directory
@@ -96,7 +97,7 @@ class Log(NamedTuple):
                     kind=EntryKind.BOOTSTRAPPED,
                     cluster_time_ms=9,
                     wall_ms=9,
-                    payload=pack_bootstrapped(3, self.nonce),
+                    payload=pack_bootstrapped(CURRENT_RELEASE.level, self.nonce),
                 )
             )
         if self.admin_ops:

@@ -5,7 +5,7 @@ in milliseconds, and optionally to a public key. It expires at `until`, in Unix 
 
 If `Access.required` is set, a principal without grants is denied all keys. `TRUSTED_CALLER` is the
 admin caller in a cluster without security. A feature level is the counterpart of etcd's cluster
-version. Level 3 is that of dkv 0.4. For a user who logged in with a password, `Caller.key` holds an
+version. For a user who logged in with a password, `Caller.key` holds an
 id of that password.
 """
 
@@ -26,12 +26,10 @@ from dkv.limits import (
     MAX_REVOCATIONS,
     MAX_USERS,
 )
-from dkv.messages.entries import TRUSTED_CALLER, Caller, EntryKind, pack_bootstrapped
+from dkv.messages.entries import TRUSTED_CALLER, Caller
 from dkv.packing import unpack
 from dkv.protocol import ops
 from dkv.protocol.ops import Put
-from dkv.release import FEATURE_LEVEL_3
-from tests.support.replica import Replica, write_as
 
 _BYTES = (b"\0", b"\1", b"\2", b"\xfe", b"\xff")
 _SHORT_KEYS = st.lists(st.sampled_from((b"\0", b"\1", b"\xff")), max_size=2).map(b"".join)
@@ -85,13 +83,10 @@ def test_revocation_expires_only_when_admin_and_leader_clocks_agree() -> None:
         revoked=tuple(_revocation(f"n{n}", now_s=1, until=100) for n in range(MAX_REVOCATIONS)),
     )
     for admin_s, leader_s in ((100, 100), (101, 99), (99, 101)):
-        with pytest.raises(OperationRejectedError) as raised:
-            full_access.revoke_at_level_3(_revocation("web", admin_s, until=200, wall_s=leader_s))
         assert (
             full_access.revoke(_revocation("web", admin_s, until=200, wall_s=leader_s)).revoked[:-1]
             == full_access.revoked
         )
-        assert raised.value.code is Code.TOO_LARGE
     assert [
         revocation.name
         for revocation in full_access.revoke(_revocation("web", now_s=101, until=200)).revoked
@@ -192,30 +187,6 @@ def test_password_hashes_are_persisted_and_visible_only_to_admins() -> None:
     assert access.to_dict(TRUSTED_CALLER)["users"][0].password == "hash"
     assert access.to_dict(Caller("pg"))["users"][0].password == ""
     assert access.to_dict(Caller("web"))["users"] == []
-
-
-def test_feature_level_3_treats_password_id_as_certificate_key() -> None:
-    """Version 0.4 checks only whether `Caller.key` is revoked, and all replicas must agree."""
-    replica = Replica()
-    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3, b"randomid"))
-    admin = Caller("root", is_admin=True)
-    user = Caller("pg", is_admin=False, serial=5, key=b"p" * 32, user_role="writer")
-    write_as(replica, admin, ("access_user", "pg", "writer"))
-    assert write_as(replica, user, ("put", b"k", b"1"))[0].code is Code.OK
-    write_as(replica, admin, ("access_revoke", "other", 1, INT_MAX, user.key))
-    assert write_as(replica, user, ("put", b"k", b"2"))[0].code is Code.DENIED
-
-
-def test_feature_level_3_rejects_roles_and_extended_names() -> None:
-    replica = Replica()
-    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3, b"randomid"))
-    for op, code in (
-        (("access_role_add", "app"), Code.UNSUPPORTED),
-        (("access_user", "a:b", "writer"), Code.INVALID),
-        (("access_grant", "a@b"), Code.INVALID),
-        (("access_remove", "a@b"), Code.INVALID),
-    ):
-        assert write_as(replica, TRUSTED_CALLER, op)[0].code is code
 
 
 def test_roles_are_stored_but_hidden_from_other_users_and_version_0_4() -> None:

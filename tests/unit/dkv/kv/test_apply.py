@@ -91,7 +91,7 @@ def test_each_limited_range_delete_takes_one_revision() -> None:
     [
         (("put", b"k"), Code.BAD_REQUEST),
         (("put", b"", b"v"), Code.BAD_REQUEST),
-        (("put", b"k", b"v", None, 7), Code.UNSUPPORTED),
+        (("put", b"k", b"v", None, 7), Code.NO_SUCH_LEASE),
         (("fly", b"k"), Code.UNSUPPORTED),
         ((), Code.BAD_REQUEST),
         ((7, 7), Code.BAD_REQUEST),

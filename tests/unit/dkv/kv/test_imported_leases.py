@@ -4,12 +4,11 @@ import pytest
 
 from dkv.errors import Code
 from dkv.kv.leases import NO_OWNER
-from dkv.limits import MAX_LEASE_ID, MAX_LEVEL_3_LEASE_ID
-from dkv.messages.entries import TRUSTED_CALLER, EntryKind, pack_bootstrapped
-from dkv.release import FEATURE_LEVEL_3
-from tests.support.replica import Replica, create_bootstrapped_replica, write_as
+from dkv.limits import MAX_LEASE_ID
+from dkv.messages.entries import TRUSTED_CALLER, EntryKind
+from tests.support.replica import create_bootstrapped_replica, write_as
 
-IDS = [1, MAX_LEVEL_3_LEASE_ID, MAX_LEVEL_3_LEASE_ID + 1, MAX_LEASE_ID]
+IDS = [1, 2**62, MAX_LEASE_ID]
 
 
 def test_leases_with_63_bit_ids_survive_a_restart_and_expire() -> None:
@@ -26,15 +25,6 @@ def test_leases_with_63_bit_ids_survive_a_restart_and_expire() -> None:
     replica.apply_entry(EntryKind.EXPIRE)
     assert not replica.state.records.packed()
     assert not list(replica.state.keys.live)
-
-
-def test_level_3_keeps_its_lease_rules() -> None:
-    replica = Replica()
-    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(FEATURE_LEVEL_3))
-    codes = [replica.execute("grant", lease=lease, ttl_ms=0).code for lease in IDS]
-    assert codes == [Code.OK, Code.OK, Code.BAD_REQUEST, Code.BAD_REQUEST]
-    replica.state.set_lease(7, 5_000, NO_OWNER)
-    assert replica.execute("renew", lease=7).code is Code.DENIED
 
 
 @pytest.mark.parametrize("op", [("renew", 7), ("revoke", 7), ("put", b"a/new", b"", None, 7)])

@@ -9,21 +9,13 @@ import pytest
 from dkv.errors import Code
 from dkv.ids import INSECURE_PRINCIPAL
 from dkv.limits import MAX_LEASES
-from dkv.messages.entries import EntryKind, pack_bootstrapped
+from dkv.messages.entries import EntryKind
 from dkv.protocol import ops
 from dkv.protocol.ops import operation
 from dkv.protocol.txn import TxnBody, pack_txn
-from dkv.release import FEATURE_LEVEL_3
-from tests.support.replica import Replica
+from tests.support.replica import Replica, create_bootstrapped_replica
 
 HALF_OF_LEASES = MAX_LEASES // 2
-
-
-def create_replica(feature_level: int) -> Replica:
-    replica = Replica()
-    # The nonce is the random part of the cluster id.
-    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(feature_level, b"nonce"))
-    return replica
 
 
 def grant_leases(replica: Replica, author: str, count: int = 1) -> int:
@@ -37,7 +29,7 @@ def grant_leases(replica: Replica, author: str, count: int = 1) -> int:
 
 @pytest.mark.ci
 def test_principal_gets_half_of_leases_not_held_by_others() -> None:
-    replica = create_replica(FEATURE_LEVEL_3)
+    replica = create_bootstrapped_replica()
     assert grant_leases(replica, "greedy", HALF_OF_LEASES - 1) == HALF_OF_LEASES - 1
     two_grants = pack_txn(
         TxnBody(
@@ -67,6 +59,6 @@ def test_principal_gets_half_of_leases_not_held_by_others() -> None:
 @pytest.mark.ci
 def test_insecure_cluster_has_no_per_principal_limit() -> None:
     assert (
-        grant_leases(create_replica(FEATURE_LEVEL_3), INSECURE_PRINCIPAL, MAX_LEASES + 1)
+        grant_leases(create_bootstrapped_replica(), INSECURE_PRINCIPAL, MAX_LEASES + 1)
         == MAX_LEASES
     )

@@ -10,7 +10,6 @@ import pytest
 from dkv.kv.revision_gaps import (
     FIXED_JUMP,
     MAX_RESTORABLE_REVISION,
-    NO_GAPS,
     Gap,
     RevisionGaps,
     final_gaps,
@@ -37,8 +36,8 @@ def test_merging_limits_gap_count_and_still_covers_all_lost_revisions() -> None:
     assert all(map(gaps.is_lost, lost_revisions))
 
 
-def test_restore_by_version_0_4_jumps_to_microseconds_since_2020() -> None:
-    gaps = final_gaps(NO_GAPS, 7 + FIXED_JUMP, START_OF_2027_MS)
+def test_restore_jumps_to_microseconds_since_2020() -> None:
+    gaps = final_gaps(RevisionGaps((Gap(8, FIXED_JUMP),)), START_OF_2027_MS)
     assert gaps.ranges == (Gap(8, 220_924_800_000_000 - 1),)
 
 
@@ -47,5 +46,6 @@ def test_restore_by_version_0_4_jumps_to_microseconds_since_2020() -> None:
 def test_jump_is_forward_and_far_below_max_revision_for_any_clock(
     wall_ms: int, backup_revision: int
 ) -> None:
-    (gap,) = final_gaps(NO_GAPS, backup_revision + FIXED_JUMP, wall_ms).ranges
+    provisional = Gap(backup_revision + 1, backup_revision + FIXED_JUMP)
+    (gap,) = final_gaps(RevisionGaps((provisional,)), wall_ms).ranges
     assert backup_revision + FIXED_JUMP <= gap.last + 1 < MAX_REVISION - 10**12

@@ -24,7 +24,7 @@ from dkv.limits import (
     ClusterLimits,
 )
 from dkv.messages.entries import Caller, EntryKind, create_entry, pack_bootstrapped
-from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, FEATURE_LEVEL_4
+from dkv.release import CURRENT_RELEASE
 from tests.support.replica import OpResponse, Replica, write_as
 
 LIMITS = ClusterLimits()
@@ -326,24 +326,24 @@ def test_session_ids_skip_ahead_only_in_new_term() -> None:
     assert replica.session() > first + 2
 
 
-@pytest.mark.parametrize(
-    ("level", "code"), [(FEATURE_LEVEL_3, Code.SESSIONS_FULL), (FEATURE_LEVEL_4, Code.OK)]
-)
-def test_admin_gets_session_at_global_limit_from_feature_level_4(level: int, code: Code) -> None:
+def test_admin_gets_session_at_global_limit() -> None:
     replica = Replica(ClusterLimits(sessions_max=2, sessions_per_name_max=2))
-    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(level, b"randomid"))
+    replica.apply_entry(
+        EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level, b"randomid")
+    )
     write_as(replica, Caller("flood"), ("open_session",), ("open_session",))
     assert write_as(replica, Caller("web"), ("open_session",))[0].code is Code.SESSIONS_FULL
-    assert write_as(replica, Caller("root", is_admin=True), ("open_session",))[0].code is code
+    assert write_as(replica, Caller("root", is_admin=True), ("open_session",))[0].code is Code.OK
     assert len(replica.state.sessions) == 2
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize("restarts", [False, True])
-@pytest.mark.parametrize("level", [FEATURE_LEVEL_3, FEATURE_LEVEL_4])
-def test_principal_over_memory_limit_loses_oldest_session(level: int, restarts: bool) -> None:
+def test_principal_over_memory_limit_loses_oldest_session(restarts: bool) -> None:
     replica = Replica()
-    replica.apply_entry(EntryKind.BOOTSTRAPPED, pack_bootstrapped(level, b"randomid"))
+    replica.apply_entry(
+        EntryKind.BOOTSTRAPPED, pack_bootstrapped(CURRENT_RELEASE.level, b"randomid")
+    )
     other = replica.session("bert")
     oldest, newer, current = (replica.session("anna") for _ in range(3))
     for session_id in (oldest, newer):
@@ -355,8 +355,9 @@ def test_principal_over_memory_limit_loses_oldest_session(level: int, restarts: 
     header = {"session": current, "first": 1, "author": "anna"}
     assert replica.execute("put", header, key=b"k", value=b"1").code is Code.OK
 
-    expected = Code.SESSION_LOST if level >= FEATURE_LEVEL_4 else Code.OK
-    assert replica.execute("keep_alive", {"author": "anna"}, session=oldest).code is expected
+    assert (
+        replica.execute("keep_alive", {"author": "anna"}, session=oldest).code is Code.SESSION_LOST
+    )
     for session_id, author in ((newer, "anna"), (current, "anna"), (other, "bert")):
         assert replica.execute("keep_alive", {"author": author}, session=session_id).code is Code.OK
 

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import ValidationError, convert
+from msgspec.structs import replace
 
 from dkv.errors import Code
 from dkv.limits import INT_MAX, MAX_LIST_LIMIT, MAX_RANGE_DELETE_KEYS, ClusterLimits
@@ -105,9 +106,14 @@ def test_nil_and_omitted_arguments_get_defaults(op: str) -> None:
     assert named_arguments(minimal_op) == named_arguments(padded_op) == expected
 
 
-def test_features_above_current_level_are_unsupported() -> None:
-    old_validator = Validator(LIMITS, 1)
-    new_validator = Validator(LIMITS, 2)
+def test_features_above_current_level_are_unsupported(monkeypatch: pytest.MonkeyPatch) -> None:
+    level = CURRENT_RELEASE.level + 1
+    monkeypatch.setitem(OPERATIONS, "renew", replace(OPERATIONS["renew"], level=level))
+    key, value, expected, lease, *_ = OPERATIONS["put"].arguments
+    arguments = (key, value, expected, lease._replace(level=level))
+    monkeypatch.setitem(OPERATIONS, "put", replace(OPERATIONS["put"], arguments=arguments))
+    old_validator = Validator(LIMITS, CURRENT_RELEASE.level)
+    new_validator = Validator(LIMITS, level)
     old_validator.parse(("put", b"k", b"v"))
     for op in (("put", b"k", b"v", None, 7), ("renew", 7)):
         with pytest.raises(InvalidRequestError) as raised:

@@ -6,7 +6,7 @@ the random id of a data directory, and the BOOTSTRAPPED entry completes the boot
 
 from dataclasses import replace
 
-from dkv.messages.entries import NO_CHECKSUM, Entry, EntryKind, create_entry
+from dkv.messages.entries import NO_CHECKSUM, Entry, EntryKind, create_entry, pack_bootstrapped
 from dkv.raft.configuration import (
     Configuration,
     ConfigurationHistory,
@@ -16,6 +16,7 @@ from dkv.raft.configuration import (
     pack_change,
     pack_members,
 )
+from dkv.release import CURRENT_RELEASE
 
 DISK_IDS = {"n1": 11, "n2": 12, "n3": 13}
 INITIAL_CONFIG_ENTRY = create_entry(
@@ -34,7 +35,7 @@ BOOTSTRAPPED_ENTRY = create_entry(
     kind=EntryKind.BOOTSTRAPPED,
     cluster_time_ms=0,
     wall_ms=0,
-    payload=b"",
+    payload=pack_bootstrapped(CURRENT_RELEASE.level),
 )
 NAMES_ONLY_CONFIG = initial_configuration(("n3", "n1", "n2"))
 RECORDS = tuple(MemberRecord(name, disk_id) for name, disk_id in DISK_IDS.items())
@@ -111,7 +112,9 @@ def test_change_keeps_bootstrap_fields_and_records_removed_members() -> None:
 
 
 def test_truncation_restores_previous_configuration() -> None:
-    assert bootstrapped_config() == Configuration(RECORDS, 2, INITIAL_CONFIG_ENTRY.checksum, 3, 3)
+    assert bootstrapped_config() == Configuration(
+        RECORDS, 2, INITIAL_CONFIG_ENTRY.checksum, 3, 3, feature_level=CURRENT_RELEASE.level
+    )
     config_history = ConfigurationHistory([NAMES_ONLY_CONFIG])
     for entry in (INITIAL_CONFIG_ENTRY, BOOTSTRAPPED_ENTRY, build_config_change(4, *RECORDS[:2])):
         config_history.add(entry)
