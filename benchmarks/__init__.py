@@ -2,7 +2,7 @@
 
 These modules are the commands behind the Makefile's targets:
 
-    compare    `make bench`: dkv against etcd and ZooKeeper
+    compare    `make bench`: dkv against etcd
     check      `make bench-check`: CPU regression check against an earlier commit
     scale      `make bench-scale`: cost by data size, cluster size and connections
     tail       `make bench-tail`: tail latency

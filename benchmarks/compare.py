@@ -1,7 +1,7 @@
 """`make bench`: compare dkv with etcd, through the client libraries and with raw requests.
 
     python -m benchmarks.compare [--tables clients raw kubernetes] [--rows list put@64 ...]
-        [--rounds N] [--seconds S] [--only dkv port etcd zookeeper]
+        [--rounds N] [--seconds S] [--only dkv port etcd]
 
 All systems run with the same durability guarantees, and only one is under load at a time. The
 tables are printed and saved as Markdown, next to a JSON report with the result of every round. A
@@ -90,8 +90,6 @@ def format_report(report: Report) -> str:
         ("etcd API performance", "raw", "port", "etcd"),
         ("Kubernetes' requests", "kubernetes", "port", "etcd"),
     ]
-    if "zookeeper" in report.versions:
-        sections.append(("Raw requests, compared with ZooKeeper", "raw", "dkv", "zookeeper"))
     for title, table, system, baseline in sections:
         if rows := [row for row in report.tables[table] if system in row.systems]:
             paragraphs += [

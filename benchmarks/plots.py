@@ -28,7 +28,6 @@ _COLOURS = {
     "dkv": "#6fb1c7",
     "port": "#7fa86b",
     "etcd": "#c97b2e",
-    "zookeeper": "#7a7a7a",
 }
 _LEGEND_LABELS = {"dkv": "dkv", "port": "dkv, etcd port"}
 _SERIES = {

@@ -22,7 +22,6 @@ from benchmarks.harness.rounds import Contender, Plan, Settings, run_rounds
 from benchmarks.harness.workloads import RunResult, Workload
 from benchmarks.systems.dkv import Dkv
 from benchmarks.systems.etcd import Etcd, EtcdPort
-from benchmarks.systems.zookeeper import ZooKeeper
 
 _LATENCY = Plan(Metric.MEDIAN_MS, rounds=9, seconds=0.25)
 _THROUGHPUT = Plan(Metric.PER_SECOND, rounds=3, seconds=2.0)
@@ -54,7 +53,7 @@ class System(Protocol):
 
 
 SYSTEMS: dict[str, Any] = {
-    system_class.name: system_class for system_class in (Dkv, EtcdPort, Etcd, ZooKeeper)
+    system_class.name: system_class for system_class in (Dkv, EtcdPort, Etcd)
 }
 
 

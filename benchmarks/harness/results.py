@@ -14,7 +14,7 @@ from benchmarks.harness.workloads import percentile
 
 # With fewer samples, less than five of them would be above the 99th percentile.
 MIN_P99_SAMPLES = 500
-SYSTEM_LABELS = {"dkv": "dkv", "port": "etcd port", "etcd": "etcd", "zookeeper": "ZooKeeper"}
+SYSTEM_LABELS = {"dkv": "dkv", "port": "etcd port", "etcd": "etcd"}
 
 
 class Metric(StrEnum):

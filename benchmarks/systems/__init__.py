@@ -1,1 +1,1 @@
-"""The benchmarked systems (dkv, etcd and ZooKeeper) and minimal clients for them."""
+"""The benchmarked systems (dkv and etcd) and minimal clients for them."""

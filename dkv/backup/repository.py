@@ -95,7 +95,7 @@ class Repository:
         if not timelines:
             raise BackupError(
                 f"no continuous backup was found at {self.store.url}; check that this is the URL "
-                "that `dkvctl backup run` was given"
+                "that `dkvctl backup run` was given. To restore a snapshot, name its file"
             )
         return timelines
 

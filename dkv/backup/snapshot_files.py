@@ -18,7 +18,6 @@ from dkv.backup.object_store import (
     StorageDeniedError,
     parse_url,
 )
-from dkv.backup.rotation import newest_of_each_cluster
 from dkv.backup.stores import open_store
 from dkv.backup.streams import CHUNK_BYTES, reader_from
 from dkv.errors import Misconfigured
@@ -57,44 +56,24 @@ def create_snapshot(url: str, replace: bool) -> Iterator[IO[bytes]]:
         check_name_is_free()  # obstore cannot make a multipart upload conditional.
 
 
-def find_snapshot(url: str) -> str | None:
-    """Return the URL of the single snapshot that `url` stands for.
-
-    Returns:
-        `url` itself for a file, a pipe or an object. The newest snapshot for a directory or prefix
-        that `snapshot save --keep` writes to. None if it holds a continuous backup, or nothing.
+def is_snapshot(url: str) -> bool:
+    """Return whether `url` names a file, a pipe or an object, rather than a directory or prefix.
 
     Raises:
-        Misconfigured: There are snapshots of several clusters.
         StorageError: The store cannot be read.
     """
     location = parse_url(url)
-    if isinstance(location, Path) and (is_stream(location) or not isdir(location)):
-        return url
-    store = open_store(url)
-    may_be_object = isinstance(location, BucketUrl) and location.path
-    names = []
+    if isinstance(location, Path):
+        return is_stream(location) or not isdir(location)
+    if not location.path:
+        return False
     try:
-        for entry in store.list():
-            if find_timelines([entry]):
-                return None
-            names.append(entry.name)
+        # List first, because a repository's credentials may be valid only under its prefix.
+        if any(find_timelines([entry]) for entry in open_store(url).list()):
+            return False
     except StorageDeniedError:
-        if may_be_object:  # Reading an object does not require the permission to list.
-            return url
-        raise
-    newest = [f"{store.url}/{name}" for name in newest_of_each_cluster(names)]
-    if len(newest) > 1:
-        # The very newest may be that of an empty cluster, which replaced the lost one.
-        raise Misconfigured(
-            f"{url} has snapshots of {len(newest)} clusters; specify the newest of the cluster "
-            f"that you want: {', '.join(newest)}"
-        )
-    if newest:
-        return newest[0]
-    if isinstance(location, BucketUrl) and location.path and _has_data(*_locate_object(location)):
-        return url
-    return None
+        return True  # Reading an object does not require the permission to list.
+    return _has_data(*_locate_object(location))
 
 
 def snapshot_name(url: str) -> str:
@@ -130,9 +109,8 @@ def open_snapshot(
 
 
 def has_encrypted_snapshots(directory: Path) -> bool:
-    """Return whether the agent or `snapshot save --keep` has left encrypted backups here."""
-    patterns = ("dkv-*.dkv.age", "*/*-snapshot-*.dkv.age")
-    return any(glob(pattern, root_dir=directory) for pattern in patterns)
+    """Return whether the agent has left encrypted backups here."""
+    return bool(glob("*/*-snapshot-*.dkv.age", root_dir=directory))
 
 
 def _open_stored(url: str) -> AbstractContextManager[IO[bytes]]:

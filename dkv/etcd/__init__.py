@@ -8,5 +8,5 @@ them to its node like any other client. A call passes through:
     services/     one handler per method; handlers take and return the messages in proto/
 
 `budgets` and `scheduler` share memory and CPU time fairly between users. `main` is the entry point
-of the process. `import_source` is separate: it is the etcd client behind `dkvctl import`.
+of the process.
 """

@@ -5,7 +5,7 @@ from importlib.util import find_spec
 from dkv.errors import Misconfigured
 
 # A package must precede its submodules, because `find_spec` raises if the parent is missing.
-_ETCD_MODULES = ("grpclib", "h2", "hpack", "hyperframe", "aiohttp", "google", "google.protobuf")
+_ETCD_MODULES = ("h2", "hpack", "hyperframe", "aiohttp", "google", "google.protobuf")
 
 
 def require_etcd_extra(feature: str = "the etcd port") -> None:

@@ -193,12 +193,12 @@ def _parse_key_value(
         pair = KeyValue(prefix + bytes_from_json(fields["key"]), bytes_from_json(fields["value"]))
     except ValueError:
         return SkippedItem(name, 'key and value must each be a string, or {"base64": "..."}')
-    if reason := size_problem(pair, limits):
+    if reason := _size_problem(pair, limits):
         return SkippedItem(name, reason)
     return pair if pair.key else SkippedItem(name, "key is empty")
 
 
-def size_problem(pair: KeyValue, limits: SizeLimits) -> str:
+def _size_problem(pair: KeyValue, limits: SizeLimits) -> str:
     """Return a message if the key or the value exceeds its limit, or "" otherwise."""
     for field, size, limit in (
         ("key", len(pair.key), limits.key_bytes),

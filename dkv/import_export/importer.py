@@ -1,4 +1,4 @@
-"""Import keys from a directory, a file of JSON lines, or a running etcd.
+"""Import keys from a directory or a file of JSON lines.
 
 Inputs that cannot be imported are reported and skipped. A key with a lease is never overwritten.
 An import is not atomic, but it is safe to repeat.
@@ -6,29 +6,23 @@ An import is not atomic, but it is safe to repeat.
 
 import asyncio
 import os
-import tempfile
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any
+from typing import Any
 
 from dkv.client import AsyncClient, ConditionFailed, Do, If, Invalid, RequestError, Uncertain
-from dkv.formatting.text import escape, format_count, join_sentences
-from dkv.host.files import FileError, open_input
+from dkv.formatting.text import escape, format_count
+from dkv.host.files import open_input
 from dkv.import_export.directory_source import read_directory
 from dkv.import_export.export_format import (
     ExportProblem,
-    ExportWriter,
     KeyValue,
     SizeLimits,
     SkippedItem,
     read_lines,
-    size_problem,
 )
 from dkv.import_export.progress import ProgressReporter
-
-if TYPE_CHECKING:
-    from dkv.etcd.import_source import EtcdSource
 
 MAX_CONCURRENT_PUTS = 64
 _LEASED_REASON = (
@@ -55,7 +49,6 @@ class Importer:
         uncertain_keys: The keys whose puts have an unknown outcome.
         error: The request error that stopped the import, if any.
         source_problem: Why the source is empty or could not be read to its end, or "".
-        etcd_revision: The revision at which etcd was read, if etcd is the source.
     """
 
     def __init__(
@@ -74,7 +67,6 @@ class Importer:
         self.uncertain_keys: list[bytes] = []
         self.error: RequestError | None = None
         self.source_problem = ""
-        self.etcd_revision: int | None = None
         self._progress = progress
         self._prefix = prefix
         self._dry_run = dry_run
@@ -86,12 +78,12 @@ class Importer:
         """The number of keys that were written, or would be in a dry run."""
         return self.put_count - self.unchanged_count
 
-    async def run(self, client_options: dict[str, Any], source: "Path | EtcdSource") -> None:
+    async def run(self, client_options: dict[str, Any], source: Path) -> None:
         """Import all keys from a source. Failed puts are recorded in the attributes.
 
         Args:
             client_options: Keyword arguments for `AsyncClient`.
-            source: A directory, a file of JSON lines, `-` for standard input, or an etcd cluster.
+            source: A directory, a file of JSON lines, or `-` for standard input.
 
         Raises:
             DkvError: The source cannot be read, or the cluster's limits cannot be fetched.
@@ -99,9 +91,7 @@ class Importer:
         async with AsyncClient(**client_options) as client:
             cluster_limits = (await client.members())["limits"]
             limits = SizeLimits(cluster_limits["key_bytes_max"], cluster_limits["value_bytes_max"])
-            if not isinstance(source, Path):
-                await self._import_etcd(client, source, limits)
-            elif source.is_dir():
+            if source.is_dir():
                 await self._import_directory(client, source, limits)
             else:
                 await self._import_file(client, source, limits)
@@ -149,54 +139,6 @@ class Importer:
                     self._total_keys += 1
                 file.seek(start)
             await self.put_all(client, read_lines(file, self._prefix, limits))
-
-    async def _import_etcd(
-        self, client: AsyncClient, source: "EtcdSource", limits: SizeLimits
-    ) -> None:
-        # Downloading everything first means that skipped keys are reported before the first put.
-        # It also does no harm then if etcd compacts the revision while the puts are running.
-        try:
-            with tempfile.TemporaryFile() as file:
-                await self._download_etcd(source, file, limits)
-                file.seek(0)
-                await self.put_all(client, read_lines(file, self._prefix, limits))
-        except OSError as error:
-            message = f"cannot write the keys from etcd to a temporary file: {error.strerror}"
-            raise FileError(
-                join_sentences(message, "Set TMPDIR to a writable directory with enough free space")
-            ) from None
-
-    async def _download_etcd(
-        self, source: "EtcdSource", file: IO[bytes], limits: SizeLimits
-    ) -> None:
-        from dkv.etcd.import_source import read_pages  # This needs optional dependencies.
-
-        writer: ExportWriter | None = None
-        async for page in read_pages(source):
-            writer = writer or ExportWriter(file, page.revision)
-            for item in page.items:
-                key = item.key
-                value = item.value
-                if item.lease:
-                    self._skip(
-                        escape(key),
-                        f"key is attached to etcd lease {item.lease:x}, and leases are not "
-                        "imported",
-                    )
-                elif problem := size_problem(KeyValue(self._prefix + key, value), limits):
-                    self._skip(escape(key), problem)
-                else:
-                    writer.add(key, value)
-            read_count = writer.key_count + self.skipped_count
-            self._progress.show(
-                f"reading from etcd: {format_count(read_count, 'key')}", read_count, page.total
-            )
-            self.etcd_revision = page.revision
-        assert writer is not None
-        writer.finish()
-        self._total_keys = writer.key_count
-        if not writer.key_count and not self.skipped_count:
-            self.source_problem = "no keys found" + (" with this prefix" if source.prefix else "")
 
     async def _put(self, client: AsyncClient, item: KeyValue) -> None:
         try:

@@ -22,7 +22,7 @@ from dkv.backup.object_store import StorageDeniedError, StorageFullError
 from dkv.backup.repository import ObjectError, Repository
 from dkv.backup.restore_point import RestorePlan, Target, read_point, select_timeline
 from dkv.backup.shared_plan import START_OVER_ADVICE, SharedPlan
-from dkv.backup.snapshot_files import find_snapshot, open_snapshot, snapshot_name
+from dkv.backup.snapshot_files import is_snapshot, open_snapshot, snapshot_name
 from dkv.backup.stores import open_store
 from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.etcd.snapshot.detection import open_backup
@@ -33,7 +33,7 @@ class RestoreSource(NamedTuple):
     """What to restore.
 
     Attributes:
-        url: A repository, a snapshot, a directory of snapshots, or "-" for standard input.
+        url: A repository, a snapshot, or "-" for standard input.
         identities: The private keys, if the backup is encrypted.
         target: The point in a repository.
         timeline: The abbreviated cluster id in a repository.
@@ -111,8 +111,7 @@ def open_verified(
         StorageError: The backup cannot be downloaded.
         FatalError: The volume cannot be written.
     """
-    snapshot_url = find_snapshot(source.url)
-    if snapshot_url is None:
+    if not is_snapshot(source.url):
         with _open_temporary_file(directory) as file:
             cache = DownloadCache(file, partial(reporter.progress, "Downloading"))
             repository = Repository(open_store(source.url), source.identities, cache, reporter.warn)
@@ -120,12 +119,12 @@ def open_verified(
         return
     if source.target != Target() or source.timeline:
         raise Misconfigured(
-            f"{snapshot_name(snapshot_url)} is a single snapshot; --to-time, --to-revision and "
+            f"{snapshot_name(source.url)} is a single snapshot; --to-time, --to-revision and "
             "--timeline need the URL that `dkvctl backup run` was given"
         )
     with ExitStack() as exit_stack:
         stream = exit_stack.enter_context(
-            open_snapshot(snapshot_url, source.identities, reporter.warn)
+            open_snapshot(source.url, source.identities, reporter.warn)
         )
         if not stream.seekable():
             reporter.progress("Reading", 0, None)
@@ -134,7 +133,7 @@ def open_verified(
             copy.seek(0)
             stream = copy
         reporter.progress("Verifying", 0, None)
-        yield _verify_snapshot(stream, snapshot_url, source.skip_hash_check)
+        yield _verify_snapshot(stream, source.url, source.skip_hash_check)
 
 
 @contextmanager

@@ -166,7 +166,7 @@ COMMANDS_BY_SECTION: dict[str, tuple[click.Command, ...]] = {
         ),
         LazyCommand(
             "import",
-            "Import keys from a file, a directory or etcd.",
+            "Import keys from a file or a directory.",
             "dkv_cli.ctl.commands.import_keys",
             "import_keys",
         ),

@@ -21,8 +21,6 @@ spec:
 {{- end }}
 {{- if include "dkv.backupUrl" . }}
 {{- $usesVolume := not $backup.url }}
-{{- /* A 0.4 release that backs up to the volume lacks the agent's Secret, and an upgrade must not stop its backups. */}}
-{{- $usesAdminKey := and $usesVolume (not (include "dkv.hasAgentSecret" .)) }}
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -51,17 +49,15 @@ spec:
             - backup
             - run
             - --metrics-address=:9381
-            {{- if not $usesAdminKey }}
             - --cert=/certs/backup-agent.cert
             - --key=/certs/backup-agent.key
-            {{- end }}
             {{- range $backup.recipients }}
             - --recipient={{ . }}
             {{- end }}
             {{- if $backup.noEncryption }}
             - --no-encryption
             {{- end }}
-            {{- range $option, $value := include "dkv.backupTiming" . | fromYaml }}
+            {{- range $option, $value := dict "interval" $backup.interval "snapshot-interval" $backup.snapshotInterval "retention" $backup.retention }}
             {{- if $value }}
             - --{{ $option }}={{ $value }}
             {{- end }}
@@ -86,7 +82,7 @@ spec:
             {{- with .Values.volumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
-      {{- include "dkv.clientPod" (list . ($usesAdminKey | ternary "admin" "backup-agent")) | nindent 6 }}
+      {{- include "dkv.clientPod" (list . "backup-agent") | nindent 6 }}
         {{- if $usesVolume }}
         - {name: backups, persistentVolumeClaim: {claimName: {{ $name }}-backups}}
         {{- end }}

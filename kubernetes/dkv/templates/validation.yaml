@@ -57,9 +57,6 @@ An annotation on the volumes preserves `initialMembers`, even after `helm uninst
 {{- fail "Backups in a bucket need a public key. Create one with `dkvctl backup keygen FILE` and add it to backup.recipients, or set backup.noEncryption=true." }}
 {{- end }}
 {{- end }}
-{{- if and $backup.url (include "dkv.isAtLevel3" .) }}
-{{- fail "backup.url needs dkv 0.5 and feature level 4. Upgrade the image and set featureLevelMax=0, or use backup.enabled=true until then." }}
-{{- end }}
 
 {{- if and .Values.restore.url (not .Values.restore.until) }}
 {{- fail "restore.url needs a deadline. Set restore.until to a time within the next 24 hours, or clear both values if the restore has finished." }}

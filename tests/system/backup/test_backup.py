@@ -158,25 +158,6 @@ def test_save_requires_an_admin_and_overwrites_only_with_force(
     assert [p.name for p in tmp_path.glob("b.dkv*")] == []
 
 
-def test_rotation_keeps_the_newest_backups_even_if_a_save_fails(
-    node: Cluster, tmp_path: Path
-) -> None:
-    ctl = Ctl(node, tmp_path)
-    directory = tmp_path / "backups"
-    directory.mkdir()
-    backups: set[Path] = set()
-    for _ in range(3):
-        assert ctl.run("snapshot", "save", "backups", "--keep=2").code == Exit.DONE
-        backups |= {*directory.iterdir()}
-    assert (len(backups), sorted(directory.iterdir())) == (3, sorted(backups)[1:])
-    assert ctl.run("snapshot", "inspect", str(max(backups))).code == Exit.DONE
-    node.stop()
-    assert (
-        ctl.run("snapshot", "save", "backups", "--keep=1", "--timeout=0.1").code == Exit.UNAVAILABLE
-    )
-    assert sorted(directory.iterdir()) == sorted(backups)[1:]
-
-
 def test_export_and_import_round_trip(node: Cluster, tmp_path: Path) -> None:
     ctl = Ctl(node, tmp_path)
     pairs = {b"a/text": "жа".encode(), b"a/\xff": b"\0\xff", b"a/empty": b"", b"b": b'"\n\x1b'}

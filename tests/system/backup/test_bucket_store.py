@@ -71,7 +71,7 @@ def test_empty_variables_and_trailing_newlines_are_ignored(
     assert list_names(open_store(store.url)) == ["a"]
 
 
-def test_snapshots_are_encrypted_rotated_and_never_overwritten(
+def test_snapshots_are_encrypted_and_never_overwritten(
     store: ObjectStore, shared_node: Cluster, tmp_path: Path
 ) -> None:
     ctl = Ctl(shared_node, tmp_path)
@@ -83,9 +83,3 @@ def test_snapshots_are_encrypted_rotated_and_never_overwritten(
     assert ctl.run(*save, url, "--force").code == Exit.DONE
     assert read_object(store, "single.dkv").startswith(AGE_MAGIC)
     assert ctl.run("snapshot", "inspect", url, "--identity=key").code == Exit.DONE
-    for _ in range(2):
-        assert ctl.run(*save, store.url, "--keep=1").code == Exit.DONE
-    newest, _single = list_names(store)
-    result = ctl.run("snapshot", "inspect", store.url, "--identity=key")
-    assert result.code == Exit.DONE
-    assert newest in result.output

@@ -98,3 +98,9 @@ def test_deleted_namespace_comes_back_from_the_bucket(
     print(f"  {len(acknowledged_puts):,} keys were acknowledged before the deletion")
     assert acknowledged_puts
     assert {key: restored.get(key) for key in acknowledged_puts} == acknowledged_puts
+
+
+def test_agent_backs_up_to_the_volume(dkv: Namespace) -> None:
+    dkv.install("backup.enabled=true")
+    _wait_until_backed_up(dkv)
+    dkv.kubectl("exec", "deploy/dkv-admin", "--", "dkvctl", "backup", "verify", "repository")

@@ -31,16 +31,10 @@ def test_pod_with_lost_volume_rejoins_after_member_replace(dkv: Namespace) -> No
     assert workload.report.errors == []
 
 
-def _back_up(dkv: Namespace, job: str) -> None:
-    dkv.kubectl("create", "job", job, "--from=cronjob/dkv-backup")
-    dkv.kubectl("wait", "--for=condition=Complete", f"job/{job}", "--timeout=300s")
-
-
-def _fetch_only_backup(dkv: Namespace, destination: Path) -> None:
-    admin = ("exec", "deploy/dkv-admin", "--")
-    [name] = [name for name in dkv.kubectl(*admin, "ls").split() if name != "lost+found"]
+def _save_snapshot(dkv: Namespace, destination: Path) -> None:
+    command = ("exec", "deploy/dkv-admin", "--", "dkvctl", "snapshot", "save", "-")
     with destination.open("wb") as file:
-        dkv.kubectl(*admin, "cat", name, capture_output=False, stdout=file)
+        dkv.kubectl(*command, capture_output=False, stdout=file)
 
 
 def _restore(dkv: Namespace, backup: Path) -> None:
@@ -56,22 +50,17 @@ def _restore(dkv: Namespace, backup: Path) -> None:
     dkv.wait_rollout()
 
 
-def test_cronjob_backup_is_restored_into_new_namespace(
+def test_snapshot_is_restored_into_new_namespace(
     new_namespace: Callable[[], Namespace], tmp_path: Path
 ) -> None:
     backup = tmp_path / "backup.dkv"
     old = new_namespace()
-    # The chart has a CronJob only at feature level 3, which does not support the agent.
-    old.install(
-        "featureLevelMax=3", "backup.enabled=true", "backup.keep=1", "backup.schedule=0 0 29 2 *"
-    )
+    old.install()
     with old.workload() as workload:
-        with workload.step("a backup"):
-            _back_up(old, "first")
+        workload.wait_for_progress()
         acknowledged_puts = workload.report.acknowledged_puts
-        with workload.step("another backup, which replaces the first"):
-            _back_up(old, "second")
-    _fetch_only_backup(old, backup)
+        with workload.step("a snapshot"):
+            _save_snapshot(old, backup)
     old.delete()
 
     new = new_namespace()

@@ -169,8 +169,6 @@ def test_no_parameter_of_any_command_reveals_a_secret(
         "certs client app --lock {}",
         "--endpoint root:{} get k",
         "--user root:{} get k",
-        "import --from-etcd http://a --etcd-user root:{}",
-        "import --from-etcd http://root:1/{}@a",
         "snapshot verify s3://id:{}@bucket/backup",
     ],
 )
@@ -251,15 +249,9 @@ def test_no_repr_in_a_server_reveals_a_secret(holder: object) -> None:
     assert PASSWORD not in repr(holder)
 
 
-@pytest.mark.parametrize(
-    ("variable", "line"),
-    [
-        ("DKVCTL_ETCD_PASSWORD", "import --from-etcd http://127.0.0.1:1 --etcd-user root"),
-        ("DKVCTL_DASHBOARD_SECRET", "dashboard"),
-    ],
-)
-def test_secret_that_is_not_utf8_is_a_usage_error(variable: str, line: str) -> None:
-    args = ["--insecure", "--endpoint=127.0.0.1:1", "--timeout=1ms", *line.split()]
+def test_secret_that_is_not_utf8_is_a_usage_error() -> None:
+    variable = "DKVCTL_DASHBOARD_SECRET"
+    args = ["--insecure", "--endpoint=127.0.0.1:1", "--timeout=1ms", "dashboard"]
     result = CliRunner().invoke(dkvctl, args, env={variable: f"{PASSWORD * 2}\udcff"})
     assert f"{variable} is not valid UTF-8" in result.output
     assert result.exit_code == Exit.USAGE

@@ -345,15 +345,6 @@ def test_upgrade_from_0_4_0_keeps_names_and_immutable_fields(chart_0_4_0: Path) 
             assert after[name]["spec"].get(field) == before[name]["spec"].get(field)
 
 
-def test_upgrade_can_reuse_the_values_of_0_4_0(chart_0_4_0: Path, tmp_path: Path) -> None:
-    """`helm upgrade --reuse-values` replaces the chart's defaults with the release's values."""
-    chart = shutil.copytree(CHART, tmp_path / "dkv")
-    shutil.copy(chart_0_4_0 / "values.yaml", chart)
-    values = (*ALL_FEATURES, *BUCKET, *RESTORE)
-    expected = _render(*values, "initialMembers=5", "backup.resources=null")
-    assert _render(*values, "founders=5", chart=chart) == expected
-
-
 def test_deprecated_service_and_pull_secret_values_still_work() -> None:
     old = (
         "outside.enabled=true,outside.nodePort=30000,outside.annotations.a=b,image.pullSecrets={s}"
@@ -496,32 +487,10 @@ def test_backup_url_adds_an_agent_without_admin_key_and_restarts_nothing() -> No
     assert agent["envFrom"] == [{"secretRef": {"name": "s3"}}]
 
 
-def test_agent_on_the_volume_uses_its_own_secret_if_helm_finds_it() -> None:
-    pod = _pods(_render_with_hooks(*ALL_FEATURES))["Deployment/dkv-backup"]
+def test_agent_on_the_volume_uses_its_own_secret() -> None:
+    pod = _pods(_render(*ALL_FEATURES))["Deployment/dkv-backup"]
     assert _secrets(pod) == ["dkv-backup-agent"]
     assert "--key=/certs/backup-agent.key" in _containers(pod)[0]["command"]
-
-
-@pytest.mark.parametrize(
-    ("schedule", "hours"),
-    [("17 * * * *", 1), ("0 */4 * * *", 4), ("0 3 * * *", 24), ("@weekly", 168)],
-)
-def test_deprecated_schedule_keeps_its_reach_and_needs_no_new_secret(
-    schedule: str, hours: int
-) -> None:
-    objects = _render("backup.enabled=true,backup.keep=30", f"backup.schedule={schedule}")
-    pod = _pods(objects)["Deployment/dkv-backup"]
-    assert _secrets(pod) == ["dkv-admin"]
-    assert {f"--snapshot-interval={hours}h", f"--retention={30 * hours}h"} <= set(
-        _containers(pod)[0]["command"]
-    )
-
-
-@pytest.mark.parametrize("value", ["featureLevelMax=3", "image.tag=0.4.0"])
-def test_snapshots_continue_until_the_cluster_supports_the_agent(value: str) -> None:
-    objects = _render(*ALL_FEATURES, value)
-    assert [name for name in objects if name.endswith("-backup")] == ["CronJob/dkv-backup"]
-    assert "DkvBackupAgentAbsent" not in _alerts(objects)
 
 
 def test_dashboard_of_0_4_0_gets_no_newer_options() -> None:
@@ -572,7 +541,6 @@ def test_large_number_in_env_keeps_its_notation(tmp_path: Path) -> None:
         ("dkv", "backup.url=s3://b", "need a public key"),
         ("dkv", "backup.url=/tmp/b", "neither a bucket nor a directory in volumeMounts"),
         ("dkv", "backup.recipients={AGE-SECRET-KEY-1A}", "other than a public key"),
-        ("dkv", "backup.url=s3://b,backup.noEncryption=true,featureLevelMax=3", "feature level 4"),
         ("dkv", "restore.url=s3://b", "needs a deadline"),
         ("dkv", "restore.toTime=2030-01-31T12:00:00Z", "needs restore.url"),
         ("dkv", "restore.toRevision=7", "needs restore.url"),

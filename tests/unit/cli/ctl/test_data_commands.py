@@ -391,10 +391,8 @@ def test_every_recipients_file_is_used(ctl: Ctl, tmp_path: Path) -> None:
         ctl.run(f"snapshot inspect {tmp_path}/backup --identity {key}")
 
 
-@pytest.mark.parametrize("command", ["backup run --once", "snapshot save --keep 1"])
-def test_forgotten_recipient_does_not_turn_encryption_off(
-    ctl: Ctl, tmp_path: Path, command: str
-) -> None:
+def test_forgotten_recipient_does_not_turn_encryption_off(ctl: Ctl, tmp_path: Path) -> None:
+    command = "backup run --once"
     pytest.importorskip("pyrage")
     [recipient] = ctl.lines(f"backup keygen {tmp_path}/key")
     ctl.run(f"{command} {tmp_path} --recipient {recipient}")

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from dkv.backup.object_store import StorageDeniedError
-from dkv.backup.snapshot_files import create_snapshot, find_snapshot, open_snapshot
+from dkv.backup.snapshot_files import create_snapshot, is_snapshot, open_snapshot
 from dkv.errors import Misconfigured
 from tests.support.backup.memory_store import MemoryStore
 from tests.support.backup.scripted_history import ScriptedHistory
@@ -19,15 +19,10 @@ def store(monkeypatch: pytest.MonkeyPatch) -> MemoryStore:
     return store
 
 
-def test_newest_snapshot_is_chosen_only_among_those_of_one_cluster(tmp_path: Path) -> None:
-    assert find_snapshot(str(tmp_path)) is None
-    newest = "dkv-20260102T000000.000Z-aaaaaaaa.dkv.age"
-    for name in ("dkv-20260101T000000.000Z-aaaaaaaa.dkv", newest, "other.dkv"):
-        (tmp_path / name).touch()
-    assert find_snapshot(str(tmp_path)) == f"{tmp_path}/{newest}"
-    (tmp_path / "dkv-20260103T000000.000Z-bbbbbbbb.dkv").touch()
-    with pytest.raises(Misconfigured, match=f"2 clusters.*{newest}"):
-        find_snapshot(str(tmp_path))
+def test_directory_does_not_stand_for_a_snapshot_in_it(tmp_path: Path) -> None:
+    (tmp_path / "backup.dkv").touch()
+    assert is_snapshot(str(tmp_path / "backup.dkv"))
+    assert not is_snapshot(str(tmp_path))
 
 
 def test_object_that_appears_during_a_save_is_kept(store: MemoryStore) -> None:
@@ -49,12 +44,12 @@ def test_object_is_read_without_permission_to_list(
 ) -> None:
     store.create("x", bytes(range(100)))
     monkeypatch.setattr(store, "list", Mock(side_effect=StorageDeniedError("denied")))
-    assert find_snapshot("s3://b/x") == "s3://b/x"
+    assert is_snapshot("s3://b/x")
     with open_snapshot("s3://b/x", (), warn=pytest.fail) as stream:
         assert stream.read() == bytes(range(100))
 
 
-def test_continuous_backup_takes_precedence_over_snapshots(store: MemoryStore) -> None:
-    store.create("dkv-20260101T000000.000Z-aaaaaaaa.dkv", b"old")
+def test_continuous_backup_takes_precedence_over_an_object(store: MemoryStore) -> None:
+    store.create("x", b"old")
     ScriptedHistory(store)
-    assert find_snapshot("s3://b") is None
+    assert not is_snapshot("s3://b/x")
